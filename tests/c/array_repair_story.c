@@ -1,4 +1,4 @@
-/* What is done with the array. */
+/* The operations of the array repair scenario. */
 #include "array_repair_story.h"
 
 #include <stdio.h>

@@ -1,4 +1,4 @@
-/* What is done to an array in the crash tests, and what must hold afterwards. */
+/* The operations of the array crash scenarios, and their postconditions. */
 #include "array_story.h"
 
 #include <inttypes.h>
@@ -41,7 +41,7 @@ static void fill_pages(const dsm_array *array, unsigned from, unsigned to, uint6
   }
 }
 
-/* With raw, the backups lag behind: the elements are stored beside the sessions. */
+/* With raw, the elements are stored outside sessions, so the backups lag behind. */
 static dsm_status make(array_story *self, fixture *by) {
   uint32_t entry;
   uint64_t segment_number;
@@ -121,7 +121,7 @@ static void replace(array_story *self, fixture *by) {
   dsm_array_close(&old);
 }
 
-/* What a snapshot shows of the block: one value, or 0 if there is no array. */
+/* The block's value in a snapshot, or 0 if there is no array. */
 static uint64_t shown(array_story *self, fixture *by) {
   static uint64_t words[PAGES * DSM_PAGE_BYTES / 8];
   dsm_array array;

@@ -1,8 +1,8 @@
-/* Stories about one array for the crash tests: making, writing, restoring, replacing, removing it.
+/* Crash test scenarios for one array: create, write, restore, replace and remove.
  *
- * Every page of the array holds one number, so that a torn block is seen: all pages of the block
- * must be as before or as after, the others untouched, backups equal to the primary, and nothing
- * may be left of what a dead process was making.
+ * Each page of the array holds one number, so that a torn block is detected. After a kill, all
+ * pages of the block must be old or all must be new. Other pages must be unchanged, backups must
+ * equal the primary, and nothing that the dead process was creating may remain.
  */
 #ifndef DSM_TESTS_ARRAY_STORY_H
 #define DSM_TESTS_ARRAY_STORY_H
@@ -27,14 +27,14 @@ typedef struct array_story {
 /* The stories by number, from 0; false beyond the last. */
 bool array_story_take(unsigned number, array_story *out);
 
-/* What is there before. */
+/* Sets up the initial state. */
 void array_story_begin(array_story *self, fixture *by);
-/* The deed. */
+/* Runs the operation. */
 void array_story_act(array_story *self, fixture *by);
-/* What a survivor does that knows nothing. */
+/* Recovers as a survivor without private state would. */
 void array_story_recover(array_story *self, fixture *by);
-/* Ends the test unless all is as before or as after (or as a survivor left it, if `rescued`), and a
- * survivor can go on. The number of segments that the array has. */
+/* Ends the test unless the array has its old or new state (or a survivor's, if `rescued`) and is
+ * still usable. Returns the number of its segments. */
 uint32_t array_story_verify(array_story *self, fixture *by, bool rescued);
 /* Removes the array. */
 void array_story_end(fixture *by);

@@ -1,4 +1,4 @@
-/* What is done, and what must hold in the end. */
+/* The operations of the rebalance scenario, and its postconditions. */
 #include "balance_story.h"
 
 #include "../../csrc/node/balance.h"

@@ -1,7 +1,8 @@
-/* A node is added, another one removed, keys are written between the steps: for the crash tests.
+/* A crash test scenario that adds one node, removes another, and writes keys between the steps.
  *
- * Wherever who rebalances dies, whoever goes on, knowing nothing, comes to the same end: all keys
- * as they were written, even shares, nothing left behind, no segment too many.
+ * Wherever the rebalancing process dies, a process without any private state must reach the same
+ * result: all keys have their written values, shares are even, and no leftovers or extra segments
+ * remain.
  */
 #ifndef DSM_TESTS_BALANCE_STORY_H
 #define DSM_TESTS_BALANCE_STORY_H
@@ -13,9 +14,9 @@
 /* Creates the cluster of three nodes, with its keys in it. */
 fixture balance_story_begin(const char *cluster, uint32_t replicas);
 void balance_story_act(fixture *by);
-/* Goes on until everything is in its place. */
+/* Continues the rebalance to its end. */
 void balance_story_complete(fixture *by, bool writes);
-/* The same, with the dead retired first; then ends the test unless all is as it must be. */
+/* Retires dead processes, completes the rebalance, and checks the postconditions. */
 void balance_story_verify(fixture *by);
 
 #endif

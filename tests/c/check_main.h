@@ -1,6 +1,6 @@
-/* What the C tests share: CHECK macros that print both sides of a broken relation and count. Each
- * test is one small program that returns check_result(), and runs under the sanitizers as it is.
- */
+/* CHECK macros for the C tests. They count failures and print both sides of a failed comparison.
+ * Each test is a small program that returns check_result() and runs unchanged under the
+ * sanitizers. */
 #ifndef DSM_TESTS_CHECK_MAIN_H
 #define DSM_TESTS_CHECK_MAIN_H
 

@@ -1,4 +1,4 @@
-/* Reading frames back; taking a checkpoint step by step. */
+/* Parses checkpoint frames, and takes a checkpoint step by step. */
 #include "checkpoint_sink.h"
 
 #include <stdio.h>

@@ -1,7 +1,7 @@
-/* What a scan has written, read back: frames, records, values, marks, by the keys of fixtures.
+/* Reads back the output of a checkpoint scan: frames, records, values and marks, by fixture key.
  *
- * Everything is verified on the way, as a reader of a file would: frames, their places, records.
- * What is not as it must be ends the test.
+ * Frames, their positions and their records are verified as a file reader would verify them. Any
+ * violation ends the test.
  */
 #ifndef DSM_TESTS_CHECKPOINT_SINK_H
 #define DSM_TESTS_CHECKPOINT_SINK_H
@@ -21,9 +21,9 @@ typedef struct checkpoint_sink {
 } checkpoint_sink;
 
 void checkpoint_sink_begin(checkpoint_sink *self, uint64_t file);
-/* Takes in what a buffer holds. */
+/* Parses the frames in a buffer. */
 void checkpoint_sink_read(checkpoint_sink *self, const dsm_frames *frames);
-/* A whole checkpoint being taken: begun, opened, and filled step by step. */
+/* A checkpoint in progress, which is started, opened and then filled step by step. */
 typedef struct cut_taker {
   uint64_t number;
   dsm_checkpoint_scan walk;
@@ -38,7 +38,7 @@ void cut_open(cut_taker *self, fixture *by);
 /* One step, which ends with the first frame that it writes. */
 void cut_step(cut_taker *self, fixture *by);
 void cut_close(cut_taker *self, fixture *by);
-/* All at once. */
+/* Takes a complete checkpoint. */
 void cut_take(cut_taker *self, fixture *by);
 
 #endif

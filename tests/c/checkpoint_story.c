@@ -1,4 +1,4 @@
-/* What is written beside a checkpoint, and what must hold after it. */
+/* The writes that run concurrently with a checkpoint, and the postconditions. */
 #include "checkpoint_story.h"
 
 #include <stdio.h>
@@ -11,7 +11,7 @@
 static const uint64_t sizes[] = {5, 0, 64, 300, 900, 3000, 9000, 70000, 200000};
 #define SIZES (sizeof sizes / sizeof *sizes)
 
-/* Static, since deaths jump out of what uses them. */
+/* Static, because a simulated kill jumps out of the code that uses them. */
 static cut_taker later;
 static workspace work;
 
@@ -39,8 +39,8 @@ void checkpoint_story_fill(fixture *by) {
   fixture_require(fixture_add(by, CUT_KEYS - 1, 5, &result) == DSM_OK, "add");
 }
 
-/* Moves a stripe so many places on: the primary goes to the back, or a node comes in for it. With 0
- * it stays, and what an unfinished move has left is tidied. */
+/* Rotates a stripe's route: the primary moves to the back, or another node replaces it. With 0
+ * places, the route stays and the leftovers of an unfinished move are erased. */
 static void move(fixture *by, uint32_t stripe, uint32_t places) {
   const dsm_space *space = by->call.space;
   dsm_route route;
@@ -57,7 +57,7 @@ static void move(fixture *by, uint32_t stripe, uint32_t places) {
   while (!done) fixture_require(dsm_move_step(&by->call, &going, &done) == DSM_OK, "a move");
 }
 
-/* One change, another one with each step. */
+/* Makes one change, which depends on the step. */
 void checkpoint_story_change(fixture *by, uint32_t step) {
   int64_t result;
   uint64_t key = TALE_KEYS + step * 5 % (CUT_KEYS - TALE_KEYS - 1);

@@ -1,9 +1,9 @@
-/* A checkpoint and who writes beside it, for the crash tests.
+/* A crash test scenario with a checkpoint and a concurrent writer.
  *
- * Objects of every size are overwritten, deleted, added, committed and moved before, while and
- * after they are scanned. Whoever dies: a checkpoint holds its snapshot point exactly, writers
- * go on, the next checkpoint takes what there is then, and in the end nothing is kept: no saved
- * memory, no pin, no run in limbo, no page.
+ * Objects of every size are overwritten, deleted, added, committed and moved before, during and
+ * after their scan. Whichever process dies, a completed checkpoint matches its snapshot point
+ * exactly, writers continue, and the next checkpoint captures the current data. At the end, no
+ * saved object, pin, limbo run or page remains allocated.
  */
 #ifndef DSM_TESTS_CHECKPOINT_STORY_H
 #define DSM_TESTS_CHECKPOINT_STORY_H
@@ -16,7 +16,7 @@
 
 /* Keys up to TALE_KEYS are the transaction's; the last one is a counter, some are absent. */
 void checkpoint_story_fill(fixture *by);
-/* One change, another one with each step. */
+/* Makes one change, which depends on the step. */
 void checkpoint_story_change(fixture *by, uint32_t step);
 void checkpoint_story_inspect(fixture *by, item *items);
 void checkpoint_story_require_same(const item *found, const item *expected, const char *what);

@@ -1,4 +1,4 @@
-/* Children that are killed. */
+/* Starts child processes that kill themselves at a crash point. */
 #define _GNU_SOURCE
 #include "crash_child.h"
 

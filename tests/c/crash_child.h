@@ -1,7 +1,7 @@
-/* A real process that acts and ends itself by SIGKILL at its n-th planned crash point.
+/* A real child process that runs an action and sends itself SIGKILL at its n-th crash point.
  *
- * One child at a time has the word that says when it dies, so that its parent can go on at that
- * very instant, not even waiting for its end.
+ * The child announces its death through a shared word, which one child uses at a time. The parent
+ * can therefore continue immediately, without waiting for the child to exit.
  */
 #ifndef DSM_TESTS_CRASH_CHILD_H
 #define DSM_TESTS_CRASH_CHILD_H
@@ -10,22 +10,24 @@
 
 #include "fixture.h"
 
-/* Forks; the child attaches to the cluster, if one is named, acts and is done with status 0, unless
- * it dies within the act (at = 0: at no point). */
+/* Forks a child that attaches to the cluster, if one is named, and runs the action. It exits with
+ * status 0 unless it dies at point `at` (0: never). */
 pid_t crash_child_start(unsigned at, const char *cluster, void (*act)(void *context, fixture *self),
                         void *context);
-/* The same, by the mappings that it has from its parent: a segment may have lost its name. */
+/* Like crash_child_start, but uses the inherited mappings, because a segment may be unlinked. */
 pid_t crash_child_fork(unsigned at, const fixture *parent,
                        void (*act)(void *context, fixture *self), void *context);
 /* Waits until it is about to die, or has ended; the time just before its death, or 0. */
 uint64_t crash_child_dies(pid_t child);
-/* Waits for its end: true if it was killed, false if it was done; any other end fails the test. */
+/* Waits for the child. True if it was killed, false if it finished. Any other exit fails the
+ * test. */
 bool crash_child_killed(pid_t child);
-/* Adds to fixture_story where the latest one was killed; `second`: its number, if it went on. */
+/* Appends the last child's crash point to fixture_story. `second` is its number if it was a
+ * successor. */
 void crash_child_describe(unsigned second);
-/* No segment of the cluster, an array's neither, has its name any more. */
+/* Requires that no segment of the cluster or its arrays still exists. */
 void crash_child_require_nothing_left(const char *cluster);
-/* How many were killed at points whose names begin so. */
+/* The number of kills at crash points with this name prefix. */
 unsigned crash_child_deaths(const char *prefix);
 
 #endif

@@ -1,6 +1,5 @@
-/* Makes a planned crash point of each atomic store that replicated regions make, named by its
- * function. The Makefile puts it before their sources.
- */
+/* Turns each atomic store of the replicated region code into a crash point that is named after its
+ * function. The Makefile includes this file before those sources. */
 #ifndef DSM_TESTS_CRASH_STORES_H
 #define DSM_TESTS_CRASH_STORES_H
 

@@ -1,4 +1,4 @@
-/* The deaths of a story, and those of its survivors. */
+/* Runs a scenario with kills of the victim and of the survivors. */
 #include "crash_story.h"
 
 #include <stdio.h>

@@ -1,4 +1,4 @@
-/* Driving a cluster from a test. */
+/* Implements the cluster fixture of the C tests. */
 #include "fixture.h"
 
 #include <inttypes.h>
@@ -150,7 +150,7 @@ static item get(fixture *self, uint64_t number, bool despite) {
       continue;
     }
     if (status != DSM_RETRY) must(status, self, "copy");
-    dsm_os_yield(); /* without end, the simulated kernel ends the test */
+    dsm_os_yield(); /* the simulated kernel aborts an endless loop */
     status = dsm_read_begin(&self->call, &key.key, &read);
   }
 }

@@ -1,8 +1,8 @@
-/* One cluster as one process sees it, for the C tests: few calls that say what a test means.
+/* A fixture for the C tests: one cluster, as seen by one process, behind a few simple calls.
  *
- * Values are patterns that describe themselves (pattern_holds), so that bytes of two values never
- * pass for one. A fixture remembers its process in the simulated world; with the Linux kernel that
- * is simply this process. What must hold and does not ends the test, with fixture_story in front.
+ * Values are self-describing patterns (pattern_holds), so a mix of two values is always detected.
+ * In the simulated world, a fixture remembers its process. On the Linux kernel, it uses the current
+ * process. A failed check prints fixture_story and ends the test.
  */
 #ifndef DSM_TESTS_FIXTURE_H
 #define DSM_TESTS_FIXTURE_H
@@ -24,7 +24,7 @@ typedef struct fixture_shape {
   uint64_t node_bytes;
 } fixture_shape;
 
-/* What is being tried now, for messages. */
+/* A description of the current case, for messages. */
 extern char fixture_story[256];
 void fixture_require(bool holds, const char *what);
 
@@ -33,7 +33,7 @@ fixture fixture_create(const fixture_shape *shape);
 fixture fixture_attach(const char *name);
 /* Drops the handle; the creator removes the names first. */
 void fixture_close(fixture *self, bool unlink);
-/* Frees what a process held privately that was killed: nothing shared is touched. */
+/* Frees the private memory of a killed process without touching shared memory. */
 void fixture_abandon(fixture *self);
 
 /* Keys are numbers spelled out; the text must live as long as the key. */
@@ -55,18 +55,18 @@ typedef struct item {
   uint64_t bytes, seed; /* a counter's value is in `seed` */
 } item;
 item fixture_get(fixture *self, uint64_t number);
-/* A copy that does not verify is read at another replica, as every caller of the store does it. */
+/* Falls back to another replica if a copy is invalid, as every caller of the store does. */
 item fixture_get_despite(fixture *self, uint64_t number);
 bool item_equal(item left, item right);
 
 /* Every replica of the key's route holds the same header, key and value. */
 void fixture_check_replicas(fixture *self, uint64_t number);
-/* dsm_check finds nothing, and all arenas tile. */
+/* Requires a clean check and valid arenas. */
 void fixture_check_clean(fixture *self);
 /* Pages in use at all nodes, without those that copies keep as spare and those in limbo. */
 uint64_t fixture_used_pages(fixture *self);
 uint64_t fixture_limbo_pages(fixture *self);
-/* Retires whoever is dead. */
+/* Retires all dead participants. */
 void fixture_retire_dead(fixture *self);
 
 /* The pattern of a seed: first word the seed, second the length, the rest mixed from both. */

@@ -1,6 +1,5 @@
-/* Included by a test that kills: what a killed process held privately is freed by nobody, so that
- * the address sanitizer does not look for leaks in it.
- */
+/* Disables the address sanitizer's leak check. Tests that kill processes include this file, because
+ * the private memory of a killed process is never freed. */
 #ifndef DSM_TESTS_LEAKS_IGNORED_H
 #define DSM_TESTS_LEAKS_IGNORED_H
 

@@ -1,4 +1,4 @@
-/* The simulated kernel: segments, their names and their room. */
+/* The simulated kernel: segments, their names and their memory budget. */
 #define _GNU_SOURCE
 #include "os_sim_world.h"
 
@@ -64,7 +64,7 @@ void dsm__sim_release(sim_segment *segment) {
   segment->former[0] = 0;
 }
 
-/* Which of its names it is, or -1. */
+/* The index of this name among the segment's names, or -1. */
 static int name_of(const sim_segment *segment, const char *name) {
   for (int i = 0; i < 2; i++)
     if (segment->used && strcmp(segment->names[i], name) == 0) return i;
@@ -77,7 +77,7 @@ static sim_segment *find(const char *name) {
   return NULL;
 }
 
-/* A slot of that size that nobody uses; its addresses, once reserved, stay. */
+/* Finds an unused slot of that size. Its address range stays reserved. */
 static sim_segment *slot_for(uint64_t bytes) {
   for (unsigned i = 0; i < SIM_SEGMENTS_MAX; i++) {
     sim_segment *segment = &world->segments[i];

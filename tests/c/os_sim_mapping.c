@@ -1,4 +1,4 @@
-/* The simulated kernel has no address ranges to reuse, and no process that waits on a name. */
+/* Stubs for the simulated kernel, which reuses no address ranges and has no named waiters. */
 #include "../../csrc/base/limits.h"
 #include "../../csrc/os/os.h"
 

@@ -1,6 +1,5 @@
-/* The simulated kernel: pictures of the whole world, so that a test tries many endings of one story
- * without telling its beginning again.
- */
+/* The simulated kernel: snapshots of the whole world. They let a test try many endings of one
+ * scenario without repeating its start. */
 #include "os_sim_world.h"
 
 #include <stdlib.h>

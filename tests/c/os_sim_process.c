@@ -32,7 +32,7 @@ void dsm_sim_process_run(uint32_t pid) {
   world->idle_calls = 0;
 }
 
-/* Time passes for who runs, and nobody else gets a turn: without end, it would never get on. */
+/* Advances time for the running process. No other process runs, so an endless wait is a hang. */
 static void idle(uint64_t ns) {
   world->now_ns += ns;
   DSM_ASSERT(++world->idle_calls < SIM_IDLE_CALLS_MAX);
@@ -58,7 +58,7 @@ void dsm_sim_process_freeze(uint32_t pid, bool frozen) {
   world->processes[pid - 1] = frozen ? SIM_FROZEN : SIM_RUNNING;
 }
 
-/* Words of a mutex: magic, pid of the owner or 0, pid of an owner found dead and not dealt with. */
+/* A mutex's words are the magic, the owner's pid or 0, and the pid of an unhandled dead owner. */
 static void check_mutex(const dsm_os_mutex_shm *mutex) {
   DSM_ASSERT(mutex->words[0] == MUTEX_MAGIC);
 }
@@ -97,7 +97,7 @@ void dsm_os_mutex_unlock(dsm_os_mutex_shm *mutex) {
   mutex->words[1] = 0;
 }
 
-/* One thread runs at a time, so nobody else can change the word meanwhile: the wait is spent. */
+/* Only one thread runs at a time, so the word cannot change and the wait uses its full time. */
 void dsm_os_word_wait(const dsm_atomic_u32 *word, uint32_t expected, uint32_t wait_us) {
   if (dsm_load_relaxed_u32(word) != expected) return;
   void (*call)(void *argument) = world->while_waiting;
@@ -255,7 +255,7 @@ void dsm_os_wakeup_socket_clear(int wakeup) {
   (void)wakeup;
 }
 
-/* Members of agreed regions are driven by real processes alone. */
+/* Only real processes drive the members of consensus regions. */
 bool dsm_os_pipe_open(int *reader, int *writer) {
   *reader = *writer = -1;
   return false;

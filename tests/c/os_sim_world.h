@@ -1,6 +1,5 @@
-/* What the files of the simulated kernel share: the world as plain data, so that a picture of it is
- * a copy of this struct, of the pages and of nothing else. Internal to os_sim*.c.
- */
+/* The state that the files of the simulated kernel share. Internal to os_sim*.c. The world is plain
+ * data, so a snapshot is just a copy of this struct and of the pages. */
 #ifndef OS_SIM_WORLD_H
 #define OS_SIM_WORLD_H
 
@@ -12,17 +11,17 @@
 #define SIM_PROCESSES_MAX 64u
 #define SIM_HANDLES_MAX 1024u
 #define SIM_NAME_BYTES 128u
-#define SIM_IDLE_CALLS_MAX 1000000u /* waits and yields of a process in one turn of its */
+#define SIM_IDLE_CALLS_MAX 1000000u /* limit on a process's waits and yields in one turn */
 
 /* A slot keeps its reserved addresses until the world ends, so that pictures stay valid. */
 typedef struct sim_segment {
   uint8_t *base;   /* reserved addresses; NULL: slot never used */
   uint8_t *backed; /* one byte per page: 1 if it may be touched */
   uint64_t bytes;
-  uint64_t high; /* pages from this one on were never backed, and are many */
+  uint64_t high; /* pages from this one on were never backed */
   bool used, truncated;
   char names[2][SIM_NAME_BYTES]; /* empty: none; with both empty it is unlinked */
-  char former[SIM_NAME_BYTES];   /* the one that it lost last */
+  char former[SIM_NAME_BYTES];   /* the most recently removed name */
   uint32_t mapped[SIM_PROCESSES_MAX];
   uint8_t file_locks[SIM_PROCESSES_MAX]; /* dsm_os_lock_mode, of number 0 */
 } sim_segment;
@@ -52,7 +51,7 @@ typedef struct sim_world {
   uint32_t running; /* pid */
   uint64_t now_ns, random_state, idle_calls;
   uint64_t available_bytes, backed_bytes, back_calls, refuse_at;
-  uint64_t calls, fail_from, fail_to;     /* calls that fail for a reason of the caller's own */
+  uint64_t calls, fail_from, fail_to;     /* calls that fail for local reasons */
   uint32_t processors[SIM_PROCESSES_MAX]; /* by pid - 1; 0: the process's own */
   void (*while_waiting)(void *argument);
   void *while_waiting_argument;
@@ -60,7 +59,7 @@ typedef struct sim_world {
 
 extern sim_world dsm__sim_world;
 
-/* Those that are worth a look. */
+/* The number of pages that may be backed. */
 static inline uint64_t dsm__sim_pages(const sim_segment *segment) {
   return segment->high;
 }
@@ -73,7 +72,7 @@ static inline bool dsm__sim_fails(void) {
 
 /* Makes pages of a slot accessible or not; the bytes of those that are not are gone. */
 void dsm__sim_protect(sim_segment *segment, uint64_t page, uint64_t pages, bool backed);
-/* Forgets an unnamed segment that nobody maps. */
+/* Frees an unlinked segment that no process maps. */
 void dsm__sim_release(sim_segment *segment);
 bool dsm__sim_mapped(const sim_segment *segment);
 

@@ -1,4 +1,4 @@
-/* What is damaged, how it is made good, what must hold. */
+/* The corruptions, repairs and postconditions of the repair scenario. */
 #include "repair_story.h"
 
 #include <stdio.h>
@@ -32,7 +32,7 @@ static void zero_stripe_copies(fixture *by) {
     memset(words_of(by, stripe), 0, sizeof(dsm_stripe_copy_shm));
 }
 
-/* A bit of every third object, and of every fourth slot. */
+/* Flips a bit in every third object and every fourth slot. */
 static void flip_objects(fixture *by) {
   for (uint64_t number = 0; number < KEYS; number++) {
     fixture_key key;
@@ -59,9 +59,7 @@ static void unlink_it(fixture *by) {
   dsm_os_segment_unlink(name);
 }
 
-/* Of each part that a node's next process verifies, something: header, arena, copy, copy of a
- * route.
- */
+/* Corrupts each part that a takeover verifies: header, arena, stripe copy and route copy. */
 static void flip_parts(fixture *by) {
   const dsm_space *space = by->call.space;
   dsm_node_shm *header = dsm_space_node(space, 0);
@@ -91,8 +89,7 @@ fixture repair_story_begin(const repair_story *self, const char *cluster, uint32
   return owner;
 }
 
-/* As the coordinator does it, segment by segment. Then the helper goes, if there was one, and
- * stripes go back to where they belong. */
+/* Replaces the segments as the coordinator does. Then removes any temporary node and rebalances. */
 static void replace(fixture *by) {
   dsm_call *call = &by->call;
   bool intact = true;

@@ -1,8 +1,9 @@
-/* Damage to one node's segment, and whoever makes it good, for the crash tests.
+/* A crash test scenario in which one node's segment is corrupted and then repaired.
  *
- * Node 0 is damaged or loses its name; a process repairs it in place, verifies it as the node's
- * next process does, or replaces the segment. Wherever it dies, the next one has every value that a
- * replica has, and comes to the same end: nothing lost, nothing left, as many nodes as before.
+ * The segment of node 0 is corrupted or unlinked. A process repairs it in place, verifies it as the
+ * node's next process would, or replaces it. Wherever that process dies, the next one can read
+ * every value that has a replica. It also reaches the same result: nothing is lost or leaked, and
+ * the number of nodes is unchanged.
  */
 #ifndef DSM_TESTS_REPAIR_STORY_H
 #define DSM_TESTS_REPAIR_STORY_H
@@ -13,8 +14,8 @@
 
 typedef enum repair_way {
   REPAIR_IN_PLACE,
-  REPAIR_TAKEOVER, /* what a node's next process verifies */
-  REPAIR_REPLACE,  /* a new segment, as the coordinator makes one */
+  REPAIR_TAKEOVER, /* verification by a node's next process */
+  REPAIR_REPLACE,  /* a new segment, as the coordinator creates it */
 } repair_way;
 
 typedef struct repair_story {
@@ -30,10 +31,10 @@ extern const unsigned repair_story_count;
 
 /* Creates the cluster, with its keys in it. */
 fixture repair_story_begin(const repair_story *self, const char *cluster, uint32_t replicas);
-/* One round of whoever makes it good. */
+/* Runs one round of the repair. */
 void repair_story_repair(const repair_story *self, fixture *by);
-/* Ends the test unless a survivor, who knows nothing, reads everything at once, and makes
- * everything good. */
+/* Ends the test unless a survivor without private state can read everything immediately and
+ * complete the repair. */
 void repair_story_verify(const repair_story *self, fixture *by);
 
 #endif

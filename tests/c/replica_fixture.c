@@ -1,4 +1,4 @@
-/* Driving a replicated region from a test. */
+/* Implements the replicated region fixture of the C tests. */
 #include "replica_fixture.h"
 
 #include <stdio.h>
@@ -57,7 +57,8 @@ static dsm_status submit(replica_fixture *self, unsigned replica, uint64_t numbe
   fixture_key_make(&home, &key, number);
   record->key = key.key;
   dsm_call call = self->by->call;
-  if (dsm_group_uses_consensus(&self->group)) call.wait_ms = 0; /* nobody would agree meanwhile */
+  /* No member could decide meanwhile. */
+  if (dsm_group_uses_consensus(&self->group)) call.wait_ms = 0;
   dsm_status status = dsm_submit(&call, &self->group, replica, record, result);
   while (status == DSM_RETRY) {
     agree(self);

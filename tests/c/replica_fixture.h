@@ -1,7 +1,6 @@
-/* A replicated region as one process sees it, for the C tests: changes from a seat, and what each
- * seat's copy holds. Values are patterns (fixture.h), so that bytes of two values never pass for
- * one.
- */
+/* A fixture for the C tests: one replicated region, as seen by one process. It submits changes at
+ * any replica and inspects each replica's contents. Values are patterns (fixture.h), so a mix of
+ * two values is always detected. */
 #ifndef DSM_TESTS_REPLICA_FIXTURE_H
 #define DSM_TESTS_REPLICA_FIXTURE_H
 
@@ -15,7 +14,7 @@ typedef struct replica_fixture {
 
 /* Opens or makes the region "feed" of that level, with three seats. */
 replica_fixture replica_open(fixture *by, dsm_level level, uint8_t conflict);
-/* The same, for a region whose members agree; all that they are asked for is agreed on at once. */
+/* Opens or creates a consensus region whose requests are all decided immediately. */
 replica_fixture replica_open_consensus(fixture *by);
 
 /* Changes of a key from a seat; *result is the version, or the sum. */
@@ -27,10 +26,10 @@ dsm_status replica_delete(replica_fixture *self, unsigned replica, uint64_t numb
 dsm_status replica_add(replica_fixture *self, unsigned replica, uint64_t number, int64_t difference,
                        uint64_t *result);
 
-/* What the copy of a seat holds. */
+/* Reads a key from one replica. */
 item replica_get(replica_fixture *self, unsigned replica, uint64_t number);
 
-/* Applies at all seats what can be applied. True if something is left. */
+/* Applies all available records at all replicas. True if some remain. */
 bool replica_follow(replica_fixture *self);
 /* Ends the test unless all copies hold the same under these keys, once everything is applied. */
 void replica_require_equal(replica_fixture *self, uint64_t keys);

@@ -1,4 +1,4 @@
-/* What is done to a replicated region, and what must come of it. */
+/* The operations of the replicated region scenario, and their expected results. */
 #include "replica_story.h"
 
 #include "../../csrc/base/crash.h"
@@ -22,7 +22,8 @@ static void collect(replica_fixture *feed) {
                     "deletions are collected");
 }
 
-/* Of the one copy that has the latest put of it, as when a segment goes. Nobody dies in that. */
+/* Loses the object at the only replica with its latest put, as a lost segment would. No kills
+ * here. */
 static void lose_object(const replica_fixture *feed, unsigned replica, uint64_t number) {
   void (*hook)(const char *) = dsm_crash_hook;
   fixture copy = *feed->by;

@@ -1,8 +1,10 @@
-/* A replicated region's life, for who is killed in it: he adds, puts small and large values,
- * deletes, follows, loses a seat's place or an object and makes the copy up, collects deletions.
+/* A crash test scenario for a replicated region. The victim adds, puts small and large values,
+ * deletes, and follows the logs. It loses a replica's log position or an object, resynchronizes
+ * that replica, and collects tombstones.
  *
- * At the end all copies are equal. What was acknowledged is there, an addition once; what was begun
- * is there or not; and once all keys are deleted and the deletions collected, no page is lost.
+ * At the end, all replicas are equal. Acknowledged changes are present, and each addition is
+ * applied once. An interrupted change is either present or absent. No page is leaked once all keys
+ * are deleted and the tombstones are collected.
  */
 #ifndef DSM_TESTS_REPLICA_STORY_H
 #define DSM_TESTS_REPLICA_STORY_H
@@ -19,7 +21,7 @@ typedef struct replica_kind {
 #define REPLICA_KINDS 5u
 extern const replica_kind replica_kinds[REPLICA_KINDS];
 
-/* What all of them together have begun, and what was acknowledged. */
+/* The operations that all processes together have started, and those that were acknowledged. */
 typedef struct replica_tally {
   uint64_t started, added;
   uint64_t large;   /* seed of the latest acknowledged large value */
@@ -29,7 +31,7 @@ typedef struct replica_tally {
 replica_fixture replica_story_open(fixture *by, const replica_kind *kind);
 /* Works at every seat, beginning with `from`. */
 void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *by, unsigned from);
-/* Ends the test unless all is as it must be. */
+/* Checks the postconditions. */
 void replica_story_verify(const replica_kind *kind, const replica_tally *self, fixture *by);
 
 #endif

@@ -1,4 +1,4 @@
-/* The stories, and how they are judged. The table is longer than a file of ideas would be. */
+/* The table of single-key scenarios, and the checks of their results. */
 #include "story.h"
 
 #include <stdio.h>
@@ -24,7 +24,7 @@ static void must_be(dsm_status status, dsm_status wanted, const char *what) {
   exit(1);
 }
 
-/* Pins key 0, overwrites it while it is pinned, lets the pin go. */
+/* Pins key 0, overwrites it, and releases the pin. */
 static void act_pinned_overwrite(fixture *by) {
   fixture_key key;
   dsm_read read;
@@ -130,7 +130,7 @@ static item present_item(const story *self, fixture *by, const item *also) {
 }
 
 void story_verify(const story *self, fixture *by, const item *also) {
-  /* A read takes no lock and repairs nothing; the next look is after the stripe was taken. */
+  /* A read takes no lock and repairs nothing. The next read follows locking the stripe. */
   item unlocked = present_item(self, by, also);
   fixture_check_replicas(by, 0);
   item present = present_item(self, by, also);

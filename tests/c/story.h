@@ -1,8 +1,7 @@
-/* Stories for the crash tests: what there is before, one change, what there is after.
+/* Single-key scenarios for the crash tests: an initial state, one change, and a final state.
  *
- * The change of a story acts on key 0 (the target); keys 1 … `others` stand beside it in the same
- * stripe and must not be touched by any ending. Whatever instant a process dies at, key 0 is as
- * before or as after, at every replica.
+ * The change applies to key 0. Keys 1 to `others` are in the same stripe and must never change.
+ * Wherever a process dies, key 0 has its old or its new state at every replica.
  */
 #ifndef DSM_TESTS_STORY_H
 #define DSM_TESTS_STORY_H
@@ -23,16 +22,17 @@ typedef struct story {
 extern const story stories[];
 extern const unsigned story_count;
 
-/* The cluster of a story, "ctest-<suffix>": one stripe, three nodes, everything that is before. */
+/* Creates a scenario's cluster "ctest-<suffix>", with one stripe, three nodes and the initial
+ * keys. */
 fixture story_begin(const story *self, uint32_t replicas, const char *cluster);
-/* Puts the keys back to what is before. */
+/* Restores the initial keys. */
 void story_rewind(const story *self, fixture *by);
 /* The change itself. */
 void story_act(const story *self, fixture *by);
-/* The same, for a change that may be refused; only for stories that are one operation. */
+/* Runs a change that may fail. Only for scenarios with a single operation. */
 dsm_status story_try(const story *self, fixture *by);
-/* Ends the test unless key 0 is before, after or (if not absent) `also`, whole and equal at all
- * replicas, the others are untouched, and the stripe can be written. */
+/* Ends the test unless key 0 is `before`, `after` or a non-absent `also`, and is intact and equal
+ * at all replicas. The other keys must be unchanged, and the stripe must be writable. */
 void story_verify(const story *self, fixture *by, const item *also);
 /* Everything is deleted: no page may be in use or in limbo, and check is clean. */
 void story_verify_empty(const story *self, fixture *by);

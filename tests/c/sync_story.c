@@ -1,4 +1,4 @@
-/* The stories of synchronisation objects, one per kind and change. */
+/* The scenarios for synchronization primitives, one per kind and operation. */
 #include "sync_story.h"
 
 #include <string.h>

@@ -1,7 +1,7 @@
-/* Stories of synchronisation objects: what a victim does, and what must hold after its death.
+/* Crash test scenarios for synchronization primitives.
  *
- * In each story a victim acts and dies at some planned point; then somebody reaps it, and who is
- * left judges: nothing is held by the dead, and what the victim did happened or did not.
+ * In each scenario, a victim acts and dies at a crash point, and another process reaps it. A
+ * survivor then checks that the dead process holds nothing and that its operation was atomic.
  */
 #ifndef DSM_TESTS_SYNC_STORY_H
 #define DSM_TESTS_SYNC_STORY_H
@@ -15,7 +15,7 @@
 typedef struct sync_world {
   fixture owner, victim, first, second;
   uint32_t owner_pid, victim_pid, first_pid, second_pid;
-  dsm_sync sync;   /* as every process sees it: mappings have one address here */
+  dsm_sync sync;   /* valid in every process, because all map at the same address */
   uint32_t number; /* an entry or a generation that the story remembers */
   dsm_sync_item open_items[110];
 } sync_world;
@@ -24,14 +24,14 @@ typedef struct sync_story {
   const char *name;
   dsm_sync_kind kind;
   uint64_t settings[2];
-  void (*prepare)(sync_world *); /* by whomever; may be NULL */
+  void (*prepare)(sync_world *); /* run by any process; may be NULL */
   void (*act)(sync_world *);     /* the victim */
   /* By a survivor, once the victim is reaped. `last` is the name of the point it died at, or NULL
    * if it lived to the end of its act and died then. */
   void (*verify_outcome)(sync_world *, fixture *by, const char *last);
 } sync_story;
 
-/* How a story lets another process act: by the simulated kernel, or not at all. */
+/* Switches to another simulated process. It does nothing on the real kernel. */
 extern void (*sync_story_run_as)(uint32_t pid);
 extern const sync_story sync_stories[];
 extern const unsigned sync_story_count;

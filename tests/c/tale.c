@@ -1,4 +1,4 @@
-/* The tales, and how they are judged. */
+/* The table of transaction scenarios, and the checks of their results. */
 #include "tale.h"
 
 #include <stdio.h>

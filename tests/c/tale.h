@@ -1,6 +1,6 @@
-/* Tales for the tests of transactions: what six keys hold before, and what after one transaction.
+/* Transaction scenarios: the values of six keys before and after one transaction.
  *
- * Whatever instant the process that commits dies at, all keys are as before or all as after.
+ * Wherever the committing process dies, all keys have their old values or all have their new ones.
  */
 #ifndef DSM_TESTS_TALE_H
 #define DSM_TESTS_TALE_H
@@ -14,13 +14,13 @@
 typedef struct tale {
   const char *name;
   item before[TALE_KEYS], after[TALE_KEYS];
-  uint64_t others; /* keys beside, never touched */
+  uint64_t others; /* other keys, which never change */
 } tale;
 
 extern const tale tales[];
 extern const unsigned tale_count;
 
-/* What a transaction works with; static, since a death jumps out of it. */
+/* A transaction's buffers. They are static, because a simulated kill jumps out of it. */
 typedef struct workspace {
   fixture_key keys[TALE_KEYS];
   dsm_access accesses[TALE_KEYS];
@@ -36,10 +36,10 @@ void tale_access(fixture *by, workspace *work, uint32_t at, item wanted);
 /* Brings all keys to the wanted items, in one transaction. */
 dsm_status tale_bring(fixture *by, workspace *work, const item *wanted);
 bool tale_holds(fixture *by, const item *wanted);
-/* Puts the keys beside, and all keys to what is before. */
+/* Puts the other keys, and sets all keys to their initial values. */
 void tale_begin(const tale *self, fixture *by, workspace *work);
-/* Ends the test unless all keys are as before or all as after, equal at all replicas, nothing else
- * is touched, and the stripes can be committed to. */
+/* Ends the test unless all keys are old or all are new, and equal at all replicas. Other keys must
+ * be unchanged, and the stripes must accept commits. */
 void tale_verify(const tale *self, fixture *by, workspace *work);
 /* Everything is deleted: no page may be in use or in limbo, and check is clean. */
 void tale_verify_empty(const tale *self, fixture *by);

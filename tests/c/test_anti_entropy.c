@@ -1,7 +1,6 @@
-/* Anti-entropy end to end: digests of random replicas, an exchange over a link that drops, repeats
- * and delays, the repair set of what it found; afterwards the replicas are equal, and nothing was
- * sent that they had in common.
- */
+/* Tests anti-entropy end to end. Random replicas exchange digests over a link that drops,
+ * duplicates and delays messages, and then apply the repair set. Afterward the replicas must be
+ * equal, and no entry that they had in common may have been sent. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -71,7 +70,7 @@ static void test_digests_forget_their_history(void) {
   CHECK(dsm_digest_tree_valid(&one.tree));
   size_t bytes = dsm_digest_tree_words(DEPTH) * sizeof *one.words;
   CHECK(memcmp(one.words, other.words, bytes) == 0);
-  /* The same item twice is another content, which an exclusive or would not see. */
+  /* Adding an item twice changes the digest, which XOR would not detect. */
   uint64_t before = one.tree.digests[0];
   dsm_digest_tree_add(&one.tree, key_hashes[0], 12345);
   dsm_digest_tree_add(&one.tree, key_hashes[0], 12345);

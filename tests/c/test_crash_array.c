@@ -1,6 +1,5 @@
-/* Arrays under SIGKILL, for real: a process is killed at every planned crash point of making,
- * writing, publishing, restoring, replacing and removing an array, and the parent goes on.
- */
+/* Kills a real process with SIGKILL at every crash point of creating, writing, publishing,
+ * restoring, replacing and removing an array. The parent then continues. */
 #define _GNU_SOURCE
 #include <unistd.h>
 

@@ -1,6 +1,5 @@
-/* Arrays that lose files while SIGKILL ends, for real, who repairs them, and who writes
- * them: the parent goes on, every acknowledged block is there, and no file is left.
- */
+/* Kills real processes with SIGKILL while they repair or write arrays that have lost files. The
+ * parent then continues. Every acknowledged block must be present, and no file may be leaked. */
 #define _GNU_SOURCE
 #include <stdio.h>
 #include <string.h>
@@ -71,7 +70,7 @@ static bool try_death(trial *self, unsigned at) {
   fixture_retire_dead(&owner);
   repair(self, &owner);
   uint64_t value = array_repair_story_shown(&owner);
-  bool torn = wrote && !self->undo && value == 0; /* accept() is for its user */
+  bool torn = wrote && !self->undo && value == 0; /* the user would call accept() */
   fixture_require(value == STORY_BEFORE || (wrote && value == AFTER) || torn,
                   "nothing is lost that was acknowledged");
   if (!torn) {

@@ -1,7 +1,6 @@
-/* A rebalance under SIGKILL, for real: who adds a node and removes another one is killed at its
- * planned crash points, so is every other time the one who goes on, and the parent comes to the end
- * that balance_story.h says.
- */
+/* Kills a real process with SIGKILL at each crash point while it adds one node and removes another.
+ * In every second run, its successor is killed too. The parent must reach the result that
+ * balance_story.h describes. */
 #define _GNU_SOURCE
 #include <stdio.h>
 #include <string.h>

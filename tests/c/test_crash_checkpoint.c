@@ -1,6 +1,5 @@
-/* Checkpoints under SIGKILL, for real: who takes one, and who writes beside it, killed at their
- * planned crash points while the other one is at work in a process of its own.
- */
+/* Kills a checkpointing process and a concurrent writer with SIGKILL at their crash points. Each is
+ * killed while the other runs in a separate process. */
 #define _GNU_SOURCE
 #include <stdio.h>
 #include <unistd.h>
@@ -26,8 +25,8 @@ static void write_all(void *context, fixture *self) {
   for (uint32_t step = 1; step < STEPS; step++) checkpoint_story_change(self, step);
 }
 
-/* The parent writes meanwhile; after every other death another one begins, who finds what the first
- * has left, and is killed as well. */
+/* The parent writes meanwhile. After every second kill, another checkpointer starts from the first
+ * one's remains and is killed too. */
 static bool try_taker(fixture *by, unsigned at) {
   snprintf(fixture_story, sizeof fixture_story, "replication %u, taker killed at point %u",
            by->replicas, at);
@@ -57,7 +56,7 @@ static bool try_writer(fixture *by, unsigned at) {
   cut_open(&taken, by);
   cut_step(&taken, by);
   pid_t child = crash_child_start(at, cluster_name, write_all, NULL);
-  if (at % 2) crash_child_dies(child); /* else they are at work at once */
+  if (at % 2) crash_child_dies(child); /* otherwise both run concurrently */
   while (!taken.done) cut_step(&taken, by);
   bool killed = crash_child_killed(child);
   crash_child_describe(0);

@@ -1,7 +1,8 @@
-/* Killed with SIGKILL, for real: at every planned crash point of every story, and at random
- * instants of a busy loop. The parent is the survivor. It reads and writes the same stripe at once,
- * not even waiting for the child's end, and the time from the kill to its finished write is
- * measured.
+/* Kills a real process with SIGKILL at every crash point of every scenario, and at random times in
+ * a busy loop.
+ *
+ * The parent survives. It reads and writes the same stripe immediately, without waiting for the
+ * child to exit. The test measures the time from the kill to the completed write.
  */
 #define _GNU_SOURCE
 #include <sched.h>
@@ -16,7 +17,7 @@
 #include "leaks_ignored.h"
 #include "story.h"
 
-#define SURVIVE_NS_MAX 10000000000u /* a bound against hanging; the figures are printed */
+#define SURVIVE_NS_MAX 10000000000u /* a hang guard; the measurements are printed */
 #define DEATHS_MAX 20000u
 #define BUSY_KEYS 6u
 
@@ -84,8 +85,8 @@ static void create(void *context, fixture *self) {
                   "create");
 }
 
-/* A cluster's creator is killed at each point: nobody sees half a cluster, and the name can be used
- * by who makes another one. */
+/* Kills a cluster's creator at each point. No process may see a partial cluster, and the name must
+ * be reusable. */
 static void try_creation(void) {
   fixture_shape shape = {cluster_name, 2, 2, 4, 2ull << 20};
   bool killed = true, intact = false;
@@ -105,8 +106,7 @@ static void try_creation(void) {
   }
 }
 
-/* Operations without end: key k holds the seed of the last one that was done, or of the one begun.
- */
+/* Runs operations forever. Key k holds the seed of the last completed or the last started one. */
 static void busy_loop(void *context, fixture *self) {
   uint64_t random = *(const uint64_t *)context;
   dsm_store_release_u64(&shared->started, 1);

@@ -1,8 +1,7 @@
-/* Recovery under SIGKILL, for real: a process that repairs a damaged segment, verifies it as the
- * next process of its node would, or puts another one in its place, is killed at its planned crash
- * points; every other time a second process goes on and is killed as well, at a point of its own.
- * The parent makes everything good in the end: no value is lost, nothing is left behind.
- */
+/* Kills a real process with SIGKILL at each crash point while it repairs a corrupt segment,
+ * verifies it as the node's next process would, or replaces it. In every second run, a successor
+ * continues and is killed too. The parent completes the repair. No value may be lost and nothing
+ * leaked. */
 #define _GNU_SOURCE
 #include <stdio.h>
 #include <string.h>
@@ -16,7 +15,7 @@
 static char cluster_name[32];
 static unsigned deaths, second_deaths;
 
-/* The damage is done by who then finds it. */
+/* The process that later finds the corruption also causes it. */
 static void act(void *context, fixture *self) {
   const repair_story *story = context;
   story->corruption(self);
@@ -45,7 +44,7 @@ static bool try_death(const repair_story *story, uint32_t replicas, unsigned at)
   return killed;
 }
 
-/* The points around the making of a node for the time being are few. */
+/* Only a few crash points surround the creation of a temporary node. */
 static void try_story(const repair_story *story, uint32_t replicas) {
   for (unsigned at = 1; try_death(story, replicas, at);)
     at += rounds_all() ? 1 : story->nodes == 1 && at < 80 ? 3 : 23;

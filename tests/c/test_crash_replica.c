@@ -1,6 +1,5 @@
-/* Who changes a replicated region is killed with SIGKILL, for real, at every planned crash point
- * (replica_story.h). Every other time the parent works on at once, not waiting for the child's end.
- */
+/* Kills a writer of a replicated region with SIGKILL at every crash point (replica_story.h). In
+ * every second run, the parent continues without waiting for the child to exit. */
 #define _GNU_SOURCE
 #include <sys/mman.h>
 #include <unistd.h>
@@ -26,7 +25,7 @@ static bool try_death(const replica_kind *kind, unsigned at) {
   pid_t child = crash_child_start(at, cluster_name, act, (void *)kind);
   crash_child_dies(child);
   crash_child_describe(0);
-  /* The fixture's requests to an agreed region wait for no lock, not for a dying one's either. */
+  /* The fixture's requests to a consensus region wait for no lock, not even a dying process's. */
   if (at % 2 && !kind->uses_consensus) replica_story_work(kind, tally, &owner, 1);
   bool killed = crash_child_killed(child);
   replica_story_verify(kind, tally, &owner);

@@ -1,8 +1,8 @@
-/* Synchronisation objects whose users are really killed at every planned point.
+/* Runs the scenarios of sync_story.c on the Linux kernel, with a SIGKILL at every crash point.
  *
- * The stories of sync_story.c on the Linux kernel: a child attaches, prepares, and dies by SIGKILL
- * at its n-th point, whose name it leaves behind; the parent reaps it by the registry, or as a
- * waiter does, and judges. What a story lets the owner do is done by the child in its name.
+ * A child attaches, prepares, and dies at its n-th point, whose name it records. The parent reaps
+ * it through the registry or as a waiter would, and checks the result. The child also performs the
+ * steps that a scenario assigns to the owner, on the owner's behalf.
  */
 #define _GNU_SOURCE
 #include <signal.h>

@@ -1,6 +1,5 @@
-/* Transactions killed with SIGKILL, for real, at every planned crash point. The parent commits to
- * the same stripes at once, not even waiting for the child's end.
- */
+/* Kills a committing process with SIGKILL at every crash point. The parent commits to the same
+ * stripes immediately, without waiting for the child to exit. */
 #define _GNU_SOURCE
 #include <unistd.h>
 

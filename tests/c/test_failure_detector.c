@@ -1,5 +1,5 @@
-/* The failure detector: extremes that the Python tables do not reach, and that its states only ever
- * take the steps that its header allows, over random beats, checks and forgiveness.
+/* Tests the failure detector with extreme values that the Python tests do not reach. Random
+ * heartbeats, checks and forgiveness must cause only the transitions that its header allows.
  *
  * Build with csrc/proto/failure_detector.c, csrc/base/{check,status}.c and -lm.
  */
@@ -58,7 +58,8 @@ static void window_takes_any_interval(void) {
   DSM_ASSERT(dsm_phi_window_mean(&window) == 0 && dsm_phi_window_variance(&window) == 0);
   for (int i = 0; i < 3 * DSM_PHI_SAMPLES_MAX; i++) dsm_phi_window_add(&window, UINT64_MAX);
   DSM_ASSERT(dsm_phi_window_mean(&window) == (double)UINT32_MAX);
-  DSM_ASSERT(dsm_phi_window_variance(&window) == 0); /* exact, where floating sums would drift */
+  /* Exact, whereas floating-point sums would drift. */
+  DSM_ASSERT(dsm_phi_window_variance(&window) == 0);
 }
 
 static void states_take_allowed_steps_only(const dsm_detector_options *options) {

@@ -1,7 +1,5 @@
-/* XXH3-64 against the published vectors: the sanity buffer of xxHash 0.8 (xsum_sanity_check), every
- * length class, seed 0 and its second seed; then alignment, and the pages next to the input, which
- * must not be read.
- */
+/* Tests XXH3-64 against the published vectors of xxHash 0.8 (xsum_sanity_check), for every length
+ * class and both seeds. Also tests unaligned input, and that adjacent pages are not read. */
 #include <string.h>
 #include <sys/mman.h>
 #include <unistd.h>

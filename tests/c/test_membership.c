@@ -1,6 +1,6 @@
-/* Membership: a cluster of 1,000 nodes in one process, without a simulator. Everybody learns of
- * everybody from three seeds, of a death, and nobody else is buried though messages are lost; and
- * each member is probed once per round.
+/* Tests membership with 1,000 nodes in one process, without a simulator. Starting from three seeds,
+ * all nodes must discover each other and learn of a death. No live node may be declared dead
+ * despite lost messages, and each member is probed once per round.
  *
  * Build with csrc/proto/{membership,membership_probe,failure_detector}.c,
  * csrc/base/{check,status}.c and -lm.
@@ -41,7 +41,7 @@ static void absorb(const dsm_membership_outputs *outputs) {
     if (outputs->changes[i].state == DSM_MEMBER_DEAD) deaths[outputs->changes[i].node]++;
 }
 
-/* One tick of all, in which every message that is answered at once arrives. */
+/* Ticks all nodes once, and delivers all immediate replies. */
 static void turn(uint64_t now_us) {
   dsm_membership_outputs outputs;
   for (uint32_t node = 0; node < count; node++) {
@@ -113,7 +113,7 @@ static void cluster_of(uint32_t wanted) {
     turn(now_us += 250);
     DSM_ASSERT(turns < 400);
   }
-  /* Loss of one message in a hundred must not cost anybody else its life. */
+  /* A message loss of 1% must not cause any other node to be declared dead. */
   for (uint32_t node = 0; node < wanted; node++) DSM_ASSERT(node == down || deaths[node] == 0);
   printf("membership: %u nodes know each other after %u ticks, a death after %u; "
          "%.1f messages per node and interval\n",

@@ -1,9 +1,9 @@
-/* Paxos: the acceptor and the one-round path by hand, then random walks of a register over a
- * network that loses, repeats and reorders, with acceptors that crash before what they promised is
- * durable.
+/* Tests Paxos. Fixed cases cover the acceptor and the one-round path. Random walks then run a
+ * register over a network that drops, duplicates and reorders messages, with acceptors that crash
+ * before their promises are durable.
  *
- * Build with csrc/proto/{paxos,caspaxos,quorum}.c and csrc/base/{check,status}.c. Exit status 0, or
- * an abort that names the line and the seed.
+ * Build with csrc/proto/{paxos,caspaxos,quorum}.c and csrc/base/{check,status}.c. A failure aborts
+ * and prints the line and the seed.
  */
 #include "../../csrc/base/check.h"
 #include "../../csrc/proto/caspaxos.h"
@@ -144,7 +144,8 @@ static void complete(uint32_t proposer) {
     DSM_ASSERT(dsm_register_change(reg, &walk.identities[proposer], &value, walk.now_us, fresh()) ==
                DSM_OK);
   } else if (out.outcome == DSM_CHANGE_DONE) {
-    /* Linearizable: above whatever was told before this change began, and told once only. */
+    /* Linearizable: the result exceeds all those reported before this change started, and is
+     * unique. */
     uint64_t count = count_in(&reg->round.value);
     DSM_ASSERT(count > walk.at_begin[proposer]);
     if (count > walk.highest) walk.highest = count;

@@ -1,6 +1,5 @@
-/* Placement: even shares, few moves, every list valid, whatever comes and goes; against the plain
- * sums that a share is.
- */
+/* Tests placement as nodes join and leave. Shares must be even and match a direct calculation,
+ * moves must be few, and every node list must be valid. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -36,7 +35,7 @@ static bool has(const dsm_placement_list *list, uint32_t copies, uint32_t node) 
   return false;
 }
 
-/* Copies that are made: nodes in a list that were not in it before. */
+/* Counts the new replicas: nodes in a list that were not in it before. */
 static uint64_t copies_created(uint32_t stripes, uint32_t copies) {
   uint64_t created = 0;
   for (uint32_t stripe = 0; stripe < stripes; stripe++)
@@ -124,7 +123,7 @@ static void weights_count(void) {
   uint64_t moves = copies_created(1024, 1);
   CHECK(moves >= 255 && moves <= 258);
   check_even(1024, 1, 1);
-  /* More than a copy of every stripe nobody can have. */
+  /* No node can have more than one replica of every stripe. */
   weights[3] = 60000;
   plan(1024, 2, 160);
   check_lists(1024, 2);

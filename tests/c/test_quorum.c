@@ -1,6 +1,5 @@
-/* The quorum against the test data of etcd's Raft (quorum/testdata: majority_commit,
- * majority_vote), and against the definition counted out for random quorums.
- */
+/* Tests quorums against the test data of etcd's Raft (quorum/testdata: majority_commit,
+ * majority_vote), and random quorums against a direct count. */
 #include <string.h>
 
 #include "../../csrc/proto/quorum.h"
@@ -131,7 +130,7 @@ static void test_random_quorums_follow_the_definition(void) {
     CHECK_EQUAL(dsm_quorum_vote(voters, yes, no), won        ? DSM_VOTE_WON
                                                   : possible ? DSM_VOTE_PENDING
                                                              : DSM_VOTE_LOST);
-    /* Two majorities always meet. */
+    /* Two majorities always intersect. */
     if (won) CHECK(!dsm_quorum_reached(voters, ~yes));
   }
 }

@@ -1,7 +1,6 @@
-/* Three Raft cores in one process, with messages passed by hand: agreement under loss, duplication
- * and restarts, and damaged messages that must end in DSM_CORRUPT or in nothing, never in a crash.
- * Runs as it is under the sanitizers.
- */
+/* Tests three Raft cores in one process, with the test delivering the messages. They must agree
+ * despite loss, duplication and restarts. A corrupt message must return DSM_CORRUPT or be ignored,
+ * and must never cause a crash. The test runs unchanged under the sanitizers. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -19,7 +18,7 @@ typedef struct envelope {
   dsm_raft_message message;
   dsm_raft_entry entries[ENTRIES];
   uint8_t payloads[ENTRIES][PAYLOAD];
-  struct machine machine; /* travels with the snapshot */
+  struct machine machine; /* sent with the snapshot */
 } envelope;
 
 static uint64_t random_state = 0x2545f4914f6cdd1du;
@@ -56,7 +55,7 @@ static dsm_raft_config config_of(uint8_t node) {
   };
 }
 
-/* A letter owns copies of all that its message points to. */
+/* The result owns copies of all data that the message points to. */
 static envelope *copy_message(dsm_raft *from, const dsm_raft_message *message) {
   envelope *created = calloc(1, sizeof *created);
   created->message = *message;
@@ -180,8 +179,8 @@ static void nodes_agree_under_loss_and_duplication(void) {
   CHECK(machines[0].count >= COMMANDS);
 }
 
-/* Any bytes in the fields of a message: a status comes back, and the structures stay whole unless
- * the message could pass for a real one of a newer leader. */
+/* Arbitrary message fields must produce a status. The structures stay valid unless the message
+ * could pass for a real one from a newer leader. */
 static void corrupt_messages_are_survived(void) {
   for (uint32_t i = 0; i < 200000; i++) {
     dsm_raft_entry entries[4];

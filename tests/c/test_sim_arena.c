@@ -1,8 +1,9 @@
-/* The arena against a naive twin: an array that says, for each page, who has it.
+/* Tests the arena against a naive model: an array with the owner of each page.
  *
- * Random takes and gives in mixed sizes; after each step the run handed out is free in the twin and
- * backed (it is touched), and from time to time the page map, walked by dsm_arena_valid, is the
- * twin's. When all is given back one free run and one without memory are left.
+ * The test allocates and frees runs of mixed sizes at random. Each allocated run must be free in
+ * the model and backed, which is checked by touching it. The page map, as walked by
+ * dsm_arena_valid, is periodically compared with the model. After everything is freed, one free run
+ * and one unbacked run must remain.
  */
 #include <stdlib.h>
 #include <string.h>
@@ -70,7 +71,7 @@ static void give(unsigned holder) {
   CHECK_EQUAL(dsm_arena_give(&self.call, NODE, holder / WORDS, holder_word(holder)), DSM_OK);
   CHECK_EQUAL(holder_page(holder), 0);
   held[holder] = 0;
-  /* Whoever kept the number of the page is not told that the run is still in use. */
+  /* A stale page number must not find a run in use. */
   dsm_run run;
   CHECK(dsm_arena_read_run(&self.call, NODE, page, &run) != DSM_OK || run.kind < DSM_RUN_SLAB ||
         run.kind > DSM_RUN_COLD);
@@ -141,7 +142,8 @@ static void test_random(uint64_t random, unsigned steps, unsigned holders) {
   compare_all();
   for (unsigned holder = 0; holder < HOLDERS; holder++)
     if (held[holder]) give(holder);
-  /* What the full store has given back lies between what it has kept; all of it is one again. */
+  /* The freed runs of the full store are interleaved with the retained ones, and must merge
+   * again. */
   CHECK_EQUAL(compare_all().used, 0);
   CHECK_EQUAL(dsm__arena_lock(&self.call, NODE), DSM_OK);
   dsm_backing_release_free(&self.call, NODE);
@@ -167,7 +169,7 @@ static void test_to_the_last_page(void) {
   CHECK_EQUAL(compare_all().free_runs, 1);
 }
 
-/* A run goes back only to whom it belongs. */
+/* Only a run's owner can free it. */
 static void test_strangers_are_refused(void) {
   CHECK_EQUAL(take(0, 3), DSM_OK);
   uint64_t page = holder_page(0);
@@ -176,7 +178,7 @@ static void test_strangers_are_refused(void) {
   dsm_store_relaxed_u64(other, dsm_seal(page, dsm_space_locator(self.call.space, NODE + 1, other)));
   CHECK_EQUAL(dsm_arena_give(&self.call, NODE, 1, other), DSM_CORRUPT);
   dsm_store_relaxed_u64(other, before);
-  /* In the middle of a run, and on free pages, there is nothing to give. */
+  /* A page inside a run, or a free page, cannot be freed. */
   dsm_store_relaxed_u64(other,
                         dsm_seal(page + 2, dsm_space_locator(self.call.space, NODE + 1, other)));
   CHECK_EQUAL(dsm_arena_give(&self.call, NODE, 1, other), DSM_CORRUPT);

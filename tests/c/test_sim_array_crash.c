@@ -1,7 +1,6 @@
-/* Arrays in the simulated system: a process is killed at every planned crash point of making,
- * writing, publishing, restoring, replacing and removing one, then a survivor goes on; and the
- * survivor is killed at points of its recovery, then a second one goes on.
- */
+/* Kills a simulated process at every crash point of creating, writing, publishing, restoring,
+ * replacing and removing an array. A survivor continues. The survivor is also killed during its
+ * recovery, and a second one continues. */
 #include "os_sim.h"
 #include "array_story.h"
 #include "check_main.h"

@@ -1,7 +1,6 @@
-/* Arrays that lose files, in the simulated system: what is lost is repaired, the repairer is killed
- * at each of its planned crash points, and a survivor that knows nothing goes on. And a writer is
- * killed at each point of its block before a file is lost: its block is there whole or not at all.
- */
+/* Tests the repair of arrays that lose files, in the simulated system. The repairer is killed at
+ * each crash point, and a survivor without private state continues. A writer is also killed at each
+ * point of its block before a file is lost, and that block must be complete or absent. */
 #include <stdio.h>
 #include <string.h>
 
@@ -18,8 +17,8 @@
 #define RESCUE 33u
 
 typedef enum hurt {
-  HURT_UNLINKED, /* … while somebody has it open */
-  HURT_GONE,     /* … and nobody has */
+  HURT_UNLINKED, /* while a process has it open */
+  HURT_GONE,     /* and no process has it open */
   HURT_CUT,
   HURT_ZEROED,
   HURT_HEADER,
@@ -85,7 +84,7 @@ static void verify_outcome(trial *self, fixture *by, uint64_t expected, bool oth
   fixture_require(value == expected || (other && value == AFTER) || (torn && value == 0),
                   "nothing is lost that was acknowledged");
   fixture_retire_dead(by);
-  if (torn && array_repair_story_shown(by) == 0) return; /* accept() is for its user */
+  if (torn && array_repair_story_shown(by) == 0) return; /* the user would call accept() */
   array_repair_story_write(by, RESCUE);
   fixture_require(array_repair_story_shown(by) == RESCUE, "the survivor's block is there");
   array_repair_story_require_sound(by);
@@ -174,7 +173,7 @@ static void try_trial(trial *self) {
   dsm_sim_stop();
 }
 
-/* A zeroed entry is damage, not the absence of its array. */
+/* A zeroed entry is corruption, not an absent array. */
 static void try_directory(void) {
   dsm_sim_start(3);
   fixture_shape shape = {CLUSTER, NODES, 3, 2, 1ull << 20};

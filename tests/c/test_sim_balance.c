@@ -1,4 +1,5 @@
-/* A rebalance beside a writer who has the stripe whenever he can, in the simulated system. */
+/* Tests a rebalance against a writer that locks the stripe at every chance, in the simulated
+ * system. */
 #include "../../csrc/node/balance.h"
 #include "../../csrc/node/node_lifecycle.h"
 #include "../../csrc/object/stripe_lock.h"

@@ -1,6 +1,5 @@
-/* A rebalance killed at planned crash points, in the simulated system (balance_story.h). The
- * survivor is killed as well, at points of its own, and a second one goes on.
- */
+/* Kills a rebalance at its crash points in the simulated system (balance_story.h). The survivor is
+ * also killed at its own points, and a second one continues. */
 #include <stdio.h>
 
 #include "os_sim.h"

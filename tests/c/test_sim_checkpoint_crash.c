@@ -1,11 +1,11 @@
-/* Checkpoints under deaths, in the simulated system: who takes one and who writes beside it, killed
- * at every planned crash point.
+/* Kills a checkpointing process and a concurrent writer at every crash point, in the simulated
+ * system.
  *
- * A checkpoint goes on step by step; between the steps another process overwrites, deletes, adds,
- * commits and moves stripes, so that objects of every size are replaced before, while and after it
- * is scanned. If the writer dies, the checkpoint goes on and holds its snapshot point exactly.
- * If who takes it dies, writers go on, and the next one takes what there is then. In the end
- * nothing is kept: no saved memory, no pin, no run in limbo, no page.
+ * The checkpoint runs step by step. Between the steps, another process overwrites, deletes, adds,
+ * commits and moves stripes, so objects of every size are replaced before, during and after the
+ * scan. If the writer dies, the checkpoint continues and matches its snapshot point exactly. If the
+ * checkpointing process dies, writers continue, and the next checkpoint captures the current data.
+ * At the end, no saved object, pin, limbo run or page remains allocated.
  */
 #include <stdio.h>
 
@@ -28,11 +28,11 @@ typedef struct trial {
   uint32_t step;
 } trial;
 
-/* Static, since deaths jump out of what uses them. */
+/* Static, because a simulated kill jumps out of the code that uses them. */
 static cut_taker taken;
 static unsigned taker_deaths, writer_deaths;
 
-/* A checkpoint from where it stands to its end, with changes between its steps. */
+/* Continues a checkpoint to its end, with changes between its steps. */
 static void go_on(void *context) {
   trial *self = context;
   if (self->step == 0) {
@@ -64,7 +64,7 @@ static void after_death(trial *self, unsigned at) {
     writer_deaths++;
     dsm_sim_process_run(self->taker_pid);
     if (at % 2) fixture_retire_dead(&self->taker);
-    self->step = STEPS; /* nobody writes any more */
+    self->step = STEPS; /* no more writes */
     go_on(self);
     checkpoint_story_require_same(taken.sink.items, self->expected,
                                   "the checkpoint is the instant of its cut");
@@ -76,7 +76,7 @@ static void after_death(trial *self, unsigned at) {
   verify_outcome(self, at % 3 == 0);
 }
 
-/* Who takes a checkpoint and who writes beside it, one of them to its n-th point. */
+/* Runs a checkpointer and a concurrent writer, and kills one of them at its n-th point. */
 static bool try_death(void *context, unsigned at) {
   trial *self = context;
   self->step = self->dead = 0;
@@ -114,7 +114,8 @@ static void try_deaths(uint32_t replicas) {
   dsm_sim_stop();
 }
 
-/* What a bit was flipped in at the primary is taken from a backup; without one it is damage. */
+/* An object with a flipped bit at the primary is taken from a backup. Without one, the scan
+ * fails. */
 static void try_corruption(uint32_t replicas) {
   dsm_sim_start(9);
   fixture_shape shape = {CLUSTER, CUT_NODES, replicas, 1, 4u << 20};
@@ -157,7 +158,7 @@ static void try_corruption(uint32_t replicas) {
   dsm_sim_stop();
 }
 
-/* A writer that has no room to save goes on; the checkpoint is told. */
+/* A writer without space for a pre-image continues, and the checkpoint is invalidated. */
 static void try_full(void) {
   dsm_sim_start(3);
   fixture_shape shape = {CLUSTER, CUT_NODES, 2, 1, 4u << 20};

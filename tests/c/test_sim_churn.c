@@ -1,7 +1,5 @@
-/* Churn: a hundred times the capacity in mixed sizes, with pins held, participants dying and
- * replication 2, at steady memory: what the first half asked of the kernel is enough for the
- * second.
- */
+/* Writes a hundred times the store's capacity in mixed sizes, with held pins, dying participants
+ * and two replicas. Memory use must be steady: the second half may need no more than the first. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -66,7 +64,7 @@ static void victim_puts(void *context) {
   fixture_put(&victim, victim_key, victim_seed, victim_bytes);
 }
 
-/* Somebody attaches, pins a value, and dies in the middle of a put. */
+/* A process attaches, pins a value, and dies in the middle of a put. */
 static void lose_a_process(uint64_t *random) {
   uint32_t own = dsm_sim_process_pid(), pid = dsm_sim_process_new();
   fixture_key name;

@@ -1,6 +1,6 @@
-/* Silence, and what the coordinator does about it, in the simulated system: beats come, stop and
- * come back; observers are late themselves; coordinators die at every crash point and followed.
- */
+/* Tests how the coordinator handles unresponsive nodes, in the simulated system. Heartbeats stop
+ * and resume, observers are themselves delayed, and coordinators die at every crash point and are
+ * succeeded. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -92,7 +92,8 @@ static void inspect(member *self) {
   dsm_liveness_evaluate(self->peers, &self->cluster->space, dsm_os_monotonic_ns());
 }
 
-/* One heartbeat of time: the nodes named by the mask beat, those of the other one look. */
+/* Advances one heartbeat interval. Nodes in the first mask send, and those in the second
+ * evaluate. */
 static void round_of(scene *self, unsigned beating, unsigned looking) {
   dsm_sim_clock_advance(HEARTBEAT_MS * 1000000ull);
   for (int node = 0; node < NODES; node++)
@@ -141,7 +142,7 @@ static void test_silence_is_evaluated_in_steps(void) {
   dsm_sim_stop();
 }
 
-/* Everybody was away, as in a suspend: the first to look has nothing to say of the others. */
+/* All processes were suspended. The first to resume must not suspect the others. */
 static void test_own_absence_is_forgiven(void) {
   scene self;
   begin(&self, 2);
@@ -157,8 +158,8 @@ static void test_own_absence_is_forgiven(void) {
   dsm_sim_stop();
 }
 
-/* A node owes beats from its joining on, whether its service thread has begun or not; an owner, who
- * starts its thread when all nodes are there, from its first one on. */
+/* A node must send heartbeats from its join on, even before its service thread has started. An
+ * owner starts its thread when all nodes are up, and is evaluated from its first heartbeat on. */
 static void test_when_heartbeats_become_due(void) {
   scene self;
   begin(&self, 3);
@@ -241,8 +242,8 @@ static uint32_t newest(void) {
   return probe - 1;
 }
 
-/* SIGKILL has reached node 2, whose memory is still being freed: all know, and nobody succeeds it
- * before it has ended. A service thread that was stopped in good order accuses nobody. */
+/* Node 2 got SIGKILL, but its memory is still being freed. All nodes know, and none replaces it
+ * before it has exited. A service thread that stops normally is not reported as a death. */
 static void test_the_start_of_an_exit_is_reported(void) {
   for (int orderly = 0; orderly < 2; orderly++) {
     scene self;
@@ -267,8 +268,8 @@ static void test_the_start_of_an_exit_is_reported(void) {
   }
 }
 
-/* Node 2 is dead. Coordinator 0 dies at each step of starting its successor; node 1 starts one as
- * well. Whoever of the two comes first is the node; the other is refused. */
+/* Node 2 is dead. Coordinator 0 dies at each step of starting its successor, and node 1 starts one
+ * too. The first to join becomes the node, and the other is refused. */
 static void test_a_coordinator_is_killed_while_it_starts(void) {
   bool left = true;
   for (unsigned at = 1; left; at++) {

@@ -1,9 +1,9 @@
-/* Operations on one key killed at every planned crash point, in the simulated system: each story ×
- * replication × point, then a survivor; and the survivor killed at each point of its recovery, then
- * a second survivor.
+/* Kills single-key operations at every crash point in the simulated system, for each scenario and
+ * replication factor. A survivor then recovers. It is killed at each point of its recovery, and a
+ * second survivor continues.
  *
- * Without DSM_TEST_ROUNDS=all the points of the longest stories and the second deaths are thinned
- * by a stride; with it only the second deaths of the longest stories are.
+ * By default, the points of the longest scenarios and the second kills are sampled. With
+ * DSM_TEST_ROUNDS=all, only the second kills of the longest scenarios are sampled.
  */
 #include <string.h>
 
@@ -22,7 +22,7 @@ static void act(crash_story *self, fixture *victim) {
   story_act(self->context, victim);
 }
 
-/* What a survivor does that knows nothing: read, write. */
+/* A survivor without private state reads and writes. */
 static void recover(crash_story *self, fixture *survivor) {
   (void)self;
   fixture_get(survivor, 0);

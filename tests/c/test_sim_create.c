@@ -1,7 +1,7 @@
-/* Creating, attaching and removing a cluster in the simulated system: killed at every crash point,
- * refused memory at every call for it, started twice, opened half-made. Whatever happens, the next
- * creation under the name works and nothing is left when it is closed.
- */
+/* Tests creating, attaching to and removing a cluster in the simulated system. The creator is
+ * killed at every crash point and denied memory at every request. The cluster is also started twice
+ * and opened while incomplete. The next creation under that name must always succeed, and closing
+ * the cluster must leave nothing behind. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -154,7 +154,7 @@ static void test_names(void) {
   fixture owner = fixture_create(&shape);
   CHECK_EQUAL(create(&cluster, &fault), DSM_EXISTS);
   CHECK_EQUAL(dsm_cluster_attach(shape.name, 3, &cluster, &fault), DSM_USAGE);
-  /* Who runs it cannot be swept; who is dead can. */
+  /* A cluster with a live process cannot be swept, but a dead one can. */
   uint32_t owner_pid = dsm_sim_process_pid(), other = dsm_sim_process_new();
   dsm_sim_process_run(other);
   CHECK_EQUAL(create(&cluster, &fault), DSM_EXISTS);
@@ -177,7 +177,7 @@ static void test_corrupt_before_attach(void) {
   dsm_cluster *cluster;
   dsm_fault fault;
   dsm_control_shm *control = dsm_space_control(owner.call.space);
-  /* The nodes' headers tell what the control segment's has lost, and the other way round. */
+  /* The node headers restore the control header, and vice versa. */
   dsm_control_shm intact = *control;
   control->layout_version++;
   attach_and_leave();
@@ -194,14 +194,14 @@ static void test_corrupt_before_attach(void) {
   node->config.cluster_id ^= 1;
   attach_and_leave();
   CHECK(memcmp(&intact.config, &node->config, sizeof intact.config) == 0);
-  /* A whole header of another cluster is not taken for a damaged one of this. */
+  /* A valid header of another cluster is not mistaken for a corrupt one of this cluster. */
   node->config.cluster_id ^= 1;
   node->config_check = dsm_config_checksum(&node->config);
   CHECK_EQUAL(dsm_cluster_attach(shape.name, -1, &cluster, &fault), DSM_CORRUPT);
   CHECK_EQUAL(fault.node, 1);
   node->config = intact.config;
   node->config_check = intact.config_check;
-  /* Nobody tells. */
+  /* No header is valid. */
   for (uint32_t n = 0; n < shape.nodes; n++) dsm_space_node(owner.call.space, n)->config_check ^= 1;
   control->config_check ^= 1;
   CHECK_EQUAL(dsm_cluster_attach(shape.name, -1, &cluster, &fault), DSM_CORRUPT);
@@ -260,7 +260,7 @@ static void service_round(void *context) {
   dsm_service_stop(context);
 }
 
-/* The service that noticed the owner's death dies in the middle of seeing to it. */
+/* The service thread that noticed the owner's death dies while handling it. */
 static void test_owner_and_successor_die(void) {
   bool left = true;
   for (unsigned at = 1; left; at++) {

@@ -1,6 +1,5 @@
-/* Events: recorded once each, in order, whoever posts and wherever a poster is killed; slow readers
- * and damage are told from each other.
- */
+/* Tests that events are recorded once and in order, whichever process posts them and wherever it is
+ * killed. A slow reader must be distinguishable from corruption. */
 #include <string.h>
 
 #include "../../csrc/node/event.h"
@@ -94,11 +93,11 @@ static void test_corruption_is_reported(void) {
     dsm_store_relaxed_u64(&events->ring[4].words[word], before);
   }
   CHECK_EQUAL(read_at(&self, 4, &event), DSM_EVENT_READ);
-  /* Without its head the ring is as long as its records say, and goes on behind them. */
+  /* Without its head, the ring's length is recovered from its records, and posting continues. */
   dsm_store_relaxed_u64(&events->head, 12345);
   CHECK_EQUAL(dsm_event_latest(self.call.space), 10);
   CHECK_EQUAL(post(&self, death_of(1, 11)), 11);
-  /* A damaged fact is rather recorded twice than never. */
+  /* With a corrupt fact, a duplicate event is preferred to a missing one. */
   dsm_store_relaxed_u64(&events->facts[DSM_FACT_DEATH][1], 1);
   CHECK_EQUAL(post(&self, death_of(1, 12)), 12);
   CHECK_EQUAL(post(&self, death_of(1, 12)), 0);
@@ -111,7 +110,7 @@ static void post_action(void *context) {
   CHECK_EQUAL(dsm_event_post(&((fixture *)context)->call, &event), DSM_OK);
 }
 
-/* Whatever the killed poster had done: the next one records its fact if need be, and once. */
+/* Wherever the poster was killed, the next one completes its fact, exactly once. */
 static void test_a_poster_is_killed(void) {
   bool left = true;
   for (unsigned at = 1; left; at++) {

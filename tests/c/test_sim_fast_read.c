@@ -1,7 +1,6 @@
-/* The short way of a read finds what the long way finds, and believes no copy that was overtaken:
- * by another value of its key, by its end, by a neighbour in its stripe, by another route, or by
- * bytes that are not those that were put.
- */
+/* Tests that the fast read path agrees with the general path. It must reject a copy after the key
+ * is overwritten or deleted, another key of the stripe changes, the route changes, or the bytes are
+ * corrupted. */
 #include <string.h>
 
 #include "../../csrc/object/fast_read.h"
@@ -58,7 +57,7 @@ static void test_finds_what_was_put(void) {
   stop();
 }
 
-/* The copy is the one that was there before, whole: only the generation tells. */
+/* The copy is the intact old value, so only the generation reveals the change. */
 static void test_overtaken(void) {
   start("overtaken");
   for (uint64_t bytes = 16; bytes <= 256; bytes *= 4) {

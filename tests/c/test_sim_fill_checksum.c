@@ -1,6 +1,6 @@
-/* Checksums of large values: owed after the put, paid by the node's service, by check or by nobody;
- * damage before and after; header and key are covered at once.
- */
+/* Tests the deferred checksums of large values. They are computed by the node's service, by a
+ * check, or never. The value is corrupted before and after that. The header and key must be covered
+ * from the start. */
 #include <string.h>
 
 #include "../../csrc/mem/pin.h"
@@ -108,7 +108,7 @@ static void test_small_values_are_covered_at_once(void) {
   CHECK(read_of(2).header.flags & DSM_OBJECT_LAZY);
 }
 
-/* check() hashes what it meets; replicas that differ are told apart by it. */
+/* check() computes missing checksums, which then expose differing replicas. */
 static void test_check_fills_in(void) {
   CHECK_EQUAL(fixture_put(&self, 3, 5, BYTES), DSM_OK);
   dsm_read read = read_of(3);

@@ -1,7 +1,8 @@
-/* Memory runs out: at the n-th call for it, for every n, in every story; then for good.
+/* Denies the n-th memory request, for every n and every scenario, and then denies all requests.
  *
- * Each time the outcome is DSM_STORE_FULL with a reason, nothing is lost, nothing leaks, check is
- * clean, and the store works on: at once for what needs no memory, for the rest once there is some.
+ * Each failure must return DSM_STORE_FULL with a reason. Nothing may be lost or leaked, and a check
+ * must be clean. Operations that need no memory must keep working, and the others must work again
+ * once memory is available.
  */
 #include <stdlib.h>
 #include <string.h>
@@ -51,7 +52,7 @@ static void refuse_at_every_call(const story *story, uint32_t replicas, bool loa
       CHECK(owner.call.fault.what != NULL && owner.call.fault.node >= 0);
       CHECK(item_equal(present, story->before));
       refusals++;
-      /* Nothing was given away by the failure: trying once more fails in the same way. */
+      /* The failure freed nothing, so a second attempt fails in the same way. */
       uint64_t used = fixture_used_pages(&owner);
       dsm_sim_refuse_after(0);
       CHECK_EQUAL(story_try(story, &owner), DSM_STORE_FULL);
@@ -74,8 +75,8 @@ static void refuse_at_every_call(const story *story, uint32_t replicas, bool loa
   dsm_sim_stop();
 }
 
-/* Fills the cluster to the brim, twice: what was acknowledged is there, what was deleted is room.
- */
+/* Fills the cluster completely, twice. Acknowledged values must exist, and deletes must free
+ * space. */
 static void fill_to_the_brim(uint32_t replicas, uint64_t available, uint64_t node_bytes) {
   enum { KEYS_MAX = 4000 };
   static item held[KEYS_MAX];
@@ -101,7 +102,7 @@ static void fill_to_the_brim(uint32_t replicas, uint64_t available, uint64_t nod
     for (uint64_t key = 0; key < KEYS_MAX; key++) {
       CHECK(item_equal(fixture_get(&owner, key), held[key]));
       bool gone = held[key].kind == ITEM_VALUE && (key % 3 || round == 2);
-      /* A delete asks for nothing. */
+      /* A delete needs no memory. */
       if (gone) CHECK_EQUAL(fixture_delete(&owner, key), DSM_OK);
       if (gone) held[key] = (item){0};
     }

@@ -1,6 +1,5 @@
-/* Intents: what a log shows before it is committed, what a recovery carries out, and the damage it
- * refuses. The words are those of a copy that nobody uses.
- */
+/* Tests intents: reads through an uncommitted log, replay during recovery, and rejection of corrupt
+ * records. The test stores to the words of an unused stripe copy. */
 #include <string.h>
 
 #include "../../csrc/mem/intent.h"
@@ -180,8 +179,8 @@ static void test_targets_are_bounded(void) {
   }
 }
 
-/* A commit arms for no decision: decision words that hold anything are damage, whether the word
- * that they name agrees or not, and steer nothing. */
+/* An ordinary commit has no decision. Nonzero decision words are corruption and must have no
+ * effect, whatever the word that they name holds. */
 static void test_stray_decisions_are_refused(void) {
   for (uint64_t held = 54; held <= 55; held++) {
     set_all(100);

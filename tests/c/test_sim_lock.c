@@ -1,4 +1,4 @@
-/* Locks: granted, refused with the owner's name, inherited from the dead, quarantined. */
+/* Tests locks: acquisition, a timeout that names the owner, an owner's death, and quarantine. */
 #include <string.h>
 
 #include "../../csrc/mem/lock.h"
@@ -78,7 +78,7 @@ static void test_inherited_until_repaired(void) {
   for (int round = 0; round < 3; round++) {
     CHECK_EQUAL(dsm_lock_take(&self.second.call, lock, &must_repair), DSM_OK);
     CHECK(must_repair);
-    /* A repair that could not be finished is owed by the next taker. */
+    /* An unfinished repair is left to the next holder. */
     if (round < 2) dsm_lock_repaired(lock, DSM_LOCK_TIMEOUT);
     if (round == 2) dsm_lock_repaired(lock, DSM_OK);
     dsm_lock_drop(lock);
@@ -100,13 +100,13 @@ static void test_failed_repair_is_repaired(void) {
   CHECK_EQUAL(fixture_put(&self.second, 5, 1, 64), DSM_OK);
   dsm_sim_process_run(self.first_pid);
   CHECK_EQUAL(dsm_lock_take(&self.first.call, lock, &must_repair), DSM_OK);
-  /* An intent that verifies for nobody. */
+  /* An intent with an invalid checksum. */
   dsm_store_release_u64(&dsm_space_intent(self.first.call.space, stripe)->armed, 77);
   dsm_sim_process_kill(self.first_pid);
   dsm_sim_process_run(self.second_pid);
-  /* Reads go on: what they see is validated by itself. */
+  /* Reads continue, because they validate their own results. */
   CHECK_EQUAL(fixture_get(&self.second, 5).seed, 1);
-  /* The record is given up, and what the replicas tell counts. */
+  /* The intent is discarded, and the stripe is repaired from its replicas. */
   CHECK_EQUAL(fixture_put(&self.second, 5, 2, 64), DSM_OK);
   CHECK_EQUAL(dsm_load_relaxed_u32(&lock->quarantined), 0);
   CHECK_EQUAL(fixture_get(&self.second, 5).seed, 2);

@@ -1,4 +1,5 @@
-/* Mailboxes against a naive queue, damaged, full, and left half-way by a kill. */
+/* Tests mailboxes against a naive queue, and when they are corrupt, full or interrupted by a
+ * kill. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -57,7 +58,7 @@ static dsm_status take(dsm_ring_shm *ring, dsm_record_shm *record) {
   return DSM_OK;
 }
 
-/* Random appends and takes: what comes out is what went in, in order, whole. */
+/* Random appends and takes. The output must equal the input, in order. */
 static void test_random_runs_equal_a_naive_queue(void) {
   static uint32_t queue[QUEUE_MAX];
   uint64_t random = 5, first = 0, next = 0;
@@ -100,8 +101,7 @@ static void test_records_have_a_largest_size_that_fits_wherever_the_ring_stands(
   CHECK_EQUAL(append(ring, 1, DSM_MAILBOX_RECORD_BYTES_MAX - 23), DSM_USAGE);
 }
 
-/* Whatever byte of ring or ends is changed: an error or the true record, nothing beyond the ring.
- */
+/* Corrupting any byte must give an error or the correct record, and no access beyond the ring. */
 static void test_corruption_is_reported(void) {
   uint64_t random = 9;
   unsigned reported = 0;
@@ -175,7 +175,7 @@ static void test_the_listener_on_duty_is_woken(void) {
   uint32_t spin_ns = 0;
   dsm_wakeup_shm *wakeup = &boxes->wakeups[0];
   CHECK(!dsm_mailbox_wait(sender_end(0), DSM_LISTENER_FIRST, &spin_ns, 1000));
-  dsm_wakeup_signal(wakeup); /* nobody sleeps: nothing to do */
+  dsm_wakeup_signal(wakeup); /* no sleeper, so nothing to do */
   CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[0]), 0);
   dsm_wakeup_lead(wakeup);
   dsm_wakeup_leave(sender_end(0));
@@ -185,7 +185,7 @@ static void test_the_listener_on_duty_is_woken(void) {
   CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[0]), 0);
   CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[1]), 1);
   CHECK(dsm_mailbox_wait(sender_end(0), DSM_LISTENER_SECOND, &spin_ns, 1000));
-  dsm_wakeup_lead(wakeup); /* what is there belongs to the first listener, who leaves it there */
+  dsm_wakeup_lead(wakeup); /* the input belongs to the first listener, which ignores it */
   uint64_t led_ns = dsm_os_monotonic_ns();
   CHECK(dsm_mailbox_wait(sender_end(0), DSM_LISTENER_SECOND, &spin_ns, 1000));
   CHECK(dsm_os_monotonic_ns() - led_ns >= 1000000);
@@ -216,8 +216,8 @@ static uint32_t spin_after(uint64_t ns, uint32_t spin_ns) {
   return spin_ns;
 }
 
-/* What counts is when the task came, not when the kernel had woken the sleeper: a node whose tasks
- * follow closely would else sleep before each one for ever. */
+/* The task's arrival time counts, not the sleeper's wake-up time. Otherwise a node with closely
+ * spaced tasks would always sleep between them. */
 static void test_spinning_is_for_short_waits(void) {
   begin();
   CHECK(spin_after(40000, 0) >= 40000);
@@ -233,7 +233,7 @@ static void note_and_send(void *began_ns) {
   CHECK_EQUAL(append(&boxes->boxes[0][1].to_node, 9, 16), DSM_OK);
 }
 
-/* Ns that the listener at `node` spun before it slept, if it slept; it had patience for 64,000. */
+/* The nanoseconds that the listener at `node` spun before sleeping, with a spin limit of 64,000. */
 static uint64_t spun(int node, dsm_listener listener) {
   dsm_record_shm record;
   uint32_t spin_ns = 64000;
@@ -270,7 +270,7 @@ static void test_who_shares_a_processor_with_the_other_does_not_spin(void) {
   CHECK(dsm_os_processor() != 5);
 }
 
-/* Two senders and two processes of a node: nobody reads what is not of its session. */
+/* With two senders and two processes of a node, no end may read another session's records. */
 static void test_a_session_ends_with_either_process(void) {
   begin();
   dsm_record_shm record;
@@ -290,7 +290,7 @@ static void test_a_session_ends_with_either_process(void) {
   CHECK_EQUAL(append(first, 3, 16), DSM_OK);
   CHECK_EQUAL(dsm_mailbox_sender(&next, 0), 0);
   CHECK(dsm_mailbox_heard(boxes, 0, 1, 1ull << 32 | 2));
-  /* Sender 1 is gone, and another has its slot: what the first had queued does not begin. */
+  /* Sender 1 is gone and its slot is reused. Its queued tasks must not start. */
   dsm_store_release_u64(&boxes->boxes[1][1].claims[7], 2);
   dsm_mailboxes_forget(boxes, 1);
   CHECK_EQUAL(dsm_mailbox_sender(node_end(1), -1), -1);

@@ -1,7 +1,6 @@
-/* Moving stripes in the simulated system, against what the keys are to be: random changes between
- * the steps of random moves, in regions with all and with single copies; versions that never come
- * twice; what was deleted does not come back; damage at the source.
- */
+/* Tests stripe moves against a model, in the simulated system. Random changes run between the steps
+ * of random moves, in fully replicated and single-replica regions. Versions must never repeat, and
+ * deleted keys must not reappear. Corruption at the source is also covered. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -106,7 +105,7 @@ static void random_moves(uint32_t replicas, uint64_t seed) {
     random_target(nodes, replicas);
     dsm_move_begin(&move, 0, nodes, replicas, 0);
     move.step_objects = 1 + (uint32_t)random_below(&random_state, 20);
-    /* Some moves are left half done, for the next one to go on from. */
+    /* Some moves are left incomplete, for the next one to continue. */
     uint64_t steps = random_below(&random_state, 3) ? UINT64_MAX : random_below(&random_state, 9);
     for (uint64_t step = 0; step < steps && !done; step++) {
       CHECK_EQUAL(dsm_move_step(&owner.call, &move, &done), DSM_OK);
@@ -122,7 +121,7 @@ static void random_moves(uint32_t replicas, uint64_t seed) {
   end(&owner);
 }
 
-/* A stripe that has nothing left but its past takes that along. */
+/* An empty stripe still takes its generation along. */
 static void no_version_comes_twice(void) {
   fixture owner = begin(1);
   fixture_key name;
@@ -144,7 +143,7 @@ static void no_version_comes_twice(void) {
   end(&owner);
 }
 
-/* A damaged object at the primary is taken from a backup; with no whole one, nothing is moved. */
+/* A corrupt object at the primary is taken from a backup. Without a valid one, nothing is moved. */
 static void corruption_is_not_copied(void) {
   fixture owner = begin(2);
   for (uint64_t key = 0; key < 5; key++)
@@ -181,7 +180,7 @@ static void corruption_is_not_copied(void) {
   end(&owner);
 }
 
-/* Without room at the target nothing is lost, and the move goes on once there is. */
+/* If the target is full, nothing is lost, and the move continues once there is space. */
 static void without_space(void) {
   fixture owner = begin(1);
   for (uint64_t key = 0; key < 40; key++)
@@ -207,7 +206,7 @@ static void without_space(void) {
   end(&owner);
 }
 
-/* After the loss of a primary the regions are counted anew: a remembered deletion is no object. */
+/* After the loss of a primary, the regions are recounted without tombstones. */
 static void tombstones_are_not_counted(void) {
   fixture owner = begin(2);
   fixture_key name;

@@ -1,11 +1,10 @@
-/* A mover killed at every planned crash point, in the simulated system: each kind of move ×
- * replication × point, then a survivor that goes on with it or takes the stripe elsewhere; and the
- * survivor killed at points of its own, then a second one.
+/* Kills a mover at every crash point in the simulated system, for each kind of move and replication
+ * factor. A survivor continues the move or moves the stripe elsewhere. It is also killed at its own
+ * points, and a second survivor continues.
  *
- * Beside the move, between its steps, one key is written. Whatever instant the mover dies at, this
- * key is as before or as after, all others are as they were, in the region with all copies and in
- * the one with a single copy; and once somebody has finished, every node holds what the route says
- * and nothing else.
+ * One key is written between the steps. Wherever the mover dies, that key has its old or new value,
+ * and all others are unchanged. This holds for both the fully replicated and the single-replica
+ * region. After the move, every node holds exactly what the route assigns to it.
  */
 #include <stdio.h>
 #include <string.h>

@@ -1,8 +1,7 @@
-/* Nodes that come and go, in the simulated system: ids, builds and epochs; processes that are
- * behind and catch up by reading, writing and scanning; a stopped one; a killed adder and remover
- * at every planned crash point; a node whose segment is lost.
- * Longer than 400 lines: a node's life is one story.
- */
+/* Tests nodes that join and leave, in the simulated system. It covers ids, segment numbers and
+ * epochs, and processes that update outdated mappings while reading, writing or scanning. It also
+ * covers a stopped process, kills at every crash point of adding and removing a node, and a lost
+ * segment. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -104,7 +103,7 @@ static uint64_t scan(fixture *by) {
   return keys;
 }
 
-/* An id is given again with a new segment; who was away meanwhile has the old segment mapped. */
+/* An id is reused with a new segment, while an idle process still has the old segment mapped. */
 static void an_id_is_used_again(void) {
   fixture owner = begin(2, 1);
   uint32_t owner_pid = dsm_sim_process_pid();
@@ -139,8 +138,8 @@ static void an_id_is_used_again(void) {
   CHECK_EQUAL(entry_of(&owner, 2).segment_number, 2);
   move_all(&owner, (const uint8_t[]){2}, 1);
 
-  /* By reading, by comparing, by scanning: nothing of the old segment is believed, and what was
-   * pinned there is still what it was. */
+  /* Reads, comparisons and scans must not trust the old segment, and pinned values must be
+   * unchanged. */
   dsm_sim_process_run(reader_pid);
   CHECK_EQUAL(dsm_read_set_again(&reader.call, &key.key, &sight, &present), DSM_ABORTED);
   CHECK(item_equal(fixture_get(&reader, 0), (item){ITEM_VALUE, 9000, 500}));
@@ -150,7 +149,7 @@ static void an_id_is_used_again(void) {
   CHECK(pattern_holds(dsm_read_value(reader.call.space, &pinned), 9000, &seed) && seed == 100);
   CHECK(dsm_read_value(reader.call.space, &pinned) == view);
   dsm_read_unpin(reader.call.space, &pinned);
-  /* The writer has never seen node 2 in any build. */
+  /* The writer has never mapped any segment of node 2. */
   dsm_sim_process_run(writer_pid);
   CHECK_EQUAL(fixture_put(&writer, 1, 600, 70), DSM_OK);
   CHECK(item_equal(fixture_get(&writer, 1), (item){ITEM_VALUE, 70, 600}));
@@ -165,9 +164,9 @@ static void an_id_is_used_again(void) {
   end(&owner);
 }
 
-/* The mover died between a new route and its copies. Who has never seen the new node takes neither
- * the new word for damage nor an old copy for the truth, also when the first thing it does is scan.
- */
+/* The mover died between publishing a route and its copies. A process that has never seen the new
+ * node must neither treat the new word as corrupt nor trust an old copy, even if it starts with a
+ * scan. */
 static void a_route_to_an_unknown_node_is_whole(void) {
   fixture owner = begin(2, 1);
   uint32_t owner_pid = dsm_sim_process_pid(), scanner_pid = run_new();
@@ -229,8 +228,8 @@ static void what_is_refused(void) {
   end(&owner);
 }
 
-/* A mover that is stopped between its look at the node table and its store cannot have a node
- * leave; one that is stopped with the lock in its hand names the culprit. */
+/* While a mover is stopped between its check of the node table and its store, no node may leave.
+ * The error names the stopped lock holder. */
 static void a_stopped_mover_blocks_its_stripe_alone(void) {
   fixture owner = begin(3, 1);
   uint32_t owner_pid = dsm_sim_process_pid(), mover_pid = run_new();
@@ -264,8 +263,8 @@ static void a_stopped_mover_blocks_its_stripe_alone(void) {
   end(&owner);
 }
 
-/* The segment of a primary is not to be used any more: its backup takes its place at once, and the
- * copies are made good from there. */
+/* A primary's segment is lost. Its backup takes over immediately, and restores the other
+ * replicas. */
 static void a_lost_node_is_left_out(void) {
   fixture owner = begin(4, 2);
   for (uint32_t stripe = 0; stripe < STRIPES; stripe++)
@@ -325,13 +324,14 @@ static void follow_meanwhile(const char *point) {
   uint32_t maker_pid = dsm_sim_process_pid();
   dsm_sim_process_run(latecomer_pid);
   CHECK_EQUAL(dsm_nodes_follow(&latecomer->call), DSM_OK);
-  CHECK_EQUAL(latecomer->call.space->segment_numbers[2], 1); /* from the maker, who still has it */
+  /* From the creator, which still has it. */
+  CHECK_EQUAL(latecomer->call.space->segment_numbers[2], 1);
   latecomer = NULL;
   dsm_sim_process_run(maker_pid);
 }
 
-/* Who maps a node while it gets another segment does not take the half-made one for a damaged one
- * of the segment before, and write its header anew. */
+/* A process that maps a node during its replacement must not mistake the incomplete segment for a
+ * corrupt old one and rewrite its header. */
 static void an_incomplete_segment_is_left_alone(void) {
   fixture owner = begin(2, 1);
   uint32_t owner_pid = dsm_sim_process_pid();
@@ -352,7 +352,7 @@ static void an_incomplete_segment_is_left_alone(void) {
   end(&owner);
 }
 
-/* Whatever instant who adds or removes is killed at, the survivor goes on to the same end. */
+/* Wherever adding or removing a node is killed, the survivor reaches the same result. */
 static bool killed_at(bool removes, unsigned at) {
   fixture owner = begin(3, 1);
   uint32_t owner_pid = dsm_sim_process_pid();
@@ -406,7 +406,7 @@ static void leave(const char *name) {
   dsm_sim_process_run(checker_pid);
 }
 
-/* That its arena is gone is no damage. */
+/* The missing arena is not corruption. */
 static void a_node_leaves_during_a_check(void) {
   remover = begin(2, 1);
   remover_pid = dsm_sim_process_pid();
@@ -420,7 +420,8 @@ static void a_node_leaves_during_a_check(void) {
   end(&remover);
 }
 
-/* What it could not give back at the old node is still the stripe's, and no leak. */
+/* Runs that the mover could not free at the old node still belong to the stripe, and are no
+ * leak. */
 static void a_mover_meets_a_busy_arena(void) {
   fixture owner = begin(2, 1);
   uint32_t owner_pid = dsm_sim_process_pid();

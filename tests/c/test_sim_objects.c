@@ -1,8 +1,6 @@
-/* Reading and writing against a naive dictionary: random puts, deletes, counters and conditional
- * puts, replication 1 to 3, few and many stripes, values from nothing to several pages.
- *
- * Versions of a key never repeat, not even after a delete; a refused operation changes nothing.
- */
+/* Tests random puts, deletes, counters and conditional puts against a naive dictionary. It uses one
+ * to three replicas, few and many stripes, and values from empty to several pages. A key's versions
+ * must never repeat, even after a delete, and a failed operation must change nothing. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -176,8 +174,8 @@ static void run(uint32_t replicas, uint32_t stripes, uint64_t seed, unsigned ste
   dsm_sim_stop();
 }
 
-/* A reader that was overtaken between finding and copying is told to begin again, whatever overtook
- * it: another value of its key, the end of its key, another key's growth of the table. */
+/* A reader must restart after any change between its lookup and its copy: an overwrite, a delete,
+ * or table growth caused by another key. */
 static void test_overtaken_reads(void) {
   dsm_sim_start(8);
   self = fixture_create(&(fixture_shape){"ctest-objects", 2, 2, 1, 8u << 20});

@@ -1,9 +1,9 @@
-/* The order in which a put becomes visible, looked at after every single store of it.
+/* Checks the order in which a put becomes visible, after each of its stores.
  *
- *   - the primary finds the new object only when every backup does (I-3);
- *   - a replica ends the old object, whose memory may then be used again, only when its generation
- *     is raised, so that whoever reads that memory learns of it;
- *   - in the end the old object has no version, so that no stale slot finds it.
+ * I  the primary has the new object only after every backup has it (I-3)
+ * I  a replica frees the old object only after its generation is incremented, so that a reader of
+ *    the reused memory fails validation
+ * I  the old object's version is finally cleared, so that no stale slot can find it
  */
 #include <stdlib.h>
 #include <string.h>

@@ -1,7 +1,6 @@
-/* A process without descriptors or memory, in the simulated system: whatever it does, each of its
- * calls to the kernel fails once, and all from there on. What it cannot tell must not become a
- * verdict about others: nobody is declared dead, nothing is lost, nothing loses its name.
- */
+/* Tests a process that runs out of descriptors or memory, in the simulated system. Each system call
+ * of each operation fails once, and then fails together with all later calls. A local failure must
+ * never affect others: no process is declared dead, no data is lost, and no file is unlinked. */
 #include <stdio.h>
 #include <string.h>
 
@@ -30,8 +29,8 @@ typedef struct scene {
 typedef struct deed {
   const char *what;
   void (*act)(scene *self);
-  void (*prepare)(scene *self); /* what another process has done before; or NULL */
-  uint32_t created;             /* segments that there are more then */
+  void (*prepare)(scene *self); /* an earlier action of another process, or NULL */
+  uint32_t created;             /* the number of segments that it adds */
 } deed;
 
 static void open_array(scene *self) {
@@ -95,7 +94,7 @@ static void join(scene *self) {
   if (status == DSM_OK) dsm_cluster_unref(cluster);
 }
 
-/* The same name once more: what is there must be seen, or nothing may be done. */
+/* Creating the same name again must detect the existing cluster or do nothing. */
 static void make_again(scene *self) {
   dsm_options options = {.name = CLUSTER,
                          .node_count = 1,
@@ -117,7 +116,7 @@ static void add_node(scene *self) {
                   "a node is added");
 }
 
-/* Who cannot map it goes on with what it has, and judges nothing. */
+/* A process that cannot map the node continues with its mappings, and declares nothing lost. */
 static void follow(scene *self) {
   for (uint32_t stripe = 0; stripe < self->poor.call.space->stripe_count; stripe++) {
     dsm_status status = dsm_stripe_repair(&self->poor.call, stripe);
@@ -149,7 +148,7 @@ static void verify_outcome(scene *self, uint32_t segments) {
   for (unsigned key = 0; key < KEYS; key++)
     fixture_require(fixture_get(&self->witness, key).seed == 100 + key, "the key is there");
   fixture_check_clean(&self->witness);
-  /* And who was poor goes on as if nothing had been. */
+  /* The process that lacked resources must then work normally. */
   dsm_sim_process_run(self->poor_pid);
   fixture_require(array_repair_story_shown(&self->poor) == STORY_BEFORE, "it sees the array");
   fixture_require(fixture_put(&self->poor, 1, 101, 64) == DSM_OK, "it puts");

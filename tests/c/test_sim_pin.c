@@ -1,6 +1,5 @@
-/* Pins and limbo: a pinned value stays as it is through overwrite, delete and the death of others;
- * its memory comes back when the last pin goes, however it goes.
- */
+/* Tests pins and limbo. A pinned value must survive an overwrite, a delete and the death of other
+ * processes. Its memory must be freed when the last pin is released, for whatever reason. */
 #include <string.h>
 
 #include "../../csrc/mem/arena.h"
@@ -109,7 +108,7 @@ static void test_leaving_lets_go(void) {
   end(false);
 }
 
-/* More runs in limbo than one look at them covers. */
+/* More runs are in limbo than one scan covers. */
 static void test_many_in_limbo(void) {
   enum { MANY = 150 };
   begin();

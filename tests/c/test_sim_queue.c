@@ -1,5 +1,5 @@
-/* Queues in the simulated system: when memory ends, after a death with many items, beside a process
- * that is stopped. Kills at every planned point: test_sim_sync.c. */
+/* Tests queues in the simulated system: without memory, after a death with many items, and with a
+ * stopped process. test_sim_sync.c covers kills at every crash point. */
 #include <string.h>
 #include <time.h>
 
@@ -36,7 +36,7 @@ static void end(void) {
 static const sync_story unbounded = {
     .name = "unbounded", .kind = DSM_SYNC_QUEUE, .settings = {0, 1}};
 
-/* Whenever the memory ends: what was put can be taken and acknowledged. */
+/* Whenever memory runs out, the items already put can be taken and acknowledged. */
 static void test_memory_ends(void) {
   for (uint32_t calls = 0; calls < 10; calls++) {
     begin(14);
@@ -75,7 +75,7 @@ static clock_t take_in_order(fixture *by, const dsm_sync *sync, uint32_t count, 
   return clock() - start;
 }
 
-/* What a killed consumer had taken comes again in order, at about the cost of new items. */
+/* A killed consumer's items are redelivered in order, at about the cost of new items. */
 static void test_many_are_delivered_again(void) {
   enum { MANY = 30000 };
   begin(15);
@@ -102,7 +102,7 @@ static void test_many_are_delivered_again(void) {
   end();
 }
 
-/* Whoever leaves and holds nothing in a record does not ask for its lock. */
+/* A leaving process that holds nothing in a record does not take its lock. */
 static void test_leaving_beside_a_stopped_one(void) {
   begin(16);
   bool more;

@@ -1,7 +1,6 @@
-/* A stripe that moves away while a reader is between its route and its table: what the reader then
- * finds at the old node, nothing or another's, is not believed (I-5, I-8). And a value whose memory
- * is reused as soon as its copy was validated: the copy is good, and nobody speaks of damage.
- */
+/* Moves a stripe after a reader has loaded its route but before it loads the table. The reader must
+ * not trust what it finds at the old node (I-5, I-8). The test also reuses a value's memory right
+ * after a copy was validated. That copy is valid, and no corruption may be reported. */
 #include <stdio.h>
 #include <string.h>
 
@@ -34,7 +33,7 @@ static void move_away(void) {
   moves++;
 }
 
-/* Once per read, at its first look: who moves reads, too. */
+/* Runs once per read, at its first lookup, because the mover also reads. */
 static void at_point(const char *name) {
   if (is_moving || strcmp(name, "read.routed") != 0) return;
   is_moving = true;

@@ -1,6 +1,5 @@
-/* Regions and their listing: settings, limits, lengths; every key of a region once, and of no
- * other.
- */
+/* Tests regions: settings, limits and lengths. A scan must list exactly the region's keys, once
+ * each. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -142,7 +141,7 @@ static void test_fewer_replicas(void) {
   fixture_check_clean(&self);
 }
 
-/* Counted anew, from what the primary holds. */
+/* The count is recomputed from the primary. */
 static void test_a_corrupt_count(void) {
   uint64_t length, before;
   CHECK_EQUAL(fixture_put(&self, 1, 1, 10), DSM_OK);
@@ -156,7 +155,7 @@ static void test_a_corrupt_count(void) {
   CHECK_EQUAL(fixture_delete(&self, 1), DSM_OK);
 }
 
-/* A record and the count of records are told by their copies. */
+/* A record and the record count are restored from their copies. */
 static void test_a_corrupt_record(void) {
   dsm_region_shm *record = dsm_space_region(self.call.space, self.region), intact = *record;
   dsm_atomic_u64 *count = &dsm_space_control(self.call.space)->region_count;

@@ -1,9 +1,6 @@
-/* Deaths within repairing and rebuilding, in the simulated system: whoever comes next has every
- * value that a replica has.
- *
- * Damage of one kind is done to one node's segment; a process that repairs it, or rebuilds the
- * segment, is killed at each planned crash point; another one goes on.
- */
+/* Tests kills during repair and rebuild, in the simulated system. One node's segment is corrupted
+ * in one way. The process that repairs or rebuilds it is killed at each crash point. Its successor
+ * must be able to read every value that has a replica. */
 #include <stdio.h>
 
 #include "../../csrc/object/stripe_lock.h"
@@ -30,7 +27,7 @@ static void repair(void *context) {
   repair_story_repair(self->story, self->by);
 }
 
-/* What stands in for the control segment's table is what that says. */
+/* The node segments' copies must match the control segment's table. */
 static void require_copies(const fixture *by) {
   const dsm_space *space = by->call.space;
   for (uint32_t node = 0; node < space->node_count; node++) {
@@ -82,8 +79,8 @@ static void put_lost(void *context) {
   CHECK(stored);
 }
 
-/* A key that the stripe had lost unknown comes back from a checkpoint: it is there and lost no
- * more, or neither. */
+/* An unknown lost key is restored from a checkpoint. It is either present and no longer counted as
+ * lost, or neither. */
 static bool try_filling(void *context, unsigned at) {
   uint32_t victim_pid, next_pid;
   (void)context;

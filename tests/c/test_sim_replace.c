@@ -1,6 +1,5 @@
-/* A node gets another segment while others examine stripes. The lock of a stripe keeps the segments
- * that its route names, but not those that only hold what a move has left behind.
- */
+/* Replaces a node's segment while other processes verify stripes. A stripe's lock protects the
+ * segments in its route, but not those that hold only the leftovers of a move. */
 #include <string.h>
 
 #include "../../csrc/base/crash.h"
@@ -71,7 +70,7 @@ static void examine_all(const char *name) {
   dsm_sim_process_run(other_pid);
   for (uint32_t stripe = 0; stripe < STRIPES; stripe++) {
     dsm_status status = dsm_stripe_take(&other.call, stripe, &held);
-    if (status == DSM_LOCK_TIMEOUT) continue; /* who replaces has it */
+    if (status == DSM_LOCK_TIMEOUT) continue; /* the replacing process holds it */
     CHECK_EQUAL(status, DSM_OK);
     expect_sound(stripe);
     attempts++;

@@ -1,4 +1,5 @@
-/* Replicated regions in the simulated system: levels, links, sums, deletions, making up. */
+/* Tests replicated regions in the simulated system: consistency levels, links, counters, deletions
+ * and resynchronization. */
 #include "os_sim.h"
 #include "../../csrc/replica/append.h"
 #include "../../csrc/replica/clock.h"
@@ -36,7 +37,7 @@ static void cut_off(fixture *by, unsigned node) {
   }
 }
 
-/* Whatever the machine's clock says, and however many stamps a microsecond sees. */
+/* Timestamps must increase, whatever the system clock does and however many share a microsecond. */
 static void stamps_only_rise(void) {
   dsm_sim_start(1);
   fixture owner = world();
@@ -58,7 +59,7 @@ static void stamps_only_rise(void) {
   end(&owner);
 }
 
-/* What a level's home has at once, and the others once they follow. */
+/* The home has a change immediately, and the other replicas have it once they follow. */
 static void changes_arrive(dsm_level level) {
   dsm_sim_start(1);
   fixture owner = world();
@@ -102,7 +103,7 @@ static void conditions_are_evaluated_in_order(void) {
   end(&owner);
 }
 
-/* Both sides of a partition write more than a log keeps; then each makes the other up. */
+/* Both sides of a partition write more than a log holds, and then resynchronize each other. */
 static void partitions_heal(dsm_level level, uint8_t conflict) {
   dsm_sim_start(3);
   fixture owner = world();
@@ -170,7 +171,7 @@ static void tombstones_go(void) {
   }
   CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &tombstones, true), DSM_OK);
   CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &tombstones, true), DSM_OK);
-  CHECK(fixture_used_pages(&owner) > empty); /* not everybody has applied everything */
+  CHECK(fixture_used_pages(&owner) > empty); /* not all replicas have applied everything */
   replica_require_equal(&feed, 200);
   CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &tombstones, true), DSM_OK);
   CHECK_EQUAL(fixture_used_pages(&owner), empty);
@@ -260,7 +261,8 @@ static void a_source_has_lost_a_log_too(void) {
   end(&owner);
 }
 
-/* The logs go round at once, whether a writer is slow or dead; if he comes back he is told. */
+/* The logs wrap without waiting for a slow or dead writer. A writer that returns gets its
+ * outcome. */
 static void outcomes_wait_for_their_writers(bool uses_consensus) {
   dsm_sim_start(1);
   fixture owner = world();
@@ -285,7 +287,8 @@ static void outcomes_wait_for_their_writers(bool uses_consensus) {
   end(&owner);
 }
 
-/* Its writer was killed before he applied it. If a copy has the value, nothing is lost. */
+/* The writer was killed before it applied the record. If a replica has the value, nothing is
+ * lost. */
 static void a_payload_is_lost(dsm_level level, bool applied) {
   dsm_sim_start(1);
   fixture owner = world();

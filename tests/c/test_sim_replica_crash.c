@@ -1,6 +1,5 @@
-/* A process killed at every planned crash point of a replicated region's life, in the simulated
- * system (replica_story.h). A survivor goes on from what it left, and dies at points of its own.
- */
+/* Kills a simulated process at every crash point of the replicated region scenario
+ * (replica_story.h). A survivor continues, and is killed at its own points. */
 #include <stdio.h>
 
 #include "os_sim.h"

@@ -1,6 +1,5 @@
-/* Slabs: their bits, and random takes and gives of one size and of all against a list of what is
- * out; no two extents overlap, and a page comes back when its last extent does.
- */
+/* Tests slab bitmaps, and random allocations and frees of one size and of all sizes against a list
+ * of live extents. Extents must not overlap, and a page must be freed with its last extent. */
 #include <stdlib.h>
 
 #include "os_sim.h"
@@ -110,7 +109,7 @@ static void test_corruption_is_refused(void) {
   CHECK_EQUAL(dsm_slab_take(&log, NODE, STRIPE, 64, slab_page), 0);
   CHECK_EQUAL(dsm_log_commit(&log), DSM_CORRUPT);
   dsm_store_relaxed_u64(&slab->bits, bits);
-  /* What is free already is not freed again, nor what is no extent, nor another stripe's. */
+  /* Freeing fails for a free extent, an invalid extent, or another stripe's. */
   log = make_log();
   dsm_slab_give(&log, NODE, STRIPE, offset + 512, 64);
   CHECK_EQUAL(dsm_log_commit(&log), DSM_CORRUPT);

@@ -1,8 +1,8 @@
-/* Synchronisation objects whose users are killed at every planned point, in the simulated system.
+/* Kills users of synchronization primitives at every crash point, in the simulated system.
  *
- * Each story × point of the victim × who reaps it (the registry, as the service thread does, or a
- * waiter after a slice), and then × every point at which the one who reaps is killed as well, so
- * that a third one finishes. Then: making a record, limits, damage, slots that are taken anew.
+ * Each scenario and crash point is combined with each reaper: the registry, as in the service
+ * thread, or a waiter after a time slice. The reaper is then killed at each of its own points, and
+ * a third process finishes. Further tests cover record creation, limits, corruption and slot reuse.
  */
 #include <stdlib.h>
 #include <string.h>
@@ -71,7 +71,7 @@ typedef struct aftermath {
   const char *last; /* the victim's point, NULL if it had finished */
 } aftermath;
 
-/* The one who reaps dies at its n-th point; the second goes on. */
+/* The reaper dies at its n-th point, and a second one continues. */
 static bool try_second_death(void *context, unsigned at) {
   const aftermath *self = context;
   size_t length = strlen(fixture_story);
@@ -120,7 +120,7 @@ static void make(void *context) {
   sync_story_open(&making, &world.victim);
 }
 
-/* A record that was being made is there as a whole or not at all, and can be made by the next. */
+/* A record under construction is complete or absent, and the next process can create it. */
 static bool try_making(void *context, unsigned at) {
   (void)context;
   dsm_sim_process_run(world.victim_pid);
@@ -188,8 +188,8 @@ static void give_name_back(void *context) {
   dsm_sync_delete(&world.victim.call, context);
 }
 
-/* Whoever is killed while a name is given or given back: each name leads to one record, which is
- * whole, and an item that was put is found by the name that it was put by. */
+/* After any kill during naming or deleting, each name leads to one intact record, and an item is
+ * found under the name that it was put with. */
 static bool try_naming(void *context, unsigned at) {
   bool deletes = *(bool *)context, more;
   dsm_sync retained, unused, found, other;
@@ -208,7 +208,7 @@ static bool try_naming(void *context, unsigned at) {
   dsm_sim_process_run(world.first_pid);
   fixture_retire_dead(&world.first);
   CHECK_EQUAL(open_queue(&world.first, "new", 9, &found), DSM_OK);
-  CHECK_EQUAL(found.settings[0], 9); /* nobody has it: it is made as it is asked for */
+  CHECK_EQUAL(found.settings[0], 9); /* unused, so it is recreated with the requested settings */
   CHECK_EQUAL(open_queue(&world.first, "unused", 0, &other), DSM_OK);
   CHECK(other.index != found.index);
   CHECK_EQUAL(dsm_sync_queue_put(&world.first.call, &found, 6, "x", 1, &more), DSM_OK);
@@ -302,7 +302,7 @@ static void test_borrowed_record_is_reused(void) {
   end();
 }
 
-/* Every word of a queue, one flipped bit at a time: told as damage or without effect. */
+/* Flips one bit at a time in every word of a queue. Each flip is reported or has no effect. */
 static void test_corruption(void) {
   begin(10);
   dsm_sim_process_run(world.owner_pid);
@@ -326,7 +326,7 @@ static void test_corruption(void) {
       dsm_status status = dsm_sync_queue_get(&by->call, &sync, &item);
       bool right = item.length == 8 && memcmp(item.bytes, "abcdefgh", 8) == 0;
       CHECK(status == DSM_CORRUPT || (status == DSM_OK && right));
-      /* What the get passed over, or what it stumbled on, must not stop those who repair. */
+      /* A corrupt item that the get skipped or reported must not block the repair. */
       if (i >= 5 && status == DSM_CORRUPT)
         CHECK_EQUAL(dsm_sync_queue_get(&by->call, &sync, &item), DSM_OK);
     }
@@ -361,7 +361,7 @@ static void test_slots_reused(void) {
   dsm_sim_process_run(world.first_pid);
   CHECK_EQUAL(dsm_sync_reap_all(&world.first.call, slot, before, true), DSM_OK);
   CHECK_EQUAL(dsm_sync_lock_try(&world.first.call, &world.sync, 7, &died, &died_pid), DSM_RETRY);
-  /* Who leaves in good order leaves nothing taken. */
+  /* A process that leaves normally holds nothing afterward. */
   dsm_sim_process_run(pid);
   fixture_close(&successor, false);
   dsm_sim_process_run(world.first_pid);
@@ -369,8 +369,8 @@ static void test_slots_reused(void) {
   end();
 }
 
-/* A process that is stopped inside a record blocks that record for those who ask, by name, and is
- * not taken for dead. */
+/* A process stopped inside a record blocks only that record. Errors name it, and it is not declared
+ * dead. */
 static void test_stopped_inside(void) {
   begin(12);
   current_story = &sync_stories[2];

@@ -1,6 +1,5 @@
-/* Tables: growth from none to page runs, tombstones, shrinking back to none; at every size each
- * key is found and each absent one is not.
- */
+/* Tests hash tables as they grow from nothing to page runs, collect tombstones, and shrink again.
+ * At every size, exactly the present keys must be found. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -72,8 +71,7 @@ static void test_tombstones_are_swept(void) {
   CHECK_EQUAL(fixture_used_pages(&self), 0);
 }
 
-/* A table word that does not verify: the reader or writer who meets it makes the table anew from
- * the objects, which are still there. */
+/* A reader or writer that finds a corrupt table word rebuilds the table from the objects. */
 static void test_a_corrupt_table_word(void) {
   CHECK_EQUAL(fixture_put(&self, 1, 1, 16), DSM_OK);
   dsm_route route;

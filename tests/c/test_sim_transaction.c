@@ -1,6 +1,5 @@
-/* Transactions of one process, in the simulated system: conflicts, a full store, tables that grow
- * within a commit. What a death leaves of them is test_sim_transaction_crash.c's.
- */
+/* Tests the transactions of one process in the simulated system: conflicts, a full store, and
+ * tables that grow during a commit. test_sim_transaction_crash.c covers kills. */
 #include "os_sim.h"
 #include "check_main.h"
 #include "tale.h"

@@ -1,10 +1,10 @@
-/* Transactions killed at every planned crash point, in the simulated system: each story ×
- * replication × point, then a survivor, killed itself at points of its recovery, then a second one.
+/* Kills transactions at every crash point in the simulated system, for each scenario and
+ * replication factor. A survivor is killed at points of its recovery, and a second one continues.
  *
- * A story is six keys over two stripes: what they hold before, and after. Whatever instant a
- * process dies at, all keys are as before or all as after, at every replica, no page is lost, and
- * the survivors can commit through the same stripes and records. Without DSM_TEST_ROUNDS=all the
- * second deaths are thinned.
+ * A scenario gives the old and new values of six keys in two stripes. Wherever a process dies, all
+ * keys must be old or all must be new, at every replica. No page may be leaked, and survivors must
+ * be able to commit through the same stripes and records. The second kills are sampled unless
+ * DSM_TEST_ROUNDS=all is set.
  */
 #include "os_sim.h"
 #include "check_main.h"
@@ -22,7 +22,7 @@ static void act(crash_story *self, fixture *victim) {
   fixture_require(tale_bring(victim, &space_of[0], tale->after) == DSM_OK, "commit");
 }
 
-/* What a survivor does that knows nothing: it commits where the victim died. */
+/* A survivor without private state commits where the victim died. */
 static void recover(crash_story *self, fixture *survivor) {
   const tale *tale = self->context;
   for (uint32_t at = 0; at < TALE_KEYS; at++) fixture_check_replicas(survivor, at);
@@ -60,7 +60,7 @@ static void commit_through(fixture *by, uint32_t record, uint64_t number) {
   }
 }
 
-/* Nobody has met the dead one's stripes when its record is used again. */
+/* The dead process's record is reused before any process has locked its stripes. */
 static void verify_reuse(crash_story *self, fixture *survivor, bool rescued) {
   const tale *tale = self->context;
   commit_through(survivor, self->victim_slot, TALE_KEYS + self->at % tale->others);

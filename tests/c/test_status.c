@@ -1,4 +1,5 @@
-/* The one list of outcomes: names, exception classes and messages are complete and distinct. */
+/* Tests that the names, exception classes and messages of the status codes are complete and
+ * distinct. */
 #include <string.h>
 
 #include "../../csrc/base/status.h"

@@ -1,7 +1,9 @@
-/* Threads of one process on one mapping, all kinds of calls at once, for ThreadSanitizer above all:
- * writers, readers, pinners, a scanner, a hasher, an opener of regions. Values describe
- * themselves, so that a torn one is noticed; a key that a writer owns never goes back in time for a
- * reader; a counter loses nothing; keys that stay are listed by every scan exactly once.
+/* Runs writers, readers, pinners, a scanner, a hasher and a region opener as threads on one
+ * mapping, mainly for ThreadSanitizer.
+ *
+ * Values are self-describing, so a torn one is detected. A reader must never see a single-writer
+ * key revert to an older value. A counter must lose no update, and every scan must list each stable
+ * key exactly once.
  */
 #include <pthread.h>
 #include <stdlib.h>
@@ -40,7 +42,7 @@ static bool running(void) {
   return dsm_load_acquire_u32(&writers_left) > 0;
 }
 
-/* The seed carries the writer's count of its writes, so that a reader sees time go by. */
+/* The seed includes the writer's write count, so that a reader can check the order. */
 static void *write_all(void *argument) {
   uint64_t who = (uint64_t)(uintptr_t)argument, random = 77 + who;
   fixture self = own_call();

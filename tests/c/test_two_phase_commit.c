@@ -1,8 +1,9 @@
-/* Two-phase commit: each transition by hand, then random walks of one transaction over a network
- * that loses, repeats and reorders, with nodes that forget everything when they crash.
+/* Tests two-phase commit. Fixed cases cover each transition. Random walks then run one transaction
+ * over a network that drops, duplicates and reorders messages, with nodes that lose all state when
+ * they crash.
  *
- * Build with csrc/proto/two_phase_commit.c and csrc/base/{check,status}.c. Exit status 0, or an
- * abort that names the line and, for a walk, its seed.
+ * Build with csrc/proto/two_phase_commit.c and csrc/base/{check,status}.c. A failure aborts and
+ * prints the line and, for a walk, the seed.
  */
 #include "../../csrc/base/check.h"
 #include "../../csrc/proto/two_phase_commit.h"
@@ -40,9 +41,10 @@ static void votes_decide(void) {
   DSM_ASSERT(coordinator.state == DSM_COORDINATOR_PREPARING); /* a repeated vote is one vote */
   yes.from = 3;
   DSM_ASSERT(dsm_coordinator_receive(&coordinator, &yes, fresh()) == DSM_OK);
-  DSM_ASSERT(coordinator.state == DSM_COORDINATOR_PREPARING); /* nobody asked it */
+  DSM_ASSERT(coordinator.state == DSM_COORDINATOR_PREPARING); /* it is not a participant */
   dsm_coordinator_tick(&coordinator, 110, fresh());
-  DSM_ASSERT(out.message_count == 1 && out.messages[0].to == 2); /* only who is silent */
+  /* Only the one that has not voted. */
+  DSM_ASSERT(out.message_count == 1 && out.messages[0].to == 2);
 
   yes.from = 2;
   DSM_ASSERT(dsm_coordinator_receive(&coordinator, &yes, fresh()) == DSM_OK);
@@ -151,7 +153,7 @@ static void deliver(dsm_two_phase_message message) {
   }
 }
 
-/* One that has prepared and waited for long looks at the word, and closes it. */
+/* A prepared participant that has waited too long reads the decision word and closes it. */
 static void exhaust_spin(uint32_t node) {
   if (walk.participants[node].state != DSM_PARTICIPANT_PREPARED) return;
   bool committed = decide(DSM_OUTCOME_ABORTED) == DSM_OUTCOME_COMMITTED;
@@ -192,7 +194,7 @@ static dsm_two_phase_outcome walk_once(uint64_t seed) {
   DSM_ASSERT(dsm_coordinator_begin(&walk.coordinator, 0, fresh()) == DSM_OK);
   absorb();
   for (int i = 0; i < 100; i++) step();
-  /* Afterwards everything arrives, and everybody must come to an end. */
+  /* Afterward all messages arrive, and every node must finish. */
   for (int i = 0; i < 20; i++) {
     walk.now_us += 100;
     tick();

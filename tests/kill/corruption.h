@@ -1,9 +1,10 @@
-/* Damaged segments: seeded mutations of the bytes of a cluster, and what operations make of them.
+/* Corruption tests: apply seeded mutations to a cluster's bytes, and check how operations respond.
  *
- * A world of keys is built once per image; an image is calm, or holds the intent of a writer that
- * was killed. Each trial lays the image, mutates it, runs operations and compares every outcome
- * with a naive model: the right value, DSM_CORRUPT, or, for a damaged slot, a miss that check
- * finds. A trial is a function of (seed, number), so one can be repeated alone.
+ * The keys are written once per image. An image is either idle or holds the intent of a killed
+ * writer. Each trial restores the image, mutates it, runs operations, and compares every result
+ * with a naive model. The allowed results are the correct value, DSM_CORRUPT, or, for a corrupt
+ * slot, a miss that a check detects. A trial depends only on (seed, number), so it can be repeated
+ * alone.
  */
 #ifndef DSM_TESTS_KILL_CORRUPTION_H
 #define DSM_TESTS_KILL_CORRUPTION_H
@@ -76,7 +77,7 @@ typedef struct corruption_image {
   } areas[AREA_COUNT];
 } corruption_image;
 
-/* The cluster of one worker, attached before anything is damaged. */
+/* The cluster of one worker, attached before any corruption. */
 typedef struct corruption_world {
   dsm_cluster *owner;
   outside segments;

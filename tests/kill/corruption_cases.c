@@ -1,4 +1,4 @@
-/* Planned damage: each case is a wrong value, or a lost neighbour, that a mutation once led to. */
+/* Regression cases. Each is a mutation that once caused a wrong value or the loss of a neighbor. */
 #include <string.h>
 
 #include "../../csrc/mem/arena.h"
@@ -94,7 +94,7 @@ static const char *flag_of_a_neighbour(corruption_world *world, dsm_call *call) 
   return others_hold(world, call, 0) ? NULL : "a neighbour was damaged";
 }
 
-/* A length of gigabytes is not believed. */
+/* A length of gigabytes must be rejected. */
 static const char *long_length(corruption_world *world, dsm_call *call) {
   place at = find(world, call, 0);
   dsm_object_shm *object = object_of(call, &at);
@@ -161,7 +161,7 @@ static const char *codec_of_a_counter(corruption_world *world, dsm_call *call) {
              : "a conditional put believes a damaged header";
 }
 
-/* A control segment's header that reads as one nobody has filled yet: the cluster is there. */
+/* A control header that looks uninitialized must not hide the cluster. */
 static const char *zeroed_control(corruption_world *world, dsm_call *call) {
   static const uint64_t lengths[] = {sizeof(uint64_t), offsetof(dsm_control_shm, registry)};
   const char *wrong = NULL;

@@ -1,4 +1,4 @@
-/* Planned damage, run before the seeded mutations; each on a freshly laid calm image. */
+/* Fixed corruption cases. They run before the seeded mutations, each on a fresh idle image. */
 #ifndef DSM_TESTS_KILL_CORRUPTION_CASES_H
 #define DSM_TESTS_KILL_CORRUPTION_CASES_H
 
@@ -6,7 +6,8 @@
 
 typedef struct corruption_case {
   const char *name;
-  const char *(*run)(corruption_world *world, dsm_call *call); /* NULL, or what is wrong */
+  /* Returns NULL, or a description of the failure. */
+  const char *(*run)(corruption_world *world, dsm_call *call);
 } corruption_case;
 
 extern const corruption_case corruption_cases[];

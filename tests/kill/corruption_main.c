@@ -1,9 +1,9 @@
-/* Damaged segments: the program. Prints counts by area and outcome; exit status 0 only if no trial
- * broke the rule.
+/* The corruption test program. It prints counts by area and outcome, and exits with status 0 only
+ * if every trial passed.
  *
- *   --count N   trials (100,000), shared among --workers N (2) processes
- *   --seed S    of all that is random; printed
- *   --only N    one trial of that seed, told step by step
+ *   --count N  number of trials (100,000), shared among --workers N (2) processes
+ *   --seed S   seed for all random choices; it is printed
+ *   --only N   run one trial of that seed and print each step
  */
 #include <signal.h>
 #include <stdio.h>
@@ -56,7 +56,7 @@ static void restore_size(void) {
       give_up("cannot restore a segment's size");
 }
 
-/* The cases that mutations once found, by the first worker. */
+/* The first worker runs the regression cases. */
 static uint64_t run_cases(void) {
   uint64_t failed = 0;
   dsm_call call = dsm_call_make(&world.owner->space, 1000);

@@ -1,4 +1,4 @@
-/* Which bytes of an image are what: the ranges of each area. */
+/* Maps the byte ranges of an image to their areas. */
 #include <stdlib.h>
 
 #include "../../csrc/mem/arena.h"
@@ -89,7 +89,7 @@ static void map_node(corruption_world *self, corruption_image *image, unsigned n
          self->owner->space.stripe_count * sizeof(dsm_stripe_copy_shm));
   append(image, AREA_PAGES, node + 1, layout->pages + layout->data_page * sizeof(dsm_page_shm),
          (layout->page_count - layout->data_page) * sizeof(dsm_page_shm));
-  /* Of a killed writer's image only the calm one's runs are known: looking would repair it. */
+  /* For a killed writer's image, use the idle image's runs, because a walk would repair it. */
   if (image->in_doubt < 0 && dsm_arena_valid(&call, node, map_run, &context) != DSM_OK)
     give_up("arena is not valid");
 }
@@ -119,8 +119,8 @@ static void map_sub(corruption_world *self, corruption_image *image, unsigned no
   }
 }
 
-/* What lies in the slabs and runs, from the calm image. Not the free pages if the dead writer's
- * value may lie there, not yet filled in: until then nobody notices damage to it. */
+/* Copies the slab and run areas from the idle image. Free pages are omitted if they may hold the
+ * dead writer's value, whose corruption goes unnoticed until its checksum is computed. */
 static void copy_calm_areas(const corruption_world *self, corruption_image *image) {
   for (unsigned area = AREA_SLAB; area < AREA_COUNT; area++) {
     if (area == AREA_FREE_PAGE && image->doubt.length >= DSM_LAZY_BYTES_MIN) continue;

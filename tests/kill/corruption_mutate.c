@@ -1,4 +1,4 @@
-/* One mutation: an area, a place in it, a change. */
+/* Applies one mutation: chooses an area, a location in it, and a change. */
 #define _GNU_SOURCE
 #include <stdio.h>
 #include <string.h>

@@ -1,10 +1,10 @@
-/* One trial: operations on damaged bytes against the model.
+/* One trial: runs operations on corrupt bytes and compares them with the model.
  *
- *   I  a read gives a value that the model allows: every object has a second replica
- *   I  nothing is refused, unless the damage hit what only another segment can replace (the chain
- * of runs in the page map), or what is trusted (the control segment's header, but for what its
- *      copies tell); a change that is refused leaves the model as it was
- *   I  nothing else happens: no other status, no crash, no hang, no access outside
+ * I  a read returns a value that the model allows, because every object has a second replica
+ * I  an operation fails only if the corruption needs a new segment (the chain of runs in the page
+ *    map) or is in trusted data (the parts of the control header that have no copies). A failed
+ *    change leaves the model unchanged
+ * I  there is no other status, crash, hang or out-of-bounds access
  */
 #include <stdio.h>
 #include <stdlib.h>
@@ -61,7 +61,7 @@ static bool matches(uint32_t key, const corruption_item *item, const dsm_header 
 static void check_value(run *self, uint32_t key, const dsm_header *header, const uint8_t *bytes,
                         const char *what) {
   if (matches(key, &self->items[key], header, bytes)) return;
-  /* Damage may hide the intent, so the doubt ends only when the key is changed. */
+  /* Corruption may hide the intent, so the key stays in doubt until it is changed. */
   if (self->in_doubt == (int)key && matches(key, &self->doubt, header, bytes)) return;
   wrong(self, what, key, DSM_OK);
 }
@@ -223,7 +223,7 @@ static void pin(run *self) {
   bool found = status == DSM_OK;
   if (status == DSM_OK) status = dsm_read_pin(&self->call, &read);
   if (status == DSM_OK) status = dsm_read_verify(&self->call, &read);
-  if (status == DSM_CORRUPT && found) { /* as every caller does: another copy is asked */
+  if (status == DSM_CORRUPT && found) { /* fall back to another replica, as every caller does */
     dsm_read_unpin(self->call.space, &read);
     status = dsm_read_again(&self->call, &name, &read);
     if (status == DSM_OK) status = dsm_read_pin(&self->call, &read);
@@ -283,7 +283,7 @@ static void attach(run *self) {
   wrong(self, "attach", 0, status);
 }
 
-/* What was pinned before the damage stays what it was, unless its own bytes or pins were hit. */
+/* A pinned value must be unchanged, unless its own bytes or pins were corrupted. */
 static void check_view(run *self) {
   uint8_t wanted[CORRUPTION_VALUE_BYTES_MAX];
   corruption_area area = self->trial->area;

@@ -1,4 +1,4 @@
-/* The world whose segments are damaged: keys of all kinds, and writers killed half-way. */
+/* Builds the cluster to corrupt, with keys of all kinds and writers that were killed mid-change. */
 #define _GNU_SOURCE
 #include <signal.h>
 #include <stdio.h>
@@ -87,7 +87,7 @@ static void make_view(corruption_world *self, dsm_call *call, corruption_item *i
        "overwrite");
 }
 
-/* Where a writer is killed: the n-th time that it comes to a crash point of that name. */
+/* Where a writer is killed: the n-th time that it reaches a crash point of that name. */
 static const struct {
   const char *name, *point;
   unsigned times;

@@ -1,8 +1,8 @@
-/* Guard pages around every shared mapping of the program: linked with --wrap=mmap,--wrap=munmap.
+/* Surrounds every shared mapping with guard pages, so that an access outside a segment is reported.
+ * Link with --wrap=mmap,--wrap=munmap.
  *
- * An access outside a segment meets memory that nobody may touch, and ends in a report. The random
- * words of a cluster come from a seed, so that an image can be made again:
- * --wrap=dsm_os_random_u64.
+ * With --wrap=dsm_os_random_u64, a cluster's random words come from a seed, so that an image is
+ * reproducible.
  */
 #define _GNU_SOURCE
 #include <stddef.h>

@@ -1,4 +1,4 @@
-/* Pictures of segments: pages found by SEEK_DATA, given back by punching holes. */
+/* Segment snapshots. Backed pages are found with SEEK_DATA and released by punching holes. */
 #define _GNU_SOURCE
 #include "picture.h"
 
@@ -31,7 +31,7 @@ void give_up(const char *format, ...) {
 static void map(outside *out, unsigned index, int descriptor, uint64_t bytes) {
   void *base = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, descriptor, 0);
   if (descriptor < 0 || base == MAP_FAILED) give_up("cannot map a segment of %s", out->name);
-  /* Present, or a sweeper that runs meanwhile would take the copies for leftovers. */
+  /* Take the presence lock, or a concurrent sweeper would remove the copies. */
   if (flock(descriptor, LOCK_SH) < 0) give_up("cannot lock a segment of %s", out->name);
   out->segment[index].descriptor = descriptor;
   out->segment[index].base = base;

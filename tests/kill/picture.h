@@ -1,9 +1,8 @@
-/* The segments of one cluster seen from outside, and pictures of their bytes.
+/* External access to a cluster's segments, and snapshots ("pictures") of their bytes.
  *
- * A picture holds every backed page of every segment. It can be laid back into the segments it was
- * taken from, or into those of another cluster, whose name is then written over the old one: the
- * only bytes that a copy does not share with its original. Nobody may change the segments while a
- * picture is taken or laid.
+ * A snapshot holds every backed page of every segment. It can be restored into the original
+ * segments or into those of another cluster. In the second case, only the cluster name differs from
+ * the original. No process may change the segments while a snapshot is taken or restored.
  */
 #ifndef DSM_TESTS_KILL_PICTURE_H
 #define DSM_TESTS_KILL_PICTURE_H
@@ -31,7 +30,7 @@ typedef struct picture {
   } segment[SEGMENTS_MAX];
 } picture;
 
-/* Ends the test with a message; for what cannot go wrong unless the machine is full. */
+/* Ends the test with a message. It is for failures that only a full machine can cause. */
 _Noreturn void give_up(const char *format, ...);
 
 /* Opens the segments of a cluster with that many nodes. */
@@ -52,7 +51,7 @@ uint8_t *picture_page(const picture *self, unsigned segment, uint64_t page);
 
 /* Gives the segments their own name after another cluster's picture was laid. */
 void outside_rename(const outside *self);
-/* The kernel's walk over the robust list of a dead thread: what it owned says "owner died". */
+/* Emulates the kernel's walk of a dead thread's robust list: marks its locks as "owner died". */
 unsigned outside_reap(const outside *self, uint32_t thread, const dsm_layout *layout,
                       uint32_t stripe_count);
 

@@ -1,4 +1,4 @@
-/* The three clusters of a scenario, and their names, which never stay behind. */
+/* Creates the three clusters of a scenario, and ensures that their files are removed. */
 #define _GNU_SOURCE
 #include <stdio.h>
 #include <stdlib.h>
@@ -36,9 +36,9 @@ static void touch_run(void *context, uint64_t page, const dsm_run *run) {
     touch(node, 0, page * DSM_ARENA_PAGE_BYTES, run->pages * DSM_ARENA_PAGE_BYTES);
 }
 
-/* Makes visible what has memory and was never written: pictures show pages that hold data. Of the
- * control segment's tables only the parts that a change can reach; trace_unwatched tells if that
- * was too little. */
+/* Touches pages that are backed but unwritten, because snapshots include only pages with data. In
+ * the control segment's tables, it touches only the parts that a change can reach. trace_unwatched
+ * reports if that was too little. */
 static void touch_backed(const stage *self, dsm_call *call) {
   const dsm_layout *layout = &call->space->layout;
   const uint64_t control[] = {0,

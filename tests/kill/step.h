@@ -1,8 +1,8 @@
-/* Every instruction: the run of one scenario at one replication factor.
+/* Tests a kill at every instruction, for one scenario and one replication factor.
  *
- * Three clusters of the same shape: the first is the one that the victim changes; the second holds
- * copies of the states that the victim's death could leave; the third holds what the death of the
- * one who recovers from such a state could leave in turn.
+ * The test uses three clusters with the same configuration. The victim changes the first. The
+ * second receives each state that the victim's death could leave. The third receives each state
+ * that a death during the recovery could leave.
  */
 #ifndef DSM_TESTS_KILL_STEP_H
 #define DSM_TESTS_KILL_STEP_H
@@ -16,7 +16,7 @@ typedef struct step_counts {
   uint64_t instructions, states, saw_old, saw_new, wrong;
 } step_counts;
 
-/* A state kept for later: what recovery will meet, and where the victim was. */
+/* A saved state: the bytes that recovery will find, and the victim's position. */
 typedef struct saved_state {
   picture bytes; /* empty if another kept state has the same digest */
   uint64_t step, digest;
@@ -38,7 +38,7 @@ typedef struct stage {
 
 void stage_open(stage *self, const scenario *scenario, uint32_t replicas);
 void stage_close(stage *self);
-/* What a signal handler may do: remove the names. */
+/* Unlinks the segments. It is safe in a signal handler. */
 void stage_unlink_all(void);
 
 /* Steps through the change; verifies every distinct state on a copy. Keeps the states from which
@@ -48,10 +48,10 @@ step_counts step_change(stage *self, step_thoroughness thoroughness);
 step_counts step_recovery(stage *self);
 /* One real SIGKILL per distinct state. */
 step_counts step_kill(stage *self);
-/* SIGKILLs at random instants of a process that never rests. */
+/* Sends SIGKILL at random times to a process that is always busy. */
 step_counts step_random_kills(uint32_t replicas, unsigned kills, uint64_t seed);
 
-/* Prints a failure with all that is needed to see it again. */
+/* Prints a failure with everything needed to reproduce it. */
 void step_report(const stage *self, const char *phase, uint64_t step, const char *wrong);
 
 #endif

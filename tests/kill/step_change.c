@@ -1,4 +1,5 @@
-/* Stepping through a change; verifying each state; keeping those that recovery is stepped from. */
+/* Single-steps a change, verifies each state, and saves the states whose recovery is also
+ * stepped. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -30,8 +31,8 @@ static uint64_t intent_progress(const outside *copy, const dsm_intent_shm *inten
   return count << 8 | done;
 }
 
-/* What recovery will find: locks, intents and their progress, what the copies have reserved. Two
- * states of the same digest differ in memory that nothing refers to. */
+/* A digest of the state that recovery sees: locks, intents and their progress, and reservations.
+ * Two states with the same digest differ only in unreferenced memory. */
 static uint64_t recovery_digest(const stage *self) {
   const dsm_space *space = &self->owner->space;
   const dsm_layout *layout = &space->layout;

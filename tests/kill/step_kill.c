@@ -1,4 +1,4 @@
-/* Real deaths: one SIGKILL per distinct state, and SIGKILLs at random instants. */
+/* Real kills: one SIGKILL per distinct state, and SIGKILLs at random times. */
 #define _GNU_SOURCE
 #include <signal.h>
 #include <stdlib.h>
@@ -44,7 +44,7 @@ step_counts step_kill(stage *self) {
   return counts;
 }
 
-/* What the busy process tells before and after each change: the model of what must be there. */
+/* The progress that the busy process publishes before and after each change, for the model. */
 typedef struct progress {
   volatile uint64_t started, finished;
 } progress;
@@ -87,8 +87,8 @@ _Noreturn static void be_busy(const char *cluster, world *now, uint64_t random,
   }
 }
 
-/* One victim: a random life of up to three milliseconds after its first change, then the model is
- * replayed up to what it told, and a survivor verifies. */
+/* One victim lives for up to three milliseconds after its first change. The model is then replayed
+ * up to its published progress, and a survivor verifies the result. */
 static const char *random_kill(const stage *self, uint64_t seed, progress *reported,
                                uint64_t *random, survivor_outcome *outcome, uint64_t *changes) {
   world now = self->world;

@@ -1,9 +1,9 @@
-/* Kills at every instruction: the program. Prints what was stepped, how many distinct states there
- * were, and the verdicts; exit status 0 only if every state was right.
+/* The program that tests kills at every instruction. It prints the stepped operations, the number
+ * of distinct states and the results. It exits with status 0 only if every state was correct.
  *
- *   --quick   put and delete, replication 1 and 2, no recovery of recoveries
- *   --long    replication 3 as well, recovery stepped from each state, not one of each kind
- *   --seed N  for the random kills
+ *   --quick   only put and delete with 1 and 2 replicas, and no kills during recovery
+ *   --long    add 3 replicas, and step the recovery from every state instead of one per kind
+ *   --seed N  seed for the random kills
  */
 #define _GNU_SOURCE
 #include <sched.h>
@@ -58,7 +58,7 @@ static void run_scenario(const scenario *plan, uint32_t replicas, step_thoroughn
   stage_close(&self);
 }
 
-/* Tracer and traced take turns; on one processor a turn costs a tenth of waking another one. */
+/* The tracer and its child take turns, which is ten times cheaper on one CPU. */
 static void stay_on_one_processor(void) {
   cpu_set_t one;
   CPU_ZERO(&one);
@@ -66,10 +66,9 @@ static void stay_on_one_processor(void) {
   sched_setaffinity(0, sizeof one, &one);
 }
 
-/* The processor's string move stores byte by byte under single-stepping, nine thousand states for
- * a value of two pages that differ in nothing that anybody can see. Outside the long run the C
- * library is told to copy by vectors, 32 bytes at a time; it reads that setting only at its start.
- */
+/* Under single-stepping, the CPU's string move stores one byte at a time. A two-page value then
+ * yields 9,000 equivalent states. Except in the long run, the C library is configured to copy
+ * 32-byte vectors. It reads that setting only at startup. */
 static void copy_by_vectors(char **argv) {
   if (getenv("GLIBC_TUNABLES")) return;
   setenv(

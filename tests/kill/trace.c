@@ -102,8 +102,8 @@ static void run_until(const trace *self, uint64_t address) {
          (void *)address);
 }
 
-/* Pages that were asked of the kernel hold no data yet, so that no picture shows them; one read
- * makes them visible and takes no more memory. */
+/* Newly backed pages hold no data, so snapshots omit them. One read makes them visible without
+ * using more memory. */
 static void touch_allocated(const trace *self, int descriptor, uint64_t offset, uint64_t bytes) {
   char path[64];
   struct stat asked, known;

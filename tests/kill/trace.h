@@ -1,13 +1,14 @@
-/* A process stepped through an operation, one instruction at a time.
+/* Single-steps a child process through an operation.
  *
- * The child attaches to the cluster and runs the operation between two breakpoints of its own;
- * trace_step executes one instruction of it, trace_changed compares all backed bytes of the
- * segments with their state at the last call. The child never outlives the tracer.
+ * The child attaches to the cluster and runs the operation between two breakpoints. trace_step
+ * executes one instruction. trace_changed compares all backed bytes of the segments with their
+ * state at its previous call. The child never outlives the tracer.
  *
- * One call is a single step: dsm_os_segment_back, which reads small files of the kernel through
- * the C library and asks for memory. Whatever it did to a segment is seen when it returns.
- * To come back to an instruction in another child, the run goes freely to the landmark, the last
- * instruction before it that was not executed often, and is stepped from there.
+ * dsm_os_segment_back counts as a single step. It reads small kernel files through the C library
+ * and requests memory, and its effects on a segment are seen when it returns.
+ *
+ * To reach the same instruction in another child, the tracer runs at full speed to a landmark and
+ * steps from there. The landmark is the last rarely executed instruction before the target.
  */
 #ifndef DSM_TESTS_KILL_TRACE_H
 #define DSM_TESTS_KILL_TRACE_H
@@ -50,7 +51,7 @@ bool trace_step(trace *self);
 bool trace_changed(trace *self);
 /* Runs a child that was just started to a place that another one had reached. */
 void trace_run_to(trace *self, const trace_place *place);
-/* Pages that hold data and were never compared: 0 unless a store went where nobody looked. */
+/* The number of pages with data that were never compared. It is 0 unless a store went unwatched. */
 uint64_t trace_unwatched(const trace *self);
 /* SIGKILL, and waits for the end. */
 void trace_kill(trace *self);

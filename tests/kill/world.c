@@ -48,7 +48,7 @@ void world_value(uint32_t index, const item *item, uint8_t *out) {
   }
 }
 
-/* The bytes of the value that is put next, made once: the stepped process finds them ready. */
+/* The bytes of the next value to put. They are prepared once, outside the stepped code. */
 const uint8_t *world_value_ready(uint32_t index, const item *it) {
   static uint8_t bytes[WORLD_VALUE_BYTES_MAX];
   static item created;

@@ -1,7 +1,7 @@
-/* A small cluster with known contents, and what a change of one key may leave in it.
+/* A small cluster with known contents, and the states that a change of one key may leave.
  *
- * All keys live in one stripe, so that a table grows early and every change meets the same lock.
- * Values are a function of (key, tag, length); so the world is also its own naive model.
+ * All keys are in one stripe, so the table grows early and every change uses the same lock. Values
+ * are a function of (key, tag, length), so no separate model is needed.
  */
 #ifndef DSM_TESTS_KILL_WORLD_H
 #define DSM_TESTS_KILL_WORLD_H

@@ -1,13 +1,13 @@
-/* Store buffering between two processes: what the orders of `Cluster.atomic` promise, and what not.
+/* A store buffering litmus test for the memory orders of `Cluster.atomic`, across two processes.
  *
- * Process 0 stores x = 1 and loads y; process 1 stores y = 1 and loads x. That both load 0 is
- * allowed under release/acquire (each store may still be in its processor's buffer) and forbidden
- * under seq_cst. The program counts how often it happens, for each pair of orders, by the very
- * functions that the Python class calls. Exit status 1 if seq_cst was ever seen to fail.
+ * Process 0 stores x = 1 and loads y. Process 1 stores y = 1 and loads x. Under release/acquire,
+ * both may load 0, because each store may still be in its CPU's buffer. seq_cst forbids this. The
+ * program counts that outcome for each pair of orders, using the same functions as the Python
+ * class. It exits with status 1 if the outcome occurs under seq_cst.
  *
- *     make litmus            or: store_buffering [rounds]
+ *   make litmus      or: store_buffering [rounds]
  *
- * Whether the weak outcome shows at all depends on the machine: both processes need a processor.
+ * Whether the weak outcome appears depends on the machine. Each process needs its own CPU.
  */
 #define _GNU_SOURCE
 #include <inttypes.h>
@@ -41,7 +41,7 @@ static const struct {
     {"seq_cst / seq_cst", DSM_ORDER_SEQ_CST, DSM_ORDER_SEQ_CST},
 };
 
-/* Both come here `times` times in all; the count only grows, so nobody has to reset it. */
+/* Both processes arrive `times` times in total. The count only grows, so it needs no reset. */
 static void meet(uint64_t times) {
   dsm_fetch_add_u64(&shared->arrived.word, 1, DSM_ORDER_ACQ_REL);
   for (unsigned spins = 0; dsm_load_u64(&shared->arrived.word, DSM_ORDER_ACQUIRE) < 2 * times;)
@@ -52,7 +52,7 @@ static void walk(int self, unsigned pair, uint64_t *met) {
   cell *mine = self ? shared->y : shared->x;
   cell *other = self ? shared->x : shared->y;
   for (unsigned i = 0; i < BATCH; i++) {
-    if (i % 8 == 0) meet(++*met); /* so that they stay side by side */
+    if (i % 8 == 0) meet(++*met); /* keeps the two processes in step */
     dsm_store_u64(&mine[i].word, 1, pairs[pair].store);
     shared->saw[self][i] = (uint8_t)dsm_load_u64(&other[i].word, pairs[pair].load);
   }
