@@ -49,9 +49,19 @@ from workload import KEY_COUNT, Population, value_of
 
 RESULTS = Path(__file__).parent / "results"
 PARTS = (
-    *("ratios", "scaling", "kill", "transactions", "replicas", "agreement", "sync", "scale_out"),
-    *("vector_clocks", "anti_entropy"),
-    *("caches", "tasks", "compute"),
+    "ratios",
+    "scaling",
+    "kill",
+    "transactions",
+    "replicas",
+    "agreement",
+    "sync",
+    "scale_out",
+    "vector_clocks",
+    "anti_entropy",
+    "caches",
+    "tasks",
+    "compute",
     *(
         "arrays",
         "frames",

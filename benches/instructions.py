@@ -65,9 +65,19 @@ def count(name: str, action: str, length: int, folder: str) -> Counter[str]:
     output = Path(folder) / f"{action}.{length}".replace(" ", "-")
     ran = subprocess.run(
         [
-            *("valgrind", "--tool=callgrind", f"--callgrind-out-file={output}"),
-            *(sys.executable, __file__, "--attach", name, "--action", action),
-            *("--length", str(length), "--keys", str(Path(folder) / KEYS_FILE)),
+            "valgrind",
+            "--tool=callgrind",
+            f"--callgrind-out-file={output}",
+            sys.executable,
+            __file__,
+            "--attach",
+            name,
+            "--action",
+            action,
+            "--length",
+            str(length),
+            "--keys",
+            str(Path(folder) / KEYS_FILE),
         ],
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,

@@ -8,8 +8,15 @@ from importlib import metadata
 from pathlib import Path
 
 PACKAGES = (
-    *("dsm_native", "numpy", "lmdb", "redis", "UltraDict", "diskcache", "ray"),
-    *("pytest-benchmark", "matplotlib"),
+    "dsm_native",
+    "numpy",
+    "lmdb",
+    "redis",
+    "UltraDict",
+    "diskcache",
+    "ray",
+    "pytest-benchmark",
+    "matplotlib",
 )
 
 

@@ -43,7 +43,9 @@ def cells(entry: dict) -> tuple[str, ...]:
     single = entry["low"] == entry["high"]
     return (
         *(entry["what"], measured, "–" if single else spread),
-        *(entry["must"], entry["aim"], entry["verdict"]),
+        entry["must"],
+        entry["aim"],
+        entry["verdict"],
     )
 
 

@@ -24,8 +24,15 @@ CLASSES = {
 # Raised above the core, so no status stands for them.
 ABOVE_THE_CORE = {
     "CodeMismatchError",
-    *("DSMError", "InitializerError", "KeyTypeError", "NodeLostError", "WorkerLostError"),
-    *("ConflictError", "QueueEmptyError", "QueueFullError", "WaitTimeoutError"),
+    "DSMError",
+    "InitializerError",
+    "KeyTypeError",
+    "NodeLostError",
+    "WorkerLostError",
+    "ConflictError",
+    "QueueEmptyError",
+    "QueueFullError",
+    "WaitTimeoutError",
     *(
         "MessagesLostError",
         "NestingTooDeepError",

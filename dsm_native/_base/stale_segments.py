@@ -108,14 +108,14 @@ def _clean(expired: bool) -> list[str]:
     cleared = [name for name in names if clear(name, expired=expired)]
     removed = [segment for segment in found if belongs(segment, cleared)]
     for segment in removed:  # `clear` cannot find the arrays of another layout
-        if re.fullmatch(ARRAY, segment) and not kept(segment):
+        if re.fullmatch(ARRAY, segment) and not is_retained(segment):
             segment_sweep("/" + segment)
     others = [segment for segment in found if segment not in removed and not _clusters([segment])]
     others += _semaphores()  # the process that opened a notifier holds its presence lock
-    return removed + [one for one in others if not kept(one) and segment_sweep("/" + one)]
+    return removed + [one for one in others if not is_retained(one) and segment_sweep("/" + one)]
 
 
-def kept(segment: str) -> bool:
+def is_retained(segment: str) -> bool:
     """Return whether this is a node or array segment of an existing cluster."""
     found = re.fullmatch(NODE, segment) or re.fullmatch(ARRAY, segment)
     if found is None or segment_alone("/" + found["control"]) is None:
@@ -156,7 +156,7 @@ def ownerless() -> list[str]:
 
 def _unused(segment: str) -> bool:
     found = re.fullmatch(NODE, segment) or re.fullmatch(ARRAY, segment)
-    if kept(segment) and found is not None:
+    if is_retained(segment) and found is not None:
         return segment_alone("/" + found["control"]) is True
     return segment_alone("/" + segment) is True
 

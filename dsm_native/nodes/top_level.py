@@ -211,7 +211,11 @@ def _guarded_block(node: ast.AST) -> list[ast.stmt]:
 
 
 _IS_MAIN = {
-    *("__name__ == '__main__'", "'__main__' == __name__", "__name__ in '__main__'"),
-    *("__name__ in ('__main__',)", "__name__ in ['__main__']", "__name__ in {'__main__'}"),
+    "__name__ == '__main__'",
+    "'__main__' == __name__",
+    "__name__ in '__main__'",
+    "__name__ in ('__main__',)",
+    "__name__ in ['__main__']",
+    "__name__ in {'__main__'}",
 }
 _IS_NOT_MAIN = {"__name__ != '__main__'", "'__main__' != __name__"}

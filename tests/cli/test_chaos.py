@@ -195,8 +195,15 @@ def test_ctrl_c_ends_the_faults_and_judges_what_was_done():
 @pytest.mark.parametrize(
     "settings",
     [
-        *({"kinds": ()}, {"kinds": ("flood",)}, {"seconds": 0}, {"clients": 0}, {"seed": -1}),
-        *({"gap": 0}, {"gap": math.inf}, {"seconds": math.nan}, {"rounds": 0}),
+        {"kinds": ()},
+        {"kinds": ("flood",)},
+        {"seconds": 0},
+        {"clients": 0},
+        {"seed": -1},
+        {"gap": 0},
+        {"gap": math.inf},
+        {"seconds": math.nan},
+        {"rounds": 0},
         {"nodes": 1, "replication_factor": 2},
     ],
 )

@@ -20,8 +20,18 @@ from dsm_native._native.nodes import locate_key, plan_placement
 
 KEYS = [f"user:{number}" for number in range(2000)]
 KINDS = [
-    *("", "user:7", "é" * 100, b"user:7", 0, -1, 1 << 70, 2.5, None, ("a", 1, (b"b",))),
-    *(datetime.date(2024, 2, 29), uuid.UUID(int=7)),
+    "",
+    "user:7",
+    "é" * 100,
+    b"user:7",
+    0,
+    -1,
+    1 << 70,
+    2.5,
+    None,
+    ("a", 1, (b"b",)),
+    datetime.date(2024, 2, 29),
+    uuid.UUID(int=7),
 ]
 
 

@@ -1,4 +1,4 @@
-"""Damaged bytes: reads go on around them, what is met is repaired, and what is lost is named."""
+"""After corruption, reads use intact replicas, repair what they find, and report losses."""
 
 from __future__ import annotations
 

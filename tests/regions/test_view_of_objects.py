@@ -132,7 +132,10 @@ def test_no_damaged_pickle_is_loaded():
 def test_what_numpy_would_copy_is_in_place_within_other_objects_too(region):
     dates = np.arange(20_000).astype("M8[s]")
     arrays = [
-        *(dates, dates.astype(">M8[s]"), dates.reshape(100, 200).T, np.arange(20_000)[::2]),
+        dates,
+        dates.astype(">M8[s]"),
+        dates.reshape(100, 200).T,
+        np.arange(20_000)[::2],
         dates.astype([("at", "M8[s]")]),
     ]
     region["nested"] = {"arrays": arrays, "frame": pd.DataFrame({"at": dates})}
