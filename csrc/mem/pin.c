@@ -13,8 +13,9 @@
 static bool back(dsm_space *space, uint32_t participant, uint32_t first, uint32_t end) {
   dsm_call call = dsm_call_make(space, 0);
   uint64_t pins = space->layout.pins;
-  if (end <= DSM_PINS_BLOCK || (first > DSM_PINS_BLOCK && first % PINS_OF_PAGE != 0 &&
-                                first / PINS_OF_PAGE == (end - 1) / PINS_OF_PAGE))
+  if (end <= DSM_PINS_BLOCK) return true;
+  if (first > DSM_PINS_BLOCK && dsm_space_pin_index(participant, first - 1) / PINS_OF_PAGE ==
+                                    dsm_space_pin_index(participant, end - 1) / PINS_OF_PAGE)
     return true;
   uint64_t offset = pins + dsm_space_pin_index(participant, DSM_PINS_BLOCK) * 8;
   if (first > DSM_PINS_BLOCK) offset = pins + dsm_space_pin_index(participant, first) * 8;
