@@ -36,14 +36,15 @@ bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os
   if (descriptor < 0) /* no pidfd: the start time in /proc identifies the process instead */
     return dsm_os_process_state(process) != '?' && dsm_os_process_alive(process) &&
            kill(leads ? -pid : pid, numbers[signal]) == 0;
-  /* It has that number as long as it can be signalled, and its group keeps it for longer. */
+  /* The process keeps its pid as long as it can be signaled, and its group keeps it longer. */
   if (leads && syscall(SYS_pidfd_send_signal, descriptor, 0, NULL, 0u) == 0 &&
       kill(-pid, SIGKILL) == 0)
     return true;
   return syscall(SYS_pidfd_send_signal, descriptor, numbers[signal], NULL, 0u) == 0;
 }
 
-/* Our service thread has all signals blocked, and Python ignores some: neither is inherited. */
+/* The service thread blocks all signals, and Python ignores some. The child must inherit
+ * neither. */
 static int prepare(posix_spawnattr_t *attributes, posix_spawn_file_actions_t *actions) {
   sigset_t none, usual;
   sigemptyset(&none);
@@ -109,20 +110,21 @@ static void close_between(unsigned first, unsigned last) {
     close((int)descriptor);
 }
 
-/* Closes all but one, so that a process without free descriptors has room here as well. */
+/* Closes all descriptors but one, so that this works even if the parent has none free. */
 static void close_others(unsigned kept) {
   if (kept > DSM_OS_LOCK_DESCRIPTOR) close_between(DSM_OS_LOCK_DESCRIPTOR, kept - 1);
   close_between(kept + 1, ~0u);
 }
 
-/* In a copy of our process that has one thread: nothing but system calls. Its exit status. */
+/* Runs in a single-threaded clone, so it may only make system calls. Returns the exit status. */
 static int lock_and_run(const program *next, int file, uint32_t number, const dsm_atomic_u32 *word,
                         uint32_t expected) {
   char path[32];
   pid_t pid;
   snprintf(path, sizeof path, "/proc/self/fd/%d", file);
   close_others((unsigned)file);
-  int own = open(path, O_RDWR | O_CLOEXEC); /* the lock is the descriptor's, not the process's */
+  /* The lock belongs to the descriptor, not to the process. */
+  int own = open(path, O_RDWR | O_CLOEXEC);
   if (own < 0) return DSM_OS;
   dsm_os_segment locked = {.handle = own};
   if (!dsm_os_file_lock(&locked, number, DSM_OS_EXCLUSIVE) ||
@@ -145,7 +147,7 @@ dsm_status dsm_os_process_release(const dsm_os_segment *segment, uint32_t number
   if (!ours(segment, &info) || !program_open(&next, command, environment)) return DSM_OS;
   sigfillset(&all);
   pthread_sigmask(SIG_SETMASK, &all, &before);
-  /* Its end sends no signal, and who waits for any child does not see it. */
+  /* This clone sends no signal when it exits, and a wait for any child does not see it. */
   long between = syscall(SYS_clone, 0ul, NULL, NULL, NULL, NULL);
   if (between == 0) _exit(lock_and_run(&next, segment->handle, number, word, expected));
   pid_t ended;
@@ -162,5 +164,5 @@ bool dsm_os_process_reap(const dsm_os_process *process, int32_t *status) {
   if (ended == 0 || (ended < 0 && errno != ECHILD)) return false;
   *status = INT32_MIN;
   if (ended > 0) *status = WIFSIGNALED(code) ? -WTERMSIG(code) : WEXITSTATUS(code);
-  return true; /* somebody else may have reaped it: it has ended, and nobody knows how */
+  return true; /* other code may have reaped it, so the exit status is unknown */
 }
