@@ -122,16 +122,19 @@ def rows_of(page):
 @pytest.mark.parametrize("mapped", [False, True])
 def test_the_page_shows_the_backlog_and_progress_of_all_processes(cluster, mapped):
     gate, page = cluster.event("gate"), cluster.dashboard()
+    submitted = cluster.event("submitted")  # the count starts again whenever no task is left
 
     def render(number):
-        if number >= 10:
-            gate.wait()
+        (submitted if number < 10 else gate).wait()
 
     def submit(_say):
         if mapped:
+            submitted.set()
             cluster.map(render, range(5000))
         else:
-            for future in [cluster.submit(render, number) for number in range(5000)]:
+            futures = [cluster.submit(render, number) for number in range(5000)]
+            submitted.set()
+            for future in futures:
                 future.result()
 
     def shown():
