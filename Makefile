@@ -5,7 +5,7 @@ BIN := $(VENV)/bin
 PROCESSORS := $(shell nproc)
 SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* tests/protocols/*.pyx) setup.py
 # One worker more than CPUs, because the tests spend much of their time waiting.
-PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist worksteal
+PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist worksteal -m "not sweep"
 
 .PHONY: help build demo test test-rest test-all test-long others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan asan-sim asan-linux tsan sanitizer-programs \
@@ -56,6 +56,7 @@ test: build $(VENV)/test
 
 test-rest: build $(VENV)/test
 	$(PYTEST) $(addprefix --ignore=,$(CORE_TESTS))
+	$(BIN)/python -m pytest -q -m sweep $$(grep -rl --include="test_*.py" mark.sweep tests)
 
 test-all: test test-rest ctest kill
 

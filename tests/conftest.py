@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import multiprocessing
 import os
 import signal
@@ -16,7 +15,6 @@ from members import PATIENT
 from processes import PATIENCE_S, PREFIX, fresh_name, gone
 
 import dsm_native as dsm
-from dsm_native._base.stale_segments import FOLDER
 
 # No example fails for the time that it took. Only long runs draw new examples.
 settings.register_profile(
@@ -29,6 +27,11 @@ def pytest_configure() -> None:
     """A shell's background job ignores SIGINT from the start; tests of Ctrl-C want it as usual."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("sweep") and "PYTEST_XDIST_WORKER" in os.environ:
+        pytest.skip("`clean` would remove the idle clusters of other workers; run without -n")
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -60,16 +63,6 @@ def name() -> Iterator[str]:
     fresh = fresh_name()
     yield fresh
     gone(fresh)
-
-
-@pytest.fixture
-def exclusive_sweep() -> Iterator[None]:
-    """For tests that call `clean`, and those that need what it would remove: they take turns."""
-    folder = os.open(FOLDER, os.O_RDONLY)
-    fcntl.flock(folder, fcntl.LOCK_EX)
-    yield
-    fcntl.flock(folder, fcntl.LOCK_UN)  # forked children have the descriptor, too
-    os.close(folder)
 
 
 @pytest.fixture

@@ -151,10 +151,13 @@ def test_every_example_has_its_proof() -> None:
     assert set(re.findall(r"^\| \[(\w+)\.py\]", page, re.M)) == set(PROOFS)
 
 
-@pytest.mark.parametrize("name", sorted(PROOFS))
-def test_example(name: str, request: pytest.FixtureRequest) -> None:
-    if "dsm.clean()" in (EXAMPLES / f"{name}.py").read_text():
-        request.getfixturevalue("exclusive_sweep")
+def marked(name: str):
+    cleans = "dsm.clean()" in (EXAMPLES / f"{name}.py").read_text()
+    return pytest.param(name, marks=[pytest.mark.sweep] if cleans else [])
+
+
+@pytest.mark.parametrize("name", [marked(name) for name in sorted(PROOFS)])
+def test_example(name: str) -> None:
     if name == "two_hosts" and ETCD is None:
         pytest.skip("etcd is not installed (Debian: apt install etcd-server)")
     lines = output_of(name).splitlines()

@@ -518,7 +518,7 @@ def test_choices(c, word):
     assert set(results) == {repr(call(CHOICES[word], c, word))}
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
+@pytest.mark.sweep
 def test_a_name_with_a_suffix_of_another_cluster_is_a_cluster_of_its_own(name):
     from dsm_native.cli import service
 

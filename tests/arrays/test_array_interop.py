@@ -150,7 +150,8 @@ def test_notifiers_are_removed_with_the_cluster(name):
     assert semaphores(name) == []
 
 
-def test_clean_removes_a_semaphore_without_a_cluster(name, exclusive_sweep):
+@pytest.mark.sweep
+def test_clean_removes_a_semaphore_without_a_cluster(name):
     orphan = f"/{stale_segments.control_of(name)}-s{0:016x}0-0"
     posix_ipc.Semaphore(orphan, posix_ipc.O_CREX).close()
     dsm.clean()

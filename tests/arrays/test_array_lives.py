@@ -139,7 +139,7 @@ def test_makers_at_once_get_one_array(copied):
     assert copied.array("made").snapshot(0)[0] == 3
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
+@pytest.mark.sweep
 def test_segments_that_nobody_maps_are_kept_and_those_of_the_dead_are_swept(name):
     source = (
         "import dsm_native as dsm, os, sys, signal\n"

@@ -285,7 +285,6 @@ def test_back_the_last_to_leave_saves(name, tmp_path):
     assert dict(stores.SQLite(tmp_path / "app.db", "users")) == {7: {"name": "Ada"}}
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
 def test_back_after_everybody_was_killed_the_next_one_saves(name, tmp_path):
     run(PROGRAM, name, str(tmp_path / "app.db"), "killed")
     assert 7 not in stores.SQLite(tmp_path / "app.db", "users")
@@ -383,7 +382,6 @@ cluster.cache("late", save=save, write="back", flush_delay=600).update(a=1, b=[2
 
 
 @pytest.mark.parametrize("end", ["os.kill(os.getpid(), 9)", "cluster.close()", ""])
-@pytest.mark.usefixtures("exclusive_sweep")
 def test_back_an_owner_that_is_alone_loses_nothing_however_it_ends(name, tmp_path, end):
     assert run(OWNER + end, name, str(tmp_path / "db")).stderr == ""
     assert dict(stores.SQLite(tmp_path / "db")) == {"a": 1, "b": [2]}

@@ -420,7 +420,6 @@ def test_the_newest_ttl_and_bound_win(cluster, caplog):
         dsm.open(cluster.name, linger=5)
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
 def test_a_cluster_that_was_to_stay_ends_after_a_new_linger(site):
     dsm.open(site, linger=None).close()
     dsm.open(site, linger=0.2).close()

@@ -59,7 +59,7 @@ def after_massacre(name, command, expected):
     raise AssertionError(result.stdout)
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
+@pytest.mark.sweep
 def test_ls_lists_what_runs_and_counts_what_is_dead(cluster):
     cluster["k"] = 1
     dead = f"{cluster.name}.dead"
@@ -126,7 +126,7 @@ def damage_one_object(name):
         segment.write(b"y")
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
+@pytest.mark.sweep
 def test_clean_removes_what_is_dead_and_nothing_else(cluster):
     dead = f"{cluster.name}.dead"
     after_massacre(dead, "clean", f"removed dsm-{os.geteuid()}-{dead}-n1")

@@ -49,7 +49,7 @@ def create_other_layout(name, version):
 
 
 @pytest.fixture(params=[3, 9, 200])
-def other_node(request, name, exclusive_sweep):
+def other_node(request, name):
     control = create_other_layout(name, request.param)
     words = [sys.executable, "-c", OTHER_NODE, control, "dsm_native.node", name]
     with subprocess.Popen(words, stdout=subprocess.PIPE) as node:
@@ -59,6 +59,7 @@ def other_node(request, name, exclusive_sweep):
         node.kill()
 
 
+@pytest.mark.sweep
 def test_a_cluster_of_another_layout_is_listed_and_stopped_in_order(name, other_node):
     with pytest.raises(dsm.LayoutError, match=f"checkpoint.*dsm stop {name}.*dsm restore") as error:
         dsm.open(name)
@@ -81,7 +82,8 @@ def test_nodes_of_another_layout_that_hang_are_killed(name, other_node, monkeypa
     assert segments_of(name) == []
 
 
-def test_only_clean_removes_an_unattended_cluster_of_another_layout(name, exclusive_sweep):
+@pytest.mark.sweep
+def test_only_clean_removes_an_unattended_cluster_of_another_layout(name):
     create_other_layout(name, 9)
     stale_segments.clean_expired()  # runs whenever a cluster is created
     with pytest.raises(dsm.LayoutError, match=f"dsm stop {name}"):

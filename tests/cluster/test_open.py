@@ -92,7 +92,6 @@ def test_makers_killed_at_any_instant_hold_nobody_up(name):
         gone(name)
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
 def test_what_all_killed_ones_had_is_there_for_the_next(name):
     with Child(lambda say: (small(name).default.put("k", 1), say("put"), signal.pause())) as child:
         child.hears()
@@ -217,7 +216,6 @@ def test_tasks_of_any_participant_start_the_nodes(name):
     gone(name)
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
 def test_it_lingers_without_anybody_for_as_long_as_it_was_told(name):
     with small(name, linger=3) as cluster:
         cluster["k"] = 1

@@ -182,7 +182,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     assert not segments_of(name)  # whoever meets it ends what its owner could not
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
+@pytest.mark.sweep
 def test_a_sweep_keeps_a_node_that_nobody_has_mapped_yet(name):
     """Whoever adds a node may be killed before anybody else has its segment open."""
     with dsm.Cluster(nodes=1, name=name, stripes=64) as cluster:

@@ -290,7 +290,7 @@ def test_a_second_ctrl_c_leaves_nothing_either(name):
         gone(name)
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
+@pytest.mark.sweep
 def test_a_sweep_leaves_the_living_alone(cluster):
     cluster["k"] = 1
     assert not [found for found in dsm.clean() if cluster.name in found]

@@ -139,7 +139,6 @@ cluster.close()
 """
 
 
-@pytest.mark.usefixtures("exclusive_sweep")
 def test_tasks_see_the_script_as_it_is_now(tmp_path, name):
     """Not as it was when an older run of it stored the object."""
     for total in (1, 2):
