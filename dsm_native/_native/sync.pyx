@@ -102,7 +102,7 @@ cdef object close_dropped(Handle handle):
     cdef dsm_call call
     if handle.cluster == NULL or dsm_cluster_forked(handle.cluster):
         return
-    holds = handle.saved.get(holds_key, ())
+    holds = handle.kept.get(holds_key, ())
     if holds:
         handle.dropped += holds.pop_expired()
     # A thread that is opening a record may just have received one of these.
@@ -165,7 +165,7 @@ cdef class SyncCore:
         for i in range(6):
             request.settings[i] = settings[i] if i < len(settings) else 0
         request.heap_bytes = heap_bytes
-        if holds_key in handle.saved:
+        if holds_key in handle.kept:
             close_dropped(handle)
         handle.opening += 1
         with nogil:
