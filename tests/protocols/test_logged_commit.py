@@ -232,5 +232,5 @@ def test_arguments_outside_their_range_are_refused():
         DecisionWord(1 << 62)
     with pytest.raises(ValueError, match="documented range"):
         Coordinator(1, 0, [], options)
-    with pytest.raises(ValueError, match="neither"):
+    with pytest.raises(ValueError, match="the decision must be"):
         DecisionWord(1).decide(1, "none")

@@ -43,9 +43,9 @@ def test_resolvers_errors_come_through():
     rows = [Version(1, 1, 1), Version(2, 1, 1)]
     with pytest.raises(ZeroDivisionError):
         resolve(rows, Policy.CUSTOM, lambda seen: 1 // 0)
-    with pytest.raises(ValueError, match="none of 2 versions"):
+    with pytest.raises(ValueError, match="cannot resolve 2 versions"):
         resolve(rows, Policy.CUSTOM, lambda seen: 2)
-    with pytest.raises(ValueError, match="none of 0 versions"):
+    with pytest.raises(ValueError, match="cannot resolve 0 versions"):
         resolve([])
     with pytest.raises(TypeError, match=r"needs a resolver with Policy\.CUSTOM"):
         resolve(rows, Policy.CUSTOM)
@@ -83,7 +83,7 @@ def test_committed_index_follows_the_definition(incoming, outgoing, acknowledged
 
 
 def test_quorum_arguments():
-    with pytest.raises(ValueError, match="voters are below 64, but one is 64"):
+    with pytest.raises(ValueError, match="a voter must be below 64, not 64"):
         Quorum([64])
     with pytest.raises(ValueError, match="both yes and no"):
         Quorum([1, 2]).vote([1], [1])
@@ -146,7 +146,7 @@ def test_an_exchange_finds_exactly_what_differs(depth, changed, loss, seed):
 def test_messages_are_input():
     tree = DigestTree(2)
     query = Exchange(tree).next_query()
-    with pytest.raises(ValueError, match=f"a query has {len(query)} bytes, not 3"):
+    with pytest.raises(ValueError, match=f"a query must have {len(query)} bytes, not 3"):
         tree.respond(b"abc")
     with pytest.raises(ValueError, match="does not fit a tree of depth 3"):
         DigestTree(3).respond(query)
@@ -194,8 +194,8 @@ def test_repair_arguments():
     item = Item(1, 1, Version(1, 1, 1))
     with pytest.raises(ValueError, match="holds a key twice"):
         repair_set([[item, item]])
-    with pytest.raises(ValueError, match="the policy is custom"):
+    with pytest.raises(ValueError, match="the policy is CUSTOM"):
         repair_set([[item]], Policy.CUSTOM)
-    with pytest.raises(ValueError, match="at most 8 replicas, but there are 9"):
+    with pytest.raises(ValueError, match="at most 8 replicas, not 9"):
         repair_set([[item]] * 9)
     assert repair_set([]) == []

@@ -63,7 +63,7 @@ def test_floats_are_moved_and_compared_by_their_bits(shared, dtype):
     assert array.compare_exchange(-0.0, 1.0, 0)[0] is False
     assert array.compare_exchange(0.0, math.nan, 0) == (True, 0.0)
     assert array.compare_exchange(math.nan, 2.0, 0)[0] is True
-    with pytest.raises(dsm.UsageError, match="integers"):
+    with pytest.raises(dsm.UsageError, match="needs an integer dtype"):
         array.fetch_add(1.0, 0)
 
 
