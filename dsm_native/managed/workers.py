@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from dsm_native._native.waiting import pidfd_open
 from dsm_native.attached import current, own
 from dsm_native.managed.logs import LogSettings
 from dsm_native.nodes import script
@@ -45,8 +46,8 @@ def _set_parent_process() -> None:
     module: Any = multiprocessing.process
     pid = os.getppid()
     try:
-        sentinel = os.pidfd_open(pid)  # readable once that process has exited
-    except (OSError, AttributeError):  # an old kernel; a worker never outlives its owner for long
+        sentinel = pidfd_open(pid)  # readable once that process has exited
+    except OSError:  # an old kernel; a worker never outlives its owner for long
         sentinel = os.pipe()[0]
     module._parent_process = module._ParentProcess("MainProcess", pid, sentinel)
 
