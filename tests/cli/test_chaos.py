@@ -112,7 +112,7 @@ def test_a_torn_value_that_is_left_at_the_end_is_in_the_report(cluster, tmp_path
     with Recorder(tmp_path, "client") as recorder, recorder.recording("put", "key 0", 1):
         levels.own_region(cluster, load.REGION).put("key 0", bytes(8) + b"another.")
     judged = trial._Trial(chaos.Plan(), cluster, tmp_path, print)
-    judged._check_results(hurt_at=0)
+    judged._check_results(first_fault_at=0)
     assert "mixes two writes" in judged.report.violations[0]
 
 
