@@ -71,8 +71,8 @@ cdef bint ending = False
 cdef bint exits_are_announced = False
 cdef object reopen_named = None
 cdef object close_named = None
-cdef double PATIENCE_S = 30
-cdef double LOOK_S = 0.001
+cdef double TIMEOUT_S = 30
+cdef double POLL_S = 0.001
 
 VISITOR = DSM_VISITOR
 FOREVER_MS = DSM_LINGER_FOREVER
@@ -81,7 +81,7 @@ ON_REJOIN = "on rejoin"  # in `Handle.kept`: a forked child calls it with the ha
 
 
 def end_with_interpreter():
-    """From now on daemon threads that still use a closed handle are held, not told."""
+    """From now on, block daemon threads that use a closed handle instead of raising in them."""
     global ending
     ending = True
 
@@ -124,20 +124,20 @@ def find_user(str name):
 
 
 cdef int wait_for_maker(str name, double began) except -1:
-    # Somebody makes a cluster of that name, or ends it: that takes milliseconds.
-    if time.monotonic() - began > PATIENCE_S:
+    # Another process is creating or stopping a cluster of that name, which takes milliseconds.
+    if time.monotonic() - began > TIMEOUT_S:
         raise LockTimeoutError(
-            f"cannot open cluster {name!r}: it has been starting or stopping for {PATIENCE_S:g} "
+            f"cannot open cluster {name!r}: it has been starting or stopping for {TIMEOUT_S:g} "
             "s; if the process that does this is stopped, continue or kill it"
         )
-    time.sleep(LOOK_S)
+    time.sleep(POLL_S)
     return 0
 
 
 cdef int hold_daemon() except -1:
-    # Python freezes daemon threads when it ends; handles are closed a little earlier, and a thread
-    # that meets one then would print a traceback into an orderly exit.
-    # Our own threads end by themselves, and are waited for.
+    # Python freezes daemon threads at exit, but handles are closed slightly earlier. A daemon
+    # thread that used one would print a traceback during an orderly exit. The package's own threads
+    # exit by themselves and are joined.
     cdef object thread = threading.current_thread()
     while ending and thread.daemon and not getattr(thread, "ends_with_cluster", False):
         time.sleep(1)
@@ -154,7 +154,7 @@ cdef class Handle:
     def __dealloc__(self):
         if self.cluster == NULL:
             return
-        # An owner that forgot to close, or was interrupted before it could, ends its cluster.
+        # Stops the cluster of an owner that forgot to close it, or was interrupted first.
         if self.owner and not dsm_cluster_forked(self.cluster) and not self.detached:
             dsm_cluster_stop(self.cluster)
             dsm_cluster_unlink_own(self.cluster)
@@ -164,12 +164,11 @@ cdef class Handle:
     def create(str name, uint32_t nodes, uint32_t replicas, uint32_t stripes,
                uint64_t segment_bytes, watching, uint64_t hash_seed=0, uint32_t scrub_kib_per_s=0,
                linger_ms=None, uint32_t virtual_nodes=0):
-        """Creates all segments; the caller becomes the owner. Blocks for some milliseconds.
+        """Create all segments, with the caller as the owner. This takes a few milliseconds.
 
-        With `linger_ms` nobody owns the cluster: it ends so long after the last has left.
-
-        watching: the numbers of `packed` in health/detection.py, in that order. With the seed of
-        an earlier cluster, nobody can attach until `reveal`.
+        With `linger_ms`, the cluster has no owner, and stops that long after its last process has
+        left. `watching` holds the numbers of `packed` in health/detection.py. With the seed of an
+        earlier cluster, no process can attach until `reveal` is called.
         """
         cdef Handle self = Handle()
         cdef dsm_options options
@@ -210,9 +209,9 @@ cdef class Handle:
 
     @staticmethod
     def attach(str name, int node=-1):
-        """Maps the segments of a running cluster; node >= 0 for that node's own process.
+        """Map the segments of a running cluster. Waits while the cluster is being created.
 
-        VISITOR: the cluster does not live on for us. Waits while the cluster is being made.
+        A node's own process passes its id as `node`. A VISITOR does not keep the cluster alive.
         """
         cdef Handle self = Handle()
         cdef dsm_fault fault
@@ -257,7 +256,7 @@ cdef class Handle:
         return 0
 
     def rejoin(self):
-        """In a forked child: joins with an identity of its own, on the inherited mappings."""
+        """In a forked child, join under a new identity and reuse the inherited mappings."""
         cdef dsm_fault fault
         cdef uint32_t slot = self.fork_slot
         if self.cluster == NULL or not dsm_cluster_forked(self.cluster):
@@ -299,7 +298,7 @@ cdef class Handle:
             self.kept[FORK_HOLDS].finish_fork()
 
     def close(self):
-        """Leaves the cluster. Views that were taken stay valid. Idempotent."""
+        """Leave the cluster. Existing views stay valid. Calling this again does nothing."""
         cdef dsm_cluster *cluster = self.cluster
         if cluster == NULL:
             return
@@ -321,7 +320,7 @@ cdef class Handle:
 
     @property
     def epoch(self):
-        """Number of the node table: grows by one with each change."""
+        """The version of the node table, which grows by one with each change."""
         self.refuse()
         return dsm_nodes_epoch(self.space)
 
@@ -337,12 +336,12 @@ cdef class Handle:
 
     @property
     def participant(self):
-        """This process's place in the cluster's table; another one in a forked child."""
+        """This process's slot in the participant table. A forked child gets its own."""
         self.refuse()
         return self.space.participant
 
     def incarnation(self):
-        """How many processes have had this one's place in the cluster, itself included."""
+        """The number of processes that have used this participant slot, including this one."""
         self.refuse()
         cdef dsm_participant_info info
         dsm_participant_read(self.space, self.space.participant, &info)
@@ -350,11 +349,11 @@ cdef class Handle:
 
     @property
     def forked(self):
-        """Whether this handle was inherited by fork and not yet used here."""
+        """Whether this handle was inherited through a fork and has not been used since."""
         return self.cluster != NULL and dsm_cluster_forked(self.cluster)
 
     def start_service(self, int node=-1):
-        """Starts the native service thread; returns a descriptor that tells when to stop."""
+        """Start the native service thread. Return a descriptor that signals when to stop."""
         cdef int stopping = -1
         cdef dsm_fault fault
         cdef dsm_status status = dsm_service_start(self.cluster, node, &stopping)
@@ -367,7 +366,7 @@ cdef class Handle:
         dsm_cluster_ready(self.cluster)
 
     def reveal(self):
-        """From now on others can attach."""
+        """Allow other processes to attach."""
         self.refuse()
         dsm_cluster_reveal(self.cluster)
 
@@ -376,7 +375,7 @@ cdef class Handle:
             dsm_cluster_stop(self.cluster)
 
     def hand_over(self):
-        """By an owner that ends without closing: leaves the cluster to others, if there are any."""
+        """Hand the cluster over to its other processes, if any, when the owner exits unclosed."""
         self.detached |= self.cluster != NULL and dsm_lifetime_hand_over(self.cluster)
         return bool(self.detached)
 
@@ -390,7 +389,7 @@ cdef class Handle:
             dsm_cluster_unlink_own(self.cluster)
 
     def open_region(self, str name, uint32_t replicas, bint allow_pickle, bint match):
-        """Opens or creates a region: (index, replicas, allow_pickle)."""
+        """Open or create a region, and return (index, replicas, allow_pickle)."""
         self.refuse()
         cdef dsm_call call = dsm_call_make(self.space, <uint32_t>(self.lock_timeout * 1000))
         cdef dsm_region_settings settings, actual
@@ -412,7 +411,7 @@ cdef class Handle:
         return region, actual.replicas, bool(actual.allow_pickle)
 
     def region_numbers(self):
-        """By name, for look-ups: the same dict each time, which any thread's call may extend."""
+        """Return the shared dict from region names to numbers, which any thread may extend."""
         self.refuse()
         cdef char text[64]
         cdef uint32_t length = 0, i
@@ -423,13 +422,13 @@ cdef class Handle:
         return self.regions
 
     def region_names(self):
-        """Names of all regions, in order of creation."""
+        """Return the names of all regions, in order of creation."""
         return list(self.region_numbers())
 
     def participants(self, bint clients=True):
-        """One dict per attached process: index, kind, node, pid, incarnation, alive, …
+        """Return one dict per attached process, with its index, kind, node, pid and state.
 
-        Each takes the kernel some 50 µs, so who asks again and again leaves out the clients.
+        Each process costs about 50 µs of system calls, so callers that poll should omit clients.
         """
         self.refuse()
         cdef dsm_participant_info info
@@ -456,7 +455,7 @@ cdef class Handle:
         return found
 
     def usage(self, uint32_t node):
-        """Objects and bytes of one node's segment, as of about now."""
+        """Return the approximate numbers of objects and bytes in a node's segment."""
         self.refuse()
         cdef dsm_call call = dsm_call_make(self.space, 0)
         cdef dsm_arena_usage pages
@@ -477,9 +476,9 @@ cdef class Handle:
 
 
 def close_all():
-    """At the process's end: who keeps a cluster leaves in order, by which the last one is known.
+    """At exit, leave each cluster that this process keeps alive, so that the last one is known.
 
-    What an owner forgot ends when its handle is freed.
+    A cluster that its owner did not close stops when its handle is freed.
     """
     for handle in list(handles):
         if handle.detached or not handle.owner:
