@@ -30,7 +30,6 @@ class Snapshot(Charged):
     def stored(self) -> Any: ...
     def settle(self, stored: StoredBuffer) -> None: ...
 
-@disjoint_base
 class StoredBuffer(Charged):
     def __new__(
         cls,
