@@ -1,1 +1,1 @@
-"""Regions whose objects live in an engine that many machines share; `dsm.open("etcd://…")`."""
+"""Regions that are stored in etcd and shared by many machines. See `dsm.open("etcd://...")`."""

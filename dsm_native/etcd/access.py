@@ -30,10 +30,10 @@ class WatchSocket(socket.socket):
 
     keep_waiting: Callable[[], bool] | None = None
 
-    def recv_into(self, *arguments: Any, **more: Any) -> int:
+    def recv_into(self, *arguments: Any, **keywords: Any) -> int:
         while True:
             try:
-                return super().recv_into(*arguments, **more)
+                return super().recv_into(*arguments, **keywords)
             except TimeoutError:
                 if self.keep_waiting is None or not self.keep_waiting():
                     raise
@@ -89,15 +89,15 @@ class Access:
         """Return the TLS context, which is rebuilt when one of its files has changed."""
         cacert, cert, key = self._files
         try:
-            stamps = [os.stat(path).st_mtime_ns for path in self._files if path]
-            if self._loaded is None or self._loaded[0] != stamps:
+            modified_times = [os.stat(path).st_mtime_ns for path in self._files if path]
+            if self._loaded is None or self._loaded[0] != modified_times:
                 context = ssl.create_default_context(cafile=cacert)
                 # CAs from `openssl req -x509` lack extensions that Python 3.13 demands.
                 context.verify_flags &= ~ssl.VERIFY_X509_STRICT
                 context.sslsocket_class = _TLSWatchSocket
                 if cert:
                     context.load_cert_chain(cert, key, password="")  # never prompt
-                self._loaded = stamps, context
+                self._loaded = modified_times, context
         except (OSError, ValueError) as error:
             if self._loaded is None:  # otherwise a rotation may be half done
                 raise AccessDeniedError(

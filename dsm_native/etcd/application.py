@@ -12,7 +12,8 @@ import re
 import struct
 import threading
 from collections.abc import Callable, Iterable
-from typing import Any, Self
+from types import EllipsisType
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from dsm_native import attached
 from dsm_native._base.aliases.names import pickled_as
@@ -35,12 +36,18 @@ from dsm_native.etcd.near import NearRegion
 from dsm_native.etcd.region import EtcdRegion
 from dsm_native.exceptions import ClosedError, UsageError
 
+if TYPE_CHECKING:
+    from dsm_native.tasks.executor import ClusterExecutor
+    from dsm_native.tasks.future import TaskFuture
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 SCHEME = "etcd"
 PORT = 2379
 _TOKEN = struct.Struct("<Q")
 OpenHost = Callable[[str], Any]
-# What is not carried to other machines, and what to take there.
-PER_HOST = {
+# Features that need shared memory, and their alternatives across hosts.
+LOCAL_ONLY = {
     "array": "Dask arrays, or Ray objects",
     "queue": "a broker, such as Redis streams or Celery; or tasks of HostsExecutor",
     "semaphore": "lock(name)",
@@ -77,19 +84,19 @@ def _split(url: str) -> tuple[tuple[str, ...], str, Access]:
             f'cannot open {redact(url)!r}: an address is "etcd://host:port,host:port/name", with '
             f"any special characters in a password percent-encoded"
         )
-    texts = filter(None, map(str.strip, hosts.split(",")))
-    members = tuple(_parse_member(text, redact(url)) for text in texts)
+    addresses = filter(None, map(str.strip, hosts.split(",")))
+    members = tuple(_parse_member(text, redact(url)) for text in addresses)
     return members, check_name(name.strip("/")), Access(userinfo, query)
 
 
 def _parse_member(text: str, url: str) -> str:
-    found = re.fullmatch(r"(\[[0-9A-Fa-f:.]+(?:%[\w.-]+)?\]|[\w.-]+)(?::([0-9]{0,5}))?", text)
-    if found is None or not 0 < (port := int(found[2] or PORT)) < 65536:
+    application = re.fullmatch(r"(\[[0-9A-Fa-f:.]+(?:%[\w.-]+)?\]|[\w.-]+)(?::([0-9]{0,5}))?", text)
+    if application is None or not 0 < (port := int(application[2] or PORT)) < 65536:
         raise UsageError(
-            f'an address is "etcd://host:port,host:port/name", and {text!r} in {url!r} is no '
-            f"host with an optional port from 1 to 65535; write IPv6 in brackets, as [::1]:2379"
+            f"cannot open {url!r}: {text!r} is not a host with an optional port from 1 to 65535; "
+            f'an address is "etcd://host:port,host:port/name", with IPv6 in brackets: [::1]:2379'
         )
-    return f"{found[1]}:{port}"
+    return f"{application[1]}:{port}"
 
 
 class Application:
@@ -98,25 +105,25 @@ class Application:
     `map`, `submit` and `executor` use this host's nodes. `dsm_native.scale` uses all hosts.
     """
 
-    def __init__(self, url: str, patience_s: float, host_name: str, open_host: OpenHost) -> None:
+    def __init__(self, url: str, timeout_s: float, host_name: str, open_host: OpenHost) -> None:
         members, self.name, access = _split(url)
         if access.tls:
             access.load_context()  # report unreadable files now
         self.url, self.host_name = remove_password(url), host_name
         self._url_with_password = url
-        self.prefix = application_prefix(self.name)
-        self.gateway = Gateway(members, patience_s, access)
-        self.leases = Leases(self.gateway)
-        self.held = threading.local()  # locks
+        self._prefix = application_prefix(self.name)
+        self._gateway = Gateway(members, timeout_s, access)
+        self._leases = Leases(self._gateway)
+        self._held_locks = threading.local()
         self._open_host = open_host
         self._host: Any = None
         self._follower: Follower | None = None
-        self._seen = 0
-        self._near: dict[tuple[str, str, bool], NearRegion] = {}
-        self._making = threading.RLock()
-        self._uses = 0
-        self.locks = EtcdRegion()
-        self.locks._join(self, OWN_REGIONS + "locks", False)
+        self._observed = 0
+        self._replica_regions: dict[tuple[str, str, bool], NearRegion] = {}
+        self._host_lock = threading.RLock()
+        self._open_count = 0
+        self._locks = EtcdRegion()
+        self._locks._bind(self, OWN_REGIONS + "locks", False)
 
     # ---- regions -------------------------------------------------------------------------------
 
@@ -130,6 +137,7 @@ class Application:
         conflict: Any = None,
         protocol: str | None = None,
         learners: int | None = None,
+        anti_entropy_interval: float | EllipsisType | None = ...,
         ttl: float | None = None,
         max_bytes: int | str | None = None,
     ) -> EtcdRegion:
@@ -146,6 +154,7 @@ class Application:
             conflict: Only "last_write_wins" is supported.
             protocol: Ignored, because Raft orders all writes.
             learners: Ignored.
+            anti_entropy_interval: Ignored, because etcd repairs its own members.
             ttl: Not supported. Use `put(ttl=)`.
             max_bytes: Not supported.
 
@@ -154,32 +163,38 @@ class Application:
             LimitError: If the level needs a replica and the host has reached its region limit.
             ClosedError: If the application is closed.
         """
-        self.gateway.check_open()
+        self._gateway.check_open()
         name, consistency = check_region_name(name), check_level(consistency)
         if ttl is not None or max_bytes is not None:
-            raise UsageError("etcd evicts nothing, and its values expire one by one: put(ttl=…)")
+            raise UsageError(
+                f"cannot open region {name!r} with ttl or max_bytes: etcd does not evict values; "
+                f"give each value its own TTL with put(ttl=...)"
+            )
         if as_choice(conflict, ["last_write_wins"]) not in (None, "last_write_wins"):
-            raise UsageError(f"in etcd the last write wins, not {conflict!r}; merge by apply()")
+            raise UsageError(
+                f"cannot open region {name!r} with conflict={conflict!r}: in etcd the last write "
+                f"wins; merge values with apply()"
+            )
         if consistency is not None and consistency != "strong":
-            return self.near(name, consistency, allow_pickle is True)
+            return self._open_replica(name, consistency, allow_pickle is True)
         region = EtcdRegion()
-        region._join(self, name, allow_pickle is True)
+        region._bind(self, name, allow_pickle is True)
         return region
 
-    def near(
+    def _open_replica(
         self, name: str, consistency: str = "sequential", allow_pickle: bool = False
     ) -> NearRegion:
         """Return a handle that reads the region from this host's replica."""
         key = name, consistency, allow_pickle
-        region = self._near.get(key)
+        region = self._replica_regions.get(key)
         if region is None or region._handle.closed:
-            follower = self._following()
-            number, copies, _ = follower.opened(name)
-            region = NearRegion(follower.mark._handle, name, number, copies, allow_pickle)
-            region._join(self, name, allow_pickle)
+            follower = self._start_follower()
+            number, replicas, _ = follower.open_region(name)
+            region = NearRegion(follower.mark._handle, name, number, replicas, allow_pickle)
+            region._bind(self, name, allow_pickle)
             region._level = consistency
             region.follow(follower.mark, name, consistency == "eventual")
-            self._near[key] = region
+            self._replica_regions[key] = region
         return region
 
     @property
@@ -203,30 +218,30 @@ class Application:
 
     def lock(self, name: str) -> EtcdLock:
         """Return the `EtcdLock` with this name, which all machines share."""
-        return EtcdLock(self.locks, name)
+        return EtcdLock(self._locks, name)
 
     def transaction(self, *, timeout: float | None = None) -> Any:
         """Start a transaction on `default`. Its `region(other)` adds other regions."""
         return self.default.transaction(timeout=timeout)
 
-    def transact(self, function: Callable[[Any], Any], **options: Any) -> Any:
+    def transact(self, function: Callable[[Any], Result], **options: Any) -> Result:
         """Call `function(transaction)` and commit, retrying on conflicts like `Region.transact`."""
         return self.default.transact(function, **options)
 
     # ---- sessions ------------------------------------------------------------------------------
 
-    def see(self, revision: int, own: bool = False) -> None:
+    def _observe(self, revision: int, own: bool = False) -> None:
         """Make later reads of this process return nothing older than a revision."""
-        self._seen = max(self._seen, revision)  # the host's cluster, and its mark, may be replaced
+        self._observed = max(self._observed, revision)  # outlives the host's cluster
         follower = self._follower
         if follower is not None:
             follower.mark.see(revision, own)
 
-    def seen(self) -> int:
-        """The latest revision of which this process may have seen something."""
+    def _observed_revision(self) -> int:
+        """Return the latest revision that this process may have observed."""
         follower = self._follower
         return (
-            self._seen
+            self._observed
             if follower is None or follower.mark._handle.closed
             else follower.mark.started
         )
@@ -243,61 +258,70 @@ class Application:
         """
         if after is not None:
             try:
-                self.see(*_TOKEN.unpack(after))
+                self._observe(*_TOKEN.unpack(after))
             except (struct.error, TypeError) as error:
-                raise UsageError(f"after must be what token() returned, not {after!r}") from error
+                raise UsageError(
+                    f"cannot start a session: after must be a result of token(), not {after!r}"
+                ) from error
         return EtcdSession(self)
 
     # ---- this host -----------------------------------------------------------------------------
 
     @property
     def host(self) -> Any:
-        """This host's own cluster, for arrays, queues and other shared-memory objects."""
-        with self._making:
+        """This host's own `Cluster`, for arrays, queues and other shared-memory objects."""
+        with self._host_lock:
             if self._host is None or self._host.closed:
-                if not self._uses:
+                if not self._open_count:
                     raise ClosedError(f"cannot use {redact(self.url)}: it is closed; open it again")
-                # A task is on a host already, whatever that is called.
+                # A task uses its node's cluster, whatever its name is.
                 self._host = attached.own() or self._open_host(self.host_name)
             return self._host
 
-    def _following(self) -> Follower:
-        with self._making:
+    def _start_follower(self) -> Follower:
+        with self._host_lock:
             host, follower = self.host, self._follower
             if follower is None or follower.mark._handle.closed:
-                follower = Follower(self.gateway, self.name, self.prefix, host)
-                follower.mark.see(self._seen, own=True)
+                follower = Follower(self._gateway, self.name, self._prefix, host)
+                follower.mark.see(self._observed, own=True)
                 self._follower = follower
             follower.start()
-        follower.wait()  # for etcd, which nobody else needs to wait for
+        follower.wait()  # outside the lock, so that other threads need not wait for etcd
         return follower
 
-    def map(self, function: Callable[[Any], Any], items: Iterable[Any], **options: Any) -> Any:
-        """As `Cluster.map`, on the nodes of this host."""
-        return self.host.map(function, items, **options)
+    def map(
+        self, function: Callable[[Item], Result], items: Iterable[Item], **options: Any
+    ) -> list[Result]:
+        """Run `function(item)` for each item on this host's nodes. See `Cluster.map`."""
+        return cast("list[Result]", self.host.map(function, items, **options))
 
-    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """As `Cluster.submit`, on the nodes of this host."""
-        return self.host.submit(function, *args, **kwargs)
+    def submit(
+        self, function: Callable[..., Result], /, *args: Any, **kwargs: Any
+    ) -> TaskFuture[Result]:
+        """Schedule `function(*args, **kwargs)` on a node of this host. See `Cluster.submit`."""
+        return cast("TaskFuture[Result]", self.host.submit(function, *args, **kwargs))
 
-    def executor(self, **settings: Any) -> Any:
-        """As `Cluster.executor`, on the nodes of this host."""
-        return self.host.executor(**settings)
+    def executor(self, max_workers: int | None = None, **settings: Any) -> ClusterExecutor:
+        """Create an executor on this host's nodes. See `Cluster.executor`."""
+        return cast("ClusterExecutor", self.host.executor(max_workers, **settings))
 
-    def __getattr__(self, name: str) -> Any:
-        if name in PER_HOST:
+    def _reject_local_feature(self, name: str) -> Any:
+        if name in LOCAL_ONLY:
             raise UsageError(
-                f"{name}() is for the processes of one host: take .host.{name}(…) there, and "
-                f"between hosts {PER_HOST[name]}"
+                f"cannot call {name}() on an etcd application: it works within one host; use "
+                f".host.{name}(...) there. Across hosts, use {LOCAL_ONLY[name]}"
             )
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+    if not TYPE_CHECKING:  # so that type checkers report unknown attributes
+        __getattr__ = _reject_local_feature
 
     # ---- lifetime ------------------------------------------------------------------------------
 
     @property
     def closed(self) -> bool:
         """Whether this process has called `close` as often as `open`."""
-        return self._uses == 0
+        return self._open_count == 0
 
     def close(self) -> None:
         """Undo one call of `open`.
@@ -305,18 +329,18 @@ class Application:
         The last call releases this process's locks and leaves the host's cluster. The application's
         regions then raise ClosedError.
         """
-        with self._making:
-            self._uses = max(0, self._uses - 1)
-            if self._uses:
+        with self._host_lock:
+            self._open_count = max(0, self._open_count - 1)
+            if self._open_count:
                 return
-            self._seen = self.seen()
+            self._observed = self._observed_revision()
             follower, self._follower = self._follower, None
             host, self._host = self._host, None
-            self._near.clear()
-        self.leases.end()
-        self.gateway.closed = True
+            self._replica_regions.clear()
+        self._leases.close()
+        self._gateway.closed = True
         if follower is not None:
-            follower.end()
+            follower.close()
         if host is not None and host is not attached.own():
             host.close()
 
@@ -331,16 +355,16 @@ class Application:
 
     def __reduce__(self) -> tuple[Any, ...]:
         token = self.session().token()
-        return arrive, (self._url_with_password, self.host_name, self.gateway.patience_s, token)
+        return arrive, (self._url_with_password, self.host_name, self._gateway.timeout_s, token)
 
-    def _forked(self) -> None:
-        self._making = threading.RLock()
-        self.leases = Leases(self.gateway)
+    def _reset_after_fork(self) -> None:
+        self._host_lock = threading.RLock()
+        self._leases = Leases(self._gateway)
         if self._follower is not None:
-            self._follower.forked()
+            self._follower.reset_after_fork()
 
-    def region_again(self, *settings: Any) -> tuple[Any, ...]:
-        """What a pickled region is."""
+    def _reduce_region(self, *settings: Any) -> tuple[Any, ...]:
+        """Return the result of `__reduce__` for one of the application's regions."""
         return _region_again, (self, *settings)
 
 
@@ -351,12 +375,12 @@ class EtcdSession:
         self._application = application
 
     def region(self, name: str, **settings: Any) -> EtcdRegion:
-        """As `Application.region`, causal by default."""
+        """Return a region like `Application.region`, at the level "causal" by default."""
         return self._application.region(name, **{"consistency": "causal", **settings})
 
     def token(self) -> bytes:
-        """Return what this process has seen, for `session(after=)` on any host."""
-        return _TOKEN.pack(self._application.seen())
+        """Return the revision that this process has observed, for `session(after=)` on any host."""
+        return _TOKEN.pack(self._application._observed_revision())
 
     def __enter__(self) -> Self:
         return self
@@ -366,70 +390,83 @@ class EtcdSession:
 
 
 @pickled_as("dsm_native.backends.application")
-def _region_again(application: Application, name: str, level: str, pickles: bool) -> EtcdRegion:
+def _region_again(
+    application: Application, name: str, level: str, allow_pickle: bool
+) -> EtcdRegion:
+    """Unpickle a region. Stored pickles name this function."""
     if name.startswith(OWN_REGIONS):
-        return application.locks
-    return application.region(name, consistency=level, allow_pickle=pickles)
+        return application._locks
+    return application.region(name, consistency=level, allow_pickle=allow_pickle)
 
 
-_open: dict[tuple[str, str], Application] = {}
-_handed: dict[str, int] = {}  # by address, for those too that are not open yet
+_applications: dict[tuple[str, str], Application] = {}
+_received_revisions: dict[str, int] = {}  # by URL, also for applications that are not open
 _opening = threading.Lock()
 
 
 def open_application(
-    url: str, patience_s: float, host_name: str | None, open_host: OpenHost
+    url: str, timeout_s: float, host_name: str | None, open_host: OpenHost
 ) -> Application:
-    """The application of that address, one object for the whole process."""
+    """Return this process's application for a URL and host name, and count one use of it."""
     key = url, host_name or parse(url)[1]
     with _opening:
-        found = _open.get(key)
-        if found is None or found.closed:
-            found = Application(url, patience_s, key[1], open_host)
-            before = (each._seen for each in _open.values() if each.name == found.name)
-            found._seen = max([_handed.get(found.url, 0), *before])
-            _open[key] = found
-            attached.add_application(found)
-        found._uses += 1
-        return found
+        application = _applications.get(key)
+        if application is None or application.closed:
+            application = Application(url, timeout_s, key[1], open_host)
+            earlier_revisions = (
+                application._observed
+                for application in _applications.values()
+                if application.name == application.name
+            )
+            application._observed = max(
+                [_received_revisions.get(application.url, 0), *earlier_revisions]
+            )
+            _applications[key] = application
+            attached.add_application(application)
+        application._open_count += 1
+        return application
 
 
 @pickled_as("dsm_native.backends.application")
-def arrive(url: str, host_name: str, patience_s: float, token: bytes) -> Application:
-    """Where a pickled application arrives: what is read there is no older than what was seen."""
-    found = _open.get((url, host_name))
-    if found is None or found.closed:
-        found = hooks.resolve("open")(url, host=host_name, lock_timeout=patience_s)
-    found.session(after=token)
-    return found
+def arrive(url: str, host_name: str, timeout_s: float, token: bytes) -> Application:
+    """Unpickle an application with its session token. Stored pickles name this function."""
+    application = _applications.get((url, host_name))
+    if application is None or application.closed:
+        application = hooks.resolve("open")(url, host=host_name, lock_timeout=timeout_s)
+    application.session(after=token)
+    return application
 
 
-def revisions() -> list[tuple[str, int]]:
-    """What this process has seen of all applications, for `see_all` on another host."""
-    return [(each.url, each.seen()) for each in list(_open.values()) if each.seen()]
+def observed_revisions() -> list[tuple[str, int]]:
+    """Return each application's URL and observed revision, for `observe_revisions` elsewhere."""
+    return [
+        (application.url, application._observed_revision())
+        for application in list(_applications.values())
+        if application._observed_revision()
+    ]
 
 
-def see_all(seen: list[tuple[str, int]]) -> None:
-    """Make later reads return nothing older than the result of another host's `revisions`."""
+def observe_revisions(seen: list[tuple[str, int]]) -> None:
+    """Make later reads return nothing older than another host's `observed_revisions`."""
     for url, revision in seen:
         with _opening:
-            _handed[url] = max(revision, _handed.get(url, 0))
-            for each in _open.values():  # a lower one, too: etcd may have been put back
-                if each.url == url:
-                    each.see(revision)
+            _received_revisions[url] = max(revision, _received_revisions.get(url, 0))
+            for application in _applications.values():  # also a lower one, as etcd may be restored
+                if application.url == url:
+                    application._observe(revision)
 
 
-def _end() -> None:
-    for application in list(_open.values()):
-        application.leases.end()
+def _revoke_leases() -> None:
+    for application in list(_applications.values()):
+        application._leases.close()
 
 
 def _after_fork() -> None:
     global _opening
     _opening = threading.Lock()  # another thread of the parent may have been opening
-    for application in _open.values():
-        application._forked()
+    for application in _applications.values():
+        application._reset_after_fork()
 
 
-atexit.register(_end)
+atexit.register(_revoke_leases)
 os.register_at_fork(after_in_child=_after_fork)

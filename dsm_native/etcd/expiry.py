@@ -24,7 +24,7 @@ from typing import Any
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import check_seconds
 from dsm_native.etcd.access import AccessDeniedError
-from dsm_native.etcd.gateway import Gateway, GoneError, left
+from dsm_native.etcd.gateway import Gateway, GoneError, seconds_left
 from dsm_native.exceptions import LimitError
 
 EPOCH = 1_735_689_600  # the start of 2025
@@ -33,8 +33,8 @@ ATTEMPTS = 4
 Pair = dict[str, str]  # a key with its value and lease, as etcd returns it
 
 
-def _append_checksum(head: int, place: str) -> int:
-    digest = blake2b(f"{head} {place}".encode(), digest_size=CHECKSUM_BITS // 8).digest()
+def _append_checksum(head: int, etcd_key: str) -> int:
+    digest = blake2b(f"{head} {etcd_key}".encode(), digest_size=CHECKSUM_BITS // 8).digest()
     return head << CHECKSUM_BITS | int.from_bytes(digest)
 
 
@@ -58,7 +58,21 @@ def is_overdue(gateway: Gateway, pair: Pair) -> bool:
     return "lease" in pair and read_deadline(pair) <= read_clock(gateway)
 
 
-def grant_lease(gateway: Gateway, place: str, ttl: float, end: float) -> str:
+def overdue_conditions(gateway: Gateway, etcd_key: str) -> list[dict[str, Any]]:
+    """Return conditions that hold if a key's value is overdue.
+
+    They compare the lease ID, so they may also hold for a lease that carries no deadline.
+    """
+    now = read_clock(gateway)
+    first_future = max(math.floor(now) + 1 - EPOCH, 0) if now else 1 << DEADLINE_BITS
+    bound = min(first_future << (RANDOM_BITS + CHECKSUM_BITS), (1 << 63) - 1)
+    return [
+        {"key": etcd_key, "target": "LEASE", "result": result, "lease": str(lease)}
+        for result, lease in (("GREATER", 0), ("LESS", bound))
+    ]
+
+
+def grant_lease(gateway: Gateway, etcd_key: str, ttl: float, deadline: float) -> str:
     """Create the lease for one value and return its ID. An unused lease expires by itself."""
     seconds = math.ceil(min(check_seconds("ttl", ttl), 1e18))  # etcd reports its own limit
     for _ in range(ATTEMPTS):
@@ -66,9 +80,11 @@ def grant_lease(gateway: Gateway, place: str, ttl: float, end: float) -> str:
         if not 0 < deadline - EPOCH < 1 << DEADLINE_BITS:
             break
         head = (deadline - EPOCH) << RANDOM_BITS | chance.randrange(1 << RANDOM_BITS)
-        lease = str(_append_checksum(head, place))
+        lease = str(_append_checksum(head, etcd_key))
         try:
-            gateway.read("/v3/lease/grant", {"TTL": str(seconds), "ID": lease}, left(end))
+            gateway.read(
+                "/v3/lease/grant", {"TTL": str(seconds), "ID": lease}, seconds_left(deadline)
+            )
         except LimitError as error:
             if "already exists" not in str(error):
                 raise
@@ -76,7 +92,7 @@ def grant_lease(gateway: Gateway, place: str, ttl: float, end: float) -> str:
             # The estimate may be stale or from the local clock. The reply has the real time.
             if 0 < deadline - seconds - read_clock(gateway) <= 3:
                 return lease
-    return str(gateway.read("/v3/lease/grant", {"TTL": str(seconds)}, left(end))["ID"])
+    return str(gateway.read("/v3/lease/grant", {"TTL": str(seconds)}, seconds_left(deadline))["ID"])
 
 
 def remove_overdue(gateway: Gateway, pairs: Iterable[Pair], timeout: float | None = None) -> bool:
@@ -89,9 +105,9 @@ def remove_overdue(gateway: Gateway, pairs: Iterable[Pair], timeout: float | Non
     return bool(leases)
 
 
-def list_pairs(answer: dict[str, Any]) -> list[Pair]:
+def list_pairs(reply: dict[str, Any]) -> list[Pair]:
     """Return the pairs in the reply to a range request or to a transaction of range requests."""
-    ranges = [each["response_range"] for each in answer.get("responses", ())] or [answer]
+    ranges = [each["response_range"] for each in reply.get("responses", ())] or [reply]
     return [pair for each in ranges for pair in each.get("kvs", ())]
 
 
@@ -99,7 +115,7 @@ def read_unexpired(
     gateway: Gateway, path: str, body: Any, timeout: float | None = None
 ) -> dict[str, Any]:
     """Send a read request. If it finds overdue values, remove them and read again."""
-    answer = gateway.read(path, body, timeout)
-    if remove_overdue(gateway, list_pairs(answer), timeout):
+    reply = gateway.read(path, body, timeout)
+    if remove_overdue(gateway, list_pairs(reply), timeout):
         return gateway.read(path, body, timeout)
-    return answer
+    return reply

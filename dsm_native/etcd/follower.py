@@ -32,13 +32,13 @@ from dsm_native.etcd.access import AccessDeniedError
 from dsm_native.etcd.expiry import Pair, read_clock, read_deadline, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, CompactedError, LostError, Watch
 from dsm_native.etcd.keyspace import (
-    ENGINE_ID,
-    after,
-    coded,
-    parts_of,
-    plain,
+    ETCD_ID_KEY,
+    from_base64,
+    prefix_end,
     revision_of,
-    unchanged,
+    split_key,
+    to_base64,
+    version_condition,
 )
 from dsm_native.exceptions import (
     ClosedError,
@@ -55,26 +55,26 @@ if TYPE_CHECKING:
     from dsm_native.etcd.gateway import Gateway
 
 PAUSE_S, PAUSE_MAX_S = 0.05, 5.0
-TURN_S = 0.2  # how often a process looks whether nobody follows
-AWAY_S = 3 * TURN_S  # for who could not reach etcd, so that another process takes the turn
-REACH_S = 3.0  # for an answer before that: more than the gateway gives one member
-QUIET_S = 2.0  # after such a time without a change the member is asked whether it is there
-HELP_S = 0.2
+TAKEOVER_POLL_S = 0.2  # how often a process checks whether the host has a follower
+STANDBY_S = 3 * TAKEOVER_POLL_S  # the pause after etcd was unreachable, so that another takes over
+REACH_S = 3.0  # etcd counts as unreachable after this; longer than the timeout for one member
+QUIET_S = 2.0  # after this long without a change, the follower checks that its member is alive
+ADVANCE_S = 0.2  # the timeout of the requests that a waiting reader sends
 EXPIRE_S = 0.1  # the longest time for which removing overdue values delays the replica
-BEHIND_MAX = 1000  # revisions, by changes of others; etcd forgets what is too old
+BEHIND_MAX = 1000  # revisions of other applications before a tick; etcd compacts old revisions
 PAGE, PAGE_BYTES = 16, 1 << 22
 
 log = logging.getLogger("dsm_native")
 
 
-def own_name(application: str, region: str = "") -> str:
-    """A name for what the host's cluster keeps for us; names of users may be too long for that."""
+def replica_name(application: str, region: str = "") -> str:
+    """Return a name in the host's cluster. It is a hash, because users' names may be too long."""
     parts = (blake2b(text.encode(), digest_size=12).hexdigest() for text in (application, region))
     return f"{OWN_REGIONS}near.{'.'.join(parts)}"
 
 
 class _Revisions:
-    """What this process has seen, for regions/sessions.py, which hands it over on this host."""
+    """This process's observed revision, in the form that regions/sessions.py passes on."""
 
     consistency = "sequential"
 
@@ -96,30 +96,32 @@ class Follower:
     def __init__(self, gateway: Gateway, name: str, prefix: bytes, host: Any) -> None:
         self._gateway, self._name, self._prefix, self._host = gateway, name, prefix, host
         self._handle = host._handle
-        self.mark = Watermark(self._handle, own_name(name))
-        self.mark.help = self._help
-        # Its number is that of a region which holds nothing.
-        seen_by(self._handle).add(_Revisions(self.mark, self.opened("")[0]))
+        self.mark = Watermark(self._handle, replica_name(name))
+        self.mark.help = self._advance
+        # Sessions identify the application by the number of an empty region.
+        seen_by(self._handle).add(_Revisions(self.mark, self.open_region("")[0]))
         self._writers: dict[str, MirrorWriter] = {}
-        self._id = os.urandom(8)
+        self._id = os.urandom(8)  # the value of ETCD_ID_KEY
+        self._verified_id = b""  # that value when the replica last matched etcd
+        self._cluster_id = 0
         self._warned_of_limit = False
         self._expiring: dict[str, tuple[float, str]] = {}  # deadline and lease by key
         self._next_expiry = math.inf
         self._pid = 0
         self._thread = threading.Thread()
         self._error: DSMError | None = None
-        self.forked()
+        self.reset_after_fork()
 
-    def forked(self) -> None:
-        """In a forked child: another thread of the parent may have held it."""
-        self._starting = threading.RLock()  # a signal's handler may close
+    def reset_after_fork(self) -> None:
+        """Replace the lock, which another thread of the parent may have held."""
+        self._thread_lock = threading.RLock()  # a signal handler may call `close`
 
     def start(self) -> None:
         """Start the thread unless it is running."""
-        with self._starting:
+        with self._thread_lock:
             if self._pid != os.getpid() or not self._thread.is_alive():
-                self._pid, self._compared = os.getpid(), False
-                self._ended = threading.Event()
+                self._pid, self._verified = os.getpid(), False
+                self._stopping = threading.Event()
                 self._watch: Watch | None = None
                 self._thread = threading.Thread(target=self._run, name="dsm follower", daemon=True)
                 self._thread.start()
@@ -130,123 +132,142 @@ class Follower:
         Raises:
             UsageError: If the replica belongs to another etcd, or access is denied.
             UnreachableError: If no replica was loaded in time.
-            ClosedError: If `end` is called meanwhile.
+            ClosedError: If `close` is called meanwhile.
         """
-        ended, end = self._ended, time.monotonic() + START_TIMEOUT_S
+        stopping, deadline = self._stopping, time.monotonic() + START_TIMEOUT_S
         while not self.mark.applied:
-            if ended.wait(0.001):
-                raise ClosedError(f"the application {self._name!r} was closed")
+            if stopping.wait(0.001):
+                raise ClosedError(
+                    f"cannot load the replica of {self._name!r}: the application was closed"
+                )
             if isinstance(error := self._error, AccessDeniedError):
                 self._error = None  # the next call waits for a new attempt
                 raise error
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise UnreachableError(
-                    f"this host got no copy of the application {self._name!r} from etcd at "
+                    f"cannot load the replica of application {self._name!r} from etcd at "
                     f"{', '.join(self._gateway.members)} within {START_TIMEOUT_S:.0f} s"
-                    f"{self._state()}"
+                    f"{self._describe_state()}"
                 )
-        if not self._compared:
-            with contextlib.suppress(UnreachableError):  # then at the next call
-                self._compare(HELP_S)
+        if not self._verified:
+            with contextlib.suppress(UnreachableError):  # the next call checks again
+                self._verify_identity(ADVANCE_S)
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Stop the thread, so that another process takes over."""
-        with self._starting:  # or a reader's `start` would take the thread's sign away
+        with self._thread_lock:  # otherwise a reader's `start` could replace the stop event
             if self._pid != os.getpid():
                 return
             self._pid = 0
-            self._ended.set()
+            self._stopping.set()
             if (watch := self._watch) is not None:
-                watch.end()
+                watch.close()
             self._thread.join()
 
-    def opened(self, region: str) -> tuple[int, int, bool]:
+    def open_region(self, region: str) -> tuple[int, int, bool]:
         """Open the host's region that replicates this one."""
         found: tuple[int, int, bool] = self._handle.open_region(
-            own_name(self._name, region), 1, True, False
+            replica_name(self._name, region), 1, True, False
         )
         return found
 
     def tick(self, timeout: float | None = None) -> int:
         """Write the tick key, so that the replica advances to the returned revision."""
-        body = {"key": coded(self._prefix + b"tick")}
+        body = {"key": to_base64(self._prefix + b"tick")}
         return revision_of(self._gateway.change("/v3/kv/put", body, timeout))
 
-    def _help(self, wanted: int) -> str:
-        # For who has waited for the copy, or is a forked child. What he has seen may not have been
-        # a change of this application: then nothing would tell that the copy has it.
+    def _advance(self, target: int) -> str:
+        """Help a reader that has waited for the replica, or that is a forked child.
+
+        The revision that it needs may belong to another application. Only a tick then shows that
+        the replica has reached it.
+        """
         self.start()
         self.wait()
-        if wanted > self.mark.applied:
-            with contextlib.suppress(DSMError):  # then one goes on waiting
-                revision = self.tick(HELP_S)
-                if revision < wanted:  # etcd was put back to before that
+        if target > self.mark.applied:
+            with contextlib.suppress(DSMError):  # the reader continues to wait
+                revision = self.tick(ADVANCE_S)
+                if revision < target:  # etcd was restored to an earlier revision
                     self.mark.forget(revision)
-        return self._state()
+        return self._describe_state()
 
-    def _state(self) -> str:
-        """For errors: who follows, and what he has met if that is this process."""
-        holder = self._host.lock(own_name(self._name)).holder
+    def _describe_state(self) -> str:
+        """Name the process that follows etcd and this process's latest error, for messages."""
+        holder = self._host.lock(replica_name(self._name)).holder
         text = f". Process {holder.pid} follows etcd for this host" if holder else ""
         return text + (f"; latest error: {self._error}" if self._error else "")
 
     def _identify(self, timeout: float | None = None) -> tuple[int, int]:
-        """A number that no other etcd has, and its latest revision. Its own number comes from its
-        settings, so the first to come leaves a random one; who knew that puts it back."""
-        key = coded(ENGINE_ID)
-        while "kvs" not in (answer := self._gateway.read("/v3/kv/range", {"key": key}, timeout)):
-            put = {"request_put": {"key": key, "value": coded(self._id)}}
-            once = {"compare": [unchanged(key, 0)], "success": [put]}
-            self._gateway.read("/v3/kv/txn", once, timeout)  # it may be repeated, as a read
-        self._id = plain(answer["kvs"][0]["value"])[:8]
-        return int(answer["header"]["cluster_id"]) ^ int.from_bytes(self._id), revision_of(answer)
+        """Return a number that identifies this etcd, and its latest revision.
 
-    def _compare(self, timeout: float | None = None) -> int:
-        """The latest revision. UsageError if the copy is of another etcd."""
+        etcd derives its cluster ID from its settings, so that is not unique. The first host stores
+        a random ID too. If that is lost in a restore, a process that knew it stores it again.
+        """
+        key = to_base64(ETCD_ID_KEY)
+        while "kvs" not in (reply := self._gateway.read("/v3/kv/range", {"key": key}, timeout)):
+            if self._cluster_id not in (0, int(reply["header"]["cluster_id"])):
+                self._id = os.urandom(8)  # nothing shows that this etcd continues the known one
+            put = {"request_put": {"key": key, "value": to_base64(self._id)}}
+            create_once = {"compare": [version_condition(key, 0)], "success": [put]}
+            self._gateway.read("/v3/kv/txn", create_once, timeout)  # safe to repeat
+        self._id = from_base64(reply["kvs"][0]["value"])[:8]
+        self._cluster_id = int(reply["header"]["cluster_id"])
+        return self._cluster_id ^ int.from_bytes(self._id), revision_of(reply)
+
+    def _verify_identity(self, timeout: float | None = None) -> int:
+        """Return etcd's latest revision, or 0 if the replica must be reloaded after a restore.
+
+        Raises:
+            UsageError: If the replica belongs to another etcd.
+        """
         found, revision = self._identify(timeout)
-        engine = self.mark.engine
-        if engine not in (0, found):
-            raise UsageError(
-                f"host {self._host.name!r} has a copy of {self._name!r} from another etcd "
-                f"({engine:x}) than the one at {', '.join(self._gateway.members)} ({found:x}): "
-                f"pass another host= to dsm.open, or, if that etcd was made anew, "
-                f"`dsm stop {self._host.name}` first"
-            )
-        self._compared = engine != 0
-        return revision
+        expected = self.mark.engine
+        if expected in (0, found):
+            self._verified = expected != 0
+            if self._verified:
+                self._verified_id = self._id
+            return revision
+        if self._id == self._verified_id:  # `etcdctl snapshot restore` may change the cluster ID
+            return 0
+        raise UsageError(
+            f"cannot replicate {self._name!r} from {', '.join(self._gateway.members)} ({found:x}): "
+            f"the replica on host {self._host.name!r} belongs to another etcd ({expected:x}). "
+            f"Pass another host= to dsm.open, or run `dsm stop {self._host.name}` if that etcd was "
+            f"recreated or restored"
+        )
 
     # ---- the thread ----------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
-            turn = self._host.lock(own_name(self._name))
-            while not self._ended.is_set():
-                pause = TURN_S
-                if turn.acquire(blocking=False):
+            role = self._host.lock(replica_name(self._name))
+            while not self._stopping.is_set():
+                pause = TAKEOVER_POLL_S
+                if role.acquire(blocking=False):
                     try:
                         self._follow()
                     finally:
-                        turn.release()
-                    pause = AWAY_S
-                self._ended.wait(pause)
+                        role.release()
+                    pause = STANDBY_S
+                self._stopping.wait(pause)
         except (ClosedError, UsageError):
-            pass  # the host's cluster has ended; or `wait` will say it
+            pass  # the host's cluster has stopped, or `wait` reports the error
 
     def _follow(self) -> None:
-        """Until the end, or until this process finds no member that answers."""
+        """Update the replica until the follower is closed or no member replies."""
         pause = PAUSE_S
         connection: object = None
         unbroken: object = None  # the connection that proves that etcd has not restarted
-        while not self._ended.is_set():
+        while not self._stopping.is_set():
             previous, unbroken = unbroken, None
             try:
-                if not self._can_go_on():
+                if not self._can_continue():
                     self._load()
                 elif self._gateway.connection is not previous:
                     self._load(self.mark.applied if self._is_at_rest() else None)
                 connection, self._error = self._gateway.connection, None
-                # Not from the next one on: if that deletes a key, and older ones were forgotten,
-                # etcd may leave it out.
+                # Start at the applied revision. etcd may omit a deletion at the first revision of
+                # a watch if the earlier revisions were compacted.
                 self._follow_from(self.mark.applied)
             except ClosedError:
                 raise
@@ -255,24 +276,25 @@ class Follower:
             except (UnreachableError, AccessDeniedError) as error:
                 self._report(error)
                 return
-            except UsageError:  # another etcd: nobody reads the copy, unless others can follow
-                if self._compared:
+            except UsageError as error:  # this is another etcd
+                self._report(error)
+                if self._verified:  # block reads until another process can follow
                     self.mark.begin(self.mark.started, LOADING)
                 raise
             except (LostError, OutcomeUnknownError) as error:
                 if isinstance(error.__cause__, TimeoutError) and isinstance(error, LostError):
                     unbroken = connection  # the watch was only idle
                 pause = PAUSE_S
-                self._ended.wait(pause)
-            except DSMError as error:  # of this host, whose memory may be full
+                self._stopping.wait(pause)
+            except DSMError as error:  # a local error, such as a full store
                 self._report(error)
-                self._ended.wait(pause)
+                self._stopping.wait(pause)
                 pause = min(2 * pause, PAUSE_MAX_S)
 
     def _is_at_rest(self) -> bool:
         """Return whether the replica holds no part of a revision after the applied one."""
-        # A new watermark has seen nothing, so its `begun` is the shared word alone.
-        shared = Watermark(self._handle, own_name(self._name))
+        # A new watermark has seen nothing, so its `started` is the shared word alone.
+        shared = Watermark(self._handle, replica_name(self._name))
         return not shared.torn and shared.started <= shared.applied
 
     def _report(self, error: DSMError) -> None:
@@ -281,12 +303,12 @@ class Follower:
             log.warning("the replica of etcd application %r is not updated: %s", self._name, error)
         self._error = error
 
-    def _can_go_on(self) -> bool:
-        """Whether etcd's changes are all that the copy lacks."""
-        ahead = self._compare(REACH_S) - self.mark.applied
+    def _can_continue(self) -> bool:
+        """Return whether applying etcd's later changes brings the replica up to date."""
+        ahead = self._verify_identity(REACH_S) - self.mark.applied
         if not self.mark.applied or self.mark.torn == LOADING or ahead < 0:
             return False
-        # Who was killed may have left it torn after a change: the next one makes it whole.
+        # A killed follower may have left the replica marked as torn. The next change clears that.
         if ahead > BEHIND_MAX or self.mark.torn:
             with contextlib.suppress(StoreFullError):
                 self.tick(REACH_S)
@@ -294,7 +316,7 @@ class Follower:
 
     def _on_silence(self) -> bool:
         self._expire()
-        return self._can_go_on()
+        return self._can_continue()
 
     def _track_deadline(self, pair: Pair) -> None:
         deadline = read_deadline(pair)
@@ -308,9 +330,9 @@ class Follower:
         """Remove overdue values from etcd, which then reports their deletion to all hosts."""
         if not self._expiring or (now := read_clock(self._gateway)) < self._next_expiry:
             return
-        end = time.monotonic() + EXPIRE_S
+        deadline = time.monotonic() + EXPIRE_S
         for key in [key for key, (deadline, _) in self._expiring.items() if deadline <= now]:
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 return
             remove_overdue(self._gateway, [{"key": key, "lease": self._expiring[key][1]}], REACH_S)
             del self._expiring[key]
@@ -318,47 +340,45 @@ class Follower:
 
     def _follow_from(self, revision: int) -> None:
         request = {
-            "key": coded(self._prefix),
-            "range_end": coded(after(self._prefix)),
+            "key": to_base64(self._prefix),
+            "range_end": to_base64(prefix_end(self._prefix)),
             "start_revision": str(revision),
         }
-        with self._gateway.watching(
-            {"create_request": request}, QUIET_S, self._on_silence
-        ) as watch:
+        with self._gateway.watch({"create_request": request}, QUIET_S, self._on_silence) as watch:
             self._watch = watch
             try:
-                for told in watch:
-                    if self._ended.is_set():
+                for message in watch:
+                    if self._stopping.is_set():
                         return
-                    if told.get("canceled"):
-                        if int(told.get("compact_revision", 0)):
+                    if message.get("canceled"):
+                        if int(message.get("compact_revision", 0)):
                             raise CompactedError("the changes since then are gone")
-                        raise LostError(told, sent=True)
-                    self._apply(told.get("events", ()))
+                        raise LostError(message, sent=True)
+                    self._apply(message.get("events", ()))
                     self._expire()
             finally:
                 self._watch = None
 
     def _apply(self, events: Iterable[dict[str, Any]]) -> None:
         groups = itertools.groupby(events, lambda event: int(event["kv"]["mod_revision"]))
-        for revision, some in groups:
-            changes = list(some)
+        for revision, group in groups:
+            changes = list(group)
             if revision <= self.mark.applied:
-                continue  # etcd tells some things twice
+                continue  # a new watch repeats the applied revision
             self.mark.begin(revision, PARTIAL if len(changes) > 1 else CONSISTENT)
             for event in changes:
-                self._change(event["kv"], event.get("type") == "DELETE", revision)
+                self._apply_change(event["kv"], event.get("type") == "DELETE", revision)
             self.mark.finish(revision)
 
-    def _change(self, kv: dict[str, str], gone: bool, revision: int) -> None:
-        parts = parts_of(self._prefix, plain(kv["key"]))
+    def _apply_change(self, pair: dict[str, str], deleted: bool, revision: int) -> None:
+        parts = split_key(self._prefix, from_base64(pair["key"]))
         if parts is None:
-            return  # a tick, or of another program
+            return  # a tick, or a key of another program
         region, key = parts
-        self._track_deadline(kv)
-        value = b"" if gone else plain(kv.get("value", ""))
+        self._track_deadline(pair)
+        value = b"" if deleted else from_base64(pair.get("value", ""))
         try:
-            writer = self._writer(region)
+            writer = self._get_writer(region)
         except LimitError as error:  # readers of this region get the same error when they open it
             if not self._warned_of_limit:
                 self._warned_of_limit = True
@@ -372,11 +392,11 @@ class Follower:
         else:
             writer.delete_encoded(key)
 
-    def _writer(self, region: str) -> MirrorWriter:
+    def _get_writer(self, region: str) -> MirrorWriter:
         found = self._writers.get(region)
         if found is None:
-            opened = self.opened(region)
-            found = self._writers[region] = MirrorWriter(self._handle, region, *opened)
+            open_region = self.open_region(region)
+            found = self._writers[region] = MirrorWriter(self._handle, region, *open_region)
         return found
 
     def _load(self, revision: int | None = None) -> None:
@@ -388,46 +408,49 @@ class Follower:
         """
         limit = PAGE
         body: dict[str, Any] = {
-            "key": coded(self._prefix),
-            "range_end": coded(after(self._prefix)),
+            "key": to_base64(self._prefix),
+            "range_end": to_base64(prefix_end(self._prefix)),
         }
-        there: dict[str, set[bytes]] = {}
+        loaded_keys: dict[str, set[bytes]] = {}
         if revision is None:
             self.mark.begin(self.mark.started, LOADING)
         else:
             body["revision"] = str(revision)
-        while not self._ended.is_set():
+        while not self._stopping.is_set():
             try:
                 page = {**body, "limit": limit}
-                answer = self._gateway.read("/v3/kv/range", page, REQUEST_S if limit > 1 else None)
+                reply = self._gateway.read("/v3/kv/range", page, REQUEST_S if limit > 1 else None)
             except UnreachableError:
                 if limit == 1:
                     raise
-                limit = 1  # etcd counts keys, not bytes, and these may be larger than the last
+                limit = 1  # the limit counts keys, and these values may be larger than earlier ones
                 continue
-            body.setdefault("revision", str(revision_of(answer)))
+            body.setdefault("revision", str(revision_of(reply)))
             size = 1
-            for kv in answer.get("kvs", ()):
-                size += len(kv.get("value", ""))
-                self._change(kv, False, int(kv["mod_revision"]))
-                region, key = parts_of(self._prefix, plain(kv["key"])) or ("", b"")
-                there.setdefault(own_name(self._name, region), set()).add(key)
+            for pair in reply.get("kvs", ()):
+                size += len(pair.get("value", ""))
+                self._apply_change(pair, False, int(pair["mod_revision"]))
+                region, key = split_key(self._prefix, from_base64(pair["key"])) or ("", b"")
+                loaded_keys.setdefault(replica_name(self._name, region), set()).add(key)
             limit = max(1, min(4 * limit, limit * PAGE_BYTES // size))
-            if not answer.get("more"):
-                self._drop_others(there)
+            if not reply.get("more"):
+                self._delete_absent_keys(loaded_keys)
                 self.mark.engine = self._identify()[0]
+                self._verified_id = self._id
                 self.mark.finish(int(body["revision"]))
                 return
-            body["key"] = coded(plain(answer["kvs"][-1]["key"]) + b"\0")
+            body["key"] = to_base64(from_base64(reply["kvs"][-1]["key"]) + b"\0")
 
-    def _drop_others(self, there: dict[str, set[bytes]]) -> None:
-        """Of regions too that are empty by now, and of which only the host's cluster knows."""
-        begin = own_name(self._name).rpartition(".")[0]
+    def _delete_absent_keys(self, loaded_keys: dict[str, set[bytes]]) -> None:
+        """Delete the keys that etcd lacks, also in regions that only the replica still has."""
+        name_prefix = replica_name(self._name).rpartition(".")[0]
         for name in self._handle.region_names():
-            if name.startswith(begin):
+            if name.startswith(name_prefix):
                 writer = MirrorWriter(
                     self._handle, name, *self._handle.open_region(name, 1, True, False)
                 )
                 for stripe in range(self._handle.stripes):
-                    for key in set(writer._stripe_keys(stripe, True)) - there.get(name, set()):
+                    for key in set(writer._stripe_keys(stripe, True)) - loaded_keys.get(
+                        name, set()
+                    ):
                         writer.delete_encoded(key)

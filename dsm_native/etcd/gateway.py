@@ -95,18 +95,18 @@ class _StaleTokenError(AccessDeniedError):
     """The request had no valid token."""
 
 
-def left(end: float) -> float:
+def seconds_left(deadline: float) -> float:
     """Return the seconds until a monotonic deadline, or 0 if it has passed."""
-    return max(0.0, end - time.monotonic())
+    return max(0.0, deadline - time.monotonic())
 
 
-class _Thread(threading.local):
+class _ThreadState(threading.local):
     """The connection of one thread."""
 
     pid = 0
-    at = 0  # index of the connected member
+    member_index = 0  # index of the connected member
     connection: http.client.HTTPConnection | None = None
-    step_end = 0.0  # the socket does not time out before this
+    step_deadline = 0.0  # the socket does not time out before this
 
 
 def _is_dropped(connection: http.client.HTTPConnection) -> bool:
@@ -120,25 +120,25 @@ class Gateway:
     """A client for the members of one etcd cluster, each given as "host:port"."""
 
     def __init__(
-        self, members: tuple[str, ...], patience_s: float, access: Access | None = None
+        self, members: tuple[str, ...], timeout_s: float, access: Access | None = None
     ) -> None:
-        self.members, self.patience_s = members, patience_s
+        self.members, self.timeout_s = members, timeout_s
         self.closed = False
         self.date: tuple[str, float] | None = None  # the latest Date header, and when it arrived
         self._access = access or Access()
         self._token: str | None = None  # empty if etcd has authentication turned off
-        self._at = chance.randrange(len(members))
-        self._own = _Thread()
+        self._member_index = chance.randrange(len(members))
+        self._local = _ThreadState()
 
     @property
     def connection(self) -> object:
         """The calling thread's connection. While it is the same, its member has not restarted."""
-        return self._own.connection
+        return self._local.connection
 
-    def end_of(self, timeout: float | None) -> float:
+    def deadline_after(self, timeout: float | None) -> float:
         """Return the deadline of a call that starts now."""
-        patience = self.patience_s if timeout is None else check_lock_timeout(timeout, "timeout")
-        return time.monotonic() + patience
+        timeout_s = self.timeout_s if timeout is None else check_lock_timeout(timeout, "timeout")
+        return time.monotonic() + timeout_s
 
     def check_open(self) -> None:
         """Raise ClosedError if the application was closed."""
@@ -154,7 +154,7 @@ class Gateway:
         Raises:
             UnreachableError: If no member replies in time.
         """
-        return self._ask(path, body, timeout, again=True)
+        return self._request(path, body, timeout, repeatable=True)
 
     def change(self, path: str, body: Any, timeout: float | None = None) -> dict[str, Any]:
         """Send a request that must be applied at most once, and return the reply.
@@ -163,11 +163,13 @@ class Gateway:
             UnreachableError: If no member accepted the request.
             OutcomeUnknownError: If a member may have applied it.
         """
-        return self._ask(path, body, timeout, again=False)
+        return self._request(path, body, timeout, repeatable=False)
 
-    def _ask(self, path: str, body: Any, timeout: float | None, again: bool) -> dict[str, Any]:
-        patience = self.patience_s if timeout is None else check_lock_timeout(timeout, "timeout")
-        end = time.monotonic() + (patience or REQUEST_S)  # timeout=0 tries each member once
+    def _request(
+        self, path: str, body: Any, timeout: float | None, repeatable: bool
+    ) -> dict[str, Any]:
+        timeout_s = self.timeout_s if timeout is None else check_lock_timeout(timeout, "timeout")
+        deadline = time.monotonic() + (timeout_s or REQUEST_S)  # timeout=0 tries each member once
         text = json.dumps(body, separators=(",", ":")).encode()
         causes: dict[str, None] = {}
         denied: set[int] = set()
@@ -175,16 +177,16 @@ class Gateway:
         while True:
             self.check_open()
             try:
-                return self._send_with_token(path, text, end)
+                return self._send_with_token(path, text, deadline)
             except StoreFullError as error:
-                if again:
+                if repeatable:
                     raise StoreFullError(f"{error}. {UNCHANGED}; {FULL_REMEDY}") from None
                 raise QuotaExceededError(
                     f"{error}. The change may have been made, so read the key to find out; "
                     f"{FULL_REMEDY}"
                 ) from None
             except LostError as error:
-                if error.sent and not again:
+                if error.sent and not repeatable:
                     raise OutcomeUnknownError(
                         f"etcd did not confirm the write ({error}): the change may have been made, "
                         f"or may still be. Read the key to find out"
@@ -193,39 +195,43 @@ class Gateway:
                 if len(causes) < 2 * len(self.members):
                     causes[str(error)] = None
                 if error.denied:
-                    denied.add(self._own.at)
+                    denied.add(self._local.member_index)
                 if len(denied) == len(self.members):
                     raise AccessDeniedError(
                         f"cannot connect to etcd ({'; '.join(causes)}). {UNCHANGED}; check the "
                         f"options tls, cacert, cert and key of the URL"
                     ) from error
                 tried_all = failures % len(self.members) == 0
-                if tried_all and patience:
-                    time.sleep(min(PAUSE_S, left(end)))
-                if not left(end) or (tried_all and not patience):
+                if tried_all and timeout_s:
+                    time.sleep(min(PAUSE_S, seconds_left(deadline)))
+                if not seconds_left(deadline) or (tried_all and not timeout_s):
                     raise UnreachableError(
                         f"no member of etcd at {', '.join(self.members)} served the request within "
-                        f"{patience:.3g} s ({'; '.join(causes)}). {UNCHANGED}"
+                        f"{timeout_s:.3g} s ({'; '.join(causes)}). {UNCHANGED}"
                     ) from error
 
-    def _send_with_token(self, path: str, text: bytes, end: float) -> dict[str, Any]:
+    def _send_with_token(self, path: str, text: bytes, deadline: float) -> dict[str, Any]:
         """Send a request to one member, and log in first if the token is missing or stale."""
         if not self._access.user:
-            return self._exchange(path, text, end, None)
+            return self._exchange(path, text, deadline, None)
         if self._token is not None:
             # Without a token, any denial may mean that authentication was turned on since.
             with contextlib.suppress(_StaleTokenError if self._token else AccessDeniedError):
-                return self._exchange(path, text, end, self._token)
-        self._token = self._log_in(end)
+                return self._exchange(path, text, deadline, self._token)
+        self._token = self._log_in(deadline)
         try:
-            return self._exchange(path, text, end, self._token)
+            return self._exchange(path, text, deadline, self._token)
         except _StaleTokenError as error:  # users or roles have just changed again
-            raise LostError(f"{self._leave()}: the new token was rejected", sent=False) from error
+            raise LostError(
+                f"{self._disconnect()}: the new token was rejected", sent=False
+            ) from error
 
-    def _log_in(self, end: float) -> str:
+    def _log_in(self, deadline: float) -> str:
         body = json.dumps({"name": self._access.user, "password": self._access.read_password()})
         try:
-            return str(self._exchange("/v3/auth/authenticate", body.encode(), end, None)["token"])
+            return str(
+                self._exchange("/v3/auth/authenticate", body.encode(), deadline, None)["token"]
+            )
         except LostError as error:
             error.sent = False  # the caller's own request was not sent
             raise
@@ -255,90 +261,96 @@ class Gateway:
             raise
         return connection
 
-    def _connected(self, end: float) -> http.client.HTTPConnection:
-        own = self._own
-        found = own.connection
-        if found is not None and own.pid == os.getpid() and found.sock is not None:
-            if not _is_dropped(found):
-                found.sock.settimeout(self._step(end))
-                return found
-            found.close()
-        own.pid, own.connection = os.getpid(), None  # only the parent shuts down its connection
-        own.at = self._at
-        own.connection = connection = self._connect(self.members[own.at], self._step(end))
-        connection.sock.settimeout(self._step(end))
+    def _get_connection(self, deadline: float) -> http.client.HTTPConnection:
+        local = self._local
+        connection = local.connection
+        if connection is not None and local.pid == os.getpid() and connection.sock is not None:
+            if not _is_dropped(connection):
+                connection.sock.settimeout(self._start_step(deadline))
+                return connection
+            connection.close()
+        local.pid, local.connection = os.getpid(), None  # only the parent shuts down its connection
+        local.member_index = self._member_index
+        local.connection = connection = self._connect(
+            self.members[local.member_index], self._start_step(deadline)
+        )
+        connection.sock.settimeout(self._start_step(deadline))
         return connection
 
-    def _step(self, end: float) -> float:
+    def _start_step(self, deadline: float) -> float:
         """Return the seconds that the next step may take."""
-        seconds = max(0.001, min(REQUEST_S, left(end)))
-        self._own.step_end = time.monotonic() + seconds
+        seconds = max(0.001, min(REQUEST_S, seconds_left(deadline)))
+        self._local.step_deadline = time.monotonic() + seconds
         return seconds
 
-    def _exchange(self, path: str, text: bytes, end: float, token: str | None) -> dict[str, Any]:
+    def _exchange(
+        self, path: str, text: bytes, deadline: float, token: str | None
+    ) -> dict[str, Any]:
         sent = False
         try:
-            connection = self._connected(end)
+            connection = self._get_connection(deadline)
             sock = connection.sock
             connection.request("POST", path, text, _headers(token))  # a partial one has no effect
             sent = True
-            sock.settimeout(self._step(end))
+            sock.settimeout(self._start_step(deadline))
             response = connection.getresponse()
             parts = []
             while part := response.read1(1 << 20):
                 parts.append(part)
                 if sock.fileno() >= 0:  # it is closed after a reply with "Connection: close"
-                    sock.settimeout(self._step(end))
+                    sock.settimeout(self._start_step(deadline))
             response.close()  # so that the connection can be used again
             if response.status == 200:
-                answer: dict[str, Any] = json.loads(b"".join(parts))
-                if type(answer) is not dict:
+                reply: dict[str, Any] = json.loads(b"".join(parts))
+                if type(reply) is not dict:
                     raise ValueError("the reply is not from etcd")
                 if date := response.getheader("Date"):
                     self.date = date, time.monotonic()
         except AccessDeniedError:
             raise
         except (OSError, http.client.HTTPException, ValueError, RecursionError) as error:
-            member = self._leave()
-            early = time.monotonic() < self._own.step_end
+            member = self._disconnect()
+            early = time.monotonic() < self._local.step_deadline
             if early and isinstance(error, TimeoutError) and error.errno is None:
                 raise  # a signal handler raised it
             denied = not sent and type(error) in (ssl.SSLError, ssl.SSLCertVerificationError)
             raise LostError(f"{member}: {str(error) or repr(error)}", sent, denied) from error
         except BaseException:  # after Ctrl-C, the next request would receive this reply
-            self._leave()
+            self._disconnect()
             raise
         if response.status != 200:
-            self._refuse(response.status, b"".join(parts))
-        return answer
+            self._raise_error_reply(response.status, b"".join(parts))
+        return reply
 
-    def _leave(self) -> str:
+    def _disconnect(self) -> str:
         """Close the thread's connection, move new connections on, and return the member's name."""
-        own = self._own
-        if own.connection is not None:
-            own.connection.close()
-            own.connection = None
-        if self._at == own.at:
-            self._at = (own.at + 1) % len(self.members)
-        return self.members[own.at]
+        local = self._local
+        if local.connection is not None:
+            local.connection.close()
+            local.connection = None
+        if self._member_index == local.member_index:
+            self._member_index = (local.member_index + 1) % len(self.members)
+        return self.members[local.member_index]
 
-    def _refuse(self, status: int, body: bytes) -> NoReturn:
+    def _raise_error_reply(self, status: int, body: bytes) -> NoReturn:
         """Raise the exception for an error reply."""
         try:
-            answer = json.loads(body)
-            if isinstance(answer.get("error"), dict):  # the reply of a stream
-                answer = answer["error"]
-            code = answer.get("code", answer.get("grpc_code"))
-            text = str(answer.get("message") or answer["error"])  # newer gateways omit "error"
+            reply = json.loads(body)
+            if isinstance(reply.get("error"), dict):  # the reply of a stream
+                reply = reply["error"]
+            code = reply.get("code", reply.get("grpc_code"))
+            text = str(reply.get("message") or reply["error"])  # newer gateways omit "error"
         except (ValueError, AttributeError, KeyError, RecursionError):
             code, text = None, body[:200].decode(errors="replace").strip()
         if code is None:  # from a proxy, from etcd's HTTP layer or from another kind of server
-            named = "CommonName" in text
-            if named:
+            has_common_name = "CommonName" in text
+            if has_common_name:
                 text += " (with authentication, use a client certificate without a common name)"
-            raise LostError(f"{self._leave()}: HTTP {status} {text}", status >= 500, named)
+            raise LostError(
+                f"{self._disconnect()}: HTTP {status} {text}", status >= 500, has_common_name
+            )
         if any(cause in text for cause in NOT_SERVED):
-            raise LostError(f"{self._leave()}: {text}", sent=False)
+            raise LostError(f"{self._disconnect()}: {text}", sent=False)
         refusal = f"etcd rejected the request: {text}"
         if any(cause in text for cause in STALE_TOKEN) or (
             code == DENIED and not self._access.user
@@ -360,10 +372,10 @@ class Gateway:
         too_large = code == EXHAUSTED and "received message larger" in text
         if too_large or code in (INVALID, PRECONDITION, OUT_OF_RANGE):
             raise LimitError(f"{refusal}. {UNCHANGED}")
-        raise LostError(f"{self._leave()}: {text}", sent=code != NOT_FOUND)
+        raise LostError(f"{self._disconnect()}: {text}", sent=code != NOT_FOUND)
 
     @contextlib.contextmanager
-    def watching(self, request: Any, quiet_s: float, look: Callable[[], bool]) -> Iterator[Watch]:
+    def watch(self, request: Any, quiet_s: float, probe: Callable[[], bool]) -> Iterator[Watch]:
         """Open a stream of changes on a new connection to the member that last served this thread.
 
         Silence alone does not break the stream, because a member collects all missed changes before
@@ -371,21 +383,21 @@ class Gateway:
 
         Args:
             request: The watch request.
-            quiet_s: Seconds of silence between calls of `look`.
-            look: Sends the member a request, and returns whether to continue.
+            quiet_s: Seconds of silence between calls of `probe`.
+            probe: Sends the member a request, and returns whether to continue.
 
         Raises:
             UnreachableError: If the member does not start the stream.
             LostError: If the stream breaks.
         """
-        beside, watch, opened = self._own.connection, None, time.monotonic()
+        control_connection, watch, opened_at = self._local.connection, None, time.monotonic()
 
         def keep_waiting() -> bool:
-            silence = time.monotonic() - (watch.received_at if watch else opened)
-            return silence < SILENCE_S and look() and self._own.connection is beside
+            silence = time.monotonic() - (watch.received_at if watch else opened_at)
+            return silence < SILENCE_S and probe() and self._local.connection is control_connection
 
         try:
-            member = self.members[self._own.at]
+            member = self.members[self._local.member_index]
             with contextlib.closing(self._connect(member, REQUEST_S)) as connection:
                 if not self._access.tls:
                     connection.sock = WatchSocket(fileno=connection.sock.detach())
@@ -400,7 +412,7 @@ class Gateway:
         except (OSError, http.client.HTTPException, ValueError) as error:
             if watch is not None:
                 raise LostError(error, sent=True) from error
-            raise UnreachableError(f"cannot watch etcd at {self._leave()}: {error}") from error
+            raise UnreachableError(f"cannot watch etcd at {self._disconnect()}: {error}") from error
 
 
 def _headers(token: str | None) -> dict[str, str]:
@@ -408,14 +420,14 @@ def _headers(token: str | None) -> dict[str, str]:
 
 
 class Watch:
-    """The messages of a watch stream, until another thread calls `end`."""
+    """The messages of a watch stream, until another thread calls `close`."""
 
     def __init__(self, connection: http.client.HTTPConnection) -> None:
         self._socket = connection.sock
         self._response = connection.getresponse()
         self.received_at = time.monotonic()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Stop the iteration, even if it is blocked."""
         with contextlib.suppress(OSError):
             socket.socket.shutdown(self._socket, socket.SHUT_RDWR)  # leaves the TLS state alone

@@ -1,11 +1,11 @@
-"""Where objects lie in etcd, and how: the one place that knows keys and values as bytes.
+"""The encoding of keys and values in etcd. No other module knows it.
 
-    shop/pages/…   an object of region "pages" of the application "shop": kind and bytes of its key
-    shop/tick      changed by who wants to see how far his host's copy is
-    dsm_native.id  random bytes, by which a host tells this etcd from one that is set up alike
+    shop/pages/…   a key of region "pages" of application "shop": its type byte and its bytes
+    shop/tick      written to make the replicas advance to the current revision
+    dsm_native.id  random bytes that distinguish this etcd from another with the same settings
 
-A value is its codec and its bytes, as they lie in shared memory too. Names are quoted as in URLs,
-so they hold no "/". The gateway's JSON has all bytes in base64, and numbers of 64 bits as texts.
+A value is a codec byte and the encoded value, as in shared memory. Names are percent-encoded, so
+they contain no "/". The gateway's JSON holds bytes as base64 and 64-bit numbers as strings.
 """
 
 from __future__ import annotations
@@ -20,105 +20,132 @@ from dsm_native._native.parsing import as_integer
 from dsm_native._native.reload import key_of, value_of
 from dsm_native.exceptions import CorruptError, LimitError, UsageError
 
-ENGINE_ID = b"dsm_native.id"
-VALUE_BYTES_MAX = 1 << 20  # etcd takes requests of 1.5 MiB
-KEY_BYTES_MAX = 1 << 16  # of kind and key, as in shared memory
-OPERATIONS_MAX = 128  # of one transaction, as etcd is set by default
-# Keys that may name a class (_native/keys.py), which not every process has, or should import.
-_OF_A_CLASS = re.compile(rb"[\x04\x06].*(Enum|Flag|datetime64|timedelta64) ", re.DOTALL)
+ETCD_ID_KEY = b"dsm_native.id"
+VALUE_BYTES_MAX = 1 << 20  # etcd accepts requests of up to 1.5 MiB
+KEY_BYTES_MAX = 1 << 16  # including the type byte, as in shared memory
+OPERATIONS_MAX = 128  # per transaction, with etcd's default settings
+# These keys may name a class (_native/keys.py) that this process lacks or should not import.
+_NAMES_A_CLASS = re.compile(rb"[\x04\x06].*(Enum|Flag|datetime64|timedelta64) ", re.DOTALL)
 
 
-def coded(data: bytes) -> str:
-    """Bytes as the gateway wants them."""
+def to_base64(data: bytes) -> str:
+    """Encode bytes for a request."""
     return b2a_base64(data, newline=False).decode("ascii")
 
 
-def plain(text: str) -> bytes:
-    """Bytes as the gateway gave them."""
+def from_base64(text: str) -> bytes:
+    """Decode bytes from a reply."""
     return a2b_base64(text)
 
 
-def after(prefix: bytes) -> bytes:
-    """The end of the range of all keys that begin so."""
+def prefix_end(prefix: bytes) -> bytes:
+    """Return the exclusive end of the range of keys that start with a prefix."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 def application_prefix(name: str) -> bytes:
-    """What all keys of an application begin with."""
+    """Return the prefix of all etcd keys of an application."""
     return quote(name, safe="").encode() + b"/"
 
 
 def region_prefix(application: bytes, region: str) -> bytes:
-    """What all keys of a region begin with."""
+    """Return the prefix of all etcd keys of a region."""
     return application + quote(region, safe="").encode() + b"/"
 
 
-def parts_of(application: bytes, place: bytes) -> tuple[str, bytes] | None:
-    """(region, encoded key) of an object's place; None if another program has put it there."""
-    region, _, key = place[len(application) :].partition(b"/")
+def split_key(application: bytes, etcd_key: bytes) -> tuple[str, bytes] | None:
+    """Return the region's name and the encoded key, or None if another program wrote the key."""
+    region, _, key = etcd_key[len(application) :].partition(b"/")
     try:
-        ours = len(key) <= KEY_BYTES_MAX and (
-            _OF_A_CLASS.match(key) or encoded_key(key_from(key)) == key
+        is_valid = len(key) <= KEY_BYTES_MAX and (
+            _NAMES_A_CLASS.match(key) or encoded_key(decode_key(key)) == key
         )
-        return (unquote(region.decode()), key) if ours else None
-    except Exception:  # it can be anything
+        return (unquote(region.decode()), key) if is_valid else None
+    except Exception:  # arbitrary bytes can fail to decode in any way
         return None
 
 
-def value_bytes(key: Any, value: Any, allow_pickle: bool) -> bytes:
-    """The value as it is stored. LimitError, ValueTypeError."""
+def encode_value(key: Any, value: Any, allow_pickle: bool) -> bytes:
+    """Return a value as it is stored in etcd.
+
+    Raises:
+        LimitError: If the value is too large.
+        ValueTypeError: If the value needs pickle, and that is not allowed.
+    """
     data = encoded_value(value, allow_pickle)
     if len(data) > VALUE_BYTES_MAX:
         raise LimitError(
-            f"{key!r}: the value takes {len(data):,} bytes, and etcd is for values of at most "
-            f"{VALUE_BYTES_MAX:,}; put it into a file or an object store, and its name here"
+            f"cannot store {key!r} in etcd: its value has {len(data):,} bytes, and the limit is "
+            f"{VALUE_BYTES_MAX:,}; put the data into a file or an object store, and store its name"
         )
     return data
 
 
-def value_from(data: bytes, allow_pickle: bool) -> Any:
-    """The value that is stored so. ValueTypeError if it is a pickle and must not be."""
+def decode_value(data: bytes, allow_pickle: bool) -> Any:
+    """Decode a stored value.
+
+    Raises:
+        CorruptError: If the data is empty.
+        ValueTypeError: If the data is a pickle, and that is not allowed.
+    """
     if not data:
-        raise CorruptError("the value is empty: another program has put it there")
+        raise CorruptError(
+            "cannot decode a value in etcd: it is empty, so another program wrote it; "
+            "delete or replace the key"
+        )
     check_pickle(data[0], allow_pickle)
     return value_of(data[0], bytearray(data[1:]))
 
 
-def key_from(encoded: bytes) -> Any:
-    """The key whose kind and bytes these are."""
+def decode_key(encoded: bytes) -> Any:
+    """Decode a key from its type byte and its bytes."""
     return key_of(encoded[0], encoded[1:])
 
 
-def place_of(prefix: bytes, key: Any) -> str:
-    """Where the object of a key lies, coded. KeyTypeError, LimitError."""
+def encode_key(prefix: bytes, key: Any) -> str:
+    """Return the etcd key for a region's key, in base64.
+
+    Raises:
+        KeyTypeError: If the key's type is not supported.
+        LimitError: If the key is too long.
+    """
     encoded = encoded_key(key)
     if len(encoded) > KEY_BYTES_MAX:
-        raise LimitError(f"a key of {len(encoded):,} bytes; {KEY_BYTES_MAX:,} are possible")
-    return coded(prefix + encoded)
+        raise LimitError(
+            f"cannot use a key of {len(encoded):,} bytes in etcd: the limit is {KEY_BYTES_MAX:,}; "
+            "use a hash of the key"
+        )
+    return to_base64(prefix + encoded)
 
 
 def check_version(name: str, version: Any) -> int:
-    """The version, if it can be one."""
+    """Return the version as an int, or raise UsageError if it cannot be a version."""
     number = as_integer(version)
     if number is None or not 0 <= number < 1 << 63:
         raise UsageError(f"{name} must be a version that put() returned, or 0, not {version!r}")
     return number
 
 
-def unchanged(place: str, version: int) -> dict[str, Any]:
-    """The condition that an object has that version; 0: that there is none."""
-    return {"key": place, "target": "MOD", "result": "EQUAL", "mod_revision": str(version)}
+def version_condition(etcd_key: str, version: int) -> dict[str, Any]:
+    """Return the condition that a key has this version. 0 means that it is absent."""
+    return {"key": etcd_key, "target": "MOD", "result": "EQUAL", "mod_revision": str(version)}
 
 
-def versions_of(answer: dict[str, Any]) -> list[int]:
-    """The versions that the ranges of one key each of a transaction have found."""
-    found = []
-    for response in answer.get("responses", ()):
-        kvs = response["response_range"].get("kvs")
-        found.append(int(kvs[0]["mod_revision"]) if kvs else 0)
-    return found
+def metadata_range(etcd_key: str) -> dict[str, Any]:
+    """Return the request that reads a key's version and lease without its value."""
+    # etcd 3.7 omits the lease from a keys-only read, unless the result is sorted by value.
+    return {"key": etcd_key, "keys_only": True, "sort_target": "VALUE"}
 
 
-def revision_of(answer: dict[str, Any]) -> int:
-    """The revision that an answer is of."""
-    return int(answer["header"]["revision"])
+def versions_of(reply: dict[str, Any]) -> list[int]:
+    """Return the versions found by a transaction of single-key reads. 0 means absent."""
+    versions = []
+    for response in reply.get("responses", ()):
+        pairs = response["response_range"].get("kvs")
+        versions.append(int(pairs[0]["mod_revision"]) if pairs else 0)
+    return versions
+
+
+def revision_of(reply: dict[str, Any]) -> int:
+    """Return etcd's revision at the time of a reply."""
+    return int(reply["header"]["revision"])

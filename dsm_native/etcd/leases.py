@@ -13,53 +13,56 @@ import threading
 from typing import TYPE_CHECKING
 
 from dsm_native._base.validation import check_seconds
-from dsm_native.etcd.gateway import REQUEST_S, GoneError, left
+from dsm_native.etcd.gateway import REQUEST_S, GoneError, seconds_left
 from dsm_native.exceptions import DSMError, NotOwnerError, UnreachableError
 
 if TYPE_CHECKING:
     from dsm_native.etcd.gateway import Gateway
 
-RENEWALS = 3  # within a lease's time
+RENEWALS = 3  # per TTL
 
 
 class Leases:
-    """Those of one process in one etcd."""
+    """The leases that one process holds in one etcd."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._lock = threading.Lock()
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         self._pid = os.getpid()
-        self._kept: dict[str, int] = {}
-        self._woken = threading.Event()
+        self._ttls: dict[str, int] = {}
+        self._wakeup = threading.Event()
         self._thread: threading.Thread | None = None
 
     def grant(self, ttl: float, timeout: float | None = None) -> str:
-        """A new one, for so many seconds; its number. One that nobody uses ends by itself."""
-        seconds = math.ceil(min(check_seconds("ttl", ttl), 1e18))  # etcd names its limit
-        answer = self._gateway.read("/v3/lease/grant", {"TTL": str(seconds)}, timeout)
-        return str(answer["ID"])
+        """Create a lease of `ttl` seconds and return its ID. An unused lease expires by itself."""
+        seconds = math.ceil(min(check_seconds("ttl", ttl), 1e18))  # etcd reports its own limit
+        reply = self._gateway.read("/v3/lease/grant", {"TTL": str(seconds)}, timeout)
+        return str(reply["ID"])
 
-    def keep(self, lease: str, ttl: float) -> None:
-        """It is kept alive from now on, until it is revoked or this process ends."""
+    def keep_alive(self, lease: str, ttl: float) -> None:
+        """Renew a lease until it is revoked or this process exits."""
         with self._lock:
             if self._pid != os.getpid():
-                self._begin()
-            self._kept[lease] = math.ceil(ttl)
+                self._reset()
+            self._ttls[lease] = math.ceil(ttl)
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="dsm leases", daemon=True)
                 self._thread.start()
-            self._woken.set()
+            self._wakeup.set()
 
     def revoke(self, lease: str, timeout: float | None = None) -> None:
-        """It ends, and what hangs on it goes. NotOwnerError if it has ended already.
+        """End a lease, which deletes its keys.
 
-        Where etcd cannot be reached it ends by itself, since nobody keeps it any more.
+        If etcd is unreachable, the lease expires by itself, because it is no longer renewed.
+
+        Raises:
+            NotOwnerError: If the lease has already expired.
         """
         with self._lock:
-            self._kept.pop(lease, None)
+            self._ttls.pop(lease, None)
         try:
             self._gateway.change("/v3/lease/revoke", {"ID": lease}, timeout)
         except GoneError:
@@ -70,31 +73,31 @@ class Leases:
             pass
 
     def drop(self, lease: str, timeout: float | None = None) -> None:
-        """As revoke, whether it is there or not."""
+        """Revoke a lease, unless it has already expired."""
         with contextlib.suppress(NotOwnerError):
             self.revoke(lease, timeout)
 
-    def end(self) -> None:
-        """At the end, so that others need not wait for what was held here."""
-        end = self._gateway.end_of(REQUEST_S)
-        for lease in list(self._kept) if self._pid == os.getpid() else ():
-            if left(end):
-                self.drop(lease, left(end))
-        self._kept.clear()
+    def close(self) -> None:
+        """Revoke all leases, so that other processes need not wait for them to expire."""
+        deadline = self._gateway.deadline_after(REQUEST_S)
+        for lease in list(self._ttls) if self._pid == os.getpid() else ():
+            if seconds_left(deadline):
+                self.drop(lease, seconds_left(deadline))
+        self._ttls.clear()
 
     def _run(self) -> None:
         while True:
             with self._lock:
-                kept = dict(self._kept)
-                if not kept:
+                ttls = dict(self._ttls)
+                if not ttls:
                     self._thread = None
                     return
-                self._woken.clear()
-            for lease in kept:
+                self._wakeup.clear()
+            for lease in ttls:
                 try:
-                    self._gateway.read("/v3/lease/keepalive", {"ID": lease}, min(kept.values()) / 3)
+                    self._gateway.read("/v3/lease/keepalive", {"ID": lease}, min(ttls.values()) / 3)
                 except UnreachableError:
-                    self._woken.set()  # after a pause it would be too late
+                    self._wakeup.set()  # retry at once, before the lease expires
                 except DSMError:
                     pass
-            self._woken.wait(min(kept.values()) / RENEWALS)
+            self._wakeup.wait(min(ttls.values()) / RENEWALS)

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.aliases.names import pickled_as
 from dsm_native._native.completion import Taken
 from dsm_native._native.parsing import parse_seconds
-from dsm_native.etcd.gateway import REQUEST_S, GoneError, left
-from dsm_native.etcd.keyspace import coded, place_of, value_bytes
+from dsm_native.etcd.gateway import REQUEST_S, GoneError, seconds_left
+from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 from dsm_native.exceptions import (
     LimitError,
     LockTimeoutError,
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from dsm_native.etcd.region import EtcdRegion
 
 LEASE_S = 10
-LOOK_S = 5.0  # that a lock was given back is told; in case it was not
+RECHECK_S = 5.0  # a waiter asks etcd this often, in case it has missed the release
 
 
 @pickled_as("dsm_native.backends.lock")
@@ -51,12 +51,12 @@ class EtcdLock(Taken):
 
     def __init__(self, region: EtcdRegion, key: Any) -> None:
         self._region, self._key = region, key
-        self._place = place_of(region._application.locks._prefix, self._address)
+        self._etcd_key = encode_key(region._application._locks._prefix, self._address)
 
     @property
     def _held(self) -> dict[str, tuple[int, str, int]]:
-        """What this thread holds, through whichever handle: pid, lease, revision by place."""
-        return vars(self._region._application.held)
+        """The locks of this thread, through any handle: (pid, lease, revision) by etcd key."""
+        return vars(self._region._application._held_locks)
 
     @property
     def _address(self) -> tuple[str, Any]:
@@ -65,19 +65,19 @@ class EtcdLock(Taken):
     @property
     def fence(self) -> int:
         """A fencing token, which grows from one holder to the next."""
-        return self._own()[2]
+        return self._ownership()[2]
 
-    def _own(self) -> tuple[int, str, int]:
-        held = self._held.get(self._place)
+    def _ownership(self) -> tuple[int, str, int]:
+        held = self._held.get(self._etcd_key)
         if held is None or held[0] != os.getpid():
             raise NotOwnerError(f"{self!r} is not held by this thread")
         return held
 
-    def condition(self) -> dict[str, Any]:
-        """For etcd: that this thread still holds it."""
-        revision = str(self._own()[2])
+    def _condition(self) -> dict[str, Any]:
+        """Return the etcd condition that this thread still holds the lock."""
+        revision = str(self._ownership()[2])
         return {
-            "key": self._place,
+            "key": self._etcd_key,
             "target": "CREATE",
             "result": "EQUAL",
             "create_revision": revision,
@@ -98,70 +98,77 @@ class EtcdLock(Taken):
         """
         return self._take(time.monotonic() + limit_of(blocking, timeout))
 
-    def _take(self, end: float) -> bool:
-        if self._held.get(self._place, (0,))[0] == os.getpid():
-            raise UsageError(f"this thread holds {self!r} already")
+    def _take(self, deadline: float) -> bool:
+        if self._held.get(self._etcd_key, (0,))[0] == os.getpid():
+            raise UsageError(
+                f"cannot acquire {self!r}: this thread already holds it, and it is not reentrant"
+            )
         application = self._region._application
-        last = end + REQUEST_S  # for all requests: one attempt is made in any case
+        request_deadline = deadline + REQUEST_S  # allows one attempt even with a timeout of 0
         while True:
-            lease, taken, kept = "", 0, False
+            lease, revision, acquired = "", 0, False
             try:
-                lease = application.leases.grant(LEASE_S, self._left(last))
-                taken = self._try(lease, last)
-                if taken > 0:
-                    application.leases.keep(lease, LEASE_S)
-                    self._held[self._place] = os.getpid(), lease, taken
-                    kept = True
+                lease = application._leases.grant(LEASE_S, self._request_timeout(request_deadline))
+                revision = self._attempt(lease, request_deadline)
+                if revision > 0:
+                    application._leases.keep_alive(lease, LEASE_S)
+                    self._held[self._etcd_key] = os.getpid(), lease, revision
+                    acquired = True
                     return True
-            except GoneError:  # this process was stopped for as long as the lease lasts
+            except GoneError:  # the lease expired while this process was stopped
                 continue
             except UnreachableError:
-                if end == math.inf:
+                if deadline == math.inf:
                     raise
                 return False
             finally:
-                if lease and not kept:  # were the lock taken, it would go with its lease
-                    application.leases.drop(lease, self._left(last))
-            if time.monotonic() >= end:
+                if lease and not acquired:  # this also releases the lock if the put was applied
+                    application._leases.drop(lease, self._request_timeout(request_deadline))
+            if time.monotonic() >= deadline:
                 return False
-            self._await(-taken, min(left(end), LOOK_S))
+            self._wait_for_release(-revision, min(seconds_left(deadline), RECHECK_S))
 
-    def _left(self, last: float) -> float | None:
-        return None if last == math.inf else left(last)
+    def _request_timeout(self, request_deadline: float) -> float | None:
+        return None if request_deadline == math.inf else seconds_left(request_deadline)
 
-    def _try(self, lease: str, last: float) -> int:
-        """The revision at which it was taken, or below zero that of its holder."""
-        locks = self._region._application.locks
-        who = f"{socket.gethostname()}, pid {os.getpid()}, thread {threading.get_native_id()}"
-        value = coded(value_bytes(self._key, who, False))
-        put = {"request_put": {"key": self._place, "value": value, "lease": lease}}
+    def _attempt(self, lease: str, request_deadline: float) -> int:
+        """Try to create the lock's key. Return its revision, negated if it has another holder."""
+        locks = self._region._application._locks
+        holder = f"{socket.gethostname()}, pid {os.getpid()}, thread {threading.get_native_id()}"
+        value = to_base64(encode_value(self._key, holder, False))
+        put = {"request_put": {"key": self._etcd_key, "value": value, "lease": lease}}
         try:
-            answer = locks._change(self._address, put, 0, None, self._left(last))
-            return int(answer["header"]["revision"])
+            reply = locks._change(
+                self._address, put, 0, None, self._request_timeout(request_deadline)
+            )
+            return int(reply["header"]["revision"])
         except VersionConflictError as error:
             return -error.version
         except StoreFullError:  # the caller revokes the lease, which undoes the put
             raise
-        except OutcomeUnknownError:  # only the lease can tell whose the object is
-            found = locks._find(self._address, self._left(last))
-            if found is None:
-                return self._try(lease, last)
-            version = int(found["mod_revision"])
-            return version if found.get("lease") == lease else -version
+        except OutcomeUnknownError:  # the key's lease identifies its holder
+            pair = locks._find(self._address, self._request_timeout(request_deadline))
+            if pair is None:
+                return self._attempt(lease, request_deadline)
+            version = int(pair["mod_revision"])
+            return version if pair.get("lease") == lease else -version
 
-    def _await(self, version: int, seconds: float) -> None:
+    def _wait_for_release(self, version: int, seconds: float) -> None:
         application = self._region._application
         try:
-            near = application.near(application.locks.name, "eventual")
-            near.wait(self._address, newer_than=version, timeout=seconds)
+            replica = application._open_replica(application._locks.name, "eventual")
+            replica.wait(self._address, newer_than=version, timeout=seconds)
         except WaitTimeoutError:
             pass
         except (ReplicaBehindError, LimitError):  # without a usable replica, poll etcd
             time.sleep(min(seconds, 1.0))
 
     async def acquire_async(self, timeout: float | None = None) -> bool:
-        """UsageError: the lock belongs to a thread, and an event loop's tasks share theirs."""
-        raise UsageError("await asyncio.to_thread(work), and take the lock in that function")
+        """Raise UsageError, because the lock belongs to a thread, which all coroutines share."""
+        raise UsageError(
+            f"cannot acquire {self!r} in a coroutine: the lock belongs to a thread; acquire it in "
+            f"a function, and run that with asyncio.to_thread()"
+        )
 
     def release(self) -> None:
         """Release the lock and wake its waiters.
@@ -169,28 +176,37 @@ class EtcdLock(Taken):
         Raises:
             NotOwnerError: If this thread does not hold the lock, or its lease has expired.
         """
-        _, lease, _ = self._own()
-        del self._held[self._place]
+        _, lease, _ = self._ownership()
+        del self._held[self._etcd_key]
         try:
-            self._region._application.leases.revoke(lease)
+            self._region._application._leases.revoke(lease)
         except NotOwnerError as error:
-            raise NotOwnerError(f"{self!r} was lost: {error}") from None
+            raise NotOwnerError(
+                f"cannot release {self!r}: the lock was lost, because {error}"
+            ) from None
 
     def locked(self) -> bool:
         """Return whether any thread on any machine holds the lock."""
-        return self._address in self._region._application.locks
+        return self._address in self._region._application._locks
 
     def acquire_within(self, timeout: float) -> None:
-        """Acquire the lock, or raise a LockTimeoutError that names its holder."""
+        """Acquire the lock, or raise an error that names its holder.
+
+        Args:
+            timeout: Seconds to wait.
+
+        Raises:
+            LockTimeoutError: If the lock did not become free in time.
+        """
         timeout = parse_seconds("timeout", timeout)
         if not self.acquire(timeout=timeout):
-            holder = self._region._application.locks.get(self._address, "nobody any more")
+            holder = self._region._application._locks.get(self._address, "no process now")
             raise LockTimeoutError(
-                f"{self!r} was not granted within {timeout} s; it is held by {holder}"
+                f"cannot acquire {self!r} within {timeout} s: it is held by {holder}"
             )
 
     def __repr__(self) -> str:
-        named = self._region is self._region._application.locks
+        named = self._region is self._region._application._locks
         where = "" if named else f" of region {self._region.name!r}"
         return f"<EtcdLock {self._key!r}{where}>"
 

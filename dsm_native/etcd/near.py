@@ -1,4 +1,4 @@
-"""Regions that live in etcd and are read from the copy that the host has (follower.py)."""
+"""Regions that are written to etcd and read from the host's replica (see follower.py)."""
 
 from __future__ import annotations
 
@@ -11,11 +11,14 @@ from dsm_native.regions.stamped_wait import StampedWait
 
 
 class NearRegion(MirrorReader, StampedWait, EtcdRegion):
-    """The same region, read from the copy that this host has: within a microsecond, and no older
-    than what this process has seen, wrote, or was handed.
+    """A region in etcd that is read from this host's replica. Created by `Application.region`.
 
-    "sequential" and "causal" are the same here: all hosts see all changes in one order. "eventual"
-    waits for nothing but the process's own changes, so it goes on while etcd cannot be reached.
+    A read costs about as much as a local one. Writes go to etcd, as for `EtcdRegion`.
+
+    At the levels "sequential" and "causal", a read is never older than what this process has read,
+    written or received from another process. The two levels are equal, because all hosts apply all
+    changes in one order. At "eventual", a read waits only for this process's own writes, so it
+    stays available while etcd is unreachable.
     """
 
     __reduce__ = EtcdRegion.__reduce__
@@ -24,7 +27,7 @@ class NearRegion(MirrorReader, StampedWait, EtcdRegion):
 
     @property
     def consistency(self) -> str:
-        """The level at which calls work that name none."""
+        """The consistency level of calls that do not pass one."""
         return self._level
 
     @property

@@ -3,118 +3,132 @@
 from __future__ import annotations
 
 from collections.abc import ItemsView, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native.etcd.expiry import read_unexpired, remove_overdue
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
     OPERATIONS_MAX,
-    after,
-    coded,
-    key_from,
-    parts_of,
-    place_of,
-    plain,
+    decode_key,
+    decode_value,
+    encode_key,
+    from_base64,
+    metadata_range,
+    prefix_end,
     region_prefix,
     revision_of,
-    value_from,
+    split_key,
+    to_base64,
 )
 from dsm_native.exceptions import KeyNotFoundError, KeyTypeError, UsageError
-from dsm_native.regions.region import Region
+from dsm_native.regions.region import Key, Region, Value
 
 if TYPE_CHECKING:
     from dsm_native.etcd.application import Application
 
-KEYS_AT_ONCE, VALUES_AT_ONCE = 1000, 64  # of an iteration: values may have 1 MiB
+T = TypeVar("T")
+KEYS_PER_PAGE, VALUES_PER_PAGE = 1000, 64  # a value may have 1 MiB
 
 
 class _Items(ItemsView):  # type: ignore[type-arg]
-    """Pairs of keys and values, all as of one instant."""
+    """The (key, value) pairs of a region. Each iteration reads a snapshot."""
 
     _mapping: EtcdReader
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
         region = self._mapping
-        for kv in region._range(VALUES_AT_ONCE):
-            yield region._key_in(kv), region._value_in(kv)
+        for pair in region._range(VALUES_PER_PAGE):
+            yield region._decode_key(pair), region._decode_value(pair)
 
 
-class EtcdReader(Region):
-    """The half of `EtcdRegion` that changes nothing."""
+class EtcdReader(Region[Key, Value]):
+    """The read methods of `EtcdRegion`."""
 
     _application: Application
-    _label: str
-    _pickles: bool
+    _region_name: str
+    _allow_pickle: bool
     _prefix: bytes
 
-    def _join(self, application: Application, name: str, allow_pickle: bool) -> None:
-        self._application, self._label, self._pickles = application, name, allow_pickle
-        self._prefix = region_prefix(application.prefix, name)
+    def _bind(self, application: Application, name: str, allow_pickle: bool) -> None:
+        self._application, self._region_name, self._allow_pickle = application, name, allow_pickle
+        self._prefix = region_prefix(application._prefix, name)
 
     @property
     def name(self) -> str:
-        """Its name within the application."""
-        return self._label
+        """The region's name within the application."""
+        return self._region_name
 
     @property
     def allow_pickle(self) -> bool:
-        """Whether values may be pickles, when they are written and when they are read."""
-        return self._pickles
+        """Whether this handle reads and writes values that need pickle."""
+        return self._allow_pickle
 
     @property
     def consistency(self) -> str:
-        """The level at which calls work that name none."""
+        """The consistency level of calls that do not pass one."""
         return "strong"
 
     # ---- reading -------------------------------------------------------------------------------
 
     def _at_level(self, consistency: str) -> EtcdReader:
         return self._application.region(
-            self._label, consistency=consistency, allow_pickle=self._pickles
+            self._region_name, consistency=consistency, allow_pickle=self._allow_pickle
         )
 
-    def _value_in(self, kv: dict[str, str]) -> Any:
-        return value_from(plain(kv.get("value", "")), self._pickles)
+    def _decode_value(self, pair: dict[str, str]) -> Any:
+        return decode_value(from_base64(pair.get("value", "")), self._allow_pickle)
 
-    def _key_in(self, kv: dict[str, str]) -> Any:
-        return key_from(plain(kv["key"])[len(self._prefix) :])
+    def _decode_key(self, pair: dict[str, str]) -> Any:
+        return decode_key(from_base64(pair["key"])[len(self._prefix) :])
 
     def _find(
         self, key: Any, timeout: float | None = None, keys_only: bool = False
     ) -> dict[str, str] | None:
-        body = {"key": place_of(self._prefix, key), "keys_only": keys_only}
-        answer = read_unexpired(self._application.gateway, "/v3/kv/range", body, timeout)
-        kvs = answer.get("kvs")
-        # Of an absent key the state is that of the answer: it may have been deleted just before.
-        self._application.see(int(kvs[0]["mod_revision"]) if kvs else revision_of(answer))
-        return kvs[0] if kvs else None
+        etcd_key = encode_key(self._prefix, key)
+        body = metadata_range(etcd_key) if keys_only else {"key": etcd_key}
+        reply = read_unexpired(self._application._gateway, "/v3/kv/range", body, timeout)
+        pairs = reply.get("kvs")
+        # An absent key may have been deleted at any revision up to that of the reply.
+        self._application._observe(int(pairs[0]["mod_revision"]) if pairs else revision_of(reply))
+        return pairs[0] if pairs else None
 
-    def get(self, key: Any, default: Any = None, *, consistency: str | None = None) -> Any:
+    if TYPE_CHECKING:
+
+        @overload
+        def get(self, key: Key, *, consistency: str | None = None) -> Value | None: ...
+        @overload
+        def get(self, key: Key, default: T, *, consistency: str | None = None) -> Value | T: ...
+
+    def get(self, key: Key, default: Any = None, *, consistency: str | None = None) -> Any:
         """Return the value of the latest completed write, or `default` if the key is absent.
 
         A weaker `consistency` reads the host's replica instead.
         """
         if consistency is not None:
             return self._at_level(consistency).get(key, default)
-        found = self._find(key)
-        return default if found is None else self._value_in(found)
+        pair = self._find(key)
+        return default if pair is None else self._decode_value(pair)
 
-    def get_versioned(self, key: Any, *, consistency: str | None = None) -> tuple[Any, int]:
-        """(value, version) of the key; KeyNotFoundError if it is absent."""
+    def get_versioned(self, key: Key, *, consistency: str | None = None) -> tuple[Value, int]:
+        """Return the value of a key and its version, which is an etcd revision.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+        """
         if consistency is not None:
             return self._at_level(consistency).get_versioned(key)
-        found = self._find(key)
-        if found is None:
+        pair = self._find(key)
+        if pair is None:
             raise KeyNotFoundError(key)
-        return self._value_in(found), int(found["mod_revision"])
+        return self._decode_value(pair), int(pair["mod_revision"])
 
-    def __getitem__(self, key: Any) -> Any:
+    def __getitem__(self, key: Key) -> Value:
         return self.get_versioned(key)[0]
 
     def _count(self, body: dict[str, Any]) -> int:
-        answer = self._application.gateway.read("/v3/kv/range", {**body, "count_only": True})
-        self._application.see(revision_of(answer))
-        return int(answer.get("count", 0))
+        reply = self._application._gateway.read("/v3/kv/range", {**body, "count_only": True})
+        self._application._observe(revision_of(reply))
+        return int(reply.get("count", 0))
 
     def __contains__(self, key: Any) -> bool:
         try:
@@ -122,40 +136,40 @@ class EtcdReader(Region):
         except KeyTypeError:
             return False
 
-    def _whole(self) -> dict[str, Any]:
-        return {"key": coded(self._prefix), "range_end": coded(after(self._prefix))}
+    def _key_range(self) -> dict[str, Any]:
+        return {"key": to_base64(self._prefix), "range_end": to_base64(prefix_end(self._prefix))}
 
     def __len__(self) -> int:
-        return self._count(self._whole())
+        return self._count(self._key_range())
 
     def _range(self, limit: int, keys_only: bool = False) -> Iterator[dict[str, str]]:
-        """All objects as of the first answer; if etcd forgets that, the rest as of then."""
-        body = {**self._whole(), "limit": limit, "keys_only": keys_only}
+        """Yield a snapshot of the region. If etcd compacts it, continue from a newer one."""
+        body = {**self._key_range(), "limit": limit, "keys_only": keys_only}
         while True:
             try:
-                answer = self._application.gateway.read("/v3/kv/range", body)
+                reply = self._application._gateway.read("/v3/kv/range", body)
             except CompactedError:
                 del body["revision"]
                 continue
             if "revision" not in body:
-                body["revision"] = str(revision_of(answer))
-                self._application.see(revision_of(answer))
-            for kv in answer.get("kvs", ()):
-                if parts_of(self._application.prefix, plain(kv["key"])) is None:
+                body["revision"] = str(revision_of(reply))
+                self._application._observe(revision_of(reply))
+            for pair in reply.get("kvs", ()):
+                if split_key(self._application._prefix, from_base64(pair["key"])) is None:
                     continue
-                if not remove_overdue(self._application.gateway, [kv]):
-                    yield kv
-            if not answer.get("more"):
+                if not remove_overdue(self._application._gateway, [pair]):
+                    yield pair
+            if not reply.get("more"):
                 return
-            body["key"] = coded(plain(answer["kvs"][-1]["key"]) + b"\0")
+            body["key"] = to_base64(from_base64(reply["kvs"][-1]["key"]) + b"\0")
 
-    def __iter__(self) -> Iterator[Any]:
-        """All keys, as of one instant."""
-        for kv in self._range(KEYS_AT_ONCE, keys_only=True):
-            yield self._key_in(kv)
+    def __iter__(self) -> Iterator[Key]:
+        """Iterate over a snapshot of the keys."""
+        for pair in self._range(KEYS_PER_PAGE, keys_only=True):
+            yield self._decode_key(pair)
 
-    def items(self, *, consistency: str | None = None) -> ItemsView[Any, Any]:
-        """A view of (key, value); an iteration shows them all as of one instant."""
+    def items(self, *, consistency: str | None = None) -> ItemsView[Key, Value]:
+        """Return a view of the (key, value) pairs. Each iteration reads a snapshot."""
         return _Items(self) if consistency is None else self._at_level(consistency).items()
 
     def get_many(
@@ -164,23 +178,27 @@ class EtcdReader(Region):
         """Return the keys' values in order, or `default`. Each 128 keys are read at one instant."""
         if consistency is not None:
             return self._at_level(consistency).get_many(keys, default)
-        asked = [{"request_range": {"key": place_of(self._prefix, key)}} for key in keys]
+        ranges = [{"request_range": {"key": encode_key(self._prefix, key)}} for key in keys]
         result: list[Any] = []
-        for some in range(0, len(asked), OPERATIONS_MAX):
-            request = {"success": asked[some : some + OPERATIONS_MAX]}
-            answer = read_unexpired(self._application.gateway, "/v3/kv/txn", request)
-            self._application.see(revision_of(answer))
-            for response in answer["responses"]:
-                kvs = response["response_range"].get("kvs")
-                result.append(self._value_in(kvs[0]) if kvs else default)
+        for start in range(0, len(ranges), OPERATIONS_MAX):
+            request = {"success": ranges[start : start + OPERATIONS_MAX]}
+            reply = read_unexpired(self._application._gateway, "/v3/kv/txn", request)
+            self._application._observe(revision_of(reply))
+            for response in reply["responses"]:
+                pairs = response["response_range"].get("kvs")
+                result.append(self._decode_value(pairs[0]) if pairs else default)
         return result
 
     def view(self, key: Any, *, consistency: str | None = None) -> Any:
-        """UsageError: what lies on other machines cannot be looked at in place."""
+        """Return a value in place from the host's replica, which needs a weaker `consistency`.
+
+        Raises:
+            UsageError: If the level is "strong", because those reads do not use the replica.
+        """
         if consistency is not None:
             return self._at_level(consistency).view(key)
-        place_of(self._prefix, key)
+        encode_key(self._prefix, key)
         raise UsageError(
-            f"view() shows what lies on this host; open region {self._label!r} with "
-            f'consistency="sequential", "causal" or "eventual", or use get()'
+            f"cannot view {key!r} of region {self._region_name!r}: a strong region is not stored "
+            f'on this host; use get(), or pass consistency="sequential", "causal" or "eventual"'
         )

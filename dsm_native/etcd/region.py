@@ -12,17 +12,18 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from dsm_native._base.validation import check_level, redact
-from dsm_native.etcd.expiry import grant_lease, list_pairs, remove_overdue
-from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, left
+from dsm_native.etcd.expiry import grant_lease, list_pairs, overdue_conditions, remove_overdue
+from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, seconds_left
 from dsm_native.etcd.keyspace import (
     OPERATIONS_MAX,
     VALUE_BYTES_MAX,
     check_version,
-    coded,
-    place_of,
+    encode_key,
+    encode_value,
+    metadata_range,
     revision_of,
-    unchanged,
-    value_bytes,
+    to_base64,
+    version_condition,
     versions_of,
 )
 from dsm_native.etcd.lock import EtcdLock
@@ -38,12 +39,19 @@ from dsm_native.exceptions import (
     VersionConflictError,
 )
 from dsm_native.regions.counters import add_to_counter, fits_counter
+from dsm_native.regions.region import Key, Value
 from dsm_native.regions.transaction import RETRIES, Result, pause, transact
 
 _MISSING = object()
 
 
-class EtcdRegion(EtcdReader):
+def _first_response(reply: dict[str, Any]) -> dict[str, Any]:
+    """Return the result of the first operation that a transaction ran."""
+    response: dict[str, Any] = next(iter(reply["responses"][0].values()))
+    return response
+
+
+class EtcdRegion(EtcdReader[Key, Value]):
     """A strong region in etcd. Created by `Application.region`.
 
     Every machine reads the latest completed write. Calls take milliseconds, and a value has at most
@@ -58,41 +66,62 @@ class EtcdRegion(EtcdReader):
         if_version: int | None,
         while_held: EtcdLock | None,
         timeout: float | None,
+        unless_overdue: bool = False,
     ) -> dict[str, Any]:
-        """The answer, if the conditions hold. VersionConflictError, NotOwnerError."""
-        place = place_of(self._prefix, key)
+        """Apply an operation if the conditions hold, and return its response with the header.
+
+        With `unless_overdue`, a value that has outlived its TTL is removed first.
+
+        Raises:
+            VersionConflictError: If `if_version` does not match.
+            NotOwnerError: If the lock `while_held` was lost.
+        """
+        etcd_key, gateway = encode_key(self._prefix, key), self._application._gateway
         conditions = []
         if if_version is not None:
-            conditions.append(unchanged(place, check_version("if_version", if_version)))
+            conditions.append(version_condition(etcd_key, check_version("if_version", if_version)))
         if while_held is not None:
-            conditions.append(while_held.condition())
-        request = {
-            "compare": conditions,
-            "success": [operation],
-            "failure": [{"request_range": {"key": place, "keys_only": True}}],
-        }
-        gateway = self._application.gateway
-        answer = gateway.change("/v3/kv/txn", request, timeout)
-        if not answer.get("succeeded") and remove_overdue(gateway, list_pairs(answer), timeout):
-            answer = gateway.change("/v3/kv/txn", request, timeout)
-        if answer.get("succeeded"):
-            self._application.see(revision_of(answer), own=True)
-            response: dict[str, Any] = answer["responses"][0]
-            return {**answer, **next(iter(response.values())), "header": answer["header"]}
-        self._application.see(revision_of(answer))
-        (found,) = versions_of(answer)
+            conditions.append(while_held._condition())
+        read = {"request_range": metadata_range(etcd_key)}
+
+        def send(success: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+            request = {"compare": conditions, "success": [success], "failure": [read]}
+            reply = gateway.change("/v3/kv/txn", request, timeout)
+            return reply, _first_response(reply)
+
+        if unless_overdue:
+            overdue = overdue_conditions(gateway, etcd_key)
+            guard = {"compare": overdue, "success": [read], "failure": [operation]}
+            reply, response = send({"request_txn": guard})
+            if reply.get("succeeded") and response.get("succeeded"):  # nothing was changed
+                remove_overdue(gateway, list_pairs(response), timeout)
+                reply, response = send(operation)
+            elif reply.get("succeeded"):
+                response = _first_response(response)
+        else:
+            reply, response = send(operation)
+        if not reply.get("succeeded") and remove_overdue(gateway, list_pairs(reply), timeout):
+            reply, response = send(operation)
+        if reply.get("succeeded"):
+            self._application._observe(revision_of(reply), own=True)
+            return {**response, "header": reply["header"]}
+        self._application._observe(revision_of(reply))
+        (found,) = versions_of(reply)
         if if_version is None or found == if_version:
-            raise NotOwnerError(f"{while_held!r} is no longer held, so {key!r} was not changed")
+            raise NotOwnerError(
+                f"cannot change {key!r}: {while_held!r} is no longer held. {UNCHANGED}; acquire "
+                f"the lock again"
+            )
         raise VersionConflictError(
-            f"{key!r}: expected version {if_version}, found "
+            f"cannot change {key!r}: expected version {if_version}, found "
             + (f"version {found}" if found else "no object"),
             found,
         )
 
     def put(
         self,
-        key: Any,
-        value: Any,
+        key: Key,
+        value: Value,
         *,
         if_version: int | None = None,
         timeout: float | None = None,
@@ -123,65 +152,78 @@ class EtcdRegion(EtcdReader):
             OutcomeUnknownError: If the value may or may not have been stored.
         """
         check_level(consistency)
-        end = self._application.gateway.end_of(timeout)
-        place = place_of(self._prefix, key)
-        data = value_bytes(key, value, self._pickles)
-        operation: dict[str, Any] = {"key": place, "value": coded(data)}
+        deadline = self._application._gateway.deadline_after(timeout)
+        etcd_key = encode_key(self._prefix, key)
+        data = encode_value(key, value, self._allow_pickle)
+        operation: dict[str, Any] = {"key": etcd_key, "value": to_base64(data)}
         if ttl is not None:
-            operation["lease"] = grant_lease(self._application.gateway, place, ttl, end)
-            timeout = left(end)
+            operation["lease"] = grant_lease(self._application._gateway, etcd_key, ttl, deadline)
+            timeout = seconds_left(deadline)
         if if_version is None and while_held is None:
-            answer = self._application.gateway.change("/v3/kv/put", operation, timeout)
-            self._application.see(revision_of(answer), own=True)
+            reply = self._application._gateway.change("/v3/kv/put", operation, timeout)
+            self._application._observe(revision_of(reply), own=True)
         else:
             request = {"request_put": operation}
-            answer = self._change(key, request, if_version, while_held, timeout)
-        return revision_of(answer)
+            reply = self._change(key, request, if_version, while_held, timeout, bool(if_version))
+        return revision_of(reply)
 
-    def __setitem__(self, key: Any, value: Any) -> None:
+    def __setitem__(self, key: Key, value: Value) -> None:
         self.put(key, value)
 
     def put_many(
         self,
-        items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
+        items: Mapping[Key, Value] | Iterable[tuple[Key, Value]],
         *,
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> None:
-        """Store a mapping or an iterable of (key, value) pairs.
+        """Store many values, in atomic batches of up to 128 keys and 1 MiB.
 
-        Each batch of up to 128 keys and 1 MiB is atomic. If one fails, earlier ones remain stored.
+        After an error, earlier batches remain stored, and so do the items before an invalid one.
+        The error says how many keys were stored.
+
+        Args:
+            items: A mapping, or an iterable of (key, value) pairs.
+            timeout: Seconds to wait for etcd in each batch. Defaults to `lock_timeout`.
+            consistency: Validated only, because every write goes to etcd.
         """
         check_level(consistency)
         batch: dict[str, bytes] = {}
         size = stored = 0
-        try:
-            for key, value in items.items() if isinstance(items, Mapping) else items:
-                place, data = place_of(self._prefix, key), value_bytes(key, value, self._pickles)
-                size += len(place) + len(data)
-                if len(batch) == OPERATIONS_MAX or size > VALUE_BYTES_MAX:
-                    # First forgotten, then sent: it may have been stored even if this raises.
-                    ready, batch, size = batch, {}, len(place) + len(data)
-                    self._put_batch(ready, timeout, stored)
-                    stored += len(ready)
-                batch[place] = data
-        finally:
-            self._put_batch(batch, timeout, stored)
 
-    def _put_batch(self, batch: dict[str, bytes], timeout: float | None, stored: int) -> None:
+        def flush() -> None:
+            nonlocal batch, size, stored
+            full, batch, size = batch, {}, 0  # never send it twice, even if the request fails
+            self._put_batch(full, timeout)
+            stored += len(full)
+
+        try:
+            try:
+                for key, value in items.items() if isinstance(items, Mapping) else items:
+                    etcd_key = encode_key(self._prefix, key)
+                    data = encode_value(key, value, self._allow_pickle)
+                    item_size = len(etcd_key) + len(data)
+                    if len(batch) == OPERATIONS_MAX or size + item_size > VALUE_BYTES_MAX:
+                        flush()
+                    batch[etcd_key] = data
+                    size += item_size
+            finally:
+                flush()
+        except DSMError as error:
+            if stored:
+                message, keys = str(error), f"first {stored} keys of put_many() were stored"
+                partial = message.replace(UNCHANGED, f"Only the {keys}")
+                error.args = (partial if UNCHANGED in message else f"{message}. The {keys}",)
+            raise
+
+    def _put_batch(self, batch: dict[str, bytes], timeout: float | None) -> None:
         if batch:
             puts = [
-                {"request_put": {"key": place, "value": coded(data)}}
-                for place, data in batch.items()
+                {"request_put": {"key": etcd_key, "value": to_base64(data)}}
+                for etcd_key, data in batch.items()
             ]
-            try:
-                answer = self._application.gateway.change("/v3/kv/txn", {"success": puts}, timeout)
-            except DSMError as error:
-                if stored:
-                    partial = f"Only the first {stored} keys of put_many() were stored"
-                    error.args = (str(error).replace(UNCHANGED, partial),)
-                raise
-            self._application.see(revision_of(answer), own=True)
+            reply = self._application._gateway.change("/v3/kv/txn", {"success": puts}, timeout)
+            self._application._observe(revision_of(reply), own=True)
 
     def delete(
         self,
@@ -198,27 +240,22 @@ class EtcdRegion(EtcdReader):
             The version of the deletion.
 
         Raises:
-            KeyNotFoundError: If the key is absent.
+            KeyNotFoundError: If the key is absent, or its value has expired.
         """
         check_level(consistency)
-        operation = {"key": place_of(self._prefix, key)}
-        if if_version is None and while_held is None:
-            answer = self._application.gateway.change("/v3/kv/deleterange", operation, timeout)
-            self._application.see(revision_of(answer), own=True)
-        else:
-            request = {"request_delete_range": operation}
-            answer = self._change(key, request, if_version, while_held, timeout)
-        if not int(answer.get("deleted", 0)):
+        request = {"request_delete_range": {"key": encode_key(self._prefix, key)}}
+        reply = self._change(key, request, if_version, while_held, timeout, unless_overdue=True)
+        if not int(reply.get("deleted", 0)):
             raise KeyNotFoundError(key)
-        return revision_of(answer)
+        return revision_of(reply)
 
     def __delitem__(self, key: Any) -> None:
         self.delete(key)
 
     def clear(self) -> None:
         """Remove all keys atomically."""
-        answer = self._application.gateway.change("/v3/kv/deleterange", self._whole())
-        self._application.see(revision_of(answer), own=True)
+        reply = self._application._gateway.change("/v3/kv/deleterange", self._key_range())
+        self._application._observe(revision_of(reply), own=True)
 
     def add(
         self,
@@ -241,24 +278,29 @@ class EtcdRegion(EtcdReader):
             difference = delta
         check_level(consistency)
         if type(difference) is not int:
-            raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
+            raise ValueTypeError(
+                f"cannot add a {type(difference).__qualname__} to {key!r}; pass an int"
+            )
         if not fits_counter(difference):
-            raise UsageError(f"{difference} does not fit a signed 64-bit counter")
+            raise UsageError(
+                f"cannot add {difference} to {key!r}: it does not fit a signed 64-bit counter"
+            )
 
         def add_delta(value: Any) -> int:
             return add_to_counter(key, value, difference)
 
-        return int(EtcdRegion.apply(self, key, add_delta, default=0, timeout=timeout)[0])
+        counters: EtcdRegion[Any, Any] = self
+        return int(EtcdRegion.apply(counters, key, add_delta, default=0, timeout=timeout)[0])
 
     def apply(
         self,
         key: Any,
-        function: Callable[[Any], Any],
+        function: Callable[[Value], Value],
         *,
         default: Any = _MISSING,
         timeout: float | None = None,
         consistency: str | None = None,
-    ) -> tuple[Any, int]:
+    ) -> tuple[Value, int]:
         """Replace a value with `function(value)` atomically. Its expiration time is unchanged.
 
         Returns:
@@ -270,33 +312,35 @@ class EtcdRegion(EtcdReader):
             OutcomeUnknownError: If the result may or may not have been stored.
         """
         check_level(consistency)
-        end = self._application.gateway.end_of(timeout)
+        deadline = self._application._gateway.deadline_after(timeout)
         for attempt in itertools.count():
-            found = self._find(key, left(end))
+            found = self._find(key, seconds_left(deadline))
             if found is None and default is _MISSING:
                 raise KeyNotFoundError(key)
-            began = time.monotonic()
-            result = function(default if found is None else self._value_in(found))
-            end += time.monotonic() - began
+            started_at = time.monotonic()
+            result = function(default if found is None else self._decode_value(found))
+            deadline += time.monotonic() - started_at
             version = 0 if found is None else int(found["mod_revision"])
             put = {
-                "key": place_of(self._prefix, key),
-                "value": coded(value_bytes(key, result, self._pickles)),
+                "key": encode_key(self._prefix, key),
+                "value": to_base64(encode_value(key, result, self._allow_pickle)),
                 "ignore_lease": found is not None,
             }
             try:
-                answer = self._change(key, {"request_put": put}, version, None, left(end))
-                return result, revision_of(answer)
+                reply = self._change(
+                    key, {"request_put": put}, version, None, seconds_left(deadline)
+                )
+                return result, revision_of(reply)
             except VersionConflictError as error:
                 pause(attempt)
-                if not left(end):
+                if not seconds_left(deadline):
                     raise LockTimeoutError(
                         f"cannot update {key!r}: other writers changed it during all {attempt + 1} "
                         f"attempts. {UNCHANGED}; retry with a longer timeout"
                     ) from error
         raise AssertionError("unreachable")
 
-    # ---- more ----------------------------------------------------------------------------------
+    # ---- transactions, waits and locks ---------------------------------------------------------
 
     def transaction(self, *, timeout: float | None = None) -> Any:
         """Start a strictly serializable transaction.
@@ -316,7 +360,7 @@ class EtcdRegion(EtcdReader):
         """Call `function(transaction)` and commit, retrying on conflicts. See `transaction`."""
 
         def begin(region: EtcdRegion, timeout: float | None) -> EtcdTransaction:
-            # The last attempt, too, has time for an answer.
+            # The last attempt also needs time for its reply.
             return EtcdTransaction(region, None if timeout is None else max(timeout, REQUEST_S))
 
         return transact(self, function, retries, timeout, begin)
@@ -330,11 +374,16 @@ class EtcdRegion(EtcdReader):
         consistency: str | None = None,
     ) -> tuple[Any, int]:
         """Wait for a newer value, like `Region.wait`. The host's replica wakes the caller."""
-        end = None if timeout is None else self._application.gateway.end_of(timeout)
-        newer_than = self._present(key, newer_than, timeout)
-        near = self._application.near(self._label, allow_pickle=self._pickles)
-        return near.wait(
-            key, newer_than=newer_than, timeout=end and left(end), consistency=consistency
+        deadline = None if timeout is None else self._application._gateway.deadline_after(timeout)
+        newer_than = self._version_to_exceed(key, newer_than, timeout)
+        replica = self._application._open_replica(
+            self._region_name, allow_pickle=self._allow_pickle
+        )
+        return replica.wait(
+            key,
+            newer_than=newer_than,
+            timeout=deadline and seconds_left(deadline),
+            consistency=consistency,
         )
 
     async def wait_async(
@@ -345,37 +394,44 @@ class EtcdRegion(EtcdReader):
         timeout: float | None = None,
         consistency: str | None = None,
     ) -> tuple[Any, int]:
-        """wait() for asyncio."""
-        import asyncio  # here, so that whoever never awaits does not pay for it
+        """Wait for a newer value like `wait`, without blocking the event loop."""
+        import asyncio  # imported on demand
 
-        end = None if timeout is None else self._application.gateway.end_of(timeout)
-        newer_than = await asyncio.to_thread(self._present, key, newer_than, timeout)
-        near = await asyncio.to_thread(
-            self._application.near, self._label, allow_pickle=self._pickles
+        deadline = None if timeout is None else self._application._gateway.deadline_after(timeout)
+        newer_than = await asyncio.to_thread(self._version_to_exceed, key, newer_than, timeout)
+        replica = await asyncio.to_thread(
+            self._application._open_replica, self._region_name, allow_pickle=self._allow_pickle
         )
-        return await near.wait_async(
-            key, newer_than=newer_than, timeout=end and left(end), consistency=consistency
+        return await replica.wait_async(
+            key,
+            newer_than=newer_than,
+            timeout=deadline and seconds_left(deadline),
+            consistency=consistency,
         )
 
-    def _present(self, key: Any, newer_than: int | None, timeout: float | None) -> int:
+    def _version_to_exceed(self, key: Any, newer_than: int | None, timeout: float | None) -> int:
         if newer_than is not None:
             return newer_than
         found = self._find(key, timeout)
         return 0 if found is None else int(found["mod_revision"])
 
-    def lock(self, key: Any) -> Any:
+    def lock(self, key: Key) -> EtcdLock:  # type: ignore[override]
         """Return the `EtcdLock` of a key, which all machines share. It is a lease."""
         return EtcdLock(self, key)
 
     def nodes_for(self, key: Any) -> list[int]:
         """Raise UsageError, because etcd stores the keys of this region."""
         raise UsageError(
-            f"cannot list nodes for region {self._label!r}: its keys are stored in etcd, not on "
-            f"the nodes of a cluster"
+            f"cannot list nodes for region {self._region_name!r}: its keys are stored in etcd, "
+            f"not on the nodes of a cluster"
         )
 
     def __repr__(self) -> str:
-        return f"<Region {self._label!r} of {redact(self._application.url)}, {self.consistency}>"
+        return (
+            f"<Region {self._region_name!r} of {redact(self._application.url)}, {self.consistency}>"
+        )
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self._application.region_again(self._label, self.consistency, self._pickles)
+        return self._application._reduce_region(
+            self._region_name, self.consistency, self._allow_pickle
+        )

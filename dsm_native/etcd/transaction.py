@@ -14,13 +14,13 @@ from dsm_native.etcd.expiry import read_unexpired
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
     OPERATIONS_MAX,
-    coded,
-    place_of,
-    plain,
+    decode_value,
+    encode_key,
+    encode_value,
+    from_base64,
     revision_of,
-    unchanged,
-    value_bytes,
-    value_from,
+    to_base64,
+    version_condition,
     versions_of,
 )
 from dsm_native.exceptions import (
@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from dsm_native.etcd.region import EtcdRegion
 
 
-class _Core:
-    """What the views of one transaction share. Objects go by their place in etcd."""
+class _State:
+    """The state that the views of one transaction share. Its tables are indexed by etcd key."""
 
     def __init__(self, region: EtcdRegion, timeout: float | None) -> None:
         self.application, self.timeout = region._application, timeout
@@ -45,47 +45,54 @@ class _Core:
         self.state = "open"
         self.error: TransactionAbortedError | None = None
         self.revision: str | None = None
-        self.names: dict[str, tuple[str, Any]] = {}  # place -> (region's name, key)
-        self.found: dict[str, tuple[int, bytes | None]] = {}
-        self.written: dict[str, bytes | None] = {}  # None: deleted
+        self.names: dict[str, tuple[str, Any]] = {}  # the region's name and the key
+        self.snapshot: dict[str, tuple[int, bytes | None]] = {}
+        self.written: dict[str, bytes | None] = {}  # None means deleted
         self.versions: dict[tuple[str, Any], int] = {}
 
     @property
     def reads(self) -> dict[tuple[str, Any], int]:
-        return {self.names[place]: found[0] for place, found in self.found.items()}
+        return {self.names[etcd_key]: found[0] for etcd_key, found in self.snapshot.items()}
 
     def ready(self) -> None:
         if self.state != "open":
-            raise UsageError(f"the transaction is {self.state}; begin another one")
+            raise UsageError(f"cannot use the transaction: it is {self.state}; start a new one")
 
-    def look(self, place: str) -> bytes | None:
+    def read(self, etcd_key: str) -> bytes | None:
         self.ready()
-        if place in self.written:
-            return self.written[place]
-        if place not in self.found:
-            body = {"key": place} if self.revision is None else {
-                "key": place, "revision": self.revision
+        if etcd_key in self.written:
+            return self.written[etcd_key]
+        if etcd_key not in self.snapshot:
+            body = {"key": etcd_key} if self.revision is None else {
+                "key": etcd_key, "revision": self.revision
             }  # fmt: skip
             try:
-                answer = read_unexpired(
-                    self.application.gateway, "/v3/kv/range", body, self.timeout
+                reply = read_unexpired(
+                    self.application._gateway, "/v3/kv/range", body, self.timeout
                 )
             except CompactedError:
-                raise self.abort(place, 0, 0, "etcd has dropped the state that it reads") from None
+                raise self.abort(
+                    etcd_key, 0, 0, "etcd has compacted the transaction's revision"
+                ) from None
             if self.revision is None:
-                self.revision = str(revision_of(answer))
-                self.application.see(revision_of(answer))
-            kvs = answer.get("kvs")
-            self.found[place] = (
-                (int(kvs[0]["mod_revision"]), plain(kvs[0].get("value", ""))) if kvs else (0, None)
+                self.revision = str(revision_of(reply))
+                self.application._observe(revision_of(reply))
+            pairs = reply.get("kvs")
+            self.snapshot[etcd_key] = (
+                (int(pairs[0]["mod_revision"]), from_base64(pairs[0].get("value", "")))
+                if pairs
+                else (0, None)
             )
-        return self.found[place][1]
+        return self.snapshot[etcd_key][1]
 
-    def abort(self, place: str, expected: int, found: int, why: str) -> TransactionAbortedError:
-        region, key = self.names[place]
+    def abort(
+        self, etcd_key: str, expected: int, found: int, cause: str
+    ) -> TransactionAbortedError:
+        region, key = self.names[etcd_key]
         self.state = "aborted"
         self.error = TransactionAbortedError(
-            f"{key!r} of region {region!r}: {why}. Nothing was changed",
+            f"the transaction was aborted at {key!r} of region {region!r}: {cause}. Nothing was "
+            f"changed; run the transaction again",
             key=key, region=region, expected=expected, version=found,
         )  # fmt: skip
         return self.error
@@ -95,96 +102,112 @@ class _Core:
         if not self.written:
             self.state = "committed"
             return
-        if max(len(self.found), len(self.written)) > OPERATIONS_MAX:
+        if max(len(self.snapshot), len(self.written)) > OPERATIONS_MAX:
             raise LimitError(
-                f"the transaction read {len(self.found)} keys and changes {len(self.written)}; "
-                f"etcd takes {OPERATIONS_MAX} of each. Nothing was changed"
+                f"cannot commit a transaction that read {len(self.snapshot)} keys and writes "
+                f"{len(self.written)}: etcd allows {OPERATIONS_MAX} of each. Nothing was changed; "
+                f"split the transaction"
             )
         request = {
-            "compare": [unchanged(place, version) for place, (version, _) in self.found.items()],
+            "compare": [
+                version_condition(etcd_key, version)
+                for etcd_key, (version, _) in self.snapshot.items()
+            ],
             "success": [
-                {"request_delete_range": {"key": place}}
+                {"request_delete_range": {"key": etcd_key}}
                 if data is None
                 else {
                     "request_put": {
-                        "key": place,
-                        "value": coded(data),
-                        "ignore_lease": self.found.get(place, (0,))[0] > 0,  # it expires as before
+                        "key": etcd_key,
+                        "value": to_base64(data),
+                        "ignore_lease": self.snapshot.get(etcd_key, (0,))[0] > 0,  # keep its TTL
                     }
                 }
-                for place, data in self.written.items()
+                for etcd_key, data in self.written.items()
             ],
             "failure": [
-                {"request_range": {"key": place, "keys_only": True}} for place in self.found
+                {"request_range": {"key": etcd_key, "keys_only": True}}
+                for etcd_key in self.snapshot
             ],
         }
-        self.state = "aborted"  # unless it ends well
-        answer = self.application.gateway.change("/v3/kv/txn", request, self.timeout)
-        revision = revision_of(answer)
-        if answer.get("succeeded"):
-            self.application.see(revision, own=True)
+        self.state = "aborted"  # until the commit is confirmed
+        reply = self.application._gateway.change("/v3/kv/txn", request, self.timeout)
+        revision = revision_of(reply)
+        if reply.get("succeeded"):
+            self.application._observe(revision, own=True)
             self.versions = {
-                self.names[place]: revision
-                for place, data in self.written.items()
+                self.names[etcd_key]: revision
+                for etcd_key, data in self.written.items()
                 if data is not None
             }
             self.state = "committed"
             return
-        self.application.see(revision)
-        for (place, (version, _)), found in zip(
-            self.found.items(), versions_of(answer), strict=True
+        self.application._observe(revision)
+        for (etcd_key, (version, _)), found in zip(
+            self.snapshot.items(), versions_of(reply), strict=True
         ):
             if found != version:
                 raise self.abort(
-                    place, version, found,
-                    f"another has changed it, from version {version} to {found} (0: no object)",
+                    etcd_key, version, found,
+                    f"another writer changed it from version {version} to {found} (0 is absent)",
                 )  # fmt: skip
-        raise AssertionError("etcd refused a transaction without a difference")
+        raise AssertionError("etcd rejected a transaction although no version differs")
 
 
 class EtcdView(TransactionSteps):
-    """One region as a transaction sees it; as `TransactionRegion`."""
+    """One region within a transaction. It has the interface of `TransactionRegion`."""
 
-    def __init__(self, region: EtcdRegion, core: _Core) -> None:
+    def __init__(self, region: EtcdRegion, core: _State) -> None:
         self._region, self._core = region, core
 
-    def _named(self, key: Any) -> str:
-        place = place_of(self._region._prefix, key)
-        self._core.names[place] = (self._region.name, key)
-        return place
+    def _register_key(self, key: Any) -> str:
+        etcd_key = encode_key(self._region._prefix, key)
+        self._core.names[etcd_key] = (self._region.name, key)
+        return etcd_key
 
     def get(self, key: Any, default: Any = None) -> Any:
-        """The value of the key as the transaction has it, or `default`."""
-        data = self._core.look(self._named(key))
-        return default if data is None else value_from(data, self._region.allow_pickle)
+        """Return the key's value within the transaction, or `default` if it is absent."""
+        data = self._core.read(self._register_key(key))
+        return default if data is None else decode_value(data, self._region.allow_pickle)
 
     def __contains__(self, key: object) -> bool:
-        return self._core.look(self._named(key)) is not None
+        return self._core.read(self._register_key(key)) is not None
 
     def put(self, key: Any, value: Any) -> None:
-        """Writes it, when the transaction commits."""
+        """Store a value when the transaction commits."""
         self._core.ready()
-        self._core.written[self._named(key)] = value_bytes(key, value, self._region.allow_pickle)
+        self._core.written[self._register_key(key)] = encode_value(
+            key, value, self._region.allow_pickle
+        )
 
     def delete(self, key: Any) -> None:
-        """Removes the key, when the transaction commits; KeyNotFoundError."""
-        place = self._named(key)
-        if self._core.look(place) is None:
+        """Remove a key when the transaction commits.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+        """
+        etcd_key = self._register_key(key)
+        if self._core.read(etcd_key) is None:
             raise KeyNotFoundError(key)
-        self._core.written[place] = None
+        self._core.written[etcd_key] = None
 
 
 class EtcdTransaction(TransactionBlock, EtcdView):
-    """Made by `EtcdRegion.transaction`; used as `Transaction`, and itself a view of that region.
+    """A transaction in etcd, and its view of one region. Created by `EtcdRegion.transaction`.
 
-    Its commit raises OutcomeUnknownError if the answer is lost, and LimitError beyond 128 keys.
+    It has the interface of `Transaction`. Its commit raises OutcomeUnknownError if the reply is
+    lost, and LimitError beyond 128 keys read or 128 keys written.
     """
 
     def __init__(self, region: EtcdRegion, timeout: float | None) -> None:
-        super().__init__(region, _Core(region, timeout))
+        super().__init__(region, _State(region, timeout))
 
     def region(self, region: EtcdRegion) -> EtcdView:
-        """The view of another region of the same application within this transaction."""
+        """Return the view of another region within this transaction.
+
+        Raises:
+            UsageError: If the region belongs to another application.
+        """
         if getattr(region, "_application", None) is not self._core.application:
             raise UsageError(
                 f"cannot add {region!r} to the transaction: it does not belong to "

@@ -1,4 +1,4 @@
-"""Functions on the nodes of many hosts: `HostsExecutor`, over Dask or Ray."""
+"""`HostsExecutor`, which runs functions on the nodes of many hosts through Dask or Ray."""
 
 from __future__ import annotations
 

@@ -6,75 +6,80 @@ after its worker is lost, because work submitted with `retries=0` must not run t
 
 from __future__ import annotations
 
+import contextlib
+import threading
 import uuid
 import weakref
 from collections.abc import Callable
 from concurrent import futures
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import Any, Protocol
 
 from dsm_native.exceptions import UsageError, WorkerLostError
 
-SHARED_BYTES = 65536  # from here on, what several chunks need is sent to each host once
-RUNS_KEPT = 100_000  # beyond so many, Dask's scheduler forgets counts of runs that are over
-WITHDRAWN = 1 << 40  # in the place of how often a call has begun
+SHARED_BYTES = 65536  # data of this size that several chunks need is sent to each host once
+COUNTS_MAX = 100_000  # above this, Dask's scheduler drops the counts of finished calls
+WITHDRAWN = 1 << 40  # the start count of a call that must not start
 Run = Callable[..., bytes]
 
 
 class Engine(Protocol):
-    """What an executor needs of it."""
+    """The operations that `HostsExecutor` needs from Dask or Ray."""
 
     def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[bytes]:
-        """Has a worker call it; host: one of `hosts()`, if it can be had, or None."""
+        """Call run(*arguments) on a worker. `host` is a preferred value of `hosts()`, or None."""
 
     def withdraw(self, call: futures.Future[bytes]) -> bool:
-        """Has it never begin, if that is sure. `cancel` says yes of one that runs, too."""
+        """Return True if the call will never start. `cancel` also succeeds for a running call."""
 
     def share(self, data: bytes) -> Any:
-        """What stands for the data among the arguments."""
+        """Return an argument that represents the data, so that each host receives it once."""
 
     def hosts(self) -> dict[str, Any]:
-        """The hosts by name."""
+        """Return the engine's identifier of each host, by name."""
 
     def slots(self) -> int:
-        """How many calls of `submit` run at once."""
+        """Return the number of submitted calls that can run at once."""
 
     def is_loss(self, error: BaseException) -> bool:
-        """Whether the error says that the worker was lost."""
+        """Return whether the error means that the worker was lost."""
 
 
-def _begin_counting(dask_scheduler: Any = None) -> None:
-    """On Dask's scheduler: notes how often a run has begun."""
-    begun: dict[str, int] = {}
+def _install_start_counter(dask_scheduler: Any = None) -> None:
+    """Add a handler to Dask's scheduler that counts how often each call has started."""
+    starts: dict[str, int] = {}
 
-    async def begin(run: str, withdraw: bool = False) -> int:
-        count = begun[run] = begun.get(run, WITHDRAWN) if withdraw else begun.get(run, 0) + 1
-        if len(begun) > RUNS_KEPT:
-            oldest = next(iter(begun))
-            its = begun.pop(oldest)
-            if oldest in dask_scheduler.tasks:  # it is not over
-                begun[oldest] = its
+    async def count_start(run: str, withdraw: bool = False) -> int:
+        count = starts[run] = starts.get(run, WITHDRAWN) if withdraw else starts.get(run, 0) + 1
+        if len(starts) > COUNTS_MAX:
+            oldest = next(iter(starts))
+            oldest_count = starts.pop(oldest)
+            if oldest in dask_scheduler.tasks:  # the call has not finished
+                starts[oldest] = oldest_count
         return count
 
-    dask_scheduler.handlers.setdefault("dsm_begin", begin)
+    dask_scheduler.handlers.setdefault("dsm_begin", count_start)
 
 
 def _run_counted(name: str, retries: int, run: Run, *arguments: Any) -> bytes:
-    """Dask begins a call again whose worker was lost, as often as its scheduler is set to."""
+    """Enforce `retries`. Dask restarts the calls of a lost worker by its own setting."""
     from distributed import get_worker
     from distributed.utils import sync
 
     worker = get_worker()
-    begun = sync(worker.loop, worker.scheduler.dsm_begin, run=name)
-    if begun > WITHDRAWN:
+    starts = sync(worker.loop, worker.scheduler.dsm_begin, run=name)
+    if starts > WITHDRAWN:
         raise futures.CancelledError
-    if begun > 1 + retries:
-        raise WorkerLostError(f"the host was lost that ran this; it had begun {begun - 1} times")
+    if starts > 1 + retries:
+        raise WorkerLostError(
+            f"cannot complete the call: its host was lost in each of {starts - 1} attempts; "
+            f"check the hosts' logs, or raise retries"
+        )
     return run(*arguments)
 
 
 class DaskEngine:
-    """Over a `distributed.Client`."""
+    """Runs calls through a `distributed.Client`."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -82,14 +87,14 @@ class DaskEngine:
 
     @cached_property
     def _executor(self) -> Any:
-        self._client.run_on_scheduler(_begin_counting)
+        self._client.run_on_scheduler(_install_start_counter)
         return self._client.get_executor(pure=False)
 
     def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[bytes]:
-        where = {} if host is None else {"workers": [host], "allow_other_workers": True}
+        placement = {} if host is None else {"workers": [host], "allow_other_workers": True}
         name = f"dsm-{uuid.uuid4().hex}"
         future: futures.Future[bytes] = self._executor.submit(
-            _run_counted, name, retries, run, *arguments, key=name, **where
+            _run_counted, name, retries, run, *arguments, key=name, **placement
         )
         self._names[future] = name
         return future
@@ -98,16 +103,16 @@ class DaskEngine:
         if call.done() or call not in self._names:
             return False
         client = self._client
-        begun: int = client.sync(client.scheduler.dsm_begin, run=self._names[call], withdraw=True)
-        return begun >= WITHDRAWN
+        starts: int = client.sync(client.scheduler.dsm_begin, run=self._names[call], withdraw=True)
+        return starts >= WITHDRAWN
 
     def share(self, data: bytes) -> Any:
-        # What is scattered is lost with its host; the result of a call is made again.
+        # Scattered data is lost with its host, whereas Dask recomputes the result of a call.
         return data if len(data) < SHARED_BYTES else self._client.submit(bytes, data, pure=False)
 
     def hosts(self) -> dict[str, Any]:
         workers = self._client.scheduler_info(n_workers=-1)["workers"]
-        return {str(about["name"]): address for address, about in workers.items()}
+        return {str(worker["name"]): address for address, worker in workers.items()}
 
     def slots(self) -> int:
         return sum(self._client.nthreads().values())
@@ -116,27 +121,54 @@ class DaskEngine:
         return type(error).__name__ == "KilledWorker"
 
 
+@cache
+def _remote_function(ray: Any, run: Run) -> Any:
+    """Wrap a function once per process, because Ray exports each wrapper to all workers."""
+    return ray.remote(num_cpus=1, max_retries=0)(run)
+
+
 class RayEngine:
-    """Over Ray, as it was initialised in this process."""
+    """Runs calls through the Ray cluster that this process has connected to.
+
+    The engine resubmits lost calls itself. With any `max_retries` above 0, Ray would restart a call
+    without limit when it kills the worker for lack of memory.
+    """
 
     def __init__(self, ray: Any) -> None:
         self._ray = ray
-        self._exported: dict[Run, Any] = {}  # Ray exports each remote function to all workers
 
     def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[bytes]:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-        where = "SPREAD" if host is None else NodeAffinitySchedulingStrategy(host, soft=True)
-        if run not in self._exported:
-            self._exported[run] = self._ray.remote(num_cpus=1)(run)
-        remote = self._exported[run].options(max_retries=retries, scheduling_strategy=where)
-        call = remote.remote(*arguments)
-        future: futures.Future[bytes] = call.future()
-        future.add_done_callback(lambda done: done.cancelled() and self._ray.cancel(call))
+        placement = "SPREAD" if host is None else NodeAffinitySchedulingStrategy(host, soft=True)
+        remote = _remote_function(self._ray, run).options(scheduling_strategy=placement)
+        future: futures.Future[bytes] = futures.Future()
+        self._start(future, partial(remote.remote, *arguments), retries)
         return future
 
+    def _start(
+        self, future: futures.Future[bytes], submit: Callable[[], Any], retries: int
+    ) -> None:
+        def finish(attempt: futures.Future[bytes]) -> None:
+            error = attempt.exception()
+            if error is not None and retries and self.is_loss(error) and not future.cancelled():
+                # This runs in Ray's I/O thread, which must not call Ray.
+                threading.Thread(target=restart, name="dsm ray retry", daemon=True).start()
+            else:
+                _resolve(future, error or attempt.result())
+
+        def restart() -> None:
+            try:
+                self._start(future, submit, retries - 1)
+            except Exception as error:
+                _resolve(future, error)
+
+        call = submit()
+        future.add_done_callback(lambda done: done.cancelled() and self._ray.cancel(call))
+        call.future().add_done_callback(finish)
+
     def withdraw(self, call: futures.Future[bytes]) -> bool:
-        return False  # Ray does not tell whether it has begun
+        return False  # Ray does not report whether a call has started
 
     def share(self, data: bytes) -> Any:
         return data if len(data) < SHARED_BYTES else self._ray.put(data)
@@ -150,19 +182,30 @@ class RayEngine:
 
     def is_loss(self, error: BaseException) -> bool:
         errors = self._ray.exceptions
-        return isinstance(
-            error, errors.WorkerCrashedError | errors.NodeDiedError | errors.OutOfMemoryError
-        )
+        killed = errors.WorkerCrashedError | errors.NodeDiedError | errors.OutOfMemoryError
+        # A large result stays on its host until it is fetched, and is lost with that host.
+        return isinstance(error, killed | errors.ObjectLostError)
+
+
+def _resolve(future: futures.Future[bytes], outcome: bytes | BaseException) -> None:
+    with contextlib.suppress(futures.InvalidStateError):  # it was cancelled
+        if isinstance(outcome, BaseException):
+            future.set_exception(outcome)
+        else:
+            future.set_result(outcome)
 
 
 def engine_of(client: Any) -> Engine:
-    """The engine of a Dask client, or of the module `ray`. UsageError."""
+    """Return the engine for a Dask client or the module `ray`, or raise UsageError."""
     if getattr(client, "__name__", None) == "ray":
         if not client.is_initialized():
-            raise UsageError("call ray.init() first, with the address of your Ray")
+            raise UsageError(
+                "cannot create a HostsExecutor: Ray is not initialized; call ray.init() first"
+            )
         return RayEngine(client)
     if hasattr(client, "scheduler_info"):
         return DaskEngine(client)
     raise UsageError(
-        f"HostsExecutor takes a dask.distributed.Client, or the module ray, not {client!r}"
+        f"cannot create a HostsExecutor for {client!r}: pass a dask.distributed.Client or the "
+        f"module ray"
     )

@@ -1,7 +1,7 @@
-"""`concurrent.futures.Executor` on the nodes of all hosts.
+"""A `concurrent.futures.Executor` on the nodes of all hosts.
 
-Calls travel in chunks, each to one worker of the engine, which has the nodes of its host run them.
-So the engine's milliseconds are paid once for many calls, and each host works as one that is alone.
+Calls are sent in chunks. Each chunk goes to one Dask or Ray worker, which runs it on its host's
+nodes. The engine's overhead of some milliseconds is therefore paid once per chunk.
 """
 
 from __future__ import annotations
@@ -15,37 +15,46 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from hashlib import blake2b
 from operator import length_hint
-from typing import Any
+from typing import Any, TypeVar
 
 from dsm_native._base.deadline import time_left
 from dsm_native._base.progress import Bar
 from dsm_native._base.validation import check_count, check_name, check_seconds
 from dsm_native._native.mirror import encoded_key
 from dsm_native._native.parsing import deadline_of
-from dsm_native.etcd.application import revisions
+from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.engines import Engine, engine_of
-from dsm_native.scale.host import Settings, run, value_of
+from dsm_native.scale.host import Settings, run, unpack_outcome
 from dsm_native.tasks.pickling import pickled
 
-CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # of a chunk that is cut here
-SHARE = 4  # chunks for each slot, so that all end at about the same time
+Result = TypeVar("Result")
+CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # per chunk
+CHUNKS_PER_SLOT = 4  # so that all slots finish at about the same time
 
 
 class HostsExecutor(futures.Executor):
-    """Runs calls on the nodes of many hosts. `client`: a `dask.distributed.Client`, or the module
-    `ray` once it is initialised.
+    """Runs calls on the nodes of many hosts. It has the interface of `Cluster.executor()`.
+
+    ::
 
         with HostsExecutor(Client("scheduler:8786")) as pool:
             results = list(pool.map(work, range(100_000)))
 
-    Used as what `Cluster.executor` returns. On each host the calls run on the nodes of one cluster,
-    which is opened there under the name `cluster` with `options` as for `dsm.open`; it is what
-    `dsm.current()` returns in them. retries: how often a call begins again whose process, or host,
-    was lost (WorkerLostError); those that ran beside it on a lost host begin again with it.
-    task_timeout: seconds after which the process that runs a call is killed.
-    `initializer(*initargs)` runs once in each node before its first call; again only if more than
-    four executors with initializers take turns on a host.
+    Args:
+        client: A `dask.distributed.Client`, or the module `ray` after `ray.init()`.
+        cluster: The name of the cluster that runs the calls on each host. Within a call,
+            `dsm.current()` returns it.
+        retries: How often a call restarts after its process or host is lost. It then raises
+            `WorkerLostError`. If a host is lost, the other calls of the same chunk restart too.
+        task_timeout: Seconds after which the process that runs a call is killed.
+        initializer: Runs once in each node before its first call. It runs again only if more than
+            four executors with initializers alternate on a host.
+        initargs: The arguments of `initializer`.
+        **options: Keywords of `dsm.open` for each host's cluster.
+
+    Raises:
+        UsageError: If a setting or the client is invalid, or Ray is not initialized.
     """
 
     def __init__(
@@ -62,7 +71,7 @@ class HostsExecutor(futures.Executor):
         retries = check_count("retries", retries, 0, 1_000_000)
         if task_timeout is not None:
             task_timeout = check_seconds("task_timeout", task_timeout)
-        self._given = {
+        self._arguments = {
             "cluster": check_name(cluster),
             "retries": retries,
             "task_timeout": task_timeout,
@@ -71,68 +80,77 @@ class HostsExecutor(futures.Executor):
         }
         self._client, self._options, self._retries = client, options, retries
         self._engine = engine_of(client)
-        began = None if initializer is None else pickled((initializer, initargs))
-        own = b"" if initializer is None else os.urandom(16)
-        self._settings = pickled(Settings(cluster, options, retries, task_timeout, began, own))
-        self._running: set[futures.Future[Any]] = set()  # chunks, and what `submit` returned
+        pickled_initializer = None if initializer is None else pickled((initializer, initargs))
+        executor_id = b"" if initializer is None else os.urandom(16)
+        self._settings = pickled(
+            Settings(cluster, options, retries, task_timeout, pickled_initializer, executor_id)
+        )
+        self._running: set[futures.Future[Any]] = set()  # of chunks and of single calls
         self._lock = threading.Condition()
-        self._shut = False
-        # What calls return is unpickled here, and not in the engine's thread.
+        self._is_shut_down = False
+        # Results are unpickled in this thread, so that the engine's thread stays free.
         self._reader = futures.ThreadPoolExecutor(1, "dsm hosts")
 
     # ---- submitting ----------------------------------------------------------------------------
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> futures.Future[Any]:
-        """Schedules `fn(*args, **kwargs)` on some host and returns its future."""
+    def submit(
+        self, fn: Callable[..., Result], /, *args: Any, **kwargs: Any
+    ) -> futures.Future[Result]:
+        """Schedule `fn(*args, **kwargs)` on any host, and return its future."""
         return self._submit(None, fn, args, kwargs)
 
     def _submit(self, host: Any, fn: Any, args: Any, kwargs: Any) -> futures.Future[Any]:
         future = _HostFuture(self._engine)
-        with self._lock:  # from here on `shutdown` waits for it, and `_reader` stays until then
-            self._check()
+        with self._lock:  # from now on, `shutdown` waits for this future before it stops `_reader`
+            self._check_open()
             self._running.add(future)
-        future.add_done_callback(self._ended)
+        future.add_done_callback(self._on_done)
         try:
-            chunk = self._begin(host, pickled(fn), [pickled((args, kwargs, revisions()))])
+            chunk = self._start_chunk(
+                host, pickled(fn), [pickled((args, kwargs, observed_revisions()))]
+            )
         except BaseException as error:
             future.set_exception(error)
             raise
         future.chunk = chunk
-        chunk.add_done_callback(lambda _: self._read(future, chunk))
+        chunk.add_done_callback(lambda _: self._schedule_finish(future, chunk))
         return future
 
-    def _check(self) -> None:
-        if self._shut:
+    def _check_open(self) -> None:
+        if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def _begin(self, host: Any, function: Any, calls: list[bytes]) -> futures.Future[bytes]:
+    def _start_chunk(self, host: Any, function: Any, calls: list[bytes]) -> futures.Future[bytes]:
         arguments = self._settings, function, pickle.dumps(calls)
         future = self._engine.submit(host, self._retries, run, *arguments)
         with self._lock:
             self._running.add(future)
-        future.add_done_callback(self._ended)
+        future.add_done_callback(self._on_done)
         return future
 
-    def _ended(self, future: futures.Future[Any]) -> None:
+    def _on_done(self, future: futures.Future[Any]) -> None:
         with self._lock:
             self._running.discard(future)
             if not self._running:
                 self._lock.notify_all()
 
-    def _outcomes(self, chunk: futures.Future[bytes], end: float | None) -> list[bytes]:
+    def _outcomes(self, chunk: futures.Future[bytes], deadline: float | None) -> list[bytes]:
         try:
-            left = time_left(end)
-            outcomes: list[bytes] = pickle.loads(chunk.result(left))
+            remaining = time_left(deadline)
+            outcomes: list[bytes] = pickle.loads(chunk.result(remaining))
             return outcomes
         except Exception as error:
             if self._engine.is_loss(error):
-                raise WorkerLostError(f"the host that ran this was lost: {error}") from error
+                raise WorkerLostError(
+                    f"cannot complete the call: its host or worker was lost, and no retry is left "
+                    f"({error})"
+                ) from error
             raise
 
-    def _read(self, future: _HostFuture, chunk: futures.Future[bytes]) -> None:
+    def _schedule_finish(self, future: _HostFuture, chunk: futures.Future[bytes]) -> None:
         try:
             self._reader.submit(self._finish, future, chunk)
-        except RuntimeError:  # the interpreter ends, and no thread takes anything any more
+        except RuntimeError:  # the interpreter is exiting, so the thread accepts no work
             self._finish(future, chunk)
 
     def _finish(self, future: _HostFuture, chunk: futures.Future[bytes]) -> None:
@@ -142,7 +160,7 @@ class HostsExecutor(futures.Executor):
             return
         try:
             (outcome,) = self._outcomes(chunk, None)
-            future.set_result(value_of(outcome))
+            future.set_result(unpack_outcome(outcome))
         except BaseException as error:
             future.set_exception(error)
 
@@ -150,79 +168,105 @@ class HostsExecutor(futures.Executor):
 
     def map(
         self,
-        fn: Callable[..., Any],
+        fn: Callable[..., Result],
         *iterables: Iterable[Any],
         timeout: float | None = None,
         chunksize: int | None = None,
         buffersize: int | None = None,
         progress: Callable[[int], None] | bool | None = None,
-    ) -> Iterator[Any]:
-        """As the standard library's: an iterator of the results, in order.
+    ) -> Iterator[Result]:
+        """Run `fn` on the items of the iterables, like `concurrent.futures.Executor.map`.
 
-        chunksize: calls that go to a host together; by default so many that each slot of the engine
-        gets some chunks. buffersize: so many chunks are under way at a time, as results are taken;
-        by default all. progress is called with the number of calls that are done, or True shows a
-        bar on standard error. When the iterator ends early, chunks that have not begun are
-        cancelled; those that run go on under Dask, and are interrupted under Ray.
+        If the iterator is closed early, chunks that have not started are cancelled. Running chunks
+        continue under Dask, and are interrupted under Ray.
+
+        Args:
+            fn: The function to run.
+            *iterables: One iterable for each positional argument of `fn`.
+            timeout: Seconds from this call until the iterator raises `TimeoutError`.
+            chunksize: The number of calls that go to a host together. The default gives each of the
+                engine's slots several chunks.
+            buffersize: The most chunks that are submitted but not yet read. Defaults to all.
+            progress: Called with the number of calls in each finished chunk. True shows a progress
+                bar on standard error.
+
+        Returns:
+            An iterator of the results, in order.
         """
-        self._check()
-        known = min(map(length_hint, iterables), default=0)
+        self._check_open()
+        call_count = min(map(length_hint, iterables), default=0)
         rows: Iterable[bytes] = (
-            pickled((row, {}, revisions())) for row in zip(*iterables, strict=False)
+            pickled((row, {}, observed_revisions())) for row in zip(*iterables, strict=False)
         )
-        if not known and buffersize is None:  # all are taken at once, so they can be counted
+        if not call_count and buffersize is None:  # all are submitted now, so count them
             rows = list(rows)
-            known = len(rows)
+            call_count = len(rows)
         if chunksize is None:
-            chunksize = min(max(known // (SHARE * max(1, self._engine.slots())), 1), CALLS_MAX)
+            chunksize = min(
+                max(call_count // (CHUNKS_PER_SLOT * max(1, self._engine.slots())), 1), CALLS_MAX
+            )
         chunksize = check_count("chunksize", chunksize, 1, 1 << 30)
         if buffersize is not None:
             buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
         function = self._engine.share(pickled(fn))
-        chunks = (self._begin(None, function, calls) for calls in _cut(rows, chunksize))
-        begun = deque(itertools.islice(chunks, buffersize))
-        end = deadline_of(timeout)
+        chunks = (
+            self._start_chunk(None, function, calls)
+            for calls in _split_into_chunks(rows, chunksize)
+        )
+        pending = deque(itertools.islice(chunks, buffersize))
+        deadline = deadline_of(timeout)
         if progress is True:
-            return self._shown(begun, chunks, end, known)
-        return self._results(begun, chunks, end, progress or None)
+            return self._results_with_bar(pending, chunks, deadline, call_count)
+        return self._results(pending, chunks, deadline, progress or None)
 
-    def _shown(self, begun: Any, chunks: Any, end: float | None, total: int) -> Iterator[Any]:
+    def _results_with_bar(
+        self, pending: Any, chunks: Any, deadline: float | None, total: int
+    ) -> Iterator[Any]:
         with Bar(total) as bar:
-            yield from self._results(begun, chunks, end, bar.advance)
+            yield from self._results(pending, chunks, deadline, bar.advance)
 
     def _results(
         self,
-        begun: deque[futures.Future[bytes]],
+        pending: deque[futures.Future[bytes]],
         chunks: Iterator[futures.Future[bytes]],
-        end: float | None,
+        deadline: float | None,
         progress: Callable[[int], None] | None,
     ) -> Iterator[Any]:
         try:
-            while begun:
-                outcomes = self._outcomes(begun[0], end)
-                begun.popleft()
-                begun.extend(itertools.islice(chunks, 1))
+            while pending:
+                outcomes = self._outcomes(pending[0], deadline)
+                pending.popleft()
+                pending.extend(itertools.islice(chunks, 1))
                 if progress is not None:
                     progress(len(outcomes))
                 outcomes.reverse()
                 while outcomes:
-                    yield value_of(outcomes.pop())
+                    yield unpack_outcome(outcomes.pop())
         finally:
-            for chunk in begun:
+            for chunk in pending:
                 chunk.cancel()
 
-    # ---- placing -------------------------------------------------------------------------------
+    # ---- placement -----------------------------------------------------------------------------
 
     @property
     def hosts(self) -> list[str]:
-        """Names of the hosts, as the engine has them."""
+        """The names of the hosts, as Dask or Ray reports them."""
         return sorted(self._engine.hosts())
 
     def at(self, *, host: str | None = None, near: Any = None, region: Any = None) -> PlacedCalls:
-        """Submits to one host, or another if that is gone.
+        """Select the host for some calls. If it is lost, they run on another one.
 
-        near: calls with the same key meet on the same host, and find there what earlier ones have
-        left in its cluster. region: the host whose name stands under that key in the region.
+        Args:
+            host: The name of a host.
+            near: A key. Calls with the same key run on the same host, so they can reuse data that
+                earlier calls stored in its cluster.
+            region: A region in which the key `near` holds the name of the host.
+
+        Returns:
+            An object whose `submit` schedules calls on that host.
+
+        Raises:
+            UsageError: If there is no such host.
         """
         hosts = self._engine.hosts()
         if near is not None:
@@ -231,63 +275,73 @@ class HostsExecutor(futures.Executor):
                 hosts, key=lambda name: blake2b(name.encode() + b"\0" + key).digest()
             )  # fmt: skip
         if host not in hosts:
-            raise UsageError(f"host must be one of {', '.join(sorted(hosts))}, not {host!r}")
+            raise UsageError(
+                f"cannot select host {host!r}: it must be one of {', '.join(sorted(hosts))}"
+            )
         return PlacedCalls(self, hosts[host])
 
-    # ---- as a cluster, for joblib --------------------------------------------------------------
+    # ---- the interface of a cluster, for joblib ------------------------------------------------
 
     @property
     def node_count(self) -> int:
-        """How many calls of `submit` run at once."""
+        """The number of calls of `submit` that can run at once."""
         return self._engine.slots()
 
     def executor(self, **settings: Any) -> HostsExecutor:
-        """Another one with these settings, and else the same."""
-        return HostsExecutor(self._client, **{**self._given, **self._options, **settings})
+        """Return a new executor with the same client and settings, except for those given."""
+        return HostsExecutor(self._client, **{**self._arguments, **self._options, **settings})
 
-    # ---- ending --------------------------------------------------------------------------------
+    # ---- shutdown ------------------------------------------------------------------------------
 
     def abandon(self) -> None:
-        """What has not begun never will."""
+        """Cancel all chunks, so that calls that have not started never start."""
         with self._lock:
             running = list(self._running)
         for future in running:
-            if not isinstance(future, _HostFuture):  # which goes with its chunk
+            if not isinstance(future, _HostFuture):  # those are cancelled with their chunks
                 future.cancel()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        """Ends as shutdown() does. After Ctrl-C in the block it waits for no call."""
+        """Call `shutdown`. After Ctrl-C in the block, do not wait for any call."""
         if kind is not None and issubclass(kind, KeyboardInterrupt):
             self.abandon()
         self.shutdown()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """No more calls. With `wait`, returns when all others are done. The hosts stay."""
+        """Stop accepting calls. The hosts keep running.
+
+        Args:
+            wait: Whether to wait until all submitted calls have finished.
+            cancel_futures: Whether to cancel the calls that have not started. Ray does not support
+                this.
+        """
         with self._lock:
-            self._shut = True
+            self._is_shut_down = True
             running = list(self._running)
         for future in running if cancel_futures else ():
             if self._engine.withdraw(future):
                 future.cancel()
         if wait:
-            with self._lock:  # `futures.wait` is not told of a chunk that is cancelled meanwhile
+            with self._lock:  # `futures.wait` would miss a chunk that is cancelled meanwhile
                 self._lock.wait_for(lambda: not self._running)
             self._reader.shutdown()
 
 
 class PlacedCalls:
-    """An executor's calls on one host; made by `HostsExecutor.at`."""
+    """Submits an executor's calls to one host. Created by `HostsExecutor.at`."""
 
     def __init__(self, pool: HostsExecutor, host: Any) -> None:
         self._pool, self._host = pool, host
 
-    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> futures.Future[Any]:
-        """As the executor's, on this host."""
+    def submit(
+        self, fn: Callable[..., Result], /, *args: Any, **kwargs: Any
+    ) -> futures.Future[Result]:
+        """Schedule `fn(*args, **kwargs)` on this host, and return its future."""
         return self._pool._submit(self._host, fn, args, kwargs)
 
 
 class _HostFuture(futures.Future[Any]):
-    """The future of one call; `chunk` is the engine's, once that has it."""
+    """The future of one call. `chunk` is the engine's future, once the call is submitted."""
 
     def __init__(self, engine: Engine) -> None:
         super().__init__()
@@ -295,7 +349,7 @@ class _HostFuture(futures.Future[Any]):
         self.chunk: futures.Future[bytes] | None = None
 
     def cancel(self) -> bool:
-        """Whether the call will not begin."""
+        """Cancel the call if it has not started, and return whether it is cancelled."""
         chunk = self.chunk
         if chunk is not None and self._engine.withdraw(chunk):
             super().cancel()
@@ -303,8 +357,8 @@ class _HostFuture(futures.Future[Any]):
         return self.cancelled()
 
 
-def _cut(rows: Iterable[bytes], size: int) -> Iterator[list[bytes]]:
-    """Pickled arguments, so many together, or fewer if they are large."""
+def _split_into_chunks(rows: Iterable[bytes], size: int) -> Iterator[list[bytes]]:
+    """Group pickled arguments into chunks of `size` calls, or fewer if they are large."""
     calls, length = [], 0
     for row in rows:
         calls.append(row)

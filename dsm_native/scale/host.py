@@ -1,7 +1,7 @@
-"""What happens on a host: an engine's worker gets a chunk of calls, which the host's nodes run.
+"""Runs a chunk of calls on the nodes of the host whose Dask or Ray worker received it.
 
-Functions, arguments and results are bytes to the worker: only nodes, and who asked, need to know
-their classes. A worker opens the host's cluster once, and all workers of a host open the same.
+The worker treats functions, arguments and results as bytes, so only the nodes and the submitter
+need their classes. Each worker opens the host's cluster once, and all workers of a host share it.
 """
 
 from __future__ import annotations
@@ -15,23 +15,25 @@ from typing import Any, NamedTuple
 from dsm_native._base.stale_segments import detached
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
-from dsm_native.etcd.application import revisions, see_all
+from dsm_native.etcd.application import observe_revisions, observed_revisions
 from dsm_native.exceptions import UsageError
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.maps import each_of, start_map
 from dsm_native.tasks.outcomes import failure, failure_of
 from dsm_native.tasks.pickling import Pickled, pickled
 
-NAME = "DSM_HOST"  # variable that names the host's cluster; for several "hosts" on one machine
-LINGER_S = 60  # a cluster outlives the workers that engines end between two chunks
-INITIALIZED_MAX = 4  # executors whose initializers' globals the nodes keep for a worker
+HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name, to simulate hosts on one machine
+LINGER_S = 60  # an engine may stop all its workers between two chunks
+INITIALIZED_MAX = 4  # executors per worker whose initializers' globals the nodes retain
 
 
 class Settings(NamedTuple):
-    """Of the host's cluster and its executor.
+    """The settings of a host's cluster and of its executor.
 
-    initializer: pickled, with its arguments. own: tells it from other executors with the same one,
-    which may have been undone by now.
+    Attributes:
+        initializer: The pickled initializer and its arguments, or None.
+        executor_id: Distinguishes executors that have the same initializer. Each one runs it again,
+            because its effects may have been undone meanwhile.
     """
 
     cluster: str
@@ -39,51 +41,63 @@ class Settings(NamedTuple):
     retries: int
     task_timeout: float | None
     initializer: bytes | None
-    own: bytes
+    executor_id: bytes
 
 
 def call(function: Any, arguments: Any) -> bytes:
-    """On a node. What its caller has seen in etcd comes with the arguments, pickled or not, and
-    what it has seen goes with its outcome."""
+    """Run one call on a node, and return its pickled outcome.
+
+    The arguments, which may be pickled, include the etcd revisions that the caller has observed.
+    The outcome includes those that the call has observed.
+    """
     try:
-        args, kwargs, seen = pickle.loads(arguments) if type(arguments) is bytes else arguments
-        see_all(seen)
-        return pickled((True, function(*args, **kwargs), revisions()))
-    except BaseException as error:  # sys.exit() would end the engine's worker
-        return pickle.dumps((False, failure(error), revisions()))
+        args, kwargs, revisions_seen = (
+            pickle.loads(arguments) if type(arguments) is bytes else arguments
+        )
+        observe_revisions(revisions_seen)
+        return pickled((True, function(*args, **kwargs), observed_revisions()))
+    except BaseException as error:  # SystemExit would terminate the engine's worker
+        return pickle.dumps((False, failure(error), observed_revisions()))
 
 
 def initialize(initializer: tuple[Any, Any]) -> None:
-    """Runs an initializer on a node."""
+    """Run an initializer on a node."""
     function, arguments = initializer
     function(*arguments)
 
 
-_pools: dict[bytes, ClusterExecutor] = {}
+_executors: dict[bytes, ClusterExecutor] = {}
 _opening = threading.Lock()
 
 
-def _pool(settings: bytes) -> ClusterExecutor:
+def _get_executor(settings: bytes) -> ClusterExecutor:
     with _opening:
-        found = _pools.pop(settings, None)
-        if found is None or found._broken or found._scheduler.foreign or found._scheduler.gave_up:
-            found = _opened(*pickle.loads(settings)[:-1])
-            initialized = [each for each in (*_pools, settings) if pickle.loads(each).own]
-            for each in initialized[:-INITIALIZED_MAX]:
-                del _pools[each]
-        _pools[settings] = found  # the last is the latest
-        return found
+        executor = _executors.pop(settings, None)
+        if (
+            executor is None
+            or executor._broken
+            or executor._scheduler.foreign
+            or executor._scheduler.gave_up
+        ):
+            executor = _open_executor(*pickle.loads(settings)[:-1])
+            initialized = [
+                item for item in (*_executors, settings) if pickle.loads(item).executor_id
+            ]
+            for item in initialized[:-INITIALIZED_MAX]:
+                del _executors[item]
+        _executors[settings] = executor  # the most recently used one is last
+        return executor
 
 
-def _opened(
+def _open_executor(
     name: str,
     options: dict[str, Any],
     retries: int,
     task_timeout: float | None,
     initializer: bytes | None,
 ) -> ClusterExecutor:
-    name = os.environ.get(NAME, name)
-    defaults: dict[str, Any] = {} if detached(name) else {"linger": LINGER_S}  # only for a new one
+    name = os.environ.get(HOST_VARIABLE, name)
+    defaults: dict[str, Any] = {} if detached(name) else {"linger": LINGER_S}  # for a new one
     try:
         cluster: Cluster = open_cluster(name, **defaults | options)
     except UsageError:  # the cluster has an owner, and so no linger time
@@ -99,25 +113,25 @@ def _opened(
 
 
 def run(settings: bytes, function: bytes, calls: bytes) -> bytes:
-    """Runs a function with each of the pickled arguments on the host's nodes; the outcomes."""
-    pool = _pool(settings)
+    """Run a function on the host's nodes for each item of a chunk, and return the outcomes."""
+    executor = _get_executor(settings)
     items = pickle.loads(calls)
-    if pickle.loads(settings).initializer:  # what the node itself unpickles shares its globals
+    if pickle.loads(settings).initializer:  # the node must unpickle them to share its globals
         items = map(Pickled, items)
-    outcomes = each_of(pool, start_map(pool, partial(call, Pickled(function)), items))
+    outcomes = each_of(executor, start_map(executor, partial(call, Pickled(function)), items))
     return pickle.dumps(
         [
-            # Of a call that never ended, as its node was killed, the host's cluster tells.
-            pickle.dumps((False, failure(each), [])) if isinstance(each, BaseException) else each
-            for each in outcomes
+            # The cluster reports an exception for a call whose node was killed.
+            pickle.dumps((False, failure(item), [])) if isinstance(item, BaseException) else item
+            for item in outcomes
         ]
     )
 
 
-def value_of(outcome: bytes) -> Any:
-    """What a call returned; raises what it has raised."""
-    good, value, seen = pickle.loads(outcome)
-    see_all(seen)
-    if good:
+def unpack_outcome(outcome: bytes) -> Any:
+    """Return the result of a call, or raise its exception."""
+    succeeded, value, revisions_seen = pickle.loads(outcome)
+    observe_revisions(revisions_seen)
+    if succeeded:
         return value
     raise failure_of(*value)

@@ -154,7 +154,7 @@ def test_the_follower_is_killed_and_history_forgotten(members, application):
             first.kill()
             region["a"] = 1
             eventually(lambda: near["a"] == 1, "another process follows")
-            here._follower.end()
+            here._follower.close()
             region["a"] = 2
             del region["gone"]
             region["late"] = 3
@@ -211,7 +211,7 @@ def test_locks(application, other, monkeypatch):
 def test_a_lock_is_lost_by_time(application, monkeypatch):
     """As to a process that was stopped: its lease is kept no longer."""
     monkeypatch.setattr(lock, "LEASE_S", 1)
-    monkeypatch.setattr(leases.Leases, "keep", lambda *_: None)
+    monkeypatch.setattr(leases.Leases, "keep_alive", lambda *_: None)
     region = application.region("lost locks")
     lost = region.lock("a")
     assert lost.acquire()

@@ -13,10 +13,10 @@ from processes import fresh_name
 
 import dsm_native as dsm
 from dsm_native.cli import service
-from dsm_native.etcd.keyspace import coded
+from dsm_native.etcd.keyspace import to_base64
 
-ALL_KEYS = {"permType": "READWRITE", "key": coded(b"shop/"), "range_end": coded(b"shop0")}
-ID_KEY = {"permType": "READWRITE", "key": coded(b"dsm_native.id")}
+ALL_KEYS = {"permType": "READWRITE", "key": to_base64(b"shop/"), "range_end": to_base64(b"shop0")}
+ID_KEY = {"permType": "READWRITE", "key": to_base64(b"dsm_native.id")}
 
 
 def issue(folder, name, subject, *options):
@@ -65,7 +65,7 @@ def secure(tmp_path_factory):
                     ("user/grant", {"user": "web", "role": "web"}),
                     ("enable", {}),
                 ):
-                    root.gateway.change(f"/v3/auth/{path}", body)
+                    root._gateway.change(f"/v3/auth/{path}", body)
                 yield types.SimpleNamespace(url=url, root=root)
         finally:
             etcd.kill()
@@ -79,11 +79,11 @@ def test_all_calls_work_and_tokens_are_renewed(secure):
             with near.lock("n") as lock:
                 near.put("n", number, ttl=600, while_held=lock)
             assert near["n"] == pickle.loads(pickle.dumps(shop.region("a")))["n"] == number
-            token = shop.gateway._token
+            token = shop._gateway._token
             body = {"name": "web", "password": "s3cret/@"}  # this invalidates the user's tokens
-            secure.root.gateway.change("/v3/auth/user/changepw", body)
+            secure.root._gateway.change("/v3/auth/user/changepw", body)
             assert near.add("count") == near["count"] == number + 1
-            assert shop.gateway._token != token
+            assert shop._gateway._token != token
 
 
 def test_password_from_a_file_or_the_environment(secure, tmp_path, monkeypatch):

@@ -11,8 +11,9 @@ from etcd_members import etcd, free_ports
 from processes import eventually, fresh_name, gone, said, started
 
 import dsm_native as dsm
-from dsm_native.etcd.follower import own_name
-from dsm_native.etcd.keyspace import coded, place_of, value_bytes
+from dsm_native._native.mirror import encoded_key
+from dsm_native.etcd.follower import replica_name
+from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 
 
 @pytest.fixture
@@ -27,7 +28,7 @@ def other(application):
 @pytest.mark.parametrize("error", [dsm.OutcomeUnknownError, KeyboardInterrupt])
 def test_no_batch_is_sent_twice(application, monkeypatch, error):
     region = application.region(f"batches {error.__name__}")
-    change = application.gateway.change
+    change = application._gateway.change
 
     def interrupted(*request):
         change(*request)
@@ -35,7 +36,7 @@ def test_no_batch_is_sent_twice(application, monkeypatch, error):
         region[0] = "newer"  # by another client
         raise error("the answer is lost")
 
-    monkeypatch.setattr(application.gateway, "change", interrupted)
+    monkeypatch.setattr(application._gateway, "change", interrupted)
     with pytest.raises(error):
         region.put_many((number, number) for number in range(200))
     assert region[0] == "newer"
@@ -59,13 +60,13 @@ def test_what_other_programs_put_there_is_left_alone(application):
     near = application.region("foreign", consistency="sequential")
     region.update({"a": 1, "b": 2})
     keys = [b"", b"text", b"\x03", b"\x04\x01", b"\x01\xff", b"\x01" + bytes(1 << 17)]
-    foreign = [(coded(region._prefix + key), coded(b"x")) for key in keys]
+    foreign = [(to_base64(region._prefix + key), to_base64(b"x")) for key in keys]
     foreign += [
-        (coded(application.prefix + b"\xff/\x01a"), ""),
-        (place_of(region._prefix, "b"), ""),
+        (to_base64(application._prefix + b"\xff/\x01a"), ""),
+        (encode_key(region._prefix, "b"), ""),
     ]
     for key, value in foreign:
-        application.gateway.change("/v3/kv/put", {"key": key, "value": value})
+        application._gateway.change("/v3/kv/put", {"key": key, "value": value})
     region["c"] = 3
     assert dict(near) == {"a": 1, "c": 3}
     assert set(region) == {"a", "b", "c"}
@@ -93,7 +94,7 @@ shop.region("full", consistency="eventual")
 while not (watch := shop._follower._watch):
     time.sleep(0.01)
 resource.setrlimit(resource.RLIMIT_NOFILE, (3, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
-watch.end()
+watch.close()
 print("no descriptor is left")
 sys.stdin.read()
 """
@@ -103,7 +104,7 @@ def test_who_cannot_reach_etcd_leaves_it_to_another_process(application, other):
     with started(FULL, application.url, other.host_name) as full:
         said(full, "no descriptor is left")
         near = other.region("full", consistency="sequential")
-        turn = other.host.lock(own_name(other.name))
+        turn = other.host.lock(replica_name(other.name))
         eventually(lambda: turn.holder and turn.holder.pid == os.getpid(), "this one follows")
         application.region("full")["a"] = 1
         other.session(after=application.session().token())
@@ -135,7 +136,10 @@ def test_nobody_waits_behind_who_waits_for_the_first_copy():
 
 def test_old_news_change_nothing(application, other):
     region, near = application.region("old"), other.region("old", consistency="sequential")
-    old = {"key": place_of(region._prefix, "a"), "value": coded(value_bytes("a", "old", False))}
+    old = {
+        "key": encode_key(region._prefix, "a"),
+        "value": to_base64(encode_value("a", "old", False)),
+    }
     old["mod_revision"] = str(region.put("a", "old"))
     region["a"] = "new"
     other.session(after=application.session().token())
@@ -149,7 +153,7 @@ def test_a_deletion_at_which_history_begins(members, application, other):
     region["a"] = 1
     other.session(after=application.session().token())
     assert near["a"] == 1
-    other._follower.end()
+    other._follower.close()
     del region["a"]
     members.compact()
     other.session(after=application.session().token())
@@ -258,7 +262,7 @@ def test_a_restored_etcd_that_has_reused_the_same_revisions(tmp_path):
         start(members)
         region.update({"same key": "lost", "ghost": "lost"})
         assert len(near) == 3
-        shop._follower.end()
+        shop._follower.close()
         members.kill(0)
         shutil.rmtree(members._folder / "m0")
         shutil.copytree(tmp_path / "saved", members._folder / "m0")
@@ -268,6 +272,27 @@ def test_a_restored_etcd_that_has_reused_the_same_revisions(tmp_path):
         shop._follower.start()
         eventually(lambda: near.get_many(keys) == region.get_many(keys), "the replica is repaired")
     gone(host)
+
+
+def test_a_snapshot_that_is_restored_under_a_new_cluster_id(other, monkeypatch):
+    """`etcdctl snapshot restore --initial-cluster-token` changes the ID and keeps the data."""
+    near, read = other.region("renamed", consistency="eventual"), other._gateway.read
+    near["a"] = 1
+    assert near["a"] == 1
+    follower = other._follower
+    follower.close()
+    follower._get_writer("renamed").delete_encoded(encoded_key("a"))  # as if the histories differed
+
+    def read_with_new_id(*request):
+        reply = read(*request)
+        reply["header"]["cluster_id"] = "1"
+        return reply
+
+    monkeypatch.setattr(other._gateway, "read", read_with_new_id)
+    follower.start()
+    eventually(lambda: near.get("a") == 1, "the replica is reloaded")
+    near["a"] = 2
+    assert near["a"] == 2
 
 
 def test_the_region_limit_does_not_stop_other_regions(members, caplog):

@@ -40,11 +40,11 @@ def failing_member(status, body):
 
 def put_through(*addresses):
     gateway = Gateway(addresses, 20)
-    gateway._at = 0
+    gateway._member_index = 0
     try:
         return gateway.change("/v3/kv/put", {"key": "eA=="})
     finally:
-        gateway._leave()
+        gateway._disconnect()
 
 
 @pytest.mark.parametrize(
@@ -94,13 +94,20 @@ def test_a_write_names_why_no_member_served_it(timeout):
 def test_put_many_reports_the_batches_that_were_stored(application, monkeypatch):
     def items():
         yield from ((number, 1) for number in range(129))
-        monkeypatch.setattr(application.gateway, "change", refuse)
+        monkeypatch.setattr(application._gateway, "change", refuse)
 
     def refuse(*request):
         raise dsm.UnreachableError("no member. Nothing was changed")
 
     with pytest.raises(dsm.UnreachableError, match="Only the first 128 keys"):
         application.region("partial").put_many(items())
+
+
+def test_put_many_reports_the_keys_before_an_invalid_value(application):
+    region = application.region("invalid")
+    with pytest.raises(dsm.LimitError, match="first 2 keys"):
+        region.put_many({"a": 1, "b": 2, "large": bytes(2 << 20), "c": 3})
+    assert dict(region) == {"a": 1, "b": 2}
 
 
 def test_timeout_zero_tries_once_and_a_closed_application_not_at_all(application):

@@ -11,6 +11,7 @@ from processes import eventually, fresh_name
 
 import dsm_native as dsm
 from dsm_native.etcd import expiry, follower
+from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 
 
 @pytest.fixture
@@ -40,6 +41,34 @@ def test_an_overdue_value_is_absent(overdue, is_gone):
     assert overdue["b"] == 2
 
 
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        (lambda region, version: region.delete("a"), dsm.KeyNotFoundError),
+        (lambda region, version: region.delete("a", if_version=version), dsm.VersionConflictError),
+        (lambda region, version: region.put("a", 2, if_version=version), dsm.VersionConflictError),
+    ],
+)
+def test_an_overdue_value_cannot_be_changed(application, monkeypatch, change, error):
+    region = application.region(fresh_name())
+    overdue, alive = region.put("a", 1, ttl=600), region.put("b", 1, ttl=6000)
+    monkeypatch.setattr(expiry, "read_clock", lambda _: time.time() + 610)
+    with pytest.raises(error):
+        change(region, overdue)
+    assert region.delete("b", if_version=region.put("b", 2, ttl=6000, if_version=alive))
+    assert len(region) == 0
+
+
+def test_a_lease_without_a_deadline_is_never_overdue(application):
+    region, gateway = application.region(fresh_name()), application._gateway
+    gateway.change("/v3/lease/grant", {"TTL": "600", "ID": "7"})  # below every deadline
+    value = to_base64(encode_value("a", 1, False))
+    put = {"key": encode_key(region._prefix, "a"), "value": value, "lease": "7"}
+    gateway.change("/v3/kv/put", put)
+    assert region.delete("a")
+    assert "a" not in region
+
+
 def test_the_follower_removes_overdue_values(application, overdue, monkeypatch):
     monkeypatch.setattr(follower, "read_clock", expiry.read_clock)
     with dsm.open(application.url, host=fresh_name()) as shop:
@@ -56,4 +85,4 @@ def test_the_deadline_follows_the_clock_of_etcd(application, monkeypatch, skew):
         shop.default.put("a", 1, ttl=600)
         pair = shop.default._find("a")
         assert before + 600 <= expiry.read_deadline(pair) <= time.time() + 603
-        assert expiry.read_deadline({**pair, "lease": shop.leases.grant(600)}) == math.inf
+        assert expiry.read_deadline({**pair, "lease": shop._leases.grant(600)}) == math.inf

@@ -14,9 +14,9 @@ import pytest
 from processes import fresh_name
 
 import dsm_native as dsm
-from dsm_native._native.mirror import HALF
+from dsm_native._native.mirror import PARTIAL
 from dsm_native.etcd import follower
-from dsm_native.etcd.application import see_all
+from dsm_native.etcd.application import observe_revisions
 from dsm_native.etcd.gateway import Gateway
 
 
@@ -35,7 +35,7 @@ def test_keys_of_classes_that_the_follower_does_not_have(shop, monkeypatch):
     imported = []
     monkeypatch.setattr("dsm_native._native.keys.import_module", imported.append)
     for anew in (False, True):
-        shop._follower.end()
+        shop._follower.close()
         monkeypatch.setitem(sys.modules, "paints", module)
         region.clear()
         expected = {colour.RED: anew, (colour.BLUE, anew): 2}
@@ -52,26 +52,26 @@ def test_keys_of_classes_that_the_follower_does_not_have(shop, monkeypatch):
 def test_changes_that_take_long_to_tell(shop, monkeypatch):
     """etcd gathers all that a host has missed before it sends the first byte."""
     near = shop.region("missed", consistency="causal")
-    shop._follower.end()
+    shop._follower.close()
     near["a"] = 1
     monkeypatch.setattr(follower, "QUIET_S", 1e-4)
     assert near["a"] == 1
-    shop._follower.end()
+    shop._follower.close()
 
 
 def test_a_page_that_is_too_large_is_asked_for_in_parts(shop, monkeypatch):
     """As where large values follow many small ones."""
-    near, read = shop.region("pages", consistency="causal"), shop.gateway.read
+    near, read = shop.region("pages", consistency="causal"), shop._gateway.read
 
     def slow(path, body, timeout=None):
         if body.get("limit", 0) > follower.PAGE:
             raise dsm.UnreachableError("timed out")
         return read(path, body, timeout)
 
-    shop._follower.end()
+    shop._follower.close()
     near.update(dict.fromkeys(range(50), 1))
     shop._follower.mark.begin(shop._follower.mark.started, follower.LOADING)
-    monkeypatch.setattr(shop.gateway, "read", slow)
+    monkeypatch.setattr(shop._gateway, "read", slow)
     assert len(near) == 50
 
 
@@ -79,28 +79,28 @@ def test_changes_are_told_by_the_member_that_has_answered(members):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         ports = members.clients[0], silent.getsockname()[1]
         gateway = Gateway(tuple(f"127.0.0.1:{port}" for port in ports), 20)
-        gateway._at = 0
-        gateway._connected(gateway.end_of(None))
-        gateway._at = 1  # as another thread may leave it
-        with gateway.watching({"create_request": {"key": "AA=="}}, 20, lambda: True) as watch:
+        gateway._member_index = 0
+        gateway._get_connection(gateway.deadline_after(None))
+        gateway._member_index = 1  # as another thread may leave it
+        with gateway.watch({"create_request": {"key": "AA=="}}, 20, lambda: True) as watch:
             assert next(iter(watch))["created"]
         assert not select.select([silent], [], [], 0)[0]
-        gateway._leave()
+        gateway._disconnect()
 
 
 def test_a_watch_ends_when_its_member_is_given_up(members):
     gateway = Gateway((f"127.0.0.1:{members.clients[0]}",), 20)
-    gateway._connected(gateway.end_of(None))
+    gateway._get_connection(gateway.deadline_after(None))
     looks = []
 
     def look():
-        looks.append(gateway._leave())
+        looks.append(gateway._disconnect())
         return True
 
     request = {"create_request": {"key": "AA=="}}
     with (
         pytest.raises((follower.LostError, dsm.UnreachableError)),
-        gateway.watching(request, 0.01, look) as watch,
+        gateway.watch(request, 0.01, look) as watch,
     ):
         list(watch)
     assert len(looks) == 1
@@ -110,23 +110,23 @@ def test_a_follower_that_was_killed_at_the_very_end_of_a_change(shop):
     near = shop.region("torn", consistency="causal")
     near.update({"a": 1, "b": 2})
     assert len(near) == 2
-    shop._follower.end()
+    shop._follower.close()
     mark = shop._follower.mark
     mark.finish(shop._follower.tick())  # so that nothing is still to be told
-    mark.begin(mark.applied, HALF)
+    mark.begin(mark.applied, PARTIAL)
     assert near["a"] == 1
 
 
 def test_the_end_comes_though_a_reader_asks_for_help(shop, monkeypatch):
     shop.region("ending", consistency="causal")
     following, asking, answer = shop._follower, threading.Event(), threading.Event()
-    following.end()
+    following.close()
     monkeypatch.setattr(following, "_follow", lambda: (asking.set(), answer.wait(60)))
     following.start()
     assert asking.wait(20)
-    ended, thread = following._ended, following._thread
+    ended, thread = following._stopping, following._thread
     others = [
-        threading.Thread(target=each, daemon=True) for each in (following.end, following.start)
+        threading.Thread(target=each, daemon=True) for each in (following.close, following.start)
     ]
     others[0].start()
     assert ended.wait(20)
@@ -136,12 +136,12 @@ def test_the_end_comes_though_a_reader_asks_for_help(shop, monkeypatch):
     for each in (thread, *others):
         each.join(20)
         assert not each.is_alive()
-    following.end()
+    following.close()
 
 
 def test_a_copy_that_is_behind_holds_up_no_event_loop(shop, monkeypatch):
     near = shop.region("awaited", consistency="causal")
-    shop._follower.end()
+    shop._follower.close()
     near["a"] = 1
     monkeypatch.setattr(shop._follower, "start", lambda: None)
     with pytest.raises(dsm.WaitTimeoutError, match="did not catch up"):
@@ -151,8 +151,8 @@ def test_a_copy_that_is_behind_holds_up_no_event_loop(shop, monkeypatch):
 def test_what_is_handed_over_counts_after_etcd_was_put_back(shop):
     with dsm.open(f"{shop.url}.back", host=shop.host_name) as back:
         near = back.region("a", consistency="causal")
-        see_all([(back.url, 1 << 40)])
+        observe_revisions([(back.url, 1 << 40)])
         assert "a" not in near
-        assert back.seen() < 1 << 39
-        see_all([(back.url, 1 << 39)])
-        assert back.seen() == 1 << 39
+        assert back._observed_revision() < 1 << 39
+        observe_revisions([(back.url, 1 << 39)])
+        assert back._observed_revision() == 1 << 39

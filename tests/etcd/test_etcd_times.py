@@ -31,10 +31,10 @@ def test_a_renewal_that_has_failed_is_tried_again_at_once():
     """After the usual pause the lease would be over."""
     gateway = mock.Mock(**{"read.side_effect": [dsm.UnreachableError("cut off"), {}]})
     leases = Leases(gateway)
-    leases.keep("1", 3000)
+    leases.keep_alive("1", 3000)
     eventually(lambda: gateway.read.call_count == 2, "it is renewed")
     leases.drop("1")
-    leases._woken.set()
+    leases._wakeup.set()
 
 
 def test_a_lease_that_ends_before_the_lock_is_taken(application, monkeypatch):
@@ -42,11 +42,11 @@ def test_a_lease_that_ends_before_the_lock_is_taken(application, monkeypatch):
 
     def ended(*settings):
         monkeypatch.undo()
-        lease = application.leases.grant(*settings)
-        application.leases.revoke(lease)
+        lease = application._leases.grant(*settings)
+        application._leases.revoke(lease)
         return lease
 
-    monkeypatch.setattr(application.leases, "grant", ended)
+    monkeypatch.setattr(application._leases, "grant", ended)
     with application.lock("stopped") as held:
         assert held.locked()
 

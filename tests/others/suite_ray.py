@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import psutil
 import pytest
@@ -20,6 +21,8 @@ from processes import fresh_name, node_pids
 TESTS = Path(__file__).parent.parent
 sys.path.append(str(TESTS / "scale"))
 pytest.register_assert_rewrite("test_hosts")
+# Without the second variable, Ray uses the machine's external address instead of loopback.
+os.environ.update(RAY_USAGE_STATS_ENABLED="0", RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0")
 ray = pytest.importorskip("ray", reason="not run: ray is not installed, or not for this Python")
 
 from test_hosts import *  # noqa: E402, F403
@@ -52,7 +55,9 @@ class Hosts:
 def hosts() -> Iterator[Hosts]:
     from ray.cluster_utils import Cluster
 
-    cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 0})
+    # The API server queries cloud metadata addresses, even without dashboard and usage statistics.
+    with mock.patch("ray._private.node.Node.start_api_server"):
+        cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 0})
     started = Hosts(cluster)
     ray.init(address=cluster.address, log_to_driver=False)
     yield started

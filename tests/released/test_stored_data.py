@@ -62,5 +62,7 @@ def test_etcd_application(path, name):
             members._ask(0, "/v3/kv/put", {"key": key, "value": value})
         with dsm.open(f"{members.address}/{services.APPLICATION}", host=name) as application:
             assert_complete(lambda label: application.region(label, allow_pickle=True))
-            assert_complete(lambda label: application.near(label, allow_pickle=True))
+            assert_complete(
+                lambda label: application.region(label, consistency="sequential", allow_pickle=True)
+            )
             assert application.region("é/…").add("counter") == 8

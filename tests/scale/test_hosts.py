@@ -111,9 +111,9 @@ def test_ctrl_c_ends_the_block(idle):
 
 def test_a_call_that_runs_long_is_known_to_have_begun(monkeypatch):
     """However many others have come and gone."""
-    monkeypatch.setattr(engines, "RUNS_KEPT", 2)
+    monkeypatch.setattr(engines, "COUNTS_MAX", 2)
     scheduler = SimpleNamespace(handlers={}, tasks={"long": "runs"})
-    engines._begin_counting(scheduler)
+    engines._install_start_counter(scheduler)
     runs = ["long", *"abcdefg", "long", "a"]
     counts = [asyncio.run(scheduler.handlers["dsm_begin"](run)) for run in runs]
     assert counts[-2:] == [2, 1]

@@ -11,6 +11,7 @@ from typing import Any, assert_type
 
 import dsm_native as dsm
 from dsm_native.etcd.application import Application
+from dsm_native.scale import HostsExecutor
 from dsm_native.tasks.future import TaskFuture
 
 
@@ -27,6 +28,17 @@ def opening() -> None:
     with dsm.Cluster(nodes=2) as cluster:
         assert_type(cluster, dsm.Cluster)
     dsm.open("shop", strips=64)  # type: ignore[call-overload]
+
+
+def etcd(shop: Application, pool: HostsExecutor) -> None:
+    stock: dsm.Region[str, int] = shop.region("stock")
+    assert_type(stock["apples"], int)
+    assert_type(shop.map(describe, [1]), list[str])
+    assert_type(shop.submit(describe, 1), TaskFuture[str])
+    assert_type(shop.transact(lambda transaction: describe(1)), str)
+    assert_type(pool.submit(describe, 1).result(), str)
+    assert_type(list(pool.map(describe, [1])), list[str])
+    shop.queue("jobs")  # type: ignore[attr-defined]
 
 
 def regions(cluster: dsm.Cluster) -> None:
