@@ -163,6 +163,8 @@ class Cache(BaseCache):  # type: ignore[misc]
 
     def _ttl(self, timeout: Any) -> float:
         timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        if type(timeout) is str and timeout.isdecimal():  # the Redis backend accepts this
+            timeout = int(timeout)
         return math.inf if timeout is None else parse_seconds("timeout", timeout)
 
     def add(

@@ -138,6 +138,11 @@ def add_entry(cache: Cache[Any, Any], key: Any, value: Any, ttl: float) -> bool:
         return bool(cache.put(key, value, ttl=ttl, if_version=0)) or cache._storage.saves
     except VersionConflictError:
         return False
+    except StoreFullError:
+        if cache._storage.saves:
+            raise
+        cache._warn_full()  # as an unconditional put does
+        return False
 
 
 def add_number(cache: Cache[Any, Any], key: Any, delta: Any, ttl: float | None = None) -> Any:

@@ -202,6 +202,13 @@ def test_values_above_the_bound_are_reported(site, configure):
     assert cache.get_many(["small", "large"]) == {"small": 1}
 
 
+def test_add_reports_a_value_that_exceeds_the_store(configure):
+    (cache,) = configure(default={"OPTIONS": {"segment_bytes": "8M", "stripes": 16}})
+    with pytest.warns(RuntimeWarning, match="did not store"):
+        assert cache.add("huge", bytes(9 << 20)) is False
+    assert cache.add("huge", 1, timeout="60")
+
+
 def test_incr_takes_any_number_and_keeps_the_timeout(site, configure, busy_threads):
     from dsm_native.cachelib import Cache
 
