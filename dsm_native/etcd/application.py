@@ -35,6 +35,7 @@ from dsm_native.etcd.lock import EtcdLock
 from dsm_native.etcd.near import NearRegion
 from dsm_native.etcd.region import EtcdRegion
 from dsm_native.exceptions import ClosedError, UsageError
+from dsm_native.regions.transaction import RETRIES
 
 if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor
@@ -224,9 +225,15 @@ class Application:
         """Start a transaction on `default`. Its `region(other)` adds other regions."""
         return self.default.transaction(timeout=timeout)
 
-    def transact(self, function: Callable[[Any], Result], **options: Any) -> Result:
+    def transact(
+        self,
+        function: Callable[[Any], Result],
+        *,
+        retries: int = RETRIES,
+        timeout: float | None = None,
+    ) -> Result:
         """Call `function(transaction)` and commit, retrying on conflicts like `Region.transact`."""
-        return self.default.transact(function, **options)
+        return self.default.transact(function, retries=retries, timeout=timeout)
 
     # ---- sessions ------------------------------------------------------------------------------
 
@@ -290,10 +297,19 @@ class Application:
         return follower
 
     def map(
-        self, function: Callable[[Item], Result], items: Iterable[Item], **options: Any
+        self,
+        function: Callable[[Item], Result],
+        items: Iterable[Item],
+        *,
+        retries: int = 1,
+        progress: Callable[[int], None] | bool | None = None,
+        task_timeout: float | None = None,
     ) -> list[Result]:
         """Run `function(item)` for each item on this host's nodes. See `Cluster.map`."""
-        return cast("list[Result]", self.host.map(function, items, **options))
+        results: list[Result] = self.host.map(
+            function, items, retries=retries, progress=progress, task_timeout=task_timeout
+        )
+        return results
 
     def submit(
         self, function: Callable[..., Result], /, *args: Any, **kwargs: Any
@@ -301,9 +317,28 @@ class Application:
         """Schedule `function(*args, **kwargs)` on a node of this host. See `Cluster.submit`."""
         return cast("TaskFuture[Result]", self.host.submit(function, *args, **kwargs))
 
-    def executor(self, max_workers: int | None = None, **settings: Any) -> ClusterExecutor:
+    def executor(
+        self,
+        max_workers: int | None = None,
+        *,
+        retries: int = 1,
+        task_timeout: float | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+        max_tasks_per_child: int | None = None,
+        read_only_args: bool = False,
+    ) -> ClusterExecutor:
         """Create an executor on this host's nodes. See `Cluster.executor`."""
-        return cast("ClusterExecutor", self.host.executor(max_workers, **settings))
+        executor: ClusterExecutor = self.host.executor(
+            max_workers,
+            retries=retries,
+            task_timeout=task_timeout,
+            initializer=initializer,
+            initargs=initargs,
+            max_tasks_per_child=max_tasks_per_child,
+            read_only_args=read_only_args,
+        )
+        return executor
 
     def _reject_local_feature(self, name: str) -> Any:
         if name in LOCAL_ONLY:
