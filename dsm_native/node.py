@@ -157,7 +157,8 @@ class TaskRunner:
             self.fail(origin, error)
         else:
             self.endpoint.returned()
-            self.answer(origin, result)
+            if not self.endpoint.answer_plain(origin, result):
+                self.answer(origin, result)
 
     def _load(self, key: int, payloads: Payloads) -> str:
         """Load the function. Return the initializer's traceback if that failed, or else ''."""

@@ -22,7 +22,7 @@ def etcd():
     """One member for a trial, on ports that are free; its address."""
     with socket.create_server(("127.0.0.1", 0)) as a, socket.create_server(("127.0.0.1", 0)) as b:
         url, peers = (f"http://127.0.0.1:{each.getsockname()[1]}" for each in (a, b))
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+    with tempfile.TemporaryDirectory() as folder:
         words = ["etcd", "--data-dir", folder, "--listen-peer-urls", peers]
         words += ["--listen-client-urls", url, "--advertise-client-urls", url]
         with subprocess.Popen(words, stderr=subprocess.DEVNULL) as process:

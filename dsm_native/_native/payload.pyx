@@ -20,7 +20,11 @@ from dsm_native._native.waiting cimport TimedCall
 import sys
 from pickle import PickleBuffer
 
+from dsm_native._native.view import private
 from dsm_native.exceptions import CorruptError
+
+READ_ONLY = "r."  # precedes the number of a key whose receiver gets a read-only buffer
+cdef bytes READ_ONLY_MARK = f".{READ_ONLY}".encode()
 
 
 cdef extern from "base/hash.h" nogil:
@@ -87,7 +91,7 @@ cdef class Charged(Noted):
 
 @cython.no_gc_clear
 cdef class Snapshot(Charged):
-    """A private copy of a buffer. `store([data])` stores it when its first task is sent."""
+    """A private copy of a buffer. `store([data], size)` stores it when its first task is sent."""
 
     cdef readonly object data    # None once it is stored
     cdef readonly object store
@@ -372,3 +376,15 @@ def arrays_again(bytes described, list stored):
         start += shape.bytes + (64 - shape.bytes % 64) % 64
     rest = part_of(described, &at, head.rest_bytes)
     return found, rest[:head.rest_bytes]
+
+
+def load_array(bytes description, region):
+    """Return a task's only argument, or None if that array is in the temporary file."""
+    cdef Head head
+    cdef Py_ssize_t at = 0
+    memcpy(&head, part_of(description, &at, sizeof(Head)), sizeof(Head))
+    cdef bytes key = part_of(description, &at, head.key_bytes)[:head.key_bytes]
+    if b"@" in key:
+        return None
+    view = memoryview(region.view(key))
+    return arrays_again(description, [view if READ_ONLY_MARK in key else private(view)])[0][0][1]

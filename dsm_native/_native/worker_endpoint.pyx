@@ -20,8 +20,8 @@ from dsm_native._native.mailbox cimport (
     dsm_mailbox_end, dsm_mailbox_heard, dsm_mailbox_sender, dsm_mailbox_shm, dsm_mailbox_unwanted,
     dsm_record_shm, dsm_ring_consume, dsm_ring_head, dsm_ring_next, dsm_ring_publish, dsm_ring_tail,
     dsm_space_mailboxes, dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain,
-    listen, Mailbox, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET, RECORD_HELLO,
-    RECORD_RESULT, RECORD_SETTING, RECORD_TASK,
+    listen, Mailbox, PAYLOAD_ARRAY, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET,
+    RECORD_HELLO, RECORD_RESULT, RECORD_SETTING, RECORD_TASK,
 )
 
 import os
@@ -29,6 +29,7 @@ import pickle
 import time
 from collections import deque
 
+from dsm_native._native.payload import load_array
 from dsm_native.exceptions import CorruptError
 
 cdef object loads = pickle.loads
@@ -163,6 +164,13 @@ cdef class WorkerEndpoint(Mailbox):
         to.sender, to.session, to.record.slot, to.record.serial = origin
         cdef dsm_status status = self.publish(&to, kind, codec, payload)
         return None if status == DSM_TOO_MANY else status == DSM_OK
+
+    def answer_plain(self, origin, result):
+        """Send a result that needs no pickle. Return False, and send nothing, for any other."""
+        if not is_plain(self.handle, result):
+            return False
+        self.answer(origin, RECORD_RESULT, 0, result)
+        return True
 
     def answer(self, origin, uint8_t kind, uint8_t codec, payload):
         """Reply to the task with this origin, for `slow`. Return False if it is not wanted."""
@@ -363,7 +371,16 @@ cdef class WorkerEndpoint(Mailbox):
                 return 0
             self.served = message.sender
         function = self.functions.get(key)  # after an initializer, namespaces.py loads all pickles
-        if function is None or record.codec >= PAYLOAD_PICKLE + (0 if self.set_up else 1):
+        array = None
+        if record.codec == PAYLOAD_ARRAY and function is not None:
+            try:
+                array = load_array(value, self.slow.payloads.region)
+            except BaseException as error:
+                self.slow.fail(origin_of(message), error)
+                return 0
+        if array is not None:
+            value, array = array, None
+        elif function is None or record.codec >= PAYLOAD_PICKLE + (0 if self.set_up else 1):
             self.slow.run(origin_of(message), record.codec, key, value)
             return 0
         try:

@@ -38,6 +38,7 @@ from dsm_native._native.mailbox import (
 )
 from dsm_native._native.payload import (
     ARRAYS_HEAD_BYTES,
+    READ_ONLY,
     Arrays,
     arrays_again,
     arrays_among,
@@ -69,7 +70,6 @@ INLINE_BYTES = RECORD_BYTES_MAX - 2048  # a record's capacity, less the payload'
 _HEAD = struct.Struct("<HIQQ")
 _ALIGNMENT = 64
 SMALL_SHM_BYTES = 1 << 30  # task data leaves a quarter of a smaller /dev/shm to everything else
-READ_ONLY = "r."
 _READ_ONLY_MARK = f".{READ_ONLY}".encode()
 # Codecs whose payload refers to stored buffers by key.
 STORED = (SPLIT_PICKLE, SPLIT_CALL, ARRAY, CALL_ARRAYS)
@@ -242,8 +242,7 @@ class Payloads:
 
     def store(self, key: bytes, parts: list[Any]) -> bytes:
         """Store buffers under the key, or else in the temporary file. Return the key in use."""
-        size = sum(map(len, parts))
-        if self.spill is not None and self._is_shm_short(size):
+        if self._is_shm_small is not False and self.spill is not None and self._is_shm_short(parts):
             with contextlib.suppress(OSError):
                 return self._spill(self.spill, parts)
         try:
@@ -265,13 +264,11 @@ class Payloads:
     def _spill(self, file: SpillFile, parts: list[Any]) -> bytes:
         return f"{self._sender}@{file.write(parts):x}".encode()
 
-    def _is_shm_short(self, size: int) -> bool:
-        if self._is_shm_small is False:
-            return False
+    def _is_shm_short(self, parts: list[Any]) -> bool:
         space = os.statvfs(FOLDER)
         total, free = space.f_blocks * space.f_frsize, space.f_bavail * space.f_frsize
         self._is_shm_small = 0 < total <= SMALL_SHM_BYTES
-        return self._is_shm_small and free - size < total // 4
+        return self._is_shm_small and free - sum(map(len, parts)) < total // 4
 
     def new_key(self) -> bytes:
         """Return a key that is never reused."""
@@ -408,8 +405,10 @@ class Payloads:
         for key in keys:
             offset = spill_offset(key)
             if offset is None:
-                with contextlib.suppress(KeyNotFoundError):
+                try:  # noqa: SIM105 - suppress() would add a microsecond to each task
                     self.region.delete(key)
+                except KeyNotFoundError:
+                    pass
             elif self.spill is not None:
                 self.spill.free(offset)
 

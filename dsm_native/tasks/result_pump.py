@@ -45,8 +45,8 @@ class ResultPump:
 
     def wake_sleepers(self) -> None:
         """Wake the sleeping threads after a result was delivered."""
-        with contextlib.suppress(IndexError):
-            while self._sleepers:
+        while self._sleepers:
+            with contextlib.suppress(IndexError):  # another thread was faster
                 self._sleepers.popleft().release()
 
     def wait_until(

@@ -13,7 +13,6 @@ memory. Further buffers are stored at once, so that they can overflow into the t
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import functools
 import os
@@ -23,11 +22,18 @@ from typing import Any
 from dsm_native._base import cgroups
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import PICKLE, SPLIT_PICKLE
-from dsm_native._native.payload import Snapshot, StoredBuffer, Tally, address, checksum, living
+from dsm_native._native.payload import (
+    READ_ONLY,
+    Snapshot,
+    StoredBuffer,
+    Tally,
+    address,
+    checksum,
+    living,
+)
 from dsm_native.exceptions import DSMError
 from dsm_native.tasks import inheritance
 from dsm_native.tasks.payloads import (
-    READ_ONLY,
     STORED,
     Encoded,
     Payloads,
@@ -88,10 +94,14 @@ class TaskPayloads(Payloads):
 
     def store_buffers(self, parts: list[Any]) -> tuple[bytes, Any]:
         """Store the buffers that are not stored yet. The keys are empty if any is deferred."""
-        self.sent_bytes += sum(map(len, parts))
         defer = self.stored.bytes >= STORED_BYTES_MAX and self._may_defer()
+        if len(parts) == 1:  # the common case, with fewer calls
+            self.sent_bytes += len(parts[0])
+            entry = self._add_once(parts[0], defer)
+            return b"" if type(entry) is Snapshot else entry.key, [entry]
+        self.sent_bytes += sum(map(len, parts))
         if len(parts) > BUFFERS_MAX:
-            entries = [self._add(aligned(parts), defer)]
+            entries = [self._add(aligned(parts), sum(map(len, parts)), defer)]
         else:
             entries = [self._add_once(part, defer) for part in parts]
         if Snapshot in map(type, entries):
@@ -107,25 +117,29 @@ class TaskPayloads(Payloads):
         identity = (type(part), locator, len(part))
         entry = living(self._known, identity)
         if entry is None or not self._is_current(entry, part):
-            entry = self._add([part], defer, self._known, identity)
+            entry = self._add([part], len(part), defer, self._known, identity)
         return entry
 
-    def _add(self, parts: list[Any], defer: bool, *known_as: Any) -> Any:
-        size = sum(map(len, parts))
+    def _add(
+        self, parts: list[Any], size: int, defer: bool, known: Any = None, identity: Any = None
+    ) -> Any:
         self.new_bytes += size
         if not defer:
-            return self._store_new(parts, *known_as)
-        snapshot = Snapshot(_freeze(parts), self._store_new, *known_as)
+            return self._store_new(parts, size, known, identity)
+        snapshot = Snapshot(_freeze(parts), self._store_new, known, identity)
         snapshot.charge(self._copied, size)
         return snapshot
 
-    def _store_new(self, parts: list[Any], *known_as: Any) -> StoredBuffer:
-        entry = StoredBuffer(self.new_key(), self._unreferenced, *known_as)  # first, for Ctrl-C
+    def _store_new(
+        self, parts: list[Any], size: int, known: Any = None, identity: Any = None
+    ) -> StoredBuffer:
+        # The entry comes first, so that an interrupt leaves no object behind.
+        entry = StoredBuffer(self.new_key(), self._unreferenced, known, identity)
         key = self.store(entry.key, parts)
         if key != entry.key:
-            entry = StoredBuffer(key, self._unreferenced, *known_as)
+            entry = StoredBuffer(key, self._unreferenced, known, identity)
             entry.check = checksum(parts[0])
-        entry.charge(self.stored, sum(map(len, parts)))
+        entry.charge(self.stored, size)
         return entry
 
     def _is_current(self, entry: Any, part: Any) -> bool:
@@ -151,8 +165,10 @@ class TaskPayloads(Payloads):
         """Delete the buffers that are no longer referenced."""
         for key in self._unreferenced[:]:
             self.drop((key,))
-            with contextlib.suppress(ValueError):  # another thread was faster
+            try:  # noqa: SIM105 - suppress() would add a microsecond to each task
                 self._unreferenced.remove(key)  # last, in case of an interrupt
+            except ValueError:  # another thread was faster
+                pass
 
 
 def store_deferred(payload: bytes, codec: int, held: Any) -> bytes:
@@ -167,7 +183,7 @@ def store_deferred(payload: bytes, codec: int, held: Any) -> bytes:
         if type(entry) is Snapshot:
             data, store = entry.data, entry.store
             if store is not None:
-                entry.settle(store([data]))
+                entry.settle(store([data], len(data)))
             keys.append(entry.stored.key)
         else:
             keys.append(entry.key)
