@@ -81,11 +81,18 @@ def first_of(array: np.ndarray) -> float:
     return float(array[0])
 
 
-def read_only_array(rounds: int, _scale: float) -> Seconds:
-    """Run 100 tasks in a row, each with a 1 MiB array that it may not change."""
+def read_only_array(rounds: int, _scale: float, mapped: bool = False) -> Seconds:
+    """Run 100 tasks, each with a new 1 MiB array that it may not change.
+
+    Each task is awaited before the next is submitted, unless `mapped` passes all to one `map`.
+    """
     array = np.ones(1 << 17)
+    arrays = [array + number for number in range(100 * mapped)]
 
     def submit_all(executor) -> None:
+        if mapped:
+            list(executor.map(first_of, arrays))
+            return
         for number in range(100):
             array[0] = number  # so that each call has to send the array
             executor.submit(first_of, array).result()
@@ -127,6 +134,7 @@ WORKLOADS = {
     "task_grid_search": (grid_search, ("sklearn", "joblib")),
     "task_frame_groups": (frame_groups, ("pandas",)),
     "task_read_only_array": (read_only_array, ()),
+    "task_read_only_map": (partial(read_only_array, mapped=True), ()),
     "task_state_dict": (partial(state_dict, step=1 << 30), ("torch",)),
     "task_state_dict_read": (partial(state_dict, step=1024), ("torch",)),
 }

@@ -306,6 +306,12 @@ TARGETS = (
         1 / 60,
     ),
     Target(
+        "task_read_only_map",
+        "map over 100 read-only 1 MiB arrays: dsm_native / ProcessPoolExecutor",
+        None,
+        None,
+    ),
+    Target(
         "task_state_dict",
         "4 workers open a 400 MB state_dict: dsm_native / torch.load(mmap=True)",
         1.0,

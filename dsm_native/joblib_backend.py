@@ -265,6 +265,11 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._throttle = Throttle(submit, jobs)
         return jobs
 
+    def start_call(self) -> None:
+        """Start a `Parallel` call. As with loky, large arrays must not change during it."""
+        if isinstance(self._executor, ClusterExecutor):
+            self._executor._payloads = self._executor._payloads.trusting(DEFAULT_MEMMAPPING[0])
+
     def compute_batch_size(self) -> int:
         """Return joblib's batch size, reduced so that the dispatched batches fit the byte limit."""
         most = self._sizes.calls_within(AHEAD_BYTES // (2 * self._jobs))

@@ -48,7 +48,7 @@ from dsm_native.nodes import output, releases, script
 from dsm_native.nodes.lifetimes import RECOVER_FROM, note_command
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
 from dsm_native.regions.agreed import factory_finder
-from dsm_native.tasks import definitions
+from dsm_native.tasks import definitions, reuse
 from dsm_native.tasks.namespaces import Namespaces
 from dsm_native.tasks.nesting import Subtasks, end_at_once
 from dsm_native.tasks.outcomes import failure
@@ -68,6 +68,8 @@ Origin = tuple[int, int, int, int]  # identifies a task in the endpoint's answer
 
 class TaskRunner:
     """Handles what the compiled endpoint does not: functions, large values, errors, settings."""
+
+    map_argument = staticmethod(reuse.map_argument)
 
     def __init__(self, handle: Handle, node: int, release: releases.Release) -> None:
         self.payloads = Payloads(handle)

@@ -20,7 +20,6 @@ from dsm_native._native.waiting cimport TimedCall
 import sys
 from pickle import PickleBuffer
 
-from dsm_native._native.view import private
 from dsm_native.exceptions import CorruptError
 
 READ_ONLY = "r."  # precedes the number of a key whose receiver gets a read-only buffer
@@ -72,6 +71,7 @@ cdef class Charged(Noted):
     """A buffer that counts in a tally until it is freed."""
 
     cdef public object check  # the checksum of the contents, computed on demand
+    cdef public object source  # the original buffer, if its address must not be reused
     cdef Tally tally
     cdef Py_ssize_t size
 
@@ -378,7 +378,7 @@ def arrays_again(bytes described, list stored):
     return found, rest[:head.rest_bytes]
 
 
-def load_array(bytes description, region):
+def load_array(bytes description, region, make_private):
     """Return a task's only argument, or None if that array is in the temporary file."""
     cdef Head head
     cdef Py_ssize_t at = 0
@@ -387,4 +387,6 @@ def load_array(bytes description, region):
     if b"@" in key:
         return None
     view = memoryview(region.view(key))
-    return arrays_again(description, [view if READ_ONLY_MARK in key else private(view)])[0][0][1]
+    if READ_ONLY_MARK not in key:
+        view = make_private(key, view)
+    return arrays_again(description, [view])[0][0][1]

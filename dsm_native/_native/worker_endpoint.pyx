@@ -374,7 +374,7 @@ cdef class WorkerEndpoint(Mailbox):
         array = None
         if record.codec == PAYLOAD_ARRAY and function is not None:
             try:
-                array = load_array(value, self.slow.payloads.region)
+                array = load_array(value, self.slow.payloads.region, self.slow.map_argument)
             except BaseException as error:
                 self.slow.fail(origin_of(message), error)
                 return 0

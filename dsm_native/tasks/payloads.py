@@ -46,7 +46,6 @@ from dsm_native._native.payload import (
     store,
 )
 from dsm_native._native.region import RegionCore
-from dsm_native._native.view import private
 from dsm_native._native.worker_channel import Outcome, Task
 from dsm_native.exceptions import (
     CorruptError,
@@ -59,6 +58,7 @@ from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.sessions import handed
 from dsm_native.tasks.outcomes import failure_of
 from dsm_native.tasks.pickling import Extension, pickled
+from dsm_native.tasks.reuse import map_argument
 from dsm_native.tasks.spill import SpillFile, allocate, folder
 
 REGION = "\0payloads"  # user region names cannot start with a null character
@@ -170,6 +170,10 @@ def private_copy(view: memoryview) -> memoryview:
     copy = allocate(view.nbytes)
     copy[:] = view
     return copy
+
+
+def _copy_result(_key: bytes, view: memoryview) -> memoryview:
+    return private_copy(view)
 
 
 class Payloads:
@@ -320,7 +324,7 @@ class Payloads:
             try:
                 task.outcome = (
                     payload,
-                    [self._load(key, self.spill, private_copy) for key in keys],
+                    [self._load(key, self.spill, _copy_result) for key in keys],
                 )
             except Exception as error:
                 if type(task.outcome) is bytes:  # otherwise another thread was faster
@@ -347,12 +351,12 @@ class Payloads:
         return False, failure_of(*value)
 
     def _load(
-        self, key: bytes, file: SpillFile | None, own: Callable[[memoryview], memoryview]
+        self, key: bytes, file: SpillFile | None, own: Callable[[bytes, memoryview], memoryview]
     ) -> memoryview:
         offset = spill_offset(key)
         if offset is None:
             view = memoryview(self.region.view(key))
-            return view if _READ_ONLY_MARK in key else own(view)
+            return view if _READ_ONLY_MARK in key else own(key, view)
         if file is None:
             raise CorruptError(f"cannot read task data {key!r}: its sender has no temporary file")
         return file.read(offset).toreadonly() if _READ_ONLY_MARK in key else file.read(offset)
@@ -365,7 +369,7 @@ class Payloads:
             raise CorruptError(
                 f"cannot decode task data: unknown codec {codec}; submit the task again"
             )
-        stored = [self._load(key, self.spill, private) for key in self.keys_of(codec, payload)]
+        stored = [self._load(key, self.spill, map_argument) for key in self.keys_of(codec, payload)]
         return self._decode(codec, payload, stored)
 
     def _decode(self, codec: int, payload: bytes, stored: list[memoryview]) -> Any:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import math
 import os
 from collections.abc import Callable
 from typing import Any
@@ -54,6 +55,7 @@ class TaskPayloads(Payloads):
     """Encodes functions and arguments. Thread-safe. The scheduler calls `sweep`."""
 
     shares_tensors = True
+    _trusted_bytes = math.inf  # a larger buffer is assumed not to change
 
     def __init__(self, handle: Handle) -> None:
         super().__init__(handle, handle.participant)
@@ -69,6 +71,12 @@ class TaskPayloads(Payloads):
         """Return an encoder whose buffers the nodes use in place, without write access."""
         other = copy.copy(self)
         other._sender, other._known = self._sender + READ_ONLY, {}
+        return other
+
+    def trusting(self, size: int) -> TaskPayloads:
+        """Return an encoder that does not check whether buffers above `size` bytes have changed."""
+        other = copy.copy(self)
+        other._trusted_bytes, other._known = size, {}
         return other
 
     def close(self) -> None:
@@ -116,8 +124,10 @@ class TaskPayloads(Payloads):
         locator = checksum(part) if type(part) is bytes else address(part)
         identity = (type(part), locator, len(part))
         entry = living(self._known, identity)
-        if entry is None or not self._is_current(entry, part):
+        if entry is None or (entry.source is None and not self._is_current(entry, part)):
             entry = self._add([part], len(part), defer, self._known, identity)
+            if len(part) > self._trusted_bytes:
+                entry.source = part
         return entry
 
     def _add(

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import time
 from functools import partial
 
+import joblib
 import numpy as np
 import psutil
 import pytest
@@ -183,6 +185,50 @@ def test_joblib_limits_its_batches_by_bytes(shared):
         sizes.append(backend.compute_batch_size())
     backend.terminate()
     assert sizes == [1, 100, 3]  # an array that all batches share does not count
+
+
+def use_large(array, action):
+    """Return the sum that the task finds, and whether an earlier task still has this memory."""
+    kept = sys.__dict__.setdefault("kept_by_test", [])
+    found = int(array.sum()), any(np.shares_memory(array, one) for one in kept)
+    if action == "write":
+        array[-1] = 9
+    elif action == "keep":
+        kept.append(array[5:])
+    elif action == "release":
+        kept.clear()
+    return found
+
+
+def test_a_reused_mapping_shows_nothing_of_earlier_tasks(shared, tmp_path):
+    array, flag = np.ones(5 * MIB, "u1"), tmp_path / "go"
+    actions = ["read", "read", "read", "write", "read", "keep", "write", "release", "read"]
+    blocked = shared.submit(wait_for, flag, node=0)  # so that all tasks share one stored array
+    futures = [shared.submit(use_large, array, action, node=0) for action in actions]
+    flag.touch()
+    assert [future.result() for future in futures] == [(5 * MIB, False)] * len(actions)
+    blocked.result()
+
+    def count_mappings():
+        return shared.submit(eval, "len(__import__('dsm_native').tasks.reuse._mappings)", node=0)
+
+    eventually(lambda: not count_mappings().result(), "the node has released the mapping")
+
+
+def test_joblib_sees_changes_between_calls_and_new_arrays_at_old_addresses(shared):
+    array = np.zeros(2 * MIB, "u1")
+    with joblib.parallel_config("dsm_native", cluster=shared), joblib.Parallel() as parallel:
+        for number in (1, 2):
+            array[MIB] = number
+            assert parallel(joblib.delayed(np.sum)(array) for _ in range(4)) == [number] * 4
+        arrays = (np.full(2 * MIB, number, "u1") for number in range(20))
+        assert parallel(map(joblib.delayed(np.max), arrays)) == list(range(20))
+
+
+def test_threads_per_node_limits_polars():
+    polars = pytest.importorskip("polars")
+    with dsm.Cluster(nodes=1, stripes=64, threads_per_node=3) as cluster:
+        assert cluster.submit(polars.thread_pool_size).result() == 3
 
 
 def test_max_workers_limits_the_processes(shared, tmp_path):
