@@ -13,6 +13,7 @@ import threading
 from http.client import HTTPException
 from urllib.request import urlopen
 
+import psutil
 import pytest
 from processes import ROOT, environment, eventually, gone
 
@@ -42,6 +43,10 @@ async def asgi(scope, receive, send):
     if scope["type"] == "http":
         await send({{"type": "http.response.start", "status": 200, "headers": []}})
         await send({{"type": "http.response.body", "body": answer()}})
+"""
+GUNICORN_SETTINGS = """
+def post_worker_init(worker):
+    open(f"ready.{worker.pid}", "w").close()
 """
 GUNICORN = ["gunicorn", "-w", "3", "--log-level", "error", "app:wsgi", "-b"]
 SERVERS = {
@@ -91,14 +96,14 @@ class Load:
 def test_workers_killed_under_load_lose_no_hit(name, server, tmp_path):
     pytest.importorskip("gevent" if "gevent" in server else SERVERS[server][0])
     (tmp_path / "app.py").write_text(APP.format(name=name))
-    (tmp_path / "gunicorn.conf.py").write_text("graceful_timeout = 2")
+    (tmp_path / "gunicorn.conf.py").write_text(GUNICORN_SETTINGS)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     address = f"127.0.0.1:{port}"
     words = [word.format(address=address, port=port) for word in SERVERS[server]]
     command = [sys.executable, "-m", *words]
     with subprocess.Popen(command, env=environment(), cwd=tmp_path) as served:
-        load = Load(address)
+        load, killed = Load(address), []
         try:
             eventually(lambda: answers(address), "it answers", 60)
             with dsm.open(name) as cluster:
@@ -108,20 +113,35 @@ def test_workers_killed_under_load_lose_no_hit(name, server, tmp_path):
             for _ in range(3):
                 enough = load.answered + ANSWERS
                 eventually(lambda enough=enough: load.answered > enough, "it goes on", 60)
-                os.kill(load.pids[-1], signal.SIGKILL)
+                killed.append(next(pid for pid in load.pids[::-1] if pid not in killed))
+                os.kill(killed[-1], signal.SIGKILL)
             load.enough = load.answered + ANSWERS
             for thread in load.threads:
                 thread.join()
             with dsm.open(name) as cluster:
                 hits = cluster["hits"] - before
                 assert load.answered <= hits <= load.answered + load.failed
+            if server != "uvicorn":
+                await_workers(served, tmp_path, 3, killed)
         finally:
             load.enough = 0
             served.terminate()
         served.wait(60)
-    if "gevent" in server:  # of any program, those that have just begun miss the signal to end
-        dsm.open(name).close()
     gone(name)
+
+
+def await_workers(gunicorn, folder, count, killed=()):
+    """Wait until all workers have started.
+
+    A starting worker can miss the signal to stop. Gunicorn then kills it, and the cluster waits a
+    minute for the successors of killed processes.
+    """
+
+    def are_ready():
+        workers = {child.pid for child in psutil.Process(gunicorn.pid).children()} - set(killed)
+        return sum((folder / f"ready.{pid}").exists() for pid in workers) == count
+
+    eventually(are_ready, "all workers have started", 60)
 
 
 def answers(address: str) -> bool:
@@ -136,6 +156,7 @@ def test_the_application_and_the_command_of_the_documents(name, tmp_path):
     page = (ROOT / "docs" / "web-workers.md").read_text()
     application = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
     (tmp_path / "app.py").write_text(application.replace('"shop", linger=60', repr(name)))
+    (tmp_path / "gunicorn.conf.py").write_text(GUNICORN_SETTINGS)
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     command = [sys.executable, "-m", *re.search(r"\$ (gunicorn .*)", page)[1].split()]
@@ -144,6 +165,7 @@ def test_the_application_and_the_command_of_the_documents(name, tmp_path):
             eventually(lambda: answers(address), "it answers", 60)
             first, second = (urlopen(f"http://{address}/page").read() for _ in range(2))
             assert (first, second) == (b"visitor 1\n", b"visitor 2\n")
+            await_workers(served, tmp_path, int(command[command.index("--workers") + 1]))
         finally:
             served.terminate()
         served.wait(60)
