@@ -12,11 +12,13 @@ import random
 import signal
 import subprocess
 import sys
+import tempfile
 import time
+from pathlib import Path
 
 import pytest
 from campaigns import choose_seed, length
-from processes import environment, run, segments_of
+from processes import environment, eventually, run, segments_of
 
 import dsm_native as dsm
 from dsm_native import chaos
@@ -64,6 +66,21 @@ def test_every_promise_is_kept(kinds, copies):
     assert report.operations > 300, text
 
 
+@pytest.fixture
+def _own_journals(monkeypatch, tmp_path):
+    """Put the folders of runs where `journals` finds no other test's."""
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+
+def journals(pattern: str) -> list[Path]:
+    return list(Path(tempfile.gettempdir()).glob(f"dsm-chaos-*/{pattern}"))
+
+
+def await_fault() -> None:
+    """Keep the run going until a client has met the fault, however little time clients get."""
+    eventually(lambda: journals("faults-*"), "a client reports a fault", 60)
+
+
 def lose_a_write(victim: injuries.Victim) -> str:
     """Not a fault that the engine may suffer: somebody takes back what others have written."""
     region = victim.cluster.region(load.REGION)
@@ -75,14 +92,21 @@ def lose_a_write(victim: injuries.Victim) -> str:
 def steal(victim: injuries.Victim) -> str:
     """Money from nowhere."""
     victim.cluster.region(load.ACCOUNTS).add(3, 100)
+    await_fault()
     return "stole money"
 
 
 def answer_out_of_thin_air(victim: injuries.Victim) -> str:
     """A value in a weaker region that nobody has written."""
-    region = victim.cluster.region(levels.region_name(victim.draw.choice(levels.LEVELS)))
-    for ahead in range(2):
-        region.put(f"{int(time.monotonic() / levels.ROUND_S) + ahead} x", "thin air")
+    level = victim.draw.choice(levels.LEVELS)
+    region = victim.cluster.region(levels.region_name(level))
+
+    def is_read() -> bool:
+        for key in levels.KEYS:
+            region.put(f"{int(time.monotonic() / levels.ROUND_S)} {key}", "thin air")
+        return any(b"thin air" in path.read_bytes() for path in journals(f"{level}/*/*.jsonl"))
+
+    eventually(is_read, "a client reads the value", 60)
     return "made up an answer"
 
 
@@ -90,6 +114,7 @@ def answer_out_of_thin_air(victim: injuries.Victim) -> str:
     ("kind", "broken"),
     [("kill", lose_a_write), ("kill", steal), ("links", answer_out_of_thin_air)],
 )
+@pytest.mark.usefixtures("_own_journals")
 def test_a_broken_promise_is_noticed(monkeypatch, kind, broken):
     monkeypatch.setitem(injuries.INJURIES, kind, broken)
     monkeypatch.setattr(trial, "QUIET_S", 0.3)
@@ -98,13 +123,15 @@ def test_a_broken_promise_is_noticed(monkeypatch, kind, broken):
     assert any("VIOLATION" in line for line in report.lines())
 
 
+@pytest.mark.usefixtures("_own_journals")
 def test_a_client_that_fails_is_noticed(monkeypatch):
     def fail(victim: injuries.Victim) -> str:
         victim.cluster.region(load.ACCOUNTS).delete(5)
+        await_fault()
         return "closed an account"
 
     monkeypatch.setitem(injuries.INJURIES, "kill", fail)
-    report = chaos.run(chaos.Plan(kinds=("kill",), seconds=0.5, rounds=1, seed=SEED))
+    report = chaos.run(chaos.Plan(kinds=("kill",), seconds=60, rounds=1, seed=SEED))
     assert not report.good
 
 
@@ -126,6 +153,7 @@ def test_a_client_that_has_ended_by_itself_is_noticed_though_it_is_killed(cluste
     assert f"client {client.pid} ended: " in clients.end()
 
 
+@pytest.mark.usefixtures("_own_journals")
 def test_the_command_tells_by_its_exit_status(capsys, monkeypatch):
     arguments = ["chaos", "--kill", "--seconds", "1", "--seed", "7"]
     assert main(arguments) == 0

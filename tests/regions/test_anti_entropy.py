@@ -157,6 +157,7 @@ def test_a_long_partition_costs_only_the_difference(cluster, label, level):
     for turn in range(2 * LOG_SLOTS):
         near[turn % 100] = turn
     assert region.lag()[2].lost
+    eventually(lambda: not region.lag()[1].records, "either source has all writes")
     cluster.links.heal()
     eventually(lambda: not region.lag()[2].lost, "the nodes repair the replica")
     assert dict(far.items()) == dict(near.items())
@@ -186,11 +187,14 @@ def test_an_ordered_replica_never_shows_a_gap(cluster, label, level):
     region = cluster.region(label, consistency=level)
     near, far = region.at(0), region.at(2)
     cluster.faults.drop_updates(region, node=2, count=20)
-    for key in range(40):
+    # A repair also delivers updates that were not dropped, so the number of writes varies.
+    for key in range(1000):
         near[key] = key
         if key % 3 == 2:
             assert far.get(key, consistency="strong") == key
             assert far.get_many(range(key)) == list(range(key))
+            if key > 36 and totals(cluster, region)["updates_dropped"] >= 20:
+                break
     assert totals(cluster, region)["updates_dropped"] == 20
 
 

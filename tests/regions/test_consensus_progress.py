@@ -38,7 +38,11 @@ def importable_protocols(monkeypatch):
     monkeypatch.syspath_prepend(str(Path(__file__).parent))
 
 
-def count_objects(cluster):
+def count_objects(cluster, *regions):
+    """Count the objects of all nodes, once every replica of the regions has applied its log."""
+    for region in regions:
+        for node in region.members:
+            region.at(node).catch_up(PATIENCE_S)
     return sum(node.objects for node in cluster.nodes)
 
 
@@ -152,15 +156,15 @@ def test_large_state_spills_survives_a_kill_and_is_freed_by_readmit():
     with dsm.Cluster(nodes=3, stripes=16, segment_bytes=16 << 20, faults=True) as cluster:
         region = cluster.region("r", protocol=f"{Path(__file__).stem}:Hoarder").at(0)
         region.add("n", timeout=PATIENCE_S)
-        before = count_objects(cluster)
+        before = count_objects(cluster, region)
         for _ in range(10):
             region.add("n", timeout=PATIENCE_S)
-        assert count_objects(cluster) > before + 8
+        assert count_objects(cluster, region) > before + 8
         pid = cluster.faults.kill(0)
         eventually(lambda: cluster.nodes[0].pid not in (pid, None), "the node is replaced")
         eventually(lambda: not region.status().unresponsive, "its member has loaded its state")
         region.readmit(PATIENCE_S)
-        assert count_objects(cluster) <= before
+        assert count_objects(cluster, region) <= before
         assert region["n"] == 11
 
 
@@ -187,13 +191,13 @@ def test_decided_entries_and_old_epochs_take_no_memory():
         regions = [cluster.region(f"r{i}", protocol=name) for i, name in enumerate(PROTOCOLS)]
         for region in regions:
             region.put("key", 0, timeout=PATIENCE_S)
-        before = count_objects(cluster)
+        before = count_objects(cluster, *regions)
         for region in regions:
             for number in range(1500):
                 region.put("key", number, timeout=PATIENCE_S)
             region.readmit(PATIENCE_S)
             region.put("key", 0, timeout=PATIENCE_S)
-        assert count_objects(cluster) == before
+        assert count_objects(cluster, *regions) == before
 
 
 def test_two_phase_commit_replaces_a_corrupt_decision_record():
