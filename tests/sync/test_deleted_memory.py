@@ -6,6 +6,7 @@ import os
 import random
 
 import pytest
+from campaigns import choose_seed
 from children import Child, forever
 from processes import eventually, fresh_name, run
 
@@ -78,7 +79,7 @@ def test_a_deleted_queue_frees_its_blocks(small, acknowledge):
 
 
 def test_objects_of_changing_kinds_never_share_memory(small):
-    seed = random.randrange(1 << 32)
+    seed = choose_seed()
     print("seed", seed)
     chance, live = random.Random(seed), {}
     for number in range(2, 1500):
@@ -146,7 +147,7 @@ if os.fork() == 0:
 cluster.close()
 with dsm.attach(sys.argv[1]) as cluster:
     other = cluster.atomic("inherited", "int64", 1024)
-    print(other.index == array.index, flush=True)
+    print(other._index == array._index, flush=True)
     os.write(writer, b"x")
     os.wait()
     print(other.load(999))
