@@ -59,7 +59,7 @@ def main():
         os.kill(pid, signal.SIGKILL)
     owner.join()
     dsm.clean()
-    print(f"verified: {dsm.verify(path).sound}")
+    print(f"verified: {dsm.verify(path).ok}")
     with dsm.restore(path, nodes=3) as cluster:
         bank = cluster.region("bank")
         print(
