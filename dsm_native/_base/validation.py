@@ -158,7 +158,7 @@ def check_name(cluster: Any) -> str:
     if not isinstance(name, str) or not stale_segments.NAME.fullmatch(name):
         shown = redact(name) if isinstance(name, str) and "@" in name else name
         raise UsageError(
-            f"a cluster's name has 1 to 63 letters, digits, '_', '-' or '.' and begins with a "
+            f"a cluster's name must have 1 to 63 letters, digits, '_', '-' or '.' and start with a "
             f"letter or digit, not {shown!r}"
         )
     return name

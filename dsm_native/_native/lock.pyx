@@ -115,7 +115,7 @@ cdef class LockCore(SyncCore):
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if dsm_sync_lock_release(&call, &self.sync, thread_self()) != DSM_OK:
-            raise self.not_mine("release it")
+            raise self.not_mine("release the lock")
         return 0
 
     def release(self):
