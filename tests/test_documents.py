@@ -9,6 +9,7 @@ from __future__ import annotations
 import builtins
 import code
 import contextlib
+import multiprocessing.pool
 import re
 import shlex
 import subprocess
@@ -140,9 +141,8 @@ def test_names_that_the_documents_use_exist():
                 fields = getattr(found, "__dataclass_fields__", ())
                 assert name in fields or hasattr(found, name), f"{page}: {owner}.{name}"
         for name in re.findall(r"\b[A-Z]\w+Error\b", spans):
-            assert any(hasattr(place, name) for place in (dsm, builtins, testing)), (
-                f"{page}: {name}"
-            )
+            places = (dsm, builtins, testing, multiprocessing.pool)
+            assert any(hasattr(place, name) for place in places), f"{page}: {name}"
 
 
 def test_every_command_and_option_is_documented():
