@@ -4,6 +4,7 @@
 # the GIL. A waiter then sleeps without it, in slices of at most 50 ms. After each slice it checks
 # for signals, the timeout, a stopped cluster and dead holders. dsm_native.sync.locks adds `with`,
 # `await` and pickling.
+cimport cython
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_RETRY,
@@ -149,6 +150,7 @@ def _reopen_inherited(Handle handle):
 on_fork(_reopen_inherited, lambda handle: close_dropped(handle))
 
 
+@cython.no_gc_clear  # `__dealloc__` needs the handle
 cdef class SyncCore:
     """A named object of a cluster's control segment, as seen by one process."""
 
@@ -184,11 +186,14 @@ cdef class SyncCore:
             close_dropped(handle)
         return 0
 
-    def __del__(self):
+    def __dealloc__(self):
+        # Not `__del__`, because other finalizers of a reference cycle may still use the object.
         cdef Handle handle = self.handle
         if handle is None:  # it was not opened
             return
         open_objects.pop(id(self), None)
+        if handle.named is None:  # the handle is being collected too, and then closes all records
+            return
         left = handle.named.get(self.sync.index, 0) - 1
         if left < 0:  # a forked child could not reopen it
             return
