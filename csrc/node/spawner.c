@@ -94,6 +94,13 @@ static bool joined(const dsm_space *space, uint32_t node, const successor *next)
          dsm_load_acquire_u32(&slot->kind) == DSM_PARTICIPANT_NODE;
 }
 
+/* Whether the process served and then exited to be replaced, which can be soon after its start. */
+static bool asked_for_restart(const dsm_space *space, uint32_t node, const successor *next) {
+  const dsm_participant_shm *slot = dsm_space_participant(space, 1 + node);
+  return dsm_load_acquire_u32(&slot->killed_why) == DSM_FINDING_RESTART &&
+         dsm_load_relaxed_u32(&slot->pid) == next->process.pid;
+}
+
 /* Reaps a started process that has exited, and kills one that does not join in time. */
 static void tend(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns) {
   int32_t status;
@@ -106,6 +113,7 @@ static void tend(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns
   if (now_ns - next->started_ns > STARTED_NS && joined(call->space, node, next)) next->tries = 0;
   if (!dsm_os_process_reap(&next->process, &status)) return;
   if (status != DSM_STATUS_UNKNOWN) dsm_report_exit(call, node, next->process.pid, status);
+  if (asked_for_restart(call->space, node, next)) next->tries = 0;
   next->process.pid = 0;
   uint32_t failed_starts = next->tries < PROMPT_TRIES ? 0 : next->tries - PROMPT_TRIES;
   if (failed_starts > BACK_OFF_DOUBLINGS) failed_starts = BACK_OFF_DOUBLINGS;
