@@ -38,6 +38,16 @@ void dsm__cluster_free(dsm_cluster *cluster) {
   free(cluster);
 }
 
+/* Removes a handover file that no successor has read (dsm_native/nodes/releases.py). If the file is
+ * that of a later cluster of this name, its node writes it again. */
+static void unlink_handover(const dsm_space *space, uint32_t node) {
+  static const char suffix[] = "-next";
+  char name[DSM_SEGMENT_NAME_BYTES + sizeof suffix];
+  dsm_space_segment_name(name, space, (int)node);
+  memcpy(name + strlen(name), suffix, sizeof suffix);
+  dsm_os_segment_unlink(name);
+}
+
 void dsm_cluster_unlink_own(dsm_cluster *cluster) {
   char segment[DSM_SEGMENT_NAME_BYTES];
   dsm_space *space = &cluster->space;
@@ -52,6 +62,7 @@ void dsm_cluster_unlink_own(dsm_cluster *cluster) {
   /* Include nodes that joined after the last update of the mappings. */
   dsm_nodes_catch_up(&call);
   for (uint32_t node = 0; node < space->node_count; node++) {
+    unlink_handover(space, node);
     if (!space->nodes[node].base) continue;
     dsm_space_segment_name(segment, space, (int)node);
     dsm_os_segment_unlink_own(segment, &space->nodes[node]);

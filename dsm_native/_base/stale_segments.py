@@ -33,7 +33,7 @@ IDENTITY_OFFSET = 16  # of cluster_id in the control segment, docs/segment-forma
 DETACHED_OFFSET, DETACHED = 188, 0x58E1934D
 CONTROL_MAGIC = int.from_bytes(b"\0DSMCTRL", "little")
 LAYOUT_OFFSET = 8
-NODE = re.compile(r"(?P<control>dsm-\d+-.+)-n\d+")
+NODE = re.compile(r"(?P<control>dsm-\d+-.+)-n\d+(-next)?")  # or its handover file, see releases.py
 ARRAY = re.compile(r"(?P<control>dsm-\d+-[^-]+)-a(?P<identity>[0-9a-f]{16})[0-9a-f]+-[0-9]+")
 
 

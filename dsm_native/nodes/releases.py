@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
-from dsm_native._base.stale_segments import FOLDER, segment_of
+from dsm_native._base.stale_segments import FOLDER, control_of, segment_of
 from dsm_native.nodes import import_guard
 from dsm_native.nodes.lifetimes import RECOVER_FROM
 from dsm_native.nodes.preparation import (
@@ -189,7 +189,7 @@ def _is_alive(pid: int) -> bool:
 
 
 def _handover_file(cluster: str, node: int) -> str:
-    """The name is that of a segment, so a file that is left over is swept like one."""
+    """Return the file's path. A leftover file is removed with the cluster, or swept later."""
     return f"{FOLDER}/{segment_of(cluster, node)}-next"
 
 
@@ -205,12 +205,27 @@ def hand_over(cluster: str, node: int, environment: NodeEnvironment) -> None:
         pickle.dump((command, directory, variables), file, 5)
 
 
+def _become_writer(cluster: str, file: os.stat_result) -> bool:
+    """Return whether this process now has the user that wrote a handover file.
+
+    Any user can write to /dev/shm. An owner that is still root starts successors as root, although
+    the cluster may have passed to another user. They switch before they read that user's file.
+    """
+    cluster_user = os.stat(f"{FOLDER}/{control_of(cluster)}").st_uid
+    if os.geteuid() == 0 and cluster_user != 0 and file.st_uid == cluster_user:
+        with contextlib.suppress(PermissionError):  # a user namespace may forbid it
+            os.setgroups([])
+        os.setgid(file.st_gid)
+        os.setuid(file.st_uid)
+    return file.st_uid == os.geteuid()
+
+
 def follow_handover(cluster: str, node: int) -> None:
     """Execute the interpreter that the node's previous process has recorded, if there is one."""
     path = _handover_file(cluster, node)
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
-            if os.fstat(file.fileno()).st_uid != os.geteuid():  # any user can write to /dev/shm
+            if not _become_writer(cluster, os.fstat(file.fileno())):
                 return
             os.unlink(path)
             command, directory, variables = pickle.load(file)

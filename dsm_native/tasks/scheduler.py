@@ -63,6 +63,7 @@ IDLE_SLICES = 20
 DELIVERY_ATTEMPTS = 20  # attempts to complete a future that another thread has locked
 RETRY_INTERVAL_S = 0.0005  # between those attempts
 JOIN_TIMEOUT_S = 5.0
+SETTINGS_RETAINED = 256
 
 _schedulers: weakref.WeakSet[Scheduler] = weakref.WeakSet()
 
@@ -127,7 +128,8 @@ class Scheduler:
         self._arrived: deque[Any] = deque()
         self._result_pump = ResultPump(self._wakeup, handle)
         self._watch = Watch()
-        self._settings_buffers: Any = None  # keeps the buffers of the last sent settings alive
+        # Settings that exceed a record are stored, and queued tasks may need superseded ones.
+        self._settings_buffers: deque[Any] = deque(maxlen=SETTINGS_RETAINED)
         self._open_pending = False  # a node cannot accept this process's channel yet
         self._closed = ""  # the reason that no more tasks are accepted
         name = f"dsm collector of {handle.name}"
@@ -268,7 +270,9 @@ class Scheduler:
     def _encode_settings(self, environment: NodeEnvironment) -> tuple[bytes, int]:
         spill = self.payloads.spill
         environment = environment._replace(spill=None if spill is None else spill.address)
-        payload, codec, self._settings_buffers = self.payloads.encode_now(environment)
+        payload, codec, held = self.payloads.encode_now(environment)
+        if held:
+            self._settings_buffers.append(held)
         return payload, codec
 
     def _send_settings(self, channel: WorkerChannel, environment: NodeEnvironment) -> bool:

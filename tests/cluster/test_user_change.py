@@ -146,3 +146,30 @@ with dsm.Cluster(2, name="shop", stripes=16, faults=True) as cluster:
     assert files() == {(USER, 0o600)}
 assert not files()
 """)
+
+
+def test_a_root_owner_restarts_nodes_for_the_releases_of_its_workers():
+    run_as_root("""
+def deploy(cluster, release):
+    drop()
+    os.environ["RELEASE"] = release
+    sys.path.insert(0, f"/dev/shm/{release}")
+    import shop
+    assert cluster.submit(shop.report).result() == (release, USER)
+    return cluster.submit(os.getenv, "RELEASE").result()
+
+def expect(found, wanted):
+    assert found == wanted, found
+
+for release in "123":
+    os.mkdir(f"/dev/shm/{release}")
+    with open(f"/dev/shm/{release}/shop.py", "w") as file:
+        file.write(f"import os\\ndef report(): return {release!r}, os.getuid()")
+with dsm.Cluster(1, name="shop", stripes=16) as cluster:
+    in_child(lambda: (drop(), cluster.array("first", (4,), "int64")))
+    while os.stat(f"/proc/{cluster.nodes[0].pid}").st_uid != USER:
+        time.sleep(0.01)
+    for release, variable in ("1", None), ("2", "2"), ("3", "3"):
+        in_child(lambda: expect(deploy(cluster, release), variable))
+    assert not [file for file in os.listdir("/dev/shm") if file.endswith("-next")]
+""")

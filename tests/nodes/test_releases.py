@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import site
 import subprocess
 import sys
@@ -11,6 +12,8 @@ from contextlib import ExitStack, contextmanager
 from processes import environment, eventually
 
 import dsm_native as dsm
+from dsm_native._base.stale_segments import clean_expired
+from dsm_native.nodes import preparation, releases
 
 SHOP = """
 import os, sys, threading, time, dsm_native as dsm
@@ -117,3 +120,32 @@ def test_a_node_stops_saving_for_a_program_that_has_exited(name, tmp_path):
         cache["next"] = 2
         eventually(lambda: saved == {"next": 2}, "the new backing store gets the value")
         assert "next" not in cluster
+
+
+def test_an_unread_handover_lasts_as_long_as_the_cluster(name):
+    with dsm.Cluster(nodes=1, name=name, stripes=16):
+        releases.hand_over(name, 0, preparation.surroundings())
+        file = releases._handover_file(name, 0)
+        clean_expired()  # as the creation of any other cluster does
+        assert os.stat(file).st_mode & 0o777 == 0o600
+    assert not os.path.exists(file)
+
+
+def test_an_environment_larger_than_a_record(name, tmp_path, monkeypatch):
+    """Queued tasks keep the settings that they were sent with, and no checkpoint has those."""
+    secret = os.urandom(20_000).hex()
+    monkeypatch.setenv("SECRET", secret)
+    monkeypatch.setattr(preparation, "_submitter", None)
+    with dsm.Cluster(nodes=1, name=name, stripes=16, faults=True) as cluster:
+        assert cluster.submit(abs, 0).result() == 0
+        cluster.faults.pause(0)
+        futures = []
+        for number in range(3):
+            monkeypatch.syspath_prepend(tmp_path / str(number))
+            futures.append(cluster.submit(abs, -number))
+        cluster.faults.resume(0)
+        assert [future.result() for future in futures] == [0, 1, 2]
+        cluster.checkpoint(tmp_path / "saved")
+    files = [file for file in tmp_path.rglob("*") if file.is_file()]
+    assert files
+    assert not any(secret[:64].encode() in file.read_bytes() for file in files)
