@@ -92,10 +92,10 @@ class TaskRunner:
             known = self._environments[sender] = settings, self.payloads.decode(*settings)
         return known[1]
 
-    def _find_mismatch(self, environment: NodeEnvironment) -> str:
+    def _find_mismatch(self, environment: NodeEnvironment, any_installation: bool = False) -> str:
         """A pool's workers serve one program, and keep their state for as long as it runs."""
         private = self.endpoint.handle.name.endswith(PRIVATE)
-        return "" if private else self._release.admit(environment)
+        return "" if private else self._release.admit(environment, any_installation)
 
     def admit(self, sender: int) -> bool:
         """Return whether to claim a task of another sender. `serve` then reports any error."""
@@ -120,7 +120,7 @@ class TaskRunner:
         """Adopt the settings of the sender whose tasks run next."""
         settings = self.endpoint.settings[sender]
         environment = self._environment_of(sender)
-        if mismatch := self._find_mismatch(environment):
+        if mismatch := self._find_mismatch(environment, any_installation=True):
             raise CodeMismatchError(
                 f"cannot run the task on node {self.endpoint.node} of cluster "
                 f"{self.endpoint.handle.name!r}: {mismatch}. The node cannot restart while it runs "

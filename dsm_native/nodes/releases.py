@@ -145,16 +145,23 @@ class Release:
             != (self._installation, self._reserved_path)
         )
 
-    def admit(self, environment: NodeEnvironment) -> str:
-        """Record that this submitter's tasks run next and return "", or return the mismatch."""
-        token, count = environment.submitter.token, len(self._recorder.imports)
+    def admit(self, environment: NodeEnvironment, any_installation: bool) -> str:
+        """Record that this submitter's tasks run next and return "", or return the mismatch.
+
+        With `any_installation`, only the imported modules must match, and not the interpreter.
+        """
+        submitter = environment.submitter
+        token, count = submitter.token, len(self._recorder.imports)
         if token == self._current:
             return ""
         if self._current:
             self._checked[self._current] = count  # its own tasks have imported the rest
         started_for_it = token == self._reserved_for and not self._checked
-        if not started_for_it and (difference := self._find_difference(environment)):
-            return difference
+        if not started_for_it:
+            if not any_installation and submitter.installation != self._installation:
+                return f"the node runs {self._installation}, not {submitter.installation}"
+            if difference := self._find_difference(environment):
+                return difference
         if len(self._checked) >= SUBMITTERS_MAX:
             del self._checked[next(iter(self._checked))]
         self._checked[token], self._current = count, token
@@ -164,8 +171,6 @@ class Release:
 
     def _find_difference(self, environment: NodeEnvironment) -> str:
         submitter, recorder = environment.submitter, self._recorder
-        if submitter.installation != self._installation:
-            return f"the node runs {self._installation}, not {submitter.installation}"
         unchecked = recorder.imports[self._checked.get(submitter.token, 0) :]
         if len(unchecked) > 1 and submitter.token not in self._checked:
             sys.path_importer_cache.clear()  # a finder may have listed an earlier directory
@@ -197,6 +202,8 @@ def hand_over(cluster: str, node: int, environment: NodeEnvironment) -> None:
     """Record how the node's next process must start. Raises OSError."""
     submitter = environment.submitter
     command, directory, variables = pickle.loads(submitter.launch)
+    if "python" not in os.path.basename(command[0]).lower():  # a frozen application
+        raise OSError(f"cannot start a node with {command[0]}: it is not a Python interpreter")
     variables |= {"PYTHONPATH": python_path(environment.path)}
     reservation = submitter.token, submitter.installation, environment.path
     variables[_HANDOVER] = pickle.dumps(reservation, 5).hex()

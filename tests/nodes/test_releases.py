@@ -53,6 +53,13 @@ def install(folder, price):
     return folder
 
 
+def create_venv(folder):
+    venv.create(folder, symlinks=True)
+    packages = next(folder.glob("lib/*/site-packages"))
+    (packages / "ours.pth").write_text("\n".join(site.getsitepackages()))
+    return folder / "bin/python"
+
+
 @contextmanager
 def worker(name, folder, python=sys.executable):
     """Start a process of the application, and yield a function that runs a task from it."""
@@ -90,10 +97,7 @@ def test_each_release_runs_its_own_code(name, tmp_path):
         with worker(name, first) as edited:
             assert edited("shop.report") == "333"
 
-        venv.create(tmp_path / "venv", symlinks=True)
-        packages = next(tmp_path.glob("venv/lib/*/site-packages"))
-        (packages / "ours.pth").write_text("\n".join(site.getsitepackages()))
-        with worker(name, first, tmp_path / "venv/bin/python") as moved:
+        with worker(name, first, create_venv(tmp_path / "venv")) as moved:
             assert moved("shop.describe") == repr(("1", str(first), str(tmp_path / "venv")))
         assert not [event for event in cluster.failures() if event.node is not None]
 
@@ -102,6 +106,8 @@ def test_a_node_that_cannot_restart_refuses_the_task(name, tmp_path):
     with dsm.Cluster(nodes=1, name=name, stripes=16, recovery="none"):
         with worker(name, install(tmp_path / "1", 1)) as old:
             assert old("shop.report") == "1"
+        with worker(name, tmp_path / "1", create_venv(tmp_path / "venv")) as same_modules:
+            assert same_modules("shop.report") == "1"
         with worker(name, install(tmp_path / "2", 2)) as new:
             answer = new("shop.report")
     assert answer.startswith("CodeMismatchError")
