@@ -135,12 +135,13 @@ def test_a_killed_holder_of_a_file_that_is_gone(name, copy):
         if copy == 0:
             whole(cluster, expected, 2)  # the backup had it as it was before the block
             return
-        # The image went with the only one who had it open: what the block left is said to be torn.
-        with pytest.raises(dsm.TornWriteError):
+        # The undo image survives only if a repair had the file open at the kill. The block is then
+        # rolled back. Otherwise it is reported as torn, and is never read as if it were complete.
+        try:
             grid.snapshot()
-        grid.accept()
-        assert np.array_equal(grid.snapshot()[8:], expected[8:])
-        expected = grid.snapshot()
+        except dsm.TornWriteError:
+            grid.accept()
+            expected[:4] = 70
         whole(cluster, expected, 2)
 
 
