@@ -33,7 +33,7 @@ def is_at_rest(region):
 
 
 def is_refused(says, call, *arguments):
-    with contextlib.suppress(dsm.LockTimeoutError):  # a node stood still with the seat in hand
+    with contextlib.suppress(dsm.LockTimeoutError):  # a stalled node holds the replica
         with pytest.raises(dsm.UnreachableError, match=says):
             call(*arguments, timeout=0.1)
         return True
@@ -50,7 +50,7 @@ def test_many_that_have_failed_overwrite_nothing_later(cluster, count):
     eventually(lambda: is_at_rest(region), "no node has any of its locks")
     cluster.links.partition([0], [1, 2])
     alone = region.at(0)
-    eventually(lambda: is_refused("Some may", alone.put_many, then_a_bad_one(count)), "many")
+    eventually(lambda: is_refused("Some items may", alone.put_many, then_a_bad_one(count)), "many")
     eventually(lambda: is_refused("Nothing was changed", alone.put, "x", "alone"), "one")
     region.at(1)["x"] = "after"
     cluster.links.heal()

@@ -177,7 +177,7 @@ def test_a_class_of_another_programs_script_is_named_with_the_way_out(region):
     assert run(script, region._handle.name, region.name).returncode == 0
     with pytest.raises(AttributeError) as caught:
         region["order"]
-    assert "put the class into a module" in caught.value.__notes__[0]
+    assert "move the class to a module" in caught.value.__notes__[0]
 
 
 KEYS = [
