@@ -150,7 +150,7 @@ def test_tasks_see_the_script_as_it_is_now(tmp_path, name):
         how="-c",
         status=1,
     )
-    assert "put the class into a module" in other
+    assert "move the class to a module" in other
     subprocess.run(
         [sys.executable, "-m", "dsm_native", "stop", name], env=environment(), check=True
     )
