@@ -34,7 +34,7 @@ region = dsm.attach(sys.argv[1]).region("feed")
 number = region._handle.region_numbers()["feed"]
 print("ready", flush=True)
 while True:
-    region._join(number, 0)
+    region._join_group(number, 0)
 """
 
 
@@ -45,7 +45,7 @@ def test_opening_a_replicated_region_waits_for_the_registry_as_long_as_it_says(c
 
     def join():
         began.append(time.monotonic())
-        region._join(number, 0)
+        region._join_group(number, 0)
 
     with started(JOINER, cluster.name) as holder:
         said(holder, "ready")
