@@ -40,19 +40,25 @@ class Cancellation:
         """End the tasks of all abandoned futures and maps. Runs on the collector thread."""
         while self._abandoned:
             receivers = {self._abandoned.popleft() for _ in range(len(self._abandoned))}
-            for task in self._tasks_of(receivers):
-                receiver, function = task.receiver, task.function
-                if receiver is None or function is None:
-                    continue  # answered or withdrawn since it was listed
-                error = interrupted(task.index, function)
-                if self._channels[task.channel].withdraw(task):
-                    self._complete(receiver, task, error)
-                elif self._channels[task.channel].disown(task, GRACE_S):
-                    with contextlib.suppress(NodeLostError):
-                        signal_node(self._handle, task.channel, "interrupt")
-                elif not task.kind:  # it shares its process with another task, so it continues
-                    task.receiver = None
-                    self._complete(receiver, task, error)
+            handled: set[Task] = set()
+            while tasks := [task for task in self._tasks_of(receivers) if task not in handled]:
+                handled.update(tasks)
+                for task in tasks:
+                    self._end(task)
+
+    def _end(self, task: Task) -> None:
+        receiver, function = task.receiver, task.function
+        if receiver is None or function is None:
+            return  # answered or withdrawn since it was listed
+        error = interrupted(task.index, function)
+        if self._channels[task.channel].withdraw(task):
+            self._complete(receiver, task, error)
+        elif self._channels[task.channel].disown(task, GRACE_S):
+            with contextlib.suppress(NodeLostError):
+                signal_node(self._handle, task.channel, "interrupt")
+        elif not task.kind:  # it shares its process with another task, so it continues
+            task.receiver = None
+            self._complete(receiver, task, error)
 
     def cancel(self, map_results: MapResults, error: BaseException) -> None:
         """Cancel the unstarted tasks of a map that may still be read. Running tasks continue."""
@@ -65,7 +71,9 @@ class Cancellation:
             time.sleep(RETRY_INTERVAL_S)
 
     def _tasks_of(self, receivers: set[Any]) -> list[Task]:
+        # Other threads send and requeue tasks meanwhile. The queues are read before and after the
+        # channels, so that a task is listed whichever way it moves.
+        queued = self._backlog.queued()
         in_flight = [task for channel in self._channels for task in channel.under_way()]
-        return [
-            task for task in [*self._backlog.queued(), *in_flight] if task.receiver in receivers
-        ]
+        tasks = dict.fromkeys([*queued, *self._backlog.queued(), *in_flight])
+        return [task for task in tasks if task.receiver in receivers]

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import itertools
 import os
 import sys
 import time
+from unittest import mock
 
 import pytest
 from processes import eventually, run
 
 import dsm_native as dsm
+from dsm_native.tasks.cancellation import Cancellation
 
 LONG_S = 60
 QUICK_S = 20  # a kill and a new process, on a busy machine
@@ -165,6 +168,20 @@ def test_a_task_that_does_not_listen_ends_with_its_process_and_costs_others_no_t
         others = [pool.submit(os.getpid) for _ in range(3)]  # queued behind it
         results.close()
         assert before not in {future.result(QUICK_S) for future in others}
+
+
+@pytest.mark.parametrize("direction", ["sent", "requeued"])
+@pytest.mark.parametrize("moment", [1, 2, 3])
+def test_a_task_that_moves_while_tasks_are_listed_is_found(direction, moment):
+    task, reads = mock.Mock(receiver="future"), itertools.count(1)
+
+    def read(is_channel):
+        has_moved = next(reads) > moment
+        return [task] if is_channel == (has_moved == (direction == "sent")) else []
+
+    channel = mock.Mock(under_way=lambda: read(True))
+    cancellation = Cancellation(None, [channel], mock.Mock(queued=lambda: read(False)))
+    assert cancellation._tasks_of({"future"}) == [task]
 
 
 def test_a_time_out_of_a_wait_leaves_the_task_running(shared):
