@@ -91,6 +91,10 @@ class TaskFuture(futures.Future[Result]):
             self.set_running_or_notify_cancel()
         return cancelled
 
+    def done(self) -> bool:
+        """Return whether the task has finished or was cancelled."""
+        return self._state not in ("PENDING", "RUNNING")  # set after the outcome, so no lock
+
     def running(self) -> bool:
         """Return whether a node has started the task and not finished it."""
         task = self._task
