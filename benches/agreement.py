@@ -70,7 +70,7 @@ def sync_object(addresses: list[str], place: int, count: int, answer) -> None:
 
 
 def pysyncobj_per_second(count: int) -> float:
-    """Changes that are under way together, as its documentation advises."""
+    """Submit changes asynchronously, as PySyncObj's documentation advises."""
     context = multiprocessing.get_context("spawn")
     answer = context.Queue()
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
@@ -109,7 +109,7 @@ def etcd() -> Iterator[int]:
 
 
 def etcd_per_second(count: int) -> float:
-    """As many puts under way as there are connections, and some more behind each."""
+    """Time pipelined puts, with several outstanding on each connection."""
     body = json.dumps({"key": "a2V5", "value": "dmFsdWU="}).encode()
     head = "POST /v3/kv/put HTTP/1.1\r\nHost: etcd\r\nContent-Type: application/json\r\n"
     request = f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
@@ -158,7 +158,7 @@ def leaders_killed(cluster: dsm.Cluster, region: dsm.ConsensusRegion, count: int
 
 
 def leader_cut_off(cluster: dsm.Cluster, region: dsm.ConsensusRegion) -> float:
-    """Election time-outs until another leads."""
+    """Return the number of election timeouts until another member leads."""
     leader = stable_leader(region)
     started = time.perf_counter()
     cluster.links.partition([leader], {*region.members} - {leader})
@@ -171,7 +171,7 @@ def leader_cut_off(cluster: dsm.Cluster, region: dsm.ConsensusRegion) -> float:
 
 
 def idle_share(seconds: float, **settings: str) -> float:
-    """Percent of a processor that five regions take while nobody uses them, in all nodes."""
+    """Return the CPU use of five idle regions, summed over all nodes, in percent of one CPU."""
     with dsm.Cluster(nodes=3) as cluster:
         processes = [psutil.Process(node.pid) for node in cluster.nodes]
 

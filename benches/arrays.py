@@ -94,12 +94,12 @@ def heat_task(task: tuple) -> None:
 
 @functools.cache
 def private_grids(rows: int, columns: int) -> tuple[np.ndarray, np.ndarray]:
-    """Memory of this process alone, made at its first use."""
+    """Return a private array, which is created at its first use."""
     return np.ones((rows, columns)), np.ones((rows, columns))
 
 
 def private_heat(task: tuple) -> float:
-    """The same work on memory of one's own; seconds."""
+    """Run the heat equation on private memory and return the seconds."""
     rows, columns, steps = task
     old, new = private_grids(rows, columns)
     started = time.perf_counter()
@@ -197,7 +197,7 @@ class KMeans:
 
 
 def scaling_of(work: Heat | KMeans, rounds: int, name: str) -> Findings:
-    """What two workers gain over one, against what two processes that share nothing gain."""
+    """Compare the speedup of two workers with that of two independent processes."""
     contenders = {
         "shared 1": lambda: work.shared(1),
         "shared 2": lambda: work.shared(2),
@@ -222,7 +222,7 @@ def joblib_task(old: np.ndarray, new: np.ndarray, first: int, last: int) -> None
 
 @contextlib.contextmanager
 def joblib_heat(work: Heat):
-    """The same steps by joblib's workers on memory-mapped files in /dev/shm."""
+    """Run the heat equation with joblib on memory-mapped files in /dev/shm."""
     from joblib import Parallel, delayed
 
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder, Parallel(n_jobs=2) as parallel:
@@ -243,7 +243,7 @@ def joblib_heat(work: Heat):
 
 
 def ray_task(own: np.ndarray, edge: np.ndarray, upper: bool) -> np.ndarray:
-    """A half of the grid with the edge row of the other; objects of Ray are made anew each time."""
+    """Step one half of the grid, given the other's edge row. Ray's objects are immutable."""
     halo = np.vstack([own, edge] if upper else [edge, own])
     out = own.copy()
     diffuse(halo, out[1:] if upper else out[:-1])
@@ -252,7 +252,7 @@ def ray_task(own: np.ndarray, edge: np.ndarray, upper: bool) -> np.ndarray:
 
 @contextlib.contextmanager
 def ray_heat(work: Heat):
-    """The same steps by Ray's workers on halves in its object store."""
+    """Run the heat equation with Ray, on two halves in its object store."""
     import ray
 
     ray.init(num_cpus=2, include_dashboard=False, logging_level="error", log_to_driver=False)

@@ -76,7 +76,7 @@ def load_forever(cache, key: int, loading) -> None:
 
 
 def loader_killed(cache, key: int) -> float:
-    """Milliseconds from SIGKILL of a loader until one who has waited for it loads."""
+    """Return the milliseconds from SIGKILL of a loader until a waiting caller loads."""
     context = multiprocessing.get_context("forkserver")
     ours, theirs = context.Pipe()
     loader = context.Process(target=load_forever, args=(cache, key, theirs))

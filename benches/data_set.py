@@ -46,7 +46,7 @@ def epoch(how: str, folder: str, records: int, share: int) -> float:
 
 
 def data_set(rounds: int, records: int = 200_000) -> Findings:
-    """The two in turn."""
+    """Measure both stores in turns."""
     record = bytes(RECORD_BYTES)
     taken: dict[str, list[float]] = {"dsm": []}
     with tempfile.TemporaryDirectory(dir="/dev/shm") as folder, dsm.Cluster(LOADERS, 1) as cluster:

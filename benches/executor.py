@@ -143,7 +143,7 @@ def single(rounds: int, asks: dict[str, tuple[Callable, Callable]]) -> Findings:
 
 
 def tasks(rounds: int, with_ray: bool = True) -> Findings:
-    """All of it, with pools of its own."""
+    """Measure all task rows, with new pools."""
     found = Findings()
     with contextlib.ExitStack() as opened:
         # The forking pool first, so that its workers are no copies of the others' threads.

@@ -40,7 +40,7 @@ def opened(how: str, path: str, meet: str) -> float:
 
 
 def opened_by_ray(frame, rounds: int) -> list[float]:
-    """The same by four actors, from Ray's object store."""
+    """Time four actors that open the frame from Ray's object store."""
     from peers.ray_store import ray
 
     @ray.remote
@@ -59,7 +59,7 @@ def opened_by_ray(frame, rounds: int) -> list[float]:
 
 
 def frames(rounds: int, rows: int = ROWS) -> Findings:
-    """The three ways in turn."""
+    """Measure each way to open the frame in turns."""
     try:
         import joblib
         import pandas as pd

@@ -50,7 +50,7 @@ def strong(count: int, seed: int = 0, sessions: int = SESSIONS) -> list[Operatio
         else:
             kind, key, value, invoked, _ = under_way.pop(session)
             done.append(Operation(f"s{session}", kind, key, value, invoked, now))
-    # What has not returned by then is left out, so its effects must have been seen by nobody.
+    # Calls that have not returned by then are omitted, so no read may have seen their effects.
     seen = {(item.key, item.value) for item in done}
     for session, (kind, key, value, invoked, _) in under_way.items():
         if kind == "put" and (key, value) in seen:

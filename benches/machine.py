@@ -66,7 +66,7 @@ def one_line(described: dict) -> str:
 
 
 def quietness(before: dict, after: dict) -> str:
-    """What else went on; our own run adds about one to the load average."""
+    """Describe the machine's load. This run adds about one to the load average."""
     return (
         f"load average {before['load_average_1min']:.1f} before and "
         f"{after['load_average_1min']:.1f} after the run, "

@@ -28,7 +28,7 @@ PATIENCE_S = 30.0
 
 
 def overwrite(_: object) -> None:
-    """The victim's life."""
+    """Run the workload of the node that will be killed."""
     region, value = dsm.current().default, value_of(VALUE_BYTES)
     while True:
         for key in range(KEYS):
@@ -186,7 +186,7 @@ def pauses(count: int) -> Findings:
 
 
 def processor_ns(pids: list[int]) -> int:
-    """Processor time of all threads of these processes, as the scheduler counts it."""
+    """Return the CPU time of all threads of these processes."""
     total = 0
     for pid in pids:
         for thread in os.listdir(f"/proc/{pid}/task"):
@@ -196,7 +196,7 @@ def processor_ns(pids: list[int]) -> int:
 
 
 def heartbeats(count: int, seconds: float) -> Findings:
-    """What sixteen idle nodes take of a processor, all their threads together."""
+    """Measure the total CPU use of sixteen idle nodes."""
     shares = []
     with dsm.Cluster(nodes=IDLE_NODES) as cluster:
         pids = [info.pid for info in cluster.nodes]
@@ -213,7 +213,7 @@ def heartbeats(count: int, seconds: float) -> Findings:
 
 
 def membership(kills: int, windows: int, stops: int, seconds: float) -> Findings:
-    """All of it, each with a cluster of its own."""
+    """Measure all failure detection rows, each on a new cluster."""
     with opened() as cluster:
         found = deaths(cluster, kills)
     for name, writes in (("stall_reader", False), ("stall_writer", True)):

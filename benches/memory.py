@@ -18,7 +18,7 @@ def used_bytes(cluster) -> int:
 
 
 def backed_bytes() -> int:
-    """Bytes of `/dev/shm` that are taken, by anybody."""
+    """Return the bytes of `/dev/shm` that are in use by any program."""
     shared = os.statvfs("/dev/shm")
     return (shared.f_blocks - shared.f_bfree) * shared.f_frsize
 

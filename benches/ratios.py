@@ -171,7 +171,7 @@ def views(ours: DsmRegion, lmdb: Peer | str, rounds: int) -> Findings:
 
 
 def absolute(findings: Findings) -> dict[str, float]:
-    """Median ns per operation of every contender, for whoever wants more than ratios."""
+    """Return the median nanoseconds per operation of every contender."""
     return {
         name: round(spread(figures).value, 1)
         for group in findings.raw.values()

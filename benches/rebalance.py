@@ -70,7 +70,7 @@ class Writer:
         return [ns for _ in range(-(-operations // BATCH)) for ns in self.batch()]
 
     def beside(self, cluster: dsm.Cluster, operations: int) -> list[int]:
-        """The same while stripes move; the first batch counts even if it was over before."""
+        """Time puts while stripes move. The first batch counts even if the move has ended."""
         taken = self.batch()
         while len(taken) < operations:
             more = self.batch()

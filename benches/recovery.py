@@ -28,7 +28,7 @@ WARM_UP_SECONDS = 0.002
 
 
 def overwrite_forever(region, pipe) -> None:
-    """The holder's life: say that it runs, then put until killed."""
+    """Report readiness, then put until killed."""
     value = value_of(HOLDER_BYTES)
     put = region.put
     put(KEY, value)
@@ -67,7 +67,7 @@ class PutLoopHolder:
 
 @dataclass
 class Kill:
-    """One kill; nanoseconds since before the call of kill. `died` is when a pidfd told."""
+    """The times of one kill, in nanoseconds since the call. A pidfd reports `died`."""
 
     died_ns: int
     put_started_ns: int
@@ -125,7 +125,7 @@ def kills(region, holder, count: int) -> Findings:
 
 
 def check(found: bytes, put: bytes, kind: str) -> None:
-    """What was acknowledged is there. A process may finish one more put after the call of kill."""
+    """Check the last acknowledged put. One more may finish after the call of kill."""
     if found != put and (kind == "after death" or found != value_of(HOLDER_BYTES)):
         raise AssertionError(f"{KEY!r} holds {len(found)} bytes that nobody put last")
 

@@ -53,7 +53,7 @@ def seen(name: str, count: int) -> list[int]:
 
 
 def delays(cluster: dsm.Cluster, count: int) -> list[int]:
-    """The same from here: another node reads while this process writes and pauses."""
+    """Measure the lag to a reader on another node while this process writes."""
     region = cluster.region("causal")
     away = next(node for node in region.members if node != region.home)
     with cluster.executor() as executor:

@@ -79,7 +79,7 @@ def one_round(prepare: Callable[[], Sequence], loop: Callable, operations: int) 
 
 
 def preemptions() -> int:
-    """How often the kernel has taken the processor from this thread against its will."""
+    """Return the number of involuntary context switches of this thread."""
     return resource.getrusage(resource.RUSAGE_THREAD).ru_nivcsw
 
 

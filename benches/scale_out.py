@@ -30,7 +30,7 @@ def repeat(call, arguments) -> None:
 
 
 def bare_call(port: int):
-    """What the gateway does for who sends it the same bytes, and does not look at the answer."""
+    """Send raw requests to etcd's gateway without decoding the responses."""
     connection = http.client.HTTPConnection("127.0.0.1", port)
 
     def call(path: str, body: bytes) -> None:

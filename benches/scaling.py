@@ -63,7 +63,7 @@ def chunks_of(mix: str, population: Population, channel: int) -> list[list]:
 
 
 def work(pipe, region, channel: int, seed: int) -> None:
-    """A worker's life: prepare a window, say so, start on the instant told, report, repeat."""
+    """Run a worker: prepare each window, start it at the given time, and report."""
     population = Population()
     population.random.seed(seed)
     value = value_of()
@@ -137,7 +137,7 @@ def turns(duo: Duo, mix: str, stores: tuple[str, ...], rounds: int, window_ns: i
 
 
 def gain(turn: dict, store: str) -> float:
-    """How many times one's work two got done."""
+    """Return the throughput of two processes relative to that of one."""
     return sum(turn[f"{store} together"]) / turn[f"{store} alone"][0]
 
 

@@ -44,7 +44,7 @@ def contend(lock, started: int, window_ns: int) -> float:
 
 
 def wait_each(lock, pipe, count: int) -> None:
-    """Waits for the lock as often as told; says when it was granted."""
+    """Acquire the lock the given number of times, and report when each was granted."""
     for _ in range(count):
         pipe.recv()
         lock.acquire()
@@ -72,7 +72,7 @@ def echo(there, back, count: int) -> None:
 
 
 def work(pipe, objects: dict) -> None:
-    """The other process: does what it is told with the objects of either library."""
+    """Run the partner process, which executes commands on either library's objects."""
     while (order := pipe.recv()) is not None:
         kind, which, *arguments = order
         lock, there, back = objects[which]
@@ -155,7 +155,7 @@ class Partner(contextlib.AbstractContextManager):
 
 
 def turns(measure: Callable[[str], float], rounds: int) -> dict[str, list[float]]:
-    """Both libraries in turn, whoever was second being first the next time."""
+    """Measure both libraries in turns, alternating which goes first."""
     taken: dict[str, list[float]] = {OURS: [], THEIRS: []}
     for number in range(-WARM_UP_ROUNDS, rounds):
         for which in (OURS, THEIRS) if number % 2 else (THEIRS, OURS):

@@ -53,7 +53,7 @@ def read_and_write_each(ours: DsmRegion) -> Callable:
 
 
 def put_each(ours: DsmRegion) -> Callable:
-    """The same keys, each by a put."""
+    """Write the same four keys with separate puts."""
     put = ours.region.put
 
     def loop(lists: list[list], value: bytes) -> None:

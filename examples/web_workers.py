@@ -52,4 +52,4 @@ if __name__ == "__main__":
             for pid in workers:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
-            print("nobody else is left, and all is there:", cluster["count"] == 300)
+            print("all workers exited, and the count is complete:", cluster["count"] == 300)

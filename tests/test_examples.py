@@ -79,7 +79,7 @@ PROOFS = {
     ],
     "web_workers": [
         r"300 requests, 3 workers killed; the last answer: visitor 300",
-        r"nobody else is left, and all is there: True",
+        r"all workers exited, and the count is complete: True",
     ],
     "two_hosts": [
         r"the other host ended well: True",

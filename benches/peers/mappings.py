@@ -46,7 +46,7 @@ class MappingPeer(Peer):
 
 
 def open_dict() -> MappingPeer:
-    """The floor: it shares nothing with anybody."""
+    """A private dict, which is the lower bound."""
     plain: dict = {}
     return MappingPeer(plain, "one process, no sharing", plain.clear)
 

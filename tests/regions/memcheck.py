@@ -77,7 +77,7 @@ def main() -> None:
         subprocess.run(["valgrind", *options, *program], env=environment, check=True)
         errors = ElementTree.parse(report.name).iter("error")
     found = {f"{one.findtext('what')}: {' from '.join(ours(one))}" for one in errors if ours(one)}
-    print(*sorted(found), f"{len(found)} errors in the core and its skins", sep="\n")
+    print(*sorted(found), f"{len(found)} errors in the core and its bindings", sep="\n")
     sys.exit(bool(found))
 
 
