@@ -213,10 +213,9 @@ def test_a_node_that_cannot_be_started_is_given_up_with_an_error(name, tmp_path)
     source = f"""
 import dsm_native as dsm, os, signal, sys
 cluster = dsm.Cluster(nodes=1, name={name!r}, stripes=64)
+assert cluster.submit(abs, -1).result() == 1  # the node has accepted the real interpreter
 os.symlink("/bin/false", {str(tmp_path / "python")!r})
 python, sys.executable = sys.executable, {str(tmp_path / "python")!r}
-future = cluster.submit(abs, -1)
-assert future.result() == 1
 os.kill(cluster.nodes[0].pid, signal.SIGKILL)
 try:
     cluster.submit(os.getpid).result(timeout=50)
