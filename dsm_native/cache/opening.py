@@ -107,7 +107,7 @@ def expiring_settings(
 ) -> dict[str, Any]:
     """Return the settings of a region with `ttl` or `max_bytes`.
 
-    Its creator chooses whether it has a `ttl` and a bound. The newest value of each wins.
+    Its creator chooses the `ttl`, and whether it has a bound. The newest size of the bound wins.
 
     Raises:
         UsageError: If the given settings contradict the existing region.
@@ -123,10 +123,8 @@ def expiring_settings(
     with contextlib.suppress(VersionConflictError):
         regions.put(name, requested, if_version=0)
     existing: dict[str, Any] = regions[name]
-    newest = {label: old and (requested[label] or old) for label, old in existing.items()}
-    agree("region", name, **{label: (requested[label], newest[label]) for label in requested})
-    if newest != existing:
-        regions[name] = newest
-    if newest["ttl"] != existing["ttl"]:
-        log_setting(handle.name, f"the ttl of region {name!r}", existing["ttl"], newest["ttl"])
-    return newest
+    old, new = existing["max_bytes"], requested["max_bytes"]
+    if old and new and old != new and requested["ttl"] in (None, existing["ttl"]):
+        regions[name] = existing = existing | {"max_bytes": new}
+    agree("region", name, **{label: (requested[label], existing[label]) for label in requested})
+    return existing

@@ -119,6 +119,7 @@ def test_a_region_with_a_time_and_a_bound_has_them_for_everybody(cluster):
     assert list(cluster.stats()["regions"]) == cluster.regions == ["default", "sessions"]
     assert not cluster.lost()
     for name, settings in [
+        ("sessions", {"ttl": 1}),
         ("sessions", {"consistency": "causal"}),
         ("default", {"ttl": 1}),
     ]:
