@@ -150,10 +150,10 @@ class Tasks(Data):
             WorkerLostError: If a task loses its worker more than `retries` times.
             Exception: Any exception of a task, with the remote traceback as its cause.
         """
+        executor = self._shared_executor(retries, task_timeout)
         from dsm_native._base.progress import Bar
         from dsm_native.tasks.maps import run_map
 
-        executor = self._shared_executor(retries, task_timeout)
         if progress is not True:
             return run_map(executor, function, items, progress or None)
         with Bar(length_hint(items)) as bar:

@@ -17,6 +17,7 @@ import time
 from typing import Any, NamedTuple
 
 from dsm_native import attached
+from dsm_native._base.threads import importing
 from dsm_native._base.validation import processors
 from dsm_native.nodes import import_guard, script
 
@@ -74,7 +75,8 @@ def command() -> list[str]:
     """Return a node's command line, without its arguments."""
     if "dsm_native.node" in sys.orig_argv:  # a node starts others as it was started
         return sys.orig_argv[: sys.orig_argv.index("dsm_native.node") + 1]
-    import subprocess
+    with importing:  # the scheduler's thread calls this
+        import subprocess
 
     options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
     # A node finds this package through PYTHONPATH, so it must not ignore the environment.

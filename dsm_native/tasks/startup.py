@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-import dsm_native.tasks.executor  # noqa: F401 - a signal handler must not find it half imported
+# `submit` and `map` need these. Neither a signal handler nor a forked child may find them half
+# imported, so they are imported here, by the thread that creates the scheduler.
+import dsm_native._base.progress
+import dsm_native.tasks.executor  # noqa: F401
 from dsm_native.nodes.observer import Observer
 from dsm_native.tasks.scheduler import Scheduler
 

@@ -289,6 +289,24 @@ os.wait()
     assert subprocess.check_output([sys.executable, "-c", script], timeout=60) == b"7\n"
 
 
+def test_a_fork_waits_for_every_import_that_the_first_tasks_need(shared):
+    script = f"""
+import sys, dsm_native as dsm
+from dsm_native._base.threads import importing
+cluster = dsm.attach({shared.name!r})
+guarded, unguarded = [], []
+class Recorder:
+    def find_spec(name, path, target=None):
+        (guarded if importing._is_owned() else unguarded).append(name)
+sys.meta_path.insert(0, Recorder)
+assert cluster.submit(abs, -1).result(60) == 1
+assert cluster.map(lambda size: len(bytes(size)), [1 << 20]) == [1 << 20]
+assert cluster.executor().submit(bytes, 1 << 20).result(60) == bytes(1 << 20)
+print("dsm_native.tasks.scheduler" in guarded, unguarded)
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], timeout=90) == b"True []\n"
+
+
 def test_what_was_done_in_time_is_not_late_because_its_sender_is(shared):
     before = {entry["pid"] for entry in shared.stats()["participants"]}
     assert shared.submit(double, 1, node=0).result(20) == 2  # imports this module
