@@ -69,9 +69,22 @@ def parse_key(text: str) -> Any:
     complete = literal == source or (isinstance(node, ast.BinOp) and literal == f"({source})")
     if isinstance(value, str | bytes):
         complete = bool(_ONE_STRING.fullmatch(literal))  # Python would join "a" "b"
+    elif complete and isinstance(node, ast.Tuple) and literal[0] + literal[-1] != "()":
+        complete = not _has_text_item(literal, node)
     if not complete or (isinstance(value, float) and not _fits_float(literal, value)):
         return text
     return value
+
+
+def _has_text_item(literal: str, node: ast.Tuple) -> bool:
+    """Return whether an item of the tuple would be text on its own, as in `1, 000` or `1, ...`."""
+    lines = literal.encode().splitlines()  # the parser's columns count bytes
+    sources = {
+        lines[item.lineno - 1][item.col_offset : item.end_col_offset].decode()
+        for item in node.elts
+        if item.lineno == item.end_lineno and isinstance(item, ast.Constant | ast.UnaryOp)
+    }
+    return any(parse_key(source) == source for source in sources)
 
 
 def _evaluate(node: ast.expr) -> Any:
