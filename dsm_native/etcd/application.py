@@ -449,9 +449,9 @@ def open_application(
         if application is None or application.closed:
             application = Application(url, timeout_s, key[1], open_host)
             earlier_revisions = (
-                application._observed
-                for application in _applications.values()
-                if application.name == application.name
+                other._observed
+                for other in _applications.values()
+                if other.name == application.name
             )
             application._observed = max(
                 [_received_revisions.get(application.url, 0), *earlier_revisions]

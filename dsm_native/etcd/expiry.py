@@ -76,10 +76,10 @@ def grant_lease(gateway: Gateway, etcd_key: str, ttl: float, deadline: float) ->
     """Create the lease for one value and return its ID. An unused lease expires by itself."""
     seconds = math.ceil(min(check_seconds("ttl", ttl), 1e18))  # etcd reports its own limit
     for _ in range(ATTEMPTS):
-        deadline = math.ceil(read_clock(gateway) or time.time()) + seconds + 1
-        if not 0 < deadline - EPOCH < 1 << DEADLINE_BITS:
+        expires = math.ceil(read_clock(gateway) or time.time()) + seconds + 1
+        if not 0 < expires - EPOCH < 1 << DEADLINE_BITS:
             break
-        head = (deadline - EPOCH) << RANDOM_BITS | chance.randrange(1 << RANDOM_BITS)
+        head = (expires - EPOCH) << RANDOM_BITS | chance.randrange(1 << RANDOM_BITS)
         lease = str(_append_checksum(head, etcd_key))
         try:
             gateway.read(
@@ -90,7 +90,7 @@ def grant_lease(gateway: Gateway, etcd_key: str, ttl: float, deadline: float) ->
                 raise
         else:
             # The estimate may be stale or from the local clock. The reply has the real time.
-            if 0 < deadline - seconds - read_clock(gateway) <= 3:
+            if 0 < expires - seconds - read_clock(gateway) <= 3:
                 return lease
     return str(gateway.read("/v3/lease/grant", {"TTL": str(seconds)}, seconds_left(deadline))["ID"])
 

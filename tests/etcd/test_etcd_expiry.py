@@ -86,3 +86,18 @@ def test_the_deadline_follows_the_clock_of_etcd(application, monkeypatch, skew):
         pair = shop.default._find("a")
         assert before + 600 <= expiry.read_deadline(pair) <= time.time() + 603
         assert expiry.read_deadline({**pair, "lease": shop._leases.grant(600)}) == math.inf
+
+
+def test_a_lease_is_requested_within_the_timeout_of_the_put(application, monkeypatch):
+    gateway, timeouts = application._gateway, []
+    read = gateway.read
+
+    def record(path, request, timeout=None):
+        if path == "/v3/lease/grant":
+            timeouts.append(timeout)
+        return read(path, request, timeout)
+
+    monkeypatch.setattr(gateway, "read", record)
+    application.region(fresh_name()).put("a", 1, ttl=600, timeout=100)
+    assert timeouts
+    assert max(timeouts) <= 100

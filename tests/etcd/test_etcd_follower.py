@@ -156,3 +156,10 @@ def test_what_is_handed_over_counts_after_etcd_was_put_back(shop):
         assert back._observed_revision() < 1 << 39
         observe_revisions([(back.url, 1 << 39)])
         assert back._observed_revision() == 1 << 39
+
+
+def test_an_application_does_not_inherit_the_revision_of_another(shop):
+    shop.region("a")["key"] = 1
+    assert shop._observed > 0
+    with dsm.open(f"{shop.url}.other", host=shop.host_name) as other:
+        assert other._observed == 0
