@@ -78,10 +78,11 @@ test-wheel:
 tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench build/others
 
 # Runs the test suites of other projects against our classes, and our multi-host tests on Ray. Some
-# of those suites ship only in source distributions.
+# of those suites ship only in source distributions, whose versions match the group `others`.
 build/others: | $(VENV)/built
 	$(BIN)/python -m pip install -q --group others
-	$(BIN)/python -m pip download -q --no-deps --no-binary :all: -d $@ cachelib 'cachetools==8.0.*' django limits
+	$(BIN)/python -m pip download -q --no-deps --no-binary :all: -d $@ \
+	  cachelib==0.17.2 cachetools==8.0.5 django==5.2.20 limits==5.8.0
 	cd $@ && for archive in *.tar.gz; do tar xzf $$archive; done
 
 others: build $(VENV)/test build/others

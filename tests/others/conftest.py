@@ -14,7 +14,10 @@ from exclusions import EXCLUDED
 import dsm_native as dsm
 from dsm_native.cli import service
 
-PATIENCE_S = 5  # with a test that is expected to fail
+# Some excluded tests of these suites wait forever. The others are not interrupted, because that
+# could leave the shared cluster in the middle of a change.
+HANGING_SUITES = ("suite_executors.py", "suite_locks.py", "suite_memoize.py")
+PATIENCE_S = 5
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -33,7 +36,7 @@ def _cluster() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _nothing_kept() -> Iterator[None]:
-    """A manager's process ends with the last reference to it; joblib makes cycles of them."""
+    """Collect the pools and generators that a test has left in reference cycles."""
     yield
     gc.collect()
 
@@ -53,4 +56,5 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for pattern, reason in EXCLUDED.items():
             if fnmatch(item.nodeid.rpartition("/")[2], f"suite_{pattern}"):
                 item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
-                item.add_marker(pytest.mark.timeout(PATIENCE_S), append=False)
+                if item.path.name in HANGING_SUITES:  # the cluster's start may take longer
+                    item.add_marker(pytest.mark.timeout(PATIENCE_S, func_only=True), append=False)

@@ -10,9 +10,12 @@ import importlib
 import itertools
 import os
 import sys
+import time
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -47,6 +50,18 @@ def sources(package: str, *modules: str) -> Any:
         sys.modules.pop("conftest", None)
         if hidden is not None:
             sys.modules["conftest"] = hidden
+
+
+def sleeping_until(module: Any, condition: Callable[[], object]) -> Any:
+    """Patch a module of tests, so that its sleeps last until the state that they allow time for."""
+
+    def sleep(_seconds: float) -> None:
+        from processes import eventually  # not on the path of the scripts that import this module
+
+        time.sleep(0.001)
+        eventually(condition, "the state that the test sleeps for")
+
+    return mock.patch.object(module, "time", SimpleNamespace(**vars(time) | {"sleep": sleep}))
 
 
 def name() -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib
 import unittest
+from types import SimpleNamespace
 from unittest import mock
 
 import ours
@@ -31,6 +33,14 @@ class TestCachelib(cachelib_tests.common.CommonTests, cachelib_tests.has.HasTest
 class TestDogpileBackend(fixtures._GenericBackendTestSuite):
     backend = "dsm_native"
     config_args = {"arguments": {"cluster": ours.OPENED}}
+
+    def test_region_expire(self, monkeypatch):
+        """Their clock advances only when the test sleeps."""
+        steps = [1_700_000_000.0]
+        clock = SimpleNamespace(time=lambda: sum(steps), sleep=steps.append)
+        for module in (fixtures.__name__, "dogpile.cache.region", "dogpile.lock"):
+            monkeypatch.setattr(importlib.import_module(module), "time", clock)
+        super().test_region_expire()
 
 
 class TestDogpileMutex(fixtures._GenericMutexTestSuite):

@@ -9,7 +9,7 @@ import ours
 import pytest
 
 PROGRAM = """
-import os, sys, unittest
+import os, sys, types, unittest
 import django
 from django.conf import settings
 
@@ -27,6 +27,20 @@ django.setup()
 from cache import tests
 from django.test import TestCase, override_settings
 from django.test.runner import DiscoverRunner
+
+from dsm_native.django import Cache
+
+# The tests allow one second between two statements. Their timeouts are scaled up here, and their
+# sleeps set the cache's clock forward.
+SCALE, unscaled_ttl = 1000, Cache._ttl
+Cache._ttl = lambda self, timeout: unscaled_ttl(self, timeout) * SCALE
+
+
+def sleep(seconds):
+    tests.cache._cache._shift -= seconds * SCALE
+
+
+tests.time = types.SimpleNamespace(**vars(tests.time) | {"sleep": sleep})
 
 # Its memcached and Redis tests leave these two out as well: they count what is culled.
 caches = tests.caches_setting_for_tests(

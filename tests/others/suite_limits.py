@@ -34,6 +34,33 @@ with (
     utilities = importlib.import_module("tests.utils")
 
 URI = f"dsm://{ours.OPENED}"
+SCALE = 1000  # seconds of a cache's clock per second of the tests
+
+
+class ScaledCache:
+    """Converts the times of a cache, whose clock also runs between two uses of `Clock`."""
+
+    def __init__(self, cache):
+        self._cache = cache
+
+    def __getattr__(self, name):
+        return getattr(self._cache, name)
+
+    def __len__(self):
+        return len(self._cache)
+
+    def add(self, *arguments, ttl):
+        return self._cache.add(*arguments, ttl=ttl * SCALE)
+
+    def put(self, *arguments, ttl, **options):
+        return self._cache.put(*arguments, ttl=ttl * SCALE, **options)
+
+    def _current(self, key):
+        value, version, times = self._cache._current(key)
+        return value, version, times and [one / SCALE for one in times]
+
+    def _now(self):
+        return self._cache._now() / SCALE
 
 
 class Clock:
@@ -46,10 +73,10 @@ class Clock:
     TICK_S = 1e-5
 
     def __init__(self):
-        self.now = 1_700_000_000.25
+        self.now = self._start = 1_700_000_000.25
         self._caches = []
         # The caches run ahead, so that no handle with the real clock deletes their entries.
-        self._offset = time.monotonic() + 3600 - self.now
+        self._offset = time.monotonic() + 3600
 
     def time(self):
         self.sleep(self.TICK_S)
@@ -58,12 +85,12 @@ class Clock:
     def sleep(self, seconds):
         self.now += seconds
         for cache in self._caches:
-            cache._shift = time.monotonic() - (self.now + self._offset)
+            cache._shift = time.monotonic() - ((self.now - self._start) * SCALE + self._offset)
 
     def open_cache(self, *arguments):
         self._caches.append(open_cache_of(*arguments))
         self.sleep(0)
-        return self._caches[-1]
+        return ScaledCache(self._caches[-1])
 
 
 @pytest.fixture(autouse=True)

@@ -21,15 +21,21 @@ class Managed(theirs.ManagerMixin):
         cls.manager.shutdown()
 
 
+class PoolTests(theirs._TestPool):
+    def test_release_task_refs(self):
+        with ours.sleeping_until(theirs, lambda: theirs.CountedObject.n_instances == 0):
+            super().test_release_task_refs()
+
+
 class ContainersTest(theirs._TestContainers, Managed, unittest.TestCase):
     pass
 
 
-class ManagedPoolTest(theirs._TestPool, Managed, unittest.TestCase):
+class ManagedPoolTest(PoolTests, Managed, unittest.TestCase):
     pass
 
 
-class PoolTest(theirs._TestPool, theirs.ProcessesMixin, unittest.TestCase):
+class PoolTest(PoolTests, theirs.ProcessesMixin, unittest.TestCase):
     Pool = dsm.Pool
 
 

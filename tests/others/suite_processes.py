@@ -37,7 +37,19 @@ class EventTest(theirs._TestEvent, Ours, unittest.TestCase):
 
 
 class BarrierTest(theirs._TestBarrier, Ours, unittest.TestCase):
-    pass
+    """In the tests of timeouts, one party stays away until the others have timed out."""
+
+    def Barrier(self, *arguments, **settings):  # noqa: N802
+        self.latest = ours.barrier(*arguments, **settings)
+        return self.latest
+
+    def test_timeout(self):
+        with ours.sleeping_until(theirs, lambda: self.latest.broken):
+            super().test_timeout()
+
+    def test_default_timeout(self):
+        with ours.sleeping_until(theirs, lambda: self.latest.broken):
+            super().test_default_timeout()
 
 
 class QueueTest(theirs._TestQueue, Ours, unittest.TestCase):
