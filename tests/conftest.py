@@ -31,7 +31,7 @@ def pytest_configure() -> None:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("sweep") and "PYTEST_XDIST_WORKER" in os.environ:
-        pytest.skip("`clean` would remove the idle clusters of other workers; run without -n")
+        pytest.skip("it would disturb the clusters of other workers; run without -n")
 
 
 @pytest.fixture(scope="session", autouse=True)

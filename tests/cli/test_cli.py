@@ -18,6 +18,7 @@ from processes import environment, eventually, gone, node_pids, run, segments_of
 
 import dsm_native as dsm
 from dsm_native import cli
+from dsm_native.prometheus import generate_latest
 
 
 def dsm_command(*arguments, timeout=100):
@@ -68,6 +69,7 @@ def test_ls_lists_what_runs_and_counts_what_is_dead(cluster):
     assert len(mine) == 1
     assert "nodes 3/3 alive" in mine[0]
     assert not any(line.startswith(dead) for line in lines)
+    assert cluster.name in [entry["name"] for entry in told("ls")[0]["clusters"]]
     dsm.clean()
 
 
@@ -207,6 +209,13 @@ def test_the_bench_prints_figures():
 
 def test_top_shows_tasks_and_nodes(cluster):
     assert cluster.map(abs, range(-40, 0)) == list(range(40, 0, -1))
+    counted = "dsm_node_tasks_total"  # a node counts a task after it has answered
+
+    def count_tasks():
+        lines = generate_latest(cluster).decode().splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(counted))
+
+    eventually(lambda: count_tasks() == 40, "the tasks are counted")
     result = dsm_command("top", "--once", cluster.name)
     assert (result.returncode, result.stderr) == (0, "")
     rows = [line.split() for line in result.stdout.splitlines()]
@@ -287,7 +296,6 @@ def test_json_for_programs_and_several_names(cluster, name):
         (stat,) = told("stat", cluster.name)
     assert stat["queues"]["jobs"]["length"] == 1
     assert [(lock["name"], lock["holder"]) for lock in stat["locks"]] == [("printer", os.getpid())]
-    assert cluster.name in [entry["name"] for entry in told("ls")[0]["clusters"]]
     assert told("metrics", cluster.name)[0]['dsm_queue_items{queue="jobs"}'] == 1
     assert told("top", "--once", cluster.name)[0]["name"] == cluster.name
     both = dsm_command("check", "nowhere", cluster.name)  # one that fails keeps no other back

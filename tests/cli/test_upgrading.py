@@ -42,9 +42,11 @@ def create_other_layout(name, version):
     header = bytearray(1 << 16)
     header[:24] = b"\0DSMCTRL" + bytes([version, 0, 0, 0, 8, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0])
     header[184:192] = (0x6B38A54D | stale_segments.DETACHED << 32).to_bytes(8, "little")
+    draft = f"{stale_segments.FOLDER}/draft.{name}"  # another test's sweep removes an empty segment
     for suffix in ("", "-n0", f"-a{7:016x}1-0"):
-        with open(control + suffix, "wb", opener=lambda *how: os.open(*how, 0o600)) as file:
+        with open(draft, "wb", opener=lambda *how: os.open(*how, 0o600)) as file:
             file.write(header)
+        os.rename(draft, control + suffix)
     return control
 
 

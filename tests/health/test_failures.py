@@ -17,6 +17,9 @@ from stopped_holder import stop_inside
 import dsm_native as dsm
 from dsm_native.health.failures import failures_of
 
+# For tests that fail if a node is fenced only because the machine is slow.
+LENIENT = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=2000)
+
 
 def test_a_killed_node_is_reported_and_replaced(watched):
     before = node_of(watched, 1)
@@ -30,6 +33,7 @@ def test_a_killed_node_is_reported_and_replaced(watched):
     assert abs(failure.when - time.time()) < 60
     assert 0 <= failure.detection_ms < 20_000
     assert 0 < failure.recovery_ms < 20_000
+    eventually(lambda: node_of(watched, 1).state == "alive", "it is ready, after its event")
     after = node_of(watched, 1)
     assert (after.state, after.incarnation) == ("alive", 2)
     assert after.pid != before.pid
@@ -84,7 +88,7 @@ def test_a_node_in_a_long_call_is_not_hung(watched, tmp_path):
     assert held.result(20) is None
 
 
-@pytest.mark.parametrize("detection", [HASTY])
+@pytest.mark.parametrize("detection", [LENIENT])
 def test_a_task_on_a_hung_node_runs_elsewhere(watched):
     def stop_once(marker):
         if not os.path.exists(marker):
@@ -100,7 +104,7 @@ def test_a_task_on_a_hung_node_runs_elsewhere(watched):
     assert {failure.found for failure in watched.failures()} == {"heartbeat"}
 
 
-@pytest.mark.parametrize("detection", [HASTY])
+@pytest.mark.parametrize("detection", [LENIENT])
 def test_writers_go_on_once_a_hung_holder_is_fenced(watched):
     def overwrite(_):
         region, value = dsm.current().default, bytes(32 << 20)
@@ -192,6 +196,7 @@ for pid in map(int, sys.argv[1:]):
         assert cluster.failures() == []
 
 
+@pytest.mark.sweep  # its load would starve the tests of other workers
 def test_no_false_alarm_on_a_loaded_machine(name):
     burners = [
         subprocess.Popen([sys.executable, "-c", "while True: pass"])
@@ -238,12 +243,15 @@ def test_none_reports_and_replaces_nobody(name):
             future.result(20)
         with pytest.raises(dsm.WorkerLostError, match="recovery='none'"):
             cluster.submit(abs, -1, node=1).result(20)
-        assert [info.state for info in cluster.nodes] == ["alive", "dead"]
+        eventually(
+            lambda: [info.state for info in cluster.nodes] == ["alive", "dead"], "one is dead"
+        )
         assert cluster.map(abs, [-1, -2]) == [1, 2]  # by the other one
         assert cluster["k"] == 1
         cluster.faults.kill(0)
         with pytest.raises(dsm.WorkerLostError, match="recovery='none'"):
             cluster.map(abs, [-1, -2])
+        eventually(lambda: len(cluster.failures()) >= 2, "both deaths are recorded")
         assert [failure.successor for failure in cluster.failures()] == [None, None]
         assert cluster["k"] == 1
 
