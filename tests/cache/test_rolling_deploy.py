@@ -58,6 +58,12 @@ def deployed(name, release, listener, folder):
         "sessions": base | {"KEY_PREFIX": "sessions", "OPTIONS": sessions},
     }
     words = [sys.executable, "-m", "gunicorn", "--workers=2", "--preload", "shop:application"]
+    booted = folder / f"booted {release}"
+    booted.mkdir()
+    (folder / f"settings{release}.py").write_text(
+        f"def post_worker_init(worker): open(f'{booted}/{{worker.pid}}', 'w').close()"
+    )
+    words.append(f"--config=settings{release}.py")
     with (
         open(folder / "log", "a") as log,
         subprocess.Popen(
@@ -68,6 +74,8 @@ def deployed(name, release, listener, folder):
     ):  # fmt: skip
         try:
             yield
+            # A worker that has only just been forked would miss gunicorn's SIGTERM.
+            eventually(lambda: len([*booted.iterdir()]) >= 2, "both workers have booted")
         finally:
             server.terminate()
 
@@ -97,7 +105,7 @@ def test_no_request_fails_and_no_session_is_lost(name, tmp_path):
                 assert not user.done(), user.exception()
             return all(releases.count(release) >= 15 for releases in served)
 
-        eventually(all_served, f"release {release} serves every user")
+        eventually(all_served, f"release {release} serves every user", 60)
 
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(USERS) as pool:
         users = [pool.submit(browse, releases) for releases in served]

@@ -179,8 +179,8 @@ def test_back_the_storage_hears_later_and_once(shared, label, storage):
         cache.invalidate(1)
         assert cache[1] == 49
     eventually(lambda: storage.kept.get(1) == 49, "it is saved")
-    assert storage.writes[1] == 1
     eventually(lambda: not cache._entry(1).dirty, "it is clean")
+    assert storage.writes[1] == 1
     storage.kept[1] = "changed there"
     assert cache[1] == "changed there"
 
@@ -190,7 +190,7 @@ def test_back_one_refused_value_keeps_nobody_back(shared, label, storage):
     storage.trouble["bad"] = "no such column"
     cache.put_many({"good": 1, "bad": 2, "better": 3})
     eventually(lambda: cache.parked() == {"bad": "OSError: no such column"}, "it is set aside")
-    assert dict(storage.kept) == {"good": 1, "better": 3}
+    eventually(lambda: dict(storage.kept) == {"good": 1, "better": 3}, "the others are saved")
     assert cache["bad"] == 2
     assert cache.flush() == {"bad": "OSError: no such column"}
     del storage.trouble["bad"]

@@ -26,6 +26,7 @@ import dsm_native as dsm
 
 cluster = dsm.open({name!r}, stripes=64)
 limits = cluster.cache("limits")
+cluster.default.add("workers")
 
 
 @dsm.memoize("pages", ttl=1)
@@ -73,11 +74,13 @@ class Clients:
 def test_workers_compute_once_and_count_together(name, tmp_path):
     pytest.importorskip("gunicorn")
     (tmp_path / "app.py").write_text(APP.format(name=name))
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    listener = socket.create_server(("127.0.0.1", 0))
+    address, killed = f"127.0.0.1:{listener.getsockname()[1]}", set()
     command = [sys.executable, "-m", "gunicorn", "-w", "4", "--log-level", "error", "app:app"]
     began = time.monotonic()
-    with subprocess.Popen([*command, "-b", address], env=environment(), cwd=tmp_path) as served:
+    command.append(f"--bind=fd://{listener.fileno()}")
+    options = {"env": environment(), "cwd": tmp_path, "pass_fds": [listener.fileno()]}
+    with listener, subprocess.Popen(command, **options) as served:
         clients = Clients(address)
         try:
             eventually(clients.ask_once, "it answers", 60)
@@ -86,12 +89,17 @@ def test_workers_compute_once_and_count_together(name, tmp_path):
             for _ in range(KILLS):
                 enough = len(clients.answers) + REQUESTS
                 eventually(lambda enough=enough: len(clients.answers) > enough, "it goes on", 60)
-                os.kill(clients.answers[-1][1], signal.SIGKILL)
+                # A slow client may record an answer after its worker was killed.
+                victim = next(pid for _, pid, _ in clients.answers[::-1] if pid not in killed)
+                killed.add(victim)
+                os.kill(victim, signal.SIGKILL)
             clients.enough = len(clients.answers) + REQUESTS
             for thread in clients.threads:
                 thread.join()
             with dsm.open(name) as cluster:
                 computed = cluster["computed"]
+                # A worker that has only just been forked would miss gunicorn's SIGTERM.
+                eventually(lambda: cluster["workers"] == 4 + KILLS, "all workers have booted", 60)
         finally:
             clients.enough = 0
             served.terminate()

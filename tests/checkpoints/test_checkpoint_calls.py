@@ -154,20 +154,17 @@ def test_a_warning_that_is_an_error_keeps_no_cluster_open(tmp_path):
 def test_any_failure_of_one_leaves_the_timer_going(path, monkeypatch):
     with dsm.Cluster(1, checkpoint_interval=0.02, checkpoint_path=path) as cluster:
         failing = [MemoryError("m"), RuntimeError("can't start new thread"), ValueError("v")]
-        real = cluster.checkpoint
+        real, succeeded = cluster.checkpoint, []
 
         def checkpoint(place):
             if failing:
                 raise failing.pop()
-            return real(place)
+            succeeded.append(real(place))
 
-        def tried():
-            return cluster._timer.taken and not failing
-
-        monkeypatch.setattr(cluster, "checkpoint", checkpoint)
         with warnings.catch_warnings(record=True) as warned:
             warnings.simplefilter("always")
-            eventually(tried, "the last one succeeds")
+            monkeypatch.setattr(cluster, "checkpoint", checkpoint)
+            eventually(lambda: succeeded and cluster._timer.taken, "the last one succeeds")
         assert {str(entry.message).split(";")[0][-1] for entry in warned} >= {"m", "d", "v"}
 
 

@@ -59,8 +59,7 @@ def writers(name):
         ]
         for process in processes:
             process.start()
-        while ("latest", 2) not in chain:
-            time.sleep(0.01)
+        eventually(lambda: ("large", 2) in chain, "the first step is complete", 60)
         yield cluster
         stop.set()
         for process in processes:

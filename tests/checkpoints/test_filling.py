@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 
 import pytest
@@ -75,11 +76,16 @@ def test_a_value_that_cannot_be_unpickled_here_is_no_loss():
 def test_a_subscriber_has_it_done_as_soon_as_a_loss_is_found(tmp_path):
     with filled(2, 1, scrub_bytes_per_s=0) as cluster:
         cluster.checkpoint(tmp_path)
-        with cluster.subscribe(
-            lambda event: event.kind == "damage_found" and cluster.recover_from(tmp_path)
-        ):
+        seen_lost = threading.Event()  # or the read that finds the damage may get the filled value
+
+        def fill(event):
+            if event.kind == "damage_found" and seen_lost.wait(20):
+                cluster.recover_from(tmp_path)
+
+        with cluster.subscribe(fill):
             flip(cluster, [1, 2])
             assert outcome(cluster, "key 1") == "lost"
+            seen_lost.set()
             eventually(lambda: outcome(cluster, "key 1") == value_of(1), "it is back")
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
 import random
@@ -187,7 +188,8 @@ def test_a_name_whose_nodes_were_all_killed_lives_again(name):
     old = dsm.attach(name)  # a web worker that lives on
     while node_pids(name):
         for pid in node_pids(name):
-            os.kill(pid, signal.SIGKILL)
+            with contextlib.suppress(ProcessLookupError):  # the previous round has killed it
+                os.kill(pid, signal.SIGKILL)
     ran = run(f"import dsm_native as d; print(d.attach({name!r})['k'])")
     assert (ran.stdout, ran.stderr) == ("1\n", "")
     eventually(lambda: [info.state for info in old.nodes] == ["alive"], "the node is back")

@@ -244,11 +244,20 @@ def test_without_descriptors_it_rests_and_then_goes_on(shared, monkeypatch):
 
 def test_strangers_take_few_descriptors_and_not_for_long(shared, monkeypatch):
     monkeypatch.setattr("dsm_native.dashboard.server.REQUEST_TIMEOUT_S", 0.5)
-    page, most = shared.dashboard(), 0
+    page, served, counts = shared.dashboard(), set(), []
+    finish_request = page._server.finish_request
+
+    def count_connections(connection, address):  # not threads, which outlive their connections
+        served.add(connection)
+        counts.append(len(served))
+        try:
+            finish_request(connection, address)
+        finally:
+            served.remove(connection)
+
+    monkeypatch.setattr(page._server, "finish_request", count_connections)
 
     def sent_away(client):
-        nonlocal most
-        most = max(most, sum("process_request" in each.name for each in threading.enumerate()))
         try:
             client.send(b"G")  # a byte now and then
             return client.recv(1, socket.MSG_DONTWAIT) == b""
@@ -263,7 +272,8 @@ def test_strangers_take_few_descriptors_and_not_for_long(shared, monkeypatch):
             for _ in range(CONNECTIONS_MAX + 20)
         ]
         eventually(lambda: {*map(sent_away, clients)} == {True}, "all have to go")
-    assert most <= CONNECTIONS_MAX
+    assert max(counts) <= CONNECTIONS_MAX
+    monkeypatch.undo()
     assert ask(page)[0] == 200
 
 

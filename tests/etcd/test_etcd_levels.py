@@ -56,6 +56,8 @@ def test_histories_while_the_leader_is_killed(tmp_path):
         (tmp_path / "go on").unlink()
         for each in clients:
             assert (each.communicate(timeout=60)[1], each.returncode) == ("", 0)
+        # The restarted member may cause an election, which would leave a write in doubt.
+        eventually(lambda: members.leader(leader) is not None, "the member has rejoined", 60)
         judge(url, hosts, tmp_path)
     for host in hosts:
         gone(host)

@@ -14,7 +14,7 @@ from dsm_native.health import detection
 
 
 @pytest.fixture
-def faulty(name):
+def faulty(name, request):
     """Two nodes, each with a copy of everything; nobody scrubs."""
     with dsm.Cluster(
         nodes=2,
@@ -24,6 +24,7 @@ def faulty(name):
         segment_bytes=64 << 20,
         scrub_bytes_per_s=0,  # or it might repair what a test looks at
         faults=True,
+        recovery=getattr(request, "param", "takeover"),
     ) as cluster:
         cluster.default.update({number: bytes([number]) * 2000 for number in range(200)})
         yield cluster
@@ -114,6 +115,7 @@ def test_a_zeroed_range(faulty):
         assert file.read(end - start) == bytes(end - start)
 
 
+@pytest.mark.parametrize("faulty", ["none"], indirect=True)  # or the segment is soon replaced
 def test_an_unlinked_segment_serves_those_who_have_it(faulty):
     name = faulty.faults.unlink(1)
     assert name not in segments_of(faulty.name)

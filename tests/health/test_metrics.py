@@ -139,7 +139,9 @@ def test_the_latest_definition_counts(shared, caplog):
     took = [Histogram("visit", "…", buckets=bounds, cluster=shared.name) for bounds in ([1], [2])]
     for each in took:
         each.observe(1.5)
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
+    # The children that other tests have killed are logged in the background.
+    records = [record for record in caplog.records if " died" not in record.getMessage()]
+    assert [record.levelname for record in records] == ["WARNING"]
     new = Counter("visits", "…", ["path", "status"], cluster=shared.name)
     for counter in (new.labels("/", 200), old.labels("/"), late, new.labels("/", 200)):
         counter.inc()

@@ -22,6 +22,12 @@ def opened(name):
         yield cluster
 
 
+def resume(holder):
+    """Let the holder finish its put and rest. Otherwise its lock is free only for instants."""
+    print(file=holder.stdin, flush=True)
+    os.kill(holder.pid, signal.SIGCONT)
+
+
 def test_a_stopped_holder_is_named_and_others_go_on(opened):
     opened.default.update(dict.fromkeys(range(400), -1))
     opened.default.update(dict.fromkeys(range(400), -2))
@@ -61,7 +67,7 @@ def test_a_stopped_holder_is_named_and_others_go_on(opened):
         assert served > 350
         assert refused < 50
 
-        os.kill(holder.pid, signal.SIGCONT)
+        resume(holder)
         opened.default.put("held", b"after", timeout=10)
         opened.default.update({number: -number for number in range(400)})
         assert opened.default.get_many(range(400)) == [-number for number in range(400)]
@@ -82,7 +88,7 @@ def test_the_clusters_time_out_is_the_default(name):
                 with pytest.raises(dsm.LockTimeoutError, match=f"pid {holder.pid}, state T"):
                     change()
                 assert time.monotonic() - start < LOCK_TIMEOUT_S
-            os.kill(holder.pid, signal.SIGCONT)
+            resume(holder)
             eventually(lambda: cluster.default.add("counted", timeout=5) > 0, "granted again")
 
 
@@ -98,9 +104,9 @@ def test_ctrl_c_ends_a_wait_for_a_stopped_holder(opened):
     waiter = """
 import dsm_native as dsm, os, signal, sys, threading, time
 cluster = dsm.attach(sys.argv[1])
-threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
 start = time.monotonic()
 try:
+    threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
     cluster.default.put("held", 1, timeout=60)
 except KeyboardInterrupt:
     print("interrupted" if time.monotonic() - start < 30 else "late", flush=True)
@@ -128,7 +134,7 @@ def test_a_checkpoint_names_the_stopped_holder_and_leaves_nothing(opened, tmp_pa
         for _ in range(2):
             with pytest.raises(dsm.LockTimeoutError, match=f"pid {holder.pid}, state T"):
                 opened.checkpoint(tmp_path)
-        os.kill(holder.pid, signal.SIGCONT)
+        resume(holder)
         opened._handle.lock_timeout = 10.0
         assert opened.checkpoint(tmp_path).number == 1
         holder.kill()

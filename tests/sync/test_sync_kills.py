@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import select
 import struct
 import threading
 import time
@@ -15,7 +14,6 @@ from children import Child, forever
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native._native.waiting import pidfd_open
 
 SECONDS = float(os.environ.get("DSM_KILL_SECONDS", "1.5"))
 SEED = choose_seed()
@@ -26,46 +24,38 @@ def _seed():
     print(f"DSM_KILL_SEED={SEED}")
 
 
-def granted_after_kill(lock) -> float:
-    """Seconds from the death of a holder until a waiting thread has the lock."""
+def test_the_next_owner_has_the_lock_at_once_and_sees_why(shared):
+    lock, granted = shared.lock("at once"), []
 
     def hold(say):
         lock.acquire()
         say("held")
         forever(say)
 
-    granted = []
-
     def wait():
-        lock.acquire()
-        granted.append(time.perf_counter())
-        assert lock.previous_owner_died
-        granted.append(lock.previous_owner_pid)
-        lock.release()
+        with lock:
+            granted.append((lock.previous_owner_died, lock.previous_owner_pid))
 
+    # A waiter also checks the holder after each 50 ms. This one never does, so only the wake-up
+    # that follows the death can change the word on which it would sleep.
     with Child(hold) as child:
         assert child.hears() == "held"
-        waiting = threading.Thread(target=wait)
-        waiting.start()
-        time.sleep(0.02)
-        watch = pidfd_open(child.pid)
+        prepared = lock._prepare_wait(0)
         child.kill()
-        select.select([watch], [], [])
-        died = time.perf_counter()
-        waiting.join(20)
-        os.close(watch)
-        assert granted[1] == child.pid
         child.ends()
-    return granted[0] - died
-
-
-def test_the_next_owner_has_the_lock_at_once_and_sees_why(shared):
-    lock = shared.lock("at once")
-    took = sorted(granted_after_kill(lock) for _ in range(15))
-    print(f"median {took[7] * 1e3:.3f} ms, worst {took[-1] * 1e3:.3f} ms")
-    # Who is not woken looks again after 50 ms, 30 ms after the kill. Other programs share the
-    # processors, and may have both for some milliseconds: the lower quartile tells of us.
-    assert took[3] < 0.015
+        eventually(lambda: lock._prepare_wait(0) != prepared, "waiters are woken")
+        wait()
+        assert granted == [(True, child.pid)]
+    for _ in range(14):
+        with Child(hold) as child:
+            assert child.hears() == "held"
+            waiting = threading.Thread(target=wait)
+            waiting.start()
+            time.sleep(0.02)
+            child.kill()
+            waiting.join(20)
+            assert granted[-1] == (True, child.pid)
+            child.ends()
     assert lock.acquire(timeout=5)
     assert not lock.previous_owner_died
     assert lock.previous_owner_pid is None
@@ -333,6 +323,9 @@ def test_a_plain_queue_under_random_kills(shared):
     def consume(serial):
         while True:
             number = queue.get()
+            if number is None:
+                region.add("finished")
+                forever(serial)
             region.add(number if type(number) is int else number[0])
 
     consumers = Chaos(consume, 2)
@@ -348,8 +341,9 @@ def test_a_plain_queue_under_random_kills(shared):
     producer.start()
     consumers.run(SECONDS)
     producer.join(20)
-    eventually(queue.empty, "the consumers take what is left")
-    time.sleep(0.05)
+    for _ in range(2):
+        queue.put(None, timeout=20)
+    eventually(lambda: region.get("finished") == 2, "the consumers take what is left")
     consumers.stop()
     counts = region.get_many(range(total), default=0)
     assert set(counts) <= {0, 1}

@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 
+import psutil
 import pytest
 from children import Child
 from corners import Corner
@@ -172,10 +173,12 @@ def test_a_child_holds_nothing_that_its_parent_took(corner):
         queue.task_done()  # its own
         with pytest.raises(dsm.NotOwnerError):
             corner.lock("l").release()
+        say("waits")
         say(lock.acquire(timeout=20))
 
     with lock, again:
         child = Child(work)
+        assert child.hears() == "waits"
         assert child.silent(0.1)
     with child:
         assert child.hears() is True
@@ -268,6 +271,8 @@ def test_control_c_ends_a_wait(shared, wait):
         held.acquire()
     with Child(work) as child:
         assert child.hears() == "ready"
+        # Python drops an interrupt in some parts of an import, which the first call may run.
+        eventually(lambda: psutil.Process(child.pid).status() == "sleeping", "it waits")
         time.sleep(0.05)
         child.signal(signal.SIGINT)
         assert child.hears() == "interrupted"
