@@ -11,13 +11,13 @@ from processes import eventually, run
 import dsm_native as dsm
 
 
-def test_names_that_nobody_has_open_come_back(shared):
+def test_names_that_nobody_has_open_come_back(cluster):
     indices, count = set(), 3000
     for number in range(count):
-        answer = shared.queue(f"answer {number}", 1)
+        answer = cluster.queue(f"answer {number}", 1)
         answer.put(number)
         assert answer.get() == number
-        with shared.lock(f"lock {number}"), shared.condition(f"condition {number}"):
+        with cluster.lock(f"lock {number}"), cluster.condition(f"condition {number}"):
             indices.add(answer._index)
     assert len(indices) < 20
 
