@@ -43,8 +43,12 @@ class Cancellation:
             handled: set[Task] = set()
             while tasks := [task for task in self._tasks_of(receivers) if task not in handled]:
                 handled.update(tasks)
-                for task in tasks:
+                # Running tasks come last. An interrupted node starts its next task at once.
+                for task in sorted(tasks, key=self._has_started):
                     self._end(task)
+
+    def _has_started(self, task: Task) -> bool:
+        return self._channels[task.channel].has_started(task)
 
     def _end(self, task: Task) -> None:
         receiver, function = task.receiver, task.function

@@ -158,9 +158,10 @@ class ClusterExecutor(futures.Executor):
         try:
             self._futures.add(future)
             scheduler.submit((task,), self._lane if node < 0 else None)
-        except BaseException:  # the caller gets no future, so drop the task
-            task.receiver = None
+        except BaseException:  # the caller gets no future, so nothing else could end the task
             self._futures.discard(future)
+            if not scheduler.withdraw(task):
+                scheduler.abandon(future)
             raise
         return future
 

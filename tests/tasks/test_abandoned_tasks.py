@@ -24,6 +24,8 @@ import dsm_native as dsm, os, signal, sys, threading, time
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 where = sys.argv[1]
+import dsm_native.tasks.cancellation
+dsm.tasks.cancellation.GRACE_S = 10  # a task on a busy machine may need long to write its file
 
 def work(number):
     try:
@@ -34,7 +36,7 @@ def work(number):
         raise
 
 def interrupt():
-    while not os.listdir(where):
+    while not (os.listdir(where) and cluster._scheduler._result_pump._listening):  # the call waits
         time.sleep(0.01)
     os.kill(os.getpid(), signal.SIGINT)
 
@@ -182,6 +184,31 @@ def test_a_task_that_moves_while_tasks_are_listed_is_found(direction, moment):
     channel = mock.Mock(under_way=lambda: read(True))
     cancellation = Cancellation(None, [channel], mock.Mock(queued=lambda: read(False)))
     assert cancellation._tasks_of({"future"}) == [task]
+
+
+def test_no_abandoned_task_starts_because_the_one_before_it_is_interrupted():
+    tasks = [mock.Mock(receiver="map", channel=0) for _ in range(3)]
+    channel = mock.Mock(under_way=lambda: tasks, has_started=lambda task: task is tasks[0])
+    cancellation, ended = Cancellation(None, [channel], mock.Mock(queued=list)), []
+    cancellation._end = ended.append
+    cancellation.add("map")
+    cancellation.cancel_abandoned()
+    assert ended == [tasks[1], tasks[2], tasks[0]]
+
+
+def test_ctrl_c_inside_submit_ends_the_task_that_has_started(shared, monkeypatch):
+    scheduler = shared._get_scheduler()
+
+    def interrupted(tasks, lane, submit=scheduler.submit):
+        submit(tasks, lane)
+        eventually(lambda: scheduler.running(*tasks), "the task runs")
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(scheduler, "submit", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            shared.submit(time.sleep, LONG_S, node=0)
+    assert shared.submit(abs, -1, node=0).result(QUICK_S) == 1
 
 
 def test_a_time_out_of_a_wait_leaves_the_task_running(shared):
