@@ -6,6 +6,7 @@ it imports dsm_native only when a test uses the fixture.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -38,7 +39,8 @@ def dsm_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
             pytest.fail("the dsm_cluster marker takes keyword arguments only", pytrace=False)
         settings |= marker.kwargs
     settings |= getattr(request, "param", {})
-    check = LeakCheck(parallel=hasattr(request.config, "workerinput"))
+    # pytest-xdist sets the variable in its workers, and a pytest that they start inherits it.
+    check = LeakCheck(parallel="PYTEST_XDIST_WORKER" in os.environ)
     cluster = Cluster(**settings)  # type: ignore[arg-type]
     try:
         yield cluster

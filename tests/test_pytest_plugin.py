@@ -38,9 +38,6 @@ def test_is_tidy(dsm_cluster):
 
 def test_the_fixture_reports_what_a_test_leaves(tmp_path, name):
     (tmp_path / "test_user.py").write_text(TESTS.format(name=name))
-    (tmp_path / "conftest.py").write_text(  # other tests of this suite kill clusters meanwhile
-        "def pytest_sessionstart(session): session.config.workerinput = {}"
-    )
     result = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "dsm_native_pytest", "--strict-markers"],
         cwd=tmp_path, env=environment(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),
