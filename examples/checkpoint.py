@@ -5,6 +5,7 @@ transfers. After every process, including the owner, is killed with SIGKILL, the
 checkpoint into a cluster with a different number of nodes.
 """
 
+import contextlib
 import multiprocessing
 import os
 import random
@@ -56,7 +57,8 @@ def main():
     transfers, pids = ours.recv()
     print(f"{CHECKPOINTS} checkpoints while money moved: {transfers >= CHECKPOINTS}")
     for pid in [owner.pid, *pids]:
-        os.kill(pid, signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError):  # a node exits when its owner has died
+            os.kill(pid, signal.SIGKILL)
     owner.join()
     dsm.clean()
     print(f"verified: {dsm.verify(path).ok}")
