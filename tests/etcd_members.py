@@ -6,7 +6,6 @@ import contextlib
 import json
 import shutil
 import signal
-import socket
 import subprocess
 import tempfile
 import urllib.request
@@ -14,17 +13,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from processes import eventually
+from processes import eventually, free_port
 
 ETCD = shutil.which("etcd")
 
 
 def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as stack:
-        sockets = [
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
-        ]
-        return [each.getsockname()[1] for each in sockets]
+    return [free_port() for _ in range(count)]
 
 
 class Members:

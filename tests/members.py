@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 import dsm_native as dsm
 
@@ -31,6 +31,16 @@ def failures_of_pid(cluster: dsm.Cluster, pid: int) -> list[dsm.Failure]:
 def node_of(cluster: dsm.Cluster, node: int) -> dsm.NodeInfo:
     """What the cluster tells of a node."""
     return next(info for info in cluster.nodes if info.id == node)
+
+
+def await_idle_nodes(cluster: dsm.Cluster, function: Callable[[], object] = int) -> None:
+    """Wait until each node has run the function, and so has finished this process's earlier tasks.
+
+    A node that is slow to end an abandoned task is killed. Without this wait, a test on a shared
+    cluster may start while that node is being replaced.
+    """
+    for future in [cluster.submit(function, node=info.id) for info in cluster.nodes]:
+        future.result(60)
 
 
 def serving(cluster: dsm.Cluster, node: int, incarnation: int) -> bool:

@@ -9,17 +9,20 @@ from __future__ import annotations
 import gc
 import itertools
 import os
+import select
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
 
 from dsm_native._base import stale_segments
+from dsm_native._native.waiting import pidfd_open
 
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent
@@ -76,6 +79,36 @@ def stop(*pids: int) -> None:
         os.kill(pid, signal.SIGSTOP)
     for process in map(psutil.Process, pids):
         eventually(lambda one=process: one.status() == psutil.STATUS_STOPPED, f"{process} stops")
+
+
+def await_exit(*pids: int) -> None:
+    """Wait until the processes have exited. `node_pids` omits them while they still hold locks."""
+    for pid in pids:
+        with suppress(ProcessLookupError), open(pidfd_open(pid), "rb", 0) as process:
+            poll = select.poll()
+            poll.register(process, select.POLLIN)
+            assert poll.poll(PATIENCE_S * 1000), f"process {pid} does not exit"
+
+
+def kill_nodes(name: str) -> None:
+    """Kill all nodes of an ownerless cluster. They are stopped first, so none replaces another."""
+    while pids := node_pids(name):
+        for number, pid in itertools.product((signal.SIGSTOP, signal.SIGKILL), pids):
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+        await_exit(*pids)
+
+
+def free_port() -> int:
+    """Return a loopback port that is reserved for a minute, for a server that sets SO_REUSEADDR.
+
+    A closed connection leaves the port in TIME_WAIT, so the kernel assigns it to no other socket.
+    """
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = server.getsockname()
+        with socket.create_connection(address):
+            server.accept()[0].close()
+    return address[1]
 
 
 def gone(name: str, patience_s: float = PATIENCE_S) -> None:

@@ -12,9 +12,16 @@ manager = pytest.importorskip("jupyter_client.manager", reason="needs ipykernel 
 
 
 @pytest.fixture
-def kernel():
-    kernel, client = manager.start_new_kernel(startup_timeout=100)
+def kernel(tmp_path_factory, monkeypatch):
+    """A kernel that shares neither TCP ports nor IPython's history file with other tests."""
+    folder = tmp_path_factory.mktemp("k")  # the path of a socket must be short
+    monkeypatch.setenv("IPYTHONDIR", str(folder))
+    kernel = manager.KernelManager(kernel_name="python", transport="ipc", ip=str(folder / "s"))
+    kernel.start_kernel()
+    client = kernel.client()
     try:
+        client.start_channels()
+        client.wait_for_ready(timeout=100)
         yield kernel, client
     finally:
         client.stop_channels()
@@ -31,7 +38,9 @@ def cell(client, source, interrupt=None):
             if interrupt is not None:
                 interrupt()
 
-    reply = client.execute_interactive(source, output_hook=hear, timeout=100)["content"]
+    # With `stop_on_error`, the kernel also aborts a cell that arrives just after a failed one.
+    reply = client.execute_interactive(source, stop_on_error=False, output_hook=hear, timeout=100)
+    reply = reply["content"]
     return reply.get("ename") or "".join(printed).strip()
 
 

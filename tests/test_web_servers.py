@@ -6,7 +6,6 @@ import math
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -15,7 +14,7 @@ from urllib.request import urlopen
 
 import psutil
 import pytest
-from processes import ROOT, environment, eventually, gone
+from processes import ROOT, environment, eventually, free_port, gone
 
 import dsm_native as dsm
 
@@ -97,8 +96,7 @@ def test_workers_killed_under_load_lose_no_hit(name, server, tmp_path):
     pytest.importorskip("gevent" if "gevent" in server else SERVERS[server][0])
     (tmp_path / "app.py").write_text(APP.format(name=name))
     (tmp_path / "gunicorn.conf.py").write_text(GUNICORN_SETTINGS)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     address = f"127.0.0.1:{port}"
     words = [word.format(address=address, port=port) for word in SERVERS[server]]
     command = [sys.executable, "-m", *words]
@@ -157,8 +155,7 @@ def test_the_application_and_the_command_of_the_documents(name, tmp_path):
     application = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
     (tmp_path / "app.py").write_text(application.replace('"shop", linger=60', repr(name)))
     (tmp_path / "gunicorn.conf.py").write_text(GUNICORN_SETTINGS)
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     command = [sys.executable, "-m", *re.search(r"\$ (gunicorn .*)", page)[1].split()]
     with subprocess.Popen([*command, "-b", address], env=environment(), cwd=tmp_path) as served:
         try:

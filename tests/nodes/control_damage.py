@@ -15,13 +15,12 @@ import json
 import os
 import random
 import re
-import signal
 import subprocess
 import sys
 import time
 from pathlib import Path
 
-from processes import ROOT, environment, node_pids, segments_of
+from processes import ROOT, environment, kill_nodes, node_pids, segments_of
 from segments import Segment
 
 PROBE = Path(__file__).with_name("control_probe.py")
@@ -152,8 +151,7 @@ def trial(
                 process.kill()
             if not process.stdout.closed:
                 process.communicate()
-        for pid in node_pids(name):
-            os.kill(pid, signal.SIGKILL)
+        kill_nodes(name)
         for segment in segments_of(name):
             Path("/dev/shm", segment).unlink(missing_ok=True)
 

@@ -19,6 +19,7 @@ import dsm_native as dsm
 
 AREAS = areas()
 REPAIRED = ("routes", "regions", "node_table", "leftovers", "region_counts")
+UNSCRUBBED = {"segment_bytes": 16 << 20, "scrub_bytes_per_s": 0}  # so only `check` repairs
 LOCK_WORDS = {"held by nobody alive": (0, 0x3FFFFFF1), "of no kind": (16, 0xFFFFFFFF)}
 
 
@@ -63,7 +64,7 @@ def test_a_stray_name_in_the_folder_stops_nobody(name):
 
 
 def test_check_tells_of_objects_of_synchronisation_by_name(name):
-    with dsm.Cluster(2, 2, name=name, stripes=64, segment_bytes=16 << 20) as cluster:
+    with dsm.Cluster(2, 2, name=name, stripes=64, **UNSCRUBBED) as cluster:
         cluster.semaphore("seats", 3)  # the first record
         cluster.queue("jobs").put("work")
         assert cluster.check().clean
@@ -80,7 +81,7 @@ def test_check_tells_of_objects_of_synchronisation_by_name(name):
 
 
 def test_repairs_are_told_item_by_item(name):
-    with dsm.Cluster(2, 2, name=name, stripes=16, segment_bytes=16 << 20) as cluster:
+    with dsm.Cluster(2, 2, name=name, stripes=16, **UNSCRUBBED) as cluster:
         cluster.default.put_many({index: b"needle%06d" % index for index in range(100)})
         assert cluster.check().clean
         assert Segment(name, 1).flip(b"needle%06d" % 7)

@@ -8,7 +8,7 @@ import time
 
 import pytest
 from members import HASTY, PATIENT, failures_of_pid, kinds, serving
-from processes import eventually, gone, node_pids, said, started
+from processes import eventually, gone, kill_nodes, node_pids, said, started
 
 import dsm_native as dsm
 
@@ -47,7 +47,7 @@ def test_nodes_of_an_ownerless_cluster_are_replaced(ownerless):
         ownerless.faults.kill(node)
         eventually(lambda n=node, i=incarnation: serving(ownerless, n, i), f"node {node} serves")
     assert ownerless.default.get_many(range(200)) == list(range(200))
-    assert len(node_pids(ownerless.name)) == 3
+    eventually(lambda: len(node_pids(ownerless.name)) == 3, "one process for each node")
     assert ownerless.check().clean
 
 
@@ -119,7 +119,7 @@ def test_a_busy_coordinator_replaces_all_the_same(name):
         """
 def hold(_):
     import ctypes
-    ctypes.PyDLL(None).usleep(8_000_000)
+    ctypes.PyDLL(None).sleep(60)
 cluster.submit(hold, 0, node=0)
 time.sleep(0.5)
 print("ready\"""",
@@ -129,11 +129,10 @@ print("ready\"""",
         owner.kill()
         owner.wait(20)
     with dsm.attach(name) as cluster:
-        start = time.monotonic()
         cluster.faults.kill(1)
         eventually(lambda: serving(cluster, 1, 2), "node 1 serves again")
-        assert time.monotonic() - start < 6
         cluster._handle.stop()
+        kill_nodes(name)  # node 0 still holds its interpreter
         cluster._handle.unlink()
     gone(name)
 

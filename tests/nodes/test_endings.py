@@ -9,7 +9,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from processes import collected, eventually, gone, node_pids, run, said, segments_of, started
+from processes import await_exit, collected, eventually, gone, run, said, segments_of, started
 
 import dsm_native as dsm
 
@@ -168,18 +168,19 @@ def test_attaching_to_what_a_massacre_left_is_not_found(name):
     source = f"""
 import dsm_native as dsm, os, signal
 cluster = dsm.Cluster({SMALL}, name={name!r})
-for node in cluster.nodes:
-    os.kill(node.pid, signal.SIGSTOP)
-for node in cluster.nodes:
-    os.kill(node.pid, signal.SIGKILL)
+pids = [node.pid for node in cluster.nodes]
+print(*pids)
+for number in (signal.SIGSTOP, signal.SIGKILL):
+    for pid in pids:
+        os.kill(pid, number)
 os.kill(os.getpid(), signal.SIGKILL)
 """
-    run(source)
+    pids = map(int, run(source).stdout.split())
     # The kernel may still be taking the killed apart, who hold their locks until then.
-    eventually(lambda: not node_pids(name), "the killed are gone")
+    await_exit(*pids)
     with pytest.raises(dsm.ClusterNotFoundError):
         dsm.attach(name)
-    assert not segments_of(name)  # whoever meets it ends what its owner could not
+    gone(name)  # whoever meets it ends what its owner could not, perhaps another test just now
 
 
 @pytest.mark.sweep

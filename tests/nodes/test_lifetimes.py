@@ -9,7 +9,7 @@ import signal
 import psutil
 import pytest
 from children import Child
-from processes import eventually, node_pids, run
+from processes import eventually, kill_nodes, node_pids, run
 
 import dsm_native as dsm
 from dsm_native.nodes.lifetimes import ensure_nodes
@@ -26,10 +26,7 @@ def nodeless(name):
     """A detached cluster whose owner has gone and whose nodes were killed; we are attached."""
     assert run(DETACHED, name).returncode == 0
     cluster = dsm.attach(name)
-    while node_pids(name):  # they replace each other
-        for pid in node_pids(name):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+    kill_nodes(name)
     yield cluster
     cluster._handle.stop()
     cluster._handle.unlink()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from members import kinds, node_of
-from processes import eventually, node_pids, said, segments_of, started
+from processes import eventually, kill_nodes, node_pids, said, segments_of, started
 
 import dsm_native as dsm
 
@@ -33,8 +33,7 @@ def ownerless(name: str) -> Iterator[dsm.Cluster]:
         try:
             yield cluster
         finally:
-            for pid in node_pids(name):
-                os.kill(pid, signal.SIGKILL)
+            kill_nodes(name)
             cluster.close()
             for segment in segments_of(name):
                 Path("/dev/shm", segment).unlink(missing_ok=True)
@@ -57,6 +56,8 @@ def test_nodes_that_nobody_is_left_to_judge_are_suspected(name, ownerless):
 def test_the_lowest_node_is_cleared_by_others_when_it_is_coordinator_again(name, ownerless):
     pid = node_of(ownerless, 0).pid
     os.kill(pid, signal.SIGSTOP)
+    # The state alone also says "suspected" while the other node is late, before it has checked.
+    eventually(lambda: kinds(ownerless.events(), 0)[-1] == "suspected", "the other node reports it")
     eventually(lambda: node_of(ownerless, 0).state == "suspected", "it is suspected")
     os.kill(pid, signal.SIGCONT)
     eventually(lambda: node_of(ownerless, 0).state == "alive", "it is cleared")

@@ -6,6 +6,7 @@ import os
 import time
 
 import pytest
+from members import await_idle_nodes
 
 import dsm_native as dsm
 
@@ -48,6 +49,7 @@ def test_new_processes_have_what_is_so_now(restarted, tmp_path, monkeypatch):
 
 
 def test_what_takes_too_long_runs_again(restarted):
+    await_idle_nodes(restarted)  # a first task is slow, and its node could count as busy
     running = restarted.submit(count, 600, 0)
     while restarted.default.get("begun") is None:
         time.sleep(0.005)

@@ -10,7 +10,8 @@ import threading
 import time
 
 import pytest
-from processes import eventually, node_pids, run
+from members import await_idle_nodes
+from processes import REPEAT_DROPPED_INTERRUPTS, eventually, node_pids, run
 
 import dsm_native as dsm
 from dsm_native.tasks.outcomes import RemoteTraceback
@@ -44,8 +45,9 @@ def module_function(x):
     return x + 100
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def pool(shared):
+    await_idle_nodes(shared)
     return shared
 
 
@@ -262,16 +264,20 @@ def test_workers_that_died_between_maps(cluster):
 
 def test_an_interrupted_map_leaves_the_next_one_alone(name):
     source = f"""
-import dsm_native as dsm, os, signal, threading, time
+import dsm_native as dsm, os, signal, time
+def work(x, caller=os.getpid()):
+    if x == 0:
+        os.kill(caller, signal.SIGINT)
+    time.sleep(0.5)
+    return "stale"
 with dsm.Cluster(nodes=2, name={name!r}, stripes=64) as cluster:
-    threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()
     try:
-        cluster.map(lambda x: (time.sleep(0.5), "stale")[1], range(4))
+        cluster.map(work, range(4))
     except KeyboardInterrupt:
         print("interrupted")
     print(cluster.map(abs, [-1, -2, -3]))
 """
-    result = run(source)
+    result = run(REPEAT_DROPPED_INTERRUPTS + source)
     assert (result.stdout, result.stderr) == ("interrupted\n[1, 2, 3]\n", "")
 
 

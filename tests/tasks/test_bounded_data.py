@@ -12,6 +12,7 @@ import joblib
 import numpy as np
 import psutil
 import pytest
+from members import await_idle_nodes
 from processes import PATIENCE_S, eventually
 
 import dsm_native as dsm
@@ -93,6 +94,7 @@ def test_maps_limit_their_read_ahead_by_bytes(shared, kind, large):
         for taken in range(1, 61):
             yield render(taken // 30) if large == "arguments" else 0
 
+    await_idle_nodes(shared, partial(render, 0))  # a map reads ahead while nodes import this module
     function = len if large == "arguments" else render
     with dsm.Pool(cluster=shared) as pool, shared.executor() as executor:
         if kind == "buffersize":

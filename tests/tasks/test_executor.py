@@ -6,16 +6,17 @@ import asyncio
 import multiprocessing
 import os
 import signal
-import statistics
 import threading
 import time
 from concurrent import futures
 from functools import partial
 
 import pytest
-from processes import eventually
+from members import await_idle_nodes
+from processes import PATIENCE_S, eventually
 
 import dsm_native as dsm
+from dsm_native.tasks import maps, result_pump
 
 # Forked from a process of many threads, as this one is, a pool of the standard library may hang.
 CLEAN = multiprocessing.get_context("forkserver")
@@ -56,6 +57,12 @@ def refuse():
 
 def kill_me(_=None):
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+@pytest.fixture
+def shared(shared):
+    await_idle_nodes(shared)
+    return shared
 
 
 @pytest.fixture(params=["ours", "standard library"])
@@ -244,23 +251,23 @@ def test_threads_submit_and_wait_together(pool):
     assert not failures
 
 
-def test_a_wait_for_a_long_task_makes_no_other_thread_wait(shared, tmp_path):
+def test_a_wait_for_a_long_task_makes_no_other_thread_wait(shared, tmp_path, monkeypatch):
     # The thread that waits for the long task is the one that takes in what comes.
+    monkeypatch.setattr(result_pump, "SLICE_S", PATIENCE_S)  # so a missed wake-up is a hang
+    monkeypatch.setattr(maps, "PROGRESS_INTERVAL_S", PATIENCE_S)
     flag = str(tmp_path / "go on")
     with shared.executor() as pool:
         long = pool.submit(first_after, flag, 0)
         leader = threading.Thread(target=long.result)
         leader.start()
-        time.sleep(0.1)
-        took = []
+        eventually(lambda: pool._scheduler._result_pump._listening, "it receives the results")
         for number in range(100):
             start = time.monotonic()
             assert pool.submit(abs, -number).result() == number
             assert shared.map(abs, [-number]) == [number]
-            took.append(time.monotonic() - start)
+            assert time.monotonic() - start < PATIENCE_S
         open(flag, "w").close()
         leader.join()
-    assert statistics.median(took) < 0.03  # who is not woken waits for a slice of 50 ms
 
 
 def test_a_module_path_that_changes_later_reaches_the_nodes(shared, tmp_path, monkeypatch):

@@ -150,10 +150,11 @@ def test_all_nodes_killed_while_a_map_runs(cluster):
 
     killer = threading.Thread(target=massacre)
     killer.start()
-    assert cluster.map(slow, range(60)) == list(range(60))
+    # One task can move to the next victim and meet all three kills.
+    assert cluster.map(slow, range(60), retries=3) == list(range(60))
     killer.join()
-    eventually(lambda: alive(cluster), "all are replaced")
-    assert all(node.incarnation > 1 for node in cluster.nodes)
+    eventually(lambda: all(node.incarnation > 1 for node in cluster.nodes), "all are replaced")
+    eventually(lambda: alive(cluster), "all serve")
 
 
 def test_an_idle_worker_that_dies_is_replaced_too(cluster):
@@ -285,9 +286,11 @@ def test_random_kills_under_a_map_lose_nothing(name):
     draw = random.Random(seed)
     count, kills = int(100_000 * max(1.0, SECONDS / 3)), 0
     with dsm.Cluster(nodes=4, name=name, stripes=64) as cluster:
-        outcome = []
+        outcome, enough = [], cluster.event("enough kills")
 
         def work(x):
+            if x == count - 1:
+                dsm.current().event("enough kills").wait()
             if x % 64 == 0:
                 time.sleep(0.002)
             return x * x
@@ -303,6 +306,8 @@ def test_random_kills_under_a_map_lose_nothing(name):
             if victim.state == "alive":
                 kill(victim)
                 kills += 1
+            if kills > 3:
+                enough.set()
             asking.join(0.1)
         asking.join(60)
         assert not asking.is_alive(), "the map hangs"

@@ -10,6 +10,7 @@ import joblib
 import numpy as np
 import pytest
 from joblib import Parallel, delayed
+from members import await_idle_nodes
 from processes import eventually
 from threadpoolctl import threadpool_info
 
@@ -30,6 +31,7 @@ def marked():
 
 @pytest.fixture
 def configured(shared):
+    await_idle_nodes(shared)
     with joblib.parallel_config("dsm_native", cluster=shared):
         yield shared
 

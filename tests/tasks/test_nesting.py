@@ -9,6 +9,7 @@ import time
 from concurrent import futures
 
 import pytest
+from processes import eventually
 
 import dsm_native as dsm
 
@@ -206,24 +207,27 @@ def queued_ones_are_cancelled(count):
 
 
 def closed_map(count):
+    def work():
+        dsm.current().default.add("started")
+        time.sleep(0.05)
+
     with dsm.current().executor() as pool:
-        results = pool.map(lambda x: time.sleep(0.05) or x, range(count))
+        results = pool.map(lambda x: work() or x, range(count))
         assert next(results) == 0
         results.close()
     with dsm.current().executor() as pool, pytest.raises(ZeroDivisionError):
-        list(pool.map(lambda x: time.sleep(0.05) or 1 / x, range(count)))
+        list(pool.map(lambda x: work() or 1 / x, range(count)))
     pool = dsm.current().executor()
-    asked = [pool.submit(time.sleep, 0.05) for _ in range(count)]
+    asked = [pool.submit(work) for _ in range(count)]
     pool.shutdown(cancel_futures=True)
     assert all(future.done() for future in asked)
     return True
 
 
 def test_tasks_of_tasks_can_be_cancelled(shared):
-    assert shared.submit(queued_ones_are_cancelled, 40).result(timeout=60) >= 30
-    start = time.monotonic()
+    assert shared.submit(queued_ones_are_cancelled, 400).result(timeout=60) >= 300
     assert shared.submit(closed_map, 300).result(timeout=60)
-    assert time.monotonic() - start < 10  # all 900 tasks would take 15 s on three nodes
+    assert shared["started"] < 300  # of 900
     assert shared.map(abs, range(-20, 0)) == list(range(20, 0, -1))
 
 
@@ -231,10 +235,13 @@ def test_a_cluster_may_be_closed_while_tasks_wait_for_tasks(name):
     def wait():
         futures.wait([dsm.current().submit(time.sleep, 30) for _ in range(6)])
 
+    def count_running(cluster):
+        return sum(node["tasks_running"] for node in cluster.stats()["nodes"].values())
+
     with dsm.Cluster(nodes=2, name=name, stripes=64) as cluster:
         pool = cluster.executor()
-        waiting = [pool.submit(wait), pool.submit(abs, -1)]
-        assert waiting[1].result(20) == 1
-        time.sleep(0.3)
+        assert pool.submit(abs, -1).result(20) == 1
+        waiting = pool.submit(wait)
+        eventually(lambda: count_running(cluster) > 1, "a task of the task runs")
     with pytest.raises(dsm.ClosedError):
-        waiting[0].result(20)
+        waiting.result(20)

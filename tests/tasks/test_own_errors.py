@@ -65,8 +65,8 @@ def test_a_node_that_cannot_be_mapped_is_not_lost(cluster):
         + """
 region = cluster.region("r")
 spend(0)
+seen = {number_of(lambda: region.put(0, 0))}
 print("ready")
-seen = set()
 while "EMFILE" not in seen:  # until something has moved there
     seen |= {number_of(lambda: region.put(number, number)) for number in range(500)}
 print(*sorted(seen), number_of(cluster.check), bool(cluster.accept_loss()))
@@ -120,9 +120,10 @@ def test_an_error_costs_a_process_the_tasks_it_has_and_not_the_next_ones(name, j
     with dsm.Cluster(nodes=2, name=name, stripes=64) as owner:
         cluster = joined(name)
         assert cluster.submit(abs, -8).result(20) == 8
+        waiting = cluster.submit(time.sleep, 3)  # a later call would get a new scheduler
         cluster._scheduler.processes.look_around, before = fail, cluster._scheduler
         with pytest.raises(dsm.ClosedError, match="no memory"):
-            cluster.submit(time.sleep, 3).result(20)
+            waiting.result(20)
         del before.processes.look_around
         assert cluster.submit(abs, -8).result(20) == 8
         os.kill(cluster.submit(os.getpid).result(20), signal.SIGKILL)

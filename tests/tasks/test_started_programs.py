@@ -17,11 +17,15 @@ import dsm_native as dsm
 LONG = "echo $$ > {0}.new; mv {0}.new {0}; exec sleep 600"  # the shell's number stays
 
 
+def start(path, **options):
+    subprocess.Popen(["sh", "-c", LONG.format(path)], **options)
+    while not path.exists():
+        time.sleep(0.01)
+
+
 def run_programs(where):
     """Starts a daemon, and a program for which it waits, as it were in C: no interrupt ends it."""
-    subprocess.Popen(["sh", "-c", LONG.format(where / "daemon")], start_new_session=True)
-    while not (where / "daemon").exists():
-        time.sleep(0.01)
+    start(where / "daemon", start_new_session=True)
     os.system(LONG.format(where / "program"))
 
 
@@ -34,8 +38,10 @@ def lives(path):
 
 
 def timed_out(cluster, where):
-    with cluster.executor(task_timeout=1, retries=0) as pool:
-        lost = pool.submit(run_programs, where).exception(PATIENCE_S)
+    cluster.submit(start, where / "daemon", start_new_session=True).result()  # with no time limit
+    cluster.submit(start, where / "program").result()
+    with cluster.executor(task_timeout=0.2, retries=0) as pool:
+        lost = pool.submit(os.wait).exception(PATIENCE_S)
     assert isinstance(lost, dsm.WorkerLostError)
 
 

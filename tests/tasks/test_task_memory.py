@@ -16,6 +16,7 @@ import numpy as np
 import pandas as pd
 import psutil
 import pytest
+from members import await_idle_nodes
 from processes import PATIENCE_S, eventually, started
 
 import dsm_native as dsm
@@ -270,7 +271,7 @@ def test_a_map_ends_with_the_first_failure_however_many_items_there_are(shared):
     with shared.executor() as pool, pytest.raises(Told, match="by the items"):
         pool.map(abs, broken())
     with pytest.raises(TypeError, match="pickle"):
-        shared.map(abs, [1, 2, gc, threading.Lock()])
+        shared.map(id, [1, 2, gc, threading.Lock()])
     assert shared.map(abs, [-1]) == [1]
 
 
@@ -289,6 +290,7 @@ def test_arguments_go_with_their_task_whatever_becomes_of_it(shared, tmp_path):
     flag, before = str(tmp_path / "go"), used(shared)
     with shared.executor() as pool:
         running = [pool.submit(when, flag) for _ in range(3)]
+        eventually(lambda: all(future.running() for future in running), "no node is free")
         queued = [pool.submit(ends, np.full(LENGTH // 8, 1.0 * number)) for number in range(9)]
         assert all(future.cancel() for future in queued)
         assert comes_to(shared, before + LENGTH // 2)
@@ -323,6 +325,7 @@ else:
 @pytest.mark.parametrize("how", ["closes", "is killed", "is killed with results"])
 def test_what_a_client_has_sent_and_would_get_goes_with_it(shared, tmp_path, how):
     flag, stored = tmp_path / "go", Payloads(shared._handle)._keys
+    await_idle_nodes(shared)
     eventually(lambda: not stored(), "nothing is left of others")
     with started(LEAVES, shared.name, str(flag), how) as client:
         if how != "closes":

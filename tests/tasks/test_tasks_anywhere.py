@@ -14,6 +14,7 @@ import time
 from concurrent import futures
 
 import pytest
+from members import await_idle_nodes
 from processes import eventually, said, started
 
 import dsm_native as dsm
@@ -135,6 +136,7 @@ time.sleep(60)
     )
     with dsm.attach(shared.name) as successor:  # in its place
         assert successor.map(double, range(20)) == [2 * number for number in range(20)]
+        await_idle_nodes(successor)  # a slow node may still be loading a task that it had claimed
         before = begun["n"]
         assert shared.map(double, range(20)) == [2 * number for number in range(20)]
         assert begun["n"] == before < 100
@@ -166,6 +168,7 @@ def test_a_node_inside_a_long_task_is_not_sent_the_same_again_and_again(shared, 
 
     long = shared.submit(stay, node=1)
     try:
+        eventually(long.running, "the node is inside the task")
         with dsm.attach(shared.name) as other:
             for _ in range(100):
                 assert other.map(double, range(200)) == [*range(0, 400, 2)]
@@ -308,13 +311,14 @@ print("dsm_native.tasks.scheduler" in guarded, unguarded)
 
 
 def test_what_was_done_in_time_is_not_late_because_its_sender_is(shared):
-    before = {entry["pid"] for entry in shared.stats()["participants"]}
+    await_idle_nodes(shared)
+    before = {node.pid for node in shared.nodes}
     assert shared.submit(double, 1, node=0).result(20) == 2  # imports this module
     answered = shared.submit(double, 4, node=0, task_timeout=0.3)
     ctypes.PyDLL(None).usleep(900_000)  # with the interpreter's lock
     assert answered.result(20) == 8
     assert shared.map(double, range(100)) == [*range(0, 200, 2)]
-    assert {entry["pid"] for entry in shared.stats()["participants"]} == before
+    assert {node.pid for node in shared.nodes} == before
 
 
 def test_who_comes_and_goes_leaves_nothing(shared, tmp_path):

@@ -168,6 +168,7 @@ def test_callbacks_may_wait_and_exit_and_are_made_before_the_executor_ends(share
             future.add_done_callback(call)
         go.set()
         assert future.result(20) is True
+        eventually(lambda: future in told, "all have run")  # a done future calls back at once
         for _ in range(20):
             pool.submit(abs, -1).add_done_callback(lambda done: told.append(done.result()))
     assert told == [1, future, *[1] * 20]
