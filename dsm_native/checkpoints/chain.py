@@ -115,11 +115,13 @@ def each_opened(source: Any) -> Iterator[list[list[FrameReader] | DSMError | OSE
         return
     found: list[list[FrameReader] | DSMError | OSError] = []
     with ExitStack() as stack:
-        for _, manifest in manifests(path_of(source)):
-            try:
-                found.append([reader_of(*file) for file in open_chain(stack, manifest)])
-            except (CorruptError, NewerFormatError, OSError) as error:
-                found.append(error)
-            except SweptError:
-                continue
+        # A writer may replace all listed checkpoints before one is opened.
+        while not found and (listed := manifests(path_of(source))):
+            for _, manifest in listed:
+                try:
+                    found.append([reader_of(*file) for file in open_chain(stack, manifest)])
+                except (CorruptError, NewerFormatError, OSError) as error:
+                    found.append(error)
+                except SweptError:
+                    continue
         yield found

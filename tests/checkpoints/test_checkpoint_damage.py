@@ -13,7 +13,7 @@ import pytest
 
 import dsm_native as dsm
 from dsm_native._native.frames import frame_bytes_padded, frame_head
-from dsm_native.checkpoints import directory
+from dsm_native.checkpoints import chain, directory
 
 SEED = 20261
 
@@ -217,6 +217,22 @@ def test_a_checkpoint_that_lost_a_file_does_not_count_as_one_of_two(tmp_path):
     os.truncate(tmp_path / "00000003.full", 100)
     with dsm.restore(tmp_path, allow_previous=True) as cluster:
         assert cluster["number"] == 1
+
+
+def test_verify_finds_the_checkpoints_that_replaced_all_listed_ones(tmp_path, monkeypatch):
+    def list_and_replace(path):
+        monkeypatch.undo()
+        listed = directory.manifests(path)
+        for _ in range(directory.GENERATIONS):
+            cluster.checkpoint(tmp_path, full=True)
+        assert not any(os.path.exists(manifest) for _, manifest in listed)
+        return listed
+
+    with dsm.Cluster(nodes=1, stripes=2) as cluster:
+        cluster.checkpoint(tmp_path)
+        monkeypatch.setattr(chain, "manifests", list_and_replace)
+        report = dsm.verify(tmp_path)
+    assert (report.problems, report.files) == ((), directory.GENERATIONS)
 
 
 def test_verifying_and_restoring_beside_a_writer_of_the_directory(tmp_path):
