@@ -29,6 +29,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
+# `Cluster.stats` needs these. A fork must not find one of the server's threads importing them.
+import dsm_native._native.check
+import dsm_native.health.links
+import dsm_native.health.reports
+import dsm_native.regions.replicated  # noqa: F401
 from dsm_native._base.validation import check_count
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.page import Page, frame

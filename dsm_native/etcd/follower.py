@@ -16,6 +16,7 @@ reads continue meanwhile. Regions beyond the host's region limit are not replica
 from __future__ import annotations
 
 import contextlib
+import encodings.idna  # noqa: F401 - a fork must not find the thread importing it
 import itertools
 import logging
 import math
@@ -26,6 +27,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
+import dsm_native.sync.locks  # noqa: F401 - a fork must not find the thread importing it
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
 from dsm_native._native.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
 from dsm_native.etcd.access import AccessDeniedError
@@ -331,7 +333,7 @@ class Follower:
         if not self._expiring or (now := read_clock(self._gateway)) < self._next_expiry:
             return
         deadline = time.monotonic() + EXPIRE_S
-        for key in [key for key, (deadline, _) in self._expiring.items() if deadline <= now]:
+        for key in [key for key, (expires, _) in self._expiring.items() if expires <= now]:
             if time.monotonic() > deadline:
                 return
             remove_overdue(self._gateway, [{"key": key, "lease": self._expiring[key][1]}], REACH_S)
