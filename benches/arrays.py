@@ -253,9 +253,9 @@ def ray_task(own: np.ndarray, edge: np.ndarray, upper: bool) -> np.ndarray:
 @contextlib.contextmanager
 def ray_heat(work: Heat):
     """Run the heat equation with Ray, on two halves in its object store."""
-    import ray
+    from peers.local_ray import ray, start_ray
 
-    ray.init(num_cpus=2, include_dashboard=False, logging_level="error", log_to_driver=False)
+    start_ray(num_cpus=2, log_to_driver=False)
     try:
         step_of = ray.remote(ray_task)
         half = work.side // 2

@@ -59,11 +59,10 @@ def ray_tasks() -> Iterator[tuple[Callable, Callable] | str]:
     if importlib.util.find_spec("ray") is None:
         yield "the package ray is not installed"
         return
-    from peers.ray_store import ray
+    from peers.local_ray import ray, start_ray
 
     try:
-        ray.init(num_cpus=WORKERS, include_dashboard=False, log_to_driver=False,
-                 logging_level="ERROR", object_store_memory=256 << 20)  # fmt: skip
+        start_ray(num_cpus=WORKERS, log_to_driver=False, object_store_memory=256 << 20)
     except Exception as error:
         yield f"ray did not start: {error}"
         return

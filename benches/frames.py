@@ -41,7 +41,7 @@ def opened(how: str, path: str, meet: str) -> float:
 
 def opened_by_ray(frame, rounds: int) -> list[float]:
     """Time four actors that open the frame from Ray's object store."""
-    from peers.ray_store import ray
+    from peers.local_ray import ray, start_ray
 
     @ray.remote
     class Worker:
@@ -51,7 +51,7 @@ def opened_by_ray(frame, rounds: int) -> list[float]:
             assert ray.get(references[0]).iat[5, 3] == 1
             return 1e3 * (time.perf_counter() - started)
 
-    with ray.init(num_cpus=WORKERS, include_dashboard=False, logging_level="ERROR"):
+    with start_ray(num_cpus=WORKERS):
         stored, workers = [ray.put(frame)], [Worker.remote() for _ in range(WORKERS)]
         starts = (time.monotonic() + 0.1 for _ in range(rounds + 1))
         taken = [max(ray.get([one.opened.remote(stored, at) for one in workers])) for at in starts]

@@ -4,15 +4,10 @@ A put is `refs[key] = ray.put(value)`, and a get is `ray.get(refs[key])`. The di
 private to this process, and a real program would have to share it by other means.
 """
 
-import os
 from collections.abc import Callable, Iterable
 
-os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
-
-import ray  # noqa: E402  (it reads the environment when it is imported)
-
-from peers.peer import Peer, PeerAbsentError  # noqa: E402
+from peers.local_ray import ray, start_ray
+from peers.peer import Peer, PeerAbsentError
 
 STORE_BYTES = 256 << 20
 
@@ -22,13 +17,7 @@ class RayStore(Peer):
 
     def __init__(self) -> None:
         try:
-            ray.init(
-                num_cpus=1,
-                include_dashboard=False,
-                log_to_driver=False,
-                logging_level="ERROR",
-                object_store_memory=STORE_BYTES,
-            )
+            start_ray(num_cpus=1, log_to_driver=False, object_store_memory=STORE_BYTES)
         except Exception as error:
             raise PeerAbsentError(f"ray did not start: {error}") from error
         self.refs: dict[str, ray.ObjectRef] = {}

@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import psutil
 import pytest
@@ -19,11 +18,12 @@ from dask_hosts import end
 from processes import fresh_name, node_pids
 
 TESTS = Path(__file__).parent.parent
-sys.path.append(str(TESTS / "scale"))
+sys.path += [str(TESTS / "scale"), str(TESTS.parent / "benches")]
 pytest.register_assert_rewrite("test_hosts")
-# Without the second variable, Ray uses the machine's external address instead of loopback.
-os.environ.update(RAY_USAGE_STATS_ENABLED="0", RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0")
-ray = pytest.importorskip("ray", reason="not run: ray is not installed, or not for this Python")
+local_ray = pytest.importorskip(
+    "peers.local_ray", reason="not run: ray is not installed, or not for this Python"
+)
+ray = local_ray.ray
 
 from test_hosts import *  # noqa: E402, F403
 
@@ -55,8 +55,7 @@ class Hosts:
 def hosts() -> Iterator[Hosts]:
     from ray.cluster_utils import Cluster
 
-    # The API server queries cloud metadata addresses, even without dashboard and usage statistics.
-    with mock.patch("ray._private.node.Node.start_api_server"):
+    with local_ray.without_api_server():
         cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 0})
     started = Hosts(cluster)
     ray.init(address=cluster.address, log_to_driver=False)
