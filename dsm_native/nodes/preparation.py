@@ -58,7 +58,7 @@ class NodeEnvironment(NamedTuple):
     renewed: int  # see script.py
     cluster: str | None  # the name of the default cluster
     submitter: Submitter
-    spill: tuple[int, int, int] | None = None  # the address of the sender's SpillFile
+    spill: tuple[int, int, int, str] | None = None  # the address of the sender's SpillFile
 
 
 def interpreter() -> str:

@@ -255,7 +255,7 @@ class Payloads:
             try:
                 if self.spill is not None:
                     return self._spill(self.spill, parts)
-                cause = "the directory is not writable, or this process has changed its user"
+                cause = "the directory is not writable"
             except OSError as failure:
                 cause = str(failure)
             error.add_note(

@@ -3,6 +3,10 @@
 The file has no name, so the kernel frees it when the submitter exits for any reason. It holds the
 submitter's arguments and the results for it. Nodes open it through /proc.
 
+Linux hides the descriptors of a process that has changed its user. The file of such a process has a
+name instead, in a private directory that the process keeps locked. After a kill, the next process
+that creates such a directory removes it.
+
 Records are appended at page boundaries, and an offset is never reused. Freeing a record punches a
 hole. Each record starts with its length and checksum, so a reader detects a freed record. A node
 that is killed while it writes leaves unused space until the submitter closes the cluster.
@@ -25,6 +29,7 @@ from dsm_native.exceptions import CorruptError
 
 _HEADER = struct.Struct("<QQ")  # length, checksum
 _HUGE_PAGE_BYTES = 1 << 21
+_DIRECTORY_PREFIX, _FILE_NAME = "dsm-task-data-", "records"
 
 
 def folder() -> str:
@@ -47,18 +52,18 @@ def allocate(size: int) -> memoryview:
 
 
 class SpillFile:
-    """The file that a process has open as a descriptor. Safe for any process and thread."""
+    """The temporary file of a submitting process. Safe for any process and thread."""
 
-    def __init__(self, pid: int, descriptor: int, inode: int) -> None:
-        self.address = pid, descriptor, inode
+    def __init__(self, pid: int, descriptor: int, inode: int, name: str = "") -> None:
+        self.address = pid, descriptor, inode, name
         self._close: Callable[[], object] | None = None
 
     @classmethod
     def create(cls) -> SpillFile | None:
-        """Create this process's file. Return None if that fails or nodes cannot open it."""
+        """Create this process's file. Return None if that fails."""
         try:
             if os.stat("/proc/self/fd").st_uid != os.geteuid():
-                return None  # the kernel hides the descriptors of a process that changed its user
+                return cls._create_named()
             try:
                 descriptor = os.open(folder(), os.O_TMPFILE | os.O_RDWR, 0o600)
             except OSError:  # some file systems lack O_TMPFILE
@@ -67,11 +72,34 @@ class SpillFile:
                 os.unlink(path)
         except OSError:
             return None
-        file = cls(os.getpid(), descriptor, os.fstat(descriptor).st_ino)
-        finalizer = weakref.finalize(file, _close_if_same, *file.address[1:])
+        inode = os.fstat(descriptor).st_ino
+        return cls(os.getpid(), descriptor, inode)._closed_by(_close_if_same, descriptor, inode)
+
+    @classmethod
+    def _create_named(cls) -> SpillFile:
+        parent = os.path.abspath(folder())
+        _remove_abandoned(parent)
+        while True:
+            directory = os.path.join(parent, _DIRECTORY_PREFIX + os.urandom(8).hex())
+            path = os.path.join(directory, _FILE_NAME)
+            os.mkdir(directory, 0o700)
+            # Until the directory is locked, another process may remove it as abandoned.
+            with contextlib.suppress(FileNotFoundError), contextlib.ExitStack() as undo:
+                lock = _open_directory(directory)
+                undo.callback(os.close, lock)
+                fcntl.flock(lock, fcntl.LOCK_SH)
+                os.close(os.open(_FILE_NAME, os.O_CREAT | os.O_EXCL, 0o600, dir_fd=lock))
+                file = cls(os.getpid(), -1, os.stat(path).st_ino, path)
+                undo.pop_all()
+                return file._closed_by(
+                    _release, os.getpid(), directory, lock, os.fstat(lock).st_ino
+                )
+
+    def _closed_by(self, close: Callable[..., None], *arguments: Any) -> SpillFile:
+        finalizer = weakref.finalize(self, close, *arguments)
         finalizer.atexit = False  # tasks may still run at exit
-        file._close = finalizer
-        return file
+        self._close = finalizer
+        return self
 
     def close(self) -> None:
         """Close the descriptor, in the creator or in a child that it has forked."""
@@ -79,13 +107,13 @@ class SpillFile:
             self._close()
 
     def _open(self) -> Any:
-        pid, descriptor, inode = self.address
-        path = f"/proc/{pid}/fd/{descriptor}"
+        pid, descriptor, inode, name = self.address
+        path = name or f"/proc/{pid}/fd/{descriptor}"
         # The number may belong to another file by now, which must not even be opened.
         if os.stat(path).st_ino == inode:
             file = open(path, "r+b", buffering=0)  # noqa: SIM115
             info = os.fstat(file.fileno())
-            if info.st_ino == inode and not info.st_nlink:
+            if info.st_ino == inode and (name or not info.st_nlink):
                 return file
             file.close()
         raise FileNotFoundError(f"process {pid} has closed its temporary file")
@@ -140,6 +168,41 @@ def _close_if_same(descriptor: int, inode: int) -> None:
     with contextlib.suppress(OSError):
         if os.fstat(descriptor).st_ino == inode:
             os.close(descriptor)
+
+
+def _open_directory(directory: str) -> int:
+    return os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+
+
+def _remove(directory: str, descriptor: int) -> None:
+    with contextlib.suppress(OSError):
+        os.unlink(_FILE_NAME, dir_fd=descriptor)
+    with contextlib.suppress(OSError):
+        os.rmdir(directory)
+
+
+def _release(creator: int, directory: str, lock: int, inode: int) -> None:
+    """Close the lock of a named file's directory. The creator also removes both."""
+    with contextlib.suppress(OSError):
+        if os.fstat(lock).st_ino == inode:
+            if os.getpid() == creator:
+                _remove(directory, lock)
+            os.close(lock)
+
+
+def _remove_abandoned(parent: str) -> None:
+    """Remove this user's directories that no process has locked."""
+    names: list[str] = []
+    with contextlib.suppress(OSError):  # the parent may be writable but not readable
+        names = [name for name in os.listdir(parent) if name.startswith(_DIRECTORY_PREFIX)]
+    for name in names:
+        directory = os.path.join(parent, name)
+        with contextlib.suppress(OSError), contextlib.ExitStack() as held:
+            lock = _open_directory(directory)
+            held.callback(os.close, lock)
+            if os.fstat(lock).st_uid == os.geteuid():
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                _remove(directory, lock)
 
 
 def _round_up(size: int) -> int:

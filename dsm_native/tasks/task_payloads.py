@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dsm_native._base import cgroups
+from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import PICKLE, SPLIT_PICKLE
 from dsm_native._native.payload import (
@@ -78,6 +79,11 @@ class TaskPayloads(Payloads):
         other = copy.copy(self)
         other._trusted_bytes, other._known = size, {}
         return other
+
+    def _spill(self, file: SpillFile, parts: list[Any]) -> bytes:
+        if os.geteuid() == 0 and os.stat(f"{FOLDER}/{control_of(self._handle.name)}").st_uid:
+            raise PermissionError("the nodes have changed their user and cannot open root's file")
+        return super()._spill(file, parts)
 
     def close(self) -> None:
         """Close the temporary file."""

@@ -6,6 +6,7 @@ import os
 import shlex
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,9 @@ def in_child(work):
 def files():
     stats = [entry.stat() for entry in os.scandir("/dev/shm")]
     return {(info.st_uid, info.st_mode & 0o777) for info in stats}
+
+def task_directories():
+    return [name for name in os.listdir(os.environ["TMPDIR"]) if name.startswith("dsm-task-data-")]
 
 def finds(user):
     command = [sys.executable, "-m", "dsm_native", "stat", "shop"]
@@ -83,19 +87,55 @@ def run_as_root(source):
     probe = ";".join([*setup, "chown 54321 /dev/shm"])
     if os.geteuid() or subprocess.run([*shell, probe], capture_output=True).returncode:
         pytest.skip("needs root and a mount namespace")
-    result = subprocess.run(
-        [*shell, ";".join([*setup, 'exec "$@"']), "sh", sys.executable, "-c", PRELUDE + source],
-        env=environment(), capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # any user can reach /tmp
+        os.chmod(folder, 0o1777)
+        result = subprocess.run(
+            [*shell, ";".join([*setup, 'exec "$@"']), "sh", sys.executable, "-c", PRELUDE + source],
+            env={**environment(), "TMPDIR": folder},
+            capture_output=True, text=True, timeout=120, check=False,
+        )  # fmt: skip
     assert (result.returncode, result.stderr) == (0, ""), result.stderr
 
 
 def test_tasks_of_a_dropped_worker_use_a_nearly_full_shared_memory():
-    """Nodes cannot open the temporary file of such a worker, so it must not prefer that file."""
     run_as_root("""
 subprocess.run(["mount", "-o", "remount,size=56m", "/dev/shm"], check=True)
 drop()
 with dsm.open("shop", stripes=16, replication_factor=1) as cluster, open("/dev/shm/x", "w") as file:
+    free = os.statvfs("/dev/shm").f_bavail * 4096
+    os.posix_fallocate(file.fileno(), 0, free - (12 << 20))
+    assert cluster.submit(len, numpy.ones(1 << 17)).result() == 1 << 17
+    assert cluster.submit(numpy.negative, numpy.ones(1 << 21)).result().sum() == -1 << 21
+    assert len(task_directories()) == 1
+assert not task_directories()
+""")
+
+
+def test_the_temporary_file_of_a_killed_worker_is_removed_and_a_live_one_stays():
+    run_as_root("""
+from dsm_native.tasks.spill import SpillFile
+drop()
+live = SpillFile.create()
+offset = live.write([b"kept"])
+in_child(live.close)
+in_child(lambda: (SpillFile.create(), os._exit(0)))
+assert len(task_directories()) == 2
+SpillFile.create().close()
+assert len(task_directories()) == 1
+assert SpillFile(*live.address).read(offset) == b"kept"
+live.close()
+assert not task_directories()
+""")
+
+
+def test_root_submits_to_nodes_that_have_changed_their_user():
+    """Such nodes cannot open root's temporary file, so root must not prefer it."""
+    run_as_root("""
+subprocess.run(["mount", "-o", "remount,size=56m", "/dev/shm"], check=True)
+with dsm.Cluster(1, name="shop", stripes=16) as cluster, open("/dev/shm/x", "w") as file:
+    in_child(lambda: (drop(), cluster.array("first", (4,), "int64")))
+    while os.stat(f"/proc/{cluster.nodes[0].pid}").st_uid != USER:
+        time.sleep(0.01)
     free = os.statvfs("/dev/shm").f_bavail * 4096
     os.posix_fallocate(file.fileno(), 0, free - (12 << 20))
     assert cluster.submit(len, numpy.ones(1 << 17)).result() == 1 << 17
