@@ -10,6 +10,7 @@ For Flask-Caching, use `dsm_native.flask.Cache`.
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import math
 import warnings
@@ -30,8 +31,14 @@ from dsm_native.cache.batches import (
     read_key,
 )
 from dsm_native.cache.cache import Cache as SharedCache
-from dsm_native.cluster.adapters import CacheOfFramework, Origin, cache_name, open_cache_of
-from dsm_native.exceptions import KeyNotFoundError
+from dsm_native.cluster.adapters import (
+    CacheOfFramework,
+    Origin,
+    cache_name,
+    open_cache_of,
+    record_timeout,
+)
+from dsm_native.exceptions import KeyNotFoundError, UsageError
 
 _EXPIRED_S = 1e-9  # for a negative timeout
 
@@ -93,7 +100,10 @@ class Cache(BaseCache):
     def _cache(self) -> SharedCache[str, Any]:
         name = cache_name("cachelib", self.key_prefix)
         origin = Origin(name, ("cachelib",) if self.key_prefix else (), only_released=True)
-        return open_cache_of(self._cluster, name, self._options, [origin])
+        cache = open_cache_of(self._cluster, name, self._options, [origin])
+        with contextlib.suppress(UsageError):  # only a call that uses the default reports it
+            record_timeout(cache, "the default timeout", self._ttl(None))
+        return cache
 
     def _ttl(self, timeout: Any) -> float:
         timeout = self.default_timeout if timeout is None else timeout

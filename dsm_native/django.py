@@ -43,6 +43,7 @@ from dsm_native.cluster.adapters import (
     cache_name,
     cluster_name,
     open_cache_of,
+    record_timeout,
     seconds_left,
 )
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
@@ -77,6 +78,11 @@ def _options_of(params: Mapping[str, Any]) -> dict[str, Any]:
     if max_entries is not None:
         options["maxsize"] = parse_count("MAX_ENTRIES", max_entries)
     return options
+
+
+def _settings_of(params: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the part of an alias's entry that Django passes to the backend."""
+    return {key: params[key] for key in params if key not in ("BACKEND", "LOCATION")}
 
 
 def _bound_of(params: Mapping[str, Any]) -> tuple[Any, ...]:
@@ -159,7 +165,14 @@ class Cache(BaseCache):  # type: ignore[misc]
         aliases = _aliases_of(cluster)
         # All aliases are prepared together, so that none inherits what another stores later.
         origins = [_origin_of(params, aliases) for params in (self._params, *aliases.values())]
-        return open_cache_of(cluster, origins[0].cache, _options_of(self._params), origins)
+        cache = open_cache_of(cluster, origins[0].cache, _options_of(self._params), origins)
+        # Aliases that share a cache may have different timeouts, so each has its own record.
+        own = [
+            name for name in aliases if _settings_of(aliases[name]) == _settings_of(self._params)
+        ]
+        for setting in [f"the TIMEOUT for alias {name!r}" for name in own] or ["the TIMEOUT"]:
+            record_timeout(cache, setting, self._ttl(DEFAULT_TIMEOUT))
+        return cache
 
     def _ttl(self, timeout: Any) -> float:
         timeout = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout

@@ -19,7 +19,7 @@ from dsm_native.regions.hidden import kept_region
 ENTRIES = SAVED_REGIONS + "cache:"  # followed by the name of the cache
 # Followed by the name. It exists for every write-back cache and holds its failed saves.
 FAILURES = SAVED_REGIONS + "marks:"
-# name -> (whether the limit counts entries, limit). opening.py also records each ttl here.
+# name -> (whether the limit counts entries, limit). `record_setting` adds other keys.
 BOUNDS = SAVED_REGIONS + "bounds"
 EXPIRING = SAVED_REGIONS + "expiring"  # name -> settings of a cache that was opened as a region
 BACKED = SAVED_REGIONS + "backed"  # names of the caches that have a backing store

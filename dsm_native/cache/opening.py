@@ -17,7 +17,7 @@ from dsm_native.cache.settings import (
     parse_bytes,
 )
 from dsm_native.cache.storage import Storage
-from dsm_native.exceptions import StoreFullError, UsageError, VersionConflictError
+from dsm_native.exceptions import LimitError, StoreFullError, UsageError, VersionConflictError
 from dsm_native.health.log import log_setting
 from dsm_native.regions.hidden import kept_region
 from dsm_native.sync.locks import agree
@@ -61,17 +61,17 @@ def open_cache(handle: Handle, name: str, settings: CacheSettings) -> Cache[Any,
         cache._set_bound(limit.counts_entries, min(limit.limit, 1 << 62))
         cache._trim()
     if settings.ttl is not None and lookup(handle, EXPIRING, name) is None:
-        _record_ttl(handle, name, settings.ttl)
+        record_setting(handle, _TTL + name, f"the ttl of cache {name!r}", settings.ttl)
     return cache
 
 
-def _record_ttl(handle: Handle, name: str, ttl: float) -> None:
-    """Log a ttl that differs from the one that the cache was last opened with."""
-    if (old := lookup(handle, BOUNDS, _TTL + name)) != ttl:
-        with contextlib.suppress(StoreFullError):  # only a log record depends on it
-            kept_region(handle, BOUNDS)[_TTL + name] = ttl
+def record_setting(handle: Handle, key: str, setting: str, value: float | str) -> None:
+    """Log a setting of this process if the last process to record it had another value."""
+    if (old := lookup(handle, BOUNDS, key)) != value:
+        with contextlib.suppress(StoreFullError, LimitError):  # only a log record depends on it
+            kept_region(handle, BOUNDS)[key] = value
         if old is not None:
-            log_setting(handle.name, f"the ttl of cache {name!r}", old, ttl)
+            log_setting(handle.name, setting, old, value)
 
 
 def _class_for(write: str | None) -> type[Cache[Any, Any]]:

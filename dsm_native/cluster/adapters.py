@@ -13,6 +13,7 @@ import contextlib
 import fcntl
 import hashlib
 import logging
+import math
 import os
 import re
 import time
@@ -28,7 +29,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.members import LAYOUT_VERSION, sizes
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import Entries, cache_names
-from dsm_native.cache.opening import check_write_strategy
+from dsm_native.cache.opening import check_write_strategy, record_setting
 from dsm_native.cache.settings import NAME_BYTES_MAX, CacheSettings
 from dsm_native.cache.storage import Storage
 from dsm_native.cache.waiting import run_locked
@@ -43,6 +44,7 @@ from dsm_native.sync.locks import Lock
 LINGER_S = 60.0
 # Cache name -> whether an adapter that separates prefixes has created it, or has finished copying.
 _PREPARED = SAVED_REGIONS + "adapters"
+_TIMEOUTS = "default timeouts"  # in `Handle.kept`: those that this process has recorded
 _CLUSTER_NAME_MAX = 63
 _CHOICE_TIMEOUT_S = 10.0  # a stopped process may hold the lock
 
@@ -154,6 +156,16 @@ def open_cache_of(
         raise
     _opened[identity] = opened, dict(options)
     return opened
+
+
+def record_timeout(cache: Cache[Any, Any], setting: str, seconds: float) -> None:
+    """Log an adapter's default timeout if it has changed. A process records each value once."""
+    handle, setting = cache._handle, f"{setting} of cache {cache.name!r}"
+    recorded = handle.kept.setdefault(_TIMEOUTS, set())
+    if (setting, seconds) not in recorded:
+        recorded.add((setting, seconds))
+        shown = "unlimited" if seconds == math.inf else f"{seconds:.12g} s"
+        record_setting(handle, f"\0timeout:{_digest(setting)}", setting, shown)
 
 
 def _open_cluster(name: str, options: dict[str, Any], check: Callable[[Handle], object]) -> Cluster:
