@@ -119,6 +119,8 @@ typedef struct dsm_control_shm {
   dsm_os_semaphore_shm follower_semaphore, applier_semaphore; /* replica/wake.h */
   dsm_atomic_u64 next_user, next_group; /* 0, or sealed: the requested ids (user.h) */
   dsm_atomic_u64 sync_heap_window;      /* 0, or sealed: free pages (sync/sync_heap.h) */
+  dsm_atomic_u64 previous_end;          /* sealed: `ends` when the cluster was last resumed */
+  dsm_atomic_u64 users;                 /* attachments since then that were not withdrawn */
 } dsm_control_shm;
 _Static_assert(sizeof(dsm_control_shm) <= DSM_PAGE_BYTES, "the control header fits its page");
 

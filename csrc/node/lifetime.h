@@ -12,6 +12,8 @@
  *      the cluster becomes ownerless and stays alive for the processes that keep it
  *   I  if all processes are killed at once, none records an end time. The first to notice allows
  *      DSM_ABANDONED_MS for another to attach. Attaching clears the end time
+ *   I  a process that leaves because its settings were refused withdraws first. If all processes
+ *      since the cluster was resumed have withdrawn, the end time from before applies again
  *   I  if a value cannot be read or queried, the choice that preserves the data is assumed
  *
  * Any process may be killed anywhere. Its file lock is released, and each value that it was
@@ -32,7 +34,9 @@ uint64_t dsm_lifetime_linger_ms(const dsm_space *space);
 /* Starts keeping the cluster alive. Returns DSM_RETRY while it is being created or removed. Sets
  * *alone if no other process keeps it alive. Other processes then wait until dsm_lifetime_begin. */
 dsm_status dsm_lifetime_enter(dsm_call *call, bool *alone);
-void dsm_lifetime_begin(dsm_cluster *cluster);
+void dsm_lifetime_begin(dsm_cluster *cluster, bool alone);
+/* Stops counting as a user. Call it at most once, before leaving, and never after a fork. */
+void dsm_lifetime_withdraw(const dsm_cluster *cluster);
 /* Stops keeping the cluster alive. The last process to leave ends the cluster. */
 void dsm_lifetime_leave(dsm_cluster *cluster);
 

@@ -38,6 +38,7 @@ from dsm_native._native.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
+from dsm_native.cluster.refusals import Refusals
 from dsm_native.cluster.settings import ClusterSettings, default_node_count
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
@@ -233,6 +234,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         self._executors = {}
         self._regions = {}
         self._caches = {}
+        self._refusals = Refusals(handle)
         self._dashboard: Dashboard | None = None
         self._subscriptions = weakref.WeakSet()
         unlinking.watch_in_children(handle)
@@ -359,6 +361,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             handle.unlink()
         for subscription in list(self._subscriptions):
             subscription.close()
+        self._refusals.withdraw_if_fatal()
         handle.close()
 
     def close(self) -> None:

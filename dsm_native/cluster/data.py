@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_level, check_region_name
@@ -142,13 +142,23 @@ class Data(ClusterState):
                 )
             from dsm_native.cache.opening import expiring_settings
 
-            cache_settings = expiring_settings(handle, name, ttl, max_bytes)
+            with self._recording_refusal():
+                cache_settings = expiring_settings(handle, name, ttl, max_bytes)
             region = self._regions[name] = self.cache(name, **cache_settings)
         elif region is None or any(given is not None for given in settings) or handle.closed:
-            region = self._regions[name] = open_region(handle, name, *settings)
+            with self._recording_refusal():
+                region = self._regions[name] = open_region(handle, name, *settings)
             if not isinstance(region, DirectRegion):
                 self._prepare_replicated(region)
         return region
+
+    @contextlib.contextmanager
+    def _recording_refusal(self) -> Iterator[None]:
+        try:
+            yield
+        except UsageError as error:
+            self._refusals.record(error)
+            raise
 
     def _prepare_replicated(self, region: Region) -> None:
         from dsm_native.regions.replicated import ResolvingRegion
@@ -263,7 +273,8 @@ class Data(ClusterState):
         settings = CacheSettings(*(given[field] for field in CacheSettings._fields))
         if copies is not None:
             settings = settings._replace(on_change=copies)
-        cache = self._caches[name] = open_cache(self._handle, name, settings)
+        with self._recording_refusal():
+            cache = self._caches[name] = open_cache(self._handle, name, settings)
         return cache
 
     def _end_caches(self) -> None:

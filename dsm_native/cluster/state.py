@@ -9,6 +9,7 @@ if TYPE_CHECKING:
 
     from dsm_native._native.handle import Handle
     from dsm_native.cache.cache import Cache
+    from dsm_native.cluster.refusals import Refusals
     from dsm_native.health.subscription import Subscription
     from dsm_native.nodes.supervisor import Supervisor
     from dsm_native.regions.region import Region
@@ -26,6 +27,7 @@ class ClusterState:
     _is_observer: bool  # an observer starts no nodes and keeps no ownerless cluster alive
     _regions: dict[str, Region]
     _caches: dict[str, Cache]
+    _refusals: Refusals
     _subscriptions: weakref.WeakSet[Subscription]
     _supervisor: Supervisor | None  # only in the owner
     _scheduler: Scheduler | None

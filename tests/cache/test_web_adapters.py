@@ -21,7 +21,9 @@ from dsm_native._base import stale_segments
 from dsm_native.cache import batches
 from dsm_native.cache.waiting import run_locked
 from dsm_native.cli import service
+from dsm_native.cluster import refusals
 from dsm_native.cluster.adapters import LINGER_S, cache_name, cluster_name, fallback_name
+from dsm_native.nodes.guard import ENDS_OFFSET
 
 django = pytest.importorskip("django.core.cache")
 
@@ -411,6 +413,29 @@ def test_the_newest_bound_wins_and_old_workers_do_not_undo_it(site, configure, c
         assert cluster.stats()["linger_s"] == 40
 
 
+def test_a_changed_timeout_is_logged_once_for_each_alias(site, configure, caplog):
+    from dsm_native.django import Cache
+
+    for timeout in (10, 10, None):
+        for backend in configure(default={"TIMEOUT": timeout}, pages={"TIMEOUT": 99}):
+            backend.get("page")
+    (old,) = configure(default={"TIMEOUT": 10})
+    Cache(site, old._params).get("page")  # a new thread of an old worker
+    assert [line.partition(": ")[2] for line in caplog.messages if "TIMEOUT" in line] == [
+        "the TIMEOUT for alias 'default' of cache 'django' changed from 10 s to unlimited"
+    ]
+
+
+def test_a_changed_default_timeout_is_logged(site, caplog):
+    from dsm_native.cachelib import Cache
+
+    for prefix, timeout in ("a", 10), ("b", 99), ("a", 10), ("a", 20):
+        Cache(site, timeout, key_prefix=prefix).get("page")
+    assert [line.partition(": ")[2] for line in caplog.messages if "timeout" in line] == [
+        "the default timeout of cache 'cachelib:a' changed from 10 s to 20 s"
+    ]
+
+
 def test_the_newest_ttl_and_bound_win(cluster, caplog):
     cluster.region("logins", ttl=1000, max_bytes="1M")["ada"] = 1
     assert cluster.region("logins", ttl=1000, max_bytes="2M")["ada"] == 1
@@ -445,7 +470,6 @@ def test_a_refused_process_does_not_keep_the_cluster_alive(site):
 
 def test_a_refused_cache_setting_does_not_restart_the_linger_time(site):
     from dsm_native.cachelib import Cache
-    from dsm_native.nodes.guard import ENDS_OFFSET
 
     with dsm.open(site, stripes=64, linger=3600) as cluster:
         cluster.cache("cachelib", store={}, write="back")
@@ -455,6 +479,51 @@ def test_a_refused_cache_setting_does_not_restart_the_linger_time(site):
         with pytest.raises(dsm.UsageError):
             Cache(site, linger=7200, **options).get("page")
         assert stale_segments._read(control, ENDS_OFFSET, 8) == end
+
+
+@pytest.fixture
+def keeps_end(site, monkeypatch):
+    """Return a function that tells whether a lingering cluster has its original end time."""
+    monkeypatch.setattr(refusals, "STARTUP_S", 1000)
+    with dsm.open(site, stripes=64, linger=3600) as cluster:
+        cluster.cache("pages", store={}, write="back")
+        cluster.region("logins", ttl=10)
+    control = stale_segments.control_of(site)
+    end = stale_segments._read(control, ENDS_OFFSET, 8)
+    return lambda: stale_segments._read(control, ENDS_OFFSET, 8) == end
+
+
+def test_overlapping_refused_workers_leave_the_linger_time(site, keeps_end):
+    with pytest.raises(dsm.UsageError), dsm.open(site, linger=7200) as first:  # noqa: PT012
+        with pytest.raises(dsm.UsageError), dsm.attach(site) as second:
+            second.region("logins", ttl=20)
+        first.cache("pages")
+    assert keeps_end()
+
+
+@pytest.mark.parametrize("user", ["handles the error", "is another worker", "has run for long"])
+def test_a_real_user_restarts_the_linger_time_despite_a_refusal(site, keeps_end, monkeypatch, user):
+    with contextlib.suppress(dsm.UsageError), dsm.open(site, linger=7200) as cluster:
+        if user == "is another worker":
+            dsm.attach(site).close()
+        if user == "has run for long":
+            monkeypatch.setattr(refusals, "STARTUP_S", 0)
+        with contextlib.suppress(*[dsm.UsageError] * (user == "handles the error")):
+            cluster.cache("pages")
+    assert not keeps_end()
+
+
+@pytest.mark.parametrize("start", ["import app", "with suppress(dsm.UsageError): import app"])
+def test_a_release_that_fails_to_start_leaves_the_linger_time(site, keeps_end, tmp_path, start):
+    (tmp_path / "app.py").write_text(
+        f"import dsm_native as dsm; dsm.open({site!r}, linger=7200).cache('pages')"
+    )
+    setup = "from contextlib import suppress; import dsm_native as dsm; import sys\n"
+    setup += "from dsm_native.cluster import refusals; refusals.STARTUP_S = 1000\n"
+    run(f"{setup}sys.path.append({str(tmp_path)!r})\n{start}")
+    assert keeps_end()
+    with dsm.open(site) as cluster:
+        assert cluster.stats()["linger_s"] == 7200
 
 
 def test_workers_agree_on_a_cluster_although_the_old_one_ends_meanwhile(site, monkeypatch):
