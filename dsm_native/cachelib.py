@@ -14,7 +14,7 @@ import contextlib
 import inspect
 import math
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from cachelib import BaseCache
@@ -41,9 +41,12 @@ from dsm_native.cluster.adapters import (
 from dsm_native.exceptions import KeyNotFoundError, UsageError
 
 _EXPIRED_S = 1e-9  # for a negative timeout
+_COMPUTED_PREFIXES = "cachelib()"  # the cache whose keys are (result of key_prefix(), key)
+
+KeyPrefix = str | Callable[[], str] | None
 
 
-def _flask_key_prefix(cache: Cache) -> str | None:
+def _flask_key_prefix(cache: Cache) -> KeyPrefix:
     """Return CACHE_KEY_PREFIX for applications with CACHE_TYPE = "dsm_native.cachelib.Cache".
 
     Flask-Caching passes no configuration to a backend with "cachelib" in its path, and no
@@ -64,7 +67,7 @@ def _flask_key_prefix(cache: Cache) -> str | None:
             stacklevel=3,
         )
         return None
-    prefix: str | None = config["CACHE_KEY_PREFIX"]
+    prefix: KeyPrefix = config["CACHE_KEY_PREFIX"]
     return prefix
 
 
@@ -76,7 +79,8 @@ class Cache(BaseCache):
         default_timeout: Seconds until a value expires, or a timedelta. 0 means never.
         ignore_delete_many_errors: Accepted for Flask-Caching. `delete_many` has no such errors.
         key_prefix: Each prefix has a separate cache, with its own bound. Defaults to
-            CACHE_KEY_PREFIX under Flask-Caching.
+            CACHE_KEY_PREFIX under Flask-Caching. A function is called for each operation, for
+            example to return the current tenant. Such prefixes share one cache and its bound.
         threshold: The most entries, as for cachelib's `SimpleCache`. 0 means no limit.
         **options: Keywords of `dsm_native.open` and `Cluster.cache`.
     """
@@ -87,50 +91,61 @@ class Cache(BaseCache):
         default_timeout: Any = 300,
         ignore_delete_many_errors: bool = True,
         *,
-        key_prefix: str | None = None,
+        key_prefix: KeyPrefix = None,
         threshold: int = 0,
         **options: Any,
     ) -> None:
         super().__init__(default_timeout)
-        self.key_prefix = str((_flask_key_prefix(self) if key_prefix is None else key_prefix) or "")
+        prefix = _flask_key_prefix(self) if key_prefix is None else key_prefix
+        self.key_prefix = prefix if callable(prefix) else str(prefix or "")
         self._cluster = cluster
         self._options = {"maxsize": threshold, **options} if threshold else options
 
     @CacheOfFramework
     def _cache(self) -> SharedCache[str, Any]:
-        name = cache_name("cachelib", self.key_prefix)
-        origin = Origin(name, ("cachelib",) if self.key_prefix else (), only_released=True)
-        cache = open_cache_of(self._cluster, name, self._options, [origin])
+        if callable(self.key_prefix):
+            origin = Origin(_COMPUTED_PREFIXES)
+        else:
+            name = cache_name("cachelib", self.key_prefix)
+            origin = Origin(name, ("cachelib",) if self.key_prefix else (), only_released=True)
+        cache = open_cache_of(self._cluster, origin.cache, self._options, [origin])
         with contextlib.suppress(UsageError):  # only a call that uses the default reports it
             record_timeout(cache, "the default timeout", self._ttl(None))
         return cache
+
+    def _key(self, key: str) -> Any:
+        return (str(self.key_prefix()), key) if callable(self.key_prefix) else key
 
     def _ttl(self, timeout: Any) -> float:
         timeout = self.default_timeout if timeout is None else timeout
         return max(parse_seconds("timeout", timeout) or math.inf, _EXPIRED_S)
 
     def get(self, key: str) -> Any:
-        return read_key(self._cache, key)
+        return read_key(self._cache, self._key(key))
 
     def get_many(self, *keys: str) -> list[Any]:
         """Return the values as of one instant, with None for a missing key."""
-        return [*map(read_batch(self._cache, [*keys]).get, keys)]
+        names = [*map(self._key, keys)]
+        return [*map(read_batch(self._cache, names).get, names)]
 
     def set(self, key: str, value: Any, timeout: Any = None) -> bool:
         """Store a value. Returns False if it is too large to be cached."""
+        key = self._key(key)
         await_batch(self._cache, key)
         return bool(self._cache.put(key, value, ttl=self._ttl(timeout)))
 
     def set_many(self, mapping: Mapping[str, Any], timeout: Any = None) -> list[Any]:
         """Store many values atomically. Returns the keys that were small enough to be cached."""
-        oversized = {*put_batch(self._cache, mapping, self._ttl(timeout))}
-        return [key for key in mapping if key not in oversized]
+        items = {self._key(key): mapping[key] for key in mapping}
+        oversized = {*put_batch(self._cache, items, self._ttl(timeout))}
+        return [key for key in mapping if self._key(key) not in oversized]
 
     def add(self, key: str, value: Any, timeout: Any = None) -> bool:
         """Store a value unless the key has one. Returns False too if the value is too large."""
-        return add_entry(self._cache, key, value, self._ttl(timeout))
+        return add_entry(self._cache, self._key(key), value, self._ttl(timeout))
 
     def delete(self, key: str) -> bool:
+        key = self._key(key)
         await_batch(self._cache, key)
         try:
             self._cache.delete(key)
@@ -139,21 +154,25 @@ class Cache(BaseCache):
         return True
 
     def delete_many(self, *keys: str) -> list[str]:
-        delete_batch(self._cache, keys)
+        delete_batch(self._cache, [*map(self._key, keys)])
         return list(keys)
 
     def has(self, key: str) -> bool:
-        return has_key(self._cache, key)
+        return has_key(self._cache, self._key(key))
 
     def clear(self) -> bool:
         """Delete the entries of this key prefix."""
         await_batch(self._cache)
-        self._cache.clear()
+        if callable(self.key_prefix):
+            prefix = str(self.key_prefix())
+            self._cache.invalidate(*(key for key in self._cache if key[0] == prefix))
+        else:
+            self._cache.clear()
         return True
 
     def inc(self, key: str, delta: Any = 1) -> Any:
         """Add to a counter atomically. An existing counter keeps its timeout."""
-        return add_number(self._cache, key, delta, self._ttl(None))
+        return add_number(self._cache, self._key(key), delta, self._ttl(None))
 
     def dec(self, key: str, delta: Any = 1) -> Any:
         """Subtract from a counter atomically. An existing counter keeps its timeout."""

@@ -300,6 +300,23 @@ def test_flask_applications_with_other_prefixes_have_their_own_pages(site, modul
     assert [application("staff", "c"), application("public", "d")] == ["a", "d"]
 
 
+def test_a_key_prefix_function_separates_tenants(site):
+    from dsm_native.cachelib import Cache
+
+    tenant = "a"
+    cache, other_worker = (Cache(site, key_prefix=lambda: tenant) for _ in range(2))
+    assert cache.set_many({"page": "of a", "hits": 5}) == ["page", "hits"]
+    tenant = "b"
+    assert (cache.get("page"), cache.has("page"), cache.delete("page")) == (None, False, False)
+    assert (cache.add("page", "of b"), cache.inc("hits"), cache.set("x", 1)) == (True, 1, True)
+    cache.delete_many("hits")
+    assert other_worker.get_many("page", "hits", "x") == ["of b", None, 1]
+    cache.clear()
+    assert cache.get("page") is None
+    tenant = "a"
+    assert other_worker.get_many("page", "hits", "x") == ["of a", 5, None]
+
+
 @pytest.mark.parametrize("patch", ["", "thread=False"])
 def test_greenlets_that_miss_one_key_compute_it_once(site, patch):
     pytest.importorskip("gevent")
