@@ -457,7 +457,8 @@ class Info(_Metric):
         _check_labels(self.name, [*self._labelnames, *val], ())
         if None in val.values():
             raise UsageError(f"cannot set info {self.name!r}: a value is None; pass strings")
-        text = json.dumps({label: str(value) for label, value in val.items()})
+        # A member of a string enumeration is reported by its value, which `str` may not return.
+        text = json.dumps({k: v if isinstance(v, str) else str(v) for k, v in val.items()})
         self._open_region().put(self._key(), text)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import gzip
 import inspect
 import math
@@ -60,7 +61,9 @@ def exercise(library, **where):
     depth.remove(5, 0)
     depth.remove_by_labels({"host": 1})
     library.Gauge("g_function", "Function.", **where).set_function(lambda: 42)
-    library.Info("h_build", "Info.", **where).info({"version": "1.2", "commit": "abc"})
+    stage = enum.Enum("Stage", {"LIVE": "live"}, type=str).LIVE
+    details = {"version": "1.2", "commit": "abc", "stage": stage}
+    library.Info("h_build", "Info.", **where).info(details)
     library.Enum("i_state", "Enum.", states=["up", "down"], **where).state("down")
     cleared = library.Gauge("j_cleared", "Cleared.", ["a"], **where)
     cleared.labels("x").set(1)
