@@ -43,37 +43,61 @@ dsm_status dsm_oplog_has_space(dsm_call *call, const dsm_group *group, unsigned 
   return tail - position < DSM_OPLOG_SLOTS ? DSM_OK : DSM_RETRY;
 }
 
-/* Estimates the memory that the replicas need for their unapplied records. */
-static uint64_t backlog_bytes(dsm_call *call, const dsm_group *group) {
-  uint64_t bytes = 0, tail, position;
+/* Estimates the memory that all replicas need for the records that one of them has not applied.
+ * *unapplied is the part of it that is not allocated yet. */
+static uint64_t backlog_bytes(dsm_call *call, const dsm_group *group, uint64_t *unapplied) {
+  uint64_t bytes = 0, tail, position, places[DSM_GROUP_SIZE_MAX];
   unsigned who;
+  *unapplied = 0;
   for (unsigned log = 0; log < group->log_count; log++) {
     if (dsm_oplog_tail(call, &group->logs[log], &tail) != DSM_OK ||
         dsm_oplog_slowest(call, group, log, tail, &position, &who) != DSM_OK)
       continue;
+    for (unsigned replica = 0; replica < group->replica_count; replica++)
+      if (dsm_replica_position(call, group, replica, log, &places[replica]) != DSM_OK)
+        places[replica] = DSM_PLACE_LOST;
     for (; position < tail && tail - position <= DSM_OPLOG_SLOTS; position++) {
       uint64_t payload = dsm_load_relaxed_u64(&dsm_oplog_slot(group, log, position)->payload);
-      bytes += MERGED_BYTES + (payload ? dsm_payload_bytes(call, group, payload) : 0);
+      uint64_t each = MERGED_BYTES + (payload ? dsm_payload_bytes(call, group, payload) : 0);
+      bytes += each;
+      for (unsigned replica = 0; replica < group->replica_count; replica++)
+        if (places[replica] <= position) *unapplied += each * group->replication_factor;
     }
   }
   return bytes * group->replica_count * group->replication_factor;
 }
 
-/* Checks that the kernel and the arenas together have `bytes` plus a reserve. Querying the kernel
- * is slow, so half of its free memory is used as credit before the next query. The other half is a
- * margin, because writers of different logs may overwrite each other's credit. */
+/* The state of the arenas before a record is appended. */
+typedef struct arenas {
+  uint64_t free_bytes; /* backed by memory, in all of them */
+  uint64_t surplus;    /* beyond the record and the reserve, if all were as full as the fullest */
+  uint64_t used;       /* in the fullest */
+  int fullest;
+} arenas;
+
+/* Checks that the kernel and the arenas together have `bytes` plus a reserve, and that the segments
+ * have space for the records that lagging replicas must still apply. These checks are slow, so half
+ * of the remaining memory is used as credit before the next one. The other half is a margin,
+ * because writers of different logs may overwrite each other's credit. */
 static dsm_status has_backing(dsm_call *call, const dsm_group *group, uint64_t bytes,
-                              uint64_t spare, uint64_t free_bytes) {
+                              uint64_t spare, const arenas *nodes) {
   dsm_atomic_u64 *credit = &group->logs[0].sync.record->far_words[DSM_SYNC_REPLICA_CREDIT];
   uint64_t left = dsm_load_relaxed_u64(credit);
   if (DSM_LIKELY(bytes <= left && left <= CREDIT_BYTES_MAX)) {
     dsm_store_relaxed_u64(credit, left - bytes);
     return DSM_OK;
   }
-  spare += backlog_bytes(call, group);
-  uint64_t available = dsm_os_available_bytes() / 2 + free_bytes / 2, wanted = (bytes + spare) / 2;
+  uint64_t unapplied;
+  spare += backlog_bytes(call, group, &unapplied);
+  uint64_t available = dsm_os_available_bytes() / 2 + nodes->free_bytes / 2;
+  uint64_t wanted = (bytes + spare) / 2;
+  uint64_t surplus = nodes->surplus < unapplied ? 0 : (nodes->surplus - unapplied) / 2;
   left = available < wanted ? 0 : available - wanted;
+  if (left > surplus) left = surplus;
   dsm_store_relaxed_u64(credit, left < CREDIT_BYTES_MAX ? left : CREDIT_BYTES_MAX);
+  if (available >= wanted && nodes->surplus < unapplied)
+    return dsm_fail(call, DSM_STORE_FULL, "the store is full", nodes->fullest, -1,
+                    bytes + unapplied, nodes->used);
   return available < wanted
              ? dsm_fail(call, DSM_STORE_FULL, "the store is full", 0, -1, bytes + spare, 0)
              : DSM_OK;
@@ -85,7 +109,8 @@ static dsm_status has_backing(dsm_call *call, const dsm_group *group, uint64_t b
 static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t tail,
                              uint64_t waiting, const dsm_op *record) {
   const dsm_space *space = call->space;
-  uint64_t bytes_more = 0, at = 0, free_bytes = 0;
+  uint64_t bytes_more = 0, at = 0, least = UINT64_MAX, count = 0;
+  arenas nodes = {0};
   dsm_op write;
   while (record->operation == DSM_OP_TRANSACTION && dsm_prepared_next(record, &at, &write))
     bytes_more += MERGED_BYTES; /* each becomes an object */
@@ -103,11 +128,17 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
     if (DSM_UNLIKELY(bytes < wanted))
       return dsm_fail(call, DSM_STORE_FULL, "the store is full", (int)node, -1, wanted,
                       usage.total_pages * DSM_ARENA_PAGE_BYTES - bytes);
-    free_bytes += usage.free_pages * DSM_ARENA_PAGE_BYTES;
+    nodes.free_bytes += usage.free_pages * DSM_ARENA_PAGE_BYTES;
+    count++;
+    if (bytes >= least) continue;
+    least = bytes;
+    nodes.fullest = (int)node;
+    nodes.used = usage.total_pages * DSM_ARENA_PAGE_BYTES - bytes;
   }
+  nodes.surplus = count ? (least - wanted) * count : UINT64_MAX;
   uint64_t each = record->key.length + record->value.length + bytes_more + MERGED_BYTES;
   if (dsm_op_fits(record)) each *= CHECK_EVERY;
-  return has_backing(call, group, each * copies * group->replication_factor, spare, free_bytes);
+  return has_backing(call, group, each * copies * group->replication_factor, spare, &nodes);
 }
 
 /* Checks that the record can become an object in every replica. A logged record must be applied, so

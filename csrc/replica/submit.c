@@ -226,8 +226,8 @@ static void update_other_replicas(dsm_space *space, const dsm_group *group, unsi
   }
 }
 
-dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
-                      uint64_t *result) {
+static dsm_status submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
+                         uint64_t *result) {
   dsm_status status;
   uint8_t flags = record->flags;
   uint64_t argument = record->argument;
@@ -256,6 +256,21 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
   } while (status == DSM_RETRY);
   dsm_followers_wake(call->space);
   return status;
+}
+
+/* Unapplied records reserve memory (append.h), so the store is full only once they are applied. */
+dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
+                      uint64_t *result) {
+  dsm_status status = submit(call, group, home, record, result);
+  if (DSM_LIKELY(status != DSM_STORE_FULL) || record->stamp) return status;
+  if (!call->wait_ms)
+    return dsm_fail(call, DSM_LOCK_TIMEOUT, "the replicas must catch up", -1, -1, home, 0);
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    dsm_call own = dsm_call_make(call->space, call->wait_ms);
+    dsm_follow lap = {.limit = DSM_OPLOG_SLOTS * group->log_count, .due_ns = UINT64_MAX};
+    dsm_replica_follow(&own, group, replica, &lap);
+  }
+  return submit(call, group, home, record, result);
 }
 
 dsm_status dsm_submit_done(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,

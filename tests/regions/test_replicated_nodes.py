@@ -6,7 +6,8 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from processes import eventually, run
+from members import PATIENT
+from processes import eventually, run, stop
 from segments import Segment
 
 import dsm_native as dsm
@@ -75,9 +76,12 @@ def test_others_see_a_partitioned_region_whose_conflict_function_is_a_script_s()
     assert output.endswith("[[1, 2]]\n")
 
 
-def test_a_full_store_leaves_all_copies_equal():
-    with dsm.Cluster(nodes=3, stripes=64, segment_bytes=SIZE) as cluster:
-        region = cluster.region("feed", consistency="causal")
+@pytest.mark.parametrize("lagging", [False, True])
+def test_a_full_store_leaves_all_copies_equal(lagging):
+    with dsm.Cluster(nodes=3, stripes=64, segment_bytes=SIZE, faults=True) as cluster:
+        region = cluster.region("feed", consistency="causal").at(0)
+        if lagging:
+            cluster.links.partition([0], [1, 2])
         stored = 0
         try:
             while True:
@@ -85,12 +89,26 @@ def test_a_full_store_leaves_all_copies_equal():
                 stored += 1
         except dsm.StoreFullError:
             pass
+        assert stored > 50
+        cluster.links.heal()
         for number in range(0, stored, 2):
             region.delete(number)
         copies = [region.at(node) for node in region.members]
         for copy in copies:
             copy.catch_up(30)
         assert [sorted(copy) for copy in copies] == [[*range(1, stored, 2)]] * 3
+
+
+def test_a_writer_applies_the_backlog_before_it_calls_the_store_full():
+    settings = {"segment_bytes": SIZE, "scrub_bytes_per_s": 0, "detection": PATIENT}
+    with dsm.Cluster(nodes=3, stripes=64, faults=True, **settings) as cluster:
+        stop(*(node.pid for node in cluster.nodes))
+        region = cluster.region("feed", consistency="causal")
+        for number in range(500):  # twice as much as the segments hold
+            region["key"] = bytes([number % 256]) * 150_000
+        assert everywhere(region, "key") == [region["key"]] * 3
+        for node in range(3):
+            cluster.faults.resume(node)
 
 
 def fill(region):
@@ -126,7 +144,7 @@ def test_what_a_copy_has_lost_comes_from_the_others():
             region[number] = number
         for node in region.members:
             region.at(node).catch_up()
-        Segment(cluster.name, 1).zero()
+        Segment(cluster.name, 1).empty()
         eventually(lambda: cluster.stats()["recovery"]["objects_lost"], "objects are lost")
         eventually(lambda: cluster.stats()["nodes"][1]["rebuilds"], "the segment is replaced")
         held = [dict(region.at(node).items()) for node in region.members]
