@@ -28,8 +28,9 @@ put: $(BUILD)/step
 cache: $(BUILD)/step_cache
 	$(BUILD)/step_cache --quick
 
+# A fixed seed, so that a failure repeats. `crash` draws a new one.
 corruption: $(BUILD)/corruption
-	$(BUILD)/corruption --count 5000
+	$(BUILD)/corruption --count 5000 --seed 56919748
 
 quick: cache corruption
 
