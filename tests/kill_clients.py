@@ -14,7 +14,7 @@ import time
 from functools import partial
 from pathlib import Path
 
-from killer import kill_in_turn
+from killer import kill_in_turn, shared_counter
 
 import dsm_native as dsm
 from dsm_native.chaos.keys import KeySession
@@ -36,13 +36,14 @@ class Client(KeySession):
             call(f"key {number}")
 
 
-def work(cluster: dsm.Cluster, folder: str, keys: int, seed: int, end: float) -> None:
+def work(cluster: dsm.Cluster, folder: str, keys: int, steps, seed: int, end: float) -> None:
     if seed % 2:
         cluster = dsm.attach(cluster.name)
     with Recorder(folder, f"client {seed}") as recorder:
         client = Client(cluster.region("raced"), recorder, random.Random(seed), seed << 20, SIZES)
         while time.monotonic() < end:
             client.step(keys)
+            steps[0] += 1
             if client.draw.random() < 0.5:
                 time.sleep(0.0002)
 
@@ -50,8 +51,9 @@ def work(cluster: dsm.Cluster, folder: str, keys: int, seed: int, end: float) ->
 def main() -> None:
     name, folder, keys, seconds, seed = sys.argv[1:]
     cluster = dsm.attach(name)
-    client = partial(work, cluster, folder, int(keys))
-    print(kill_in_turn(client, float(seconds), int(seed)))
+    steps = shared_counter()
+    client = partial(work, cluster, folder, int(keys), steps)
+    print(kill_in_turn(client, float(seconds), int(seed), lambda kills: steps[0] > 30 * kills))
 
 
 def judge(cluster: dsm.Cluster, folder: Path, seed: int) -> int:

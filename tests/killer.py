@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import mmap
 import os
 import random
 import signal
@@ -16,10 +17,16 @@ LAST_S = 0.1
 PATIENCE_S = 60  # after which a client ends whose killer has gone
 
 
-def kill_in_turn(work: Callable[[int, float], None], seconds: float, seed: int) -> int:
+def kill_in_turn(
+    work: Callable[[int, float], None],
+    seconds: float,
+    seed: int,
+    has_worked: Callable[[int], bool] = lambda kills: True,
+) -> int:
     """Runs `work(seed of its own, end)` in three processes at a time; how many were killed.
 
-    A slow machine takes longer for `KILLS_PER_S`. Only the last three reach their end.
+    A slow machine takes longer for `KILLS_PER_S`. Only the last three reach their end. Each kill
+    waits for `has_worked(kills)`, where `kills` is the result if that kill is the last one.
     """
     end = time.monotonic() + seconds - LAST_S
     draw = random.Random(seed)
@@ -30,6 +37,7 @@ def kill_in_turn(work: Callable[[int, float], None], seconds: float, seed: int) 
         while time.monotonic() < end or kills < KILLS_PER_S * seconds:
             while len(clients) < CLIENTS:
                 clients.append(_forked(work, next(serials), end + PATIENCE_S))
+            await_work(has_worked, kills + CLIENTS)
             time.sleep(draw.uniform(0.005, 0.06))
             _kill(clients.pop(draw.randrange(CLIENTS)))
             kills += 1
@@ -40,6 +48,19 @@ def kill_in_turn(work: Callable[[int, float], None], seconds: float, seed: int) 
     for pid in [_forked(work, next(serials), end) for _ in range(CLIENTS)]:
         assert os.waitpid(pid, 0)[1] == 0, "a client failed"
     return kills + len(clients)
+
+
+def await_work(has_worked: Callable[[int], bool], kills: int) -> None:
+    """Wait until the clients have done enough for that many kills, however slow the machine is."""
+    deadline = time.monotonic() + PATIENCE_S / 2
+    while not has_worked(kills):
+        assert time.monotonic() < deadline, "the clients make no progress"
+        time.sleep(0.001)
+
+
+def shared_counter() -> memoryview:
+    """Return one integer that forked children share. Concurrent additions may get lost."""
+    return memoryview(mmap.mmap(-1, 8)).cast("q")
 
 
 def _kill(pid: int) -> None:

@@ -17,12 +17,13 @@ import sys
 import time
 
 import numpy as np
-from killer import KILLS_PER_S
+from killer import KILLS_PER_S, await_work, shared_counter
 
 import dsm_native as dsm
 
 CLIENTS = 3
 GROUP = 4  # rows of a block; blocks do not overlap in part
+blocks = shared_counter()  # that were written
 
 
 def fail(text: str) -> None:
@@ -57,6 +58,7 @@ def live(cluster: dsm.Cluster, diary: np.ndarray, seed: int) -> None:
                 check_rows(block, "writing")
                 block += 1
             diary[first : rows.stop // GROUP, 1] += 1
+            blocks[0] += 1
         elif kind == 2:
             seen = array.snapshot(rows)
             check_rows(seen, "snapshot")
@@ -89,6 +91,7 @@ def main(name: str, folder: str, seconds: float, seed: int) -> int:
             if pid == 0:
                 live(cluster if own < 0.5 else dsm.attach(name), diary, hash((seed, kills, own)))
             clients.append(pid)
+        await_work(lambda kills: blocks[0] > 20 * kills, kills + 1)
         time.sleep(draw.uniform(0.005, 0.05))
         victim = clients.pop(draw.randrange(CLIENTS))
         os.kill(victim, signal.SIGKILL)

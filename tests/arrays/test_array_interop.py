@@ -103,11 +103,12 @@ def test_the_limit_counts_open_notifiers_only(shared, label):
     notifiers = [array.notifier() for _ in range(64)]
     with pytest.raises(dsm.LimitError, match="notifiers"):
         array.notifier()
+    assert f"sem.dsm-{os.getuid()}-{shared.name}-" in Path("/proc/self/maps").read_text()
     notifiers.pop()
     array.notifier().close()
     notifiers.clear()
     assert semaphores(shared.name) == []
-    assert "/dev/shm/sem.dsm" not in Path("/proc/self/maps").read_text()
+    assert f"sem.dsm-{os.getuid()}-{shared.name}-" not in Path("/proc/self/maps").read_text()
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")

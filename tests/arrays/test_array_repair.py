@@ -216,4 +216,9 @@ def test_an_unlinked_single_copy_is_taken_from_who_has_it(name, undo):
             lambda: cluster.stats()["recovery"]["array_copies_repaired"] == 1 + undo,
             "it is counted",
         )
-        assert sum(e.amount for e in cluster.events() if e.kind == "array_repaired") == 1 + undo
+        eventually(
+            lambda: (
+                sum(e.amount for e in cluster.events() if e.kind == "array_repaired") == 1 + undo
+            ),
+            "the event follows the counter",
+        )

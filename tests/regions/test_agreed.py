@@ -249,7 +249,7 @@ def test_a_member_that_lost_its_vote_is_unresponsive_until_it_is_readmitted(monk
         made.links.partition([0, 1], [2])
         with pytest.raises(dsm.UnreachableError):
             region.at(0).add("n", timeout=1)
-        assert region.status().unresponsive == (1,)
+        eventually(lambda: region.status().unresponsive == (1,), "its member has read its state")
         region.readmit()
         assert (region.at(1)["n"], region.at(0).add("n")) == (2, 3)
 

@@ -64,7 +64,8 @@ def test_a_round_repairs_only_the_dropped_updates(cluster, label, replicas):
     changes = {key: bytes(key) for key in range(0, 300, 3)} | {"not dropped": 1}
     region.at(0).update(changes)
     assert contents(region)[1] == expected | {"not dropped": 1}
-    assert not any(lag.records or lag.lost for lag in region.lag())
+    # With five replicas, `at` reaches only the first one of each node.
+    eventually(lambda: not any(lag.records or lag.lost for lag in region.lag()), "no lag is shown")
     report = region.anti_entropy()
     assert report.keys_repaired == 100 <= report.keys_compared <= 100 * replicas
     assert report.bytes_copied > sum(range(0, 300, 3))

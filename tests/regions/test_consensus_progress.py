@@ -203,6 +203,7 @@ def test_decided_entries_and_old_epochs_take_no_memory():
 def test_two_phase_commit_replaces_a_corrupt_decision_record():
     with dsm.Cluster(nodes=3, stripes=16) as cluster:
         region = cluster.region("r", protocol="two_phase_commit").at(1)
+        eventually(lambda: not region.status().unresponsive, "all members have started")
         for _ in range(77):
             region.add("n")
         # A step has its number, then the count of requests of each of five seats.

@@ -44,7 +44,7 @@ def test_reads_are_served_by_a_replica_that_validates(how, copies):
 
 
 def test_changes_rest_on_a_replica_that_validates():
-    with filled(2, 2) as cluster:
+    with filled(2, 2, scrub_bytes_per_s=0) as cluster:
         region = cluster.region("numbers")
         for index in range(50):
             region.put(f"number {index}", 0x5EED00000000 + index)
@@ -64,7 +64,7 @@ def test_changes_rest_on_a_replica_that_validates():
 
 
 def test_without_a_replica_the_key_is_named_and_others_are_unaffected():
-    with filled(2, 1) as cluster:
+    with filled(2, 1, scrub_bytes_per_s=0) as cluster:
         damaged = {f"key {index}" for index in range(0, KEYS, 3)}
         damage_values(cluster, range(2))
         for index in range(KEYS):

@@ -130,7 +130,7 @@ def test_values_and_items_leave_out_what_vanishes_meanwhile(region):
 
 
 def test_many_keys_in_a_stripe_are_no_wait_for_its_lock(name):
-    with dsm.Cluster(1, name=name, stripes=1) as cluster:
+    with dsm.Cluster(1, name=name, stripes=1, scrub_bytes_per_s=0) as cluster:
         cluster.default.put_many({key: key for key in range(500)})
         with dsm.attach(name, lock_timeout=0) as impatient:
             assert sorted(impatient.default) == list(range(500))

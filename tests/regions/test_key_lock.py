@@ -235,11 +235,13 @@ def test_close_ends_an_acquire(name):
     cluster = dsm.Cluster(nodes=1, name=name)
     with started(HOLDER, name) as holder:
         said(holder, "held")
-        threading.Timer(0.1, cluster.close).start()
+        closer = threading.Timer(0.1, cluster.close)
+        closer.start()
         start = time.monotonic()
         with pytest.raises(dsm.ClosedError):
             cluster.default.lock("till").acquire()
         assert time.monotonic() - start < 10
+        closer.join()
 
 
 FORKING = """

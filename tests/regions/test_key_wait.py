@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
+import statistics
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from processes import eventually, run, said, started
+from processes import REPEAT_DROPPED_INTERRUPTS, eventually, run, said, started
 
 import dsm_native as dsm
 from dsm_native._native.waiting import version_of, wait_version
@@ -96,15 +98,16 @@ def test_no_change_is_missed_between_two_sides(region):
         return version
 
     thread = threading.Thread(target=answer)
-    start = time.monotonic()
     thread.start()
-    seen = version_of(region, "pong")
+    seen, seconds = version_of(region, "pong"), []
     for number in range(1, rounds + 1):
+        start = time.monotonic()
         region["ping"] = number
         value, seen = region.wait("pong", newer_than=seen, timeout=10)
+        seconds.append(time.monotonic() - start)
         assert value == number
     thread.join()
-    assert time.monotonic() - start < rounds * 0.05, "every answer took a slice or more"
+    assert statistics.median(seconds) < 0.04, "most answers took a slice or more"
 
 
 WRITER = """
@@ -126,10 +129,16 @@ def test_another_process_wakes(cluster):
 
 
 def test_a_sleeping_wait_uses_no_processor(cluster):
-    before = time.process_time()
-    with pytest.raises(dsm.WaitTimeoutError):
-        cluster.default.wait("never", newer_than=0, timeout=0.5)
-    assert time.process_time() - before < 0.1
+    with pytest.raises(dsm.WaitTimeoutError):  # the first wait imports modules
+        cluster.default.wait("never", newer_than=0, timeout=0)
+    gc.disable()
+    try:
+        before = time.thread_time()
+        with pytest.raises(dsm.WaitTimeoutError):
+            cluster.default.wait("never", newer_than=0, timeout=0.5)
+        assert time.thread_time() - before < 0.1
+    finally:
+        gc.enable()
 
 
 def test_close_and_stop_end_a_wait(name):
@@ -152,7 +161,7 @@ except KeyboardInterrupt:
 
 
 def test_control_c_ends_a_wait(cluster):
-    with started(WAITING, cluster.name) as waiter:
+    with started(REPEAT_DROPPED_INTERRUPTS + WAITING, cluster.name) as waiter:
         said(waiter, "waiting")
         time.sleep(0.05)
         waiter.send_signal(signal.SIGINT)

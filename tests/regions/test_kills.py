@@ -106,7 +106,8 @@ def test_everything_killed_at_once_then_just_run_it_again(name, tmp_path):
             said(owner, "ready")
             with started(CLIENT, name) as client:
                 said(client, "ready")
-                victims = [owner.pid, client.pid, *node_pids(name)]
+                # The owner is last, because the kernel ends the stopped children of a dead process.
+                victims = [*node_pids(name), client.pid, owner.pid]
                 assert len(victims) == 5
                 stop(*victims)  # first, so that nobody lives to clean up after the others
                 for pid in victims:

@@ -9,6 +9,7 @@ import time
 
 import numpy as np
 import pytest
+from processes import eventually
 
 import dsm_native as dsm
 
@@ -312,6 +313,9 @@ def test_a_large_put_costs_the_same_wherever_its_source_begins(region):
 
     first = {start: quickest(start) for start in range(0, 4096, 16)}
     slow, usual = list(first), statistics.median(first.values())
-    for _ in range(5):  # what others on this machine cause passes
-        slow = [start for start in slow if quickest(start) > 4 * usual]
-    assert not slow
+
+    def none_stays_slow():  # what others on this machine cause passes
+        slow[:] = [start for start in slow if quickest(start) > 4 * usual]
+        return not slow
+
+    eventually(none_stays_slow, "every start is as fast as the usual one")

@@ -140,8 +140,15 @@ def test_an_outcome_that_is_lost_is_said_to_be_unknown(region):
 def test_nothing_is_kept_for_a_writer_who_has_given_up(cluster):
     region = cluster.region("feed", consistency="sequential")
     go_on = hold(region)
-    with pytest.raises(dsm.ReplicaBehindError):
-        region.add("n", timeout=0.05)
+
+    def gives_up():
+        # While a follower holds the replica's lock, nothing is written.
+        with contextlib.suppress(dsm.LockTimeoutError):
+            with pytest.raises(dsm.ReplicaBehindError):
+                region.add("n", timeout=0.05)
+            return True
+
+    eventually(gives_up, "the change is in the log")
     go_on()
     for _ in range(2 * LOG_SLOTS):
         region.add("n")

@@ -125,9 +125,12 @@ def test_memory_comes_back_when_views_die(cluster):
     assert used_bytes(cluster) >= base + 8 * LARGE  # each keeps its own bytes
     assert all(view == bytes([number]) * LARGE for number, view in enumerate(views))
     del views
-    for _ in range(3):
+
+    def is_back():  # a node pins a replaced value until it has hashed it
         cluster["k"] = bytes(LARGE)
-    assert used_bytes(cluster) <= base + 2 * LARGE
+        return used_bytes(cluster) <= base + 2 * LARGE
+
+    eventually(is_back, "their memory comes back")
     assert cluster.check().clean
 
 
@@ -162,10 +165,15 @@ def test_memory_comes_back_from_behind_views_that_are_held_for_long(cluster):
     held = [replaced(f"held {number}") for number in range(300)]
     assert waiting() > (len(first) + len(held)) * LARGE
     del first
-    for turn in range(400):
+    for turn in range(350):
         region[f"other {turn % 50}"] = bytes(LARGE)
-    assert waiting() < (len(held) + 1) * (LARGE + 4096)
-    del held
+
+    def is_back():  # a node pins a replaced value until it has hashed it
+        region.update({f"other {turn}": bytes(LARGE) for turn in range(50)})
+        return waiting() < (len(held) + 1) * (LARGE + 4096)
+
+    eventually(is_back, "only the held values wait")
+    held.clear()
 
 
 def test_beyond_the_pin_table_views_are_copies(region, shared):

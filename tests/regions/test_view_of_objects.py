@@ -116,7 +116,7 @@ def test_a_view_of_a_frame_outlives_node_and_cluster(name):
 
 
 def test_no_damaged_pickle_is_loaded():
-    with dsm.Cluster(2, 2, segment_bytes=SMALL, stripes=64) as cluster:
+    with dsm.Cluster(2, 2, segment_bytes=SMALL, stripes=64, scrub_bytes_per_s=0) as cluster:
         cluster["k"] = {"needle in the pickle": np.arange(5000)}
         assert cluster.check().clean
         for node in range(2):

@@ -16,11 +16,12 @@ import sys
 import time
 from functools import partial
 
-from killer import kill_in_turn
+from killer import kill_in_turn, shared_counter
 
 import dsm_native as dsm
 
 EACH = 100
+commits = shared_counter()
 
 
 def now_ns() -> int:
@@ -69,6 +70,7 @@ class Client:
             reads[number] = (version, writer)
         writes = {number: version for (_region, number), version in tx.versions.items()}
         self.note(name=name, returned=now_ns(), reads=reads, writes=writes)
+        commits[0] += 1
 
     def read(self, tx: dsm.Transaction, numbers: list[int] | range) -> dict[int, str]:
         return {number: tx.region(self.regions[number % 2])[number] for number in numbers}
@@ -98,7 +100,7 @@ def main() -> None:
     name, folder, accounts, seconds, seed = sys.argv[1:]
     cluster = dsm.attach(name)
     client = partial(work, cluster, folder, int(accounts))
-    print(kill_in_turn(client, float(seconds), int(seed)))
+    print(kill_in_turn(client, float(seconds), int(seed), lambda _kills: commits[0] > 20))
 
 
 if __name__ == "__main__":
