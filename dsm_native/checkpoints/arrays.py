@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.threads import importing
 from dsm_native._native.array import ArrayMap
 from dsm_native._native.array_directory import array_names, find_array
 from dsm_native._native.checkpoint import Cut
@@ -42,7 +43,8 @@ class ArraySaver:
     """Writes one array, with one segment number, to a checkpoint."""
 
     def __init__(self, mapping: ArrayMap, number: int, before: SavedArray | None) -> None:
-        import numpy as np
+        with importing:  # periodic checkpoints run on a background thread
+            import numpy as np
 
         self.mapping = mapping
         self.number = number

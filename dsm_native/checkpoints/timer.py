@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+import dsm_native.checkpoints.directory  # noqa: F401 - a fork must not find the thread importing it
 from dsm_native._base.threads import Thread
 from dsm_native.exceptions import ClosedError
 
