@@ -575,9 +575,11 @@ def test_adapters_leave_a_cluster_of_another_layout_to_its_workers(site, caplog)
     header = (b"\0DSMCTRL" + bytes([9, 0, 0, 0, 8])).ljust(184, b"\0")
     header += (0x6B38A54D | stale_segments.DETACHED << 32).to_bytes(8, "little")
     control = f"{stale_segments.FOLDER}/{stale_segments.control_of(site)}"
-    with open(control, "w+b", opener=lambda *how: os.open(*how, 0o600)) as file:
+    draft = f"{stale_segments.FOLDER}/draft.{site}"  # another test's sweep removes an empty segment
+    with open(draft, "w+b", opener=lambda *how: os.open(*how, 0o600)) as file:
         file.write(header.ljust(1 << 16, b"\0"))
         file.flush()
+        os.rename(draft, control)
         assert Cache(site).set("session", 1)
         assert f"starts the empty cluster {fallback_name(site)!r}" in caplog.text
         assert os.pread(file.fileno(), len(header), 0) == header

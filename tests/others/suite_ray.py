@@ -5,6 +5,7 @@ They are not in tests/scale because Ray takes 364 MiB and about 15 seconds to st
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import sys
@@ -46,7 +47,7 @@ class Hosts:
         raylet = self._nodes[name].all_processes["raylet"][0].process
         workers = psutil.Process(raylet.pid).children(recursive=True)
         for pid in [raylet.pid, *(worker.pid for worker in workers), *node_pids(name)]:
-            if psutil.pid_exists(pid):
+            with contextlib.suppress(ProcessLookupError):  # a worker may exit with its raylet
                 os.kill(pid, signal.SIGKILL)
         self._nodes[name] = self._start(name)  # as Dask does by itself
 
