@@ -27,6 +27,7 @@ if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may
 from dsm_native._base import aliases as _aliases  # also installs the former module paths
 from dsm_native._base.stale_segments import clean
 from dsm_native._native import hooks as _hooks
+from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native.cluster.cluster import Cluster, attach, current
 from dsm_native.cluster.opening import EtcdURL
 from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
@@ -120,6 +121,7 @@ __all__ = [
     "AgreedTransaction",
     "AgreementStatus",
     "AntiEntropyReport",
+    "AnyPath",
     "Array",
     "ArraySegment",
     "AtomicArray",
@@ -144,12 +146,14 @@ __all__ = [
     "ConsensusStatus",
     "ConsensusTransaction",
     "CorruptError",
+    "Count",
     "Counter",
     "CounterOverflowError",
     "DSMError",
     "Damage",
     "Delivery",
     "Detection",
+    "Duration",
     "EtcdURL",
     "Event",
     "Failure",
@@ -191,6 +195,7 @@ __all__ = [
     "Semaphore",
     "Session",
     "Sibling",
+    "Size",
     "StoreFullError",
     "Subscription",
     "SystemCallError",

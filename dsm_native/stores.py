@@ -18,7 +18,7 @@ from typing import Any
 
 from dsm_native._base.validation import check_lock_timeout
 from dsm_native._native.mirror import encoded_key
-from dsm_native._native.parsing import as_text, parse_path
+from dsm_native._native.parsing import AnyPath, Duration, as_text, parse_path
 from dsm_native._native.reload import key_of
 from dsm_native.exceptions import UsageError
 
@@ -82,9 +82,7 @@ class SQLite(_Store):
             columns. The database is then unchanged.
     """
 
-    def __init__(
-        self, path: str | os.PathLike[str], table: str = "objects", *, timeout: float = 10.0
-    ) -> None:
+    def __init__(self, path: AnyPath, table: str = "objects", *, timeout: Duration = 10.0) -> None:
         if not isinstance(table, str) or not table or "\0" in table or _SURROGATE.search(table):
             raise UsageError(f"cannot open the SQLite store: {table!r} is not a table name")
         self.path, self.table = os.path.abspath(parse_path("path", path)), as_text(table)

@@ -157,7 +157,7 @@ def test_every_command_and_option_is_documented():
 def test_every_public_name_is_in_the_reference():
     reference = "".join(path.read_text() for path in (ROOT / "docs/api").glob("*.md"))
     documented = set(
-        re.findall(r"^\.\. (?:auto\w+|py:class):: dsm_native\.([\w.]+)", reference, re.M)
+        re.findall(r"^\.\. (?:auto\w+|py:class|py:data):: dsm_native\.([\w.]+)", reference, re.M)
     )
     of_cluster = {f"Cluster.{name}" for name in dir(dsm.Cluster) if not name.startswith("_")}
     assert {"open", *dsm.__all__, *of_cluster} - set(CLASSES) <= documented

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import time
 
-from dsm_native._native.parsing import deadline_of
+from dsm_native._native.parsing import Duration, deadline_of
 
 # The longest uninterrupted sleep. It bounds the delay after a missed wakeup or signal.
 SLICE_S = 0.05
 
 
-def deadline_after(timeout: float | None) -> float:
+def deadline_after(timeout: Duration | None) -> float:
     """Return the deadline `timeout` seconds from now."""
     deadline = deadline_of(timeout)
     return math.inf if deadline is None else deadline

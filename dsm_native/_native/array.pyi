@@ -3,6 +3,7 @@ from typing import Any, Self
 from typing_extensions import disjoint_base
 
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import Duration
 
 @disjoint_base
 class ArrayMap:
@@ -51,11 +52,13 @@ class ArrayMap:
         low: int,
         high: int,
         writes: bool,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         accepts_torn: bool = False,
         holds: bool = False,
     ) -> ArrayBlock | None: ...
-    def snapshot(self, low: int, high: int, target: Any, timeout: float | None = None) -> bool: ...
+    def snapshot(
+        self, low: int, high: int, target: Any, timeout: Duration | None = None
+    ) -> bool: ...
     def snapshot_held(self, low: int, high: int, target: int, timeout: float | None) -> bool: ...
     def replicate(self) -> None: ...
 

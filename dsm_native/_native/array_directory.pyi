@@ -3,6 +3,7 @@ from typing import Any
 
 from dsm_native._native.array import ArrayMap
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import Duration
 
 def find_array(handle: Handle, name: str, timeout: float | None = None) -> ArrayMap | None: ...
 def array_is_lost(handle: Handle, name: str) -> bool: ...
@@ -14,6 +15,6 @@ def replace_array(
     old: ArrayMap,
     asked: dict[str, Any] | None,
     fill: Callable[[ArrayMap], None] | None,
-    timeout: float | None = None,
+    timeout: Duration | None = None,
 ) -> Any: ...
 def array_names(handle: Handle) -> list[str]: ...

@@ -5,6 +5,7 @@ from typing import Any, TypeAlias, final
 from typing_extensions import disjoint_base
 
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import Count, Duration
 
 _Holder: TypeAlias = tuple[int, int, int, int]
 _Times: TypeAlias = tuple[float, float]
@@ -66,9 +67,9 @@ class CacheCore:
         key: Any,
         value: Any,
         *,
-        ttl: float | None = None,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...
     def add(
@@ -77,8 +78,8 @@ class CacheCore:
         difference: int = 1,
         *,
         delta: int | None = None,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...
     def increment(self, key: Any, delta: int = 1, *, timeout: float | None = None) -> int: ...
@@ -88,7 +89,7 @@ class CacheCore:
     def __contains__(self, key: object, /) -> bool: ...
     def _set_lifetimes(self, ttl: float, fresh: float) -> None: ...
     def _now(self) -> float: ...
-    def _times(self, ttl: float | None = None, fresh: float | None = None) -> _Times: ...
+    def _times(self, ttl: Duration | None = None, fresh: Duration | None = None) -> _Times: ...
     def _usable(self, entry: Entry) -> bool: ...
     def _cached(self, key: Any) -> Any: ...
     def _entry(self, key: Any) -> Entry: ...
@@ -103,7 +104,7 @@ class CacheCore:
         key: Any,
         value: Any,
         times: _Times,
-        if_version: int | None,
+        if_version: Count | None,
         timeout: float | None = None,
         dirty: bool = False,
     ) -> int: ...
@@ -117,7 +118,7 @@ class CacheCore:
         keep_value: bool = True,
         timeout: float | None = None,
     ) -> int: ...
-    def _drop(self, key: Any, if_version: int | None, timeout: float | None = None) -> int: ...
+    def _drop(self, key: Any, if_version: Count | None, timeout: float | None = None) -> int: ...
     def _adopt(
         self, key: Any, state: int, fresh: float, expires: float, dirty: bool, wrapped: bool
     ) -> None: ...
@@ -130,8 +131,8 @@ class CacheCore:
         function: Callable[..., Any],
         arguments: tuple[Any, ...],
         keywords: dict[str, Any] | None = None,
-        ttl: float | None = None,
-        fresh: float | None = None,
+        ttl: Duration | None = None,
+        fresh: Duration | None = None,
     ) -> Any: ...
     def _listen(self) -> None: ...
     def _set_bound(self, counts_entries: bool, limit: int) -> None: ...
@@ -157,7 +158,7 @@ class Calls:
         cache: CacheCore,
         prefix: str,
         function: Callable[..., Any],
-        ttl: float | None,
-        fresh: float | None,
+        ttl: Duration | None,
+        fresh: Duration | None,
     ) -> None: ...
     def call(self, arguments: tuple[Any, ...], /) -> Any: ...

@@ -3,8 +3,8 @@
 An ordinary form gives the same result as the plain one. An ambiguous form raises a UsageError that
 names the cause. docs/limits.md lists the forms, and _base/validation.py adds the ranges.
 
-NumPy, pandas and datetime are never imported here. A value of one of their types can exist only
-if the program has imported the module, so the types are looked up in `sys.modules`.
+NumPy, pandas and datetime are never imported at run time. A value of one of their types can exist
+only if the program has imported the module, so the types are looked up in `sys.modules`.
 """
 
 from __future__ import annotations
@@ -16,9 +16,30 @@ import re
 import sys
 import time
 from collections.abc import Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any, SupportsFloat, SupportsIndex, TypeAlias
 
 from dsm_native.exceptions import UsageError
+
+# The public types of arguments. Each lists the forms that the parser of its kind accepts.
+Count: TypeAlias = int | SupportsIndex
+Size: TypeAlias = int | float | str | SupportsIndex
+AnyPath: TypeAlias = str | bytes | os.PathLike[str] | os.PathLike[bytes]
+if TYPE_CHECKING:
+    from datetime import timedelta
+    from typing import Protocol
+
+    from numpy import timedelta64
+
+    class FixedOffset(Protocol):
+        """A pandas offset such as `Minute(5)`. pandas may not be installed."""
+
+        @property
+        def nanos(self) -> int:
+            """The length in nanoseconds."""
+
+    Duration: TypeAlias = float | timedelta | timedelta64 | SupportsFloat | FixedOffset
+else:
+    Duration = Any  # `typing.get_type_hints` needs the name, and the imports above are slow
 
 _SIZE = r"(?ai)(\d{1,40}(?:_\d{1,40}){0,9})?(?:\.(\d{0,40}))?(?:e\+?(\d\d?))?(?:([kmgt])i?)?b?"
 _ATTOSECONDS = {  # in each unit of numpy.timedelta64 that has a fixed length

@@ -1,6 +1,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.reader import RegionReader
 
 class RegionCore(RegionReader):
@@ -9,23 +10,23 @@ class RegionCore(RegionReader):
         key: Any,
         value: Any,
         *,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...
     def put_many(
         self,
         items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> None: ...
     def delete(
         self,
         key: Any,
         *,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...
     def add(
@@ -34,7 +35,7 @@ class RegionCore(RegionReader):
         difference: int = 1,
         *,
         delta: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...
     def __setitem__(self, key: Any, value: Any, /) -> None: ...

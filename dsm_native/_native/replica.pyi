@@ -3,34 +3,35 @@ from typing import Any
 
 from typing_extensions import disjoint_base
 
+from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.replica_reader import ReplicaReader
 
 @disjoint_base
 class ReplicaCore(ReplicaReader):
-    def _await_posted(self, timeout: float | None = None) -> None: ...
+    def _await_posted(self, timeout: Duration | None = None) -> None: ...
     def _start_posting(self, other: ReplicaReader) -> None: ...
     def put(
         self,
         key: Any,
         value: Any,
         *,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...
     def put_many(
         self,
         items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> None: ...
     def delete(
         self,
         key: Any,
         *,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...
     def add(
@@ -39,7 +40,7 @@ class ReplicaCore(ReplicaReader):
         difference: int = 1,
         *,
         delta: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...
     def __setitem__(self, key: Any, value: Any, /) -> None: ...

@@ -3,6 +3,7 @@ from typing import Any, Self
 from typing_extensions import disjoint_base
 
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import Duration
 from dsm_native.exceptions import TransactionAbortedError
 
 MISSING: object
@@ -15,7 +16,7 @@ class StripeReads(list[Access]): ...
 
 @disjoint_base
 class TransactionCore:
-    def __new__(cls, handle: Handle, timeout: float | None = None) -> Self: ...
+    def __new__(cls, handle: Handle, timeout: Duration | None = None) -> Self: ...
     @property
     def handle(self) -> Handle: ...
     @property
@@ -32,7 +33,7 @@ class TransactionCore:
 @disjoint_base
 class TransactionView:
     def __init__(
-        self, region: Any, timeout: float | None = None, core: TransactionCore | None = None
+        self, region: Any, timeout: Duration | None = None, core: TransactionCore | None = None
     ) -> None: ...
     @property
     def _core(self) -> TransactionCore: ...

@@ -20,6 +20,7 @@ from dsm_native._native.dtypes import dtype_of
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_state, node_table
 from dsm_native._native.pages import copy_pages
+from dsm_native._native.parsing import Count, Duration
 from dsm_native.arrays.blocks import Reading, Writing
 from dsm_native.arrays.geometry import (
     Tile,
@@ -278,7 +279,7 @@ class Array(ArrayCore):
 
     # ---- blocks ---------------------------------------------------------------------------------
 
-    def writing(self, index: Any = ..., *, timeout: float | None = None) -> Writing:
+    def writing(self, index: Any = ..., *, timeout: Duration | None = None) -> Writing:
         """Return a context manager that locks some rows and yields a writable view of them.
 
         Entering the block locks the tiles from the first to the last that the index touches. On
@@ -298,7 +299,7 @@ class Array(ArrayCore):
         """
         return Writing(self, index, timeout)
 
-    def reading(self, index: Any = ..., *, timeout: float | None = None) -> Reading:
+    def reading(self, index: Any = ..., *, timeout: Duration | None = None) -> Reading:
         """Return a context manager that yields a stable, read-only view without a copy.
 
         The block waits for writers of its tiles, and later writers wait until it ends. Any number
@@ -314,7 +315,9 @@ class Array(ArrayCore):
         """
         return Reading(self, index, timeout)
 
-    def snapshot(self, index: Any = ..., *, timeout: float | None = None) -> np.ndarray[Any, Any]:
+    def snapshot(
+        self, index: Any = ..., *, timeout: Duration | None = None
+    ) -> np.ndarray[Any, Any]:
         """Return a private copy of some elements as of one instant, without taking a lock.
 
         A block that is being written appears with its previous contents. The call waits as
@@ -444,7 +447,7 @@ class Array(ArrayCore):
 
     # ---- the array as a whole --------------------------------------------------------------------
 
-    def resize(self, shape: int | Iterable[int], *, timeout: float | None = None) -> None:
+    def resize(self, shape: Count | Iterable[Count], *, timeout: Duration | None = None) -> None:
         """Change the shape, and keep the elements that both shapes have. New elements are zero.
 
         The call waits for open blocks. Other handles see the new shape at their next use. Existing
@@ -482,7 +485,7 @@ class Array(ArrayCore):
                 self._remember(replacement)
                 return
 
-    def delete(self, *, timeout: float | None = None) -> None:
+    def delete(self, *, timeout: Duration | None = None) -> None:
         """Remove the array for all processes. Existing views stay valid.
 
         Args:

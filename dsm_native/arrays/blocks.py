@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.array import ArrayBlock
+from dsm_native._native.parsing import Duration
 from dsm_native.arrays.geometry import extent_of, keeping_axes
 from dsm_native.exceptions import UsageError
 
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 class _Block:
     """The context manager of an array block. It locks tiles on entry and releases them on exit."""
 
-    def __init__(self, array: Array, index: Any, timeout: float | None) -> None:
+    def __init__(self, array: Array, index: Any, timeout: Duration | None) -> None:
         self._array = array
         self._index = keeping_axes(index)
         self._timeout = timeout

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.aliases.names import public
 from dsm_native._native.dtypes import text_of
-from dsm_native._native.parsing import as_integer
+from dsm_native._native.parsing import Count, as_integer
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Tile:
     version: int
 
 
-def checked_shape(shape: int | Iterable[int]) -> tuple[int, ...]:
+def checked_shape(shape: Count | Iterable[Count]) -> tuple[int, ...]:
     try:
         given = tuple(shape) if isinstance(shape, Iterable) else (shape,)
         sizes = [size if (count := as_integer(size)) is None else count for size in given]

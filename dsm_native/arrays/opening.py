@@ -9,6 +9,7 @@ from typing import Any
 from dsm_native._base.validation import check_count, check_region_name
 from dsm_native._native.array_directory import create_array
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import Count
 from dsm_native.arrays.array import Array
 from dsm_native.arrays.geometry import checked_dtype, checked_shape, geometry_of, rows_of
 from dsm_native.exceptions import KeyNotFoundError, UsageError
@@ -17,11 +18,11 @@ from dsm_native.exceptions import KeyNotFoundError, UsageError
 def open_array(
     handle: Handle,
     name: str,
-    shape: int | Iterable[int] | None,
+    shape: Count | Iterable[Count] | None,
     dtype: Any,
     order: str | None,
-    tile_rows: int | None,
-    replicas: int | None,
+    tile_rows: Count | None,
+    replicas: Count | None,
     undo: bool | None,
 ) -> Array:
     """See `Cluster.array`."""

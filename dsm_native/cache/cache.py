@@ -15,6 +15,7 @@ from dsm_native import attached
 from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import check_level, check_lock_timeout
 from dsm_native._native.cache import PRESENT
+from dsm_native._native.parsing import Count, Duration
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup
 from dsm_native.cache.entry import CHANGE, Times, writers_of
@@ -98,9 +99,9 @@ class Cache(CacheBase, Region[Key, Value]):
             key: Key,
             value: Value,
             *,
-            ttl: float | None = None,
-            if_version: int | None = None,
-            timeout: float | None = None,
+            ttl: Duration | None = None,
+            if_version: Count | None = None,
+            timeout: Duration | None = None,
             consistency: str | None = None,
         ) -> int: ...
 
@@ -126,7 +127,7 @@ class Cache(CacheBase, Region[Key, Value]):
         return default if value is NO_VALUE else value
 
     def get_or_load(
-        self, key: Key, load: Callable[[Key], Value], *, ttl: float | None = None
+        self, key: Key, load: Callable[[Key], Value], *, ttl: Duration | None = None
     ) -> Value:
         """Return the value of a key. If it is missing, one process calls `load` for all.
 
@@ -145,7 +146,7 @@ class Cache(CacheBase, Region[Key, Value]):
         return cast("Value", value)
 
     async def get_or_load_async(
-        self, key: Key, load: Callable[[Key], Awaitable[Value]], *, ttl: float | None = None
+        self, key: Key, load: Callable[[Key], Awaitable[Value]], *, ttl: Duration | None = None
     ) -> Value:
         """Return the value of a key like `get_or_load`, with a coroutine function as the loader.
 
@@ -217,7 +218,7 @@ class Cache(CacheBase, Region[Key, Value]):
     # ---- writing --------------------------------------------------------------------------------
 
     def _write(
-        self, key: Any, value: Any, times: Times, if_version: int | None, timeout: float | None
+        self, key: Any, value: Any, times: Times, if_version: Count | None, timeout: float | None
     ) -> int:
         """Store a value, or NO_VALUE, that is new to the backing store."""
         return self._store(key, value, times, if_version, timeout, self._writes_back)
@@ -265,7 +266,12 @@ class Cache(CacheBase, Region[Key, Value]):
         return until_unchanged(attempt)
 
     def put_if_absent(
-        self, key: Key, value: Value, *, ttl: float | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        value: Value,
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> bool:
         """Store a value atomically, unless the key has one. An expired value counts as absent.
 
@@ -288,8 +294,8 @@ class Cache(CacheBase, Region[Key, Value]):
         self,
         items: Mapping[Key, Value] | Iterable[tuple[Key, Value]],
         *,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> None:
         """Store many values. Each put is atomic, but the whole is not.
@@ -309,9 +315,9 @@ class Cache(CacheBase, Region[Key, Value]):
         key: Key,
         value: Value,
         *,
-        ttl: float | None = None,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
         """Store a value like `put`, without blocking the event loop on the backing store.
@@ -335,7 +341,7 @@ class Cache(CacheBase, Region[Key, Value]):
         )
         return int(await beside(put, key, value)) if self._storage.saves else put(key, value)
 
-    def touch(self, key: Key, ttl: float | None = None) -> bool:
+    def touch(self, key: Key, ttl: Duration | None = None) -> bool:
         """Reset the expiration time of an entry.
 
         Args:
@@ -364,8 +370,8 @@ class Cache(CacheBase, Region[Key, Value]):
         self,
         key: Key,
         *,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
         """Remove a value, from the backing store too. A running load of the key stores nothing.
@@ -397,7 +403,7 @@ class Cache(CacheBase, Region[Key, Value]):
         self._cancel_load(key)
         return until_unchanged(partial(self._delete, key, None, timeout))
 
-    def _delete(self, key: Any, if_version: int | None, timeout: float | None) -> int:
+    def _delete(self, key: Any, if_version: Count | None, timeout: float | None) -> int:
         entry = self._entry(key)
         version = entry.version
         if not self._usable(entry) and self._storage.saves:
@@ -416,8 +422,8 @@ class Cache(CacheBase, Region[Key, Value]):
         self,
         key: Key,
         *,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
         """Remove a value like `delete`, without blocking the event loop on the backing store.
@@ -527,7 +533,7 @@ class Cache(CacheBase, Region[Key, Value]):
         """
         self._notifier.send("broadcast", message)
 
-    def flush(self, timeout: float | None = None) -> dict[Key, str]:
+    def flush(self, timeout: Duration | None = None) -> dict[Key, str]:
         """Save all dirty entries of a write-back cache now. Other caches have none.
 
         Blocks while another process saves, and while the backing store works.
@@ -553,7 +559,7 @@ class Cache(CacheBase, Region[Key, Value]):
         limit = SizeLimit(*bound).limit if bound else None
         return CacheInfo(self._hits, self._misses, limit, self._stored_count())
 
-    def transaction(self, *, timeout: float | None = None) -> NoReturn:
+    def transaction(self, *, timeout: Duration | None = None) -> NoReturn:
         """Raise UsageError. A cache has no transactions, because it may drop any entry."""
         raise UsageError(
             f"cache {self.name!r} has no transactions, because it may drop values at any time; "

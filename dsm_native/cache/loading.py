@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._native.cache import Entry, enclosing_loads
+from dsm_native._native.parsing import Duration
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.cache.entry import CHANGE, LOAD, PID, PURPOSE, SERIAL, START_TICKS, Holder
 from dsm_native.cache.storage import NO_VALUE
@@ -39,7 +40,7 @@ class Request:
     """
 
     def __init__(
-        self, cache: CacheBase, key: Any, ttl: float | None = None, fresh: float | None = None
+        self, cache: CacheBase, key: Any, ttl: Duration | None = None, fresh: Duration | None = None
     ) -> None:
         self.cache, self.key, self._lifetimes = cache, key, (ttl, fresh)
         self.done, self.value = False, NO_VALUE

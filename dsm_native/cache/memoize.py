@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 from dsm_native import attached
 from dsm_native._base.validation import check_name
 from dsm_native._native.cache import Calls, call_key
+from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.reader import missing
 from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.loading import Request, obtain_async
@@ -194,10 +195,10 @@ class Decorator(Protocol):
 def memoize(
     name: str,
     *,
-    ttl: float | None = None,
-    fresh: float | None = None,
-    maxsize: int | None = None,
-    max_bytes: int | str | None = None,
+    ttl: Duration | None = None,
+    fresh: Duration | None = None,
+    maxsize: Count | None = None,
+    max_bytes: Size | None = None,
     live: bool = False,
     key: Callable[..., Any] | None = None,
     cluster: str | ClusterLike | None = None,
@@ -234,10 +235,11 @@ def memoize(
         raise UsageError(f'write @memoize("name of a cache"), not memoize({name!r})')
     if key is not None and not callable(key):
         raise UsageError(f"key must be a function of the memoized arguments, not {key!r}")
+    settings: dict[str, Any] = {"maxsize": maxsize, "max_bytes": max_bytes, "live": live}
     place = (
         check_cache_name(name),
         None if cluster is None else check_name(cluster),
-        CacheSettings(maxsize=maxsize, max_bytes=max_bytes, live=live).validated(),
+        CacheSettings(**settings).validated(),
     )
     optional_seconds("ttl", ttl)
     optional_seconds("fresh", fresh)
@@ -247,8 +249,8 @@ def memoize(
 def _memoized(
     function: Callable[..., Any],
     place: _Place,
-    ttl: float | None,
-    fresh: float | None,
+    ttl: Duration | None,
+    fresh: Duration | None,
     key_function: Callable[..., Any] | None,
 ) -> Any:
     if getattr(function, "__qualname__", "<lambda>").endswith("<lambda>"):

@@ -7,6 +7,7 @@ from typing import Any
 
 from dsm_native._base.validation import check_count
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import Duration, Size
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import BACKED, BOUNDS, ENTRIES, EXPIRING, FAILURES, lookup
 from dsm_native.cache.settings import (
@@ -103,7 +104,7 @@ def _create_regions(handle: Handle, name: str, replicas: int | None, writes_back
 
 
 def expiring_settings(
-    handle: Handle, name: str, ttl: float | None, max_bytes: int | str | None
+    handle: Handle, name: str, ttl: Duration | None, max_bytes: Size | None
 ) -> dict[str, Any]:
     """Return the settings of a region with `ttl` or `max_bytes`.
 

@@ -13,7 +13,7 @@ from dsm_native._base.validation import (
     check_seconds,
     check_size,
 )
-from dsm_native._native.parsing import as_choice, parse_count
+from dsm_native._native.parsing import Size, as_choice, parse_count
 from dsm_native.exceptions import UsageError
 
 NAME_BYTES_MAX = 56
@@ -95,6 +95,6 @@ def check_cache_name(name: str) -> str:
     return name
 
 
-def parse_bytes(size: int | str) -> int:
+def parse_bytes(size: Size) -> int:
     """Return the `max_bytes` setting as a number of bytes."""
     return check_size("max_bytes", size, 1, 1 << 80)

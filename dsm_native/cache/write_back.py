@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from dsm_native._native.cache import Entry
 from dsm_native._native.handle import Handle
-from dsm_native._native.parsing import optional_timeout
+from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import FAILURES
 from dsm_native.cache.maintenance import PAUSE_S
@@ -89,7 +89,7 @@ class WriteBackCache(Cache[Key, Value]):
         failures = {key: self._failure(key, self._entry(key)) for key in self._failures}
         return {key: found.error for key, found in failures.items() if found.attempts >= ATTEMPTS}
 
-    def flush(self, timeout: float | None = None) -> dict[Key, str]:
+    def flush(self, timeout: Duration | None = None) -> dict[Key, str]:
         """Save all dirty entries now. See `Cache.flush`."""
         timeout = optional_timeout(timeout)
         end = time.monotonic() + (math.inf if timeout is None else timeout)

@@ -13,6 +13,7 @@ import time
 from typing import Any
 
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import Count
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.entry import PID, PURPOSE, STORE, Holder, Times, writers_of
 from dsm_native.cache.settings import CacheSettings
@@ -34,7 +35,7 @@ class WriteThroughCache(Cache[Key, Value]):
         self._writes_through = True
 
     def _write(
-        self, key: Any, value: Any, times: Times, if_version: int | None, timeout: float | None
+        self, key: Any, value: Any, times: Times, if_version: Count | None, timeout: float | None
     ) -> int:
         holder = self._holder(STORE)
         try:
@@ -50,7 +51,7 @@ class WriteThroughCache(Cache[Key, Value]):
             raise
 
     def _hold(
-        self, key: Any, holder: Holder, if_version: int | None, timeout: float | None
+        self, key: Any, holder: Holder, if_version: Count | None, timeout: float | None
     ) -> tuple[int, bool]:
         """Return the version at which the key is held, and whether it has no other writer."""
         limit = self._handle.lock_timeout if timeout is None else timeout

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._native.cache import UNKNOWN, Entry
+from dsm_native._native.parsing import Count
 from dsm_native.cache.entry import LOAD, PURPOSE, Holder, writers_of
 from dsm_native.exceptions import (
     KeyNotFoundError,
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 
-def conflict(key: Any, expected: int, found: int) -> VersionConflictError:
+def conflict(key: Any, expected: Count, found: int) -> VersionConflictError:
     """Return the error for a conditional change whose version does not match."""
     return VersionConflictError(f"{key!r} is at version {found}, not {expected}", found)
 

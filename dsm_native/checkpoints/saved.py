@@ -6,7 +6,6 @@ one stripe. Only the requested value is unpickled.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from typing import IO, Any, NamedTuple, Protocol
@@ -23,6 +22,7 @@ from dsm_native._native.frames import (
 )
 from dsm_native._native.groups import FIRST_COPY
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import AnyPath, Count
 from dsm_native._native.reload import SKIPPED, Reloader, key_of, place_of, seed_of, value_of
 from dsm_native.checkpoints.chain import open_latest, open_numbered, reader_of
 from dsm_native.checkpoints.directory import ChainFile, path_of
@@ -140,7 +140,7 @@ class SavedCheckpoint:
         UsageError: If there is no such checkpoint.
     """
 
-    def __init__(self, path: str | os.PathLike[str], number: int | None = None) -> None:
+    def __init__(self, path: AnyPath, number: int | None = None) -> None:
         with ExitStack() as stack:
             source = path_of(path)
             if number is None:
@@ -290,7 +290,7 @@ class SavedCheckpoint:
         hashed = place_of(key, place[0], self._header["seed"], self.stripes)[1]
         return marked(marks, version, hashed)
 
-    def recover(self, cluster: HasHandle, stripes: Iterable[int] | None = None) -> int:
+    def recover(self, cluster: HasHandle, stripes: Iterable[Count] | None = None) -> int:
         """Put each saved object back whose key is absent from the cluster.
 
         Keys that were deleted after the checkpoint come back too. Each object gets a new version,
@@ -307,8 +307,8 @@ class SavedCheckpoint:
         Raises:
             UsageError: If the checkpoint belongs to another cluster, or a stripe does not exist.
         """
-        chosen = range(self.stripes) if stripes is None else list(stripes)
-        chosen = [check_count("a stripe", stripe, 0, self.stripes - 1) for stripe in chosen]
+        given = range(self.stripes) if stripes is None else stripes
+        chosen = [check_count("a stripe", stripe, 0, self.stripes - 1) for stripe in given]
         reloader = self.reloader(cluster._handle, lost_only=False)
         for stripe in chosen:
             self.put_back(reloader, stripe)

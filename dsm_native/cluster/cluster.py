@@ -35,6 +35,7 @@ from dsm_native._base.validation import (
 from dsm_native._native.handle import VISITOR, Handle, close_all, end_with_interpreter
 from dsm_native._native.members import sizes
 from dsm_native._native.nodes import VIRTUAL_NODES, node_table, set_pace
+from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
@@ -117,24 +118,24 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
 
     def __init__(
         self,
-        nodes: int | None = None,
-        replication_factor: int | None = None,
+        nodes: Count | None = None,
+        replication_factor: Count | None = None,
         name: str | None = None,
         *,
-        stripes: int = STRIPES,
-        virtual_nodes: int = VIRTUAL_NODES,
-        segment_bytes: int | str = 0,
-        lock_timeout: float = 10.0,
+        stripes: Count = STRIPES,
+        virtual_nodes: Count = VIRTUAL_NODES,
+        segment_bytes: Size = 0,
+        lock_timeout: Duration = 10.0,
         detach: bool = False,
         recovery: str = "takeover",
         detection: str | Detection = "default",
         faults: bool = False,
-        scrub_bytes_per_s: int | str = SCRUB_BYTES_PER_S,
-        rebalance_bytes_per_s: int | str = 0,
-        checkpoint_interval: float | None = None,
-        checkpoint_path: str | os.PathLike[str] | None = None,
-        recover_from: str | os.PathLike[str] | None = None,
-        threads_per_node: int | None = None,
+        scrub_bytes_per_s: Size = SCRUB_BYTES_PER_S,
+        rebalance_bytes_per_s: Size = 0,
+        checkpoint_interval: Duration | None = None,
+        checkpoint_path: AnyPath | None = None,
+        recover_from: AnyPath | None = None,
+        threads_per_node: Count | None = None,
         _seed: int = 0,
         _fill: Callable[[Handle], None] | None = None,
         _private: bool = False,
@@ -295,7 +296,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             "recovery": with_former(counters(handle)) | RETIRED_COUNTERS,
         }
 
-    def dashboard(self, port: int | None = None) -> Dashboard:
+    def dashboard(self, port: Count | None = None) -> Dashboard:
         """Serve a live, read-only page about the cluster on 127.0.0.1.
 
         The page shows tasks, memory, locks, queues, replicas and failures. This process serves it,
@@ -416,7 +417,7 @@ def _fill_hidden(handle: Handle, fill: Callable[[Handle], None]) -> None:
         raise
 
 
-def attach(name: str | Cluster, *, lock_timeout: float = 10.0) -> Cluster:
+def attach(name: str | Cluster, *, lock_timeout: Duration = 10.0) -> Cluster:
     """Attach to a running cluster, from any process of the same user.
 
     Args:

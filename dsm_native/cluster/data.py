@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_level, check_region_name
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.reader import RegionReader
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import (
@@ -72,14 +73,14 @@ class Data(ClusterState):
         name: str,
         *,
         consistency: str | None = None,
-        replication_factor: int | None = None,
+        replication_factor: Count | None = None,
         allow_pickle: bool | None = None,
         conflict: str | Callable[..., Any] | None = None,
         protocol: str | None = None,
-        learners: int | None = None,
-        anti_entropy_interval: float | EllipsisType | None = ...,
-        ttl: float | None = None,
-        max_bytes: int | str | None = None,
+        learners: Count | None = None,
+        anti_entropy_interval: Duration | EllipsisType | None = ...,
+        ttl: Duration | None = None,
+        max_bytes: Size | None = None,
     ) -> Region:
         """Open or create a region: a shared mapping from keys to values.
 
@@ -170,7 +171,7 @@ class Data(ClusterState):
 
             publish({region.conflict.removeprefix("__main__:").partition(".")[0]})
 
-    def session(self, *, home: int | None = None, after: bytes | None = None) -> Session:
+    def session(self, *, home: Count | None = None, after: bytes | None = None) -> Session:
         """Start a session, whose calls on replicated regions observe its earlier calls.
 
         Args:
@@ -206,10 +207,10 @@ class Data(ClusterState):
         self,
         name: str,
         *,
-        max_bytes: int | str | None = None,
-        maxsize: int | None = None,
-        ttl: float | None = None,
-        fresh: float | None = None,
+        max_bytes: Size | None = None,
+        maxsize: Count | None = None,
+        ttl: Duration | None = None,
+        fresh: Duration | None = None,
         store: Any = None,
         load: Callable[[Any], Any] | None = None,
         save: Callable[[Any, Any], Any] | None = None,
@@ -218,11 +219,11 @@ class Data(ClusterState):
         save_many: Callable[[dict[Any, Any]], Any] | None = None,
         delete_many: Callable[[list[Any]], Any] | None = None,
         write: str | None = None,
-        flush_delay: float = 1.0,
-        load_timeout: float = 30.0,
+        flush_delay: Duration = 1.0,
+        load_timeout: Duration = 30.0,
         live: bool = False,
         on_change: str = "invalidate",
-        replication_factor: int | None = None,
+        replication_factor: Count | None = None,
         copies: str | None = None,
     ) -> Cache[Any, Any]:
         """Open or create a cache: a region whose values are loaded, expire and are evicted.
@@ -284,12 +285,12 @@ class Data(ClusterState):
     def array(
         self,
         name: str,
-        shape: int | Iterable[int] | None = None,
+        shape: Count | Iterable[Count] | None = None,
         dtype: Any = None,
         *,
         order: str | None = None,
-        tile_rows: int | None = None,
-        replication_factor: int | None = None,
+        tile_rows: Count | None = None,
+        replication_factor: Count | None = None,
         undo: bool | None = None,
     ) -> Array:
         """Open a shared array, or create it filled with zeros if a shape is given.
@@ -353,7 +354,7 @@ class Data(ClusterState):
 
     __iter__ = None  # item access alone would make a cluster iterable
 
-    def transaction(self, *, timeout: float | None = None) -> Transaction:
+    def transaction(self, *, timeout: Duration | None = None) -> Transaction:
         """Start a transaction on `default`. Its `region(other)` method reaches other regions.
 
         Args:
@@ -368,8 +369,8 @@ class Data(ClusterState):
         self,
         function: Callable[[Transaction], Result],
         *,
-        retries: int = RETRIES,
-        timeout: float | None = None,
+        retries: Count = RETRIES,
+        timeout: Duration | None = None,
     ) -> Result:
         """Run a function in a transaction on `default` and commit, retrying after conflicts.
 

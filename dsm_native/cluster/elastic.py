@@ -38,7 +38,7 @@ from dsm_native._native.nodes import (
     set_pace,
     weigh_node,
 )
-from dsm_native._native.parsing import as_real
+from dsm_native._native.parsing import Count, Duration, Size, as_real
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, record_environment
@@ -108,7 +108,7 @@ class Elastic(Tasks):
             )
         return node
 
-    def remove_node(self, node: int, *, timeout: float = 60.0) -> None:
+    def remove_node(self, node: Count, *, timeout: Duration = 60.0) -> None:
         """Move all objects off a node, let its running tasks finish, and stop it.
 
         The node takes no new tasks, and its queued tasks run elsewhere. Objects stay readable and
@@ -158,7 +158,7 @@ class Elastic(Tasks):
                         drain_node(handle, node)
                 _wait(lambda: added.isdisjoint(node_table(handle)), REMOVAL_WAIT_S)
 
-    def restart_nodes(self, *, timeout: float | None = None) -> None:
+    def restart_nodes(self, *, timeout: Duration | None = None) -> None:
         """Replace the process of every node, so that edited modules are imported again.
 
         The new processes get the owner's current working directory and environment, or the caller's
@@ -226,7 +226,7 @@ class Elastic(Tasks):
         _wait(lambda: all(future.done() for future in futures.values()), left)
         return [node for node, future in futures.items() if future.cancel()]
 
-    def set_weight(self, node: int, weight: float) -> None:
+    def set_weight(self, node: Count, weight: float) -> None:
         """Change a node's share of the objects. They move in the background.
 
         Args:
@@ -243,8 +243,8 @@ class Elastic(Tasks):
         self,
         *,
         progress: Callable[[int], None] | bool | None = None,
-        bytes_per_s: int | str | None = None,
-        timeout: float | None = None,
+        bytes_per_s: Size | None = None,
+        timeout: Duration | None = None,
     ) -> Rebalance:
         """Wait for the background rebalance, which starts whenever the nodes change.
 

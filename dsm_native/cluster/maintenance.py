@@ -6,6 +6,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_flag, check_lock_timeout
+from dsm_native._native.parsing import AnyPath, Duration
 from dsm_native.cluster.data import Data
 from dsm_native.cluster.nodes import Nodes
 
@@ -71,7 +72,7 @@ class Maintenance(Data, Nodes):
 
         return accept_lost(self._handle, self._all_regions())
 
-    def recover_from(self, path: str | os.PathLike[str]) -> FillReport:
+    def recover_from(self, path: AnyPath) -> FillReport:
         """Replace each lost object with its older value from a checkpoint.
 
         Only the losses that `lost` reports are refilled, with new versions. In a stripe with
@@ -101,7 +102,7 @@ class Maintenance(Data, Nodes):
         return fill_lost(self._handle, os.path.abspath(path_of(path)))
 
     def checkpoint(
-        self, path_or_file: Any, *, full: bool = False, timeout: float | None = None
+        self, path_or_file: Any, *, full: bool = False, timeout: Duration | None = None
     ) -> CheckpointReport:
         """Save all objects and arrays as of one instant, while the cluster stays in use.
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_count, check_object_name
+from dsm_native._native.parsing import Count, Duration
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 
@@ -49,7 +50,7 @@ class NamedObjects(ClusterState):
         return lock
 
     def semaphore(
-        self, name: str, value: int | None = None, bounded: bool | None = None
+        self, name: str, value: Count | None = None, bounded: bool | None = None
     ) -> Semaphore:
         """Open or create a semaphore.
 
@@ -81,9 +82,9 @@ class NamedObjects(ClusterState):
     def barrier(
         self,
         name: str,
-        parties: int,
+        parties: Count,
         action: Callable[[], object] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Barrier:
         """Open or create a barrier for threads of any attached processes.
 
@@ -155,7 +156,7 @@ class NamedObjects(ClusterState):
         return Condition(self._handle, check_object_name(name), lock)
 
     def queue(
-        self, name: str, maxsize: int | None = None, acknowledge: bool | None = None
+        self, name: str, maxsize: Count | None = None, acknowledge: bool | None = None
     ) -> Queue:
         """Open or create a first-in, first-out queue.
 
@@ -183,7 +184,7 @@ class NamedObjects(ClusterState):
         opened._remove_orphans()
         return opened
 
-    def channel(self, name: str, history: int | None = None, _read: int | None = None) -> Channel:
+    def channel(self, name: str, history: Count | None = None, _read: int | None = None) -> Channel:
         """Open or create a broadcast channel. Every reader receives every later message.
 
         Writers never wait for readers.
@@ -214,7 +215,7 @@ class NamedObjects(ClusterState):
         return Counter(self._handle, check_object_name(name))
 
     def atomic(
-        self, name: str, dtype: Any = None, shape: int | tuple[int, ...] | None = None
+        self, name: str, dtype: Any = None, shape: Count | tuple[Count, ...] | None = None
     ) -> AtomicArray:
         """Open an array of atomic numbers, or create it filled with zeros.
 

@@ -10,6 +10,7 @@ from dsm_native._base.aliases import with_former
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import suspected, watching
 from dsm_native._native.nodes import WEIGHT_ONE, node_table
+from dsm_native._native.parsing import Count
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 from dsm_native.health.subscription import Subscription
@@ -133,7 +134,7 @@ class Nodes(ClusterState):
         return list(recorded(self._handle))
 
     def subscribe(
-        self, callback: Callable[[NodeEvent], object], *, since: int | None = None
+        self, callback: Callable[[NodeEvent], object], *, since: Count | None = None
     ) -> Subscription:
         """Call a function for each future event, in order and exactly once.
 

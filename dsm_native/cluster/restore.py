@@ -9,7 +9,6 @@ complete, and a failed restore leaves nothing behind.
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -19,7 +18,7 @@ from dsm_native._native.anti_entropy import DEFAULT_INTERVAL_US, set_interval
 from dsm_native._native.frames import record_at, sorted_marks
 from dsm_native._native.groups import GROUP_SIZE_MAX, open_group, remake_copies
 from dsm_native._native.handle import Handle
-from dsm_native._native.parsing import as_integer, parse_count
+from dsm_native._native.parsing import AnyPath, Count, Duration, Size, as_integer, parse_count
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.reload import Reloader
 from dsm_native._native.replica_reader import ReplicaReader
@@ -187,24 +186,24 @@ class Loader:
 
 def restore(
     source: Any,
-    nodes: int | None = None,
-    replication_factor: int | None = None,
+    nodes: Count | None = None,
+    replication_factor: Count | None = None,
     name: str | None = None,
     *,
     allow_previous: bool = False,
-    virtual_nodes: int | None = None,
-    segment_bytes: int | str | None = None,
-    lock_timeout: float | None = None,
+    virtual_nodes: Count | None = None,
+    segment_bytes: Size | None = None,
+    lock_timeout: Duration | None = None,
     detach: bool | None = None,
     recovery: str | None = None,
     detection: str | Detection | None = None,
     faults: bool | None = None,
-    scrub_bytes_per_s: int | str | None = None,
-    rebalance_bytes_per_s: int | str | None = None,
-    checkpoint_interval: float | None = None,
-    checkpoint_path: str | os.PathLike[str] | None = None,
-    recover_from: str | os.PathLike[str] | None = None,
-    threads_per_node: int | None = None,
+    scrub_bytes_per_s: Size | None = None,
+    rebalance_bytes_per_s: Size | None = None,
+    checkpoint_interval: Duration | None = None,
+    checkpoint_path: AnyPath | None = None,
+    recover_from: AnyPath | None = None,
+    threads_per_node: Count | None = None,
     stripes: None = None,
 ) -> Cluster:
     """Start a new cluster with the contents of a checkpoint, including versions.
@@ -266,8 +265,8 @@ def restore(
 def _restore_one(
     source: Any,
     skip: int,
-    nodes: int | None,
-    factor: int | None,
+    nodes: Count | None,
+    factor: Count | None,
     name: str | None,
     options: dict[str, Any],
 ) -> Cluster:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_seconds
-from dsm_native._native.parsing import parse_count
+from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError
 from dsm_native.nodes.import_guard import enclosing
@@ -36,13 +36,13 @@ class Tasks(Data):
 
     def executor(
         self,
-        max_workers: int | None = None,
+        max_workers: Count | None = None,
         *,
-        retries: int = 1,
-        task_timeout: float | None = None,
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
-        max_tasks_per_child: int | None = None,
+        max_tasks_per_child: Count | None = None,
         read_only_args: bool = False,
     ) -> ClusterExecutor:
         """Create a `concurrent.futures.Executor` on the nodes. Several may be used at once.
@@ -85,11 +85,11 @@ class Tasks(Data):
         function: Callable[..., Result],
         /,
         *args: Any,
-        node: int | None = None,
+        node: Count | None = None,
         near: Any = None,
         region: Region | None = None,
-        retries: int = 1,
-        task_timeout: float | None = None,
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
         **kwargs: Any,
     ) -> TaskFuture[Result]:
         """Schedule `function(*args, **kwargs)` on a node.
@@ -124,9 +124,9 @@ class Tasks(Data):
         function: Callable[[Item], Result],
         items: Iterable[Item],
         *,
-        retries: int = 1,
+        retries: Count = 1,
         progress: Callable[[int], None] | bool | None = None,
-        task_timeout: float | None = None,
+        task_timeout: Duration | None = None,
     ) -> list[Result]:
         """Run `function(item)` for each item on the nodes, and wait for all results.
 
@@ -197,7 +197,7 @@ class Tasks(Data):
         except BaseException as error:
             errors.append(error)
 
-    def _shared_executor(self, retries: int, task_timeout: float | None) -> ClusterExecutor:
+    def _shared_executor(self, retries: Count, task_timeout: Duration | None) -> ClusterExecutor:
         if type(retries) is not int:
             retries = parse_count("retries", retries)
         if task_timeout is not None:

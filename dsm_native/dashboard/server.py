@@ -35,6 +35,7 @@ import dsm_native.health.links
 import dsm_native.health.reports
 import dsm_native.regions.replicated  # noqa: F401
 from dsm_native._base.validation import check_count
+from dsm_native._native.parsing import Count
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.page import Page, frame
 from dsm_native.exceptions import ClosedError, DSMError, UsageError
@@ -73,7 +74,7 @@ class Dashboard:
     link.
     """
 
-    def __init__(self, cluster: ClusterLike, port: int = 0) -> None:
+    def __init__(self, cluster: ClusterLike, port: Count = 0) -> None:
         port = check_count("port", port, 0, 65535)
         self._cluster = weakref.ref(cluster)  # the dashboard must not keep the cluster open
         self._history, self._page = History(), Page()

@@ -25,7 +25,7 @@ from dsm_native._base.validation import (
     redact,
 )
 from dsm_native._native import hooks
-from dsm_native._native.parsing import as_choice
+from dsm_native._native.parsing import Count, Duration, Size, as_choice
 from dsm_native.etcd.access import Access, remove_password
 from dsm_native.etcd.follower import Follower
 from dsm_native.etcd.gateway import Gateway
@@ -133,14 +133,14 @@ class Application:
         name: str,
         *,
         consistency: str | None = None,
-        replication_factor: int | None = None,
+        replication_factor: Count | None = None,
         allow_pickle: bool | None = None,
         conflict: Any = None,
         protocol: str | None = None,
-        learners: int | None = None,
-        anti_entropy_interval: float | EllipsisType | None = ...,
-        ttl: float | None = None,
-        max_bytes: int | str | None = None,
+        learners: Count | None = None,
+        anti_entropy_interval: Duration | EllipsisType | None = ...,
+        ttl: Duration | None = None,
+        max_bytes: Size | None = None,
     ) -> EtcdRegion:
         """Return the region with this name. Regions do not need to be created.
 
@@ -221,7 +221,7 @@ class Application:
         """Return the `EtcdLock` with this name, which all machines share."""
         return EtcdLock(self._locks, name)
 
-    def transaction(self, *, timeout: float | None = None) -> Any:
+    def transaction(self, *, timeout: Duration | None = None) -> Any:
         """Start a transaction on `default`. Its `region(other)` adds other regions."""
         return self.default.transaction(timeout=timeout)
 
@@ -229,8 +229,8 @@ class Application:
         self,
         function: Callable[[Any], Result],
         *,
-        retries: int = RETRIES,
-        timeout: float | None = None,
+        retries: Count = RETRIES,
+        timeout: Duration | None = None,
     ) -> Result:
         """Call `function(transaction)` and commit, retrying on conflicts like `Region.transact`."""
         return self.default.transact(function, retries=retries, timeout=timeout)
@@ -301,9 +301,9 @@ class Application:
         function: Callable[[Item], Result],
         items: Iterable[Item],
         *,
-        retries: int = 1,
+        retries: Count = 1,
         progress: Callable[[int], None] | bool | None = None,
-        task_timeout: float | None = None,
+        task_timeout: Duration | None = None,
     ) -> list[Result]:
         """Run `function(item)` for each item on this host's nodes. See `Cluster.map`."""
         results: list[Result] = self.host.map(
@@ -319,13 +319,13 @@ class Application:
 
     def executor(
         self,
-        max_workers: int | None = None,
+        max_workers: Count | None = None,
         *,
-        retries: int = 1,
-        task_timeout: float | None = None,
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
-        max_tasks_per_child: int | None = None,
+        max_tasks_per_child: Count | None = None,
         read_only_args: bool = False,
     ) -> ClusterExecutor:
         """Create an executor on this host's nodes. See `Cluster.executor`."""

@@ -23,6 +23,7 @@ from typing import Any
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import check_seconds
+from dsm_native._native.parsing import Duration
 from dsm_native.etcd.access import AccessDeniedError
 from dsm_native.etcd.gateway import Gateway, GoneError, seconds_left
 from dsm_native.exceptions import LimitError
@@ -72,7 +73,7 @@ def overdue_conditions(gateway: Gateway, etcd_key: str) -> list[dict[str, Any]]:
     ]
 
 
-def grant_lease(gateway: Gateway, etcd_key: str, ttl: float, deadline: float) -> str:
+def grant_lease(gateway: Gateway, etcd_key: str, ttl: Duration, deadline: float) -> str:
     """Create the lease for one value and return its ID. An unused lease expires by itself."""
     seconds = math.ceil(min(check_seconds("ttl", ttl), 1e18))  # etcd reports its own limit
     for _ in range(ATTEMPTS):
@@ -95,7 +96,9 @@ def grant_lease(gateway: Gateway, etcd_key: str, ttl: float, deadline: float) ->
     return str(gateway.read("/v3/lease/grant", {"TTL": str(seconds)}, seconds_left(deadline))["ID"])
 
 
-def remove_overdue(gateway: Gateway, pairs: Iterable[Pair], timeout: float | None = None) -> bool:
+def remove_overdue(
+    gateway: Gateway, pairs: Iterable[Pair], timeout: Duration | None = None
+) -> bool:
     """Revoke the leases of the overdue values, and return whether there were any."""
     leases = [pair["lease"] for pair in pairs if is_overdue(gateway, pair)]
     for lease in leases:
@@ -112,7 +115,7 @@ def list_pairs(reply: dict[str, Any]) -> list[Pair]:
 
 
 def read_unexpired(
-    gateway: Gateway, path: str, body: Any, timeout: float | None = None
+    gateway: Gateway, path: str, body: Any, timeout: Duration | None = None
 ) -> dict[str, Any]:
     """Send a read request. If it finds overdue values, remove them and read again."""
     reply = gateway.read(path, body, timeout)

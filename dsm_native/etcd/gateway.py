@@ -25,6 +25,7 @@ from typing import Any, NoReturn, cast
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import check_lock_timeout
+from dsm_native._native.parsing import Duration
 from dsm_native.etcd.access import Access, AccessDeniedError, WatchSocket
 from dsm_native.exceptions import (
     ClosedError,
@@ -135,7 +136,7 @@ class Gateway:
         """The calling thread's connection. While it is the same, its member has not restarted."""
         return self._local.connection
 
-    def deadline_after(self, timeout: float | None) -> float:
+    def deadline_after(self, timeout: Duration | None) -> float:
         """Return the deadline of a call that starts now."""
         timeout_s = self.timeout_s if timeout is None else check_lock_timeout(timeout, "timeout")
         return time.monotonic() + timeout_s
@@ -148,7 +149,7 @@ class Gateway:
                 f"call dsm.open again and get the region from the new application"
             )
 
-    def read(self, path: str, body: Any, timeout: float | None = None) -> dict[str, Any]:
+    def read(self, path: str, body: Any, timeout: Duration | None = None) -> dict[str, Any]:
         """Send a request that is safe to repeat, and return the first reply.
 
         Raises:
@@ -156,7 +157,7 @@ class Gateway:
         """
         return self._request(path, body, timeout, repeatable=True)
 
-    def change(self, path: str, body: Any, timeout: float | None = None) -> dict[str, Any]:
+    def change(self, path: str, body: Any, timeout: Duration | None = None) -> dict[str, Any]:
         """Send a request that must be applied at most once, and return the reply.
 
         Raises:
@@ -166,7 +167,7 @@ class Gateway:
         return self._request(path, body, timeout, repeatable=False)
 
     def _request(
-        self, path: str, body: Any, timeout: float | None, repeatable: bool
+        self, path: str, body: Any, timeout: Duration | None, repeatable: bool
     ) -> dict[str, Any]:
         timeout_s = self.timeout_s if timeout is None else check_lock_timeout(timeout, "timeout")
         deadline = time.monotonic() + (timeout_s or REQUEST_S)  # timeout=0 tries each member once

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.aliases.names import pickled_as
 from dsm_native._native.completion import Taken
-from dsm_native._native.parsing import parse_seconds
+from dsm_native._native.parsing import Duration, parse_seconds
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, seconds_left
 from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 from dsm_native.exceptions import (
@@ -83,7 +83,7 @@ class EtcdLock(Taken):
             "create_revision": revision,
         }
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Duration = -1) -> bool:
         """Acquire the lock. A slow etcd can delay the call by a few seconds beyond its timeout.
 
         Args:
@@ -163,7 +163,7 @@ class EtcdLock(Taken):
         except (ReplicaBehindError, LimitError):  # without a usable replica, poll etcd
             time.sleep(min(seconds, 1.0))
 
-    async def acquire_async(self, timeout: float | None = None) -> bool:
+    async def acquire_async(self, timeout: Duration | None = None) -> bool:
         """Raise UsageError, because the lock belongs to a thread, which all coroutines share."""
         raise UsageError(
             f"cannot acquire {self!r} in a coroutine: the lock belongs to a thread; acquire it in "
@@ -189,7 +189,7 @@ class EtcdLock(Taken):
         """Return whether any thread on any machine holds the lock."""
         return self._address in self._region._application._locks
 
-    def acquire_within(self, timeout: float) -> None:
+    def acquire_within(self, timeout: Duration) -> None:
         """Acquire the lock, or raise an error that names its holder.
 
         Args:

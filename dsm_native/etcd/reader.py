@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
+from dsm_native._native.parsing import Duration
 from dsm_native.etcd.expiry import read_unexpired, remove_overdue
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
@@ -82,7 +83,7 @@ class EtcdReader(Region[Key, Value]):
         return decode_key(from_base64(pair["key"])[len(self._prefix) :])
 
     def _find(
-        self, key: Any, timeout: float | None = None, keys_only: bool = False
+        self, key: Any, timeout: Duration | None = None, keys_only: bool = False
     ) -> dict[str, str] | None:
         etcd_key = encode_key(self._prefix, key)
         body = metadata_range(etcd_key) if keys_only else {"key": etcd_key}

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from dsm_native._base.validation import check_level, redact
+from dsm_native._native.parsing import Count, Duration
 from dsm_native.etcd.expiry import grant_lease, list_pairs, overdue_conditions, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, seconds_left
 from dsm_native.etcd.keyspace import (
@@ -63,9 +64,9 @@ class EtcdRegion(EtcdReader[Key, Value]):
         self,
         key: Any,
         operation: dict[str, Any],
-        if_version: int | None,
+        if_version: Count | None,
         while_held: EtcdLock | None,
-        timeout: float | None,
+        timeout: Duration | None,
         unless_overdue: bool = False,
     ) -> dict[str, Any]:
         """Apply an operation if the conditions hold, and return its response with the header.
@@ -123,9 +124,9 @@ class EtcdRegion(EtcdReader[Key, Value]):
         key: Key,
         value: Value,
         *,
-        if_version: int | None = None,
-        timeout: float | None = None,
-        ttl: float | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
+        ttl: Duration | None = None,
         while_held: EtcdLock | None = None,
         consistency: str | None = None,
     ) -> int:
@@ -174,7 +175,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
         self,
         items: Mapping[Key, Value] | Iterable[tuple[Key, Value]],
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> None:
         """Store many values, in atomic batches of up to 128 keys and 1 MiB.
@@ -216,7 +217,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
                 error.args = (partial if UNCHANGED in message else f"{message}. The {keys}",)
             raise
 
-    def _put_batch(self, batch: dict[str, bytes], timeout: float | None) -> None:
+    def _put_batch(self, batch: dict[str, bytes], timeout: Duration | None) -> None:
         if batch:
             puts = [
                 {"request_put": {"key": etcd_key, "value": to_base64(data)}}
@@ -229,8 +230,8 @@ class EtcdRegion(EtcdReader[Key, Value]):
         self,
         key: Any,
         *,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         while_held: EtcdLock | None = None,
         consistency: str | None = None,
     ) -> int:
@@ -263,7 +264,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
         difference: int = 1,
         *,
         delta: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
         """Add to a counter atomically, like `Region.add`. A missing key starts at 0.
@@ -298,7 +299,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
         function: Callable[[Value], Value],
         *,
         default: Any = _MISSING,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> tuple[Value, int]:
         """Replace a value with `function(value)` atomically. Its expiration time is unchanged.
@@ -342,7 +343,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
 
     # ---- transactions, waits and locks ---------------------------------------------------------
 
-    def transaction(self, *, timeout: float | None = None) -> Any:
+    def transaction(self, *, timeout: Duration | None = None) -> Any:
         """Start a strictly serializable transaction.
 
         Its commit raises LimitError beyond 128 keys read or 128 keys written, and
@@ -354,8 +355,8 @@ class EtcdRegion(EtcdReader[Key, Value]):
         self,
         function: Callable[[Any], Result],
         *,
-        retries: int = RETRIES,
-        timeout: float | None = None,
+        retries: Count = RETRIES,
+        timeout: Duration | None = None,
     ) -> Result:
         """Call `function(transaction)` and commit, retrying on conflicts. See `transaction`."""
 
@@ -369,8 +370,8 @@ class EtcdRegion(EtcdReader[Key, Value]):
         self,
         key: Any,
         *,
-        newer_than: int | None = None,
-        timeout: float | None = None,
+        newer_than: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> tuple[Any, int]:
         """Wait for a newer value, like `Region.wait`. The host's replica wakes the caller."""
@@ -390,8 +391,8 @@ class EtcdRegion(EtcdReader[Key, Value]):
         self,
         key: Any,
         *,
-        newer_than: int | None = None,
-        timeout: float | None = None,
+        newer_than: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> tuple[Any, int]:
         """Wait for a newer value like `wait`, without blocking the event loop."""
@@ -409,7 +410,9 @@ class EtcdRegion(EtcdReader[Key, Value]):
             consistency=consistency,
         )
 
-    def _version_to_exceed(self, key: Any, newer_than: int | None, timeout: float | None) -> int:
+    def _version_to_exceed(
+        self, key: Any, newer_than: Count | None, timeout: Duration | None
+    ) -> Count:
         if newer_than is not None:
             return newer_than
         found = self._find(key, timeout)

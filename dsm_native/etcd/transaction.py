@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_lock_timeout, redact
+from dsm_native._native.parsing import Duration
 from dsm_native.etcd.expiry import read_unexpired
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 class _State:
     """The state that the views of one transaction share. Its tables are indexed by etcd key."""
 
-    def __init__(self, region: EtcdRegion, timeout: float | None) -> None:
+    def __init__(self, region: EtcdRegion, timeout: Duration | None) -> None:
         self.application, self.timeout = region._application, timeout
         if timeout is not None:
             check_lock_timeout(timeout, "timeout")
@@ -199,7 +200,7 @@ class EtcdTransaction(TransactionBlock, EtcdView):
     lost, and LimitError beyond 128 keys read or 128 keys written.
     """
 
-    def __init__(self, region: EtcdRegion, timeout: float | None) -> None:
+    def __init__(self, region: EtcdRegion, timeout: Duration | None) -> None:
         super().__init__(region, _State(region, timeout))
 
     def region(self, region: EtcdRegion) -> EtcdView:

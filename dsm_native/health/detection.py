@@ -7,11 +7,11 @@ are alive but unresponsive, such as stopped or starved processes.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.aliases.names import current_name, current_value, public
 from dsm_native._base.validation import check_count, check_flag
-from dsm_native._native.parsing import as_choice, as_milliseconds
+from dsm_native._native.parsing import Count, Duration, as_choice, as_milliseconds
 from dsm_native.exceptions import UsageError
 
 RECOVERIES = {"takeover": 1, "rebuild": 2, "none": 3}  # dsm_on_node_death in csrc/mem/layout.h
@@ -49,6 +49,19 @@ class Detection:
     phi_suspect: float = 3.0
     phi_dead: float = 8.0
     pause_ms: int = 500
+
+    if TYPE_CHECKING:  # the arguments have more forms than the attributes
+
+        def __init__(
+            self,
+            heartbeat_ms: Count | Duration = 100,
+            suspect_ms: Count | Duration = 1_000,
+            timeout_ms: Count | Duration = 3_000,
+            accrual: bool = False,
+            phi_suspect: float = 3.0,
+            phi_dead: float = 8.0,
+            pause_ms: Count | Duration = 500,
+        ) -> None: ...
 
     def __post_init__(self) -> None:
         heartbeat = self._set_milliseconds("heartbeat_ms", 1, 60_000)

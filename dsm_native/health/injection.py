@@ -18,7 +18,7 @@ from dsm_native._base.stale_segments import FOLDER, segment_of
 from dsm_native._base.validation import check_count, check_flag, check_node
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import areas, place_of, signal_node, watching
-from dsm_native._native.parsing import as_choice, as_integer, parse_count, parse_size
+from dsm_native._native.parsing import Count, as_choice, as_integer, parse_count, parse_size
 from dsm_native.exceptions import KeyNotFoundError, NodeLostError, UsageError
 from dsm_native.regions.region import Region
 
@@ -57,7 +57,7 @@ class Faults:
     def __repr__(self) -> str:
         return f"<Faults of cluster {self._handle.name!r}>"
 
-    def kill(self, node: int) -> int:
+    def kill(self, node: Count) -> int:
         """Send SIGKILL to a node's process.
 
         Args:
@@ -72,7 +72,7 @@ class Faults:
         self._check_enabled()
         return signal_node(self._handle, node, "kill", True)
 
-    def pause(self, node: int) -> int:
+    def pause(self, node: Count) -> int:
         """Send SIGSTOP to a node's process. It stays stopped until `resume`, or is killed as hung.
 
         Args:
@@ -87,7 +87,7 @@ class Faults:
         self._check_enabled()
         return signal_node(self._handle, node, "stop")
 
-    def resume(self, node: int) -> int:
+    def resume(self, node: Count) -> int:
         """Send SIGCONT to a node's process.
 
         Args:
@@ -104,14 +104,14 @@ class Faults:
 
     def corrupt(
         self,
-        node: int,
+        node: Count,
         *,
         area: str = "data",
-        flips: int = 1,
+        flips: Count = 1,
         zero: bool = False,
-        offset: int | None = None,
+        offset: Count | None = None,
         size: int = 4096,
-        seed: int = 0,
+        seed: Count = 0,
     ) -> Damage:
         """Corrupt allocated memory in a node's segment.
 
@@ -187,7 +187,9 @@ class Faults:
         """
         return self._place(region, key)[0]
 
-    def corrupt_object(self, region: Region, key: Any, *, flips: int = 1, seed: int = 0) -> Damage:
+    def corrupt_object(
+        self, region: Region, key: Any, *, flips: Count = 1, seed: int = 0
+    ) -> Damage:
         """Flip bits in the primary replica of a value.
 
         Args:
@@ -218,7 +220,7 @@ class Faults:
             raise KeyNotFoundError(key)
         return place
 
-    def drop_updates(self, region: Region, node: int, count: int = 1) -> None:
+    def drop_updates(self, region: Region, node: Count, count: Count = 1) -> None:
         """Make the replica at a node miss its next updates from other replicas.
 
         An eventual replica does not notice. It shows no lag, and returns stale values until a
@@ -253,7 +255,7 @@ class Faults:
             check_count("count", count, 0, (1 << 63) - 1),
         )
 
-    def unlink(self, node: int) -> str:
+    def unlink(self, node: Count) -> str:
         """Remove a node's segment from /dev/shm. Processes that have mapped it keep their mapping.
 
         Args:
@@ -281,7 +283,7 @@ class Faults:
             )
 
     @contextlib.contextmanager
-    def _path(self, node: int) -> Iterator[str]:
+    def _path(self, node: Count) -> Iterator[str]:
         node = check_node(self._handle, node)
         name = segment_of(self._handle.name, node)
         try:

@@ -16,7 +16,7 @@ from dsm_native._base.validation import check_node
 from dsm_native._native.groups import DELAY_US_MAX, heal_links, link_of, set_link
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
-from dsm_native._native.parsing import as_milliseconds, parse_size
+from dsm_native._native.parsing import Count, Duration, Size, as_milliseconds, parse_size
 from dsm_native.exceptions import UsageError
 from dsm_native.health.injection import Faults
 
@@ -64,7 +64,7 @@ class Links:
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
 
-    def __getitem__(self, nodes: tuple[int, int]) -> Link:
+    def __getitem__(self, nodes: tuple[Count, Count]) -> Link:
         """Return the link from the first node to the second, as in `cluster.links[0, 1]`."""
         return self._read(*(check_node(self._handle, node) for node in nodes))
 
@@ -73,7 +73,7 @@ class Links:
         return Link(delay / 1e6, jitter / 1e6, kib * 1024, loss / 1000, repeat / 1000, cut)
 
     def delay(
-        self, a: int, b: int, ms: float, *, jitter_ms: float = 0.0, one_way: bool = False
+        self, a: Count, b: Count, ms: Duration, *, jitter_ms: Duration = 0.0, one_way: bool = False
     ) -> None:
         """Delay the traffic between two nodes, preserving its order.
 
@@ -90,7 +90,7 @@ class Links:
                 raise UsageError(f"{name} must be 0 to {DELAY_US_MAX // 1000:,}, not {value!r}")
         self._change(a, b, one_way, delay=ms / 1000, jitter=jitter_ms / 1000)
 
-    def limit(self, a: int, b: int, bytes_per_s: float | str, *, one_way: bool = False) -> None:
+    def limit(self, a: Count, b: Count, bytes_per_s: Size, *, one_way: bool = False) -> None:
         """Limit the bandwidth between two nodes.
 
         Args:
@@ -106,7 +106,7 @@ class Links:
         self._change(a, b, one_way, bandwidth=bytes_per_s)
 
     def lose(
-        self, a: int, b: int, share: float, *, repeat: float = 0.0, one_way: bool = False
+        self, a: Count, b: Count, share: float, *, repeat: float = 0.0, one_way: bool = False
     ) -> None:
         """Drop or duplicate protocol messages between two nodes.
 
@@ -124,7 +124,7 @@ class Links:
                 raise UsageError(f"{name} must be 0 to 1, not {value!r}")
         self._change(a, b, one_way, loss=share, repeat=repeat)
 
-    def cut(self, a: int, b: int, *, one_way: bool = False) -> None:
+    def cut(self, a: Count, b: Count, *, one_way: bool = False) -> None:
         """Hold back all traffic between two nodes until `heal` is called.
 
         Args:
@@ -134,7 +134,7 @@ class Links:
         """
         self._change(a, b, one_way, cut=True)
 
-    def partition(self, *sides: Iterable[int]) -> None:
+    def partition(self, *sides: Iterable[Count]) -> None:
         """Cut all links between groups of nodes.
 
         Args:
@@ -160,7 +160,7 @@ class Links:
                 if a != b and (link := self._read(a, b)) != Link():
                     yield a, b, link
 
-    def _change(self, a: int, b: int, one_way: bool, **settings: Any) -> None:
+    def _change(self, a: Count, b: Count, one_way: bool, **settings: Any) -> None:
         Faults(self._handle)._check_enabled()
         a, b = check_node(self._handle, a), check_node(self._handle, b)
         if a == b:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.threads import Thread, guarded
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import Reader
-from dsm_native._native.parsing import parse_count
+from dsm_native._native.parsing import Count, parse_count
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ class Subscription:
     """Calls `callback(event)` until it is closed or the cluster stops. See `Cluster.subscribe`."""
 
     def __init__(
-        self, handle: Handle, callback: Callable[[NodeEvent], object], since: int | None
+        self, handle: Handle, callback: Callable[[NodeEvent], object], since: Count | None
     ) -> None:
         if not callable(callback):
             raise UsageError(f"callback must be callable, not {callback!r}")

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 from dsm_native._base.validation import check_name
+from dsm_native._native.parsing import Count, Duration
 from dsm_native.attached import PRIVATE, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
@@ -109,7 +110,7 @@ class Manager:
         """
         return ArrayProxy(self._region, typecode, sequence)
 
-    def Queue(self, maxsize: int = 0) -> queues.Queue:
+    def Queue(self, maxsize: Count = 0) -> queues.Queue:
         """Create a queue with the interface of `queue.Queue`.
 
         Args:
@@ -127,7 +128,7 @@ class Manager:
         """Create a lock that its owner can acquire repeatedly."""
         return self._cluster.lock(_name(), reentrant=True)
 
-    def Semaphore(self, value: int = 1) -> locks.Semaphore:
+    def Semaphore(self, value: Count = 1) -> locks.Semaphore:
         """Create a semaphore. The permits of a dead process are released.
 
         Args:
@@ -135,7 +136,7 @@ class Manager:
         """
         return self._cluster.semaphore(_name(), value)
 
-    def BoundedSemaphore(self, value: int = 1) -> locks.Semaphore:
+    def BoundedSemaphore(self, value: Count = 1) -> locks.Semaphore:
         """Create a semaphore that never has more than `value` permits."""
         return self._cluster.semaphore(_name(), value, bounded=True)
 
@@ -149,9 +150,9 @@ class Manager:
 
     def Barrier(
         self,
-        parties: int,
+        parties: Count,
         action: Callable[[], object] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> barriers.Barrier:
         """Create a barrier, which breaks when a party dies.
 
@@ -164,10 +165,10 @@ class Manager:
 
     def Pool(
         self,
-        processes: int | None = None,
+        processes: Count | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[Any] = (),
-        maxtasksperchild: int | None = None,
+        maxtasksperchild: Count | None = None,
     ) -> Pool:
         """Create a pool. It uses the nodes of the manager's `cluster`, if one was given.
 
@@ -190,7 +191,7 @@ class Manager:
         if self._given is None:
             self._cluster.close()
 
-    def join(self, timeout: float | None = None) -> None:
+    def join(self, timeout: Duration | None = None) -> None:
         """Do nothing, because there is no server process."""
 
     def __enter__(self) -> Manager:

@@ -16,7 +16,7 @@ from pickle import PicklingError
 from typing import Any, TypeVar, cast
 
 from dsm_native._base.validation import NODES_MAX, check_count, check_name, processors
-from dsm_native._native.parsing import parse_count
+from dsm_native._native.parsing import Count, parse_count
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError
@@ -60,16 +60,17 @@ class Pool:
 
     def __init__(
         self,
-        processes: int | None = None,
+        processes: Count | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[Any] = (),
-        maxtasksperchild: int | None = None,
+        maxtasksperchild: Count | None = None,
         *,
         cluster: Cluster | str | None = None,
     ) -> None:
         if maxtasksperchild is not None:
             maxtasksperchild = check_count("maxtasksperchild", maxtasksperchild, 1, 1 << 62)
-        if processes is not None and (processes := parse_count("processes", processes)) < 1:
+        processes = None if processes is None else parse_count("processes", processes)
+        if processes is not None and processes < 1:
             raise ValueError("Number of processes must be at least 1")
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
@@ -148,7 +149,7 @@ class Pool:
 
     # ---- many calls ------------------------------------------------------------------------------
 
-    def map(self, func: Call, iterable: Iterable[Any], chunksize: int | None = None) -> list[Any]:
+    def map(self, func: Call, iterable: Iterable[Any], chunksize: Count | None = None) -> list[Any]:
         """Return ``[func(item) for item in iterable]``, computed by the workers.
 
         Args:
@@ -165,7 +166,7 @@ class Pool:
         self,
         func: Call,
         iterable: Iterable[Any],
-        chunksize: int | None = None,
+        chunksize: Count | None = None,
         callback: Callback = None,
         error_callback: Callback = None,
     ) -> AsyncResult:
@@ -184,7 +185,7 @@ class Pool:
         return self._map(func, _rows(iterable), chunksize, callback, error_callback)
 
     def starmap(
-        self, func: Call, iterable: Iterable[Iterable[Any]], chunksize: int | None = None
+        self, func: Call, iterable: Iterable[Iterable[Any]], chunksize: Count | None = None
     ) -> list[Any]:
         """Return ``[func(*item) for item in iterable]``, computed by the workers.
 
@@ -203,7 +204,7 @@ class Pool:
         self,
         func: Call,
         iterable: Iterable[Iterable[Any]],
-        chunksize: int | None = None,
+        chunksize: Count | None = None,
         callback: Callback = None,
         error_callback: Callback = None,
     ) -> AsyncResult:
@@ -221,7 +222,7 @@ class Pool:
         """
         return self._map(func, iterable, chunksize, callback, error_callback)
 
-    def imap(self, func: Call, iterable: Iterable[Any], chunksize: int = 1) -> ResultIterator:
+    def imap(self, func: Call, iterable: Iterable[Any], chunksize: Count = 1) -> ResultIterator:
         """Return an iterator over ``func(item)`` for each item, in order.
 
         The input is read at most 1,024 tasks or about 32 MiB ahead of the results that were taken.
@@ -237,7 +238,7 @@ class Pool:
         return self._imap(func, iterable, chunksize, True)
 
     def imap_unordered(
-        self, func: Call, iterable: Iterable[Any], chunksize: int = 1
+        self, func: Call, iterable: Iterable[Any], chunksize: Count = 1
     ) -> ResultIterator:
         """Return an iterator like that of `imap`, with results in the order of completion.
 
@@ -255,7 +256,7 @@ class Pool:
         self,
         func: Call,
         rows: Iterable[Iterable[Any]],
-        chunksize: int | None,
+        chunksize: Count | None,
         callback: Callback = None,
         error_callback: Callback = None,
         blocking: bool = False,
@@ -280,7 +281,7 @@ class Pool:
         return self._track(AsyncResult(parts, _all, callback, error_callback))
 
     def _imap(
-        self, func: Call, iterable: Iterable[Any], chunksize: int, ordered: bool
+        self, func: Call, iterable: Iterable[Any], chunksize: Count, ordered: bool
     ) -> ResultIterator:
         self._check()
         if (chunksize := parse_count("chunksize", chunksize)) < 1:

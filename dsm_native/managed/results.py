@@ -18,7 +18,7 @@ from concurrent.futures import CancelledError, Future
 from typing import Any
 
 from dsm_native._base.deadline import SLICE_S, time_left
-from dsm_native._native.parsing import deadline_of
+from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native.tasks.read_ahead import ReadAhead
 
 POLL_S = 0.01
@@ -111,7 +111,7 @@ class AsyncResult:
             raise ValueError(f"{self!r} not ready")
         return all(not part.cancelled() and part.exception() is None for part in self._parts)
 
-    def wait(self, timeout: float | None = None) -> None:
+    def wait(self, timeout: Duration | None = None) -> None:
         """Wait until the call has finished, or for at most `timeout` seconds."""
         end = deadline_of(timeout)
         with _over(end):
@@ -120,7 +120,7 @@ class AsyncResult:
                     part.exception(time_left(end))
             self._callbacks_done.wait(time_left(end))
 
-    def get(self, timeout: float | None = None) -> Any:
+    def get(self, timeout: Duration | None = None) -> Any:
         """Return the call's result or raise its exception.
 
         Raises:
@@ -222,7 +222,7 @@ class ResultIterator:
             with contextlib.suppress(CancelledError):
                 future.exception()
 
-    def next(self, timeout: float | None = None) -> Any:
+    def next(self, timeout: Duration | None = None) -> Any:
         """Return the next result or raise its exception.
 
         Raises:

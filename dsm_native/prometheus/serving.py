@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native.parsing import parse_path
+from dsm_native._native.parsing import AnyPath, parse_path
 from dsm_native.health.metrics import CONTENT_TYPE
 from dsm_native.prometheus.registry import REGISTRY, Collector, generate_latest
 
@@ -104,7 +104,7 @@ def start_http_server(
 start_wsgi_server = start_http_server
 
 
-def write_to_textfile(path: str | os.PathLike[str], registry: Collector = REGISTRY) -> None:
+def write_to_textfile(path: AnyPath, registry: Collector = REGISTRY) -> None:
     """Replace a file with a scrape atomically, for the node exporter's textfile collector.
 
     Args:

@@ -16,7 +16,7 @@ from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.groups import open_group
 from dsm_native._native.handle import Handle
-from dsm_native._native.parsing import optional_timeout, parse_count, parse_seconds
+from dsm_native._native.parsing import Count, Duration, optional_timeout, parse_count, parse_seconds
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,
@@ -87,7 +87,7 @@ class ConsensusRegion(ReplicatedRegion):
         self,
         items: Mapping[Any, Any] | Iterable[tuple[Any, Any]],
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> None:
         """Store many objects. Hundreds are decided together, which is far faster than `put`.
@@ -112,7 +112,7 @@ class ConsensusRegion(ReplicatedRegion):
         finally:  # otherwise pending requests could be decided after later changes
             batch._await_posted(timeout)
 
-    async def put_async(self, key: Any, value: Any, *, timeout: float | None = None) -> None:
+    async def put_async(self, key: Any, value: Any, *, timeout: Duration | None = None) -> None:
         """Store an object from a coroutine. Concurrent calls are decided together.
 
         A call that is awaited before the next one starts takes effect before it.
@@ -132,7 +132,7 @@ class ConsensusRegion(ReplicatedRegion):
         await put_grouped(self, key, value, timeout)
 
     def transaction(  # type: ignore[override]
-        self, *, timeout: float | None = None, blocking: bool = False
+        self, *, timeout: Duration | None = None, blocking: bool = False
     ) -> ConsensusTransaction:
         """Start a strictly serializable transaction over this and other consensus regions.
 
@@ -154,8 +154,8 @@ class ConsensusRegion(ReplicatedRegion):
         self,
         function: Callable[[ConsensusTransaction], Result],
         *,
-        retries: int = RETRIES,
-        timeout: float | None = None,
+        retries: Count = RETRIES,
+        timeout: Duration | None = None,
     ) -> Result:
         """Run a function in a transaction and commit it. After a conflict, run it again.
 
@@ -194,7 +194,7 @@ class ConsensusRegion(ReplicatedRegion):
             f"pass region.status().undecided"
         )
 
-    def trace(self, seconds: float | None = None) -> Iterator[TracedMessage]:
+    def trace(self, seconds: Duration | None = None) -> Iterator[TracedMessage]:
         """Yield the messages between the members, from the start of the iteration.
 
         Tracing slows each message by some microseconds. `dsm trace` prints or draws the messages.
@@ -208,7 +208,7 @@ class ConsensusRegion(ReplicatedRegion):
         seconds = None if seconds is None else parse_seconds("seconds", seconds)
         return listen(self._handle, self, seconds)
 
-    def transfer(self, node: int, timeout: float | None = None) -> None:
+    def transfer(self, node: Count, timeout: Duration | None = None) -> None:
         """Make a node's member the Raft leader, and wait until it leads.
 
         Args:
@@ -235,7 +235,7 @@ class ConsensusRegion(ReplicatedRegion):
                 return
             self._request_leader(self.members.index(node))
 
-    def readmit(self, timeout: float | None = None) -> None:
+    def readmit(self, timeout: Duration | None = None) -> None:
         """Restart all members, so that unresponsive ones take part again.
 
         The members discard their saved state and continue from the decided changes. No change is
@@ -254,7 +254,7 @@ class ConsensusRegion(ReplicatedRegion):
                 return
 
     def _watch(
-        self, timeout: float | None, operation: str, cause: str
+        self, timeout: Duration | None, operation: str, cause: str
     ) -> Iterator[ConsensusStatus]:
         timeout = optional_timeout(timeout)
         limit = self._handle.lock_timeout if timeout is None else timeout

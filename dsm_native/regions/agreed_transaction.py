@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import Duration
 from dsm_native._native.region import RegionCore
 from dsm_native._native.replica import ReplicaCore
 from dsm_native._native.waiting import version_of
@@ -47,7 +48,7 @@ class _Read(NamedTuple):
 class TwoPhaseCommit:
     """The state of one transaction across its regions, and its commit."""
 
-    def __init__(self, handle: Handle, timeout: float | None, blocking: bool) -> None:
+    def __init__(self, handle: Handle, timeout: Duration | None, blocking: bool) -> None:
         self.handle = handle
         self.timeout = (
             handle.lock_timeout if timeout is None else check_lock_timeout(timeout, "timeout")
@@ -245,7 +246,7 @@ class ConsensusTransaction(TransactionBlock, ConsensusView):
     """
 
     def __init__(
-        self, region: ReplicaCore, timeout: float | None = None, *, blocking: bool = False
+        self, region: ReplicaCore, timeout: Duration | None = None, *, blocking: bool = False
     ) -> None:
         super().__init__(region, TwoPhaseCommit(region._handle, timeout, blocking))
         self._core.views[region._number] = self

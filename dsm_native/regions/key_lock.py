@@ -20,7 +20,7 @@ from dsm_native._base.aliases.names import public
 from dsm_native._base.deadline import SLICE_S, deadline_after
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
 from dsm_native._native.completion import Taken
-from dsm_native._native.parsing import optional_timeout, parse_seconds
+from dsm_native._native.parsing import Duration, optional_timeout, parse_seconds
 from dsm_native._native.sync import give_by, take_by
 from dsm_native._native.waiting import (
     Awaited,
@@ -80,7 +80,7 @@ def held_locks(region: Region, limit: int) -> list[tuple[str, Any, tuple[int, st
     return held
 
 
-def limit_of(blocking: bool, timeout: float) -> float:
+def limit_of(blocking: bool, timeout: Duration) -> float:
     """Convert the arguments of `threading.Lock.acquire` to a time limit in seconds."""
     if type(timeout) is not int:
         timeout = parse_seconds("timeout", timeout)
@@ -113,7 +113,7 @@ class KeyLock(Taken):
         self._held: dict[int, tuple[int, int]] = {}
         self.owner_died = None
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Duration = -1) -> bool:
         """Acquire the lock. The GIL is released while waiting.
 
         Args:
@@ -128,7 +128,7 @@ class KeyLock(Taken):
         """
         return self._acquire(time.monotonic() + limit_of(blocking, timeout)) is None
 
-    async def acquire_async(self, timeout: float | None = None) -> bool:
+    async def acquire_async(self, timeout: Duration | None = None) -> bool:
         """Acquire the lock without blocking the event loop.
 
         The loop's thread becomes the owner, but the loop's tasks still exclude each other.
@@ -247,7 +247,7 @@ class KeyLock(Taken):
         pid, start, _thread = _HOLDER.unpack(holder)
         return process_alive(pid, start)
 
-    def acquire_within(self, timeout: float) -> None:
+    def acquire_within(self, timeout: Duration) -> None:
         """Acquire the lock, or raise an exception that names its holder.
 
         Args:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.deadline import deadline_after
 from dsm_native._base.validation import check_lock_timeout
-from dsm_native._native.parsing import optional_timeout, parse_count
+from dsm_native._native.parsing import Count, Duration, optional_timeout, parse_count
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import KeyNotFoundError, UsageError, WaitTimeoutError
 from dsm_native.regions.shared_wait import wait_version_async
@@ -45,7 +45,7 @@ def timeout_error(
     )
 
 
-def _base_version(region: Region, key: Any, newer_than: int | None) -> int:
+def _base_version(region: Region, key: Any, newer_than: Count | None) -> int:
     return version_of(region, key) if newer_than is None else check_newer_than(newer_than, 44)
 
 
@@ -58,7 +58,7 @@ def _read_result(region: Region, key: Any, newer_than: int) -> tuple[Any, int] |
 
 
 def wait_for(
-    region: Region, key: Any, newer_than: int | None, timeout: float | None
+    region: Region, key: Any, newer_than: Count | None, timeout: Duration | None
 ) -> tuple[Any, int]:
     """See Region.wait."""
     timeout = optional_timeout(timeout)
@@ -74,7 +74,7 @@ def wait_for(
 
 
 async def wait_for_async(
-    region: Region, key: Any, newer_than: int | None, timeout: float | None
+    region: Region, key: Any, newer_than: Count | None, timeout: Duration | None
 ) -> tuple[Any, int]:
     """See Region.wait_async."""
     timeout = optional_timeout(timeout)

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._base.validation import check_level
 from dsm_native._native.nodes import locate_key
+from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.reader import adopt_native_methods
 from dsm_native._native.region import RegionCore
 from dsm_native.attached import reattach_region
@@ -179,8 +180,8 @@ class Region(MutableMapping[Key, Value]):
         key: Key,
         value: Value,
         *,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
         """Store a value atomically.
@@ -206,7 +207,7 @@ class Region(MutableMapping[Key, Value]):
         self,
         items: Mapping[Key, Value] | Iterable[tuple[Key, Value]],
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> None:
         """Store several items. Each put is atomic, but an error can leave some items stored.
@@ -226,8 +227,8 @@ class Region(MutableMapping[Key, Value]):
         self,
         key: Key,
         *,
-        if_version: int | None = None,
-        timeout: float | None = None,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
         """Remove a key, and return the version at which it was removed.
@@ -250,7 +251,7 @@ class Region(MutableMapping[Key, Value]):
         difference: int = 1,
         *,
         delta: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
         """Add to an integer value atomically. An absent key counts as 0.
@@ -395,7 +396,7 @@ class Region(MutableMapping[Key, Value]):
             with contextlib.suppress(KeyNotFoundError):
                 self.delete(key)
 
-    def transaction(self, *, timeout: float | None = None) -> Transaction:
+    def transaction(self, *, timeout: Duration | None = None) -> Transaction:
         """Start a strictly serializable transaction, which belongs to the calling thread.
 
             with accounts.transaction() as tx:
@@ -421,8 +422,8 @@ class Region(MutableMapping[Key, Value]):
         self,
         function: Callable[[Transaction], Result],
         *,
-        retries: int = RETRIES,
-        timeout: float | None = None,
+        retries: Count = RETRIES,
+        timeout: Duration | None = None,
     ) -> Result:
         """Run `function(transaction)`, commit, and return the function's result.
 
@@ -445,7 +446,7 @@ class Region(MutableMapping[Key, Value]):
         function: Callable[[Value], Value],
         *,
         default: Any = _MISSING,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> tuple[Value, int]:
         """Replace a value by `function(value)` atomically.
@@ -484,8 +485,8 @@ class Region(MutableMapping[Key, Value]):
         self,
         key: Key,
         *,
-        newer_than: int | None = None,
-        timeout: float | None = None,
+        newer_than: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> tuple[Value, int]:
         """Block until a key has a version above `newer_than`.
@@ -517,8 +518,8 @@ class Region(MutableMapping[Key, Value]):
         self,
         key: Key,
         *,
-        newer_than: int | None = None,
-        timeout: float | None = None,
+        newer_than: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> tuple[Value, int]:
         """Wait for a change like `wait`, without blocking the event loop. Cancellation is safe.

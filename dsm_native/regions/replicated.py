@@ -31,7 +31,7 @@ from dsm_native._base.validation import (
 from dsm_native._native.anti_entropy import read_interval, read_totals, run_round
 from dsm_native._native.groups import FIRST_COPY, GROUP_SIZE_MAX
 from dsm_native._native.handle import Handle
-from dsm_native._native.parsing import as_choice, as_text
+from dsm_native._native.parsing import Count, Duration, as_choice, as_text
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.region import RegionCore
 from dsm_native._native.replica import ReplicaCore
@@ -146,7 +146,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         super().nodes_for(key)  # validates the key
         return list(dict.fromkeys((self.home, *self.members)))
 
-    def at(self, node: int) -> ReplicatedRegion:
+    def at(self, node: Count) -> ReplicatedRegion:
         """Return a handle of this region that uses another node's home replica.
 
         Args:
@@ -191,7 +191,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         return None if microseconds is None else microseconds / 1e6
 
     def anti_entropy(
-        self, *, recompute: bool = False, timeout: float | None = None
+        self, *, recompute: bool = False, timeout: Duration | None = None
     ) -> AntiEntropyReport:
         """Compare the digests of all replicas now, and repair the keys that differ.
 
@@ -323,7 +323,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         function: Callable[[Any], Any],
         *,
         default: Any = _MISSING,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> tuple[Any, int]:
         """Replace a value atomically with `function(value)`.
@@ -345,7 +345,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         initial = {} if default is _MISSING else {"default": default}
         return super().apply(key, function, timeout=timeout, consistency=consistency, **initial)
 
-    def transaction(self, *, timeout: float | None = None) -> Any:
+    def transaction(self, *, timeout: Duration | None = None) -> Any:
         """Start a strictly serializable transaction.
 
         Its reads are strong, and other writers wait while it commits. Its `region(other)` method
@@ -452,7 +452,7 @@ class ResolvingRegion(ReplicatedRegion):
         difference: int = 1,
         *,
         delta: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
         """Raise `UsageError`, because counters need a region in which the last write wins."""

@@ -22,6 +22,7 @@ from dsm_native._native.groups import any_stamps, open_group
 from dsm_native._native.handle import Handle, handles
 from dsm_native._native.mailbox import SEEN
 from dsm_native._native.members import sizes
+from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.sync import on_handover
 from dsm_native._native.vector_clock import merge_stamps
@@ -208,7 +209,7 @@ class Session:
     even after the block has ended.
     """
 
-    def __init__(self, cluster: ClusterLike, home: int | None, after: bytes | None) -> None:
+    def __init__(self, cluster: ClusterLike, home: Count | None, after: bytes | None) -> None:
         if home is not None:
             home = check_node(cluster._handle, home, "home")
         self._cluster, self._home = cluster, home  # other nodes take over if that node leaves
@@ -222,14 +223,14 @@ class Session:
         name: str,
         *,
         consistency: str | None = None,
-        replication_factor: int | None = None,
+        replication_factor: Count | None = None,
         allow_pickle: bool | None = None,
         conflict: str | Callable[..., Any] | None = None,
         protocol: str | None = None,
-        learners: int | None = None,
-        anti_entropy_interval: float | EllipsisType | None = ...,
-        ttl: float | None = None,
-        max_bytes: int | str | None = None,
+        learners: Count | None = None,
+        anti_entropy_interval: Duration | EllipsisType | None = ...,
+        ttl: Duration | None = None,
+        max_bytes: Size | None = None,
     ) -> Region:
         """Open or create a region in this session, with the keywords of `Cluster.region`.
 

@@ -12,7 +12,7 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.deadline import SLICE_S, deadline_after
-from dsm_native._native.parsing import optional_timeout
+from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._native.replica_reader import note_shown, shown
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, WaitTimeoutError
@@ -70,7 +70,7 @@ class StampedWait(Region):
         return not 0 < version <= base or (version_shown == base and parts != parts_shown)
 
     def _base_version(
-        self, key: Any, newer_than: int | None, level: str | None, deadline: float
+        self, key: Any, newer_than: Count | None, level: str | None, deadline: float
     ) -> int:
         if newer_than is None:
             _, version, parts = self._poll(key, 0, level, deadline)[1] or (None, 0, None)
@@ -82,8 +82,8 @@ class StampedWait(Region):
         self,
         key: Any,
         *,
-        newer_than: int | None = None,
-        timeout: float | None = None,
+        newer_than: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> tuple[Any, int]:
         """Wait until the local replica has a newer version of a key.
@@ -116,8 +116,8 @@ class StampedWait(Region):
         self,
         key: Any,
         *,
-        newer_than: int | None = None,
-        timeout: float | None = None,
+        newer_than: Count | None = None,
+        timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> tuple[Any, int]:
         """Wait for a change like `wait`, without blocking the event loop.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from dsm_native._base.deadline import deadline_after, time_left
-from dsm_native._native.parsing import parse_count
+from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._native.replica_reader import ReplicaReader
 from dsm_native._native.transaction import TransactionView
 from dsm_native.exceptions import (
@@ -279,8 +279,8 @@ def pause(attempt: int) -> None:
 def transact(
     region: Region,
     function: Callable[[Any], Result],
-    retries: int,
-    timeout: float | None,
+    retries: Count,
+    timeout: Duration | None,
     begin: Callable[..., Any] | None = None,
 ) -> Result:
     """Run a function in a transaction and commit, retrying after conflicts."""

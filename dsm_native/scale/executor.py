@@ -21,7 +21,7 @@ from dsm_native._base.deadline import time_left
 from dsm_native._base.progress import Bar
 from dsm_native._base.validation import check_count, check_name, check_seconds
 from dsm_native._native.mirror import encoded_key
-from dsm_native._native.parsing import deadline_of
+from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.engines import Engine, engine_of
@@ -62,8 +62,8 @@ class HostsExecutor(futures.Executor):
         client: Any,
         *,
         cluster: str = "hosts",
-        retries: int = 1,
-        task_timeout: float | None = None,
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
         **options: Any,
@@ -170,9 +170,9 @@ class HostsExecutor(futures.Executor):
         self,
         fn: Callable[..., Result],
         *iterables: Iterable[Any],
-        timeout: float | None = None,
-        chunksize: int | None = None,
-        buffersize: int | None = None,
+        timeout: Duration | None = None,
+        chunksize: Count | None = None,
+        buffersize: Count | None = None,
         progress: Callable[[int], None] | bool | None = None,
     ) -> Iterator[Result]:
         """Run `fn` on the items of the iterables, like `concurrent.futures.Executor.map`.

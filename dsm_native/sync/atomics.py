@@ -11,7 +11,7 @@ from typing import Any
 from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._native.atomics import DTYPES, NDIM_MAX, AtomicCore, CounterCore
 from dsm_native._native.handle import Handle
-from dsm_native._native.parsing import parse_count
+from dsm_native._native.parsing import Count, parse_count
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import UsageError
 from dsm_native.sync.locks import agree
@@ -44,7 +44,7 @@ class AtomicArray(AtomicCore):
 
 
 def open_atomic(
-    handle: Handle, name: str, dtype: Any, shape: int | tuple[int, ...] | None
+    handle: Handle, name: str, dtype: Any, shape: Count | tuple[Count, ...] | None
 ) -> AtomicArray:
     """Open or create an array. Raises UsageError if it exists with another type or shape."""
     import numpy

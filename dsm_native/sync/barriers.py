@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from dsm_native._native.handle import Handle
-from dsm_native._native.parsing import deadline_of, optional_timeout
+from dsm_native._native.parsing import Duration, deadline_of, optional_timeout
 from dsm_native._native.rendezvous import BarrierCore
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import BrokenBarrierError
@@ -41,12 +41,12 @@ class Barrier(BarrierCore):
         name: str,
         parties: int,
         action: Callable[[], object] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         super().__init__(handle, name, parties)
         self.action, self.timeout = action, optional_timeout(timeout)
 
-    def wait(self, timeout: float | None = None) -> int:
+    def wait(self, timeout: Duration | None = None) -> int:
         """Wait until all parties have arrived.
 
         Args:
@@ -71,7 +71,7 @@ class Barrier(BarrierCore):
             if index < self.parties:
                 return int(index)
 
-    async def wait_async(self, timeout: float | None = None) -> int:
+    async def wait_async(self, timeout: Duration | None = None) -> int:
         """Wait for all parties without blocking the event loop. See `wait`.
 
         Cancelling the waiting task breaks the barrier.
@@ -98,7 +98,7 @@ class Barrier(BarrierCore):
             if index < self.parties:
                 return int(index)
 
-    def _end(self, timeout: float | None) -> float | None:
+    def _end(self, timeout: Duration | None) -> float | None:
         timeout = self.timeout if timeout is None else timeout
         return deadline_of(timeout)
 

@@ -15,7 +15,7 @@ from typing import Any
 from dsm_native._base.deadline import time_left
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name
 from dsm_native._native.handle import Handle
-from dsm_native._native.parsing import deadline_of
+from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import (
     DSMError,
@@ -62,7 +62,7 @@ class Channel:
 
         return transact(self._region, change, 1 << 30, None)
 
-    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+    def get(self, block: bool = True, timeout: Duration | None = None) -> Any:
         """Return the next message. A message that cannot be unpickled raises once and is skipped.
 
         Args:
@@ -83,7 +83,7 @@ class Channel:
                 raise self._empty() from None
         return found[0]
 
-    async def get_async(self, timeout: float | None = None) -> Any:
+    async def get_async(self, timeout: Duration | None = None) -> Any:
         """Return the next message without blocking the event loop. See `get`.
 
         Args:
@@ -181,7 +181,7 @@ class Channel:
         )
 
 
-def open_channel(handle: Handle, name: str, history: int | None, read: int | None) -> Channel:
+def open_channel(handle: Handle, name: str, history: Count | None, read: int | None) -> Channel:
     """Open or create a channel. Raises UsageError if it exists with another history."""
     requested = HISTORY if history is None else check_count("history", history, 1, HISTORY_MAX)
     name = check_object_name(name)

@@ -15,7 +15,7 @@ from dsm_native._base.aliases.names import public
 from dsm_native._base.deadline import time_left
 from dsm_native._native.handle import Handle
 from dsm_native._native.lock import Guarded, LockCore, SemaphoreCore
-from dsm_native._native.parsing import deadline_of, optional_timeout, parse_count
+from dsm_native._native.parsing import Count, Duration, deadline_of, optional_timeout, parse_count
 from dsm_native._native.rendezvous import ConditionCore, EventCore
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import NotOwnerError, UsageError
@@ -59,7 +59,7 @@ class Lock(LockCore):
         """Return whether the calling thread holds the lock."""
         return self._is_owned()
 
-    async def acquire_async(self, timeout: float | None = None) -> bool:
+    async def acquire_async(self, timeout: Duration | None = None) -> bool:
         """Acquire the lock without blocking the event loop. The loop's thread becomes the owner.
 
         Args:
@@ -107,7 +107,7 @@ class Semaphore(SemaphoreCore):
 
     __slots__ = ()
 
-    async def acquire_async(self, timeout: float | None = None) -> bool:
+    async def acquire_async(self, timeout: Duration | None = None) -> bool:
         """Acquire a permit without blocking the event loop.
 
         Args:
@@ -142,7 +142,7 @@ class Event(EventCore):
 
     __slots__ = ()
 
-    async def wait_async(self, timeout: float | None = None) -> bool:
+    async def wait_async(self, timeout: Duration | None = None) -> bool:
         """Wait until the flag is set, without blocking the event loop.
 
         Args:
@@ -187,7 +187,7 @@ class Condition(Guarded):
         """The name of the condition."""
         return self._list.name
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+    def acquire(self, blocking: bool = True, timeout: Duration = -1) -> bool:
         """Acquire the condition's lock. See `Lock.acquire`.
 
         Args:
@@ -209,7 +209,7 @@ class Condition(Guarded):
     async def __aexit__(self, *exception: object) -> None:
         self.lock.release()
 
-    def wait(self, timeout: float | None = None) -> bool:
+    def wait(self, timeout: Duration | None = None) -> bool:
         """Release the lock, wait for a notification, and acquire the lock again.
 
         Args:
@@ -236,7 +236,7 @@ class Condition(Guarded):
             notified = self._list.leave(entry)
         return bool(notified)
 
-    def wait_for(self, predicate: Callable[[], Any], timeout: float | None = None) -> Any:
+    def wait_for(self, predicate: Callable[[], Any], timeout: Duration | None = None) -> Any:
         """Wait at most `timeout` seconds until `predicate()` is true; return its last result."""
         end = deadline_of(timeout)
         result = predicate()
@@ -248,7 +248,7 @@ class Condition(Guarded):
             result = predicate()
         return result
 
-    async def wait_async(self, timeout: float | None = None) -> bool:
+    async def wait_async(self, timeout: Duration | None = None) -> bool:
         """Wait for a notification without blocking the event loop. See `wait`.
 
         The lock must not be reentrant. It is acquired again even if the task is cancelled.
@@ -291,7 +291,7 @@ class Condition(Guarded):
             raise cancelled
 
     async def wait_for_async(
-        self, predicate: Callable[[], Any], timeout: float | None = None
+        self, predicate: Callable[[], Any], timeout: Duration | None = None
     ) -> Any:
         """Wait until `predicate()` is true, without blocking the event loop. See `wait_for`.
 
@@ -316,7 +316,7 @@ class Condition(Guarded):
         """Release the condition's name, as `Lock.delete` does. The lock keeps its own name."""
         self._list.delete()
 
-    def notify(self, n: int = 1) -> None:
+    def notify(self, n: Count = 1) -> None:
         """Notify the `n` threads that have waited longest.
 
         Raises:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from dsm_native._base.aliases.names import with_aliases
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native.parsing import Duration
 from dsm_native._native.queue import QueueCore
 from dsm_native._native.region import RegionCore
 from dsm_native._native.sync import give_by
@@ -66,7 +67,7 @@ class Delivery(Generic[Item]):
     _receipt: int
     _key: bytes | None
 
-    def __init__(self, queue: Queue[Item], block: bool, timeout: float | None) -> None:
+    def __init__(self, queue: Queue[Item], block: bool, timeout: Duration | None) -> None:
         self._queue, self._open, self._pid = queue, False, os.getpid()
         queue._take_into(self, block, timeout)
 
@@ -132,8 +133,8 @@ class Queue(QueueCore, Generic[Item]):
     if TYPE_CHECKING:
         # ruff: noqa: D102 - the native methods have the docstrings
 
-        def put(self, item: Item, block: bool = True, timeout: float | None = None) -> None: ...
-        def get(self, block: bool = True, timeout: float | None = None) -> Item: ...
+        def put(self, item: Item, block: bool = True, timeout: Duration | None = None) -> None: ...
+        def get(self, block: bool = True, timeout: Duration | None = None) -> Item: ...
 
     def _items(self) -> RegionCore:
         return kept_region(self._handle, REGION)
@@ -196,7 +197,7 @@ class Queue(QueueCore, Generic[Item]):
         """Remove and return the first item, or raise `QueueEmptyError` at once."""
         return self.get(False)
 
-    def take(self, block: bool = True, timeout: float | None = None) -> Delivery[Item]:
+    def take(self, block: bool = True, timeout: Duration | None = None) -> Delivery[Item]:
         """Take the first item as a `Delivery`, which the caller must acknowledge.
 
         Args:
@@ -227,7 +228,7 @@ class Queue(QueueCore, Generic[Item]):
             return
         self._acknowledge(*self._next_open())
 
-    def join(self, timeout: float | None = None) -> bool:
+    def join(self, timeout: Duration | None = None) -> bool:
         """Wait until every item that was put is done.
 
         Args:
@@ -264,7 +265,7 @@ class Queue(QueueCore, Generic[Item]):
 
     # ---- in an event loop -----------------------------------------------------------------------
 
-    async def put_async(self, item: Item, timeout: float | None = None) -> None:
+    async def put_async(self, item: Item, timeout: Duration | None = None) -> None:
         """Append an item without blocking the event loop. See `put`.
 
         Args:
@@ -289,7 +290,7 @@ class Queue(QueueCore, Generic[Item]):
         if not self.full():
             self._forward_wakeup(1)
 
-    async def _get_async(self, get: Callable[[bool], Any], timeout: float | None) -> Any:
+    async def _get_async(self, get: Callable[[bool], Any], timeout: Duration | None) -> Any:
         got = _MISSING
 
         def attempt() -> bool:
@@ -306,7 +307,7 @@ class Queue(QueueCore, Generic[Item]):
             self._forward_wakeup(0)
         return got
 
-    async def get_async(self, timeout: float | None = None) -> Item:
+    async def get_async(self, timeout: Duration | None = None) -> Item:
         """Remove and return the first item without blocking the event loop. See `get`.
 
         Args:
@@ -318,7 +319,7 @@ class Queue(QueueCore, Generic[Item]):
         item: Item = await self._get_async(self.get, timeout)
         return item
 
-    async def take_async(self, timeout: float | None = None) -> Delivery[Item]:
+    async def take_async(self, timeout: Duration | None = None) -> Delivery[Item]:
         """Take the first item as a `Delivery` without blocking the event loop. See `take`.
 
         Args:
@@ -334,7 +335,7 @@ class Queue(QueueCore, Generic[Item]):
         delivery: Delivery[Item] = await self._get_async(self.take, timeout)
         return delivery
 
-    async def join_async(self, timeout: float | None = None) -> bool:
+    async def join_async(self, timeout: Duration | None = None) -> bool:
         """Wait until every item is done, without blocking the event loop. See `join`.
 
         Args:

@@ -13,7 +13,7 @@ import os
 from collections.abc import Callable
 
 from dsm_native._base.deadline import SLICE_S, time_left
-from dsm_native._native.parsing import deadline_of
+from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.sync import SyncCore
 from dsm_native.regions.shared_wait import sleep
 
@@ -32,7 +32,7 @@ def _sleep(core: SyncCore, which: int, prepared: int) -> concurrent.futures.Futu
 
 
 async def until(
-    core: SyncCore, which: int, attempt: Callable[[], bool], timeout: float | None
+    core: SyncCore, which: int, attempt: Callable[[], bool], timeout: Duration | None
 ) -> bool:
     """Repeat `attempt` until it succeeds. Return False if `timeout` seconds pass first."""
     import asyncio  # imported on demand, so that nodes restart quickly

@@ -6,13 +6,13 @@ from typing import Any
 
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_state, node_table
-from dsm_native._native.parsing import parse_count
+from dsm_native._native.parsing import Count, parse_count
 from dsm_native._native.payload import primary_node
 from dsm_native.exceptions import UsageError
 from dsm_native.regions.region import Region
 
 
-def node_of(handle: Handle, node: int | None, near: Any, region: Region | None) -> int:
+def node_of(handle: Handle, node: Count | None, near: Any, region: Region | None) -> int:
     """Return the node selected by number or by key, or -1 for any node.
 
     A node that is being removed accepts no tasks. Selecting it by number is an error. A task near a

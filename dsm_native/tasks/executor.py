@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from dsm_native._base.validation import check_count, check_seconds
 from dsm_native._native.mailbox import plain
 from dsm_native._native.members import watching
-from dsm_native._native.parsing import deadline_of, parse_count
+from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
 from dsm_native._native.worker_channel import Function, MapResults, Outcome, Task
 from dsm_native.attached import reattach_scheduler
 from dsm_native.exceptions import ClosedError, InitializerError, UsageError
@@ -52,13 +52,13 @@ class ClusterExecutor(futures.Executor):
     def __init__(
         self,
         scheduler: Scheduler,
-        retries: int = 1,
-        task_timeout: float | None = None,
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
         at_exit: bool = True,
-        max_workers: int | None = None,
-        max_tasks_per_child: int | None = None,
+        max_workers: Count | None = None,
+        max_tasks_per_child: Count | None = None,
         read_only_args: bool = False,
     ) -> None:
         if initializer is not None and not callable(initializer):
@@ -226,9 +226,9 @@ class ClusterExecutor(futures.Executor):
         self,
         fn: Callable[..., Result],
         *iterables: Iterable[Any],
-        timeout: float | None = None,
-        chunksize: int = 1,
-        buffersize: int | None = None,
+        timeout: Duration | None = None,
+        chunksize: Count = 1,
+        buffersize: Count | None = None,
     ) -> Iterator[Result]:
         """Return an iterator over the results of `fn` for the items, in order.
 
@@ -342,7 +342,7 @@ class ClusterExecutor(futures.Executor):
     # ---- placement -------------------------------------------------------------------------------
 
     def at(
-        self, *, node: int | None = None, near: Any = None, region: Region | None = None
+        self, *, node: Count | None = None, near: Any = None, region: Region | None = None
     ) -> Placed:
         """Return an object whose `submit` runs calls on one node.
 

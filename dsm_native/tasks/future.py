@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from dsm_native._base.threads import guarded
 from dsm_native._native.completion import Condition, complete, keep
 from dsm_native._native.mailbox import RESULT
-from dsm_native._native.parsing import optional_timeout
+from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.worker_channel import Task
 from dsm_native.tasks.callbacks import notifications
 
@@ -116,7 +116,7 @@ class TaskFuture(futures.Future[Result]):
         for call in self._done_callbacks:
             guarded(call, self)
 
-    def _await(self, timeout: float | None) -> None:
+    def _await(self, timeout: Duration | None) -> None:
         if not self.done():
             sleepers = self._condition._waiters  # type: ignore[attr-defined]
             try:
@@ -132,7 +132,7 @@ class TaskFuture(futures.Future[Result]):
             self._read_bytes = self._result_bytes()
             keep(self, unread, *self._executor._read_outcome(unread))
 
-    def result(self, timeout: float | None = None) -> Result:
+    def result(self, timeout: Duration | None = None) -> Result:
         """Return the task's result or raise its exception.
 
         Ctrl-C during the wait also ends the task. A timeout does not.
@@ -156,7 +156,7 @@ class TaskFuture(futures.Future[Result]):
         finally:
             del self  # break the cycle from the exception through this frame to the future
 
-    def exception(self, timeout: float | None = None) -> BaseException | None:
+    def exception(self, timeout: Duration | None = None) -> BaseException | None:
         """Wait for the task and return its exception.
 
         Ctrl-C during the wait also ends the task. A timeout does not.

@@ -27,6 +27,7 @@ from dsm_native._base.threads import Thread
 from dsm_native._native.completion import complete_task
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import SETTING
+from dsm_native._native.parsing import Count
 from dsm_native._native.worker_channel import (
     Function,
     MapResults,
@@ -216,7 +217,7 @@ class Scheduler:
         if self._closed:  # closed since the caller checked
             self._fail(self._take_unfinished(), ClosedError(self._closed))
 
-    def place(self, node: int | None, near: Any, region: Region | None) -> int:
+    def place(self, node: Count | None, near: Any, region: Region | None) -> int:
         """Return the id of the selected node, or -1 for any node."""
         return node_of(self._handle, node, near, region)
 

@@ -23,7 +23,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from dsm_native._native.parsing import parse_path
+from dsm_native._native.parsing import AnyPath, parse_path
 from dsm_native.exceptions import DSMError
 
 Plain: TypeAlias = Any  # None, bool, int, float, str, bytes, or a tuple of these
@@ -203,7 +203,7 @@ def decode_plain(value: Plain) -> Plain:
     raise HistoryError(f"{value!r} is not the JSON form of a value in a history")
 
 
-def write_history(path: str | os.PathLike[str], operations: Iterable[Operation]) -> None:
+def write_history(path: AnyPath, operations: Iterable[Operation]) -> None:
     """Write a history as JSON lines, one operation per line.
 
     Args:
@@ -220,7 +220,7 @@ def write_history(path: str | os.PathLike[str], operations: Iterable[Operation])
             lines.write(json.dumps(fields) + "\n")
 
 
-def numbered_lines(path: str | os.PathLike[str], *, torn: bool = False) -> list[tuple[int, str]]:
+def numbered_lines(path: AnyPath, *, torn: bool = False) -> list[tuple[int, str]]:
     """Return the lines of a history file that are not blank, with their numbers.
 
     The file may have a byte-order mark and any line ending. With `torn`, text after the last line
@@ -232,13 +232,13 @@ def numbered_lines(path: str | os.PathLike[str], *, torn: bool = False) -> list[
     try:
         text = codecs.getincrementaldecoder(encoding)().decode(data, final=not torn)
     except UnicodeError as error:
-        raise HistoryError(f"{os.fspath(path)}: {error}; save the file as UTF-8") from error
+        raise HistoryError(f"{os.fsdecode(path)}: {error}; save the file as UTF-8") from error
     lines = re.split(r"\r*\n|\r", text)[: -1 if torn else None]
     cleaned = (line.lstrip("\ufeff").strip() for line in lines)  # files may have been concatenated
     return [(number, line) for number, line in enumerate(cleaned, start=1) if line]
 
 
-def read_history(path: str | os.PathLike[str]) -> list[Operation]:
+def read_history(path: AnyPath) -> list[Operation]:
     """Read a history that ``write_history`` wrote.
 
     Args:
@@ -256,5 +256,5 @@ def read_history(path: str | os.PathLike[str]) -> list[Operation]:
             fields = {name: decode_plain(value) for name, value in json.loads(line).items()}
             operations.append(Operation(**fields))
         except (ValueError, TypeError, AttributeError, RecursionError) as error:
-            raise HistoryError(f"{os.fspath(path)}, line {number}: {error}") from error
+            raise HistoryError(f"{os.fsdecode(path)}, line {number}: {error}") from error
     return history(operations)

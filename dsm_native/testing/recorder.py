@@ -22,7 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
-from dsm_native._native.parsing import as_text, parse_path
+from dsm_native._native.parsing import AnyPath, as_text, parse_path
 from dsm_native.testing.history import (
     KINDS,
     HistoryError,
@@ -68,7 +68,7 @@ class Recorder:
         FileExistsError: If the directory already has a session with this name.
     """
 
-    def __init__(self, directory: str | os.PathLike[str], session: Session) -> None:
+    def __init__(self, directory: AnyPath, session: Session) -> None:
         name = str(as_text(session))
         if not name or "/" in name or name.startswith("."):
             raise HistoryError(f"the session name {name!r} is not usable as a file name")
@@ -199,7 +199,7 @@ class Recorder:
             )
 
 
-def merge(directory: str | os.PathLike[str]) -> list[Operation]:
+def merge(directory: AnyPath) -> list[Operation]:
     """Combine all recorded sessions into one history.
 
     Args:

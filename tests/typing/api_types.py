@@ -7,7 +7,12 @@ mistake that must be reported: strict mode fails if the comment is unused.
 
 from collections.abc import Iterator
 from concurrent.futures import Future
+from datetime import timedelta
+from decimal import Decimal
+from pathlib import Path
 from typing import Any, assert_type
+
+import numpy as np
 
 import dsm_native as dsm
 from dsm_native.etcd.application import Application
@@ -97,3 +102,43 @@ async def memoized() -> None:
     assert_type(await page(1), bytes)
     assert_type(price.cache_info(), dsm.CacheInfo)
     price(1)  # type: ignore[arg-type]
+
+
+async def durations(cluster: dsm.Cluster, shop: Application, span: dsm.Duration) -> None:
+    minute = timedelta(minutes=1)
+    dsm.open("shop", linger=minute, lock_timeout=np.timedelta64(1, "s"))
+    dsm.Cluster(checkpoint_interval=minute, detection=dsm.Detection(timeout_ms=minute))
+    dsm.memoize("prices", ttl=minute, fresh=Decimal("0.5"))
+    cluster.cache("names", ttl=minute, flush_delay=span).put(1, "a", ttl=minute, timeout=span)
+    cluster.region("stock", ttl=minute).wait("apples", timeout=minute)
+    cluster.lock("till").acquire(timeout=minute)
+    cluster.event("open").wait(minute)
+    cluster.queue("jobs").get(timeout=minute)
+    await cluster.queue("jobs").put_async(1, timeout=minute)
+    cluster.array("grid").snapshot(timeout=minute)
+    cluster.submit(describe, 1, task_timeout=minute).result(minute)
+    cluster.links.delay(0, 1, minute)
+    shop.region("stock").put("apples", 1, timeout=minute)
+    assert_type(cluster.cache("names").ttl, float)
+    assert_type(dsm.Detection().timeout_ms, int)
+    cluster.cache("names", ttl="60")  # type: ignore[arg-type]
+
+
+def sizes_and_counts(cluster: dsm.Cluster, size: dsm.Size, count: dsm.Count) -> None:
+    two = np.int64(2)
+    dsm.Cluster(two, count, stripes=two, segment_bytes=1e9, scrub_bytes_per_s=size)
+    cluster.cache("names", max_bytes=np.int64(1 << 20))
+    cluster.array("grid", (two, two), tile_rows=two)
+    cluster.semaphore("seats", two).release(two)
+    cluster.default.put("key", 1, if_version=np.uint64(1))
+    cluster.submit(describe, 1, node=two, retries=count)
+    dsm.Pool(two).map(describe, [1], two)
+    cluster.queue("jobs", 2.0)  # type: ignore[arg-type]
+    cluster.cache("names", max_bytes=timedelta(1))  # type: ignore[arg-type]
+
+
+def paths(cluster: dsm.Cluster, path: dsm.AnyPath) -> None:
+    dsm.Cluster(checkpoint_path=b"saved", recover_from=Path("saved"))
+    dsm.SavedCheckpoint(path)
+    dsm.stores.SQLite(b"store.db")
+    cluster.recover_from(3)  # type: ignore[arg-type]
