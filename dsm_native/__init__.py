@@ -32,6 +32,7 @@ from dsm_native.cluster.cluster import Cluster, attach, current
 from dsm_native.cluster.opening import EtcdURL
 from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
 from dsm_native.exceptions import (
+    ArgumentTypeError,
     BrokenBarrierError,
     ClockOffsetError,
     ClockOverflowError,
@@ -43,6 +44,8 @@ from dsm_native.exceptions import (
     CorruptError,
     CounterOverflowError,
     DSMError,
+    EnumMemberError,
+    EnumModuleError,
     ForkedError,
     KeyNotFoundError,
     KeyTooLongError,
@@ -122,6 +125,7 @@ __all__ = [
     "AgreementStatus",
     "AntiEntropyReport",
     "AnyPath",
+    "ArgumentTypeError",
     "Array",
     "ArraySegment",
     "AtomicArray",
@@ -154,6 +158,8 @@ __all__ = [
     "Delivery",
     "Detection",
     "Duration",
+    "EnumMemberError",
+    "EnumModuleError",
     "EtcdURL",
     "Event",
     "Failure",

@@ -21,6 +21,10 @@ class UsageError(DSMError, ValueError):
     """An argument is outside its documented range, or settings conflict with the existing ones."""
 
 
+class ArgumentTypeError(UsageError, TypeError):
+    """A count, a duration or a path has a type that the call does not accept."""
+
+
 class ClosedError(DSMError, ValueError):
     """The handle was closed, or its cluster has stopped."""
 
@@ -42,6 +46,14 @@ class KeyNotFoundError(DSMError, KeyError):
 
 class KeyTypeError(DSMError, TypeError):
     """The object cannot be used as a key. The message lists the supported types."""
+
+
+class EnumModuleError(DSMError, ModuleNotFoundError):
+    """A stored key is a member of an enum whose module this process cannot import."""
+
+
+class EnumMemberError(DSMError, AttributeError):
+    """A stored key is a member of an enum, and this process lacks that enum or that member."""
 
 
 class KeyTooLongError(UsageError):

@@ -23,8 +23,11 @@ CLASSES = {
 }
 # Raised above the core, so no status stands for them.
 ABOVE_THE_CORE = {
+    "ArgumentTypeError",
     "CodeMismatchError",
     "DSMError",
+    "EnumMemberError",
+    "EnumModuleError",
     "InitializerError",
     "KeyTypeError",
     "NodeLostError",
@@ -67,6 +70,9 @@ def test_every_class_is_public_documented_and_named_as_an_error(name):
     ("name", "builtin"),
     [
         ("UsageError", ValueError),
+        ("ArgumentTypeError", TypeError),
+        ("EnumMemberError", AttributeError),
+        ("EnumModuleError", ModuleNotFoundError),
         ("ClosedError", ValueError),
         ("KeyNotFoundError", KeyError),
         ("KeyTypeError", TypeError),

@@ -17,7 +17,12 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.hooks import resolve
-from dsm_native.exceptions import CorruptError, DSMError, KeyTypeError
+from dsm_native.exceptions import (
+    CorruptError,
+    EnumMemberError,
+    EnumModuleError,
+    KeyTypeError,
+)
 
 if TYPE_CHECKING:
     import datetime
@@ -60,14 +65,6 @@ def _parsers() -> dict[str, Callable[[str], Any]]:
         "datetime64": lambda text: import_module("numpy").datetime64(int(text), "ns"),
         "timedelta64": lambda text: import_module("numpy").timedelta64(int(text), "ns"),
     }
-
-
-class _EnumModuleError(DSMError, ModuleNotFoundError):
-    """A stored key is a member of an enum whose module this process cannot import."""
-
-
-class _EnumMemberError(DSMError, AttributeError):
-    """A stored key is a member of an enum that this process does not define."""
 
 
 def encoded(key: Any) -> tuple[int, Any]:
@@ -198,10 +195,10 @@ def _find_member(module: str, name: str, member: str | int) -> Any:
     try:
         found = _attribute(module, name)
     except (ModuleNotFoundError, ValueError, TypeError) as error:  # or the module name is invalid
-        raise _EnumModuleError(f"{failure}: {error}; install the module", name=module) from error
+        raise EnumModuleError(f"{failure}: {error}; install the module", name=module) from error
     if not isinstance(found, enum.EnumMeta):
-        raise _EnumMemberError(f"{failure}: {name} is no enum here; define it in this process")
+        raise EnumMemberError(f"{failure}: {name} is no enum here; define it in this process")
     try:
         return found[member] if isinstance(member, str) else found(member)
     except (KeyError, ValueError, TypeError):
-        raise _EnumMemberError(f"{failure}: {name} has no such member here; add it") from None
+        raise EnumMemberError(f"{failure}: {name} has no such member here; add it") from None

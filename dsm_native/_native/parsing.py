@@ -18,7 +18,7 @@ import time
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, SupportsFloat, SupportsIndex, TypeAlias
 
-from dsm_native.exceptions import UsageError
+from dsm_native.exceptions import ArgumentTypeError, UsageError
 
 # The public types of arguments. Each lists the forms that the parser of its kind accepts.
 Count: TypeAlias = int | SupportsIndex
@@ -46,10 +46,6 @@ _ATTOSECONDS = {  # in each unit of numpy.timedelta64 that has a fixed length
     **{unit: 1000**power for power, unit in enumerate(("as", "fs", "ps", "ns", "us", "ms", "s"))},
     **{unit: s * 10**18 for unit, s in (("m", 60), ("h", 3600), ("D", 86_400), ("W", 604_800))},
 }
-
-
-class _ArgumentTypeError(UsageError, TypeError):
-    """An argument has the wrong type. Callers may catch it as either base class."""
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:
@@ -122,7 +118,7 @@ def parse_count(name: str, value: Any) -> int:
     """Return the plain int for anything with `__index__`. The caller checks the range."""
     number = as_integer(value)
     if number is None:
-        raise _ArgumentTypeError(f"{name} must be an int, not {value!r}")
+        raise ArgumentTypeError(f"{name} must be an int, not {value!r}")
     return number
 
 
@@ -143,7 +139,7 @@ def parse_seconds(name: str, value: Any) -> float:
         return float(value.total_seconds())
     if is_duration(value):
         return float(value.nanos / 10**9)
-    raise _ArgumentTypeError(f"{name} must be a number of seconds or a timedelta, not {value!r}")
+    raise ArgumentTypeError(f"{name} must be a number of seconds or a timedelta, not {value!r}")
 
 
 def _numpy_seconds(name: str, span: Any) -> float:
@@ -222,7 +218,7 @@ def is_path(value: object) -> bool:
 def parse_path(name: str, value: Any) -> str:
     """Return a path as a plain str, with a leading "~" expanded. A relative path stays relative."""
     if not is_path(value):
-        raise _ArgumentTypeError(f"{name} must be a str or a path-like object, not {value!r}")
+        raise ArgumentTypeError(f"{name} must be a str or a path-like object, not {value!r}")
     text: str = as_text(os.fsdecode(value))
     if not text or "\0" in text:
         raise UsageError(f"{name} must be a path that is not empty and has no NUL, not {text!r}")

@@ -92,7 +92,7 @@ class QuotaExceededError(OutcomeUnknownError, StoreFullError):
         return OSError.__new__(cls, *args)
 
 
-class _StaleTokenError(AccessDeniedError):
+class StaleTokenError(AccessDeniedError):
     """The request had no valid token."""
 
 
@@ -217,12 +217,12 @@ class Gateway:
             return self._exchange(path, text, deadline, None)
         if self._token is not None:
             # Without a token, any denial may mean that authentication was turned on since.
-            with contextlib.suppress(_StaleTokenError if self._token else AccessDeniedError):
+            with contextlib.suppress(StaleTokenError if self._token else AccessDeniedError):
                 return self._exchange(path, text, deadline, self._token)
         self._token = self._log_in(deadline)
         try:
             return self._exchange(path, text, deadline, self._token)
-        except _StaleTokenError as error:  # users or roles have just changed again
+        except StaleTokenError as error:  # users or roles have just changed again
             raise LostError(
                 f"{self._disconnect()}: the new token was rejected", sent=False
             ) from error
@@ -356,7 +356,7 @@ class Gateway:
         if any(cause in text for cause in STALE_TOKEN) or (
             code == DENIED and not self._access.user
         ):
-            raise _StaleTokenError(f"{refusal}. {UNCHANGED}; open etcd://USER@host/name")
+            raise StaleTokenError(f"{refusal}. {UNCHANGED}; open etcd://USER@host/name")
         if code == DENIED or "authentication failed" in text:
             raise AccessDeniedError(
                 f"{refusal}. {UNCHANGED}; check the password of user {self._access.user!r}, and "
