@@ -84,7 +84,10 @@ class SQLite(_Store):
 
     def __init__(self, path: AnyPath, table: str = "objects", *, timeout: Duration = 10.0) -> None:
         if not isinstance(table, str) or not table or "\0" in table or _SURROGATE.search(table):
-            raise UsageError(f"cannot open the SQLite store: {table!r} is not a table name")
+            raise UsageError(
+                f"cannot open the SQLite store: {table!r} is not a table name; "
+                "pass a str that is not empty and has no NUL or surrogate"
+            )
         self.path, self.table = os.path.abspath(parse_path("path", path)), as_text(table)
         self.timeout = check_lock_timeout(timeout, "timeout")
         self._name = '"' + table.replace('"', '""') + '"'

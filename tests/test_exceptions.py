@@ -132,3 +132,14 @@ def test_all_is_sorted_and_complete():
     modules -= {"stores"}  # the one module that is part of the public face
     # `open` is for dsm.open(...): `from dsm_native import *` leaves Python's own alone.
     assert public - modules - {"annotations", "open"} == set(dsm.__all__)
+
+
+@pytest.mark.parametrize("arguments", [("shop",), (2, "shop")])
+def test_a_name_in_the_place_of_a_count_suggests_the_keyword(arguments):
+    with pytest.raises(dsm.UsageError, match=r"must be an int.*Cluster\(name='shop'\)"):
+        dsm.Cluster(*arguments)
+
+
+def test_digits_in_the_place_of_a_count_are_not_taken_for_a_name():
+    with pytest.raises(dsm.UsageError, match="nodes must be an int from 1 to 63, not '4'$"):
+        dsm.Cluster("4")

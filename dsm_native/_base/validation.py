@@ -123,7 +123,8 @@ def check_region_name(name: Any, what: str = "a region") -> str:
     """Return the name of a region, an array or a cache."""
     if not _is_name(name) or name.startswith(OWN_REGIONS):
         raise UsageError(
-            f"{what}'s name is a str of 1 to 64 bytes that does not begin with NUL, not {name!r}"
+            f"{what}'s name must be a str of 1 to 64 bytes that does not begin with NUL, "
+            f"not {name!r}"
         )
     return str.__str__(name)
 
@@ -136,7 +137,7 @@ def check_level(consistency: str | None) -> str | None:
 def check_object_name(name: Any) -> str:
     """Return the name of a lock, a queue or another synchronization primitive."""
     if not _is_name(name):
-        raise UsageError(f"a name is a str of 1 to 64 bytes, not {name!r}")
+        raise UsageError(f"name must be a str of 1 to 64 bytes, not {name!r}")
     return str.__str__(name)
 
 

@@ -160,7 +160,9 @@ class Array(ArrayCore):
         if wanted == base.dtype:
             return base.copy(order="K") if copy else base
         if copy is False:
-            raise ValueError(f"cannot convert {base.dtype} to {wanted} without a copy")
+            raise ValueError(
+                f"cannot convert {base.dtype} to {wanted} without a copy; pass copy=None"
+            )
         return base.astype(wanted)
 
     def __dlpack__(self, **options: Any) -> Any:

@@ -79,7 +79,10 @@ def geometry_of(
 ) -> dict[str, Any]:
     data_bytes = math.prod(shape) * dtype.itemsize
     if data_bytes > DATA_BYTES_MAX:
-        raise UsageError(f"{shape} of {dtype} takes {data_bytes:,} bytes, more than 64 TiB")
+        raise UsageError(
+            f"{shape} of {dtype} takes {data_bytes:,} bytes, more than 64 TiB; "
+            "use a smaller shape or dtype"
+        )
     rows = rows_of(shape, order)
     row_bytes = data_bytes // rows if rows else dtype.itemsize
     if tile_rows is None:

@@ -24,7 +24,9 @@ Result = TypeVar("Result")
 
 def conflict(key: Any, expected: Count, found: int) -> VersionConflictError:
     """Return the error for a conditional change whose version does not match."""
-    return VersionConflictError(f"{key!r} is at version {found}, not {expected}", found)
+    return VersionConflictError(
+        f"{key!r} is at version {found}, not {expected}; read it again and retry", found
+    )
 
 
 def until_unchanged(attempt: Callable[[], Result]) -> Result:

@@ -87,7 +87,7 @@ def open_numbered(
                 return [*open_chain(stack, manifest)]
             except SweptError:
                 break
-    raise UsageError(f"{path!r} holds no checkpoint {number}")
+    raise UsageError(f"{path!r} holds no checkpoint {number}; omit number= to open the latest")
 
 
 def reader_of(file: IO[bytes], name: str, entry: ChainFile | None) -> FrameReader:

@@ -50,7 +50,9 @@ def get(arguments: argparse.Namespace) -> int:
         value = region.get(key, _MISSING)
         if value is _MISSING:
             kind = "cache" if arguments.cache else "region"
-            raise KeyNotFoundError(f"{kind} {getattr(arguments, kind)!r} has no key {key!r}")
+            raise KeyNotFoundError(
+                f"{kind} {getattr(arguments, kind)!r} has no key {key!r}; see `dsm keys`"
+            )
         lines = map(str if isinstance(value, str) else repr, [value])
         emit(arguments, value, lines, raw=not sys.stdout.isatty())  # scripts get the exact value
     return 0

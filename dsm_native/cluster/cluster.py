@@ -66,6 +66,16 @@ def _recovery_source(recover_from: Any, checkpoint_path: Any, recovery: str) -> 
     return check_recover_from(recover_from, checkpoint_path, recovery)
 
 
+def _refuse_misplaced_name(**counts: object) -> None:
+    """Explain `Cluster("shop")`, where the name is not the first argument as it is in `open`."""
+    for setting, value in counts.items():
+        if isinstance(value, str) and stale_segments.NAME.fullmatch(value) and not value.isdigit():
+            raise UsageError(
+                f"{setting} must be an int, not {value!r}; to name the cluster, write "
+                f"Cluster(name={value!r})"
+            )
+
+
 class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
     """Start node processes and store replicated objects in shared memory.
 
@@ -146,6 +156,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             self.__dict__ = existing.__dict__  # one cluster, however often its module is imported
             attached.keep(existing)
             return
+        if name is None:
+            _refuse_misplaced_name(nodes=nodes, replication_factor=replication_factor)
         settings = ClusterSettings(
             nodes=default_node_count() if nodes is None else nodes,
             **({} if replication_factor is None else {"replication_factor": replication_factor}),

@@ -284,7 +284,9 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
             )
         return _open_etcd(name, lock_timeout, host, threads_per_node=threads_per_node, **requested)
     if host is not None:
-        raise UsageError(f"cannot open cluster {name!r}: 'host' applies only to etcd:// URLs")
+        raise UsageError(
+            f"cannot open cluster {name!r}: 'host' applies only to etcd:// URLs; omit it"
+        )
     if threads_per_node is not None:
         threads_per_node = check_count("threads_per_node", threads_per_node, 1, THREADS_MAX)
     schedule = check_saving(checkpoint_interval, checkpoint_path)

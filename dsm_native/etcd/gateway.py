@@ -367,7 +367,10 @@ class Gateway:
         if code == NOT_FOUND and "lease" in text:
             raise GoneError(text)
         if code == EXHAUSTED and "space" in text:
-            raise StoreFullError(f"etcd's database is full ({text})")
+            raise StoreFullError(
+                f"etcd's database is full ({text}); compact and defragment it, or raise "
+                "--quota-backend-bytes, and then run `etcdctl alarm disarm`"
+            )
         if "request is too large" in text:
             refusal += " (the default limit is 1.5 MiB)"
         too_large = code == EXHAUSTED and "received message larger" in text

@@ -70,7 +70,7 @@ class EtcdLock(Taken):
     def _ownership(self) -> tuple[int, str, int]:
         held = self._held.get(self._etcd_key)
         if held is None or held[0] != os.getpid():
-            raise NotOwnerError(f"{self!r} is not held by this thread")
+            raise NotOwnerError(f"{self!r} is not held by this thread; acquire it first")
         return held
 
     def _condition(self) -> dict[str, Any]:

@@ -75,7 +75,10 @@ class ArrayProxy(Proxy):
             return
         new = array(self._typecode, value)
         if len(new) != len(range(len(self))[index]):
-            raise ValueError("cannot assign the slice: a managed array keeps its length")
+            raise ValueError(
+                "cannot assign the slice: a managed array keeps its length; "
+                "assign as many items as the slice has"
+            )
         self._items[index] = new
 
 

@@ -266,14 +266,17 @@ class ConsensusTransaction(TransactionBlock, ConsensusView):
         ordered = isinstance(region, ReplicaCore) and region._is_ordered
         if not ordered or region._handle is not self._core.handle:
             raise UsageError(
-                f"{region!r} cannot take part: a transaction is over sequential and consensus "
-                f"regions of one handle, or over strong regions"
+                f"cannot add {region!r} to the transaction: a transaction spans either strong "
+                "regions, or sequential and consensus regions, of one handle; use a separate one"
             )
         if self._core.blocking and region.consistency == "sequential":
             raise UsageError(f"{region!r} has no abort(); begin the transaction without blocking=")
         if region._number not in self._core.views:
             if len(self._core.views) == REGIONS_MAX:
-                raise UsageError(f"a transaction can span at most {REGIONS_MAX} regions")
+                raise UsageError(
+                    f"a transaction can span at most {REGIONS_MAX} regions; "
+                    "split it, or store the keys in fewer regions"
+                )
             self._core.views[region._number] = ConsensusView(region, self._core)
         view: ConsensusView = self._core.views[region._number]
         return view

@@ -107,7 +107,10 @@ class Delivery(Generic[Item]):
                 f"was delivered to process {self._pid}"
             )
         if not self._open:
-            raise UsageError("the item was already acknowledged or requeued")
+            raise UsageError(
+                f"cannot finish the delivery from queue {self._queue.name!r}: the item was "
+                "already acknowledged or requeued; call ack() or nack() only once"
+            )
 
     def __enter__(self) -> Item:
         return self.item

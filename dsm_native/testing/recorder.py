@@ -71,7 +71,10 @@ class Recorder:
     def __init__(self, directory: AnyPath, session: Session) -> None:
         name = str(as_text(session))
         if not name or "/" in name or name.startswith("."):
-            raise HistoryError(f"the session name {name!r} is not usable as a file name")
+            raise HistoryError(
+                f"the session name {name!r} is not usable as a file name; "
+                "choose one that is not empty, has no '/' and does not start with '.'"
+            )
         self.path = Path(parse_path("directory", directory)) / f"{name}{_SUFFIX}"
         self._session = session
         self._pid = os.getpid()
@@ -98,7 +101,7 @@ class Recorder:
             HistoryError: If `kind` is unknown.
         """
         if kind not in KINDS:
-            raise HistoryError(f"the kind {kind!r} is none of {KINDS}")
+            raise HistoryError(f"kind must be one of {KINDS}, not {kind!r}")
         self._serial += 1
         record = {"serial": self._serial, "kind": kind, "key": encode_plain(key)}
         record |= {"value": encode_plain(value), "expected": encode_plain(expected)}
