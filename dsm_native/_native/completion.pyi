@@ -8,7 +8,8 @@ from typing_extensions import disjoint_base
 
 from dsm_native._native.worker_channel import Task
 
-class Condition(threading.Condition): ...
+class Condition(threading.Condition):
+    def __init__(self) -> None: ...
 
 @disjoint_base
 class Telling:

@@ -11,6 +11,7 @@
 from dsm_native._native.mailbox cimport PAYLOAD_PICKLE, RECORD_RESULT
 
 import threading
+from collections import deque
 
 cdef extern from "Python.h":
     unsigned long PyThread_get_thread_ident() noexcept nogil
@@ -20,6 +21,26 @@ cdef unsigned long main_thread = threading.main_thread().ident
 
 class Condition(threading.Condition):
     """A condition whose `with` statement is atomic with respect to signals."""
+
+    def __init__(self):
+        # The base class also binds the lock's methods to each instance, but few futures use them.
+        self._lock = threading.RLock()
+        self._waiters = deque()
+
+    def acquire(self, blocking=True, timeout=-1):
+        return self._lock.acquire(blocking, timeout)
+
+    def release(self):
+        self._lock.release()
+
+    def _release_save(self):
+        return self._lock._release_save()
+
+    def _acquire_restore(self, state):
+        self._lock._acquire_restore(state)
+
+    def _is_owned(self):
+        return self._lock._is_owned()
 
     def __enter__(self):
         return self._lock.__enter__()

@@ -1,3 +1,4 @@
+from collections.abc import Callable
 from typing import Any, Self, final
 
 from typing_extensions import disjoint_base
@@ -58,5 +59,15 @@ class Arrays:
     def description(self, key: bytes, rest: bytes) -> bytes: ...
 
 def arrays_among(values: tuple[Any, ...], above: int) -> Arrays | None: ...
+def store_new_array(
+    value: Any,
+    above: int,
+    handle: Handle,
+    region: int,
+    new_key: Callable[[], bytes],
+    gone: list[bytes],
+    known: dict[Any, int],
+    tally: Tally,
+) -> tuple[bytes, StoredBuffer, int] | None: ...
 def arrays_again(described: bytes, stored: list[Any]) -> tuple[list[tuple[int, Any]], bytes]: ...
 def load_array(description: bytes, region: Any, make_private: Any) -> Any: ...

@@ -7,7 +7,7 @@ from cpython.buffer cimport (
 )
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
-from libc.string cimport memcpy
+from libc.string cimport memcpy, strchr, strstr
 from dsm_native._native.codec cimport CODEC_BYTES, encode_key
 from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_OK, dsm_call, dsm_call_make, dsm_condition, dsm_key, dsm_key_stripe,
@@ -75,7 +75,7 @@ cdef class Charged(Noted):
     cdef Tally tally
     cdef Py_ssize_t size
 
-    def charge(self, Tally tally not None, Py_ssize_t size):
+    cpdef charge(self, Tally tally, Py_ssize_t size):
         """Add the size to the tally. Call this at most once."""
         self.tally, self.size = tally, size
         tally.bytes += size
@@ -235,6 +235,7 @@ cdef int load_numpy() except -1:
     return 0
 
 
+@cython.final
 cdef class Arrays:
     """The arrays among some values that need no pickling. They are held until they are stored."""
 
@@ -284,7 +285,7 @@ cdef class Arrays:
         """Return the raw bytes of the arrays among the values, in memory order."""
         return [PickleBuffer(values[self.shapes[i].position]).raw() for i in range(self.count)]
 
-    def description(self, bytes key, bytes rest):
+    cpdef bytes description(self, bytes key, bytes rest):
         """Return the description of the arrays as stored under `key`, followed by `rest`."""
         cdef Head head
         cdef Py_ssize_t sides, length = sizeof(Head)
@@ -333,6 +334,40 @@ def arrays_among(tuple values, uint64_t above):
                 if values[found.shapes[j].position] is value:
                     return None
     return found if found is not None and found.count else None
+
+
+def store_new_array(value, uint64_t above, Handle handle, uint16_t region, new_key, list gone,
+                    dict known, Tally tally):
+    """Store one array in a single call. Return (description, StoredBuffer, size), or None.
+
+    The result is None if `arrays_among` would not accept the value, or if `known` has a buffer at
+    its address. A copy evicts the interpreter's data from the CPU's caches, so that each Python
+    call around it costs several times its usual time.
+    """
+    cdef dsm_part part
+    cdef dsm_value stored
+    if type(value) is not ndarray:
+        return None
+    cdef Arrays arrays = Arrays.__new__(Arrays)
+    if not arrays.admit(value, 0, above):
+        return None
+    cdef Py_ssize_t size = arrays.views[0].len
+    place = (memoryview, <size_t>arrays.views[0].buf, size)  # as in TaskPayloads._add_once
+    if place in known:
+        return None
+    key = new_key()
+    # The entry comes first, so that an interrupt leaves no object behind.
+    cdef StoredBuffer entry = StoredBuffer.__new__(StoredBuffer, key, gone, None, place)
+    part.bytes = arrays.views[0].buf
+    part.length = stored.length = <uint64_t>size
+    stored.parts = &part
+    stored.part_count = 1
+    stored.codec = CODEC_BYTES
+    put(handle, region, key, &stored)
+    entry.known = known
+    known[place] = <size_t><void *>entry
+    entry.charge(tally, size)
+    return arrays.description(key, b""), entry, size
 
 
 cdef const char *part_of(bytes described, Py_ssize_t *at, Py_ssize_t length) except NULL:
@@ -384,9 +419,9 @@ def load_array(bytes description, region, make_private):
     cdef Py_ssize_t at = 0
     memcpy(&head, part_of(description, &at, sizeof(Head)), sizeof(Head))
     cdef bytes key = part_of(description, &at, head.key_bytes)[:head.key_bytes]
-    if b"@" in key:
+    if strchr(key, c"@") != NULL:
         return None
     view = memoryview(region.view(key))
-    if READ_ONLY_MARK not in key:
+    if strstr(key, READ_ONLY_MARK) == NULL:
         view = make_private(key, view)
     return arrays_again(description, [view])[0][0][1]

@@ -31,6 +31,10 @@ import weakref
 
 from dsm_native.exceptions import CorruptError
 
+
+cdef extern from "mem/space.h" nogil:
+    bint dsm_mailbox_has_input(const dsm_mailbox_end *end) noexcept
+
 # Serials do not start at 0, so that a slot's next participant cannot match its predecessor's
 # replies.
 cdef uint64_t first_serial = dsm_os_monotonic_ns()
@@ -200,12 +204,12 @@ cdef class WorkerChannel(Mailbox):
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         return bool(dsm_sender_valid(&call, self.node, self.incarnation))
 
-    def idle(self):
+    cpdef bint idle(self) except -1:
         """A hint that the node runs no task, or only tasks that wait for other tasks."""
         handle_ready(self.handle)
         return dsm_load_acquire_u32(&self.worker().running) == 0
 
-    def stands(self):
+    cpdef bint stands(self) except -1:
         """Whether the node still runs the task that it ran when tasks were last reclaimed."""
         handle_ready(self.handle)
         return (self.done_then == dsm_load_relaxed_u64(&self.worker().done)
@@ -558,7 +562,7 @@ cdef class Wakeup:
             return 0
         return dsm_load_acquire_u32(&self.end(0).all.wakeups[self.sender].changes)
 
-    def others(self):
+    cpdef bint others(self) except -1:
         """Whether other processes also submit tasks."""
         cdef dsm_mailboxes_shm *all
         cdef uint64_t senders
@@ -619,20 +623,52 @@ cdef class Wakeup:
         cdef dsm_mailbox_end end
         cdef uint32_t unused = 0
         cdef uint32_t calls
+        cdef uint64_t now = dsm_os_monotonic_ns()
+        cdef uint64_t until = now + <uint64_t>slices * DSM_LOCK_SLICE_MS * 1000000
         cdef bint has_input = False
         if cluster == NULL:
             return False
         end = self.end(changes)
-        with nogil:
-            calls = dsm_wakeup_calls(&end.all.wakeups[end.sender])
-            while (slices and not has_input and not self.over and calls == self.answered
-                    and dsm_cluster_running(cluster)):
-                has_input = dsm_mailbox_wait(&end, DSM_LISTENER_SECOND, &unused,
-                                             DSM_LOCK_SLICE_MS * 1000)
-                slices -= 1
+        while True:
+            with nogil:
                 calls = dsm_wakeup_calls(&end.all.wakeups[end.sender])
-            self.answered = calls
+                while (now < until and not has_input and not self.over and calls == self.answered
+                        and dsm_cluster_running(cluster)):
+                    has_input = dsm_mailbox_wait(
+                        &end, DSM_LISTENER_SECOND, &unused,
+                        <uint32_t>min((until - now) // 1000 + 1, DSM_LOCK_SLICE_MS * 1000))
+                    now = dsm_os_monotonic_ns()
+                    calls = dsm_wakeup_calls(&end.all.wakeups[end.sender])
+            # A caller may have taken the input while this thread waited for the GIL. A round of the
+            # collector would then only delay that caller.
+            if not has_input or dsm_mailbox_has_input(&end):
+                break
+            has_input = False
+        self.answered = calls
         return not self.over and bool(dsm_cluster_running(cluster))
+
+
+def send_lone_task(backlog, list channels, Wakeup wakeup):
+    """Send the backlog's only task to the first free node. Return whether it was sent.
+
+    `Dispatcher.feed` would choose the same node. If the result is False, that method must follow.
+    """
+    cdef WorkerChannel channel
+    queue = backlog.common
+    if len(queue) != 1 or backlog.lanes or backlog._nested:
+        return False
+    for bound in <list?>backlog.bound:
+        if bound:
+            return False
+    cdef set gone = backlog.gone
+    cdef bint others = wakeup.others()
+    for channel in channels:
+        if channel.in_flight or not channel.incarnation or channel.node in gone:
+            continue
+        if channel.idle() if others else not channel.stands():
+            channel.send_from(queue, 1)
+            return not queue
+    return False
 
 
 cdef object wakeups = weakref.WeakSet()

@@ -21,7 +21,8 @@ from dsm_native._native.mailbox cimport (
     dsm_record_shm, dsm_ring_consume, dsm_ring_head, dsm_ring_next, dsm_ring_publish, dsm_ring_tail,
     dsm_space_mailboxes, dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain,
     listen, Mailbox, PAYLOAD_ARRAY, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET,
-    RECORD_HELLO, RECORD_RESULT, RECORD_SETTING, RECORD_TASK,
+    RECORD_HELLO, RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_atomic_u32, dsm_load_relaxed_u32,
+    DSM_LISTENER_SECOND,
 )
 
 import os
@@ -31,6 +32,20 @@ from collections import deque
 
 from dsm_native._native.payload import load_array
 from dsm_native.exceptions import CorruptError
+
+
+cdef extern from "mem/space.h" nogil:
+    ctypedef struct Listeners "dsm_wakeup_shm":
+        dsm_atomic_u32 asleep
+        dsm_atomic_u32 leading
+        dsm_atomic_u32 rung_on
+    void dsm_cpu_relax() noexcept
+    uint32_t dsm_os_processor() noexcept
+
+cdef enum:
+    GRACE_NS = 20000      # for a caller to get from `submit` to its wait for the result
+    GRACE_MISSES_MAX = 4  # after this many grace periods in a row without a caller,
+    GRACE_RETRY = 64      # only one of this many replies gets one
 
 cdef object loads = pickle.loads
 cdef double SPACE_WAIT_S = 0.0005
@@ -61,6 +76,10 @@ cdef inline uint64_t key_of(int sender, uint32_t function) noexcept:
     return (<uint64_t>sender << 32) | function
 
 
+cdef inline bint wakes_collector(Listeners *listeners) noexcept:
+    return dsm_load_relaxed_u32(&listeners.asleep) == 1 + <uint32_t>DSM_LISTENER_SECOND
+
+
 cdef class WorkerEndpoint(Mailbox):
     """Receives tasks and sends replies. `functions` maps keys to loaded callables."""
 
@@ -82,6 +101,7 @@ cdef class WorkerEndpoint(Mailbox):
     cdef int last                # the sender that was read last, for round-robin
     cdef int stuck               # the sender whose ring was full, or -1
     cdef int served              # the sender whose settings are active (slow.serve)
+    cdef uint32_t misses         # consecutive replies for which no caller came to wait
 
     def __init__(self, handle, node, slow):
         handle_ready(self.handle)
@@ -133,12 +153,37 @@ cdef class WorkerEndpoint(Mailbox):
         status = self.put(&box.to_sender, &at, &record, payload)
         if status == DSM_OK:
             dsm_ring_publish(&box.to_sender, at)
+            self.await_caller(to.sender)
             dsm_wakeup_signal(&dsm_space_mailboxes(self.handle.space).wakeups[to.sender])
             if self.stuck == to.sender:
                 self.stuck = -1
         elif status != DSM_TOO_MANY:
             raise CorruptError(f"node {self.node} cannot send a reply: its mailbox is corrupt")
         return status
+
+    cdef int await_caller(self, int sender) except -1:
+        # A short task can finish before its caller has started to wait. The signal would then wake
+        # the collector thread, which competes with the caller for a CPU and the GIL. An idle node
+        # therefore delays the signal briefly. This affects only the speed.
+        cdef dsm_mailbox_end end = self.end()
+        cdef Listeners *listeners = <Listeners *>&end.all.wakeups[sender]
+        cdef Listeners *own = <Listeners *>&self.worker().wakeup
+        if not wakes_collector(listeners):
+            if dsm_load_relaxed_u32(&listeners.leading):
+                self.misses = 0
+            return 0
+        if dsm_load_relaxed_u32(&own.rung_on) == dsm_os_processor() + 1:
+            return 0  # the caller needs this CPU
+        self.misses += 1
+        if self.misses > GRACE_MISSES_MAX and self.misses % GRACE_RETRY:
+            return 0
+        cdef uint64_t until = dsm_os_monotonic_ns() + GRACE_NS
+        while dsm_mailbox_sender(&end, -1) < 0 and dsm_os_monotonic_ns() < until:
+            if not wakes_collector(listeners):
+                self.misses = 0
+                break
+            dsm_cpu_relax()
+        return 0
 
     cdef bint send(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
         # Sends a reply, or returns False if the receiver has left. A receiver with a full ring may

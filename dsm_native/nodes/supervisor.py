@@ -59,7 +59,10 @@ class Supervisor:
 
     def nobody_left(self) -> bool:
         """Return whether no node has a process or will get one."""
-        return all(worker.given_up for worker in self.workers)
+        for worker in self.workers:  # noqa: SIM110 - called for each task
+            if not worker.given_up:
+                return False
+        return True
 
     def forsaken(self) -> list[int]:
         """Return the nodes that will not be restarted, even if they still run."""

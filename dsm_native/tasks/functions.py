@@ -46,12 +46,16 @@ def _fingerprint_parts(function: Any, depth: int) -> list[Any]:
         raise _Unstable
     # An id is unique only while its object is alive, so the fingerprint refers to the object.
     parts: list[Any] = [(id(function.__code__), function.__code__)]
-    try:
-        values = [cell.cell_contents for cell in function.__closure__ or ()]
-    except ValueError:  # a cell that is still empty
-        raise _Unstable from None
-    values += function.__defaults__ or ()
-    values += (function.__kwdefaults__ or {}).values()
+    values: list[Any] = []
+    if function.__closure__:
+        try:
+            values += [cell.cell_contents for cell in function.__closure__]
+        except ValueError:  # a cell that is still empty
+            raise _Unstable from None
+    if function.__defaults__:
+        values += function.__defaults__
+    if function.__kwdefaults__:
+        values += function.__kwdefaults__.values()
     for name in globals_of(function.__code__):
         if name in function.__globals__:
             values.append(function.__globals__[name])

@@ -152,6 +152,8 @@ class TaskFuture(futures.Future[Result]):
             self._read()
             if isinstance(self._exception, BaseException):
                 raise self._exception.with_traceback(None)  # the cause has the remote traceback
+            if self._state == "FINISHED":  # set after the outcome, so no lock
+                return self._result  # type: ignore[return-value]
             return super().result()
         finally:
             del self  # break the cycle from the exception through this frame to the future

@@ -71,6 +71,7 @@ _HEAD = struct.Struct("<HIQQ")
 _ALIGNMENT = 64
 SMALL_SHM_BYTES = 1 << 30  # task data leaves a quarter of a smaller /dev/shm to everything else
 _READ_ONLY_MARK = f".{READ_ONLY}".encode()
+_SPILLED_MARK = ord("@")  # `in` finds an integer much faster than a bytes object
 # Codecs whose payload refers to stored buffers by key.
 STORED = (SPLIT_PICKLE, SPLIT_CALL, ARRAY, CALL_ARRAYS)
 CALLS = (CALL, SPLIT_CALL, CALL_ARRAYS)  # codecs of (args, kwargs)
@@ -160,7 +161,7 @@ def with_keys(codec: int, payload: bytes, keys: bytes) -> bytes:
 
 def spill_offset(key: bytes) -> int | None:
     """Return the offset in the temporary file, or None for a key of the hidden region."""
-    return int(key.rpartition(b"@")[2], 16) if b"@" in key else None
+    return int(key.rpartition(b"@")[2], 16) if _SPILLED_MARK in key else None
 
 
 def private_copy(view: memoryview) -> memoryview:

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.threads import Thread
 from dsm_native._native.completion import complete_task
 from dsm_native._native.handle import Handle
-from dsm_native._native.mailbox import SETTING
+from dsm_native._native.mailbox import PICKLE, SETTING
 from dsm_native._native.parsing import Count
 from dsm_native._native.worker_channel import (
     Function,
@@ -37,6 +37,7 @@ from dsm_native._native.worker_channel import (
     WorkerChannel,
     deliver,
     forget,
+    send_lone_task,
 )
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError
 from dsm_native.nodes.ended import given_up, lost
@@ -190,8 +191,9 @@ class Scheduler:
 
         Retry the nodes if all have failed to start.
         """
-        self.check_process()
-        self.check_running()
+        if self.foreign or self._closed:
+            self.check_process()
+            self.check_running()
         if self.processes.nobody_left():
             self.processes.try_again()
             self._wakeup.wake_second()
@@ -211,9 +213,10 @@ class Scheduler:
                 task.depth = task.depth or self._depth
                 self.workload.submitted[task.function.name] += 1
                 self._backlog.add(task)
-        self._dispatcher.feed()
-        for node in self.processes.forsaken():
-            self._fail_if_unstartable(node)
+        if not send_lone_task(self._backlog, self.channels, self._wakeup):
+            self._dispatcher.feed()
+            for node in self.processes.forsaken():
+                self._fail_if_unstartable(node)
         if self._closed:  # closed since the caller checked
             self._fail(self._take_unfinished(), ClosedError(self._closed))
 
@@ -241,7 +244,8 @@ class Scheduler:
                     channel.adapt(BUSY_S)
             except CorruptError:  # the replacement starts with an empty mailbox
                 self.processes.kill(channel.node)
-        self._deliver()
+        if self._arrived:
+            self._deliver()
         self.release_unused()
         self._result_pump.wake_sleepers()
         if self._backlog:
@@ -262,6 +266,8 @@ class Scheduler:
         if not isinstance(entry, Task):
             self.payloads.drop(Payloads.keys_of(*entry))
             return True
+        if entry.outcome_codec <= PICKLE:  # it has no stored buffers
+            return complete_task(entry)
         keys = self.payloads.open(entry)
         if not complete_task(entry):
             return False
@@ -425,7 +431,8 @@ class Scheduler:
 
     def release_unused(self) -> None:
         """Release unreferenced functions on the nodes, and delete unreferenced buffers."""
-        forget(self.functions.gone, self.channels)
+        if self.functions.gone:
+            forget(self.functions.gone, self.channels)
         self.payloads.sweep()
 
 

@@ -23,7 +23,7 @@ from typing import Any
 from dsm_native._base import cgroups
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native.handle import Handle
-from dsm_native._native.mailbox import PICKLE, SPLIT_PICKLE
+from dsm_native._native.mailbox import ARRAY, PICKLE, SEEN, SPLIT_PICKLE
 from dsm_native._native.payload import (
     READ_ONLY,
     Snapshot,
@@ -32,10 +32,12 @@ from dsm_native._native.payload import (
     address,
     checksum,
     living,
+    store_new_array,
 )
-from dsm_native.exceptions import DSMError
+from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.tasks import inheritance
 from dsm_native.tasks.payloads import (
+    LARGE_BYTES,
     STORED,
     Encoded,
     Payloads,
@@ -89,6 +91,36 @@ class TaskPayloads(Payloads):
         """Close the temporary file."""
         if self.spill is not None:
             self.spill.close()
+
+    def encode(self, value: Any) -> Encoded:
+        """Encode a single argument. An array that needs no special care takes a shorter path."""
+        handle = self._handle
+        if (
+            self._is_shm_small is False
+            and self._region is not None
+            and self.stored.bytes < STORED_BYTES_MAX
+            and self._trusted_bytes is math.inf
+            and SEEN not in handle.kept
+        ):
+            try:
+                stored = store_new_array(
+                    value,
+                    LARGE_BYTES,
+                    handle,
+                    self._region._index,
+                    self.new_key,
+                    self._unreferenced,
+                    self._known,
+                    self.stored,
+                )
+            except (StoreFullError, LimitError):
+                stored = None  # the general path uses the temporary file
+            if stored is not None:
+                description, entry, size = stored
+                self.sent_bytes += size
+                self.new_bytes += size
+                return description, ARRAY, [entry]
+        return Payloads.encode(self, value)
 
     def encode_function(self, function: Any) -> Encoded:
         """Encode a function, or an initializer with its arguments."""

@@ -223,6 +223,29 @@ def test_a_buffer_that_is_changed_arrives_as_it_was(shared):
         assert [call.result() for call in calls] == wanted
 
 
+def report_and_clear(array):
+    received = array.copy(order="K")
+    if array.flags.writeable:
+        array[...] = 0
+    return received, array.flags.writeable
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+def test_arrays_that_are_sent_one_by_one_arrive_intact_and_are_deleted(shared, read_only):
+    base, before = np.arange(120_000.0).reshape(400, 300), used(shared)
+    arrays = [base, base.T, base[1:], base[:, ::2], base.view("u1"), base.view(">f8")]
+    with shared.executor(read_only_args=read_only) as pool:
+        for number, array in enumerate(2 * arrays):  # the first one takes the general path
+            base[200, 150] = number
+            expected = array.tobytes()
+            received, writable = pool.submit(report_and_clear, array).result()
+            assert (received.dtype, received.shape) == (array.dtype, array.shape)
+            assert received.tobytes() == array.tobytes() == expected
+            if array.flags.forc and array.dtype.isnative:
+                assert writable is not read_only
+    assert comes_to(shared, before + LENGTH // 2)
+
+
 # ---- maps --------------------------------------------------------------------------------------
 
 
