@@ -13,7 +13,7 @@ import pytest
 from processes import ROOT, environment
 
 PRELUDE = """
-import os, subprocess, sys, time, traceback, numpy, dsm_native as dsm
+import contextlib, os, subprocess, sys, time, traceback, numpy, dsm_native as dsm
 USER, STRANGER = 54321, 54322
 
 def drop(user=USER):
@@ -32,8 +32,11 @@ def in_child(work):
     assert os.waitpid(pid, 0)[1] == 0
 
 def files():
-    stats = [entry.stat() for entry in os.scandir("/dev/shm")]
-    return {(info.st_uid, info.st_mode & 0o777) for info in stats}
+    found = set()
+    for entry in os.scandir("/dev/shm"):
+        with contextlib.suppress(FileNotFoundError):  # removed since the listing
+            found.add((entry.stat().st_uid, entry.stat().st_mode & 0o777))
+    return found
 
 def task_directories():
     return [name for name in os.listdir(os.environ["TMPDIR"]) if name.startswith("dsm-task-data-")]
