@@ -262,7 +262,7 @@ class TaskRunner:
             self.payloads.drop(Payloads.keys_of(codec, payload))
         return status is not None
 
-    def look_around(self) -> None:
+    def check_processes(self) -> None:
         """Start deleting the task data that killed processes have left."""
         dead = set()
         while (entry := self._events.take()) is not None:

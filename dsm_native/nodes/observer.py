@@ -29,7 +29,7 @@ class Observer:
         self._replaces = unpacked(watching(handle))[1] != "none"
         self._dead: dict[int, int] = {}  # the last pid of each node without a process
 
-    def look_around(self, wanted: bool) -> None:
+    def check_processes(self, wanted: bool) -> None:
         """Check the nodes once, and start them if tasks are waiting and no other process would."""
         entries = self._handle.participants(clients=False)
         nodes = [entry for entry in entries if entry["kind"] == "node"]

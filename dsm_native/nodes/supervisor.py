@@ -104,7 +104,7 @@ class Supervisor:
         report_kill(self._handle, node)
         self.workers[node].kill()
 
-    def look_around(self, _wanted: bool) -> None:
+    def check_processes(self, _wanted: bool) -> None:
         """Replace the processes that have exited, and start those that are due."""
         self._follow_members()
         self._update_ready()

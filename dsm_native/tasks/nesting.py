@@ -128,7 +128,7 @@ class Subtasks:
             while True:
                 self._endpoint.await_call(IDLE_SLICES)
                 self._end_orphan()
-                self._endpoint.slow.look_around()
+                self._endpoint.slow.check_processes()
                 time.sleep(GRACE_S)
                 while self._endpoint.receive() or (self._endpoint.inside and self._endpoint.nested):
                     if self._endpoint.nested and not (self._can_start() and self._start_deepest()):

@@ -329,7 +329,7 @@ class Scheduler:
         """Run one collector round. Return the change counter and the time slices to wait."""
         changes = self._wakeup.changes()
         self._cancellation.cancel_abandoned()
-        self.processes.look_around(bool(self._backlog))
+        self.processes.check_processes(bool(self._backlog))
         self._follow_nodes()
         self.pump()
         self.workload.publish()

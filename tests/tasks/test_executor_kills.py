@@ -201,12 +201,12 @@ def test_workers_killed_as_soon_as_they_are_there_are_replaced_for_ever(cluster)
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_nobody_waits_when_the_collector_has_ended(cluster):
-    look_around = cluster._supervisor.look_around
+    check_processes = cluster._supervisor.check_processes
     waiting = cluster.submit(time.sleep, 10)
-    cluster._supervisor.look_around = lambda _: {}["an error of our own"]
+    cluster._supervisor.check_processes = lambda _: {}["an error of our own"]
     with pytest.raises(dsm.ClosedError, match="an error of our own"):
         waiting.result(timeout=60)
-    cluster._supervisor.look_around = look_around
+    cluster._supervisor.check_processes = check_processes
     assert cluster.submit(abs, -1).result(timeout=60) == 1
 
 

@@ -121,10 +121,10 @@ def test_an_error_costs_a_process_the_tasks_it_has_and_not_the_next_ones(name, j
         cluster = joined(name)
         assert cluster.submit(abs, -8).result(20) == 8
         waiting = cluster.submit(time.sleep, 3)  # a later call would get a new scheduler
-        cluster._scheduler.processes.look_around, before = fail, cluster._scheduler
+        cluster._scheduler.processes.check_processes, before = fail, cluster._scheduler
         with pytest.raises(dsm.ClosedError, match="no memory"):
             waiting.result(20)
-        del before.processes.look_around
+        del before.processes.check_processes
         assert cluster.submit(abs, -8).result(20) == 8
         os.kill(cluster.submit(os.getpid).result(20), signal.SIGKILL)
         assert cluster.map(abs, range(100)) == owner.map(abs, range(100))
