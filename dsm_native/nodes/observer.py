@@ -40,7 +40,7 @@ class Observer:
         elif wanted:
             ensure_nodes(self._handle)
 
-    def nobody_left(self) -> bool:
+    def no_node_left(self) -> bool:
         """Whether no node has had a process for longer than a node takes to start."""
         late = time.monotonic() - self._seen_at > START_TIMEOUT_S
         return not self._alive and (late or not self._replaces)
@@ -53,7 +53,7 @@ class Observer:
         """Return the last process of a node that will not be restarted."""
         if node in self._dead and not self._replaces:
             return Ended(node, self._dead[node], "", NOT_REPLACED)
-        if not self.nobody_left():
+        if not self.no_node_left():
             return None
         return Ended(node, 0, "", f"has had no process for {START_TIMEOUT_S:g} s")
 

@@ -57,7 +57,7 @@ class Supervisor:
 
     # ---- for the scheduler -----------------------------------------------------------------------
 
-    def nobody_left(self) -> bool:
+    def no_node_left(self) -> bool:
         """Return whether no node has a process or will get one."""
         for worker in self.workers:  # noqa: SIM110 - called for each task
             if not worker.given_up:

@@ -194,7 +194,7 @@ class Scheduler:
         if self.foreign or self._closed:
             self.check_process()
             self.check_running()
-        if self.processes.nobody_left():
+        if self.processes.no_node_left():
             self.processes.try_again()
             self._wakeup.wake_second()
 
@@ -412,7 +412,7 @@ class Scheduler:
         if last is None or not self._backlog:
             return
         tasks = self._backlog.take_bound(node)
-        if self.processes.nobody_left():
+        if self.processes.no_node_left():
             tasks += self._backlog.take_free()
         self._fail(tasks, given_up(last))
 
