@@ -29,7 +29,7 @@ F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38  # which not every Python's 
 LINGER_OFFSET, ENDS_OFFSET = 232, 240  # docs/segment-format.md
 NEXT_USER_OFFSET = 448
 SEALED_BITS = 44
-LOOK_S = 0.25
+POLL_S = 0.25
 RETRY_S = 5.0
 
 
@@ -72,7 +72,7 @@ class Guard:
             patience = max(linger, self.patience)
             if time.monotonic() >= (ends if ends and patience else began + patience):
                 return True
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         return False
 
     def serve_user_change(self, command: list[str]) -> None:
@@ -81,7 +81,7 @@ class Guard:
             if any(os.pread(self.descriptor, 8, NEXT_USER_OFFSET)):
                 os.waitpid(os.posix_spawn(command[0], command, os.environ), 0)
                 time.sleep(RETRY_S)
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
     def watch(self, remove: list[str]) -> None:
         """Watch the cluster until it has ended."""
@@ -90,7 +90,7 @@ class Guard:
             file_lock(self.descriptor, F_OFD_SETLK, fcntl.F_UNLCK)
             if self.deserted():
                 os.spawnv(os.P_WAIT, remove[0], remove)
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
 
 if __name__ == "__main__":
