@@ -146,7 +146,7 @@ class LevelSession:
         self._recorder = None
 
 
-def judge(cluster: Cluster, folder: Path, level: str) -> tuple[int, str]:
+def check_history(cluster: Cluster, folder: Path, level: str) -> tuple[int, str]:
     """Check a level after all links are healed, and return (operations, violation or "").
 
     Replicas that still differ after all activity has stopped are also a violation.

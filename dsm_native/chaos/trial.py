@@ -239,7 +239,7 @@ class _Trial:
     def _check_levels(self) -> None:
         for level in levels.LEVELS:
             try:
-                operations, wrong = levels.judge(self.cluster, self.folder, level)
+                operations, wrong = levels.check_history(self.cluster, self.folder, level)
             except DSMError as error:
                 operations, wrong = 0, f"{type(error).__name__}: {error}"
             self.report.operations += operations

@@ -27,7 +27,14 @@ from trace_invariants import INVARIANTS, check_trace
 
 import dsm_native as dsm
 from dsm_native.chaos import injuries
-from dsm_native.chaos.levels import AGREED, LEVELS, judge, open_level, own_region, region_name
+from dsm_native.chaos.levels import (
+    AGREED,
+    LEVELS,
+    check_history,
+    open_level,
+    own_region,
+    region_name,
+)
 
 ROUNDS = length(20, 200, "DSM_LEVEL_ROUNDS")
 OPERATIONS = int(os.environ.get("DSM_LEVEL_OPERATIONS", "100"))
@@ -101,7 +108,7 @@ def one_run(name: str, folder: Path, level: str, draw: random.Random) -> int:
                 with contextlib.suppress(dsm.NodeLostError):  # it has ended just before
                     fault(victim)
             cluster.links.heal()
-        operations, wrong = judge(cluster, folder, level)
+        operations, wrong = check_history(cluster, folder, level)
         assert not wrong
         if level in AGREED:
             assert messages
@@ -150,7 +157,7 @@ def test_histories_hold_with_dropped_updates_and_long_partitions(name, tmp_path,
         for node in region.members:
             cluster.faults.drop_updates(region, node, 0)
         region.anti_entropy()
-        operations, wrong = judge(cluster, tmp_path, level)
+        operations, wrong = check_history(cluster, tmp_path, level)
         assert not wrong
         assert operations
         assert region._stats()["anti_entropy"]["keys_repaired"]
