@@ -87,7 +87,7 @@ class Register:
         value = self.values[token]
         return value if isinstance(value, int | float) else 0
 
-    def asked_of_one(self, step: Step) -> int | None:
+    def required_token(self, step: Step) -> int | None:
         """Return the token that a completed step requires, if only one write can produce it."""
         if step.operation.is_open or step.accepts is None or len(step.accepts) != 1:
             return None

@@ -63,7 +63,7 @@ def _sources(
     }
     sources = {}
     for number, step in steps.items():
-        token = registers[items[number].key].asked_of_one(step)
+        token = registers[items[number].key].required_token(step)
         if token is None:
             continue
         source = writer.get((items[number].key, token), INITIAL)

@@ -186,7 +186,7 @@ class _Search:
     def _asks(self, number: int, step: Step) -> list[tuple[Plain, int]]:
         """Return the key and token that must not be overwritten before this step, if any."""
         key = self.items[number].key
-        token = self.registers[key].asked_of_one(step)
+        token = self.registers[key].required_token(step)
         return [] if token is None else [(key, token)]
 
     def finds_order(self) -> bool:
