@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import importlib
 import os
-import typing
 
 if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may not be built
     from dsm_native._checkout import find_built_package
@@ -28,8 +27,8 @@ from dsm_native._base import aliases as _aliases  # also installs the former mod
 from dsm_native._base.stale_segments import clean
 from dsm_native._native import hooks as _hooks
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.cluster.cluster import Cluster, attach, current
-from dsm_native.cluster.opening import EtcdURL
 from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
 from dsm_native.exceptions import (
     ArgumentTypeError,
@@ -60,8 +59,6 @@ from dsm_native.exceptions import (
     NoReplicasAvailableError,
     NotOwnerError,
     OutcomeUnknownError,
-    QueueEmptyError,
-    QueueFullError,
     ReplicaBehindError,
     StoreFullError,
     SystemCallError,
@@ -77,7 +74,7 @@ from dsm_native.health.subscription import Subscription
 from dsm_native.regions.region import Region
 from dsm_native.regions.transaction import Transaction, TransactionRegion
 
-if typing.TYPE_CHECKING:
+if TYPE_CHECKING:
     from dsm_native import stores
     from dsm_native._native.ring import HashRing
     from dsm_native._native.vector_clock import VectorClock
@@ -91,7 +88,13 @@ if typing.TYPE_CHECKING:
     from dsm_native.checkpoints.filling import FillReport
     from dsm_native.checkpoints.saved import SavedCheckpoint, SavedObject
     from dsm_native.cluster.restore import VerifyReport, restore, verify
-    from dsm_native.exceptions import InitializerError, WorkerLostError
+    from dsm_native.etcd.url import EtcdURL
+    from dsm_native.exceptions import (
+        InitializerError,
+        QueueEmptyError,
+        QueueFullError,
+        WorkerLostError,
+    )
     from dsm_native.health.detection import Detection
     from dsm_native.health.failures import Failure, NodeEvent
     from dsm_native.health.injection import Damage
@@ -249,6 +252,7 @@ _LATE = {
     "Damage": "health.injection",
     "Delivery": "sync.queues",
     "Detection": "health.detection",
+    "EtcdURL": "etcd.url",
     "Event": "sync.locks",
     "Failure": "health.failures",
     "FillReport": "checkpoints.filling",
@@ -264,6 +268,8 @@ _LATE = {
     "Notifier": "arrays.interop",
     "Pool": "managed.pool",
     "Queue": "sync.queues",
+    "QueueEmptyError": "exceptions",
+    "QueueFullError": "exceptions",
     "ReplicatedRegion": "regions.replicated",
     "SavedCheckpoint": "checkpoints.saved",
     "SavedObject": "checkpoints.saved",
@@ -289,11 +295,11 @@ _hooks.register("open", lambda: open)
 _hooks.register("message_class", lambda: _import("testing.protocol").Message)
 
 
-def _import(module: str) -> typing.Any:
+def _import(module: str) -> Any:
     return importlib.import_module(f"{__name__}.{module}")
 
 
-def __getattr__(name: str) -> typing.Any:
+def __getattr__(name: str) -> Any:
     if name in _LATE_PACKAGES:
         return importlib.import_module(f"{__name__}.{name}")
     if _aliases.CLASSES.get(name) in _LATE:
@@ -307,4 +313,5 @@ def __getattr__(name: str) -> typing.Any:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__} - {"annotations", "importlib", "os", "typing"})
+    imported = {"TYPE_CHECKING", "Any", "annotations", "importlib", "os"}
+    return sorted({*globals(), *__all__} - imported)

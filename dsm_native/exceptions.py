@@ -6,11 +6,9 @@ file handles them unchanged.
 
 from __future__ import annotations
 
-import queue
 import threading
-from typing import TYPE_CHECKING, Any
 
-_EXECUTOR_ERRORS = ("InitializerError", "WorkerLostError")
+from dsm_native._typing import TYPE_CHECKING, Any
 
 
 class DSMError(Exception):
@@ -190,14 +188,6 @@ class BrokenBarrierError(DSMError, threading.BrokenBarrierError):
     """The barrier is broken, because a party died, timed out or aborted it."""
 
 
-class QueueEmptyError(DSMError, queue.Empty):
-    """The queue stayed empty until the timeout."""
-
-
-class QueueFullError(DSMError, queue.Full):
-    """The queue stayed full until the timeout. The item was not added."""
-
-
 class MessagesLostError(DSMError, LookupError):
     """A channel's reader fell behind by more than the channel's history.
 
@@ -303,12 +293,38 @@ def _define_executor_errors() -> None:
     class InitializerError(DSMError, BrokenExecutor):
         """An executor's initializer failed on a node. The executor accepts no more tasks."""
 
-    for error in (WorkerLostError, InitializerError):
+    _publish(WorkerLostError, InitializerError)
+
+
+def _define_queue_errors() -> None:
+    """Define the errors whose base classes only a program with queues needs."""
+    import queue
+
+    class QueueEmptyError(DSMError, queue.Empty):
+        """The queue stayed empty until the timeout."""
+
+    class QueueFullError(DSMError, queue.Full):
+        """The queue stayed full until the timeout. The item was not added."""
+
+    _publish(QueueEmptyError, QueueFullError)
+
+
+def _publish(*errors: type) -> None:
+    for error in errors:
         error.__qualname__ = error.__name__
         globals().setdefault(error.__name__, error)  # the first thread wins
 
 
+_LATE = {
+    "InitializerError": _define_executor_errors,
+    "QueueEmptyError": _define_queue_errors,
+    "QueueFullError": _define_queue_errors,
+    "WorkerLostError": _define_executor_errors,
+}
+
+
 if TYPE_CHECKING:
+    import queue
     from concurrent.futures import BrokenExecutor
 
     class WorkerLostError(DSMError, BrokenExecutor):  # noqa: D101
@@ -319,15 +335,19 @@ if TYPE_CHECKING:
 
     class InitializerError(DSMError, BrokenExecutor): ...  # noqa: D101
 
+    class QueueEmptyError(DSMError, queue.Empty): ...
+
+    class QueueFullError(DSMError, queue.Full): ...
+
 else:
 
     def __getattr__(name):
         if name == "__all__":
             return [name for name in __dir__() if name.endswith("Error")]
-        if name not in _EXECUTOR_ERRORS:
+        if name not in _LATE:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        _define_executor_errors()
+        _LATE[name]()
         return globals()[name]
 
     def __dir__():
-        return sorted({*globals(), *_EXECUTOR_ERRORS})
+        return sorted({*globals(), *_LATE})

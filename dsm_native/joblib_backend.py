@@ -39,7 +39,7 @@ from dsm_native._native.payload import address
 from dsm_native.attached import only, own, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
-from dsm_native.nodes.preparation import THREADS
+from dsm_native.nodes.launch import THREADS
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.pickling import Pickled, pickled
 from dsm_native.tasks.read_ahead import AHEAD_BYTES

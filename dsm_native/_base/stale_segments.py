@@ -33,8 +33,9 @@ IDENTITY_OFFSET = 16  # of cluster_id in the control segment, docs/segment-forma
 DETACHED_OFFSET, DETACHED = 188, 0x58E1934D
 CONTROL_MAGIC = int.from_bytes(b"\0DSMCTRL", "little")
 LAYOUT_OFFSET = 8
-NODE = re.compile(r"(?P<control>dsm-\d+-.+)-n\d+(-next)?")  # or its handover file, see releases.py
-ARRAY = re.compile(r"(?P<control>dsm-\d+-[^-]+)-a(?P<identity>[0-9a-f]{16})[0-9a-f]+-[0-9]+")
+# Few programs use these two patterns, so they are not compiled during the import.
+NODE = r"(?P<control>dsm-\d+-.+)-n\d+(-next)?"  # or its handover file, see releases.py
+ARRAY = r"(?P<control>dsm-\d+-[^-]+)-a(?P<identity>[0-9a-f]{16})[0-9a-f]+-[0-9]+"
 
 
 def control_of(name: str) -> str:
@@ -120,7 +121,7 @@ def is_retained(segment: str) -> bool:
     found = re.fullmatch(NODE, segment) or re.fullmatch(ARRAY, segment)
     if found is None or segment_alone("/" + found["control"]) is None:
         return False
-    if found.re is NODE:
+    if found.re.pattern == NODE:
         return True
     return _read(found["control"], IDENTITY_OFFSET, 8) == int(found["identity"], 16)
 

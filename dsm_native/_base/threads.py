@@ -13,7 +13,8 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from typing import Any
+
+from dsm_native._typing import Any
 
 # Background threads hold this lock while they import. A child that was forked in the middle of an
 # import would wait forever for the half-imported module.

@@ -10,7 +10,6 @@ import os
 import re
 import sys
 import threading
-from typing import Any
 
 from dsm_native._base import cgroups, stale_segments
 from dsm_native._native.handle import Handle
@@ -24,6 +23,7 @@ from dsm_native._native.parsing import (
     parse_size,
 )
 from dsm_native._native.reader import LEVELS
+from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 
 STRIPES = 1024

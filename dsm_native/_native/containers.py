@@ -11,13 +11,13 @@ their module, names and parameters.
 from __future__ import annotations
 
 import sys
+from _pickle import PickleBuffer
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from pickle import PickleBuffer
-from typing import Any
 from weakref import WeakValueDictionary
 
 from dsm_native._native.view import PinnedBuffer, offset_of, private
+from dsm_native._typing import Any
 
 COPIED_BYTES_MAX = 32768  # a smaller tensor or frame is copied faster than it is shared
 SLACK_BYTES = 4096  # unused bytes that are not worth compacting an Arrow array

@@ -9,7 +9,11 @@ from __future__ import annotations
 import operator
 import os
 from collections.abc import Callable
-from typing import NoReturn
+
+from dsm_native._typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from typing import NoReturn
 
 
 def call_before_immediate_exit(callback: Callable[[], object]) -> None:

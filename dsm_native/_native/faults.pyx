@@ -12,9 +12,9 @@ from dsm_native._native.core cimport (
 )
 from libc.errno cimport ENOMEM, errno
 from libc.stdint cimport int64_t, uint64_t
+from posix.resource cimport RLIM_INFINITY, RLIMIT_AS, getrlimit, rlimit
 
 import os
-import resource
 
 from dsm_native import exceptions
 
@@ -150,8 +150,9 @@ cdef object lost_error(str array):
 
 
 cdef str system_text(int number):
+    cdef rlimit limit
     text = os.strerror(number)
-    if number == ENOMEM and resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+    if number == ENOMEM and getrlimit(RLIMIT_AS, &limit) == 0 and limit.rlim_cur != RLIM_INFINITY:
         text += (
             " within the address space limit (`ulimit -v`); raise it to 3 GiB more than the "
             "total segment_bytes of all nodes"

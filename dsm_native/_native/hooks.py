@@ -7,15 +7,19 @@ process imports only the modules that it needs.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Literal, TypeAlias
 
-Hook: TypeAlias = Literal[
-    "attach",  # dsm_native.attach
-    "open",  # dsm_native.open
-    "pickle_with_main",  # pickles a value, and publishes the classes of `__main__` that it uses
-    "publish_main_names",  # publishes definitions of `__main__` to the nodes
-    "message_class",  # the type of the messages that a user's protocol receives
-]
+from dsm_native._typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from typing import Literal, TypeAlias
+
+    Hook: TypeAlias = Literal[
+        "attach",  # dsm_native.attach
+        "open",  # dsm_native.open
+        "pickle_with_main",  # pickles a value, and publishes the classes of `__main__` that it uses
+        "publish_main_names",  # publishes definitions of `__main__` to the nodes
+        "message_class",  # the type of the messages that a user's protocol receives
+    ]
 
 _loaders: dict[Hook, Callable[[], Any]] = {}
 _loaded: dict[Hook, Any] = {}

@@ -339,6 +339,19 @@ LOCK_DESCRIPTOR = DSM_OS_LOCK_DESCRIPTOR
 ABANDONED_S = DSM_ABANDONED_MS / 1000
 
 
+cdef extern from *:
+    """
+    #define dsm__guarded(space) dsm_os_file_locked(&(space)->control, DSM__GUARDING)
+    """
+    bint dsm__guarded(const dsm_space *space) noexcept
+
+
+def has_guard(Handle handle):
+    """Return whether the cluster's guard is running."""
+    cdef Call call = Call(handle)
+    return dsm__guarded(call.raw.space)
+
+
 def start_guard(Handle handle, command, environment):
     """Start the cluster's guard (dsm_native/nodes/guard.py) as a detached process, if needed."""
     cdef Call call = Call(handle)

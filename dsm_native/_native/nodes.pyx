@@ -7,13 +7,20 @@ from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
     DSM_NODES_MAX, DSM_OK, DSM_USAGE, dsm_nodes_catch_up, dsm_os_process_state, dsm_status,
-    dsm_call, dsm_key, dsm_key_stripe, dsm_status_name, uint16_t, uint32_t,
+    dsm_call, dsm_key, dsm_key_stripe, dsm_space, dsm_status_name, uint16_t, uint32_t,
 )
 from dsm_native._native.handle cimport Handle, handle_ready
-from dsm_native._native.mailbox cimport dsm_mailboxes_call, dsm_space_mailboxes
 from dsm_native._native.waiting cimport Call
 
 from dsm_native.exceptions import UsageError
+
+
+# A cimport of these from mailbox.pxd would load that module in every process.
+cdef extern from "mem/space.h" nogil:
+    ctypedef struct dsm_mailboxes_shm:
+        pass
+    dsm_mailboxes_shm *dsm_space_mailboxes(const dsm_space *space) noexcept
+    void dsm_mailboxes_call(dsm_mailboxes_shm *all) noexcept
 
 
 cdef extern from "stripe/route.h" nogil:

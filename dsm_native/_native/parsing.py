@@ -16,8 +16,8 @@ import re
 import sys
 import time
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any, SupportsFloat, SupportsIndex, TypeAlias
 
+from dsm_native._typing import TYPE_CHECKING, Any, SupportsIndex, TypeAlias
 from dsm_native.exceptions import ArgumentTypeError, UsageError
 
 # The public types of arguments. Each lists the forms that the parser of its kind accepts.
@@ -26,7 +26,7 @@ Size: TypeAlias = int | float | str | SupportsIndex
 AnyPath: TypeAlias = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 if TYPE_CHECKING:
     from datetime import timedelta
-    from typing import Protocol
+    from typing import Protocol, SupportsFloat
 
     from numpy import timedelta64
 

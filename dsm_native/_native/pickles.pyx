@@ -14,7 +14,7 @@ from libc.string cimport memcpy
 
 import copyreg
 import io
-import pickle
+import _pickle as pickle  # `pickle` exports the same objects, but is slow to import
 import struct
 import sys
 from functools import partial

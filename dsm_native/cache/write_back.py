@@ -31,6 +31,7 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
+from dsm_native.nodes.standby import start_standby
 from dsm_native.regions.hidden import kept_region
 from dsm_native.regions.region import Key, Value
 from dsm_native.sync.locks import Lock
@@ -168,7 +169,6 @@ class WriteBackCache(Cache[Key, Value]):
         """Start a process that saves if the cluster's owner is killed, or warn that none can."""
         if STANDBY + self.name in self._handle.kept or isinstance(self._settings.store, dict):
             return
-        from dsm_native.nodes.lifetimes import start_standby
         from dsm_native.tasks.pickling import pickled
 
         program = os.path.join(os.path.dirname(__file__), "standby.py")

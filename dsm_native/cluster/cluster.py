@@ -16,7 +16,6 @@ import sys
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, cast
 
 from dsm_native import attached
 from dsm_native._base import stale_segments
@@ -36,6 +35,7 @@ from dsm_native._native.handle import VISITOR, Handle, close_all, end_with_inter
 from dsm_native._native.members import sizes
 from dsm_native._native.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
+from dsm_native._typing import TYPE_CHECKING, Any, Self, cast
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects

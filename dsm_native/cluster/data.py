@@ -8,12 +8,12 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_level, check_region_name
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.reader import RegionReader
+from dsm_native._typing import TYPE_CHECKING, Any, TypeVar
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import (
     CorruptError,

@@ -12,7 +12,6 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any
 
 from dsm_native import attached
 from dsm_native._base.deadline import deadline_after
@@ -39,6 +38,7 @@ from dsm_native._native.nodes import (
     weigh_node,
 )
 from dsm_native._native.parsing import Count, Duration, Size, as_real
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, record_environment

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_flag, check_lock_timeout
 from dsm_native._native.parsing import AnyPath, Duration
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.cluster.data import Data
 from dsm_native.cluster.nodes import Nodes
 

@@ -8,10 +8,10 @@ frees its name at once. Channels are permanent.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._native.parsing import Count, Duration
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.aliases import with_former
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import suspected, watching
 from dsm_native._native.nodes import WEIGHT_ONE, node_table
 from dsm_native._native.parsing import Count
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 from dsm_native.health.subscription import Subscription

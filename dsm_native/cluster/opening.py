@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Never, NewType, overload
 
 from dsm_native import attached
 from dsm_native._base.validation import (
@@ -27,6 +26,7 @@ from dsm_native._base.validation import (
 from dsm_native._native.handle import VISITOR, Handle
 from dsm_native._native.members import clear
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
+from dsm_native._typing import TYPE_CHECKING, Any, overload
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, DSMError, UsageError
@@ -34,11 +34,11 @@ from dsm_native.nodes.lifetimes import THREADS_PER_NODE, ensure_guard, ensure_no
 from dsm_native.regions.region import Region
 
 if TYPE_CHECKING:
-    from dsm_native.etcd.application import Application
-    from dsm_native.health.detection import Detection
+    from typing import Never
 
-EtcdURL = NewType("EtcdURL", str)
-"""Marks a string as an etcd URL, so that type checkers know that `open` returns an Application."""
+    from dsm_native.etcd.application import Application
+    from dsm_native.etcd.url import EtcdURL
+    from dsm_native.health.detection import Detection
 
 RETRY_S = 0.001
 CHECKPOINT_LOCK = "\0checkpoints"  # held by the process that takes the periodic checkpoints

@@ -11,10 +11,10 @@ import os
 import sys
 import time
 from types import FrameType
-from typing import Any
 
 from dsm_native._native import members
 from dsm_native._native.handle import Handle
+from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 
 STARTUP_S = 10.0  # a process that was attached for longer has used the cluster

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from dsm_native._base import stale_segments
 from dsm_native._base.validation import (
@@ -28,6 +27,7 @@ from dsm_native._base.validation import (
 from dsm_native._native.handle import FOREVER_MS, VISITOR, Handle
 from dsm_native._native.members import set_linger, sizes, watching
 from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
+from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 from dsm_native.health.log import WARNING, get_logger, log_setting
 from dsm_native.nodes.lifetimes import LINGER_MAX_S, ensure_guard

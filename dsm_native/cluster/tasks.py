@@ -10,17 +10,19 @@ import os
 import threading
 from collections.abc import Callable, Iterable
 from operator import length_hint
-from typing import TYPE_CHECKING, Any, TypeGuard, TypeVar
 
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_seconds
 from dsm_native._native.parsing import Count, Duration, parse_count
+from dsm_native._typing import TYPE_CHECKING, Any, TypeVar
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError
 from dsm_native.nodes.import_guard import enclosing
 from dsm_native.regions.region import Region
 
 if TYPE_CHECKING:  # a node needs none of these before its first task
+    from typing import TypeGuard
+
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
     from dsm_native.tasks.scheduler import Scheduler

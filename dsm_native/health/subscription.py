@@ -10,12 +10,12 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import Thread, guarded
 from dsm_native._native.handle import Handle
 from dsm_native._native.members import Reader
 from dsm_native._native.parsing import Count, parse_count
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:

@@ -13,11 +13,11 @@ import os
 import sys
 import time
 import weakref
-from typing import Any
 
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import green, importing
 from dsm_native._native.handle import ON_REJOIN, Handle
+from dsm_native._typing import Any
 
 POLL_S = 0.5
 _CONTROL = "control file"  # in `Handle.kept`: its path and inode

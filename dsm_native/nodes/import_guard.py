@@ -17,10 +17,10 @@ import os
 import sys
 from collections.abc import Callable
 from types import FrameType
-from typing import TYPE_CHECKING, Any
 
 from dsm_native import attached
 from dsm_native._base import stale_segments
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import DSMError, UsageError
 
 if TYPE_CHECKING:

@@ -7,35 +7,27 @@ outlives the process and need not be reaped by it.
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import os
 import threading
 import time
 import weakref
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from dsm_native import attached
-from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native.handle import VISITOR, Handle
 from dsm_native._native.members import (
     ABANDONED_S,
     LOCK_DESCRIPTOR,
     begin_nodes,
+    has_guard,
     nodes_due,
     set_spawner,
     sizes,
     start_guard,
 )
 from dsm_native._native.nodes import node_table
-from dsm_native._native.waiting import pidfd_open
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock
-from dsm_native.nodes.preparation import command, environment, interpreter
-
-if TYPE_CHECKING:
-    import subprocess
+from dsm_native.nodes.launch import command, environment, interpreter
 
 FAILED_STARTS_MAX = 8  # consecutive starts in which no node became ready
 PROMPT_TRIES = 3
@@ -132,7 +124,7 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
     The guard waits `patience` seconds for a new participant. This call does nothing if the cluster
     already has a guard or needs none.
     """
-    if sizes(handle)["linger"] / 1000 > LINGER_MAX_S:
+    if sizes(handle)["linger"] / 1000 > LINGER_MAX_S or has_guard(handle):
         return
     remove = f"from dsm_native._native.members import clear; clear({handle.name!r})"
     serve = f"import dsm_native._native.handle as h; h.Handle.attach({handle.name!r}, {VISITOR})"
@@ -155,39 +147,6 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
         [os.fsencode(word) for word in words],
         _encoded(environment(handle.name, len(node_table(handle)))),
     )
-
-
-def start_standby(
-    handle: Handle, program: str, data: bytes, *words: str
-) -> subprocess.Popen[bytes]:
-    """Start a Python file that keeps the cluster alive from now on, without attaching.
-
-    The program receives the descriptor of the file lock, this process's pid, its pidfd or -1, the
-    descriptor of a file that holds `data`, the cluster's name and `words`.
-    """
-    import subprocess  # here, so that a node starts without it
-
-    with (
-        open(f"{FOLDER}/{control_of(handle.name)}", "rb") as control,
-        open(os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b") as file,
-        contextlib.ExitStack() as optional,
-    ):
-        file_lock(control.fileno(), F_OFD_SETLKW, fcntl.F_RDLCK)
-        file.write(data)
-        file.flush()
-        file.seek(0)
-        pidfd = -1
-        with contextlib.suppress(OSError):  # a sandbox may refuse the call
-            pidfd = pidfd_open(os.getpid())
-            optional.callback(os.close, pidfd)
-        numbers = control.fileno(), os.getpid(), pidfd, file.fileno()
-        return subprocess.Popen(
-            [interpreter(), "-P", program, *map(str, numbers), handle.name, *words],
-            env=environment(handle.name, 1),
-            stdin=subprocess.DEVNULL,
-            pass_fds=[one for one in (control.fileno(), pidfd, file.fileno()) if one >= 0],
-            start_new_session=True,
-        )
 
 
 def _after_fork() -> None:

@@ -24,14 +24,9 @@ from typing import Any
 
 from dsm_native._base.stale_segments import FOLDER, control_of, segment_of
 from dsm_native.nodes import import_guard
+from dsm_native.nodes.launch import NUMBA, THREADS, find_installation, python_path
 from dsm_native.nodes.lifetimes import RECOVER_FROM
-from dsm_native.nodes.preparation import (
-    NUMBA,
-    THREADS,
-    NodeEnvironment,
-    find_installation,
-    python_path,
-)
+from dsm_native.nodes.preparation import NodeEnvironment
 
 RESERVED_S = 1.0  # how long a successor waits for the submitter that it was started for
 SUBMITTERS_MAX = 1024  # a forgotten submitter is only checked again

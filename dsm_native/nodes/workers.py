@@ -23,8 +23,8 @@ from dsm_native._base.threads import green
 from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native.handle import Handle
 from dsm_native.health.failures import signal_name
+from dsm_native.nodes.launch import command
 from dsm_native.nodes.lifetimes import environment_of
-from dsm_native.nodes.preparation import command
 
 END_TIMEOUT_S = 5.0
 ATTEMPTS_MAX = 8  # consecutive starts in which the process never became ready

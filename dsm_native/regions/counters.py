@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from dsm_native._typing import Any
 from dsm_native.exceptions import CounterOverflowError, ValueTypeError
 
 

@@ -8,14 +8,13 @@ strong, with a protocol         ConsensusRegion   a majority agrees on the order
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
-
 from dsm_native._base.validation import check_count, check_level
 from dsm_native._native.groups import GROUP_SIZE_MAX, open_group
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
 from dsm_native._native.parsing import as_choice, as_text, parse_count
 from dsm_native._native.reader import LEVELS
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import UsageError
 from dsm_native.regions.region import DirectRegion, Region
 

@@ -19,13 +19,13 @@ from collections.abc import (
     MutableMapping,
     ValuesView,
 )
-from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._base.validation import check_level
 from dsm_native._native.nodes import locate_key
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.reader import adopt_native_methods
 from dsm_native._native.region import RegionCore
+from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, overload
 from dsm_native.attached import reattach_region
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
 from dsm_native.regions.transaction import RETRIES, Result, Transaction, pause, transact

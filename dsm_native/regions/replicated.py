@@ -129,6 +129,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
     __slots__ = ()
 
+    _is_replicated = True  # transactions over strong regions refuse it
     __reduce__ = Region.__reduce__  # the native type refuses to be pickled
 
     @property

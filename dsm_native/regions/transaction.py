@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from dsm_native._base.deadline import deadline_after, time_left
 from dsm_native._native.parsing import Count, Duration, parse_count
-from dsm_native._native.replica_reader import ReplicaReader
 from dsm_native._native.transaction import TransactionView
+from dsm_native._typing import TYPE_CHECKING, Any, Self, TypeVar
 from dsm_native.exceptions import (
     KeyNotFoundError,
     TransactionAbortedError,
@@ -242,7 +241,7 @@ class Transaction(TransactionEnd, TransactionRegion):
                 f"another handle (of cluster {region._handle.name!r}); open it through the "
                 f"transaction's handle of cluster {self._core.handle.name!r}"
             )
-        if isinstance(region, ReplicaReader):
+        if getattr(region, "_is_replicated", False):
             raise UsageError(
                 f"cannot add region {region.name!r} to a transaction over strong regions: it is "
                 "replicated; start the transaction on a sequential or consensus region, which "

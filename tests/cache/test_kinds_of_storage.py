@@ -142,7 +142,7 @@ def test_who_gets_no_standby_is_told(shared, monkeypatch):
     local = threading.Lock()
     with pytest.warns(RuntimeWarning, match="no process saves.*picklable backing store"):
         shared.cache("unpicklable", save=lambda *_: local, write="back")
-    monkeypatch.setattr("dsm_native.nodes.lifetimes.file_lock", refuse)
+    monkeypatch.setattr("dsm_native.nodes.standby.file_lock", refuse)
     with pytest.warns(RuntimeWarning, match="no process saves.*Too many open files"):
         shared.cache("no descriptors", save=print, write="back")
 

@@ -1,8 +1,10 @@
 """A short script pays only for the modules that it uses, and `close` does not wait for a timer."""
 
 import pickle
+import queue
 import subprocess
 import sys
+import typing
 
 import pytest
 
@@ -10,7 +12,9 @@ import dsm_native as dsm
 
 SLOW_IMPORTS = {
     "asyncio", "cloudpickle", "concurrent.futures", "dataclasses", "inspect", "logging", "numpy",
-    "ast", "datetime", "random", "subprocess", "uuid", "zlib",
+    "ast", "datetime", "pickle", "queue", "random", "subprocess", "typing", "uuid", "zlib",
+    "dsm_native._native.mailbox", "dsm_native._native.replica_reader",
+    "dsm_native.nodes.guard", "dsm_native.nodes.preparation",
     "dsm_native.arrays.array", "dsm_native.cache.cache",
     "dsm_native.regions.replicated", "dsm_native.sync.queues", "dsm_native.tasks",
 }  # fmt: skip
@@ -43,8 +47,19 @@ def test_every_public_name_resolves_in_a_new_process():
     run_python("from dsm_native import *; from dsm_native.exceptions import *; WorkerLostError")
 
 
-@pytest.mark.parametrize("name", ["WorkerLostError", "InitializerError"])
-def test_executor_errors_are_pickled_under_their_public_path(name):
+def test_annotations_can_be_evaluated():
+    assert typing.get_type_hints(dsm.Region.get_versioned)["return"] == tuple[object, int]
+    assert typing.get_type_hints(dsm.attach)["return"] is dsm.Cluster
+    assert dsm.EtcdURL.__supertype__ is str
+
+
+def test_queue_errors_derive_from_those_of_the_standard_library():
+    assert dsm.QueueEmptyError.__bases__ == (dsm.DSMError, queue.Empty)
+    assert dsm.QueueFullError.__bases__ == (dsm.DSMError, queue.Full)
+
+
+@pytest.mark.parametrize("name", ["WorkerLostError", "InitializerError", "QueueFullError"])
+def test_late_errors_are_pickled_under_their_public_path(name):
     data = pickle.dumps(getattr(dsm, name)("lost"))
     assert b"dsm_native.exceptions" in data
     assert (

@@ -46,7 +46,7 @@ C_HEADERS = {
 PURE_HEADERS = C_HEADERS - {"stdio.h", "stdlib.h", "stdatomic.h"}
 # The packages and modules of dsm_native, low to high: each imports only what stands before it.
 PYTHON_ORDER = [
-    "_checkout", "exceptions", "_native", "_base", "testing", "attached",
+    "_checkout", "_typing", "exceptions", "_native", "_base", "testing", "attached",
     "regions", "arrays", "sync", "checkpoints", "health", "nodes", "tasks", "stores", "cache",
     "etcd", "prometheus", "dashboard", "cluster", "managed", "node", "scale", "joblib_backend",
     "multiprocessing", "django", "cachelib", "flask", "dogpile", "limits", "chaos", "cli",

@@ -1,0 +1,99 @@
+"""The interpreter, command line and environment with which this process starts others.
+
+Nodes, guards and standbys get this process's environment, and its `sys.path` as PYTHONPATH.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from dsm_native._base.threads import importing
+from dsm_native._base.validation import processors
+from dsm_native._typing import Any
+from dsm_native.nodes import import_guard
+
+# The variables that limit the threads of BLAS, OpenMP, NumExpr, polars, Rayon and OpenCV.
+THREADS = (
+    "OMP_NUM_THREADS",
+    "OPENBLAS_NUM_THREADS",
+    "MKL_NUM_THREADS",
+    "BLIS_NUM_THREADS",
+    "NUMEXPR_NUM_THREADS",
+    "POLARS_MAX_THREADS",
+    "RAYON_NUM_THREADS",
+    "OPENCV_FOR_THREADS_NUM",
+)
+NUMBA = "NUMBA_NUM_THREADS"  # Numba raises if this changes after its import
+PACKAGE_PARENT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+
+
+def interpreter() -> str:
+    """Return the path of Python. In a server that embeds it, `sys.executable` is the server."""
+    spawn: Any = sys.modules.get("multiprocessing.spawn")
+    configured = os.fsdecode((spawn and spawn.get_executable()) or sys.executable or "")
+    if "python" in os.path.basename(configured).lower():
+        return configured
+    usual = os.path.join(sys.exec_prefix, "bin", "python3")
+    return usual if os.path.exists(usual) or not configured else configured
+
+
+def command() -> list[str]:
+    """Return a node's command line, without its arguments."""
+    if "dsm_native.node" in sys.orig_argv:  # a node starts others as it was started
+        return sys.orig_argv[: sys.orig_argv.index("dsm_native.node") + 1]
+    with importing:  # the scheduler's thread calls this
+        import subprocess
+
+    options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    # A node finds this package through PYTHONPATH, so it must not ignore the environment.
+    kept = [option for option in options if option not in ("-E", "-I", "-P")]
+    return [interpreter(), *kept, "-P", "-m", "dsm_native.node"]
+
+
+def environment(cluster: str, nodes: int, threads: int | None = None) -> dict[str, str]:
+    """Return a node's environment: this process's own, with `sys.path` as PYTHONPATH.
+
+    Numeric libraries use `threads`, or else their own variables, or else their share of the CPUs.
+    """
+    share = max(1, processors() // max(1, nodes))
+    return {
+        **dict.fromkeys([*THREADS, NUMBA], str(share)),
+        **os.environ,
+        **({} if threads is None else dict.fromkeys([*THREADS, NUMBA], str(threads))),
+        "PYTHONPATH": python_path(module_path()),
+        import_guard.WITHIN: ":".join([*import_guard.enclosing(), cluster]),
+    }
+
+
+def python_path(path: list[str]) -> str:
+    """Return the PYTHONPATH with which a node finds these modules and this package."""
+    return os.pathsep.join([*filter(os.path.isabs, path), PACKAGE_PARENT])
+
+
+def find_installation() -> str:
+    """Describe the interpreter, its virtual environment and the copy of this package in use."""
+    program = interpreter()
+    binary, directory = os.path.realpath(program), os.path.realpath(os.path.dirname(program))
+    return f"{binary} of {directory} with dsm_native from {os.path.realpath(PACKAGE_PARENT)}"
+
+
+def module_path() -> list[str]:
+    """Return `sys.path` with absolute entries."""
+    path = [make_absolute(entry) for entry in sys.path if isinstance(entry, str)]
+    # Modules from the first working directory must stay importable after a chdir.
+    return [*path, _FIRST_DIRECTORY] if "" in sys.path and _FIRST_DIRECTORY not in path else path
+
+
+def make_absolute(entry: str) -> str:
+    """Return the absolute form of an entry of `sys.path`."""
+    # Some editable installs add entries that are not paths. Those stay unchanged.
+    if os.path.isabs(entry) or not os.path.exists(entry or os.curdir):
+        return entry
+    try:
+        return os.path.abspath(entry)
+    except FileNotFoundError:  # the working directory was removed
+        return entry
+
+
+_FIRST_DIRECTORY = make_absolute("")

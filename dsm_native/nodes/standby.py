@@ -1,0 +1,50 @@
+"""Starts a standby: a process that keeps a cluster alive without attaching to it."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from typing import TYPE_CHECKING
+
+from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._native.handle import Handle
+from dsm_native._native.waiting import pidfd_open
+from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock
+from dsm_native.nodes.launch import environment, interpreter
+
+if TYPE_CHECKING:
+    import subprocess
+
+
+def start_standby(
+    handle: Handle, program: str, data: bytes, *words: str
+) -> subprocess.Popen[bytes]:
+    """Start a Python file that keeps the cluster alive from now on, without attaching.
+
+    The program receives the descriptor of the file lock, this process's pid, its pidfd or -1, the
+    descriptor of a file that holds `data`, the cluster's name and `words`.
+    """
+    import subprocess  # here, so that a node starts without it
+
+    with (
+        open(f"{FOLDER}/{control_of(handle.name)}", "rb") as control,
+        open(os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b") as file,
+        contextlib.ExitStack() as optional,
+    ):
+        file_lock(control.fileno(), F_OFD_SETLKW, fcntl.F_RDLCK)
+        file.write(data)
+        file.flush()
+        file.seek(0)
+        pidfd = -1
+        with contextlib.suppress(OSError):  # a sandbox may refuse the call
+            pidfd = pidfd_open(os.getpid())
+            optional.callback(os.close, pidfd)
+        numbers = control.fileno(), os.getpid(), pidfd, file.fileno()
+        return subprocess.Popen(
+            [interpreter(), "-P", program, *map(str, numbers), handle.name, *words],
+            env=environment(handle.name, 1),
+            stdin=subprocess.DEVNULL,
+            pass_fds=[one for one in (control.fileno(), pidfd, file.fileno()) if one >= 0],
+            start_new_session=True,
+        )
