@@ -22,7 +22,7 @@ from dsm_native.cache.cache import Cache
 from dsm_native.cache.waiting import await_change
 from dsm_native.cluster.adapters import CacheOfFramework, open_cache_of
 from dsm_native.exceptions import ClosedError, DSMError, NotOwnerError, VersionConflictError
-from dsm_native.regions.hidden import kept_region, versioned
+from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.regions.holders import watch_holder
 
 _MUTEXES = OWN_REGIONS + "dogpile"  # key -> (pid, start ticks, serial) of its holder
@@ -41,7 +41,7 @@ class Mutex(CacheMutex):
         self._held: tuple[RegionCore, int] | None = None  # and the version of the holder's entry
 
     def _mutexes(self) -> RegionCore:
-        return kept_region(self._backend._cache._handle, _MUTEXES)
+        return cached_region(self._backend._cache._handle, _MUTEXES)
 
     def acquire(self, wait: bool = True) -> bool:
         """Take the lock. Without `wait`, return False if it is held."""

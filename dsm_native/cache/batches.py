@@ -42,7 +42,7 @@ from dsm_native.exceptions import (
     ValueTypeError,
     VersionConflictError,
 )
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 from dsm_native.sync.locks import Lock
 
 RECORD_BYTES_MAX = 16 << 20  # a larger record would evict too many entries
@@ -104,7 +104,7 @@ def await_batch(cache: Cache[Any, Any], key: Any = NO_VALUE) -> bool:
     Raises:
         LockTimeoutError: If the batch did not finish in time.
     """
-    batches = kept_region(cache._handle, _BATCHES)
+    batches = cached_region(cache._handle, _BATCHES)
     if not batches.get(cache._index, 0) & 1:
         return False
     if key is not NO_VALUE and key not in batches.get((cache._index, "keys"), ()):
@@ -189,7 +189,7 @@ def read_batch(cache: Cache[Any, Any], keys: list[Any]) -> dict[Any, Any]:
         values = zip(keys, cache.get_many(keys, NO_VALUE), strict=True)
         await_batch(cache, only_key)
         return {key: value for key, value in values if value is not NO_VALUE}
-    batches = kept_region(cache._handle, _BATCHES)
+    batches = cached_region(cache._handle, _BATCHES)
     sequence = batches.get(cache._index, 0)
     entries = [] if sequence & 1 else _stable_entries(cache, keys)
     if not entries or batches.get(cache._index, 0) != sequence:
@@ -221,7 +221,7 @@ def _write(
     record: tuple[float, bytes] | None,
     write: Callable[[], object],
 ) -> None:
-    batches, number = kept_region(cache._handle, _BATCHES), cache._index
+    batches, number = cached_region(cache._handle, _BATCHES), cache._index
 
     def write_with_odd_sequence() -> None:
         batches[number, "keys"] = keys
@@ -266,7 +266,7 @@ def _complete(cache: Cache[Any, Any], batches: RegionCore) -> None:
 def _run_exclusively(cache: Cache[Any, Any], work: Callable[[], object]) -> None:
     """Call work() with the cache's batch lock held and no batch pending."""
     handle, name = cache._handle, f"{_BATCHES}{cache._index}"
-    batches = kept_region(handle, _BATCHES)
+    batches = cached_region(handle, _BATCHES)
 
     def complete_and_work() -> None:
         if batches.get(cache._index, 0) & 1:

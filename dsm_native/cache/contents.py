@@ -14,7 +14,7 @@ from dsm_native._native.cache import PRESENT, CacheCore
 from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
 from dsm_native.exceptions import UsageError
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 
 ENTRIES = SAVED_REGIONS + "cache:"  # followed by the name of the cache
 # Followed by the name. It exists for every write-back cache and holds its failed saves.
@@ -29,12 +29,12 @@ CLOCK = SAVED_REGIONS + "clock"
 def lookup(handle: Handle, region: str, key: str, default: Any = None) -> Any:
     """Read from one of the regions above without creating it."""
     known = region in handle.region_numbers()
-    return kept_region(handle, region).get(key, default) if known else default
+    return cached_region(handle, region).get(key, default) if known else default
 
 
 def expiring_regions(handle: Handle) -> list[str]:
     """List the regions that were created with `ttl=` or `max_bytes=`."""
-    return sorted(kept_region(handle, EXPIRING)) if EXPIRING in handle.region_numbers() else []
+    return sorted(cached_region(handle, EXPIRING)) if EXPIRING in handle.region_numbers() else []
 
 
 def cache_names(handle: Handle) -> list[str]:
@@ -47,7 +47,7 @@ def cache_sizes(handle: Handle) -> dict[str, int]:
     """Count the entries, expired ones included, of each cache that is not listed as a region."""
     regions = expiring_regions(handle)
     names = (name for name in cache_names(handle) if name not in regions)
-    return {name: len(kept_region(handle, ENTRIES + name)) for name in names}
+    return {name: len(cached_region(handle, ENTRIES + name)) for name in names}
 
 
 def clock_shift(handle: Handle) -> float:
@@ -62,7 +62,7 @@ class Entries(CacheCore):
         known = handle.region_numbers()
         if ENTRIES + name not in known:
             raise UsageError(f"cluster {handle.name!r} has no cache {name!r}; see `dsm stat`")
-        self._objects: RegionCore = kept_region(handle, ENTRIES + name)
+        self._objects: RegionCore = cached_region(handle, ENTRIES + name)
         as_region = lookup(handle, EXPIRING, name)
         super().__init__(
             handle,

@@ -20,7 +20,7 @@ from dsm_native.cache.settings import (
 from dsm_native.cache.storage import Storage
 from dsm_native.exceptions import LimitError, StoreFullError, UsageError, VersionConflictError
 from dsm_native.health.log import log_setting
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 from dsm_native.sync.locks import agree
 
 _TTL = "\0ttl:"  # followed by the name of a cache, as a key of BOUNDS
@@ -51,11 +51,11 @@ def open_cache(handle: Handle, name: str, settings: CacheSettings) -> Cache[Any,
     write = check_write_strategy(handle, name, settings, storage)
     _create_regions(handle, name, settings.replication_factor, write == "back")
     if (storage.loads or storage.saves) and not lookup(handle, BACKED, name):
-        kept_region(handle, BACKED)[name] = True
+        cached_region(handle, BACKED)[name] = True
     cache = _class_for(write)(handle, name, settings, storage)
     if limit := settings.size_limit:
         if (old := lookup(handle, BOUNDS, name)) != limit:
-            kept_region(handle, BOUNDS)[name] = tuple(limit)
+            cached_region(handle, BOUNDS)[name] = tuple(limit)
             if old is not None:
                 shown = map(_describe, (SizeLimit(*old), limit))
                 log_setting(handle.name, f"the bound of cache {name!r}", *shown)
@@ -70,7 +70,7 @@ def record_setting(handle: Handle, key: str, setting: str, value: float | str) -
     """Log a setting of this process if the last process to record it had another value."""
     if (old := lookup(handle, BOUNDS, key)) != value:
         with contextlib.suppress(StoreFullError, LimitError):  # only a log record depends on it
-            kept_region(handle, BOUNDS)[key] = value
+            cached_region(handle, BOUNDS)[key] = value
         if old is not None:
             log_setting(handle.name, setting, old, value)
 
@@ -100,7 +100,7 @@ def _create_regions(handle: Handle, name: str, replicas: int | None, writes_back
     _index, existing, _pickles = handle.open_region(ENTRIES + name, wanted, True, False)
     agree("cache", name, replication_factor=(replicas, existing))
     if writes_back:
-        kept_region(handle, FAILURES + name)
+        cached_region(handle, FAILURES + name)
 
 
 def expiring_settings(
@@ -120,7 +120,7 @@ def expiring_settings(
         "max_bytes": None if max_bytes is None else parse_bytes(max_bytes),
     }
     name = check_cache_name(name)
-    regions = kept_region(handle, EXPIRING)
+    regions = cached_region(handle, EXPIRING)
     with contextlib.suppress(VersionConflictError):
         regions.put(name, requested, if_version=0)
     existing: dict[str, Any] = regions[name]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.handle import Handle
 from dsm_native.exceptions import DSMError
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 
 if TYPE_CHECKING:
     from dsm_native.cache.base import CacheBase
@@ -27,7 +27,7 @@ def publish_reads(cache: CacheBase) -> None:
         for index, count in enumerate((cache._hits, cache._misses)):
             # `cache_clear` of a memoized function resets the counts.
             if new := count - published[index] if count >= published[index] else count:
-                kept_region(cache._handle, _REGION).add((cache.name, index), new, timeout=0)
+                cached_region(cache._handle, _REGION).add((cache.name, index), new, timeout=0)
             published[index] = count
 
 
@@ -35,5 +35,5 @@ def read_totals(handle: Handle, name: str) -> tuple[int, int]:
     """Return the published hits and misses of a cache."""
     if _REGION not in handle.region_numbers():
         return 0, 0
-    region = kept_region(handle, _REGION)
+    region = cached_region(handle, _REGION)
     return region.get((name, 0), 0), region.get((name, 1), 0)

@@ -27,7 +27,7 @@ from dsm_native.cache.contents import (
     clock_shift,
     lookup,
 )
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 
 # Format 1 has a region of eviction queues for each bounded cache. Two of its keys hold the bound.
 QUEUES_OF_FORMAT_1 = SAVED_REGIONS + "books:"
@@ -63,7 +63,7 @@ def resume_caches(handle: Handle, taken_at: float, monotonic: float, file_format
     """
     shift = (time.monotonic() - monotonic) - (time.time() - taken_at)
     if names := cache_names(handle):
-        kept_region(handle, CLOCK)["shift"] = clock_shift(handle) + shift
+        cached_region(handle, CLOCK)["shift"] = clock_shift(handle) + shift
     for name in names:
         if file_format == 1:
             _migrate_bound(handle, name)
@@ -74,7 +74,7 @@ def _resume(handle: Handle, name: str, file_format: int) -> None:
     entries = Entries(handle, name)
     backed = lookup(handle, BACKED, name, False)
     writes_back = FAILURES + name in handle.region_numbers()
-    marks = kept_region(handle, FAILURES + name) if writes_back else None
+    marks = cached_region(handle, FAILURES + name) if writes_back else None
     for key in list(entries._objects):
         if file_format == 1:  # its marks list every dirty key
             saved = _read_format_1(*entries._raw(key))
@@ -99,10 +99,10 @@ def _clear(region: RegionCore) -> None:
 
 def _migrate_bound(handle: Handle, name: str) -> None:
     if QUEUES_OF_FORMAT_1 + name in handle.region_numbers():
-        queues = kept_region(handle, QUEUES_OF_FORMAT_1 + name)
+        queues = cached_region(handle, QUEUES_OF_FORMAT_1 + name)
         if LIMIT_KEY in queues:
             counts_entries = queues.get(COUNTS_ENTRIES_KEY, False)
-            kept_region(handle, BOUNDS)[name] = (counts_entries, queues[LIMIT_KEY])
+            cached_region(handle, BOUNDS)[name] = (counts_entries, queues[LIMIT_KEY])
         _clear(queues)
 
 

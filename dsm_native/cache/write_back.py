@@ -32,7 +32,7 @@ from dsm_native.exceptions import (
     VersionConflictError,
 )
 from dsm_native.nodes.standby import start_standby
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.region import Key, Value
 from dsm_native.sync.locks import Lock
 
@@ -59,7 +59,7 @@ class WriteBackCache(Cache[Key, Value]):
     def __init__(
         self, handle: Handle, name: str, settings: CacheSettings, storage: Storage
     ) -> None:
-        self._failures = kept_region(handle, FAILURES + name)
+        self._failures = cached_region(handle, FAILURES + name)
         self._saving = Lock(handle, FAILURES + name, False)
         self._writes_back = True
         super().__init__(handle, name, settings, storage)

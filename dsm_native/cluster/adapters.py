@@ -38,7 +38,7 @@ from dsm_native.cluster.opening import RETRY_S, check_as_visitor
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import LayoutError, UsageError, VersionConflictError
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 from dsm_native.sync.locks import Lock
 
 LINGER_S = 60.0
@@ -146,7 +146,7 @@ def open_cache_of(
     try:
         if origins:
             lock = Lock(cluster._handle, OWN_REGIONS + "adapters", False)
-            if any(one.cache not in kept_region(cluster._handle, _PREPARED) for one in origins):
+            if any(one.cache not in cached_region(cluster._handle, _PREPARED) for one in origins):
                 run_locked(lock, None, partial(_prepare, cluster, origins))
         opened = cluster.cache(cache, **settings)
         if "linger" not in options and sizes(opened._handle)["linger"] == 0:
@@ -233,7 +233,7 @@ def _try_lock(path: str, held: contextlib.ExitStack) -> bool:
 
 def _prepare(cluster: Cluster, origins: Sequence[Origin]) -> None:
     """Copy the entries of each new cache. After a kill, the next process copies the rest."""
-    prepared, existing = kept_region(cluster._handle, _PREPARED), cache_names(cluster._handle)
+    prepared, existing = cached_region(cluster._handle, _PREPARED), cache_names(cluster._handle)
     for origin in origins:
         if origin.cache in prepared:
             continue

@@ -34,7 +34,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.prometheus import samples
 from dsm_native.prometheus.samples import Metric, format_number, warn
-from dsm_native.regions.hidden import kept_region, versioned
+from dsm_native.regions.hidden import cached_region, versioned
 
 REGION = OWN_REGIONS + "counted"
 SHARED_MODE = "mostrecent"  # the gauge mode that needs no row per process
@@ -95,7 +95,7 @@ class Definition:
 
 def open_region(handle: Handle) -> RegionCore:
     """Open or create the region that holds the metrics."""
-    return kept_region(handle, REGION)
+    return cached_region(handle, REGION)
 
 
 def define(region: RegionCore, definition: Definition) -> None:

@@ -15,7 +15,7 @@ def hidden_region(handle: Handle, name: str, copies: int | None = None) -> Regio
     return RegionCore(handle, name, *settings)
 
 
-def kept_region(handle: Handle, name: str) -> RegionCore:
+def cached_region(handle: Handle, name: str) -> RegionCore:
     """Return an internal region that is opened once per attachment."""
     region: RegionCore | None = handle.kept.get(name)
     if region is None:

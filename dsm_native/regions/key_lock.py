@@ -38,7 +38,7 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.regions.hidden import kept_region, versioned
+from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.regions.holders import watch_holder
 from dsm_native.regions.shared_wait import wait_version_async
 
@@ -66,7 +66,7 @@ def held_locks(region: Region, limit: int) -> list[tuple[str, Any, tuple[int, st
     held: list[tuple[str, Any, tuple[int, str], int]] = []
     if _REGION not in names:
         return held
-    locks = kept_region(region._handle, _REGION)
+    locks = cached_region(region._handle, _REGION)
     for index, key in locks:
         holder = locks.get((index, key))
         if holder is None:
@@ -140,7 +140,10 @@ class KeyLock(Taken):
             True if the lock was acquired.
         """
         timeout = optional_timeout(timeout)
-        locks, name = kept_region(self._region._handle, _REGION), (self._region._number, self._key)
+        locks, name = (
+            cached_region(self._region._handle, _REGION),
+            (self._region._number, self._key),
+        )
         deadline = deadline_after(timeout)
         while self._acquire(0.0, among_tasks=True) is not None:
             remaining, (_, version) = deadline - time.monotonic(), versioned(locks, name)
@@ -160,7 +163,10 @@ class KeyLock(Taken):
 
     def _acquire(self, deadline: float, among_tasks: bool = False) -> bytes | None:
         """Acquire the lock and return None, or return its holder's record after the deadline."""
-        locks, name = kept_region(self._region._handle, _REGION), (self._region._number, self._key)
+        locks, name = (
+            cached_region(self._region._handle, _REGION),
+            (self._region._number, self._key),
+        )
         thread = threading.get_ident()
         own_record = _HOLDER.pack(*process_self(), thread)
         while True:
@@ -221,7 +227,7 @@ class KeyLock(Taken):
                 f"cannot release the lock of {self._key!r} in a forked child: it is held by the "
                 f"parent process {held[0]}"
             )
-        locks = kept_region(self._region._handle, _REGION)
+        locks = cached_region(self._region._handle, _REGION)
         try:
             give_by(self._region._handle, "key", self._region._number, self._key)
         finally:
@@ -240,7 +246,7 @@ class KeyLock(Taken):
 
     def locked(self) -> bool:
         """Return whether a live process holds the lock."""
-        locks = kept_region(self._region._handle, _REGION)
+        locks = cached_region(self._region._handle, _REGION)
         holder, _version = versioned(locks, (self._region._number, self._key))
         if holder is None:
             return False

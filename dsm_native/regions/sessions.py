@@ -36,7 +36,7 @@ from dsm_native.exceptions import (
     VersionConflictError,
 )
 from dsm_native.regions.agreed import ConsensusRegion
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.region import Region
 from dsm_native.regions.replicated import ReplicatedRegion, open_replicated
 
@@ -312,7 +312,7 @@ def give(handle: Handle, *by: Any) -> None:
 
 
 def _record_handover(handle: Handle, by: Any, own_stamps: Stamps) -> None:
-    region = kept_region(handle, REGION)
+    region = cached_region(handle, REGION)
     while True:
         stamps, found, version = dict(own_stamps), None, 0
         with contextlib.suppress(KeyNotFoundError):
@@ -334,7 +334,7 @@ def _record_handover(handle: Handle, by: Any, own_stamps: Stamps) -> None:
 
 def _sweep(handle: Handle) -> None:
     """Delete the handover records of one stripe that every replica covers."""
-    region = kept_region(handle, REGION)
+    region = cached_region(handle, REGION)
     for by in region._keys_in_stripe(chance.randrange(handle.stripes)):
         with contextlib.suppress(KeyNotFoundError, VersionConflictError):
             found, version = region.get_versioned(by)
@@ -349,7 +349,7 @@ def take(handle: Handle, died: bool, *by: Any) -> None:
     the logs then counts as seen.
     """
     try:
-        found = kept_region(handle, REGION).get(by)
+        found = cached_region(handle, REGION).get(by)
     except (StoreFullError, LimitError):  # the region could not be created, so it has no records
         found = None
     except NoReplicasAvailableError:

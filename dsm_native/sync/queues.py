@@ -30,7 +30,7 @@ from dsm_native.exceptions import (
     QueueFullError,
     UsageError,
 )
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 from dsm_native.sync import waiting
 
 if TYPE_CHECKING:
@@ -140,7 +140,7 @@ class Queue(QueueCore, Generic[Item]):
         def get(self, block: bool = True, timeout: Duration | None = None) -> Item: ...
 
     def _items(self) -> RegionCore:
-        return kept_region(self._handle, REGION)
+        return cached_region(self._handle, REGION)
 
     def _acknowledge(self, place: int, receipt: int, key: bytes | None) -> None:
         give_by(self._handle, "queue", self.name)

@@ -19,7 +19,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._native.worker_channel import MapResults, Task, WorkerChannel
 from dsm_native.exceptions import DSMError
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 from dsm_native.tasks.backlog import Backlog
 from dsm_native.tasks.maps import RunningMaps
 
@@ -86,7 +86,7 @@ class Workload:
         with contextlib.suppress(DSMError):
             if not (busy or self._published) or _REGION not in self._handle.region_numbers():
                 return
-            region = kept_region(self._handle, _REGION)
+            region = cached_region(self._handle, _REGION)
             if busy and now < region.get(_WANTED, 0.0):
                 summary = {name: tuple(one) for name, one in self.summary().items()}
                 for name in self.submitted.keys() - summary.keys():
@@ -110,7 +110,7 @@ def read_workloads(handle: Handle, own: Workload | None) -> dict[str, Progress]:
     """Sum the progress of all processes by function, and ask them to keep publishing it."""
     summaries: list[dict[str, Any]] = [] if own is None else [own.summary()]
     with contextlib.suppress(DSMError):
-        region = kept_region(handle, _REGION)
+        region = cached_region(handle, _REGION)
         for process in [key for key in region if key not in (_WANTED, process_self())]:
             if process_alive(*process):
                 summaries.append(region.get(process, {}))

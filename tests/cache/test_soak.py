@@ -26,7 +26,7 @@ from processes import PATIENCE_S, eventually
 import dsm_native as dsm
 from dsm_native.cache.contents import ENTRIES, cache_names
 from dsm_native.prometheus import Counter, Gauge, Histogram, generate_latest
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 
 SECONDS = length(0.0, 1800.0, "DSM_SOAK_S")
 PERIODS_MIN = 2
@@ -90,7 +90,7 @@ def take_sample(cluster, worker_pid):
     handle = cluster._handle
 
     def expired():
-        return not any(len(kept_region(handle, ENTRIES + name)) for name in cache_names(handle))
+        return not any(len(cached_region(handle, ENTRIES + name)) for name in cache_names(handle))
 
     eventually(expired, "the expired entries are deleted")
     generate_latest(cluster=cluster.name)  # merges the gauges of dead workers

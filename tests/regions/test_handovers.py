@@ -14,7 +14,7 @@ from processes import eventually
 import dsm_native as dsm
 from dsm_native._native.mailbox import plain
 from dsm_native.regions import sessions
-from dsm_native.regions.hidden import kept_region
+from dsm_native.regions.hidden import cached_region
 
 MS = 150  # of all links, so that nothing arrives by chance
 
@@ -311,7 +311,7 @@ def test_notes_of_hand_overs_go_once_all_copies_have_what_they_tell():
             for key in keys:
                 with feed.lock(key):
                     pass
-            return len(kept_region(cluster._handle, sessions.REGION))
+            return len(cached_region(cluster._handle, sessions.REGION))
 
         cluster.links.partition([0], [1], [2])
         feed["x"] = 1
