@@ -66,7 +66,7 @@ def _forget_submitter() -> None:
         _submitter = None
 
 
-def surroundings() -> NodeEnvironment:
+def current_environment() -> NodeEnvironment:
     """Return the current state of this process."""
     process: Any = sys.modules.get("multiprocessing.process")
     processes = None
@@ -114,7 +114,7 @@ class Watch:
         path, forks, renewed, opened, submitter = self._glance()
         self._seen = [*path], forks, renewed, opened, submitter
         self.newest = max(self.newest, function)
-        previous, self._sent = self._sent, surroundings()
+        previous, self._sent = self._sent, current_environment()
         return None if self._sent == previous else self._sent
 
     def look_again(self) -> None:

@@ -41,7 +41,7 @@ from dsm_native._native.worker_channel import (
 )
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError
 from dsm_native.nodes.ended import given_up, lost
-from dsm_native.nodes.preparation import NodeEnvironment, Watch, surroundings
+from dsm_native.nodes.preparation import NodeEnvironment, Watch, current_environment
 from dsm_native.regions.region import Region
 from dsm_native.tasks.affinity import node_of
 from dsm_native.tasks.backlog import Backlog, Lane
@@ -385,7 +385,7 @@ class Scheduler:
             self._wakeup.wake_first()
 
     def _open(self, channel: WorkerChannel, serving: int) -> bool:
-        payload, codec = self._encode_settings(surroundings())
+        payload, codec = self._encode_settings(current_environment())
         return channel.open(serving, codec, payload)
 
     def _reap(self, channel: WorkerChannel) -> None:

@@ -130,7 +130,7 @@ def test_a_node_stops_saving_for_a_program_that_has_exited(name, tmp_path):
 
 def test_an_unread_handover_lasts_as_long_as_the_cluster(name):
     with dsm.Cluster(nodes=1, name=name, stripes=16):
-        releases.hand_over(name, 0, preparation.surroundings())
+        releases.hand_over(name, 0, preparation.current_environment())
         file = releases._handover_file(name, 0)
         clean_expired()  # as the creation of any other cluster does
         assert os.stat(file).st_mode & 0o777 == 0o600
