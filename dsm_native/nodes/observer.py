@@ -45,7 +45,7 @@ class Observer:
         late = time.monotonic() - self._seen_at > START_TIMEOUT_S
         return not self._alive and (late or not self._replaces)
 
-    def forsaken(self) -> list[int]:
+    def retired(self) -> list[int]:
         """Return the nodes that will not be restarted. An observer knows of none."""
         return []
 

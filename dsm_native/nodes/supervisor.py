@@ -64,9 +64,9 @@ class Supervisor:
                 return False
         return True
 
-    def forsaken(self) -> list[int]:
+    def retired(self) -> list[int]:
         """Return the nodes that will not be restarted, even if they still run."""
-        return [worker.node for worker in self.workers if worker.forsaken]
+        return [worker.node for worker in self.workers if worker.retired]
 
     def given_up(self, node: int) -> Ended | None:
         """Return the last process of a node that will not be restarted."""
@@ -76,7 +76,7 @@ class Supervisor:
         if not worker.given_up:
             return None
         why = f"failed to start {worker.attempts} times; the next submission tries again"
-        if worker.forsaken:
+        if worker.retired:
             why = NOT_REPLACED
         return Ended(node, worker.pid, worker.ending, why)
 
@@ -141,7 +141,7 @@ class Supervisor:
     def _replace(self, worker: Worker) -> None:
         if not worker.leaving:
             report_exit(self._handle, worker.node, worker.pid, worker.code)
-        worker.forsaken = worker.leaving or not self._replaces
+        worker.retired = worker.leaving or not self._replaces
         self._ended.append(Ended(worker.node, worker.pid, worker.ending))
         worker.reap()
         self._start_if_due(worker)

@@ -61,7 +61,7 @@ class Worker:
         self.ready = False
         self.ending = ""  # how the latest process ended
         self.code = 0  # its exit status, or minus the signal
-        self.forsaken = False  # it is never restarted, regardless of `attempts`
+        self.retired = False  # it is never restarted, regardless of `attempts`
         self.leaving = False  # its node is being removed or has been removed
         self.dismissed_at = 0.0
         self.pid = 0
@@ -118,7 +118,7 @@ class Worker:
     @property
     def given_up(self) -> bool:
         """Whether the node stays without a process, after failed starts or by its settings."""
-        return self.process is None and (self.forsaken or self.attempts >= ATTEMPTS_MAX)
+        return self.process is None and (self.retired or self.attempts >= ATTEMPTS_MAX)
 
     @property
     def gone(self) -> bool:
@@ -127,11 +127,11 @@ class Worker:
 
     def leave(self) -> None:
         """Mark the node as being removed, so that it is not restarted."""
-        self.leaving = self.forsaken = True
+        self.leaving = self.retired = True
 
     def arrive(self) -> None:
         """Reset the state for a new node with this id."""
-        self.leaving = self.forsaken = False
+        self.leaving = self.retired = False
         self.attempts, self.dismissed_at, self.start_at = 0, 0.0, 0.0
 
     def dismiss(self) -> None:

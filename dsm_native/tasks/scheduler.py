@@ -215,7 +215,7 @@ class Scheduler:
                 self._backlog.add(task)
         if not send_lone_task(self._backlog, self.channels, self._wakeup):
             self._dispatcher.feed()
-            for node in self.processes.forsaken():
+            for node in self.processes.retired():
                 self._fail_if_unstartable(node)
         if self._closed:  # closed since the caller checked
             self._fail(self._take_unfinished(), ClosedError(self._closed))
