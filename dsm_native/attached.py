@@ -109,7 +109,7 @@ def add_application(application: Any) -> None:
     opened += 1
 
 
-def meant() -> list[str]:
+def default_candidates() -> list[str]:
     """Return the names of the candidates for the default cluster.
 
     The order of preference is: clusters that this process created, its node's cluster, clusters
@@ -129,11 +129,11 @@ def meant() -> list[str]:
 
 def only(name: str | None, user: str) -> ClusterLike:
     """Return the named cluster or the single default one, or raise UsageError that names `user`."""
-    names = meant() if name is None else [name]
+    names = default_candidates() if name is None else [name]
     found = _open_here(names[0]) if len(names) == 1 else None
     if found is not None:
         return found
-    candidates = ", ".join(map(repr, meant())) or "none"
+    candidates = ", ".join(map(repr, default_candidates())) or "none"
     raise UsageError(
         f"{user} needs exactly one open cluster, but found {candidates}; call dsm.open(...) "
         "first, or select one with cluster="

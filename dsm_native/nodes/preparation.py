@@ -74,7 +74,7 @@ def current_environment() -> NodeEnvironment:
         method = sys.modules["multiprocessing"].get_start_method(allow_none=True)
         processes = bytes(process.current_process().authkey), method
     arguments = [str(argument) for argument in getattr(sys, "argv", [""])]
-    meant = attached.meant()
+    candidates = attached.default_candidates()
     return NodeEnvironment(
         module_path(),
         os.environ.get("PYTHONPATH"),
@@ -82,7 +82,7 @@ def current_environment() -> NodeEnvironment:
         processes,
         script.served(),
         script.renewed,
-        meant[0] if len(meant) == 1 else None,
+        candidates[0] if len(candidates) == 1 else None,
         _find_submitter(),
     )
 

@@ -134,7 +134,7 @@ class _Metric(SeriesCore):
             child._start_at_zero()
             return child
         self._family.unstored.append(child)
-        names = [self._cluster] if self._cluster else attached.meant()
+        names = [self._cluster] if self._cluster else attached.default_candidates()
         if len(names) == 1 and attached.find(names[0]) is not None:
             with suppress(StoreFullError):
                 self._open_region()

@@ -108,7 +108,9 @@ REGISTRY._reports_all = True
 
 def publish_local_state(cluster: ClusterLike) -> None:
     """Store what only this process knows: unused metrics, and the results of gauge functions."""
-    names = (cluster.name, None) if attached.meant() == [cluster.name] else (cluster.name,)
+    names = (
+        (cluster.name, None) if attached.default_candidates() == [cluster.name] else (cluster.name,)
+    )
     # In a full or blocked store, the existing values are needed most.
     with suppress(StoreFullError, LockTimeoutError):
         for metric in list(defined_here):
