@@ -96,7 +96,7 @@ class Watch:
         self.newest = 0
 
     def is_due(self, function: int) -> bool:
-        """Return whether `news` is worth its cost of some microseconds."""
+        """Return whether `take_changes` is worth its cost of some microseconds."""
         return function > self.newest or self._seen != self._glance()
 
     @staticmethod
@@ -109,7 +109,7 @@ class Watch:
             _submitter,
         )
 
-    def news(self, function: int) -> NodeEnvironment | None:
+    def take_changes(self, function: int) -> NodeEnvironment | None:
         """Return the state that the nodes need before this function, or None if they have it."""
         path, forks, renewed, opened, submitter = self._glance()
         self._seen = [*path], forks, renewed, opened, submitter

@@ -292,7 +292,7 @@ class Scheduler:
         renew(self.name, function.number > watch.newest)
         if not watch.is_due(function.number):
             return
-        environment = watch.news(function.number)
+        environment = watch.take_changes(function.number)
         open_channels = [
             channel for channel in self.channels if environment and channel.incarnation
         ]
