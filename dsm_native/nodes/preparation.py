@@ -117,7 +117,7 @@ class Watch:
         previous, self._sent = self._sent, current_environment()
         return None if self._sent == previous else self._sent
 
-    def look_again(self) -> None:
+    def mark_unsent(self) -> None:
         """Record that the state could not be sent."""
         self._sent, self.newest = None, 0
 

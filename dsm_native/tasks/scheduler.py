@@ -299,7 +299,7 @@ class Scheduler:
         if environment and not all(
             self._send_settings(channel, environment) for channel in open_channels
         ):
-            watch.look_again()
+            watch.mark_unsent()
 
     # ---- waiting -------------------------------------------------------------------------------
 
