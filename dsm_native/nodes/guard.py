@@ -42,9 +42,9 @@ def file_lock(descriptor: int, command: int, kind: int) -> int:
 class Guard:
     """The guard of the cluster whose control segment is open as the given descriptor."""
 
-    def __init__(self, descriptor: int, patience: float) -> None:
+    def __init__(self, descriptor: int, grace_s: float) -> None:
         self.descriptor = descriptor
-        self.patience = patience
+        self.grace_s = grace_s
 
     def seconds_at(self, offset: int) -> float:
         """Read a checksummed word of milliseconds. The value for "forever" is centuries."""
@@ -55,7 +55,7 @@ class Guard:
         """Handle SIGTERM, which all processes of a server get."""
         if self.seconds_at(LINGER_OFFSET):
             sys.exit()
-        self.patience = 0.0
+        self.grace_s = 0.0
 
     def gone(self) -> bool:
         """Whether the cluster has ended."""
@@ -69,8 +69,8 @@ class Guard:
             and not self.gone()
         ):
             ends, linger = self.seconds_at(ENDS_OFFSET), self.seconds_at(LINGER_OFFSET)
-            patience = max(linger, self.patience)
-            if time.monotonic() >= (ends if ends and patience else began + patience):
+            grace_s = max(linger, self.grace_s)
+            if time.monotonic() >= (ends if ends and grace_s else began + grace_s):
                 return True
             time.sleep(POLL_S)
         return False

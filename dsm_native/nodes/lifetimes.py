@@ -118,10 +118,10 @@ def revive(handle: Handle) -> None:
         ensure_nodes(handle)
 
 
-def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
+def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S) -> None:
     """Start a small process that removes an opened cluster if all participants are killed.
 
-    The guard waits `patience` seconds for a new participant. This call does nothing if the cluster
+    The guard waits `grace_s` seconds for a new participant. This call does nothing if the cluster
     already has a guard or needs none.
     """
     if sizes(handle)["linger"] / 1000 > LINGER_MAX_S or has_guard(handle):
@@ -135,7 +135,7 @@ def ensure_guard(handle: Handle, patience: float = ABANDONED_S) -> None:
         "-S",
         program,
         str(LOCK_DESCRIPTOR),
-        str(patience),
+        str(grace_s),
         interpreter(),
         "-P",
         "-c",

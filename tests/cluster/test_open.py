@@ -234,7 +234,7 @@ def guards(name):
 
 
 def test_what_nobody_comes_back_to_is_removed_and_nothing_is_left(name, monkeypatch):
-    monkeypatch.setattr(opening, "ensure_guard", partial(lifetimes.ensure_guard, patience=1))
+    monkeypatch.setattr(opening, "ensure_guard", partial(lifetimes.ensure_guard, grace_s=1))
     with Child(lambda say: (small(name), say("in"), signal.pause())) as child:
         child.hears()
         eventually(lambda: guards(name), "somebody sees to it")
