@@ -21,7 +21,7 @@ from dsm_native._native.mailbox cimport (
     dsm_sender_back, dsm_sender_valid, dsm_sender_open, dsm_sender_serving, dsm_space_mailboxes,
     dsm_store_relaxed_u64, dsm_store_release_u64, is_plain, listen, Mailbox, PAYLOAD_PICKLE,
     PAYLOAD_PLAIN_MAX, RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO, RECORD_REFUSED,
-    RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm,
+    RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm, dsm_fetch_add_relaxed_u32,
 )
 from dsm_native._native.payload cimport Noted
 from dsm_native._native.waiting cimport Call
@@ -557,7 +557,7 @@ cdef class Wakeup:
             dsm_cluster_unref(cluster)
 
     def changes(self):
-        """The number of reported starts and exits of node processes."""
+        """The number of reported starts and exits of node processes, and of `interrupt_first`."""
         if self.cluster == NULL:
             return 0
         return dsm_load_acquire_u32(&self.end(0).all.wakeups[self.sender].changes)
@@ -607,6 +607,19 @@ cdef class Wakeup:
         """Wake the first listener."""
         if self.cluster != NULL:
             dsm_wakeup_pass(&self.end(0).all.wakeups[self.sender])
+
+    def interrupt_first(self, uint32_t changes):
+        """End the first listener's wait, even if it is not asleep yet, by reporting a change.
+
+        Return the caller's count of processed changes, with this one added.
+        """
+        cdef dsm_wakeup_shm *wakeup
+        if self.cluster != NULL:
+            wakeup = &self.end(0).all.wakeups[self.sender]
+            dsm_fetch_add_relaxed_u32(&wakeup.changes, 1)
+            dsm_wakeup_signal(wakeup)
+            changes += 1
+        return changes
 
     def wake_second(self):
         """Wake the second listener."""

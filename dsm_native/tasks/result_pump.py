@@ -43,6 +43,10 @@ class ResultPump:
         self._listening = False
         self._sleepers: deque[Any] = deque()  # one lock per sleeping thread
 
+    def is_listening(self) -> bool:
+        """Return whether a waiting thread is the pump."""
+        return self._listening
+
     def wake_sleepers(self) -> None:
         """Wake the sleeping threads after a result was delivered."""
         while self._sleepers:

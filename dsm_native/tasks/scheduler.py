@@ -234,23 +234,25 @@ class Scheduler:
 
     # ---- receiving -------------------------------------------------------------------------------
 
-    def pump(self) -> None:
-        """Receive and deliver results, and refill the windows. Does not wait."""
+    def pump(self) -> bool:
+        """Deliver new results and refill the windows, without waiting. Return whether any came."""
         if self.foreign:
-            return
+            return False
         for channel in self.channels:
             try:
                 if channel.incarnation and channel.take(self._arrived):
                     channel.adapt(BUSY_S)
             except CorruptError:  # the replacement starts with an empty mailbox
                 self.processes.kill(channel.node)
-        if self._arrived:
+        has_results = bool(self._arrived)
+        if has_results:
             self._deliver()
         self.release_unused()
         self._result_pump.wake_sleepers()
         if self._backlog:
             self._dispatcher.feed()
         self._dispatcher.balance()
+        return has_results
 
     def _deliver(self) -> None:
         for _ in range(DELIVERY_ATTEMPTS):
@@ -331,7 +333,8 @@ class Scheduler:
         self._cancellation.cancel_abandoned()
         self.processes.check_processes(bool(self._backlog))
         self._follow_nodes()
-        self.pump()
+        if self.pump() and self._result_pump.is_listening():  # it would wait on the emptied rings
+            changes = self._wakeup.interrupt_first(changes)
         self.workload.publish()
         for channel in self.channels:  # results that were on time have been received above
             timed_out = channel.overdue()

@@ -233,3 +233,23 @@ def test_lines_of_a_cell_are_known_where_it_was_run(shared):
         shared.submit(cell["divide"], 0).result()
     told = 'File "<cell 7>", line 2, in divide\n    return 1 / n\n'
     assert told in str(caught.value.__cause__)
+
+
+def test_a_waiting_thread_wakes_if_the_collector_takes_its_result(shared, monkeypatch):
+    shared.submit(abs, -1).result()
+    pump = shared._get_scheduler()._result_pump
+    wakeup, gate, woken = pump._wakeup, shared.event("collector first"), []
+
+    class LateListener:
+        def __getattr__(self, name):
+            return getattr(wakeup, name)
+
+        def listen_first(self, handle, changes, _slices):
+            gate.set()
+            eventually(future.done, "the collector has delivered the result")
+            woken.append(wakeup.listen_first(handle, changes, 600))
+
+    monkeypatch.setattr(pump, "_wakeup", LateListener())
+    future = shared.submit(type(gate).wait, gate)
+    assert future.result() is True
+    assert woken == [True]
