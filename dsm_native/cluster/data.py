@@ -160,6 +160,7 @@ class Data(ClusterState):
         except UsageError as error:
             self._refusals.record(error)
             raise
+        self._refusals.forget()
 
     def _prepare_replicated(self, region: Region) -> None:
         from dsm_native.regions.replicated import ResolvingRegion

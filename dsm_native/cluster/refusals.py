@@ -36,6 +36,10 @@ class Refusals:
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
         self._attached_at, self._forks = time.monotonic(), _forks
+        self.forget()
+
+    def forget(self) -> None:
+        """Forget earlier refusals. A process that opens something afterward has continued."""
         # The errors are not retained, because their tracebacks would keep the callers' locals.
         self._token = os.urandom(8)
         self._importing: set[str] = set()

@@ -543,6 +543,17 @@ def test_a_release_that_fails_to_start_leaves_the_linger_time(site, keeps_end, t
         assert cluster.stats()["linger_s"] == 7200
 
 
+def test_a_process_that_falls_back_to_another_region_restarts_the_linger_time(site, keeps_end):
+    cluster = dsm.open(site, linger=7200)
+    try:
+        cluster.cache("pages")
+    except dsm.UsageError:
+        cluster.region("fallback")["page"] = 1
+        cluster.close()
+    assert cluster.closed
+    assert not keeps_end()
+
+
 def test_workers_agree_on_a_cluster_although_the_old_one_ends_meanwhile(site, monkeypatch):
     from dsm_native.cluster import adapters
 
