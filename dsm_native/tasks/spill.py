@@ -56,7 +56,7 @@ class SpillFile:
 
     def __init__(self, pid: int, descriptor: int, inode: int, name: str = "") -> None:
         self.address = pid, descriptor, inode, name
-        self._close: Callable[[], object] | None = None
+        self._close: weakref.finalize[..., SpillFile] | None = None
 
     @classmethod
     def create(cls) -> SpillFile | None:
@@ -103,8 +103,10 @@ class SpillFile:
 
     def close(self) -> None:
         """Close the descriptor, in the creator or in a child that it has forked."""
-        if self._close is not None:
-            self._close()
+        # Calling the finalizer does nothing once the exit handler of `weakref` has run.
+        if self._close is not None and (pending := self._close.detach()):
+            _, close, arguments, _ = pending
+            close(*arguments)
 
     def _open(self) -> Any:
         pid, descriptor, inode, name = self.address

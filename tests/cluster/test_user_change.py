@@ -114,6 +114,19 @@ assert not task_directories()
 """)
 
 
+def test_a_worker_that_exits_without_closing_removes_its_temporary_file():
+    run_as_root("""
+cluster = dsm.open("shop", nodes=1, stripes=16)
+if not (pid := os.fork()):
+    drop()
+    assert cluster.submit(abs, -1).result() == 1
+    assert len(task_directories()) == 1
+    sys.exit()
+assert os.waitpid(pid, 0)[1] == 0
+assert not task_directories()
+""")
+
+
 def test_the_temporary_file_of_a_killed_worker_is_removed_and_a_live_one_stays():
     run_as_root("""
 from dsm_native.tasks.spill import SpillFile
