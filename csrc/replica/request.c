@@ -113,10 +113,11 @@ dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, ds
   DSM_TRY(dsm_sync_take(call, &group->replicas[home].sync));
   dsm_status status = append(call, group, home, record);
   dsm_lock_drop(&group->replicas[home].sync.record->lock);
-  if (status != DSM_OK) {
+  if (status == DSM_OK) {
+    wake_driver(call->space, group, home);
+  } else {
     record->flags = flags;
     record->stamp = 0;
-    wake_driver(call->space, group, home); /* deciding the earlier requests creates space */
   }
   return status;
 }
@@ -170,7 +171,6 @@ static bool is_decided(const dsm_space *space, const dsm_group *group, const dsm
 }
 
 dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *record) {
-  if (!is_decided(call->space, group, record)) wake_driver(call->space, group, record->home);
   uint64_t until_ns = dsm_os_monotonic_ns() + call->wait_ms * 1000000ull;
   for (;;) {
     dsm_outcome found;

@@ -1,6 +1,6 @@
 /* Requests: changes of a consensus region on their way into its ordered log.
  *
- *   1 the client writes requests into its home member's log, and wakes the driver when it must wait
+ *   1 the client writes its request into the log of its home member and wakes that member's driver
  *   2 the members decide a cut: the position up to which a member's requests come next
  *   3 a member that learns of the cut publishes it and wakes the waiting clients (waiters.h)
  *   4 a client moves all decided requests into the ordered log
@@ -30,12 +30,11 @@
 bool dsm_requests_fit(dsm_call *call, const dsm_group *group);
 
 /* Writes the request. A failure changes nothing. Returns DSM_RETRY if the home has too many
- * requests that are not ordered yet. Only a failure wakes the driver, so that a run of requests
- * shares one decision. The driver finds a request that no client waits for at its next timeout. */
+ * requests that are not ordered yet. */
 dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record);
 
-/* Wakes the driver, waits for the decision and moves the request into the ordered log. `record`
- * then describes the record in that log. Errors:
+/* Waits for the decision and moves the request into the ordered log. `record` then describes the
+ * record in that log. Errors:
  *   DSM_RETRY        the request is not decided yet
  *   DSM_BEHIND       the outcome is lost (outcome.h)
  *   DSM_UNREACHABLE  the request was withdrawn

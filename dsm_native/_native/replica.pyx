@@ -38,7 +38,6 @@ include "durations.pxi"
 cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
     PAUSE_US = 200
-    BATCH_REQUESTS = 512  # decided together; at most OUTSTANDING_MAX of csrc/replica/request.c
     REPAIR_NS = 2000000000  # how long a write waits for a segment that is being replaced
 
 
@@ -156,12 +155,8 @@ cdef class ReplicaCore(ReplicaReader):
                 return result
             if status not in (DSM_LOCK_TIMEOUT, DSM_RETRY, DSM_BEHIND, DSM_CORRUPT):
                 raise self.failure(status, &call, record, key, 0)
-        if not self.posts:
+        if not self.posts or record.stamp == 0:
             return self.submit_patiently(record, key, timeout)
-        if record.stamp == 0 or len(self.posted) + 1 == BATCH_REQUESTS:
-            result = self.submit_patiently(record, key, timeout)
-            self.posted.clear()  # they precede this request, so they are applied too
-            return result
         dsm_outcome_forget(self.handle.space, &self.group, &self.last)
         self.last = record[0]
         self.posted.append(record.position)

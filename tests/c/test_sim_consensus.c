@@ -45,25 +45,6 @@ static void requests_are_ordered_as_decided(void) {
   destroy_cluster(&owner);
 }
 
-/* A client that wakes a driver clears the member's `asleep` word. */
-static void only_a_client_that_must_wait_wakes_the_driver(void) {
-  fixture owner = create_cluster();
-  dsm_group group = replica_open_consensus(&owner).group;
-  dsm_call brief = dsm_call_make(owner.call.space, 0);
-  dsm_atomic_u32 *asleep = &group.replicas[1].state->member.asleep;
-  dsm_op record = {.operation = DSM_OP_ADD, .key = {"n", 1, DSM_KEY_BYTES, 0, 0}};
-  dsm_store_relaxed_u32(asleep, 1);
-  for (unsigned i = 0; i < DSM_OPLOG_SLOTS / 2; i++)
-    CHECK_EQUAL(dsm_request(&brief, &group, 1, &record), DSM_OK);
-  CHECK_EQUAL(dsm_load_relaxed_u32(asleep), 1);
-  CHECK_EQUAL(dsm_request_wait(&brief, &group, &record), DSM_RETRY);
-  CHECK_EQUAL(dsm_load_relaxed_u32(asleep), 0);
-  dsm_store_relaxed_u32(asleep, 1);
-  CHECK_EQUAL(dsm_request(&brief, &group, 1, &record), DSM_RETRY);
-  CHECK_EQUAL(dsm_load_relaxed_u32(asleep), 0);
-  destroy_cluster(&owner);
-}
-
 static void a_decision_posts_only_its_waiters(void) {
   fixture owner = create_cluster();
   dsm_group group = replica_open_consensus(&owner).group;
@@ -119,7 +100,6 @@ static void the_journal_keeps_the_latest_values(uint32_t value_bytes, bool spill
 
 int main(void) {
   requests_are_ordered_as_decided();
-  only_a_client_that_must_wait_wakes_the_driver();
   a_decision_posts_only_its_waiters();
   the_journal_keeps_the_latest_values(40, false);
   the_journal_keeps_the_latest_values(1024, true);

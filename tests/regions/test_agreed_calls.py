@@ -44,15 +44,12 @@ def then_a_bad_one(count):
     raise ZeroDivisionError
 
 
-@pytest.mark.parametrize(("earlier", "count"), [(0, 3), (0, OUTSTANDING + 1), (1, OUTSTANDING + 1)])
-def test_many_that_have_failed_overwrite_nothing_later(cluster, earlier, count):
-    """An earlier request takes a slot, so the log refuses an item before the batch is complete."""
+@pytest.mark.parametrize("count", [3, OUTSTANDING + 1])
+def test_many_that_have_failed_overwrite_nothing_later(cluster, count):
     region = cluster.region("paxos")
     eventually(lambda: is_at_rest(region), "no node has any of its locks")
     cluster.links.partition([0], [1, 2])
     alone = region.at(0)
-    if earlier:
-        eventually(lambda: is_refused("Nothing was changed", alone.put, "x", "early"), "a slot")
     eventually(lambda: is_refused("Some items may", alone.put_many, then_a_bad_one(count)), "many")
     eventually(lambda: is_refused("Nothing was changed", alone.put, "x", "alone"), "one")
     region.at(1)["x"] = "after"
