@@ -154,7 +154,8 @@ def _classes() -> list[tuple[type, str]]:
     known: dict[type, str] = {}
     for name in package.__all__:
         found = getattr(package, name)  # imports lazily exported classes
-        if inspect.isclass(found) and not issubclass(found, BaseException):
+        # A type alias may be a foreign class at run time, such as `object`.
+        if inspect.isclass(found) and _is_ours(found) and not issubclass(found, BaseException):
             left = [found]
             while left:
                 kind = left.pop()
@@ -164,9 +165,13 @@ def _classes() -> list[tuple[type, str]]:
     return list(known.items())
 
 
+def _is_ours(kind: type) -> bool:
+    return str(kind.__module__).startswith(_PACKAGE)
+
+
 def _methods(kind: type) -> list[tuple[str, Any]]:
     """Return the methods of a class, except those that every object has."""
-    ours = [base for base in kind.__mro__ if base.__module__.startswith(_PACKAGE)]
+    ours = [base for base in kind.__mro__ if _is_ours(base)]
     names = {name for base in ours for name in vars(base)}
     found = [(name, inspect.getattr_static(kind, name)) for name in sorted(names)]
     return [
