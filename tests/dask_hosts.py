@@ -20,6 +20,10 @@ class Hosts:
     def __init__(self, client: Any, names: list[str]) -> None:
         self.client, self.names = client, names
 
+    def wait_for_all(self) -> None:
+        """Wait until every killed worker has been replaced."""
+        self.client.wait_for_workers(len(self.names))
+
     def kill(self, name: str) -> None:
         """SIGKILL for the host's worker and for all nodes of its cluster."""
         workers = self.client.scheduler_info(n_workers=-1)["workers"]

@@ -43,6 +43,9 @@ class Hosts:
         variables = {"DSM_HOST": name, "PYTHONPATH": path}
         return self._cluster.add_node(num_cpus=2, node_name=name, env_vars=variables)
 
+    def wait_for_all(self) -> None:
+        """Return at once, because `kill` has waited for the replacement."""
+
     def kill(self, name: str) -> None:
         raylet = self._nodes[name].all_processes["raylet"][0].process
         workers = psutil.Process(raylet.pid).children(recursive=True)

@@ -140,7 +140,7 @@ def test_errors_come_with_their_trace(pool):
 
 
 def test_calls_find_their_hosts(pool, hosts):
-    hosts.client.wait_for_workers(2)  # another test may have killed one
+    hosts.wait_for_all()  # another test may have killed one
     assert set(pool.map(host, range(60), chunksize=1)) == set(hosts.names)
     for name, at in zip(sorted(hosts.names), pool.hosts, strict=True):
         assert pool.at(host=at).submit(host).result() == name
