@@ -51,7 +51,7 @@ typedef struct dsm_wakeup_shm {
   dsm_atomic_u32 asleep;  /* 0: a listener is awake and will poll; else 1 + the listener to wake */
   dsm_atomic_u32 leading; /* 1: the first listener is listening */
   dsm_atomic_u32 rung[2]; /* futex word per listener; incremented by each wake-up */
-  dsm_atomic_u32 changes; /* senders only: number of node process starts and exits */
+  dsm_atomic_u32 changes; /* senders only: counts node starts, node exits and interrupted waits */
   dsm_atomic_u32 rung_on; /* hint: 1 + the CPU of the last signaler */
   dsm_atomic_u64 rung_ns; /* CLOCK_MONOTONIC of the last wake-up; only tunes the spin time */
   dsm_atomic_u64 stay_ns; /* the listener does not leave the signaler's CPU before this time */
