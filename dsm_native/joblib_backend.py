@@ -40,8 +40,8 @@ from dsm_native.attached import only, own, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.launch import THREADS
+from dsm_native.shipping.pickling import Pickled, pickled
 from dsm_native.tasks.executor import ClusterExecutor
-from dsm_native.tasks.pickling import Pickled, pickled
 from dsm_native.tasks.read_ahead import AHEAD_BYTES
 
 BLAS = "OPENBLAS_NUM_THREADS"

@@ -44,12 +44,13 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.health.failures import DEATHS, MISSED, event_of
-from dsm_native.nodes import output, releases, script
+from dsm_native.nodes import output, releases
 from dsm_native.nodes.lifetimes import RECOVER_FROM, note_command
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
 from dsm_native.regions.agreed import factory_finder
-from dsm_native.tasks import definitions, reuse
-from dsm_native.tasks.namespaces import Namespaces
+from dsm_native.shipping import definitions, script
+from dsm_native.shipping.namespaces import Namespaces
+from dsm_native.tasks import reuse
 from dsm_native.tasks.nesting import Subtasks, end_at_once
 from dsm_native.tasks.outcomes import failure
 from dsm_native.tasks.payloads import CALLS, Payloads
@@ -209,7 +210,7 @@ class TaskRunner:
                     payloads.spill = SpillFile(*spill)
             known = self._senders[sender] = settings, payloads
         if script.top_level is not None and known[1].extension is None:
-            from dsm_native.tasks.script_globals import ByName
+            from dsm_native.shipping.script_globals import ByName
 
             known[1].extension = partial(ByName, script.top_level_names)
         return known[1]
@@ -230,7 +231,7 @@ class TaskRunner:
             raise error
         payloads, extension = self._payloads_of(origin), None
         if payloads.extension is not None:
-            from dsm_native.tasks.script_globals import explain
+            from dsm_native.shipping.script_globals import explain
 
             explain(error)
             extension = payloads.extension()

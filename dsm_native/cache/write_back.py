@@ -169,7 +169,7 @@ class WriteBackCache(Cache[Key, Value]):
         """Start a process that saves if the cluster's owner is killed, or warn that none can."""
         if STANDBY + self.name in self._handle.kept or isinstance(self._settings.store, dict):
             return
-        from dsm_native.tasks.pickling import pickled
+        from dsm_native.shipping.pickling import pickled
 
         program = os.path.join(os.path.dirname(__file__), "standby.py")
         try:

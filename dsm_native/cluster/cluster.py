@@ -45,8 +45,8 @@ from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
 from dsm_native.health import unlinking
 from dsm_native.health.log import EventLog
-from dsm_native.nodes import import_guard
 from dsm_native.nodes.lifetimes import LINGER_MAX_S, RECOVER_FROM, THREADS_PER_NODE, revive
+from dsm_native.shipping import import_guard
 
 if TYPE_CHECKING:
     from dsm_native.checkpoints.loss_filler import LossFiller

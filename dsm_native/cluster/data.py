@@ -168,7 +168,7 @@ class Data(ClusterState):
         if not self._is_observer:
             ensure_nodes(self._handle)  # the nodes propagate changes between the replicas
         if isinstance(region, ResolvingRegion) and region.conflict.startswith("__main__:"):
-            from dsm_native.tasks.definitions import publish
+            from dsm_native.shipping.definitions import publish
 
             publish({region.conflict.removeprefix("__main__:").partition(".")[0]})
 

@@ -17,8 +17,8 @@ from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError
-from dsm_native.nodes.import_guard import enclosing
 from dsm_native.regions.region import Region
+from dsm_native.shipping.import_guard import enclosing
 
 if TYPE_CHECKING:  # a node needs none of these before its first task
     from typing import TypeGuard

@@ -20,7 +20,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from dsm_native._base.threads import guarded
-from dsm_native.tasks.pickling import pickled
+from dsm_native.shipping.pickling import pickled
 
 _STREAMS = ("stdout", "stderr")
 _CREDENTIALS = struct.Struct("3i")  # process, user, group

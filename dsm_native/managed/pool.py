@@ -23,12 +23,12 @@ from dsm_native.exceptions import DSMError
 from dsm_native.managed.logs import LogServer, LogSettings
 from dsm_native.managed.results import AsyncResult, Parts, ResultIterator, UnsentTask
 from dsm_native.managed.workers import Preparation, is_measuring_coverage, start_worker
-from dsm_native.nodes.top_level import GuardedScript, find_guarded_script
+from dsm_native.shipping.libraries import reduce_for_pool
+from dsm_native.shipping.script_globals import WithGlobals
+from dsm_native.shipping.top_level import GuardedScript, find_guarded_script
 from dsm_native.tasks.executor import ClusterExecutor
-from dsm_native.tasks.libraries import reduce_for_pool
 from dsm_native.tasks.maps import Chunk, chunks_of
 from dsm_native.tasks.read_ahead import ReadAhead
-from dsm_native.tasks.script_globals import WithGlobals
 
 CHUNKS_PER_WORKER = 4  # the default chunking of `multiprocessing`
 STRIPES = 64  # a pool's cluster stores little

@@ -14,9 +14,8 @@ from typing import Any
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.attached import current, own
 from dsm_native.managed.logs import LogSettings
-from dsm_native.nodes import script
-from dsm_native.nodes.top_level import GuardedScript
-from dsm_native.tasks import script_globals
+from dsm_native.shipping import script, script_globals
+from dsm_native.shipping.top_level import GuardedScript
 
 _started = False
 

@@ -11,7 +11,7 @@ import sys
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import processors
 from dsm_native._typing import Any
-from dsm_native.nodes import import_guard
+from dsm_native.shipping import import_guard
 
 # The variables that limit the threads of BLAS, OpenMP, NumExpr, polars, Rayon and OpenCV.
 THREADS = (

@@ -13,7 +13,7 @@ import stat
 import sys
 from typing import Any
 
-from dsm_native.nodes.script import served
+from dsm_native.shipping.script import served
 
 
 class _Forwarded(io.FileIO):

@@ -17,7 +17,6 @@ import time
 from typing import Any, NamedTuple
 
 from dsm_native import attached
-from dsm_native.nodes import script
 from dsm_native.nodes.launch import (
     PACKAGE_PARENT,
     command,
@@ -25,6 +24,7 @@ from dsm_native.nodes.launch import (
     make_absolute,
     module_path,
 )
+from dsm_native.shipping import script
 
 
 class Submitter(NamedTuple):

@@ -23,10 +23,10 @@ from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
 from dsm_native._base.stale_segments import FOLDER, control_of, segment_of
-from dsm_native.nodes import import_guard
 from dsm_native.nodes.launch import NUMBA, THREADS, find_installation, python_path
 from dsm_native.nodes.lifetimes import RECOVER_FROM
 from dsm_native.nodes.preparation import NodeEnvironment
+from dsm_native.shipping import import_guard
 
 RESERVED_S = 1.0  # how long a successor waits for the submitter that it was started for
 SUBMITTERS_MAX = 1024  # a forgotten submitter is only checked again

@@ -26,7 +26,7 @@ from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.engines import Engine, engine_of
 from dsm_native.scale.host import Settings, run, unpack_outcome
-from dsm_native.tasks.pickling import pickled
+from dsm_native.shipping.pickling import pickled
 
 Result = TypeVar("Result")
 CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # per chunk

@@ -17,10 +17,10 @@ from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.etcd.application import observe_revisions, observed_revisions
 from dsm_native.exceptions import UsageError
+from dsm_native.shipping.pickling import Pickled, pickled
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.maps import each_of, start_map
 from dsm_native.tasks.outcomes import failure, failure_of
-from dsm_native.tasks.pickling import Pickled, pickled
 
 HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name, to simulate hosts on one machine
 LINGER_S = 60  # an engine may stop all its workers between two chunks

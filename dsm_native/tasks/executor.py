@@ -23,15 +23,15 @@ from dsm_native.attached import reattach_scheduler
 from dsm_native.exceptions import ClosedError, InitializerError, UsageError
 from dsm_native.health.detection import unpacked
 from dsm_native.regions.region import Region
+from dsm_native.shipping.pickling import tasks_are_submitted
 from dsm_native.tasks.backlog import Lane
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.maps import Chunk, Counted, Star, chunks_of, flat, results_of, start_map
-from dsm_native.tasks.pickling import tasks_are_submitted
 from dsm_native.tasks.read_ahead import ReadAhead
 
 if TYPE_CHECKING:
-    from dsm_native.tasks.functions import Functions
+    from dsm_native.shipping.functions import Functions
     from dsm_native.tasks.scheduler import Scheduler
 
 Params = ParamSpec("Params")

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Any
 
-from dsm_native.tasks.pickling import Extension, pickled
+from dsm_native.shipping.pickling import Extension, pickled
 
 _CALLERS = {
     "node.py",

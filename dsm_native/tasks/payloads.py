@@ -56,8 +56,9 @@ from dsm_native.exceptions import (
 )
 from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.sessions import handed
+from dsm_native.shipping.pickling import Encoded as Encoded
+from dsm_native.shipping.pickling import Extension, pickled
 from dsm_native.tasks.outcomes import failure_of
-from dsm_native.tasks.pickling import Extension, pickled
 from dsm_native.tasks.reuse import map_argument
 from dsm_native.tasks.spill import SpillFile, allocate, folder
 
@@ -75,8 +76,6 @@ _SPILLED_MARK = ord("@")  # `in` finds an integer much faster than a bytes objec
 # Codecs whose payload refers to stored buffers by key.
 STORED = (SPLIT_PICKLE, SPLIT_CALL, ARRAY, CALL_ARRAYS)
 CALLS = (CALL, SPLIT_CALL, CALL_ARRAYS)  # codecs of (args, kwargs)
-
-Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to keep alive
 
 
 _ATOMS = {int, float, complex, bool, str, bytes, type(None)}

@@ -43,12 +43,12 @@ from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedErr
 from dsm_native.nodes.ended import given_up, lost
 from dsm_native.nodes.preparation import NodeEnvironment, Watch, current_environment
 from dsm_native.regions.region import Region
+from dsm_native.shipping.definitions import renew
+from dsm_native.shipping.functions import Functions
 from dsm_native.tasks.affinity import node_of
 from dsm_native.tasks.backlog import Backlog, Lane
 from dsm_native.tasks.cancellation import Cancellation
-from dsm_native.tasks.definitions import renew
 from dsm_native.tasks.dispatcher import Dispatcher
-from dsm_native.tasks.functions import Functions
 from dsm_native.tasks.maps import RunningMaps
 from dsm_native.tasks.payloads import Payloads
 from dsm_native.tasks.result_pump import ResultPump

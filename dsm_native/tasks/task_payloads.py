@@ -35,7 +35,7 @@ from dsm_native._native.payload import (
     store_new_array,
 )
 from dsm_native.exceptions import DSMError, LimitError, StoreFullError
-from dsm_native.tasks import inheritance
+from dsm_native.shipping import inheritance
 from dsm_native.tasks.payloads import (
     LARGE_BYTES,
     STORED,

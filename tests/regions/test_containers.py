@@ -9,7 +9,7 @@ import pytest
 
 from dsm_native._native.members import sizes
 from dsm_native._native.payload import address
-from dsm_native.tasks.pickling import pickled
+from dsm_native.shipping.pickling import pickled
 
 ROWS = 1 << 18
 

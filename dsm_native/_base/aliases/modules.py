@@ -38,7 +38,7 @@ MODULES = {
     "executor": "tasks.executor",
     "failures": "health.failures",
     "filling": "checkpoints.filling",
-    "functions": "tasks.functions",
+    "functions": "shipping.functions",
     "injection": "health.injection",
     "key_lock": "regions.key_lock",
     "key_wait": "regions.key_wait",
@@ -102,6 +102,17 @@ MODULES = {
     "objects.trace": "regions.trace",
     "objects.transaction": "regions.transaction",
     "cache.news": "",
+    # Release ee7526e2
+    "nodes.import_guard": "shipping.import_guard",
+    "nodes.script": "shipping.script",
+    "nodes.top_level": "shipping.top_level",
+    "tasks.definitions": "shipping.definitions",
+    "tasks.functions": "shipping.functions",
+    "tasks.inheritance": "shipping.inheritance",
+    "tasks.libraries": "shipping.libraries",
+    "tasks.namespaces": "shipping.namespaces",
+    "tasks.pickling": "shipping.pickling",
+    "tasks.script_globals": "shipping.script_globals",
 }
 
 # Single names that have left a module: "module:name" -> "module:name". An empty module is the root.

@@ -10,7 +10,7 @@ import os
 import sys
 from typing import Any
 
-from dsm_native.tasks.inheritance import Descriptor
+from dsm_native.shipping.inheritance import Descriptor
 
 
 def reduce_for_pool(value: Any, _by_value: Any = None) -> Any:

@@ -20,7 +20,7 @@ from functools import lru_cache, partial
 from types import CodeType, FunctionType
 from typing import Any
 
-from dsm_native.nodes import script
+from dsm_native.shipping import script
 
 ORIGIN = "__dsm_origin__"  # in copied globals: the id of the original globals
 SENT = "__dsm_sent__"  # in shared globals: the values last received, even if since rebound

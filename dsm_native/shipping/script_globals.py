@@ -1,4 +1,4 @@
-"""Pickling for pools whose workers have run the script's top level (nodes/top_level.py).
+"""Pickling for pools whose workers have run the script's top level (shipping/top_level.py).
 
 Both sides have the script's top-level functions and classes, so those are pickled by name. Every
 other function of the script is pickled by value and uses the receiver's globals.
@@ -33,9 +33,8 @@ from cloudpickle.cloudpickle import _find_imported_submodules  # type: ignore[im
 
 from dsm_native._native.payload import checksum
 from dsm_native.exceptions import UsageError
-from dsm_native.nodes import script
-from dsm_native.tasks import inheritance, libraries, namespaces
-from dsm_native.tasks.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled
+from dsm_native.shipping import inheritance, libraries, namespaces, script
+from dsm_native.shipping.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled
 
 _DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
 _ABSENT = object()

@@ -18,9 +18,8 @@ from typing import Any
 from dsm_native._native.payload import living
 from dsm_native._native.worker_channel import Function
 from dsm_native.regions.region import Region
-from dsm_native.tasks.namespaces import Afresh, globals_of, name_of
-from dsm_native.tasks.payloads import Encoded
-from dsm_native.tasks.pickling import is_importable, tasks_are_submitted
+from dsm_native.shipping.namespaces import Afresh, globals_of, name_of
+from dsm_native.shipping.pickling import Encoded, is_importable, tasks_are_submitted
 
 KNOWN_MAX = 512  # the most unused functions that the nodes cache
 KNOWN_BYTES_MAX = 1 << 20  # the limit on the total size of their pickles

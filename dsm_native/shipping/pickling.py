@@ -34,11 +34,12 @@ from dsm_native._native.pickles import (
     reducers,
 )
 from dsm_native.exceptions import UsageError
-from dsm_native.nodes.import_guard import being_imported
-from dsm_native.tasks import inheritance, libraries, namespaces
+from dsm_native.shipping import inheritance, libraries, namespaces
+from dsm_native.shipping.import_guard import being_imported
 
 # Called with each object and with cloudpickle's reducer. Returns a reduction, or None to decline.
 Extension = Callable[[Any, Callable[[Any], Any]], Any]
+Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to keep alive
 
 MAIN = ("__main__", "__mp_main__")
 _unimportable: set[str] = set()

@@ -7,7 +7,7 @@ Nodes and children of `multiprocessing` import a module to get its functions. Th
   the file and line of the call, which are part of a generated name. A node may not create another.
 - Clusters that tasks create for themselves are nested at most `DEPTH_MAX` deep.
 
-A module that runs tasks while it is imported is sent by value instead (tasks/pickling.py).
+A module that runs tasks while it is imported is sent by value instead (shipping/pickling.py).
 """
 
 from __future__ import annotations

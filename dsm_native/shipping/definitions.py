@@ -2,7 +2,7 @@
 
 Objects in regions, queues and caches are pickles that name their class, such as `__main__.Order`.
 The first process that stores one also puts the class, by value, into a hidden region. On a node,
-`__main__` stands for the submitter's (nodes/script.py) and has its current definitions. The script
+`__main__` stands for the submitter's (script.py) and has its current definitions. The script
 therefore does not run again and needs no file.
 
 Definitions that arrive with a task's function are also known by name. Each name means one class.
@@ -25,11 +25,10 @@ from dsm_native import attached
 from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError, VersionConflictError
-from dsm_native.nodes import script
-from dsm_native.nodes.script import MainModule, Script, served
 from dsm_native.regions.hidden import hidden_region, versioned
-from dsm_native.tasks import pickling
-from dsm_native.tasks.namespaces import globals_of
+from dsm_native.shipping import pickling, script
+from dsm_native.shipping.namespaces import globals_of
+from dsm_native.shipping.script import MainModule, Script, served
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike

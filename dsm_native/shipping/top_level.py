@@ -24,8 +24,8 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from dsm_native import attached
-from dsm_native.nodes import script
 from dsm_native.regions.region import Region
+from dsm_native.shipping import script
 
 _Spans = list[range]  # line numbers
 _Files = set[tuple[int, int]]  # device and inode
