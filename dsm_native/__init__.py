@@ -10,6 +10,8 @@ There are three ways to get a cluster:
 - `attach(name)` attaches to a running cluster.
 
 All exceptions are in `dsm_native.exceptions`.
+
+PYTEST_DONT_REWRITE: pytest would otherwise warn if this package is imported before pytest starts.
 """
 
 from __future__ import annotations

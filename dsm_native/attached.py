@@ -10,7 +10,7 @@ import os
 import weakref
 
 from dsm_native._native.hooks import resolve
-from dsm_native._typing import TYPE_CHECKING, Any
+from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
@@ -36,6 +36,8 @@ if TYPE_CHECKING:
         def checkpoint(self, path_or_file: Any) -> Any: ...
         def stats(self) -> dict[str, Any]: ...
         def failures(self) -> list[Any]: ...
+else:
+    defer_imports(globals(), "ClusterLike")
 
 
 _all: weakref.WeakSet[ClusterLike] = weakref.WeakSet()

@@ -21,6 +21,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_state, node_table
 from dsm_native._native.pages import copy_pages
 from dsm_native._native.parsing import Count, Duration
+from dsm_native._typing import defer_imports
 from dsm_native.arrays.blocks import Reading, Writing
 from dsm_native.arrays.geometry import (
     Tile,
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
     import numpy as np
 
     from dsm_native.arrays.interop import ArraySegment, Notifier
+else:
+    defer_imports(globals(), "ArraySegment Notifier np")
 
 PAGE_COPY_BYTES_MIN = 1 << 16  # below this, choosing the method costs more than it saves
 

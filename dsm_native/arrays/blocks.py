@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.array import ArrayBlock
 from dsm_native._native.parsing import Duration
+from dsm_native._typing import defer_imports
 from dsm_native.arrays.geometry import extent_of, keeping_axes
 from dsm_native.exceptions import UsageError
 
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
     import numpy as np
 
     from dsm_native.arrays.array import Array
+else:
+    defer_imports(globals(), "Array np")
 
 
 class _Block:

@@ -16,6 +16,7 @@ from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import check_level, check_lock_timeout
 from dsm_native._native.cache import PRESENT
 from dsm_native._native.parsing import Count, Duration
+from dsm_native._typing import defer_imports
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup
 from dsm_native.cache.entry import CHANGE, Times, writers_of
@@ -33,6 +34,8 @@ from dsm_native.regions.region import Key, Region, Value
 
 if TYPE_CHECKING:
     from dsm_native.sync.channels import Channel
+else:
+    defer_imports(globals(), "Channel")
 
 T = TypeVar("T")
 

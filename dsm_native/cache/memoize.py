@@ -24,6 +24,7 @@ from dsm_native._base.validation import check_name
 from dsm_native._native.cache import Calls, call_key
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.reader import missing
+from dsm_native._typing import defer_imports
 from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.loading import Request, obtain_async
 from dsm_native.cache.opening import open_cache
@@ -32,6 +33,8 @@ from dsm_native.exceptions import KeyTypeError, UsageError
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
+else:
+    defer_imports(globals(), "ClusterLike")
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -164,8 +167,10 @@ class Memoized(Protocol[P, R_co]):
     __name__: str
     __qualname__: str
 
-    @property
-    def __wrapped__(self) -> Callable[P, R_co]: ...
+    if TYPE_CHECKING:  # `inspect.getsource` would follow the property
+
+        @property
+        def __wrapped__(self) -> Callable[P, R_co]: ...
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
         """Return the cached result, or compute it."""

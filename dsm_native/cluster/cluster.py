@@ -35,7 +35,7 @@ from dsm_native._native.handle import VISITOR, Handle, close_all, end_with_inter
 from dsm_native._native.members import sizes
 from dsm_native._native.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
-from dsm_native._typing import TYPE_CHECKING, Any, Self, cast
+from dsm_native._typing import TYPE_CHECKING, Any, Self, cast, defer_imports
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
@@ -53,6 +53,8 @@ if TYPE_CHECKING:
     from dsm_native.checkpoints.timer import CheckpointTimer
     from dsm_native.dashboard.server import Dashboard
     from dsm_native.health.detection import Detection
+else:
+    defer_imports(globals(), "CheckpointTimer Dashboard Detection LossFiller")
 
 DEFAULT_REGION = "default"
 FINALIZER_PRIORITY = -1000  # runs after the other finalizers of `multiprocessing`

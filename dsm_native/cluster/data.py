@@ -13,7 +13,7 @@ from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_level,
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.reader import RegionReader
-from dsm_native._typing import TYPE_CHECKING, Any, TypeVar
+from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import (
     CorruptError,
@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from dsm_native.health.links import Links
     from dsm_native.regions.clock import Clock
     from dsm_native.regions.sessions import Session
+else:
+    defer_imports(globals(), "Array Cache Clock EllipsisType Links Session")
 
 
 def expiring_regions(handle: Handle) -> list[str]:

@@ -38,7 +38,7 @@ from dsm_native._native.nodes import (
     weigh_node,
 )
 from dsm_native._native.parsing import Count, Duration, Size, as_real
-from dsm_native._typing import TYPE_CHECKING, Any
+from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, record_environment
@@ -46,6 +46,8 @@ from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon,
 if TYPE_CHECKING:
     from dsm_native._native.ring import HashRing
     from dsm_native.health.reports import Rebalance
+else:
+    defer_imports(globals(), "HashRing Rebalance")
 
 POLL_S = 0.005
 IDLE_REPLY_S = 0.5  # the time that an idle node gets to answer

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from dsm_native._base.validation import check_count, check_object_name
 from dsm_native._native.parsing import Count, Duration
-from dsm_native._typing import TYPE_CHECKING, Any
+from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 
@@ -21,6 +21,10 @@ if TYPE_CHECKING:
     from dsm_native.sync.channels import Channel
     from dsm_native.sync.locks import Condition, Event, Lock, Semaphore
     from dsm_native.sync.queues import Queue
+else:
+    defer_imports(
+        globals(), "AtomicArray Barrier Channel Condition Counter Event Lock Queue Semaphore"
+    )
 
 
 class NamedObjects(ClusterState):

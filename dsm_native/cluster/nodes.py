@@ -10,7 +10,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.members import suspected, watching
 from dsm_native._native.nodes import WEIGHT_ONE, node_table
 from dsm_native._native.parsing import Count
-from dsm_native._typing import TYPE_CHECKING, Any
+from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
 from dsm_native.health.subscription import Subscription
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from dsm_native.health.failures import Failure, NodeEvent
     from dsm_native.health.injection import Faults
     from dsm_native.health.reports import NodeInfo
+else:
+    defer_imports(globals(), "Detection Failure Faults NodeEvent NodeInfo")
 
 _NO_PROCESS: Any = {"pid": 0, "incarnation": 0, "alive": False, "unserved": True, "beat_age_s": 0.0}
 

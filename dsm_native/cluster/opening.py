@@ -26,7 +26,7 @@ from dsm_native._base.validation import (
 from dsm_native._native.handle import VISITOR, Handle
 from dsm_native._native.members import clear
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
-from dsm_native._typing import TYPE_CHECKING, Any, overload
+from dsm_native._typing import TYPE_CHECKING, Any, defer_imports, overload
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, DSMError, UsageError
@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from dsm_native.etcd.application import Application
     from dsm_native.etcd.url import EtcdURL
     from dsm_native.health.detection import Detection
+else:
+    defer_imports(globals(), "Application Detection Never")
 
 RETRY_S = 0.001
 CHECKPOINT_LOCK = "\0checkpoints"  # held by the process that takes the periodic checkpoints

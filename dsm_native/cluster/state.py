@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dsm_native._typing import TYPE_CHECKING
+from dsm_native._typing import TYPE_CHECKING, defer_imports
 
 if TYPE_CHECKING:
     import weakref
@@ -16,6 +16,9 @@ if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.nesting import Subtasks
     from dsm_native.tasks.scheduler import Scheduler
+else:
+    defer_imports(globals(), "Cache ClusterExecutor Handle Refusals Region Scheduler")
+    defer_imports(globals(), "Subscription Subtasks Supervisor weakref")
 
 
 class ClusterState:

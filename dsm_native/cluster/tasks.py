@@ -14,7 +14,7 @@ from operator import length_hint
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_seconds
 from dsm_native._native.parsing import Count, Duration, parse_count
-from dsm_native._typing import TYPE_CHECKING, Any, TypeVar
+from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError
 from dsm_native.regions.region import Region
@@ -26,6 +26,8 @@ if TYPE_CHECKING:  # a node needs none of these before its first task
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
     from dsm_native.tasks.scheduler import Scheduler
+else:
+    defer_imports(globals(), "ClusterExecutor TaskFuture")
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

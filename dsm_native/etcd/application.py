@@ -26,6 +26,7 @@ from dsm_native._base.validation import (
 )
 from dsm_native._native import hooks
 from dsm_native._native.parsing import Count, Duration, Size, as_choice
+from dsm_native._typing import defer_imports
 from dsm_native.etcd.access import Access, remove_password
 from dsm_native.etcd.follower import Follower
 from dsm_native.etcd.gateway import Gateway
@@ -40,6 +41,8 @@ from dsm_native.regions.transaction import RETRIES
 if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
+else:
+    defer_imports(globals(), "ClusterExecutor TaskFuture")
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

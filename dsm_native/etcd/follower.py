@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any
 import dsm_native.sync.locks  # noqa: F401 - a fork must not find the thread importing it
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
 from dsm_native._native.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
+from dsm_native._typing import defer_imports
 from dsm_native.etcd.access import AccessDeniedError
 from dsm_native.etcd.expiry import Pair, read_clock, read_deadline, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, CompactedError, LostError, Watch
@@ -55,6 +56,8 @@ from dsm_native.regions.sessions import seen_by
 
 if TYPE_CHECKING:
     from dsm_native.etcd.gateway import Gateway
+else:
+    defer_imports(globals(), "Gateway")
 
 PAUSE_S, PAUSE_MAX_S = 0.05, 5.0
 TAKEOVER_POLL_S = 0.2  # how often a process checks whether the host has a follower

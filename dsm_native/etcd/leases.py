@@ -13,11 +13,14 @@ import threading
 from typing import TYPE_CHECKING
 
 from dsm_native._base.validation import check_seconds
+from dsm_native._typing import defer_imports
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, seconds_left
 from dsm_native.exceptions import DSMError, NotOwnerError, UnreachableError
 
 if TYPE_CHECKING:
     from dsm_native.etcd.gateway import Gateway
+else:
+    defer_imports(globals(), "Gateway")
 
 RENEWALS = 3  # per TTL
 

@@ -14,9 +14,9 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.aliases.names import pickled_as
 from dsm_native._native.completion import Taken
 from dsm_native._native.parsing import Duration, parse_seconds
+from dsm_native._typing import defer_imports
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, seconds_left
 from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 from dsm_native.exceptions import (
@@ -35,12 +35,13 @@ from dsm_native.regions.key_lock import limit_of
 
 if TYPE_CHECKING:
     from dsm_native.etcd.region import EtcdRegion
+else:
+    defer_imports(globals(), "EtcdRegion")
 
 LEASE_S = 10
 RECHECK_S = 5.0  # a waiter asks etcd this often, in case it has missed the release
 
 
-@pickled_as("dsm_native.backends.lock")
 class EtcdLock(Taken):
     """A lock for all machines, with the interface of `threading.Lock`. Created by `lock(key)`.
 

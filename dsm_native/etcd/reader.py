@@ -6,6 +6,7 @@ from collections.abc import ItemsView, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._native.parsing import Duration
+from dsm_native._typing import defer_imports
 from dsm_native.etcd.expiry import read_unexpired, remove_overdue
 from dsm_native.etcd.gateway import CompactedError
 from dsm_native.etcd.keyspace import (
@@ -26,6 +27,8 @@ from dsm_native.regions.region import Key, Region, Value
 
 if TYPE_CHECKING:
     from dsm_native.etcd.application import Application
+else:
+    defer_imports(globals(), "Application")
 
 T = TypeVar("T")
 KEYS_PER_PAGE, VALUES_PER_PAGE = 1000, 64  # a value may have 1 MiB

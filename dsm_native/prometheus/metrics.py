@@ -13,10 +13,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Self
 
 from dsm_native import attached
-from dsm_native._base.aliases.names import pickled_as
 from dsm_native._base.validation import check_name
 from dsm_native._native.region import RegionCore
 from dsm_native._native.series import SeriesCore
+from dsm_native._typing import defer_imports
 from dsm_native.exceptions import KeyTooLongError, StoreFullError, UsageError
 from dsm_native.prometheus import registry as registries
 from dsm_native.prometheus import store
@@ -26,13 +26,13 @@ from dsm_native.prometheus.trackers import ExceptionCounter, InprogressTracker, 
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
+else:
+    defer_imports(globals(), "ClusterLike")
 
 BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0)
 _MODES = [live + mode for live in ("", "live") for mode in ("mostrecent", "all", *store.FOLDS)]
 _NAME = re.compile(r"[\w:./-]+")  # a scrape shows "_" for what the text format does not allow
 _LOCAL_STATE = ("_definition", "_family")  # attributes that are not pickled
-
-public = pickled_as("dsm_native.prometheus")
 
 
 class _Family:
@@ -259,7 +259,6 @@ def _check_labels(name: str, labels: list[str], reserved: Labels) -> None:
         used.add(escaped)
 
 
-@public
 class Counter(_Metric):
     """A total that only increases, such as the number of requests.
 
@@ -316,7 +315,6 @@ class Counter(_Metric):
         return ExceptionCounter(self, exception)
 
 
-@public
 class Gauge(_Metric):
     """A value that goes up and down. See `Counter` for the common arguments.
 
@@ -400,7 +398,6 @@ class _Observer(_Metric):
         return Timer(self, "observe")
 
 
-@public
 class Summary(_Observer):
     """The count and the sum of observations. See `Counter` for the arguments."""
 
@@ -410,7 +407,6 @@ class Summary(_Observer):
         return ("quantile",)
 
 
-@public
 class Histogram(_Observer):
     """Counts observations in buckets. See `Counter` for the common arguments.
 
@@ -438,7 +434,6 @@ class Histogram(_Observer):
         return ("le",)
 
 
-@public
 class Info(_Metric):
     """Constant text, such as a version, reported as labels. See `Counter` for the arguments."""
 
@@ -462,7 +457,6 @@ class Info(_Metric):
         self._open_region().put(self._key(), text)
 
 
-@public
 class Enum(_Metric):
     """One state out of a fixed set. See `Counter` for the common arguments.
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from dsm_native import attached
 from dsm_native._base.validation import check_name
+from dsm_native._typing import defer_imports
 from dsm_native.exceptions import KeyTooLongError, LockTimeoutError, StoreFullError
 from dsm_native.health.metrics import exposition
 from dsm_native.prometheus import store
@@ -16,6 +17,8 @@ from dsm_native.prometheus.samples import Metric, format_page, warn
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
+else:
+    defer_imports(globals(), "ClusterLike")
 
 defined_here: weakref.WeakSet[Any] = weakref.WeakSet()  # the metrics that this process has defined
 # (cluster, name, label values) -> (gauge, function), for Gauge.set_function

@@ -29,6 +29,7 @@ from dsm_native._native.waiting import (
     process_state,
     wait_version,
 )
+from dsm_native._typing import defer_imports
 from dsm_native.exceptions import (
     DSMError,
     ForkedError,
@@ -45,6 +46,8 @@ from dsm_native.regions.shared_wait import wait_version_async
 if TYPE_CHECKING:
     from dsm_native._native.region import RegionCore
     from dsm_native.regions.region import Region
+else:
+    defer_imports(globals(), "Region")
 
 _REGION = OWN_REGIONS + "locks"
 _HOLDER = struct.Struct("<IQQ")  # pid, start in clock ticks, thread

@@ -25,7 +25,7 @@ from dsm_native._native.nodes import locate_key
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.reader import adopt_native_methods
 from dsm_native._native.region import RegionCore
-from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, overload
+from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.attached import reattach_region
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
 from dsm_native.regions.transaction import RETRIES, Result, Transaction, pause, transact
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     Value = typing_extensions.TypeVar("Value", default=Any)
 else:
     Key, Value = TypeVar("Key"), TypeVar("Value")
+    defer_imports(globals(), "KeyLock")
 
 BATCH = 16  # objects that an iteration over items reads at once
 _MISSING = object()

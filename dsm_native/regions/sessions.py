@@ -26,6 +26,7 @@ from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.sync import on_handover
 from dsm_native._native.vector_clock import merge_stamps
+from dsm_native._typing import defer_imports
 from dsm_native.exceptions import (
     KeyNotFoundError,
     LimitError,
@@ -45,6 +46,8 @@ if TYPE_CHECKING:
     from types import EllipsisType
 
     from dsm_native.attached import ClusterLike
+else:
+    defer_imports(globals(), "Callable ClusterLike EllipsisType")
 
 Stamps = dict[int, tuple[int, ...]]  # by the number of the region
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dsm_native._base.deadline import deadline_after, time_left
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._native.transaction import TransactionView
-from dsm_native._typing import TYPE_CHECKING, Any, Self, TypeVar
+from dsm_native._typing import TYPE_CHECKING, Any, Self, TypeVar, defer_imports
 from dsm_native.exceptions import (
     KeyNotFoundError,
     TransactionAbortedError,
@@ -23,6 +23,8 @@ from dsm_native.regions.counters import add_to_counter
 if TYPE_CHECKING:
     from dsm_native._native.region import RegionCore
     from dsm_native.regions.region import Region
+else:
+    defer_imports(globals(), "Region")
 
 Result = TypeVar("Result")
 

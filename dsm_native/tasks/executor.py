@@ -19,6 +19,7 @@ from dsm_native._native.mailbox import plain
 from dsm_native._native.members import watching
 from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
 from dsm_native._native.worker_channel import Function, MapResults, Outcome, Task
+from dsm_native._typing import defer_imports
 from dsm_native.attached import reattach_scheduler
 from dsm_native.exceptions import ClosedError, InitializerError, UsageError
 from dsm_native.health.detection import unpacked
@@ -33,6 +34,8 @@ from dsm_native.tasks.read_ahead import ReadAhead
 if TYPE_CHECKING:
     from dsm_native.shipping.functions import Functions
     from dsm_native.tasks.scheduler import Scheduler
+else:
+    defer_imports(globals(), "Scheduler")
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")

@@ -15,11 +15,14 @@ from dsm_native._native.completion import Condition, complete, keep
 from dsm_native._native.mailbox import RESULT
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.worker_channel import Task
+from dsm_native._typing import defer_imports
 from dsm_native.tasks.callbacks import notifications
 
 if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.scheduler import Scheduler
+else:
+    defer_imports(globals(), "ClusterExecutor Scheduler")
 
 Result = TypeVar("Result")
 

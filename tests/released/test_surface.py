@@ -11,6 +11,7 @@ import sys
 import typing
 from pathlib import Path
 
+import numpy
 import paths
 import pytest
 from processes import environment, run
@@ -34,7 +35,7 @@ def test_every_permanent_path_leads_to_its_object():
     for path in sorted(PERMANENT):
         found, name = pkgutil.resolve_name(path), path.partition(":")[2]
         assert callable(found), path
-        if name in dsm.__all__:
+        if name in dsm.__all__ and "prometheus" not in path:  # which has another `Counter`
             assert found is getattr(dsm, name), path
 
 
@@ -63,11 +64,28 @@ def test_pickles_name_only_permanent_reconstructors():
         and (dataclasses.is_dataclass(kind) or issubclass(kind, tuple | BaseException))
     ],
 )
-def test_pickles_name_records_and_errors_by_their_public_path(kind):
-    """On failure, decorate the class with `public`."""
-    assert kind.__module__ in ("dsm_native", "dsm_native.exceptions")
+def test_records_and_errors_are_pickled_by_a_path_that_a_release_records(kind):
+    assert paths.own_paths([kind]) == {f"{kind.__module__}:{kind.__name__}"}
     assert pickle.loads(pickle.dumps(kind)) is kind
-    typing.get_type_hints(kind)
+    assert pickle.loads(f"cdsm_native\n{kind.__name__}\n.".encode()) is kind
+
+
+def test_every_public_callable_has_type_hints_and_source():
+    """On a NameError, pass the name to `defer_imports` in the module of the annotation."""
+    command = [sys.executable, HERE / "introspection.py"]
+    result = subprocess.run(command, capture_output=True, text=True, env=environment())
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert int(result.stdout.split()[0]) > 1000
+
+
+def test_deferred_hints_are_the_real_classes():
+    assert typing.get_type_hints(dsm.Cluster.lock)["return"] is dsm.Lock
+    assert typing.get_type_hints(dsm.Cluster.events)["return"] == list[dsm.NodeEvent]
+    assert typing.get_type_hints(dsm.Cluster.queue)["return"] is dsm.Queue
+    assert dsm.Detection in typing.get_args(typing.get_type_hints(dsm.open)["detection"])
+    assert typing.get_origin(typing.get_type_hints(dsm.Array.snapshot)["return"]) is numpy.ndarray
+    assert typing.get_type_hints(dsm.current)["return"] is dsm.Cluster
+    assert pkgutil.resolve_name("dsm_native.named:Queue") is dsm.Queue
 
 
 def test_former_modules_load_silently_and_hide_no_function():

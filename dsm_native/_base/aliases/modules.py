@@ -10,6 +10,8 @@ import sys
 from importlib import import_module
 from typing import Any
 
+from dsm_native._typing import Deferred
+
 # Former packages, and the packages that replace them.
 PACKAGES = {"objects": "regions", "backends": "etcd"}
 
@@ -147,7 +149,8 @@ def resolve(module: str, name: str, classes: dict[str, str]) -> Any:
         if name == "__all__":
             return [each for each in dir(successor) if not each.startswith("_")]
         if hasattr(successor, name):
-            return getattr(successor, name)
+            found = getattr(successor, name)
+            return eval(found) if isinstance(found, Deferred) else found
         if name in _load("").__all__:
             return getattr(_load(""), name)
     if short in PACKAGES and name == "__all__":

@@ -6,7 +6,6 @@ To rename a member or a keyword, add it to `MEMBERS` or `KEYWORDS` and decorate 
 
 from __future__ import annotations
 
-import contextlib
 import copy
 import functools
 import os
@@ -85,22 +84,23 @@ def current_value(value: Any) -> Any:
 
 
 def pickled_as(module: str) -> Callable[[Owner], Owner]:
-    """Return a decorator that makes pickles name a class or function as a member of `module`."""
+    """Return a decorator that makes pickles name a function as a member of `module`.
 
-    def set_module(owner: Owner) -> Owner:
-        if isinstance(owner, type):
-            _evaluate_annotations(owner)
-        if module not in sys.modules:  # cloudpickle would copy the owner's code instead
+    It is not for classes, because `inspect.getsource` finds a class through its `__module__`.
+    """
+
+    def set_module(function: Owner) -> Owner:
+        if module not in sys.modules:  # cloudpickle would copy the function's code instead
             __import__(module)
-        owner.__module__ = module
-        return owner
+        function.__module__ = module
+        return function
 
     return set_module
 
 
 def public(kind: Owner) -> Owner:
-    """Pickle a class as `dsm_native.<name>`, wherever it is defined, and add its aliases."""
-    return pickled_as("dsm_native")(with_aliases(kind))
+    """Mark a class that users' pickles name, and add its aliases. Its path is permanent."""
+    return with_aliases(kind)
 
 
 def with_aliases(owner: Owner) -> Owner:
@@ -111,16 +111,6 @@ def with_aliases(owner: Owner) -> Owner:
     if renamed:
         _alias_members(owner, renamed)
     return owner
-
-
-def _evaluate_annotations(kind: type) -> None:
-    """Keep `typing.get_type_hints` working, which looks names up in the class's `__module__`."""
-    annotations = kind.__annotations__
-    for name, annotation in annotations.items():
-        source = getattr(annotation, "__forward_arg__", annotation)
-        if isinstance(source, str):
-            with contextlib.suppress(NameError):  # imported only for type checkers
-                annotations[name] = eval(source, vars(sys.modules[kind.__module__]))
 
 
 def _accept_keywords(function: Callable[..., Any], renamed: dict[str, str]) -> Callable[..., Any]:
