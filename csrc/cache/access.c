@@ -8,7 +8,8 @@
 #define FETCHED_OBJECT_LINES 8u
 #define HOLDER_TICKS 8u /* between two checks of whether an entry's holders are alive */
 
-dsm_status dsm_access_begin(dsm_access *self, dsm_call *call, dsm_cache *cache, uint64_t hash) {
+dsm_status dsm_access_begin(dsm_cache_access *self, dsm_call *call, dsm_cache *cache,
+                            uint64_t hash) {
   dsm_change *change = &self->put.change;
   self->cache = cache;
   self->put.source_object = NULL;
@@ -21,18 +22,18 @@ dsm_status dsm_access_begin(dsm_access *self, dsm_call *call, dsm_cache *cache, 
   return DSM_OK;
 }
 
-void dsm_access_end(dsm_access *self) {
+void dsm_access_end(dsm_cache_access *self) {
   dsm_stripe_drop(self->put.change.call, self->put.change.stripe, &self->put.change.route);
 }
 
-bool dsm_access_repair(dsm_access *self) {
+bool dsm_access_repair(dsm_cache_access *self) {
   dsm_change *change = &self->put.change;
   if (change->repaired) return false;
   change->repaired = true;
   return dsm_stripe_repair_locked(change->call, change->stripe, &change->route) == DSM_OK;
 }
 
-dsm_status dsm_access_find(dsm_access *self) {
+dsm_status dsm_access_find(dsm_cache_access *self) {
   dsm_change *change = &self->put.change;
   const dsm_space *space = change->call->space;
   const dsm_found *found = &change->found[0];
@@ -55,7 +56,7 @@ dsm_status dsm_access_find(dsm_access *self) {
   return DSM_OK;
 }
 
-dsm_status dsm_access_delete(dsm_access *self, uint64_t mark) {
+dsm_status dsm_access_delete(dsm_cache_access *self, uint64_t mark) {
   dsm_ticket_shm *ticket = dsm_ticket(self->put.change.call->space, self->cache, self->ticket);
   if (self->ticket) dsm_store_relaxed_u32(&ticket->due, 0);
   DSM_TRY(dsm_delete_locked(&self->put.change));
@@ -64,7 +65,7 @@ dsm_status dsm_access_delete(dsm_access *self, uint64_t mark) {
   return DSM_OK;
 }
 
-dsm_placement dsm_access_placement(const dsm_access *self, const dsm_trailer_shm *trailer,
+dsm_placement dsm_access_placement(const dsm_cache_access *self, const dsm_trailer_shm *trailer,
                                    uint64_t value_bytes) {
   dsm_queue queue = trailer->flags & DSM_ENTRY_DIRTY                ? DSM_QUEUE_DIRTY
                     : dsm_entry_state(trailer) == DSM_ENTRY_UNKNOWN ? DSM_QUEUE_LOADING
@@ -86,7 +87,8 @@ static uint32_t due_tick(const dsm_cache *cache, const dsm_trailer_shm *trailer)
   return tick < DSM_TICKET_NEVER ? (uint32_t)tick : DSM_TICKET_NEVER;
 }
 
-void dsm_access_schedule(const dsm_access *self, uint32_t ticket, const dsm_trailer_shm *trailer) {
+void dsm_access_schedule(const dsm_cache_access *self, uint32_t ticket,
+                         const dsm_trailer_shm *trailer) {
   const dsm_space *space = self->put.change.call->space;
   if (trailer->flags & DSM_ENTRY_DIRTY) return;
   uint32_t tick = due_tick(self->cache, trailer);

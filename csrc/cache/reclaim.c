@@ -25,7 +25,7 @@ typedef struct visit {
 } visit;
 
 /* Finds the object that holds the ticket. DSM_NOT_FOUND if there is none. */
-static dsm_status find_by_ticket(dsm_access *access, visit *self) {
+static dsm_status find_by_ticket(dsm_cache_access *access, visit *self) {
   dsm_change *change = &access->put.change;
   unsigned node = change->route.nodes[0];
   dsm_table table;
@@ -47,7 +47,7 @@ static dsm_status find_by_ticket(dsm_access *access, visit *self) {
   return DSM_NOT_FOUND;
 }
 
-static bool must_go(const dsm_access *access, purpose why) {
+static bool must_go(const dsm_cache_access *access, purpose why) {
   const dsm_entry *entry = &access->entry;
   bool in_doubt = false;
   if (entry->trailer.flags & DSM_ENTRY_DIRTY || why == SETTLE) return false;
@@ -61,7 +61,7 @@ static bool must_go(const dsm_access *access, purpose why) {
          !dsm_entry_usable(&entry->trailer, dsm_cache_now(access->cache));
 }
 
-static dsm_status visit_locked(dsm_access *access, visit *self) {
+static dsm_status visit_locked(dsm_cache_access *access, visit *self) {
   dsm_call *call = access->put.change.call;
   dsm_ticket_shm *ticket = dsm_ticket(call->space, access->cache, self->ticket);
   self->outcome = OVERTAKEN;
@@ -92,7 +92,7 @@ static dsm_status visit_locked(dsm_access *access, visit *self) {
 
 /* After GONE the ticket names no key, and the caller frees or reuses it. */
 static dsm_status visit_ticket(dsm_call *call, dsm_cache *cache, visit *self) {
-  dsm_access access;
+  dsm_cache_access access;
   dsm_status status;
   self->outcome = GONE;
   if (!self->hash) return DSM_OK;

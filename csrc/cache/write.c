@@ -11,7 +11,7 @@
 #define YIELD_BATCH_MAX 64u
 
 typedef struct writer {
-  dsm_access access;
+  dsm_cache_access access;
   dsm_cache_request *request;
   uint32_t spare;  /* a ticket to reuse or free */
   uint64_t needed; /* after DSM_RETRY: the weight to free */
@@ -51,7 +51,7 @@ static bool version_matches(const writer *self) {
 }
 
 static dsm_status delete_entry(writer *self) {
-  dsm_access *access = &self->access;
+  dsm_cache_access *access = &self->access;
   DSM_TRY(dsm_access_delete(access, 0));
   self->request->version = access->put.change.gen;
   if (access->ticket)
@@ -86,7 +86,7 @@ static bool claims_more(const dsm_space *space, dsm_cache *cache, const dsm_plac
 
 /* Raises the ticket's claim, publishes the entry, then lowers the claim (tickets.h). */
 static dsm_status store(writer *self, draft *next) {
-  dsm_access *access = &self->access;
+  dsm_cache_access *access = &self->access;
   dsm_cache *cache = access->cache;
   dsm_call *call = access->put.change.call;
   dsm_space *space = call->space;
@@ -139,7 +139,7 @@ static dsm_status store(writer *self, draft *next) {
 
 /* Stores a new value. Overwriting a value counts as a use of the key. */
 static dsm_status store_value(writer *self, draft *next) {
-  dsm_access *access = &self->access;
+  dsm_cache_access *access = &self->access;
   if (access->ticket && dsm_entry_state(&access->entry.trailer) != DSM_ENTRY_UNKNOWN)
     dsm_ticket_count_read(access->put.change.call->space, access->cache, access->ticket);
   return store(self, next);
@@ -233,7 +233,7 @@ static dsm_status rewrite(writer *self) {
 }
 
 static dsm_status postpone(writer *self) {
-  dsm_access *access = &self->access;
+  dsm_cache_access *access = &self->access;
   dsm_placement placement =
       dsm_access_placement(access, &access->entry.trailer, access->entry.value_bytes);
   if (!access->ticket || placement.queue != DSM_QUEUE_DIRTY) return DSM_OK;
@@ -244,7 +244,7 @@ static dsm_status postpone(writer *self) {
 }
 
 static dsm_status operate(writer *self) {
-  const dsm_access *access = &self->access;
+  const dsm_cache_access *access = &self->access;
   DSM_TRY(dsm_access_find(&self->access));
   if (!version_matches(self)) return conflict(self);
   switch (self->request->operation) {

@@ -49,8 +49,8 @@ static void read_lists(const dsm_space *space, dsm_placement_list *lists) {
 /* Computes the targets of all stripes. *copies is the number of replicas to create. */
 static dsm_status make_targets(const dsm_space *space, const uint32_t *weights, uint64_t epoch,
                                bool fresh, uint64_t *copies) {
-  dsm_placement placement = {space->stripe_count, space->replicas, weights,
-                             space->config.virtual_nodes};
+  dsm_placement_rules placement = {space->stripe_count, space->replicas, weights,
+                                   space->config.virtual_nodes};
   dsm_placement_list *lists = malloc(space->stripe_count * sizeof *lists);
   void *scratch = malloc(dsm_placement_bytes(&placement));
   dsm_status status = lists && scratch ? DSM_OK : DSM_OS;

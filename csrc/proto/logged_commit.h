@@ -25,28 +25,28 @@
 #include <stdbool.h>
 #include <stdint.h>
 
-enum { DSM_TWO_PHASE_NODES_MAX = 64, DSM_TWO_PHASE_RECORDS_MAX = 2 };
+enum { DSM_LOGGED_NODES_MAX = 64, DSM_LOGGED_RECORDS_MAX = 2 };
 
 typedef enum dsm_logged_kind {
-  DSM_TWO_PHASE_PREPARE = 1,
-  DSM_TWO_PHASE_VOTE,
-  DSM_TWO_PHASE_COMMIT,
-  DSM_TWO_PHASE_ABORT,
-  DSM_TWO_PHASE_ACKNOWLEDGE,
-  DSM_TWO_PHASE_INQUIRE,
+  DSM_LOGGED_PREPARE = 1,
+  DSM_LOGGED_VOTE,
+  DSM_LOGGED_COMMIT,
+  DSM_LOGGED_ABORT,
+  DSM_LOGGED_ACKNOWLEDGE,
+  DSM_LOGGED_INQUIRE,
 } dsm_logged_kind;
 
 typedef enum dsm_logged_vote {
-  DSM_VOTE_NONE,
-  DSM_VOTE_YES,
-  DSM_VOTE_NO,
-  DSM_VOTE_READ_ONLY,
+  DSM_LOGGED_VOTE_NONE,
+  DSM_LOGGED_VOTE_YES,
+  DSM_LOGGED_VOTE_NO,
+  DSM_LOGGED_VOTE_READ_ONLY,
 } dsm_logged_vote;
 
 typedef enum dsm_logged_outcome {
-  DSM_OUTCOME_NONE,
-  DSM_OUTCOME_COMMITTED,
-  DSM_OUTCOME_ABORTED,
+  DSM_LOGGED_OUTCOME_NONE,
+  DSM_LOGGED_OUTCOME_COMMITTED,
+  DSM_LOGGED_OUTCOME_ABORTED,
 } dsm_logged_outcome;
 
 typedef struct dsm_logged_message {
@@ -74,9 +74,9 @@ typedef struct dsm_logged_record {
 } dsm_logged_record;
 
 typedef struct dsm_logged_outputs {
-  dsm_logged_message now[DSM_TWO_PHASE_NODES_MAX];
-  dsm_logged_message once_durable[DSM_TWO_PHASE_NODES_MAX];
-  dsm_logged_record records[DSM_TWO_PHASE_RECORDS_MAX];
+  dsm_logged_message now[DSM_LOGGED_NODES_MAX];
+  dsm_logged_message once_durable[DSM_LOGGED_NODES_MAX];
+  dsm_logged_record records[DSM_LOGGED_RECORDS_MAX];
   uint32_t now_count, once_durable_count, record_count;
   dsm_logged_outcome outcome; /* the transaction's outcome, reported once per side */
   bool outcome_once_durable;  /* report the outcome only after the records are durable */
@@ -95,11 +95,11 @@ typedef struct dsm_logged_options {
 } dsm_logged_options;
 
 typedef enum dsm_logged_coordinator_state {
-  DSM_COORDINATOR_IDLE,
-  DSM_COORDINATOR_PREPARING,
-  DSM_COORDINATOR_DECIDING, /* non-blocking mode: the word is being swapped */
-  DSM_COORDINATOR_COMMITTING,
-  DSM_COORDINATOR_DONE,
+  DSM_LOGGED_COORDINATOR_IDLE,
+  DSM_LOGGED_COORDINATOR_PREPARING,
+  DSM_LOGGED_COORDINATOR_DECIDING, /* non-blocking mode: the word is being swapped */
+  DSM_LOGGED_COORDINATOR_COMMITTING,
+  DSM_LOGGED_COORDINATOR_DONE,
 } dsm_logged_coordinator_state;
 
 typedef struct dsm_logged_coordinator {
@@ -135,18 +135,18 @@ dsm_status dsm_logged_coordinator_decided(dsm_logged_coordinator *coordinator,
 dsm_status dsm_logged_coordinator_recover(dsm_logged_coordinator *coordinator,
                                           const dsm_logged_record *record);
 /* Builds the answer of a node that has no record of the transaction, and returns true if one is
- * due. `held` is DSM_OUTCOME_ABORTED (presumed abort). In non-blocking mode it is the value of the
- * decision word, because the COMMIT record may be lost after the decision. */
+ * due. `held` is DSM_LOGGED_OUTCOME_ABORTED (presumed abort). In non-blocking mode it is the value
+ * of the decision word, because the COMMIT record may be lost after the decision. */
 bool dsm_logged_coordinator_presume(const dsm_logged_message *message, dsm_logged_outcome held,
                                     dsm_logged_message *answer);
 
 typedef enum dsm_logged_participant_state {
-  DSM_PARTICIPANT_WORKING,
-  DSM_PARTICIPANT_ASKED, /* PREPARE arrived, the application has not voted yet */
-  DSM_PARTICIPANT_PREPARED,
-  DSM_PARTICIPANT_COMMITTED,
-  DSM_PARTICIPANT_ABORTED,
-  DSM_PARTICIPANT_READ_ONLY,
+  DSM_LOGGED_PARTICIPANT_WORKING,
+  DSM_LOGGED_PARTICIPANT_ASKED, /* PREPARE arrived, the application has not voted yet */
+  DSM_LOGGED_PARTICIPANT_PREPARED,
+  DSM_LOGGED_PARTICIPANT_COMMITTED,
+  DSM_LOGGED_PARTICIPANT_ABORTED,
+  DSM_LOGGED_PARTICIPANT_READ_ONLY,
 } dsm_logged_participant_state;
 
 typedef struct dsm_logged_participant {

@@ -27,9 +27,10 @@ static inline void dsm_logged_decision_open(dsm_atomic_u64 *word, uint64_t trans
 static inline dsm_logged_outcome dsm_logged_decision_read(const dsm_atomic_u64 *word,
                                                           uint64_t transaction) {
   uint64_t held = dsm_load_acquire_u64(word);
-  if (held >> 2 != transaction) return DSM_OUTCOME_ABORTED;
+  if (held >> 2 != transaction) return DSM_LOGGED_OUTCOME_ABORTED;
   /* An invalid outcome means corruption, and aborting is the safe interpretation. */
-  return (held & 3) <= DSM_OUTCOME_ABORTED ? (dsm_logged_outcome)(held & 3) : DSM_OUTCOME_ABORTED;
+  return (held & 3) <= DSM_LOGGED_OUTCOME_ABORTED ? (dsm_logged_outcome)(held & 3)
+                                                  : DSM_LOGGED_OUTCOME_ABORTED;
 }
 
 /* Returns the word's resulting outcome, which may differ from `wanted`. */

@@ -27,20 +27,20 @@ static void say_once_durable(const dsm_logged_participant *participant, uint32_t
 
 static void finish(dsm_logged_participant *participant, dsm_logged_participant_state state,
                    dsm_logged_outputs *outputs) {
-  bool committed = state == DSM_PARTICIPANT_COMMITTED;
+  bool committed = state == DSM_LOGGED_PARTICIPANT_COMMITTED;
   /* A participant that never prepared has no record, and presumed abort needs none. */
-  if (participant->state == DSM_PARTICIPANT_PREPARED)
+  if (participant->state == DSM_LOGGED_PARTICIPANT_PREPARED)
     dsm__logged_log(outputs, participant->transaction,
                     committed ? DSM_RECORD_COMMITTED : DSM_RECORD_ABORTED, participant->coordinator,
                     0, committed);
   participant->state = state;
-  outputs->outcome = committed ? DSM_OUTCOME_COMMITTED : DSM_OUTCOME_ABORTED;
+  outputs->outcome = committed ? DSM_LOGGED_OUTCOME_COMMITTED : DSM_LOGGED_OUTCOME_ABORTED;
 }
 
 dsm_status dsm_logged_participant_init(dsm_logged_participant *participant, uint64_t transaction,
                                        uint32_t node, uint32_t coordinator,
                                        const dsm_logged_options *options, uint64_t now_us) {
-  if (node >= DSM_TWO_PHASE_NODES_MAX || coordinator >= DSM_TWO_PHASE_NODES_MAX) return DSM_USAGE;
+  if (node >= DSM_LOGGED_NODES_MAX || coordinator >= DSM_LOGGED_NODES_MAX) return DSM_USAGE;
   memset(participant, 0, sizeof *participant);
   participant->options = *options;
   participant->transaction = transaction;
@@ -52,43 +52,44 @@ dsm_status dsm_logged_participant_init(dsm_logged_participant *participant, uint
 
 static void receive_prepare(dsm_logged_participant *participant, dsm_logged_outputs *outputs) {
   switch (participant->state) {
-  case DSM_PARTICIPANT_WORKING:
-    participant->state = DSM_PARTICIPANT_ASKED;
+  case DSM_LOGGED_PARTICIPANT_WORKING:
+    participant->state = DSM_LOGGED_PARTICIPANT_ASKED;
     outputs->vote_wanted = true;
     break;
-  case DSM_PARTICIPANT_ASKED:
+  case DSM_LOGGED_PARTICIPANT_ASKED:
     break;
-  case DSM_PARTICIPANT_PREPARED:
-    say_once_durable(participant, DSM_TWO_PHASE_VOTE, DSM_VOTE_YES, outputs);
+  case DSM_LOGGED_PARTICIPANT_PREPARED:
+    say_once_durable(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_YES, outputs);
     break;
-  case DSM_PARTICIPANT_COMMITTED:
-    say_once_durable(participant, DSM_TWO_PHASE_ACKNOWLEDGE, DSM_VOTE_NONE, outputs);
+  case DSM_LOGGED_PARTICIPANT_COMMITTED:
+    say_once_durable(participant, DSM_LOGGED_ACKNOWLEDGE, DSM_LOGGED_VOTE_NONE, outputs);
     break;
-  case DSM_PARTICIPANT_ABORTED:
-    say_now(participant, DSM_TWO_PHASE_VOTE, DSM_VOTE_NO, outputs);
+  case DSM_LOGGED_PARTICIPANT_ABORTED:
+    say_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_NO, outputs);
     break;
-  case DSM_PARTICIPANT_READ_ONLY:
-    say_now(participant, DSM_TWO_PHASE_VOTE, DSM_VOTE_READ_ONLY, outputs);
+  case DSM_LOGGED_PARTICIPANT_READ_ONLY:
+    say_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_READ_ONLY, outputs);
     break;
   }
 }
 
 static dsm_status receive_commit(dsm_logged_participant *participant, dsm_logged_outputs *outputs) {
-  if (participant->state != DSM_PARTICIPANT_PREPARED &&
-      participant->state != DSM_PARTICIPANT_COMMITTED)
+  if (participant->state != DSM_LOGGED_PARTICIPANT_PREPARED &&
+      participant->state != DSM_LOGGED_PARTICIPANT_COMMITTED)
     return DSM_CORRUPT;
-  if (participant->state == DSM_PARTICIPANT_PREPARED)
-    finish(participant, DSM_PARTICIPANT_COMMITTED, outputs);
-  say_once_durable(participant, DSM_TWO_PHASE_ACKNOWLEDGE, DSM_VOTE_NONE, outputs);
+  if (participant->state == DSM_LOGGED_PARTICIPANT_PREPARED)
+    finish(participant, DSM_LOGGED_PARTICIPANT_COMMITTED, outputs);
+  say_once_durable(participant, DSM_LOGGED_ACKNOWLEDGE, DSM_LOGGED_VOTE_NONE, outputs);
   return DSM_OK;
 }
 
 /* An ABORT that reaches a committed participant answers a stale inquiry. The coordinator has
  * forgotten the transaction because this participant acknowledged it. */
 static void receive_abort(dsm_logged_participant *participant, dsm_logged_outputs *outputs) {
-  if (participant->state == DSM_PARTICIPANT_WORKING ||
-      participant->state == DSM_PARTICIPANT_ASKED || participant->state == DSM_PARTICIPANT_PREPARED)
-    finish(participant, DSM_PARTICIPANT_ABORTED, outputs);
+  if (participant->state == DSM_LOGGED_PARTICIPANT_WORKING ||
+      participant->state == DSM_LOGGED_PARTICIPANT_ASKED ||
+      participant->state == DSM_LOGGED_PARTICIPANT_PREPARED)
+    finish(participant, DSM_LOGGED_PARTICIPANT_ABORTED, outputs);
 }
 
 dsm_status dsm_logged_participant_receive(dsm_logged_participant *participant,
@@ -98,12 +99,12 @@ dsm_status dsm_logged_participant_receive(dsm_logged_participant *participant,
   if (message->transaction != participant->transaction || message->from != participant->coordinator)
     return DSM_USAGE;
   switch (message->kind) {
-  case DSM_TWO_PHASE_PREPARE:
+  case DSM_LOGGED_PREPARE:
     receive_prepare(participant, outputs);
     return DSM_OK;
-  case DSM_TWO_PHASE_COMMIT:
+  case DSM_LOGGED_COMMIT:
     return receive_commit(participant, outputs);
-  case DSM_TWO_PHASE_ABORT:
+  case DSM_LOGGED_ABORT:
     receive_abort(participant, outputs);
     return DSM_OK;
   default:
@@ -113,22 +114,22 @@ dsm_status dsm_logged_participant_receive(dsm_logged_participant *participant,
 
 dsm_status dsm_logged_participant_vote(dsm_logged_participant *participant, dsm_logged_vote vote,
                                        uint64_t now_us, dsm_logged_outputs *outputs) {
-  if (participant->state != DSM_PARTICIPANT_ASKED) return DSM_RETRY;
+  if (participant->state != DSM_LOGGED_PARTICIPANT_ASKED) return DSM_RETRY;
   switch (vote) {
-  case DSM_VOTE_YES:
-    participant->state = DSM_PARTICIPANT_PREPARED;
+  case DSM_LOGGED_VOTE_YES:
+    participant->state = DSM_LOGGED_PARTICIPANT_PREPARED;
     participant->deadline_us = now_us + participant->options.inquire_timeout_us;
     dsm__logged_log(outputs, participant->transaction, DSM_RECORD_PREPARED,
                     participant->coordinator, 0, true);
-    say_once_durable(participant, DSM_TWO_PHASE_VOTE, DSM_VOTE_YES, outputs);
+    say_once_durable(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_YES, outputs);
     return DSM_OK;
-  case DSM_VOTE_NO:
-    finish(participant, DSM_PARTICIPANT_ABORTED, outputs);
-    say_now(participant, DSM_TWO_PHASE_VOTE, DSM_VOTE_NO, outputs);
+  case DSM_LOGGED_VOTE_NO:
+    finish(participant, DSM_LOGGED_PARTICIPANT_ABORTED, outputs);
+    say_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_NO, outputs);
     return DSM_OK;
-  case DSM_VOTE_READ_ONLY:
-    participant->state = DSM_PARTICIPANT_READ_ONLY;
-    say_now(participant, DSM_TWO_PHASE_VOTE, DSM_VOTE_READ_ONLY, outputs);
+  case DSM_LOGGED_VOTE_READ_ONLY:
+    participant->state = DSM_LOGGED_PARTICIPANT_READ_ONLY;
+    say_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_READ_ONLY, outputs);
     return DSM_OK;
   default:
     return DSM_USAGE;
@@ -138,24 +139,24 @@ dsm_status dsm_logged_participant_vote(dsm_logged_participant *participant, dsm_
 void dsm_logged_participant_tick(dsm_logged_participant *participant, uint64_t now_us,
                                  dsm_logged_outputs *outputs) {
   if (now_us < participant->deadline_us) return;
-  if (participant->state == DSM_PARTICIPANT_WORKING ||
-      participant->state == DSM_PARTICIPANT_ASKED) {
-    finish(participant, DSM_PARTICIPANT_ABORTED, outputs);
-  } else if (participant->state == DSM_PARTICIPANT_PREPARED) {
+  if (participant->state == DSM_LOGGED_PARTICIPANT_WORKING ||
+      participant->state == DSM_LOGGED_PARTICIPANT_ASKED) {
+    finish(participant, DSM_LOGGED_PARTICIPANT_ABORTED, outputs);
+  } else if (participant->state == DSM_LOGGED_PARTICIPANT_PREPARED) {
     participant->deadline_us = now_us + participant->options.inquire_timeout_us;
     if (participant->options.non_blocking)
-      outputs->decide = DSM_OUTCOME_ABORTED;
+      outputs->decide = DSM_LOGGED_OUTCOME_ABORTED;
     else
-      say_now(participant, DSM_TWO_PHASE_INQUIRE, DSM_VOTE_NONE, outputs);
+      say_now(participant, DSM_LOGGED_INQUIRE, DSM_LOGGED_VOTE_NONE, outputs);
   }
 }
 
 dsm_status dsm_logged_participant_decided(dsm_logged_participant *participant,
                                           dsm_logged_outcome held, dsm_logged_outputs *outputs) {
   /* A COMMIT or ABORT may have come while the word was being swapped. */
-  if (participant->state != DSM_PARTICIPANT_PREPARED) return DSM_OK;
-  if (held == DSM_OUTCOME_COMMITTED) return receive_commit(participant, outputs);
-  if (held == DSM_OUTCOME_ABORTED) receive_abort(participant, outputs);
+  if (participant->state != DSM_LOGGED_PARTICIPANT_PREPARED) return DSM_OK;
+  if (held == DSM_LOGGED_OUTCOME_COMMITTED) return receive_commit(participant, outputs);
+  if (held == DSM_LOGGED_OUTCOME_ABORTED) receive_abort(participant, outputs);
   return DSM_OK;
 }
 
@@ -164,16 +165,16 @@ dsm_status dsm_logged_participant_recover(dsm_logged_participant *participant,
   if (record->transaction != participant->transaction) return DSM_USAGE;
   switch (record->kind) {
   case DSM_RECORD_PREPARED:
-    if (record->coordinator >= DSM_TWO_PHASE_NODES_MAX) return DSM_CORRUPT;
+    if (record->coordinator >= DSM_LOGGED_NODES_MAX) return DSM_CORRUPT;
     participant->coordinator = record->coordinator;
-    participant->state = DSM_PARTICIPANT_PREPARED;
+    participant->state = DSM_LOGGED_PARTICIPANT_PREPARED;
     participant->deadline_us = 0;
     return DSM_OK;
   case DSM_RECORD_COMMITTED:
-    participant->state = DSM_PARTICIPANT_COMMITTED;
+    participant->state = DSM_LOGGED_PARTICIPANT_COMMITTED;
     return DSM_OK;
   case DSM_RECORD_ABORTED:
-    participant->state = DSM_PARTICIPANT_ABORTED;
+    participant->state = DSM_LOGGED_PARTICIPANT_ABORTED;
     return DSM_OK;
   default:
     return DSM_CORRUPT;

@@ -19,8 +19,8 @@ uint64_t dsm_suspicion_timeout_us(uint32_t confirmations, uint32_t expected, uin
   return timeout_us < min_us ? min_us : timeout_us;
 }
 
-dsm_status dsm_membership_init(dsm_membership *membership, dsm_member *members, uint32_t capacity,
-                               uint32_t node, uint64_t incarnation,
+dsm_status dsm_membership_init(dsm_membership *membership, dsm_member_record *members,
+                               uint32_t capacity, uint32_t node, uint64_t incarnation,
                                const dsm_membership_options *options, uint64_t now_us) {
   if (node >= capacity || options->probe_timeout_us >= options->probe_interval_us ||
       options->suspicion_min_us > options->suspicion_max_us ||
@@ -43,12 +43,12 @@ dsm_status dsm_membership_init(dsm_membership *membership, dsm_member *members, 
   return DSM_OK;
 }
 
-static bool greater(const dsm_member_update *update, const dsm_member *member) {
+static bool greater(const dsm_member_update *update, const dsm_member_record *member) {
   if (update->incarnation != member->incarnation) return update->incarnation > member->incarnation;
   return update->state > (uint32_t)member->state;
 }
 
-static void report_change(const dsm_member *member, uint32_t node, uint32_t accuser,
+static void report_change(const dsm_member_record *member, uint32_t node, uint32_t accuser,
                           dsm_membership_outputs *outputs) {
   DSM_ASSERT(outputs->change_count < DSM_MEMBERSHIP_CHANGES_MAX);
   outputs->changes[outputs->change_count++] =
@@ -62,7 +62,7 @@ static void count_member(dsm_membership *membership, dsm_member_state state, uin
 
 static void put(dsm_membership *membership, const dsm_member_update *update, uint64_t now_us,
                 dsm_membership_outputs *outputs) {
-  dsm_member *member = &membership->members[update->node];
+  dsm_member_record *member = &membership->members[update->node];
   if (update->node != membership->node) {
     count_member(membership, member->state, UINT32_MAX);
     count_member(membership, (dsm_member_state)update->state, 1);
@@ -80,7 +80,7 @@ static void put(dsm_membership *membership, const dsm_member_update *update, uin
 
 /* An additional accuser shortens a suspicion, so the update is gossiped again. */
 static void confirm(dsm_membership *membership, const dsm_member_update *update) {
-  dsm_member *member = &membership->members[update->node];
+  dsm_member_record *member = &membership->members[update->node];
   if (member->confirmer_count > membership->options.confirmations) return;
   for (uint32_t i = 0; i < member->confirmer_count; i++)
     if (member->confirmers[i] == update->accuser) return;
@@ -93,7 +93,7 @@ static void confirm(dsm_membership *membership, const dsm_member_update *update)
  * incarnation. */
 static void refute(dsm_membership *membership, const dsm_member_update *update, uint64_t now_us,
                    dsm_membership_outputs *outputs) {
-  const dsm_member *self = &membership->members[membership->node];
+  const dsm_member_record *self = &membership->members[membership->node];
   bool older = update->incarnation < self->incarnation;
   bool harmless = update->state == DSM_MEMBER_ALIVE && update->incarnation == self->incarnation;
   if (self->state == DSM_MEMBER_LEFT || older || harmless) return;
@@ -109,7 +109,7 @@ dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_upda
       update->state < DSM_MEMBER_ALIVE || update->state > DSM_MEMBER_LEFT ||
       update->incarnation == UINT64_MAX)
     return DSM_USAGE;
-  const dsm_member *member = &membership->members[update->node];
+  const dsm_member_record *member = &membership->members[update->node];
   if (update->node == membership->node)
     refute(membership, update, now_us, outputs);
   else if (member->state == DSM_MEMBER_UNKNOWN || greater(update, member))
@@ -123,7 +123,7 @@ dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_upda
 dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node, uint64_t incarnation) {
   if (node >= membership->capacity || node == membership->node || incarnation == UINT64_MAX)
     return DSM_USAGE;
-  dsm_member *member = &membership->members[node];
+  dsm_member_record *member = &membership->members[node];
   if (member->state != DSM_MEMBER_UNKNOWN) return DSM_USAGE;
   member->state = DSM_MEMBER_ALIVE;
   member->incarnation = incarnation;
@@ -134,7 +134,7 @@ dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node, uint64
 
 void dsm__membership_accuse(dsm_membership *membership, uint32_t node, uint64_t now_us,
                             dsm_membership_outputs *outputs) {
-  const dsm_member *member = &membership->members[node];
+  const dsm_member_record *member = &membership->members[node];
   dsm_member_update update = {member->incarnation, node, membership->node, DSM_MEMBER_SUSPECT};
   if (member->state == DSM_MEMBER_ALIVE)
     put(membership, &update, now_us, outputs);
@@ -155,7 +155,7 @@ static bool carried(const dsm_membership_message *message, uint32_t node) {
 
 /* A suspicion is gossiped with its latest accuser, so that each confirmation spreads. */
 static void carry(dsm_membership *membership, uint32_t node, dsm_membership_message *message) {
-  const dsm_member *member = &membership->members[node];
+  const dsm_member_record *member = &membership->members[node];
   if (member->state == DSM_MEMBER_UNKNOWN || carried(message, node)) return;
   uint32_t accuser =
       member->confirmer_count != 0 ? member->confirmers[member->confirmer_count - 1] : node;
@@ -170,7 +170,7 @@ static void carry_least_sent(dsm_membership *membership, dsm_membership_message 
   uint32_t capacity = DSM_MEMBERSHIP_UPDATES_MAX - message->update_count;
   uint32_t best[DSM_MEMBERSHIP_UPDATES_MAX];
   for (uint32_t node = 0; node < membership->capacity; node++) {
-    const dsm_member *member = &membership->members[node];
+    const dsm_member_record *member = &membership->members[node];
     if (member->state == DSM_MEMBER_UNKNOWN || member->transmits >= limit) continue;
     if (count == capacity && member->transmits >= membership->members[best[count - 1]].transmits)
       continue;

@@ -62,14 +62,14 @@ typedef struct dsm_membership_outputs {
   uint32_t message_count, change_count;
 } dsm_membership_outputs;
 
-typedef struct dsm_member {
+typedef struct dsm_member_record {
   uint64_t incarnation;
   uint64_t suspect_since_us;
   uint32_t confirmers[DSM_MEMBERSHIP_CONFIRMERS_MAX]; /* SUSPECT: the first is the accuser */
   uint32_t confirmer_count;
   uint32_t transmits; /* number of messages that have carried this update */
   dsm_member_state state;
-} dsm_member;
+} dsm_member_record;
 
 typedef struct dsm_membership_options {
   uint64_t probe_interval_us, probe_timeout_us;
@@ -91,7 +91,7 @@ typedef struct dsm_membership_relay {
 
 typedef struct dsm_membership {
   dsm_membership_options options;
-  dsm_member *members; /* one per node number; owned by the caller */
+  dsm_member_record *members; /* one per node number; owned by the caller */
   dsm_local_health health;
   dsm_membership_relay relays[DSM_MEMBERSHIP_RELAYS_MAX];
   uint64_t random;
@@ -110,8 +110,8 @@ typedef struct dsm_membership {
 uint64_t dsm_suspicion_timeout_us(uint32_t confirmations, uint32_t expected, uint64_t min_us,
                                   uint64_t max_us);
 
-dsm_status dsm_membership_init(dsm_membership *membership, dsm_member *members, uint32_t capacity,
-                               uint32_t node, uint64_t incarnation,
+dsm_status dsm_membership_init(dsm_membership *membership, dsm_member_record *members,
+                               uint32_t capacity, uint32_t node, uint64_t incarnation,
                                const dsm_membership_options *options, uint64_t now_us);
 /* Applies an update from an external source. A node learns of its first members this way. */
 dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *update,

@@ -108,7 +108,7 @@ static void bury(dsm_membership *membership, uint64_t now_us, dsm_membership_out
   uint32_t witnesses = membership->alive_count + membership->suspect_count; /* accused included */
   uint32_t expected = witnesses > options->confirmations ? options->confirmations : 0;
   for (uint32_t node = 0; node < membership->capacity && left != 0; node++) {
-    const dsm_member *member = &membership->members[node];
+    const dsm_member_record *member = &membership->members[node];
     if (node == membership->node || member->state != DSM_MEMBER_SUSPECT) continue;
     left--;
     /* Leave two entries for this tick's probe. Remaining suspects are handled at the next tick. */
@@ -182,7 +182,7 @@ dsm_status dsm_membership_receive(dsm_membership *membership, const dsm_membersh
 }
 
 void dsm_membership_leave(dsm_membership *membership, dsm_membership_outputs *outputs) {
-  dsm_member *self = &membership->members[membership->node];
+  dsm_member_record *self = &membership->members[membership->node];
   uint32_t recipients[DSM_MEMBERSHIP_MESSAGES_MAX];
   if (self->state == DSM_MEMBER_LEFT) return;
   self->state = DSM_MEMBER_LEFT;

@@ -6,7 +6,7 @@
 enum { NODES = DSM_PLACEMENT_NODES_MAX, COPIES = DSM_PLACEMENT_COPIES_MAX };
 
 typedef struct plan {
-  const dsm_placement *of;
+  const dsm_placement_rules *of;
   dsm_placement_list *lists;
   uint8_t *orders; /* per stripe: the usable nodes, clockwise from the stripe */
   uint8_t *ranks;  /* per stripe: index of the receiver in the stripe's order */
@@ -16,7 +16,7 @@ typedef struct plan {
 } plan;
 
 /* Returns the total number of points, or 0 if there is no valid ring. */
-static uint32_t list_members(const dsm_placement *placement, dsm_hash_ring_member *members) {
+static uint32_t list_members(const dsm_placement_rules *placement, dsm_hash_ring_member *members) {
   uint64_t total = 0;
   if (placement->virtual_nodes == 0 || placement->virtual_nodes > DSM_PLACEMENT_VIRTUAL_NODES_MAX)
     return 0;
@@ -28,7 +28,7 @@ static uint32_t list_members(const dsm_placement *placement, dsm_hash_ring_membe
   return total <= DSM_HASH_RING_POINTS_MAX ? (uint32_t)total : 0;
 }
 
-size_t dsm_placement_bytes(const dsm_placement *placement) {
+size_t dsm_placement_bytes(const dsm_placement_rules *placement) {
   dsm_hash_ring_member members[NODES];
   size_t points = list_members(placement, members), stripes = placement->stripe_count;
   return dsm_hash_ring_bytes((uint32_t)points) + (points + stripes) * sizeof(uint32_t) +
@@ -211,7 +211,7 @@ static void level(plan *self) {
   }
 }
 
-dsm_status dsm_placement_plan(const dsm_placement *placement, void *scratch,
+dsm_status dsm_placement_plan(const dsm_placement_rules *placement, void *scratch,
                               dsm_placement_list *lists) {
   plan self = {.of = placement, .lists = lists};
   dsm_hash_ring_member members[NODES];

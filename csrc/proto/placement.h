@@ -38,17 +38,17 @@ typedef struct dsm_placement_list {
   uint8_t nodes[DSM_PLACEMENT_COPIES_MAX];
 } dsm_placement_list;
 
-typedef struct dsm_placement {
+typedef struct dsm_placement_rules {
   uint32_t stripe_count, copies;
   const uint32_t *weights; /* per node id, in thousandths; 0: not usable */
   uint32_t virtual_nodes;  /* ring points per unit of weight */
-} dsm_placement;
+} dsm_placement_rules;
 
 /* The scratch memory that planning needs. */
-size_t dsm_placement_bytes(const dsm_placement *placement);
+size_t dsm_placement_bytes(const dsm_placement_rules *placement);
 /* Changes the lists from the current placement to the planned one. Places beyond the number of
  * usable nodes hold NO_NODE. Returns DSM_USAGE if no node is usable or a number is out of range. */
-dsm_status dsm_placement_plan(const dsm_placement *placement, void *scratch,
+dsm_status dsm_placement_plan(const dsm_placement_rules *placement, void *scratch,
                               dsm_placement_list *lists);
 
 #endif

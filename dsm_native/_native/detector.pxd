@@ -87,7 +87,7 @@ cdef extern from "proto/membership.h" nogil:
         uint32_t message_count
         uint32_t change_count
 
-    ctypedef struct dsm_member:
+    ctypedef struct dsm_member_record:
         uint64_t incarnation
         uint32_t confirmer_count
         uint32_t state
@@ -111,7 +111,7 @@ cdef extern from "proto/membership.h" nogil:
 
     uint64_t dsm_suspicion_timeout_us(uint32_t confirmations, uint32_t expected,
                                       uint64_t min_us, uint64_t max_us) noexcept
-    dsm_status dsm_membership_init(dsm_membership *membership, dsm_member *members,
+    dsm_status dsm_membership_init(dsm_membership *membership, dsm_member_record *members,
                                    uint32_t capacity, uint32_t node, uint64_t incarnation,
                                    const dsm_membership_options *options,
                                    uint64_t now_us) noexcept

@@ -243,7 +243,7 @@ cdef class MembershipNode:
     """
 
     cdef dsm_membership core
-    cdef dsm_member *members
+    cdef dsm_member_record *members
     cdef dsm_membership_outputs outputs
     cdef readonly int node
     cdef readonly int capacity
@@ -281,7 +281,7 @@ cdef class MembershipNode:
         options.seed = seed & 0xFFFFFFFFFFFFFFFF
         self.node = node
         self.capacity = capacity
-        self.members = <dsm_member *>calloc(capacity, sizeof(dsm_member))
+        self.members = <dsm_member_record *>calloc(capacity, sizeof(dsm_member_record))
         if self.members == NULL:
             raise MemoryError()
         incarnation = durable.get("incarnation", 0) + 1

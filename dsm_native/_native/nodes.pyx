@@ -40,13 +40,13 @@ cdef extern from "proto/placement.h" nogil:
         DSM_PLACEMENT_VIRTUAL_NODES_MAX
     ctypedef struct dsm_placement_list:
         pass
-    ctypedef struct dsm_placement:
+    ctypedef struct dsm_placement_rules:
         uint32_t stripe_count
         uint32_t copies
         const uint32_t *weights
         uint32_t virtual_nodes
-    size_t dsm_placement_bytes(const dsm_placement *placement) noexcept
-    dsm_status dsm_placement_plan(const dsm_placement *placement, void *scratch,
+    size_t dsm_placement_bytes(const dsm_placement_rules *placement) noexcept
+    dsm_status dsm_placement_plan(const dsm_placement_rules *placement, void *scratch,
                                   dsm_placement_list *lists) noexcept
 
 
@@ -100,7 +100,9 @@ def plan_placement(dict weights, uint32_t stripes, uint32_t copies, uint32_t vir
     with 255.
     """
     cdef uint32_t by_node[DSM_NODES_MAX]
-    cdef dsm_placement placement = dsm_placement(stripes, copies, &by_node[0], virtual_nodes)
+    cdef dsm_placement_rules placement = dsm_placement_rules(
+        stripes, copies, &by_node[0], virtual_nodes
+    )
     cdef size_t size = <size_t>stripes * sizeof(dsm_placement_list)
     cdef bytearray lists = bytearray(current or b"\xff" * size)
     cdef dsm_status status = DSM_USAGE

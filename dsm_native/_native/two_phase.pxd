@@ -18,15 +18,15 @@ cdef extern from "base/atomic.h" nogil:
 
 cdef extern from "proto/logged_commit.h" nogil:
     enum:
-        DSM_TWO_PHASE_NODES_MAX
+        DSM_LOGGED_NODES_MAX
 
     ctypedef enum dsm_logged_outcome:
-        DSM_OUTCOME_NONE
-        DSM_OUTCOME_COMMITTED
-        DSM_OUTCOME_ABORTED
+        DSM_LOGGED_OUTCOME_NONE
+        DSM_LOGGED_OUTCOME_COMMITTED
+        DSM_LOGGED_OUTCOME_ABORTED
 
     ctypedef enum dsm_logged_vote:
-        DSM_VOTE_NONE
+        DSM_LOGGED_VOTE_NONE
 
     ctypedef struct dsm_logged_message:
         uint64_t transaction

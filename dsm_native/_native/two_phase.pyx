@@ -30,7 +30,7 @@ cdef _check(dsm_status status):
 
 
 cdef uint32_t _node(node) except? U32_MAX:
-    return <uint32_t>number(node, "a node", DSM_TWO_PHASE_NODES_MAX - 1)
+    return <uint32_t>number(node, "a node", DSM_LOGGED_NODES_MAX - 1)
 
 
 cdef uint64_t _set_of(nodes) except? 0:

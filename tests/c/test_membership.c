@@ -15,7 +15,7 @@
 enum { NODES_MAX = 1000, NET_MAX = 1 << 16 };
 
 static dsm_membership nodes[NODES_MAX];
-static dsm_member tables[NODES_MAX][NODES_MAX];
+static dsm_member_record tables[NODES_MAX][NODES_MAX];
 static dsm_membership_message net[NET_MAX];
 static uint32_t net_count, deaths[NODES_MAX];
 static uint64_t random_state = 88172645463325252u, messages;

@@ -22,7 +22,7 @@ static uint64_t next_random(uint64_t bound) {
 }
 
 static void plan(uint32_t stripes, uint32_t copies, uint32_t virtual_nodes) {
-  dsm_placement placement = {stripes, copies, weights, virtual_nodes};
+  dsm_placement_rules placement = {stripes, copies, weights, virtual_nodes};
   void *scratch = malloc(dsm_placement_bytes(&placement));
   memcpy(before, lists, sizeof lists);
   CHECK_EQUAL(dsm_placement_plan(&placement, scratch, lists), DSM_OK);
@@ -169,7 +169,7 @@ static void first_plan_follows_the_ring(uint32_t virtual_nodes) {
 }
 
 static void refused(void) {
-  dsm_placement placement = {16, 1, weights, 1};
+  dsm_placement_rules placement = {16, 1, weights, 1};
   memset(weights, 0, sizeof weights);
   weights[1] = 1;
   void *scratch = malloc(dsm_placement_bytes(&placement));

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 
 from sources import (
     ROOT,
@@ -93,3 +94,17 @@ def test_every_extension_has_a_stub():
 
 def test_the_license_is_there():
     assert "Apache License" in text(ROOT / "LICENSE")
+
+
+def test_all_headers_can_be_included_in_one_file():
+    """A name that two headers define has two meanings, and no file could use both."""
+    headers = [path for path in core() if path.suffix == ".h" and "#ifndef DSM_" in text(path)]
+    compiled = subprocess.run(
+        ["gcc", "-std=gnu11", "-Wall", "-Werror", "-fsyntax-only", "-x", "c", "-"],
+        input="".join(f'#include "{path}"\n' for path in headers),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert len(headers) > 100
+    assert compiled.returncode == 0, compiled.stderr
