@@ -12,12 +12,15 @@ FUNCTION_MAX = 70
 COLUMNS_MAX = 100
 
 
-@each([*everything(), *found("docs/**/*.md", "tests/c/Makefile")])
+@each([*everything(), *found("tests/c/Makefile")])
 def test_lines_are_short(path):
-    if path.suffix == ".md":
-        return
     for number, line in enumerate(text(path).splitlines(), 1):
         assert len(line) <= COLUMNS_MAX, f"line {number} has {len(line)} columns"
+
+
+@each([*everything(), *found("docs/**/*.md", "*.md", "Makefile", "tests/*/Makefile")])
+def test_files_end_in_a_newline_and_have_no_trailing_blanks(path):
+    for number, line in enumerate(text(path).splitlines(), 1):
         assert line == line.rstrip(), f"line {number} ends in blanks"
     assert text(path) == "" or text(path).endswith("\n")
 
