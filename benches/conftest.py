@@ -9,6 +9,7 @@ import importlib.util
 import shutil
 
 import pytest
+from calls.conditions import CONDITIONS
 from peers import OPENERS, open_peer
 from workload import Population, value_of
 
@@ -36,6 +37,12 @@ def absent_stores() -> dict[str, str]:
 
 
 PRESENT = [name for name in OPENERS if name not in absent_stores()]
+
+
+def pytest_addoption(parser) -> None:
+    parser.addoption(
+        "--beside", default="alone", choices=CONDITIONS, help="the condition of test_calls.py"
+    )
 
 
 def pytest_report_header() -> list[str]:

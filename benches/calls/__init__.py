@@ -1,0 +1,1 @@
+"""One benchmark row for every public method. `cliffs.py` and `test_calls.py` measure the rows."""
