@@ -4,8 +4,8 @@ Each reducer puts the elements into out-of-band buffers, so that a view uses the
 leaves out the elements that lie outside a slice. No library is imported until one of its objects
 is pickled or unpickled. An object that a reducer does not support uses its own pickle format.
 
-Stored values name `rebuild_tensor`, `rebuild_frame` and `rebuild_series`. These functions must keep
-their module, names and parameters.
+Stored values name the functions that start with `rebuild_`. These must keep their module, names and
+parameters.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ import sys
 from _pickle import PickleBuffer
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
-from dsm_native._native.view import PinnedBuffer, offset_of, private
+from dsm_native._native.view import PinnedBuffer, PrivateBuffer, offset_of, private
 from dsm_native._typing import Any
 
 COPIED_BYTES_MAX = 32768  # a smaller tensor or frame is copied faster than it is shared
@@ -77,6 +77,8 @@ class _Elements:
 _elements: WeakValueDictionary[tuple[int, int], _Elements] = WeakValueDictionary()
 # The copy-on-write mapping of each open view, by the identity of its PinnedBuffer.
 _mappings: WeakValueDictionary[int, Any] = WeakValueDictionary()
+# The copy of each buffer that an unpickler still holds, by its identity. Tied weights share it.
+_storages: dict[int, Any] = {}
 
 
 def _reduce_tensor(tensor: Any) -> Any:
@@ -130,20 +132,38 @@ def rebuild_tensor(
     shape: tuple[int, ...],
     requires_grad: bool,
 ) -> Any:
-    """Unpickle a tensor. PyTorch has no read-only tensors, so a view is mapped copy-on-write."""
+    """Unpickle a tensor.
+
+    A large tensor in shared memory stays there. PyTorch has no read-only tensors, so it is mapped
+    copy-on-write. Any other tensor gets memory from PyTorch, which can resize no other memory.
+    """
     import torch
 
-    if len(elements) > COPIED_BYTES_MAX:
-        dense = torch.frombuffer(_map_privately(elements), dtype=dtype).view(dense_shape)
-    elif len(elements):
-        dense = torch.frombuffer(bytearray(elements), dtype=dtype).view(dense_shape).clone()
-    else:
-        dense = torch.empty(dense_shape, dtype=dtype)
-    if order != tuple(range(len(order))):
-        dense = dense.permute([order.index(dimension) for dimension in range(len(order))])
-    if shape != dense.shape:
-        dense = dense.expand(shape)
-    return dense.detach().requires_grad_(requires_grad)
+    if len(elements) <= COPIED_BYTES_MAX:
+        storage = _copy_to_storage(elements)
+    elif type(elements.obj) in (PinnedBuffer, PrivateBuffer):
+        storage = torch.frombuffer(_map_privately(elements), dtype=torch.uint8).untyped_storage()
+    elif (storage := _storages.get(id(elements))) is None:
+        finalize(elements, _storages.pop, id(elements), None)
+        storage = _storages[id(elements)] = _copy_to_storage(elements)
+    strides, step = [0] * len(shape), 1
+    for dimension, length in zip(reversed(order), reversed(dense_shape), strict=True):
+        strides[dimension] = step if length == shape[dimension] else 0  # 0 if it was expanded
+        step *= max(length, 1)
+    tensor = torch.empty(0, dtype=dtype, device="cpu").set_(storage, 0, shape, strides)
+    return tensor.requires_grad_(requires_grad)
+
+
+def _copy_to_storage(elements: Any) -> Any:
+    """Copy without PyTorch's threads, which hang in a child that was forked after their start."""
+    import ctypes
+
+    import numpy
+    import torch
+
+    storage = torch.empty(len(elements), dtype=torch.uint8, device="cpu").untyped_storage()
+    ctypes.memmove(storage.data_ptr(), numpy.frombuffer(elements, "u1").ctypes.data, len(elements))
+    return storage
 
 
 def _map_privately(view: memoryview) -> Any:
@@ -214,24 +234,40 @@ def _to_arrow(frame: Any) -> Any:
 
 def _reduce_frame(frame: Any) -> Any:
     table = _to_arrow(frame)
-    return frame.__reduce_ex__(5) if table is None else (rebuild_frame, (table,))
+    return frame.__reduce_ex__(5) if table is None else _reduce_sorted(frame, rebuild_frame, table)
 
 
 def _reduce_series(series: Any) -> Any:
-    table = _to_arrow(series.to_frame("values"))
-    return series.__reduce_ex__(5) if table is None else (rebuild_series, (table, series.name))
+    frame = series.to_frame("values")
+    if (table := _to_arrow(frame)) is None:
+        return series.__reduce_ex__(5)
+    return _reduce_sorted(frame, rebuild_series, table, series.name)
 
 
-def rebuild_frame(table: Any) -> Any:
-    """Unpickle a polars frame."""
+def _reduce_sorted(frame: Any, rebuild: Callable[..., Any], *arguments: Any) -> Any:
+    """Add the columns that polars knows to be sorted, which Arrow does not record."""
+    descending = {
+        name: flags["SORTED_DESC"]
+        for name, flags in frame.flags.items()
+        if flags["SORTED_ASC"] or flags["SORTED_DESC"]
+    }
+    return rebuild, (*arguments, descending) if descending else arguments
+
+
+def rebuild_frame(table: Any, descending: dict[str, bool] | None = None) -> Any:
+    """Unpickle a polars frame. `descending` has the direction of each sorted column."""
     import polars
 
-    return polars.from_arrow(table, rechunk=False)
+    frame: Any = polars.from_arrow(table, rechunk=False)
+    for name, direction in (descending or {}).items():
+        column = frame.get_column(name).set_sorted(descending=direction)
+        frame.replace_column(frame.get_column_index(name), column)
+    return frame
 
 
-def rebuild_series(table: Any, name: str) -> Any:
+def rebuild_series(table: Any, name: str, descending: dict[str, bool] | None = None) -> Any:
     """Unpickle a polars series."""
-    return rebuild_frame(table).to_series().alias(name)
+    return rebuild_frame(table, descending).to_series().alias(name)
 
 
 # ---- SciPy -------------------------------------------------------------------------------------
@@ -239,11 +275,36 @@ def rebuild_series(table: Any, name: str) -> Any:
 _SPARSE_KINDS = ("matrix", "array")
 
 
+class _Sortable:
+    """An array of a sparse matrix that SciPy may sort in place."""
+
+    def __init__(self, array: Any) -> None:
+        self.array = array
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return rebuild_writable, (self.array,)
+
+
 def _reduce_sparse(matrix: Any) -> Any:
-    """Store the canonical form, which SciPy would otherwise create in place on the first read."""
-    if not matrix.has_canonical_format:
-        attributes = vars(matrix)
-        matrix = matrix.copy()
-        matrix.sum_duplicates()
-        vars(matrix).update({name: attributes[name] for name in attributes.keys() - vars(matrix)})
-    return matrix.__reduce_ex__(5)
+    """SciPy sorts a matrix in place on many reads, so the view of an unsorted one is writable."""
+    from copy import copy
+
+    if copy(matrix).has_canonical_format:  # the check caches its result in the matrix
+        return matrix.__reduce_ex__(5)
+    create, arguments, state, *_ = matrix.__reduce_ex__(5)
+    arrays = {name: _Sortable(state[name]) for name in ("data", "indices", "indptr")}
+    return create, arguments, state | arrays
+
+
+def rebuild_writable(array: Any) -> Any:
+    """Unpickle an array that must be writable. In a view, it is mapped copy-on-write."""
+    import numpy
+
+    if array.flags.writeable:
+        return array
+    source = array
+    while isinstance(source, numpy.ndarray):
+        source = source.base
+    if type(source) is not memoryview or source.nbytes != array.nbytes or not array.flags["C"]:
+        return array.copy()
+    return numpy.ndarray(array.shape, array.dtype, _map_privately(source))
