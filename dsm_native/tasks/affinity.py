@@ -18,6 +18,12 @@ def node_of(handle: Handle, node: Count | None, near: Any, region: Region | None
     A node that is being removed accepts no tasks. Selecting it by number is an error. A task near a
     key that it still holds may run on any node.
     """
+    if region is not None and (near is None or not isinstance(region, Region)):
+        raise UsageError(
+            f"cannot place the task: region= names the Region of the key near=, but the call has "
+            f"region={region!r} and near={near!r}. To pass a keyword `region` to the function, use "
+            "executor().submit() or functools.partial"
+        )
     if node is not None:
         if near is not None:
             raise UsageError(
