@@ -20,9 +20,10 @@ enum {
   DSM_ENTRY_PRESENT = 1,
   DSM_ENTRY_ABSENT = 2,   /* the backing store has no such key */
   DSM_ENTRY_STATE = 3,    /* mask of the three above */
-  DSM_ENTRY_DIRTY = 4,    /* not in the backing store yet: it neither expires nor is evicted */
+  DSM_ENTRY_DIRTY = 4,    /* not in the backing store yet: it stays, even after it expires */
   DSM_ENTRY_WRAPPED = 8,  /* from checkpoint format 1: the value is item 1 of the pickled tuple */
   DSM_ENTRY_RESAVED = 16, /* rewritten only to clear DIRTY: the previous version still matches */
+  DSM_ENTRY_OWN_TTL = 32, /* its times come from a call's `ttl`, not from the cache's */
 };
 
 typedef struct dsm_trailer_shm {
@@ -82,10 +83,17 @@ static inline unsigned dsm_entry_state(const dsm_trailer_shm *trailer) {
   return trailer->flags & DSM_ENTRY_STATE;
 }
 
-/* Whether the entry answers a read at that time, with a value or with "absent". */
+/* Whether the entry answers a read at that time, with a value or with "absent". An unsaved
+ * deletion always does. An expired value never does, but must not be replaced by a load while it is
+ * dirty, because the backing store has an older one. */
 static inline bool dsm_entry_usable(const dsm_trailer_shm *trailer, int64_t now) {
-  return dsm_entry_state(trailer) != DSM_ENTRY_UNKNOWN &&
-         (now < trailer->expires || trailer->flags & DSM_ENTRY_DIRTY);
+  unsigned state = dsm_entry_state(trailer);
+  if (state == DSM_ENTRY_ABSENT && trailer->flags & DSM_ENTRY_DIRTY) return true;
+  return state != DSM_ENTRY_UNKNOWN && now < trailer->expires;
+}
+
+static inline bool dsm_entry_expired(const dsm_trailer_shm *trailer, int64_t now) {
+  return dsm_entry_state(trailer) == DSM_ENTRY_PRESENT && now >= trailer->expires;
 }
 
 #endif

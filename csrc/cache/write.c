@@ -33,9 +33,15 @@ static const dsm_found *found_of(const writer *self) {
   return &self->access.put.change.found[0];
 }
 
+static bool counts_as_absent(const writer *self) {
+  return self->request->unexpired && self->access.is_entry &&
+         dsm_entry_expired(&self->access.entry.trailer, self->request->now);
+}
+
 static dsm_status conflict(writer *self) {
   const dsm_change *change = &self->access.put.change;
-  self->request->version = found_of(self)->offset ? found_of(self)->header.version : 0;
+  bool exists = found_of(self)->offset && !counts_as_absent(self);
+  self->request->version = exists ? found_of(self)->header.version : 0;
   return dsm_fail(change->call, DSM_VERSION_CONFLICT, "version", change->route.nodes[0],
                   change->stripe, self->request->if_version + 1 ? self->request->if_version : 0,
                   self->request->version);
@@ -45,7 +51,7 @@ static dsm_status conflict(writer *self) {
 static bool version_matches(const writer *self) {
   uint64_t wanted = self->request->if_version;
   if (wanted == DSM_ANY_VERSION) return true;
-  if (!self->access.is_entry) return wanted == 0;
+  if (!self->access.is_entry || counts_as_absent(self)) return wanted == 0;
   return wanted == found_of(self)->header.version ||
          (wanted && wanted == self->access.entry.previous_version);
 }
@@ -161,7 +167,7 @@ static dsm_status put(writer *self) {
   const dsm_cache_request *request = self->request;
   const dsm_trailer_shm *old = &self->access.entry.trailer;
   if (self->access.is_entry && request->operation == DSM_CACHE_PUT_IF_VACANT &&
-      (old->holder_count || dsm_entry_usable(old, request->now)))
+      (old->holder_count || old->flags & DSM_ENTRY_DIRTY || dsm_entry_usable(old, request->now)))
     return conflict(self);
   if (self->access.is_entry && request->operation == DSM_CACHE_PUT_IF_ABSENT) {
     if (old->holder_count) return undecided(self);
@@ -185,6 +191,8 @@ static dsm_status add(writer *self) {
     memcpy(&before, old->value, sizeof before);
     next.trailer.fresh = old->trailer.fresh;
     next.trailer.expires = old->trailer.expires;
+    next.trailer.flags &= (uint8_t)~DSM_ENTRY_OWN_TTL;
+    next.trailer.flags |= old->trailer.flags & DSM_ENTRY_OWN_TTL;
   } else if (request->operation == DSM_CACHE_ADD_IF_PRESENT) {
     return DSM_NOT_FOUND;
   }
@@ -227,7 +235,10 @@ static dsm_status rewrite(writer *self) {
     next.holders = request->holders;
     if (dsm_entry_state(&next.trailer) != DSM_ENTRY_PRESENT) next.length = next.part_count = 0;
   }
-  if (request->operation == DSM_CACHE_ADOPT) change->transfer = found->header.version;
+  if (request->operation == DSM_CACHE_ADOPT) {
+    change->transfer = found->header.version;
+    next.trailer.flags |= old.trailer.flags & DSM_ENTRY_OWN_TTL;
+  }
   self->overdraw = true;
   return store(self, &next);
 }

@@ -14,7 +14,7 @@
 typedef enum dsm_cache_operation {
   DSM_CACHE_PUT,
   DSM_CACHE_PUT_IF_ABSENT,  /* DSM_VERSION_CONFLICT if the key has a usable value */
-  DSM_CACHE_PUT_IF_VACANT,  /* DSM_VERSION_CONFLICT if the entry is usable or has holders */
+  DSM_CACHE_PUT_IF_VACANT,  /* DSM_VERSION_CONFLICT if the entry is usable, dirty or held */
   DSM_CACHE_ADD,            /* a counter keeps its times; a new one takes the request's */
   DSM_CACHE_ADD_IF_PRESENT, /* DSM_NOT_FOUND if the key has no usable value */
   DSM_CACHE_AMEND,          /* keeps the value; replaces flags, times and holders */
@@ -37,6 +37,7 @@ typedef struct dsm_cache_request {
   const dsm_holder_shm *holders;
   int64_t delta;
   int64_t now;         /* on the cache clock, for operations that check expiry */
+  bool unexpired;      /* an expired value matches no `if_version` */
   bool fills;          /* hint: the put replaces a placeholder, so it will need space */
   uint64_t version;    /* out: the new or conflicting version; 0: the value exceeds the bound */
   int64_t counter;     /* out */

@@ -15,8 +15,12 @@ from libc.string cimport memcpy
 
 import operator
 
+from dsm_native._native import mapping_arguments
+from dsm_native._native.mapping_arguments import choose_amount
 from dsm_native._native.parsing import as_choice
 from dsm_native.exceptions import UsageError
+
+cdef object ONE = mapping_arguments.ONE
 
 cdef extern from "base/atomic_ordered.h" nogil:
     ctypedef uint32_t dsm_atomic_u32
@@ -69,7 +73,7 @@ cdef class CounterCore(SyncCore):
     def __init__(self, Handle handle, str name):
         self.open(handle, DSM_SYNC_COUNTER, name, (), 0)
 
-    def add(self, difference=1, *, delta=None):
+    def add(self, difference=ONE, *, delta=None):
         """Add to the counter atomically. This never blocks.
 
         Args:
@@ -84,7 +88,9 @@ cdef class CounterCore(SyncCore):
             UsageError: If the amount is not a signed 64-bit int.
         """
         if delta is not None:
-            difference = delta
+            difference = choose_amount(difference, delta)
+        elif difference is ONE:
+            difference = 1
         cdef int64_t result = 0
         if not isinstance(difference, int) or not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(

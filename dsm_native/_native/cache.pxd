@@ -16,6 +16,7 @@ cdef extern from "cache/entry.h" nogil:
         DSM_ENTRY_STATE
         DSM_ENTRY_DIRTY
         DSM_ENTRY_WRAPPED
+        DSM_ENTRY_OWN_TTL
         DSM_HOLDER_LOAD
         DSM_KEY_BYTES_MAX
     int64_t DSM_CACHE_NEVER
@@ -114,6 +115,7 @@ cdef extern from "cache/write.h" nogil:
         const dsm_holder_shm *holders
         int64_t delta
         int64_t now
+        cbool unexpired
         cbool fills
         uint64_t version
         int64_t counter

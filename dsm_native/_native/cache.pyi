@@ -8,7 +8,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import Count, Duration
 
 _Holder: TypeAlias = tuple[int, int, int, int]
-_Times: TypeAlias = tuple[float, float]
+_Times: TypeAlias = tuple[float, float, bool]
 
 UNKNOWN: int
 PRESENT: int
@@ -29,6 +29,8 @@ class Entry:
     def fresh(self) -> float: ...
     @property
     def expires(self) -> float: ...
+    @property
+    def own_ttl(self) -> bool: ...
     @property
     def value(self) -> Any: ...
 

@@ -44,6 +44,8 @@ import warnings
 from collections import OrderedDict
 from contextvars import ContextVar
 
+from dsm_native._native import mapping_arguments
+from dsm_native._native.mapping_arguments import choose_amount
 from dsm_native._native.reader import missing
 from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import KeyTypeError, UsageError
@@ -74,9 +76,10 @@ cdef enum Verdict:  # of a lookup
     HIT
     KNOWN_ABSENT  # a hit on "the backing store has no such key"
     VACANT  # a miss, and no other call holds the key
-    UNDECIDED  # stale or held: the subclass decides
+    UNDECIDED  # stale, held, or expired and dirty: the subclass decides
 
 cdef object MISSING = missing()
+cdef object ONE = mapping_arguments.ONE
 cdef uint64_t next_serial = 0
 
 UNKNOWN, PRESENT, ABSENT = DSM_ENTRY_UNKNOWN, DSM_ENTRY_PRESENT, DSM_ENTRY_ABSENT
@@ -122,6 +125,13 @@ cdef inline void prepare(dsm_cache_request *request, dsm_cache_operation operati
     request.trailer.codec = CODEC_NONE
 
 
+cdef inline int lay_times(dsm_trailer_shm *trailer, tuple times) except -1:
+    fresh, expires, own_ttl = times
+    trailer.fresh, trailer.expires = nanoseconds(fresh), nanoseconds(expires)
+    trailer.flags = trailer.flags & ~DSM_ENTRY_OWN_TTL | <bint>own_ttl * DSM_ENTRY_OWN_TTL
+    return 0
+
+
 cdef inline object decode_small(const dsm_entry *entry):
     # Decodes from memory that the caller will reuse.
     cdef uint8_t codec = entry.trailer.codec
@@ -164,6 +174,10 @@ cdef class Entry:
     @property
     def expires(self):
         return seconds_of(self.parsed.trailer.expires)
+
+    @property
+    def own_ttl(self):
+        return self.parsed.trailer.flags & DSM_ENTRY_OWN_TTL != 0
 
     @property
     def value(self):
@@ -288,9 +302,10 @@ cdef class CacheCore:
         return <int64_t>dsm_os_monotonic_ns() - self.cache.shift
 
     cdef inline bint is_fresh(self, const dsm_trailer_shm *trailer) noexcept:
-        return (trailer.fresh == DSM_CACHE_NEVER or trailer.flags & DSM_ENTRY_DIRTY
+        return (trailer.fresh == DSM_CACHE_NEVER
                 or <int64_t>dsm_os_recent_ns() + RECENT_NS - self.cache.shift < trailer.fresh
-                or self.now() < trailer.fresh)
+                or self.now() < trailer.fresh
+                or (trailer.flags & DSM_ENTRY_DIRTY and dsm_entry_usable(trailer, self.now())))
 
     cdef int64_t duration(self, str name, object seconds, int64_t default) except -1:
         if seconds is None:
@@ -299,10 +314,11 @@ cdef class CacheCore:
             return nanoseconds(seconds)
         return nanoseconds(self._check_seconds(name, seconds))
 
-    cdef inline void set_times(self, dsm_cache_request *request, int64_t ttl,
-                               int64_t fresh) noexcept:
+    cdef inline void set_times(self, dsm_cache_request *request, int64_t ttl, int64_t fresh,
+                               bint own_ttl) noexcept:
         fresh = min(fresh, ttl)
-        if fresh != DSM_CACHE_NEVER or request.operation != DSM_CACHE_PUT:
+        request.trailer.flags |= own_ttl * DSM_ENTRY_OWN_TTL
+        if fresh != DSM_CACHE_NEVER or request.operation != DSM_CACHE_PUT or request.unexpired:
             request.now = self.now()
         request.trailer.fresh = fresh if fresh == DSM_CACHE_NEVER else request.now + fresh
         request.trailer.expires = ttl if ttl == DSM_CACHE_NEVER else request.now + ttl
@@ -312,13 +328,14 @@ cdef class CacheCore:
         return self.now() * 1e-9
 
     def _times(self, ttl=None, fresh=None):
-        """Return (fresh until, expires) for a value stored now. None means the cache's setting."""
+        """Return the `Times` of a value that is stored now. None means the cache's setting."""
         cdef dsm_cache_request request
         self.ready()
         prepare(&request, DSM_CACHE_PUT, 0, NULL)
         self.set_times(&request, self.duration("ttl", ttl, self.ttl_ns),
-                       self.duration("fresh", fresh, self.fresh_ns))
-        return seconds_of(request.trailer.fresh), seconds_of(request.trailer.expires)
+                       self.duration("fresh", fresh, self.fresh_ns), False)
+        return (seconds_of(request.trailer.fresh), seconds_of(request.trailer.expires),
+                ttl is not None)
 
     def _usable(self, Entry entry not None):
         """Return whether the entry answers a read, with a value or with "absent"."""
@@ -411,7 +428,9 @@ cdef class CacheCore:
         if dsm_entry_state(trailer) != DSM_ENTRY_UNKNOWN and self.is_fresh(trailer):
             self.count_hit(trailer.ticket)
             return HIT if dsm_entry_state(trailer) == DSM_ENTRY_PRESENT else KNOWN_ABSENT
-        return UNDECIDED if dsm_entry_usable(trailer, self.now()) else VACANT
+        if trailer.flags & DSM_ENTRY_DIRTY or dsm_entry_usable(trailer, self.now()):
+            return UNDECIDED
+        return VACANT
 
     cdef inline object look_up(self, object key, Verdict *verdict):
         # The value after a HIT, else MISSING.
@@ -761,14 +780,16 @@ cdef class CacheCore:
         prepare(&request, DSM_CACHE_PUT, condition_of(if_version), NULL)
         self.ready()
         if self._writes_through or (request.if_version == 0 and self._loader is not None):
-            return self._put_checked(key, value, ttl, if_version, timeout)
+            return self._put_checked(key, value, ttl,
+                                     None if if_version is None else request.if_version, timeout)
         if request.if_version == 0:  # an expired entry is absent, but still has a version
             request.operation, request.if_version = DSM_CACHE_PUT_IF_ABSENT, DSM_ANY_VERSION
+        request.unexpired = request.if_version != DSM_ANY_VERSION
         if self._writes_back:
             request.trailer.flags = DSM_ENTRY_DIRTY
         elif if_version is None and dsm_cache_yields(self.handle.space, &self.cache):
             expected |= 1 << DSM_STORE_FULL
-        self.set_times(&request, ttl_ns, self.fresh_ns)
+        self.set_times(&request, ttl_ns, self.fresh_ns, ttl is not None)
         status = self.write_value(key, value, &request, timeout, expected)
         if status == DSM_WRONG_TYPE:
             return self._put_checked(key, value, ttl, if_version, timeout)
@@ -791,6 +812,7 @@ cdef class CacheCore:
             value: Any value that can be pickled.
             ttl: Seconds until the entry expires, or `math.inf`. Defaults to the cache's `ttl`.
             if_version: Store only if the entry has this version. 0 means only if it is absent.
+                An expired entry is absent.
             timeout: Seconds to wait for locks. Defaults to the cluster's `lock_timeout`.
             consistency: Accepted as for `Region.put`. Every write to a cache is strong.
 
@@ -830,7 +852,7 @@ cdef class CacheCore:
             if not overflow:
                 _keep = self.encode(key, scratch, &encoded, False)
                 request.trailer.flags = DSM_ENTRY_PRESENT | self._writes_back * DSM_ENTRY_DIRTY
-                self.set_times(&request, ttl_ns, self.fresh_ns)
+                self.set_times(&request, ttl_ns, self.fresh_ns, ttl is not None)
                 status = self.write(&encoded, &request, key, timeout,
                                     1 << DSM_WRONG_TYPE | 1 << DSM_OVERFLOW | 1 << DSM_NOT_FOUND)
                 if status == DSM_OK:
@@ -838,8 +860,10 @@ cdef class CacheCore:
                     return request.counter
         return self._add_checked(key, delta, create, ttl, timeout)
 
-    def add(self, key, difference=1, *, delta=None, ttl=None, timeout=None, consistency=None):
+    def add(self, key, difference=ONE, *, delta=None, ttl=None, timeout=None, consistency=None):
         """Add to a counter atomically. A missing or expired counter starts at 0.
+
+        Unlike the counter of a region, it may grow beyond 64 bits.
 
         Args:
             key: The key of the counter.
@@ -854,12 +878,17 @@ cdef class CacheCore:
 
         Raises:
             ValueTypeError: If `delta` or the stored value is not an int.
+            UsageError: If two different amounts are given.
         """
         if timeout is not None:
             timeout = check_timeout(timeout)
         if consistency is not None:
             level_of(consistency)
-        return self.count(key, difference if delta is None else delta, True, ttl, timeout)
+        if delta is not None:
+            difference = choose_amount(difference, delta)
+        elif difference is ONE:
+            difference = 1
+        return self.count(key, difference, True, ttl, timeout)
 
     def increment(self, key, delta=1, *, timeout=None):
         """Add to an existing counter atomically. The counter keeps its expiration time.
@@ -884,9 +913,8 @@ cdef class CacheCore:
         """Store a value, or "absent" for the missing marker, and notify. Returns the version."""
         cdef dsm_cache_request request
         prepare(&request, DSM_CACHE_PUT, condition_of(if_version), NULL)
-        fresh, expires = times
-        request.trailer.fresh, request.trailer.expires = nanoseconds(fresh), nanoseconds(expires)
         request.trailer.flags = dirty * DSM_ENTRY_DIRTY
+        lay_times(&request.trailer, times)
         self.ready()
         self.write_value(key, value, &request, timeout, 0)
         return request.version
@@ -911,11 +939,10 @@ cdef class CacheCore:
         prepare(&request, DSM_CACHE_AMEND, entry.version, NULL)
         if keep_value and entry.version:
             request.trailer = entry.parsed.trailer
-            request.trailer.flags &= DSM_ENTRY_STATE | DSM_ENTRY_DIRTY
+            request.trailer.flags &= DSM_ENTRY_STATE | DSM_ENTRY_DIRTY | DSM_ENTRY_OWN_TTL
             request.length = entry.parsed.value_bytes
         if times is not None:
-            request.trailer.fresh = nanoseconds(times[0])
-            request.trailer.expires = nanoseconds(times[1])
+            lay_times(&request.trailer, times)
         request.trailer.holder_count = <uint16_t>len(holders)
         memory = bytearray(len(holders) * sizeof(dsm_holder_shm))
         request.holders = laid = <dsm_holder_shm *>PyByteArray_AS_STRING(memory)
@@ -1000,7 +1027,7 @@ cdef class CacheCore:
             handle_ready(self.handle)
             prepare(&request, DSM_CACHE_PUT, request.version, NULL)
             request.fills = True
-            self.set_times(&request, ttl_ns, fresh_ns)
+            self.set_times(&request, ttl_ns, fresh_ns, ttl is not None)
             status = self.write_value(key, value, &request, None,
                                       1 << DSM_VERSION_CONFLICT | 1 << DSM_STORE_FULL)
         finally:

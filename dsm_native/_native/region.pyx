@@ -22,6 +22,8 @@ from dsm_native._native.reader cimport BATCH, RegionReader, level_of
 from dsm_native._native.record_codec cimport RECORD_BYTES_MAX, encode_record
 from dsm_native._native.waiting cimport TimedCall
 
+from dsm_native._native import mapping_arguments
+from dsm_native._native.mapping_arguments import choose_amount, iterate_pairs, may_read_ahead
 from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import UsageError, ValueTypeError
 
@@ -44,6 +46,8 @@ cdef enum:
     HEADER_BYTES = 24  # of an object (csrc/stripe/object.h)
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
     REPLACING_S = 2  # how long a change waits for a segment that is being replaced
+
+cdef object ONE = mapping_arguments.ONE
 
 
 cdef struct Ahead:
@@ -272,7 +276,7 @@ cdef class RegionCore(RegionReader):
         If one fails, the earlier ones stay stored, and the error of `put` is raised.
 
         Args:
-            items: A mapping, or an iterable of (key, value) pairs.
+            items: A mapping, or an iterable of (key, value) pairs. A generator may reuse its value.
             timeout: Seconds to wait for a stripe's lock. Defaults to `lock_timeout`.
             consistency: Validated, but every write to a strong region is strong.
         """
@@ -289,7 +293,15 @@ cdef class RegionCore(RegionReader):
                 self.put_batch(keys, values, first, min(len(keys) - first, <Py_ssize_t>BATCH),
                                timeout)
             return
-        pairs = iter(items.items() if hasattr(items, "items") else items)
+        if type(items) is list:
+            pairs = iter(items)
+        else:
+            pairs = iter(iterate_pairs(items))
+            if not may_read_ahead(pairs):  # it may reuse a value, or read the earlier items
+                handle_ready(self.handle)
+                for key, value in pairs:
+                    self.store(key, value, DSM_ANY_VERSION, timeout)
+                return
         failure = None
         first = 0
         while failure is None:
@@ -332,6 +344,8 @@ cdef class RegionCore(RegionReader):
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef Change change
+        if timeout is not None:
+            seconds_of(timeout)
         if consistency is not None:
             level_of(consistency)
         handle_ready(self.handle)
@@ -347,7 +361,7 @@ cdef class RegionCore(RegionReader):
     def __delitem__(self, key):
         self.delete(key)
 
-    def add(self, key, difference=1, *, delta=None, timeout=None, consistency=None):
+    def add(self, key, difference=ONE, *, delta=None, timeout=None, consistency=None):
         """Add to a counter atomically. An absent key counts as 0.
 
         Args:
@@ -363,12 +377,17 @@ cdef class RegionCore(RegionReader):
         Raises:
             CounterOverflowError: If the sum leaves the signed 64-bit range. Nothing was changed.
             ValueTypeError: If the stored value is not such an int. Nothing was changed.
+            UsageError: If two different amounts are given.
         """
         if delta is not None:
-            difference = delta
+            difference = choose_amount(difference, delta)
+        elif difference is ONE:
+            difference = 1
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef Change change
+        if timeout is not None:
+            seconds_of(timeout)
         if consistency is not None:
             level_of(consistency)
         if type(difference) is not int:

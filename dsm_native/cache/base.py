@@ -12,8 +12,10 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base.validation import check_level, check_seconds
+from dsm_native._native.cache import PRESENT, Entry
 from dsm_native._native.handle import Handle
 from dsm_native.cache.contents import Entries
+from dsm_native.cache.entry import Times
 from dsm_native.cache.loading import Request, obtain, obtain_many
 from dsm_native.cache.maintenance import PAUSE_S, Maintenance
 from dsm_native.cache.notifications import Notifier
@@ -50,6 +52,12 @@ class CacheBase(Entries):
 
     def _save_due(self) -> None:
         """Save the dirty entries that have waited long enough."""
+
+    def _save_expired(self, key: Any) -> None:
+        """Save the key's entry if it is dirty and has expired, so that a load finds its value."""
+
+    def _has_expired(self, entry: Entry) -> bool:
+        return entry.state == PRESENT and not self._usable(entry)
 
     # ---- called by CacheCore --------------------------------------------------------------------
 
@@ -97,26 +105,32 @@ class CacheBase(Entries):
 
     # ---- reads ----------------------------------------------------------------------------------
 
-    def _current(self, key: Any) -> tuple[Any, int, tuple[float, float] | None]:
+    def _current(self, key: Any) -> tuple[Any, int, Times | None]:
         """Return the key's value, the version by which to change it, and its times.
 
         The value comes from the backing store if the cache lacks it. Without a value, the result
         has NO_VALUE and no times.
+
+        Raises:
+            Exception: Any error of the backing store.
         """
         entry = self._entry(key)
-        if self._storage.loads and not self._usable(entry):
+        while not (usable := self._usable(entry)) and self._storage.loads:
+            self._save_expired(key)
             self.get(key)
             entry = self._entry(key)
             while not entry.version:  # the value is too large to cache, but it needs a version
                 with contextlib.suppress(VersionConflictError):
                     self._amend(key, entry, ())
                 entry = self._entry(key)
-            if not self._usable(entry):
+            if usable := self._usable(entry):
+                break
+            if not entry.dirty:
                 value = self._storage.load(key)  # after reading the version, so it is no older
                 return value, entry.version, None if value is NO_VALUE else self._times()
-        if not self._usable(entry) or entry.value is NO_VALUE:
+        if not usable or entry.value is NO_VALUE:
             return NO_VALUE, entry.version, None
-        return entry.value, entry.version, (entry.fresh, entry.expires)
+        return entry.value, entry.version, (entry.fresh, entry.expires, entry.own_ttl)
 
     def _get_many(self, keys: Iterable[Any], default: Any, consistency: str | None) -> list[Any]:
         check_level(consistency)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 from collections.abc import Awaitable, Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
 from functools import partial
@@ -13,9 +14,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar, cast, over
 
 from dsm_native import attached
 from dsm_native._base.aliases.names import public
-from dsm_native._base.validation import check_level, check_lock_timeout
+from dsm_native._base.validation import check_count, check_level, check_lock_timeout
 from dsm_native._native.cache import PRESENT
-from dsm_native._native.parsing import Count, Duration
+from dsm_native._native.mapping_arguments import iterate_pairs
+from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._typing import defer_imports
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup
@@ -30,7 +32,8 @@ from dsm_native.exceptions import (
     ValueTypeError,
     VersionConflictError,
 )
-from dsm_native.regions.region import Key, Region, Value
+from dsm_native.regions.region import _MISSING, Key, Region, Value
+from dsm_native.regions.transaction import pause
 
 if TYPE_CHECKING:
     from dsm_native.sync.channels import Channel
@@ -191,6 +194,9 @@ class Cache(CacheBase, Region[Key, Value]):
             KeyNotFoundError: If the key has no value.
         """
         check_level(consistency)
+        entry = self._entry(key)
+        if entry.dirty and self._has_expired(entry) and self.get(key, NO_VALUE) is NO_VALUE:
+            raise KeyNotFoundError(key)
         value, version, _times = self._current(key)
         if value is NO_VALUE:
             raise KeyNotFoundError(key)
@@ -207,6 +213,66 @@ class Cache(CacheBase, Region[Key, Value]):
         if value is NO_VALUE:
             value = self[key]
         return memoryview(value) if type(value) is bytes else value
+
+    def remaining(self, key: Key) -> float | None:
+        """Return the time until an entry expires. This loads nothing.
+
+        Args:
+            key: The key of the entry.
+
+        Returns:
+            A positive number of seconds, or None if the entry never expires.
+
+        Raises:
+            KeyNotFoundError: If the key is missing or has expired.
+        """
+        entry = self._entry(key)
+        seconds = entry.expires - self._now()
+        if entry.state != PRESENT or seconds <= 0:
+            raise KeyNotFoundError(key)
+        return None if seconds == math.inf else seconds
+
+    def wait(
+        self,
+        key: Key,
+        *,
+        newer_than: Count | None = None,
+        timeout: Duration | None = None,
+        consistency: str | None = None,
+    ) -> tuple[Value, int]:
+        """Block until a key has a newer version, as `Region.wait` does. Expiry is a deletion."""
+        if self._has_expired(self._entry(key)):
+            newer_than = self._reclaim_for_wait(key, newer_than)
+        return super().wait(key, newer_than=newer_than, timeout=timeout, consistency=consistency)
+
+    async def wait_async(
+        self,
+        key: Key,
+        *,
+        newer_than: Count | None = None,
+        timeout: Duration | None = None,
+        consistency: str | None = None,
+    ) -> tuple[Value, int]:
+        """Wait for a change like `wait`, without blocking the event loop."""
+        if self._has_expired(self._entry(key)):
+            newer_than = await beside(self._reclaim_for_wait, key, newer_than)
+        return await super().wait_async(
+            key, newer_than=newer_than, timeout=timeout, consistency=consistency
+        )
+
+    def _reclaim_for_wait(self, key: Any, newer_than: Count | None) -> Count | None:
+        """Remove an expired entry, whose version a wait would see. Returns its `newer_than`."""
+        with contextlib.suppress(Exception):  # `parked` reports it, and the entry stays
+            self._save_expired(key)
+        entry = self._entry(key)
+        if not self._has_expired(entry):
+            return newer_than
+        if not entry.dirty and not entry.holders:
+            with contextlib.suppress(VersionConflictError):
+                drop(self, key, entry)
+        elif self._storage.loads:  # a wait for any version would load the key
+            return newer_than
+        return 0 if newer_than is None else newer_than
 
     def items(self, *, consistency: str | None = None) -> ItemsView[Key, Value]:
         """Return a view of the cached (key, value) pairs. Iterating over it loads nothing."""
@@ -231,6 +297,8 @@ class Cache(CacheBase, Region[Key, Value]):
     ) -> int:
         """Carry out a put that involves the backing store or holders."""
         times = self._times(ttl)
+        if if_version and self._has_expired(self._entry(key)):
+            raise conflict(key, if_version, 0)
         if if_version != 0:
             return self._write(key, value, times, if_version, timeout)
 
@@ -310,7 +378,7 @@ class Cache(CacheBase, Region[Key, Value]):
             consistency: Accepted as for `Region.put_many`.
         """
         check_level(consistency)
-        for key, value in items.items() if isinstance(items, Mapping) else items:
+        for key, value in iterate_pairs(items):
             self.put(key, value, ttl=ttl, timeout=timeout)
 
     async def put_async(
@@ -343,6 +411,54 @@ class Cache(CacheBase, Region[Key, Value]):
             self.put, ttl=ttl, if_version=if_version, timeout=timeout, consistency=consistency
         )
         return int(await beside(put, key, value)) if self._storage.saves else put(key, value)
+
+    def apply(
+        self,
+        key: Key,
+        function: Callable[[Value], Value],
+        *,
+        default: Any = _MISSING,
+        timeout: Duration | None = None,
+        consistency: str | None = None,
+    ) -> tuple[Value, int]:
+        """Replace a value by `function(value)` atomically. Loads as `get` does.
+
+        An entry that was stored or touched with its own `ttl` keeps its expiration time. Any other
+        entry gets the cache's `ttl` again, as after a `put`.
+
+        Args:
+            key: The key of the entry.
+            function: Computes the new value. It runs again if the entry changes meanwhile.
+            default: The value to start from if the key is missing or has expired.
+            timeout: Seconds to wait for locks. Defaults to the cluster's `lock_timeout`.
+            consistency: Accepted as for `Region.apply`.
+
+        Returns:
+            The new value and its version.
+
+        Raises:
+            KeyNotFoundError: If the key has no value and no default is given.
+        """
+        check_level(consistency)
+        if timeout is not None:
+            timeout = check_lock_timeout(timeout, "timeout")
+        for attempt in itertools.count():
+            value, version, times = self._current(key)
+            if times is None and default is _MISSING:
+                raise KeyNotFoundError(key)
+            result = function(default if times is None else value)
+            if times is not None and times[1] <= self._now():
+                if not self._storage.loads:
+                    continue
+                times = None  # loading again would give the same value
+            # The entries of older checkpoints do not record where their ttl came from.
+            if times is None or not (times[2] or times[1] < self.ttl == math.inf):
+                times = self._times()
+            try:
+                return result, self._write(key, result, times, version, timeout)
+            except VersionConflictError:
+                pause(attempt)
+        raise AssertionError("unreachable")
 
     def touch(self, key: Key, ttl: Duration | None = None) -> bool:
         """Reset the expiration time of an entry.
@@ -402,15 +518,16 @@ class Cache(CacheBase, Region[Key, Value]):
                 f"invalidate({key!r}) to drop only the cached value"
             )
         if if_version is not None:
-            return self._delete(key, if_version, timeout)
+            return self._delete(key, check_count("if_version", if_version, 0, 1 << 44), timeout)
         self._cancel_load(key)
         return until_unchanged(partial(self._delete, key, None, timeout))
 
     def _delete(self, key: Any, if_version: Count | None, timeout: float | None) -> int:
         entry = self._entry(key)
         version = entry.version
-        if not self._usable(entry) and self._storage.saves:
-            if not if_version:  # a caller that has a version has asked the backing store already
+        if not self._usable(entry) and self._storage.saves and self._storage.loads:
+            # A caller with a version has asked the backing store, and a dirty value is newer.
+            if not if_version and not entry.dirty:
                 _value, version = self.get_versioned(key)
         elif not self._usable(entry) or entry.state != PRESENT:
             raise KeyNotFoundError(key)
@@ -547,6 +664,7 @@ class Cache(CacheBase, Region[Key, Value]):
         Returns:
             The keys that are still unsaved, each with the reason.
         """
+        optional_timeout(timeout)
         return {}
 
     def parked(self) -> dict[Key, str]:

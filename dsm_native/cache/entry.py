@@ -14,7 +14,7 @@ from typing import TypeAlias
 from dsm_native._native.cache import Entry
 
 Holder: TypeAlias = tuple[int, int, int, int]
-Times: TypeAlias = tuple[float, float]  # fresh until, expires
+Times: TypeAlias = tuple[float, float, bool]  # fresh until, expires, whether a call gave the ttl
 
 PURPOSE, PID, START_TICKS, SERIAL = range(4)  # indexes of a holder
 # Purposes. STORE writes through to the backing store, and CHANGE changes it by other means.

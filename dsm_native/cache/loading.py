@@ -7,6 +7,9 @@ does so while this one is alive. `CacheCore` handles the common case of an uncon
 After a failed load, one of the waiting callers tries again. After a second failure, all of them
 load at once. A transient error thus causes no stampede, and a lasting one reaches every caller
 within three load times.
+
+An expired entry that is not written back yet is saved before its key is loaded, because the backing
+store has an older value until then.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from dsm_native._native.cache import Entry, enclosing_loads
 from dsm_native._native.parsing import Duration
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.cache.entry import CHANGE, LOAD, PID, PURPOSE, SERIAL, START_TICKS, Holder
-from dsm_native.cache.storage import NO_VALUE
+from dsm_native.cache.storage import NO_VALUE, beside
 from dsm_native.cache.waiting import await_change
 from dsm_native.exceptions import StoreFullError, VersionConflictError
 from dsm_native.regions.holders import watch_holder
@@ -46,13 +49,19 @@ class Request:
         self.done, self.value = False, NO_VALUE
         self.version = 0  # of the entry that was read last, or of the placeholder
         self.holder: Holder | None = None  # set while the entry may list this holder
+        self.unsaved = False  # the entry that was read last is dirty and has expired
         self._started = cache._now()
         self._stale: Entry | None = None
         self._awaited: Holder | None = None
         self._failed_loads = 0
 
     def must_wait(self) -> bool:
-        """Return True if another call is loading. Otherwise the caller loads, unless `done`."""
+        """Return True if another call is loading, or if the entry is `unsaved`.
+
+        Otherwise the caller loads, unless `done`.
+        """
+        if self.done:
+            return False
         cache, key = self.cache, self.key
         while True:
             entry = cache._entry(key)
@@ -61,6 +70,9 @@ class Request:
                 cache._count_hit(entry)
                 self.done, self.value = True, entry.value
                 return False
+            self.unsaved = entry.dirty
+            if self.unsaved:
+                return True
             self._count_failed_load(entry)
             if entry.holders:
                 return self._may_wait_for(entry.holders, now)
@@ -75,6 +87,15 @@ class Request:
                 self.holder = None
                 cache._warn_full()
             return False
+
+    def save(self) -> None:
+        """Save the `unsaved` entry. If that fails, the request ends without a value."""
+        try:
+            self.cache._save_expired(self.key)
+        except Exception as error:
+            self.cache._misses += 1
+            self.done = True
+            warn_unsaved(self.cache, self.key, error)
 
     def _count_failed_load(self, entry: Entry) -> None:
         awaited = self._awaited
@@ -127,6 +148,16 @@ class Request:
         return True
 
 
+def warn_unsaved(cache: CacheBase, key: Any, error: Exception) -> None:
+    """Report why a key counts as absent although the backing store may have a value."""
+    warnings.warn(
+        f"cache {cache.name!r} reports {key!r} as absent: its value has expired and is not saved "
+        f"yet, so the backing store has an outdated one: {error!r}",
+        RuntimeWarning,
+        stacklevel=5,
+    )
+
+
 def _encloses(holder: Holder) -> bool:
     """Return whether the running code was called by that holder's loader."""
     loads = enclosing_loads.get()
@@ -154,7 +185,10 @@ def obtain(request: Request, load: Callable[[], Any]) -> Any:
     try:
         with request:
             while request.must_wait():
-                await_change(request.cache, request.key, request.version)
+                if request.unsaved:
+                    request.save()
+                else:
+                    await_change(request.cache, request.key, request.version)
             if not request.done:
                 with _loading(request):
                     request.finish(load())
@@ -171,7 +205,10 @@ async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> 
     try:
         with request:
             while request.must_wait():
-                await wait_version_async(request.cache, request.key, request.version, SLICE_S)
+                if request.unsaved:
+                    await beside(request.save)
+                else:
+                    await wait_version_async(request.cache, request.key, request.version, SLICE_S)
             if not request.done:
                 with _loading(request):
                     request.finish(await load())

@@ -5,6 +5,8 @@ cache checks for dirty entries. The one that holds the saving lock saves them, a
 if the entry has not changed meanwhile. The backing store therefore sees one write of a key at a
 time, with the latest value, and after a kill perhaps the same value twice. A refused value is
 retried with pauses that grow up to a limit.
+
+A dirty entry expires like any other, but stays until it is saved.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import time
 import warnings
 from typing import Any, NamedTuple, NoReturn
 
+from dsm_native._base.deadline import SLICE_S
 from dsm_native._native.cache import Entry
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import Duration, optional_timeout
@@ -27,6 +30,7 @@ from dsm_native.cache.storage import NO_VALUE, Storage
 from dsm_native.cache.waiting import run_locked
 from dsm_native.exceptions import (
     KeyNotFoundError,
+    LockTimeoutError,
     StoreFullError,
     UsageError,
     VersionConflictError,
@@ -107,6 +111,27 @@ class WriteBackCache(Cache[Key, Value]):
 
         if self._dirty_tickets(self._settings.flush_delay, 1):
             run_locked(self._saving, 0, save)
+
+    def _save_expired(self, key: Any) -> None:
+        def save() -> None:
+            if (entry := self._entry(key)).dirty:
+                try:
+                    self._storage.save({key: entry.value})
+                except Exception as error:
+                    self._record_failure(key, entry, error)
+                    raise
+                self._record_success(key, entry)
+
+        end = time.monotonic() + self._handle.lock_timeout
+        while (found := self._entry(key)).dirty and self._has_expired(found):
+            if run_locked(self._saving, SLICE_S, save):
+                return
+            if time.monotonic() >= end:
+                raise LockTimeoutError(
+                    f"cannot save the expired value of {key!r} of cache {self.name!r}: "
+                    f"{self._saving.holder} has been saving for {self._handle.lock_timeout:g} s. "
+                    "Nothing was changed; check the backing store"
+                )
 
     def _save_backlog(self, timeout: float | None, store_is_full: bool) -> None:
         """Slow a writer down to the pace of the backing store."""

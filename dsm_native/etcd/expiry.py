@@ -108,10 +108,13 @@ def remove_overdue(
     return bool(leases)
 
 
+def _list_ranges(reply: dict[str, Any]) -> list[dict[str, Any]]:
+    return [each["response_range"] for each in reply.get("responses", ())] or [reply]
+
+
 def list_pairs(reply: dict[str, Any]) -> list[Pair]:
     """Return the pairs in the reply to a range request or to a transaction of range requests."""
-    ranges = [each["response_range"] for each in reply.get("responses", ())] or [reply]
-    return [pair for each in ranges for pair in each.get("kvs", ())]
+    return [pair for each in _list_ranges(reply) for pair in each.get("kvs", ())]
 
 
 def read_unexpired(
@@ -120,5 +123,8 @@ def read_unexpired(
     """Send a read request. If it finds overdue values, remove them and read again."""
     reply = gateway.read(path, body, timeout)
     if remove_overdue(gateway, list_pairs(reply), timeout):
-        return gateway.read(path, body, timeout)
+        reply = gateway.read(path, body, timeout)
+        # They remain in a read of an earlier revision, and for a user who may not remove them.
+        for each in _list_ranges(reply):
+            each["kvs"] = [pair for pair in each.get("kvs", ()) if not is_overdue(gateway, pair)]
     return reply

@@ -6,12 +6,14 @@ that etcd.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from dsm_native._base.validation import check_level, redact
+from dsm_native._native.mapping_arguments import ONE, choose_amount, iterate_pairs
 from dsm_native._native.parsing import Count, Duration
 from dsm_native.etcd.expiry import grant_lease, list_pairs, overdue_conditions, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, seconds_left
@@ -35,6 +37,7 @@ from dsm_native.exceptions import (
     KeyNotFoundError,
     LockTimeoutError,
     NotOwnerError,
+    UnreachableError,
     UsageError,
     ValueTypeError,
     VersionConflictError,
@@ -200,7 +203,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
 
         try:
             try:
-                for key, value in items.items() if isinstance(items, Mapping) else items:
+                for key, value in iterate_pairs(items):
                     etcd_key = encode_key(self._prefix, key)
                     data = encode_value(key, value, self._allow_pickle)
                     item_size = len(etcd_key) + len(data)
@@ -261,7 +264,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
     def add(
         self,
         key: Any,
-        difference: int = 1,
+        difference: int = ONE,
         *,
         delta: int | None = None,
         timeout: Duration | None = None,
@@ -275,8 +278,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
         Returns:
             The new value.
         """
-        if delta is not None:
-            difference = delta
+        difference = choose_amount(difference, delta)
         check_level(consistency)
         if type(difference) is not int:
             raise ValueTypeError(
@@ -414,6 +416,8 @@ class EtcdRegion(EtcdReader[Key, Value]):
         self, key: Any, newer_than: Count | None, timeout: Duration | None
     ) -> Count:
         if newer_than is not None:
+            with contextlib.suppress(UnreachableError):  # the host's replica can still answer
+                self._find(key, 0, keys_only=True)  # removes an overdue value
             return newer_than
         found = self._find(key, timeout)
         return 0 if found is None else int(found["mod_revision"])

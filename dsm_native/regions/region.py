@@ -214,7 +214,7 @@ class Region(MutableMapping[Key, Value]):
         """Store several items. Each put is atomic, but an error can leave some items stored.
 
         Args:
-            items: A mapping, or an iterable of (key, value) pairs.
+            items: A mapping, or an iterable of (key, value) pairs. A generator may reuse its value.
             timeout: Seconds to wait for other writers.
             consistency: The level for this call.
 
@@ -269,7 +269,9 @@ class Region(MutableMapping[Key, Value]):
 
         Raises:
             ValueTypeError: If the value or the amount is not an `int`.
-            CounterOverflowError: If the sum does not fit a signed 64-bit integer.
+            CounterOverflowError: If the sum does not fit a signed 64-bit integer. A cache has no
+                such limit.
+            UsageError: If two different amounts are given.
         """
         raise self._unsupported("add")
 
@@ -385,8 +387,6 @@ class Region(MutableMapping[Key, Value]):
             other: A mapping, or an iterable of (key, value) pairs.
             **more: Further items with string keys.
         """
-        if hasattr(other, "keys") and not hasattr(other, "items"):
-            other = [(key, other[key]) for key in other.keys()]  # noqa: SIM118
         self.put_many(other)
         if more:
             self.put_many(more)  # type: ignore[arg-type]  # keywords are string keys

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 
 from dsm_native._base.deadline import deadline_after, time_left
+from dsm_native._native.mapping_arguments import ONE, choose_amount, iterate_pairs
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._native.transaction import TransactionView
 from dsm_native._typing import TYPE_CHECKING, Any, Self, TypeVar, defer_imports
@@ -43,7 +44,7 @@ class TransactionSteps:
     put: Callable[[Any, Any], None]
     delete: Callable[[Any], None]
 
-    def add(self, key: Any, difference: int = 1, *, delta: int | None = None) -> int:
+    def add(self, key: Any, difference: int = ONE, *, delta: int | None = None) -> int:
         """Add to a counter. An absent key counts as 0.
 
         Args:
@@ -58,9 +59,8 @@ class TransactionSteps:
             ValueTypeError: If the value or the amount is not a signed 64-bit int.
             CounterOverflowError: If the sum leaves that range.
         """
-        if delta is not None:
-            difference = delta
-        total = add_to_counter(key, self.get(key, 0), difference)
+        amount = choose_amount(difference, delta)
+        total = add_to_counter(key, self.get(key, 0), amount)
         self.put(key, total)
         return total
 
@@ -107,8 +107,7 @@ class TransactionSteps:
         Args:
             other: A mapping, or an iterable of (key, value) pairs.
         """
-        pairs = other.items() if isinstance(other, Mapping) else other
-        for key, value in pairs:
+        for key, value in iterate_pairs(other):
             self.put(key, value)
 
     def __getitem__(self, key: Any) -> Any:

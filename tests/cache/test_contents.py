@@ -65,8 +65,9 @@ def test_restored_values_expire_by_the_wall_clock(tmp_path, monkeypatch):
 
 
 def test_the_command_line_shows_what_is_there(shared, capsys):
-    cache = shared.cache("shown", store={}, write="back", flush_delay=600, ttl=0.001)
-    cache[7] = ("Ada",)  # not saved, so it does not expire
+    cache = shared.cache("shown", store={}, write="back", flush_delay=600)
+    cache[7] = ("Ada",)
+    cache.put(9, "expired and not saved", ttl=1e-9)
     assert cache.get(8) is None
     assert cli.main(["keys", shared.name, "--cache", "shown"]) == 0
     assert cli.main(["get", shared.name, "7", "-c", "shown"]) == 0

@@ -174,10 +174,8 @@ def test_back_the_storage_hears_later_and_once(shared, label, storage):
         for number in range(50):
             cache[1] = number
         assert 1 not in storage.kept
-        time.sleep(0.02)
-        assert cache[1] == 49  # it expires when the storage has it, and not before
         cache.invalidate(1)
-        assert cache[1] == 49
+        eventually(lambda: 1 not in cache, "it expires")
     eventually(lambda: storage.kept.get(1) == 49, "it is saved")
     eventually(lambda: not cache._entry(1).dirty, "it is clean")
     assert storage.writes[1] == 1

@@ -1,0 +1,58 @@
+"""Arguments that every kind of region, cache and transaction interprets in the same way."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from dsm_native._typing import Any
+from dsm_native.exceptions import UsageError
+
+
+class _DefaultAmount(int):
+    """An int that `add` can distinguish from one that the caller passed."""
+
+    __slots__ = ()
+
+
+ONE: int = _DefaultAmount(1)
+_STORED_ITERATORS = frozenset(
+    type(iter(source))
+    for source in ([], (), range(0), dict[int, int](), {0: 0}.values(), {0: 0}.items())
+)
+
+
+def choose_amount(difference: Any, delta: Any) -> Any:
+    """Return the amount of an `add`, which has two names. Raises UsageError if they disagree."""
+    if type(difference) is _DefaultAmount:
+        return 1 if delta is None else delta
+    if delta is not None and (type(delta) is not type(difference) or delta != difference):
+        raise UsageError(
+            f"cannot add both {difference!r} and delta={delta!r}: add() takes one amount, by "
+            "position or as delta=; pass only one"
+        )
+    return difference
+
+
+def iterate_pairs(items: Any) -> Iterable[tuple[Any, Any]]:
+    """Return the (key, value) pairs of anything that `dict.update` accepts, without reading ahead.
+
+    The caller must serialize each value before it takes the next pair, because the source may
+    reuse the object. A dict is copied, because other threads may change it.
+    """
+    if isinstance(items, dict):
+        return list(items.items())
+    if hasattr(items, "items"):
+        items = items.items()
+    elif hasattr(items, "keys"):
+        return ((key, items[key]) for key in items.keys())  # noqa: SIM118
+    pairs: Iterable[tuple[Any, Any]] = items
+    return pairs
+
+
+def may_read_ahead(iterator: Any) -> bool:
+    """Return whether an iterator yields only objects that exist already, and runs no user code."""
+    if type(iterator) is zip:
+        return all(map(may_read_ahead, iterator.__reduce__()[1]))
+    if type(iterator) is enumerate:
+        return may_read_ahead(iterator.__reduce__()[1][0])
+    return type(iterator) in _STORED_ITERATORS
