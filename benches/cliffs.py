@@ -9,8 +9,9 @@ measured again before it is marked, and it makes the exit status 1.
 """
 
 import argparse
-import functools
 import sys
+import time
+from typing import NamedTuple
 
 from calls.conditions import CONDITIONS
 from calls.rows import ECHO, ROWS, Row
@@ -19,50 +20,69 @@ from calls.timing import compile_loop, seconds_per_call
 
 FACTOR_MAX = 3
 ATTEMPTS = 3
-Times = dict[str, float]  # seconds per call, by statement
+BASELINE_AGE_S = 1  # the machine's speed drifts, so an older baseline is measured again
 
 
-def statements_of(row: Row) -> list[str]:
-    return [row.statement, row.baseline, *([ECHO] if row.waits else [])]
+class Sample(NamedTuple):
+    """Seconds per call, measured at about the same time."""
+
+    call: float
+    baseline: float
+    echo: float
 
 
-def unexplained_factor(row: Row, alone: Times, beside: Times) -> float:
-    """Return the row's time under a condition, divided by the time that its baseline predicts."""
-    expected = alone[row.statement] * max(1, beside[row.baseline] / alone[row.baseline])
-    if row.waits:
-        expected += max(0, beside[ECHO] - alone[ECHO])
-    return beside[row.statement] / expected
+def unexplained_factor(alone: Sample, beside: Sample) -> float:
+    """Return a call's time under a condition, divided by the time that its baselines predict."""
+    slowdown = max(1, beside.baseline / alone.baseline)
+    return beside.call / (alone.call * slowdown + max(0, beside.echo - alone.echo))
 
 
-def measure(rows: list[Row], name: str, alone: Times | None, scale: float) -> Times:
-    """Time the rows and their baselines in a new cluster, under one condition."""
-    condition = CONDITIONS[name]
-    time_loop = functools.partial(
-        seconds_per_call, seconds=condition.seconds * scale, batches=condition.batches
-    )
-    with Subjects() as subjects:
-        statements = dict.fromkeys(statement for row in rows for statement in statements_of(row))
-        loops = {statement: compile_loop(statement, subjects) for statement in statements}
-        with condition.start(subjects, scale):
-            times = {statement: time_loop(loop) for statement, loop in loops.items()}
-            for _ in range(ATTEMPTS - 1 if alone else 0):
-                for row in rows:
-                    if unexplained_factor(row, alone, times) > FACTOR_MAX:
-                        again = time_loop(loops[row.statement])
-                        times[row.statement] = min(times[row.statement], again)
-    return times
+class Stopwatch:
+    """Times rows and their baselines under one condition."""
+
+    def __init__(self, subjects: Subjects, seconds: float, batches: int) -> None:
+        self._subjects, self._seconds, self._batches = subjects, seconds, batches
+        self._baselines: dict[str, tuple[float, float]] = {}  # the result and when it expires
+
+    def sample(self, row: Row, fresh: bool = False) -> Sample:
+        if fresh:
+            self._baselines.clear()
+        call = self._time(row.statement)
+        return Sample(call, self._baseline(row.baseline), self._baseline(ECHO) if row.waits else 0)
+
+    def _time(self, statement: str) -> float:
+        loop = compile_loop(statement, self._subjects)
+        return seconds_per_call(loop, self._seconds, self._batches)
+
+    def _baseline(self, statement: str) -> float:
+        if self._baselines.get(statement, (0, 0))[1] < time.monotonic():
+            self._baselines[statement] = self._time(statement), time.monotonic() + BASELINE_AGE_S
+        return self._baselines[statement][0]
 
 
-def print_table(rows: list[Row], alone: Times, beside: dict[str, Times]) -> int:
+def measure(rows: list[Row], name: str, alone: list[Sample] | None, scale: float) -> list[Sample]:
+    """Time the rows in a new cluster, under one condition."""
+    condition, samples = CONDITIONS[name], []
+    with Subjects() as subjects, condition.start(subjects, scale):
+        stopwatch = Stopwatch(subjects, condition.seconds * scale, condition.batches)
+        for number, row in enumerate(rows):
+            sample = stopwatch.sample(row)
+            for _ in range(ATTEMPTS - 1):
+                if alone and unexplained_factor(alone[number], sample) > FACTOR_MAX:
+                    sample = stopwatch.sample(row, fresh=True)
+            samples.append(sample)
+    return samples
+
+
+def print_table(rows: list[Row], alone: list[Sample], beside: dict[str, list[Sample]]) -> int:
     """Print one line per row, and return the number of cliffs."""
-    print(f"{'alone, µs':>11} {'baseline':>10}", *(f"{name:>10}" for name in beside), " call")
+    print(f"{'alone, µs':>11} {'baseline':>10}", *(f"{name:>9} " for name in beside), " call")
     cliffs = 0
-    for row in rows:
-        factors = [unexplained_factor(row, alone, times) for times in beside.values()]
+    for row, own, *others in zip(rows, alone, *beside.values(), strict=True):
+        factors = [unexplained_factor(own, other) for other in others]
         cliffs += sum(factor > FACTOR_MAX for factor in factors)
         cells = [f"{factor:9.1f}{'!' if factor > FACTOR_MAX else ' '}" for factor in factors]
-        own, baseline = alone[row.statement] * 1e6, alone[row.baseline] * 1e6
-        print(f"{own:11.2f} {baseline:10.2f}", *cells, "", row.statement)
+        print(f"{own.call * 1e6:11.2f} {own.baseline * 1e6:10.2f}", *cells, "", row.statement)
     print(f"\n{len(rows)} rows. Cliffs, marked with '!': {cliffs}")
     return cliffs
 

@@ -19,6 +19,15 @@ def subjects(condition):
         yield subjects
 
 
+@pytest.mark.parametrize(
+    ("beside", "factor"),
+    [((8, 1, 5), 4), ((8, 2, 5), 2), ((2, 0.5, 5), 1), ((12, 1, 15), 1)],
+    ids=["only the call is slower", "Python is too", "Python is faster", "a round trip is too"],
+)
+def test_factor_omits_what_the_baselines_explain(beside, factor):
+    assert cliffs.unexplained_factor(cliffs.Sample(2, 1, 5), cliffs.Sample(*beside)) == factor
+
+
 def test_table_has_a_cell_for_each_condition(capsys):
     assert cliffs.main(["--quick", "region.get('a')"]) == 0
     header, line = capsys.readouterr().out.splitlines()[:2]

@@ -5,6 +5,7 @@ them, because it runs thousands of times. It may use `await`. A row covers each 
 on a subject. `tests/style/test_benchmark_rows.py` fails for a public method that is not covered.
 """
 
+import re
 from typing import NamedTuple
 
 from calls.values import KEYS, VALUES
@@ -124,6 +125,8 @@ CALLS = [
     "cluster.session()",
     "with session: session.region('causal', consistency='causal')",
     "session.token()",
+    "causal.put('a', 1); queue.put(1); queue.get()",
+    "with lock: causal.put('a', 1)",
     "clock.time(clock.now())",
     # Synchronization
     *on("key_lock lock semaphore condition", "with $: pass", "async with $: pass"),
@@ -227,6 +230,7 @@ ROUND_TRIPS = [
     *on("raft", *TRANSACTION),
     "await raft.put_async('a', 1)",
     "raft.status()",
+    "causal.put('a', 1); cluster.submit(abs, 1).result()",
     "cluster.submit(abs, 1).result()",
     "list(cluster.map(abs, range(100)))",
     "executor.submit(abs, 1).result()",
@@ -247,6 +251,9 @@ ROWS = [
     *(Row(f"store.put('new', {name})", f"pickle.dumps({name}, 5)") for name in VALUES),
     *(Row(f"store.get(key_of_{name})", f"pickle.loads(pickled_{name})") for name in VALUES),
 ]
+# A process that has used a replicated region passes on what it has seen with every queue item, lock
+# and task. These rows run last, so that the others do not include that work.
+ROWS.sort(key=lambda row: bool(re.search("sequential|causal|eventual|raft|session", row.statement)))
 
 ONCE = "A program calls it when it sets an object up or disposes of it."
 RARE = "It serves operation or recovery, and its cost grows with the data or the cluster."
