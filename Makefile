@@ -47,7 +47,7 @@ demo: build
 CORE_TESTS := tests/style tests/released tests/test_examples.py tests/arrays/test_arrays.py tests/cache/test_cache.py \
 	tests/checkpoints/test_checkpoint.py tests/cluster/test_cluster.py tests/cluster/test_open.py \
 	tests/regions/test_codecs.py tests/regions/test_key_lock.py tests/regions/test_region.py \
-	tests/regions/test_transactions.py tests/protocols/test_protocol_bugs.py \
+	tests/regions/test_transactions.py tests/mutations/test_mutations.py \
 	tests/sync/test_barriers.py tests/sync/test_queue.py tests/tasks/test_executor.py \
 	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/regions/test_levels.py
 test: build $(VENV)/test
@@ -61,7 +61,7 @@ test-rest: build $(VENV)/test
 test-all: test test-rest ctest kill
 
 # Every campaign at full length, and wheels for the other Pythons. This takes hours.
-test-long: ctest crash levels sim fuzz
+test-long: ctest crash levels sim fuzz mutations
 	$(BIN)/python -m pip install -q --group bench
 	DSM_LONG=1 $(BIN)/python -m pytest -q -m long --timeout 3600
 	$(MAKE) wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14"

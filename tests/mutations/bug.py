@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import NamedTuple
 
@@ -10,32 +9,27 @@ from typing import NamedTuple
 class Bug(NamedTuple):
     """A replacement of `old`, which must occur exactly once in `file`, by `new`.
 
-    `face` selects the tests that must fail. It is "engine", or the name of the binding of a
-    protocol core. In the second case, `file` is relative to csrc/proto.
+    `area` selects the tests that must fail (`areas.py`). `file` is relative to csrc, or to
+    csrc/proto if it names no folder.
     """
 
     name: str
-    face: str
+    area: str
     file: str
     old: str
     new: str
 
     @property
-    def path(self) -> str:
-        """The path of the file, relative to csrc."""
-        return self.file if "/" in self.file else f"proto/{self.file}"
+    def path(self) -> Path:
+        """The path of the file, relative to the checkout."""
+        return Path("csrc", self.file if "/" in self.file else f"proto/{self.file}")
 
-    def plant(self, clean: Path, name: str) -> Path:
-        """Copy the built tree, apply the bug, and return the copy without rebuilding it."""
-        tree = clean.parent / name
-        shutil.rmtree(tree, ignore_errors=True)
-        shutil.copytree(clean, tree)
-        place = tree / "csrc" / self.path
-        text = place.read_text()
+    def mutate(self, root: Path) -> str:
+        """Return the text of the file in that checkout, with the bug."""
+        text = (root / self.path).read_text()
         if text.count(self.old) != 1:
-            raise SystemExit(
-                f"{self.name}: {self.file} contains the text to replace {text.count(self.old)}"
-                " times instead of once"
+            raise ValueError(
+                f"cannot plant {self.name!r}: {self.path} contains the text to replace "
+                f"{text.count(self.old)} times instead of once; adapt the bug in tests/mutations"
             )
-        place.write_text(text.replace(self.old, self.new))
-        return tree
+        return text.replace(self.old, self.new)

@@ -1,0 +1,75 @@
+"""The tests that must catch the bugs of each area, fastest first.
+
+A test is a path below tests/ and its arguments. A path without a suffix is a C program.
+"""
+
+AREAS = {
+    "raft": (
+        "c/test_quorum",
+        "protocols/test_raft_paper.py",
+        "protocols/test_raft_core.py",
+        "protocols/test_raft_reads.py",
+        "protocols/test_scenarios.py",
+        "protocols/test_raft_seeds.py",
+    ),
+    "two_phase": (
+        "c/test_two_phase_commit",
+        "protocols/test_two_phase.py",
+        "protocols/test_protocol_scenarios.py -k two_phase",
+        "protocols/test_trials.py -k two-phase",
+    ),
+    "paxos": (
+        "c/test_paxos",
+        "protocols/test_paxos.py",
+        "protocols/test_protocol_scenarios.py -k paxos",
+        "protocols/test_trials.py -k paxos",
+    ),
+    "detector": (
+        "c/test_failure_detector",
+        "protocols/test_detector.py",
+        "protocols/test_protocol_scenarios.py -k detector",
+        "protocols/test_trials.py -k detector",
+    ),
+    "engine": (
+        "c/test_sim_intent",
+        "c/test_sim_fast_read",
+        "c/test_sim_order",
+        "c/test_thread_store",
+        "c/test_sim_objects",
+        "c/test_sim_nodes",
+        "c/test_sim_move",
+        "c/test_sim_move_crash",
+        "c/test_sim_balance_crash",
+        "c/test_crash_kill",
+        "c/test_sim_crash",
+        "c/test_sim_checkpoint_crash",
+        "kill/step --quick",
+    ),
+    "cache": (
+        "cache/test_cache.py",
+        "cache/test_as_a_region.py",
+        "cache/test_web_cache.py",
+        "cache/test_eviction.py",
+        "cache/test_storage.py",
+        "kill/step_cache --quick",
+    ),
+    "replicas": (
+        "c/test_sim_replica",
+        "c/test_sim_replica_crash",
+        "regions/test_sequential_transactions.py",
+        "regions/test_replicated.py",
+        "regions/test_replicated_logs.py",
+    ),
+    "consensus": (
+        "c/test_sim_consensus",
+        "regions/test_agreed.py",
+        "regions/test_consensus_progress.py",
+    ),
+    "queues": ("c/test_sim_queue", "c/test_sim_sync", "sync/test_queue.py"),
+    "arrays": (
+        "c/test_sim_array_crash",
+        "arrays/test_arrays.py",
+        "arrays/test_array_waits.py",
+        "arrays/test_array_kills.py",
+    ),
+}

@@ -1,0 +1,43 @@
+"""Mutations of queues."""
+
+from __future__ import annotations
+
+from bug import Bug
+
+BUGS = (
+    Bug(
+        "a full queue accepts one more item",
+        "queues",
+        "sync/sync_queue.c",
+        "if (maxsize && used >= maxsize) return DSM_RETRY;",
+        "if (maxsize && used > maxsize) return DSM_RETRY;",
+    ),
+    Bug(
+        "the length counts slots instead of items",
+        "queues",
+        "sync/sync_queue.c",
+        "*length = extra < slots ? slots - extra : slots > 0;",
+        "*length = slots;",
+    ),
+    Bug(
+        "the counts are not repaired after a kill",
+        "queues",
+        "sync/sync_queue.c",
+        "  return repair_extras(call, sync, head, tail);\n",
+        "  return DSM_OK;\n",
+    ),
+    Bug(
+        "the size omits requeued items",
+        "queues",
+        "sync/sync_queue.c",
+        "out->waiting = inside + again;",
+        "out->waiting = inside;",
+    ),
+    Bug(
+        "join ignores items that await acknowledgment",
+        "queues",
+        "sync/sync_queue.c",
+        "? inside + taken :",
+        "? inside :",
+    ),
+)
