@@ -79,7 +79,9 @@ def test_memory_is_shared_and_outlives_everything(name):
 
 def test_an_array_without_elements_opens_as_it_was_made(triple, label):
     triple.array(label, (0, 5), tile_rows=4)
-    triple.array(label, (0, 5), tile_rows=4).delete()
+    reopened = triple.array(label, (0, 5), tile_rows=4)
+    assert (reopened.shape, reopened.size) == ((0, 5), 0)
+    reopened.delete()
 
 
 def test_names_and_settings(triple, label):

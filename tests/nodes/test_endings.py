@@ -27,7 +27,6 @@ ENDINGS = {
     "at exit": "import atexit; atexit.register(lambda: cluster.region('r').put('k', 1))",
     "closed at exit": "import atexit; atexit.register(cluster.close)",
     "by a finaliser": "class C:\n    def __del__(self, c=cluster): c.close()\nkept = C()",
-    "in a thread": "import threading; threading.Thread(target=lambda: cluster.put).start()",
     "a daemon uses it": (
         "import threading\ndef work():\n    while True: cluster['k'] = bytes(9000); cluster['k']\n"
         "threading.Thread(target=work, daemon=True).start()"
@@ -41,11 +40,22 @@ ENDINGS = {
 def test_the_interpreter_ends_silently_in_any_order(name, ending):
     source = f"import dsm_native as dsm\ncluster = dsm.Cluster({SMALL}, name={name!r})\n"
     result = run(source + ENDINGS[ending])
-    if ending == "in a thread":
-        assert "AttributeError" in result.stderr
-    else:
-        assert result.stderr == ""
-    assert result.returncode == 0
+    assert (result.stderr, result.returncode) == ("", 0)
+    gone(name)
+
+
+def test_thread_can_use_the_cluster_after_the_main_thread_exits(name):
+    source = f"""
+import threading, dsm_native as dsm
+cluster = dsm.Cluster({SMALL}, name={name!r})
+def work():
+    threading.main_thread().join()
+    cluster["k"] = "stored late"
+    print(cluster["k"])
+threading.Thread(target=work).start()
+"""
+    result = run(source)
+    assert (result.stdout, result.stderr, result.returncode) == ("stored late\n", "", 0)
     gone(name)
 
 
@@ -164,7 +174,8 @@ sys.stdin.readline()
     gone(name)
 
 
-def test_attaching_to_what_a_massacre_left_is_not_found(name):
+@pytest.mark.sweep  # another test could remove the segments first
+def test_attach_removes_a_cluster_whose_processes_were_all_killed(name):
     source = f"""
 import dsm_native as dsm, os, signal
 cluster = dsm.Cluster({SMALL}, name={name!r})
@@ -176,11 +187,11 @@ for number in (signal.SIGSTOP, signal.SIGKILL):
 os.kill(os.getpid(), signal.SIGKILL)
 """
     pids = map(int, run(source).stdout.split())
-    # The kernel may still be taking the killed apart, who hold their locks until then.
-    await_exit(*pids)
+    await_exit(*pids)  # a killed process holds its locks until the kernel has freed it
+    assert segments_of(name)
     with pytest.raises(dsm.ClusterNotFoundError):
         dsm.attach(name)
-    gone(name)  # whoever meets it ends what its owner could not, perhaps another test just now
+    assert not segments_of(name)
 
 
 @pytest.mark.sweep
