@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import tracemalloc
 
 import numpy as np
@@ -96,6 +97,72 @@ def test_a_viewed_sparse_matrix_supports_reads(region, kind):
         found = read(region.view("matrix")["counts"])
         assert np.allclose(found.toarray() if sparse.issparse(found) else found, read(dense))
     assert is_in_shared_memory(address(region.view("matrix")["counts"].data))
+
+
+@pytest.mark.parametrize("rows", [4, 3000])
+@pytest.mark.parametrize("kind", ["csr_matrix", "csc_array"])
+def test_a_sparse_matrix_keeps_its_order_and_duplicates(shared, region, label, kind, rows):
+    sparse = pytest.importorskip("scipy.sparse")
+    parts = np.arange(3.0 * rows), np.tile([7, 3, 7], rows), np.arange(0, 3 * rows + 1, 3)
+    matrix = getattr(sparse, kind)(parts, copy=True)
+    attributes = set(vars(matrix))
+    for mapping in (region, shared.cache(label)):
+        mapping["matrix"] = matrix
+        mapping["again"] = mapping.view("matrix")
+        mapping.view("matrix").sum_duplicates()  # changes only this view
+        for found in (matrix, mapping["matrix"], mapping.view("matrix"), mapping["again"]):
+            assert type(found) is type(matrix)
+            assert all(map(np.array_equal, (found.data, found.indices, found.indptr), parts))
+    assert set(vars(matrix)) == attributes
+
+
+def test_a_polars_frame_can_do_what_its_unpickled_twin_can(region):
+    pl = pytest.importorskip("polars")
+    frame = pl.DataFrame({"up": np.arange(ROWS), "other": np.arange(ROWS) % 7}).sort("up")
+    frame = frame.with_columns(down=pl.col("other").sort(descending=True))
+    region["frame"], region["series"] = frame, frame["down"]
+    assert frame.flags["up"]["SORTED_ASC"]
+    assert region["series"].flags == frame["down"].flags
+    assert region.view("frame").flags == frame.flags
+    found, twin = region["frame"], pickle.loads(pickle.dumps(frame))
+    for each in (found, twin):
+        each[0, "up"] = ROWS
+        each.extend(each.head(3))
+    assert found.equals(twin)
+    assert region["frame"].equals(frame)
+
+
+def test_a_pandas_frame_can_do_what_its_unpickled_twin_can(region):
+    pd = pytest.importorskip("pandas")
+    frame = pd.DataFrame({"number": np.arange(ROWS), "kind": pd.Categorical(["a"] * ROWS)})
+    frame.attrs["unit"], frame.flags.allows_duplicate_labels = "m", False
+    region["frame"] = frame
+    region["again"] = region.view("frame")
+    for found in (region["frame"], region["again"]):
+        assert (found.attrs, found.flags) == (frame.attrs, frame.flags)
+        found.iloc[0, 0] = 7
+        found.loc[0, "kind"] = None
+        assert found["number"].sum() == frame["number"].sum() + 7
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rows", [0, 2, 1024])
+def test_a_tensor_can_do_what_its_unpickled_twin_can(shared, region, label, rows):
+    torch = pytest.importorskip("torch")
+    tensor = torch.randn(rows, 512)
+    for mapping in (region, shared.cache(label)):
+        mapping.update(plain=tensor, turned=tensor.T, leaf=tensor.clone().requires_grad_())
+        mapping["tied"] = tensor, tensor.detach()
+        assert torch.equal(mapping["plain"].resize_(rows + 9, 512)[:rows], tensor)
+        assert torch.equal(torch.cat([tensor] * 2, out=mapping["plain"].resize_(0))[rows:], tensor)
+        assert torch.equal(mapping["turned"].t_().add_(1).share_memory_(), tensor + 1)
+        leaf = mapping["leaf"]
+        (2 * leaf).sum().backward()
+        assert torch.equal(leaf.grad, torch.full_like(tensor, 2))
+        first, second = mapping["tied"]
+        assert rows < 1024 or first.data_ptr() == second.data_ptr()
+        first.zero_()
+        assert torch.equal(mapping["tied"][0], tensor)
 
 
 @pytest.mark.long
