@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_level, check_region_name
@@ -50,12 +51,30 @@ def expiring_regions(handle: Handle) -> list[str]:
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
+def _check_cache_keywords(name: str, settings: dict[str, Any]) -> None:
+    """Report the keywords of `Data.cache` that would have no effect."""
+    copies = settings.get("copies")
+    if copies is not None and settings.get("on_change", copies) != copies:
+        raise UsageError(
+            f"cannot open cache {name!r} with both on_change={settings['on_change']!r} and its "
+            f"former name copies={copies!r}; pass only on_change"
+        )
+    if settings.get("flush_delay", 1.0) != 1.0 and settings.get("write") is None:
+        warnings.warn(
+            f"cache {name!r} does not write back, so flush_delay has no effect; pass "
+            "write='back', or omit flush_delay",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+
+
 def _reuses_open_cache(open_cache: Method) -> Method:
     """Make `Data.cache` without any keyword return the cache that is already open."""
 
     @functools.wraps(open_cache)
     def cache(self: Data, name: str, **settings: Any) -> Any:
         _handle = self._handle  # joins the next cluster of the name, if this one has ended
+        _check_cache_keywords(name, settings)
         known = None if settings else self._caches.get(name)
         return open_cache(self, name, **settings) if known is None else known
 

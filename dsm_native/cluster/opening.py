@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+import warnings
 from collections.abc import Callable
 from functools import partial
 
@@ -235,7 +236,8 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         linger: Seconds that the cluster stays after the last process has left. Defaults to 0. None
             keeps it until `dsm stop`. Set it if all processes may leave at once, as web workers do
             during a reload. A cluster from `dsm start` or with `detach=True` ignores it.
-        lock_timeout: Seconds that a write may wait for a stripe's lock.
+        lock_timeout: Seconds that a write may wait for a stripe's lock. The first call in a
+            process sets it.
         threads_per_node: As for `Cluster`, for the nodes that this process starts or restarts.
         checkpoint_interval: Seconds between checkpoints. One of the processes that pass it takes
             them, and another takes over when that process exits.
@@ -300,6 +302,14 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
     try:
         settings.check_matches(cluster._handle)
         settings.apply(cluster._handle)
+        if lock_timeout not in (10.0, cluster._handle.lock_timeout):
+            warnings.warn(
+                f"this process has cluster {name!r} open with lock_timeout="
+                f"{cluster._handle.lock_timeout:g}, so lock_timeout={lock_timeout:g} has no "
+                "effect; pass it to the first call of open()",
+                RuntimeWarning,
+                stacklevel=2,
+            )
         if threads_per_node is not None:
             cluster._handle.kept[THREADS_PER_NODE] = threads_per_node
         if nodes is not None:

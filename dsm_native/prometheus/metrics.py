@@ -47,6 +47,7 @@ class _Metric(SeriesCore):
     """A metric, or one of its children with specific label values."""
 
     kind = ""
+    _options: tuple[str, ...] = ()  # that a subclass adds to the definition
 
     def __init__(
         self,
@@ -61,6 +62,11 @@ class _Metric(SeriesCore):
         cluster: str | ClusterLike | None = None,
         **options: Any,
     ) -> None:
+        if unknown := [option for option in options if option not in self._options]:
+            raise TypeError(
+                f"cannot define metric {name!r}: {type(self).__name__}() got an unexpected keyword "
+                f"argument {unknown[0]!r}; correct or remove it"
+            )
         name = self._full_name(name, namespace, subsystem, unit)
         labels = [labelnames] if isinstance(labelnames, str) else list(labelnames)
         _check_labels(name, labels, self._reserved_labels(name, options))
@@ -326,6 +332,7 @@ class Gauge(_Metric):
     """
 
     kind = "gauge"
+    _options = ("mode",)
 
     def __init__(self, *arguments: Any, multiprocess_mode: str = "mostrecent", **more: Any) -> None:
         if multiprocess_mode not in _MODES:
@@ -415,6 +422,7 @@ class Histogram(_Observer):
     """
 
     kind = "histogram"
+    _options = ("buckets",)
     DEFAULT_BUCKETS = (*BUCKETS, math.inf)
 
     def __init__(
@@ -465,6 +473,7 @@ class Enum(_Metric):
     """
 
     kind = "stateset"
+    _options = ("states",)
 
     def __init__(self, *arguments: Any, states: Iterable[str] | None = None, **more: Any) -> None:
         names = [encodable(str(state)) for state in states or ()]

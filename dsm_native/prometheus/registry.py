@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from dsm_native import attached
 from dsm_native._base.validation import check_name
 from dsm_native._typing import defer_imports
-from dsm_native.exceptions import KeyTooLongError, LockTimeoutError, StoreFullError
+from dsm_native.exceptions import KeyTooLongError, LockTimeoutError, StoreFullError, UsageError
 from dsm_native.health.metrics import exposition
 from dsm_native.prometheus import store
 from dsm_native.prometheus.samples import Metric, format_page, warn
@@ -141,11 +141,18 @@ def generate_latest(
         registry: Report only this registry or collector.
 
     Raises:
-        UsageError: If no cluster is given, and this process has none or several open.
+        UsageError: If no cluster is given, and this process has none or several open. Also if
+            `registry` is given with another registry, or belongs to another cluster.
     """
     if isinstance(cluster, str):
         cluster = attached.only(check_name(cluster), "generate_latest()")
     source: Any = registry or cluster or REGISTRY
+    if registry and cluster and cluster is not registry:
+        name = getattr(cluster, "name", None)
+        if hasattr(cluster, "collect") or getattr(registry, "_cluster", None) not in (None, name):
+            raise UsageError(f"cannot report both {cluster!r} and {registry!r}; pass only one")
+        if isinstance(registry, CollectorRegistry) and registry is not REGISTRY:
+            return format_page(registry._collect(cluster))
     if source is REGISTRY:
         source = cluster if registry and cluster else attached.only(None, "generate_latest()")
     if hasattr(source, "collect"):

@@ -266,8 +266,13 @@ class HostsExecutor(futures.Executor):
             An object whose `submit` schedules calls on that host.
 
         Raises:
-            UsageError: If there is no such host.
+            UsageError: If there is no such host, both `host` and `near` are given, or `region` is
+                given without `near`.
         """
+        if (host if near is not None else region) is not None:
+            raise UsageError(
+                "cannot select a host: pass either host=, or near= with an optional region="
+            )
         hosts = self._engine.hosts()
         if near is not None:
             key = encoded_key(near)

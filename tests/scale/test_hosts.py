@@ -148,6 +148,9 @@ def test_calls_find_their_hosts(pool, hosts):
     assert len({pool.at(near=key).submit(host).result() for key in range(20)}) == 2
     with pytest.raises(dsm.UsageError):
         pool.at(host="nowhere")
+    for dropped in ({"near": "matrix"}, {"region": {}}):
+        with pytest.raises(dsm.UsageError, match="either host="):
+            pool.at(host=pool.hosts[0], **dropped)
 
 
 def test_initializers_and_time_outs(pool):
