@@ -73,7 +73,7 @@ def test_every_row_is_there_and_is_measured_or_says_why(quick):
             assert row["verdict"].split(" ")[0] in {"met", "met,", "missed", "the", "for"}
 
 
-def test_figures_follow_from_the_raw_rounds(quick):
+def test_results_follow_from_the_raw_rounds(quick):
     _, result, _ = quick
     measured = {row["name"]: row["measured"] for row in result["rows"]}
     gets = result["raw"]["ns_per_get"]
@@ -153,7 +153,7 @@ def test_verdicts(target, value, verdict):
     ("row", "now", "lost"),
     [("get_dict", 3.1, True), ("get_dict", 0.5, False), ("tasks_pool", 0.9, True)],
 )
-def test_a_row_has_lost_beyond_the_worse_quartile_of_the_run_before(row, now, lost):
+def test_row_regresses_beyond_the_worse_quartile_of_the_previous_run(row, now, lost):
     def run(*figures):
         return table.rows(rounds.Findings({row: rounds.Measurement(*figures, 9)}))
 
@@ -170,7 +170,7 @@ def test_a_row_that_was_not_measured_stays_in_the_report():
 
 
 @given(st.lists(st.integers(1, 10**9), min_size=1), st.sampled_from([0.5, 0.99, 0.999]))
-def test_quantile_is_the_smallest_figure_that_enough_do_not_exceed(figures, q):
+def test_quantile_is_the_smallest_value_that_enough_do_not_exceed(figures, q):
     ordered = sorted(figures)
     naive = next(f for f in ordered if sum(g <= f for g in figures) >= q * len(figures))
     assert rounds.quantile(ordered, q) == naive
@@ -190,7 +190,7 @@ def test_interleaved_rounds_alternate_and_leave_the_warm_up_out():
     assert len(order) == 2 * (4 + rounds.WARM_UP_ROUNDS)
 
 
-def test_a_round_that_was_interrupted_is_measured_anew(monkeypatch):
+def test_interrupted_round_is_measured_again(monkeypatch):
     switches = iter([0, 1, 1, 1])
     monkeypatch.setattr(rounds, "preemptions", lambda: next(switches))
     runs: list[int] = []

@@ -209,7 +209,9 @@ def test_segment_format_is_that_of_the_headers(tmp_path: Path) -> None:
     assert ran.stdout.splitlines() == shown
 
 
-def test_figures_are_written_by_the_script_and_only_between_its_marks(tmp_path: Path) -> None:
+def test_measurements_are_written_by_the_script_and_only_between_its_markers(
+    tmp_path: Path,
+) -> None:
     percentiles = {"p50": 0.123, "p99": 4.56, "p99.9": 7, "max": 8, "operations": 9}
     result = {
         "machine": {

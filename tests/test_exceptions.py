@@ -98,7 +98,7 @@ def test_where_python_has_a_fitting_class_ours_derives_from_it(name, builtin):
 
 
 @pytest.mark.parametrize("name", CLASSES)
-def test_exceptions_travel_between_processes(name):
+def test_exceptions_can_be_sent_between_processes(name):
     error = CLASSES[name]("the message")
     error.__notes__ = ["a note"]
     back = pickle.loads(pickle.dumps(error))

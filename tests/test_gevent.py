@@ -48,7 +48,7 @@ print("done")
 """
 
 
-def test_greenlets_go_on_while_one_waits_for_a_task(name):
+def test_other_greenlets_run_while_one_waits_for_a_task(name):
     pytest.importorskip("gevent")
     done = run(SCRIPT, name)
     assert (done.stdout, done.stderr) == ("done\n", "")

@@ -43,7 +43,7 @@ def relay(array, block_s):
 
 
 @pytest.mark.parametrize("call", ["reading", "checkpoint"])
-def test_writers_of_different_tiles_do_not_keep_a_reader_out(cluster, call):
+def test_writers_of_different_tiles_do_not_starve_a_reader(cluster, call):
     array = cluster.array("grid", (3, 4), tile_rows=1)
     with relay(array, 0.05):
         if call == "checkpoint":

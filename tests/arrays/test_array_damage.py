@@ -27,7 +27,7 @@ def overwrite(path: str, offset: int, data: bytes) -> None:
 
 @pytest.mark.parametrize("copies", [2, 3])
 @pytest.mark.parametrize("copy", [0, 1])
-def test_a_zeroed_copy_is_filled_again(name, copies, copy):
+def test_zeroed_replica_is_restored(name, copies, copy):
     # Otherwise the coordinator may be there before the check.
     with dsm.Cluster(3, copies, name=name, recovery="none") as cluster:
         grid = cluster.array("grid", SHAPE, "i4", replication_factor=copies)

@@ -80,7 +80,7 @@ while True:
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_makers_and_removers_killed_leave_nothing(name, replicas):
+def test_killed_creators_and_deleters_leak_nothing(name, replicas):
     draw = random.Random(SEED)
     with dsm.Cluster(nodes=2, replication_factor=replicas, name=name, stripes=64) as cluster:
         for turn in range(int(6 * max(1.0, SECONDS / 6))):

@@ -20,7 +20,7 @@ from dsm_native.arrays import opening
 
 @pytest.mark.parametrize("order", ["C", "F"])
 @pytest.mark.parametrize("sizes", [(20, 30), (5, 4), (10, 0), (11, 7), (10, 8)], ids=str)
-def test_resize_keeps_what_both_shapes_have(triple, label, order, sizes):
+def test_resize_retains_the_overlap_of_both_shapes(triple, label, order, sizes):
     array = triple.array(label, (10, 8), "i4", order=order, tile_rows=3)
     other = triple.array(label)
     values = np.arange(80).reshape(10, 8)
@@ -42,7 +42,7 @@ def test_resize_keeps_what_both_shapes_have(triple, label, order, sizes):
 
 
 @pytest.mark.parametrize(("asked", "kept"), [(None, 4096), (1, 1)])
-def test_an_array_that_began_small_does_not_keep_tiny_tiles(triple, label, asked, kept):
+def test_growing_a_small_array_enlarges_its_tiles(triple, label, asked, kept):
     array = triple.array(label, (1, 8), "f8", tile_rows=asked)
     array.resize((10_000, 8))
     assert array.tile_rows == kept
@@ -86,7 +86,7 @@ def test_fill_copy_tiles_and_stats(triple, label):
         array.delete()
 
 
-def test_other_libraries_get_the_memory_itself(triple, label):
+def test_other_libraries_share_the_memory_without_a_copy(triple, label):
     array = triple.array(label, (6, 4), "i4")
     raw = np.asarray(array)
     assert np.shares_memory(np.from_dlpack(array), raw)
@@ -100,7 +100,7 @@ def test_other_libraries_get_the_memory_itself(triple, label):
     array.delete()
 
 
-def test_no_room_leaves_nothing_behind(triple, label):
+def test_creation_in_a_full_store_leaks_nothing(triple, label):
     before = segments_of(triple.name)
     with pytest.raises(dsm.StoreFullError, match=label):
         triple.array(label, (1 << 42,), "u1")
@@ -126,7 +126,7 @@ print("made", flush=True)
 """
 
 
-def test_makers_at_once_get_one_array(copied):
+def test_concurrent_creators_get_the_same_array(copied):
     with contextlib.ExitStack() as stack:
         makers = [stack.enter_context(started(MAKER, copied.name)) for _ in range(3)]
         for maker in makers:
@@ -140,7 +140,7 @@ def test_makers_at_once_get_one_array(copied):
 
 
 @pytest.mark.sweep
-def test_segments_that_nobody_maps_are_kept_and_those_of_the_dead_are_swept(name):
+def test_sweep_retains_unmapped_segments_and_removes_those_of_dead_clusters(name):
     source = (
         "import dsm_native as dsm, os, sys, signal\n"
         "cluster = dsm.Cluster(nodes=1, name=sys.argv[1], stripes=64)\n"
@@ -171,7 +171,7 @@ def damage(path, offset_from_end, data):
 
 
 @pytest.mark.parametrize(("copy", "replicas"), [(0, 3), (1, 2), (2, 3)])
-def test_check_finds_differing_copies_and_repairs_them(copied, copy, replicas):
+def test_check_finds_and_repairs_differing_replicas(copied, copy, replicas):
     array = copied.array("grid", (64, 512), "u1", tile_rows=8, replication_factor=replicas)
     array.fill(7)
     damage(copies_of(copied)[copy], 100, b"\0")
@@ -191,7 +191,7 @@ def unattended(name):
         yield opened
 
 
-def test_damaged_headers_and_words_are_found_and_repaired(unattended):
+def test_corrupt_headers_and_words_are_found_and_repaired(unattended):
     array = unattended.array("grid", (64, 512), "u1", tile_rows=8)
     array.fill(7)
     for copy in (0, 2):
@@ -236,7 +236,7 @@ def test_threads_share_a_handle(triple, label):
     array.delete()
 
 
-def test_interrupted_blocks_leave_with_their_object(triple, label):
+def test_interrupted_block_is_released_with_its_object(triple, label):
     array = triple.array(label, (8, 8))
     block = array.writing()
     view = block.__enter__()
@@ -249,7 +249,7 @@ def test_interrupted_blocks_leave_with_their_object(triple, label):
     array.delete()
 
 
-def test_a_snapshot_that_holds_writers_off_does_not_mind_that_they_queue(copied):
+def test_locking_snapshot_succeeds_while_writers_queue(copied):
     """A writer takes its tiles before it waits for readers; that alone changes no element."""
     array = copied.array("busy", (512, 4096), "i8")
     over = threading.Event()
@@ -270,14 +270,14 @@ def test_a_snapshot_that_holds_writers_off_does_not_mind_that_they_queue(copied)
         writer.join()
 
 
-def test_figures_leave_out_an_array_that_is_deleted_meanwhile(copied, monkeypatch):
+def test_statistics_omit_an_array_that_is_deleted_meanwhile(copied, monkeypatch):
     copied.array("brief", 4)
     stats = dsm.Array.stats
     monkeypatch.setattr(dsm.Array, "stats", lambda array: array.delete() or stats(array))
     assert copied.stats()["arrays"] == {}
 
 
-def test_an_array_that_is_deleted_while_it_is_opened_is_made_anew(copied, monkeypatch):
+def test_array_deleted_during_open_is_recreated(copied, monkeypatch):
     copied.array("brief", 4).fill(1)
     compare = opening._compare
     monkeypatch.setattr(

@@ -69,7 +69,7 @@ def whole(cluster: dsm.Cluster, expected: np.ndarray, copies: int) -> None:
 
 
 @pytest.mark.parametrize("copy", [0, 1])
-def test_the_coordinator_makes_a_lost_file_anew(name, copy):
+def test_coordinator_recreates_a_lost_file(name, copy):
     """Nobody touches the array but `check`, which finds what the kernel cannot tell."""
     with dsm.Cluster(nodes=2, replication_factor=2, name=name) as cluster:
         for how in HURTS:
@@ -83,7 +83,7 @@ def test_the_coordinator_makes_a_lost_file_anew(name, copy):
 
 
 @pytest.mark.parametrize("copy", [0, 1])
-def test_who_meets_a_lost_file_makes_it_anew(name, copy):
+def test_process_that_finds_a_file_lost_recreates_it(name, copy):
     with dsm.Cluster(nodes=2, replication_factor=2, name=name, recovery="none") as cluster:
         for how in HURTS:
             if (how, copy) == ("words zeroed", 1):
@@ -105,7 +105,7 @@ def whole_files(name: str) -> bool:
 
 
 @pytest.mark.parametrize("copy", [0, 1])
-def test_a_block_that_is_open_while_its_file_goes_is_not_lost(name, copy):
+def test_open_block_survives_the_loss_of_its_file(name, copy):
     with dsm.Cluster(nodes=2, replication_factor=2, name=name) as cluster:
         expected = filled(cluster, 2)
         with started(HOLDER, name, "") as holder:
@@ -122,7 +122,7 @@ def test_a_block_that_is_open_while_its_file_goes_is_not_lost(name, copy):
 
 
 @pytest.mark.parametrize("copy", [0, 1])
-def test_a_killed_holder_of_a_file_that_is_gone(name, copy):
+def test_recovery_after_the_holder_of_a_lost_file_is_killed(name, copy):
     with dsm.Cluster(nodes=2, replication_factor=2, name=name) as cluster:
         expected = filled(cluster, 2)
         with started(HOLDER, name, "") as holder:
@@ -145,7 +145,7 @@ def test_a_killed_holder_of_a_file_that_is_gone(name, copy):
         whole(cluster, expected, 2)
 
 
-def test_views_of_a_sound_primary_stay_the_array(name):
+def test_views_of_an_intact_primary_stay_valid(name):
     with dsm.Cluster(nodes=2, replication_factor=2, name=name) as cluster:
         expected = filled(cluster, 2)
         with started(HOLDER, name, "raw") as holder:
@@ -175,7 +175,7 @@ def test_a_block_in_a_primary_that_is_zeroed_is_refused(name):
         whole(cluster, expected, 2)
 
 
-def test_what_no_copy_is_left_of_is_named_and_others_go_on(name):
+def test_array_without_replicas_is_reported_and_others_stay_available(name):
     with dsm.Cluster(nodes=2, replication_factor=1, name=name) as cluster:
         cluster["key"] = "value"
         filled(cluster, 1)
@@ -202,7 +202,7 @@ def test_what_no_copy_is_left_of_is_named_and_others_go_on(name):
 
 
 @pytest.mark.parametrize("undo", [True, False])
-def test_an_unlinked_single_copy_is_taken_from_who_has_it(name, undo):
+def test_unlinked_single_replica_is_recovered_from_a_process_that_maps_it(name, undo):
     with dsm.Cluster(nodes=2, name=name) as cluster:
         grid = cluster.array("grid", (100, 30), "f8", replication_factor=1, undo=undo)
         grid.fill(3.0)

@@ -16,7 +16,7 @@ from processes import eventually, run, said, started, stop
 import dsm_native as dsm
 
 
-def test_writers_wait_for_readers_and_their_time_out_names_them(triple, label):
+def test_writers_wait_for_readers_and_a_timeout_names_them(triple, label):
     array = triple.array(label, (16, 16), tile_rows=4)
     outcome = []
 
@@ -40,7 +40,7 @@ def test_writers_wait_for_readers_and_their_time_out_names_them(triple, label):
     array.delete()
 
 
-def test_all_readers_go_on_when_the_writer_leaves(triple, label):
+def test_all_readers_continue_when_the_writer_finishes(triple, label):
     """A release wakes one sleeper; the others would look again only after 50 ms."""
     array = triple.array(label, (16, 16))
 
@@ -86,7 +86,7 @@ class array_of:  # noqa: N801
 
 
 @pytest.mark.parametrize("kind", ["writing", "reading"])
-def test_a_stopped_holder_is_named_and_goes_on_afterwards(hasty, kind):
+def test_stopped_holder_is_named_and_can_continue(hasty, kind):
     array = hasty.array("grid", (16, 16), tile_rows=4)
     with started(HOLDER, hasty.name, kind) as holder:
         said(holder, "inside")
@@ -108,7 +108,7 @@ def test_a_stopped_holder_is_named_and_goes_on_afterwards(hasty, kind):
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
-def test_a_killed_writer_is_undone_for_the_next_and_for_snapshots(copied, replicas):
+def test_block_of_a_killed_writer_is_undone_for_writers_and_snapshots(copied, replicas):
     array = copied.array("grid", (16, 16), tile_rows=4, replication_factor=replicas)
     array.fill(3)
     for turn in range(4):
@@ -126,7 +126,7 @@ def test_a_killed_writer_is_undone_for_the_next_and_for_snapshots(copied, replic
     assert array.check() == (0, 0, [])
 
 
-def test_without_undo_the_next_holder_is_told(copied):
+def test_without_undo_the_next_holder_gets_an_error(copied):
     for replicas in (1, 2):
         array = copied.array("grid", (16, 16), tile_rows=4, replication_factor=replicas, undo=False)
         array.fill(3)
@@ -210,7 +210,7 @@ with array.reading(slice(8, 16)) as block:
 """
 
 
-def test_ctrl_c_ends_a_wait_and_leaves_nothing_taken(copied):
+def test_ctrl_c_ends_a_wait_and_releases_all_locks(copied):
     array = copied.array("grid", (16, 16), tile_rows=4)
     with array.writing(slice(0, 4)), started(CTRL_C, copied.name) as waiter:
         said(waiter, "begun")

@@ -77,7 +77,7 @@ def test_memory_is_shared_and_outlives_everything(name):
     gc.collect()
 
 
-def test_an_array_without_elements_opens_as_it_was_made(triple, label):
+def test_empty_array_reopens_with_its_shape(triple, label):
     triple.array(label, (0, 5), tile_rows=4)
     reopened = triple.array(label, (0, 5), tile_rows=4)
     assert (reopened.shape, reopened.size) == ((0, 5), 0)
@@ -122,7 +122,7 @@ def test_names_and_settings(triple, label):
     array.delete()
 
 
-def test_a_handle_pickles_and_attaches_where_it_arrives(triple, label):
+def test_unpickled_handle_attaches_to_the_array(triple, label):
     array = triple.array(label, (6, 5))
     again = pickle.loads(pickle.dumps(array))
     np.asarray(array)[2] = 3
@@ -229,7 +229,7 @@ def test_a_block_is_left_as_it_was_on_any_exception(triple, label):
         array.delete()
 
 
-def test_what_is_no_element_type_is_turned_down(triple, label):
+def test_invalid_element_types_are_refused(triple, label):
     halves = np.dtype((np.int32, {"low": ("i2", 0), "high": ("i2", 2)}))
     for dtype in ("O", [("a", "O")], "S0", ("i4", (2,)), halves):
         with pytest.raises(dsm.UsageError, match="dtype"):
@@ -239,7 +239,7 @@ def test_what_is_no_element_type_is_turned_down(triple, label):
     assert label not in triple.arrays
 
 
-def test_what_blocks_turn_down(triple, label):
+def test_blocks_refuse_invalid_use(triple, label):
     array = triple.array(label, (10, 10))
     for index in ([1, 2], np.array([True] * 10), True, "field", 1.5, (slice(None), [0])):
         with pytest.raises(dsm.UsageError, match="views"):
@@ -263,7 +263,7 @@ def test_what_blocks_turn_down(triple, label):
     array.delete()
 
 
-def test_a_block_is_of_the_array_as_it_is_when_it_begins(triple, label, monkeypatch):
+def test_block_uses_the_state_of_the_array_at_its_start(triple, label, monkeypatch):
     array = triple.array(label, 4)
     measure = blocks.extent_of
 
@@ -280,7 +280,7 @@ def test_a_block_is_of_the_array_as_it_is_when_it_begins(triple, label, monkeypa
     array.delete()
 
 
-def test_a_snapshot_during_a_block_shows_what_was_before(triple, label):
+def test_snapshot_during_a_block_shows_the_previous_contents(triple, label):
     for replicas in (1, 2, 3):
         array = triple.array(label, (64, 512), replication_factor=replicas, tile_rows=4)
         array.fill(1)

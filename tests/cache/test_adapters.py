@@ -44,7 +44,7 @@ def test_django_calls_a_default_once(name):
     assert together(name, ask) == 1
 
 
-def test_cachelib_counts_for_all(name):
+def test_cachelib_counter_is_shared_by_all_processes(name):
     pytest.importorskip("cachelib")
     from dsm_native.cachelib import Cache
 
@@ -78,7 +78,7 @@ def test_dogpile_creates_a_value_once_though_its_creator_is_killed(name):
         assert together(name, ask) == 1
 
 
-def test_flask_caching_takes_it_by_its_name(name):
+def test_flask_caching_loads_the_backend_by_name(name):
     caching, flask = pytest.importorskip("flask_caching"), pytest.importorskip("flask")
     app = flask.Flask(__name__)
     settings = {

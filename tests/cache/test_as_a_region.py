@@ -20,7 +20,7 @@ class Unreadable:
 
 
 @pytest.mark.parametrize("write", ["through", "back"])
-def test_changes_begin_with_what_the_storage_has(shared, label, write):
+def test_changes_start_from_the_value_in_the_backing_store(shared, label, write):
     storage = {"added": 40, "applied": 20, "taken": "first"}
     cache = shared.cache(label, store=storage, write=write)
     assert cache.add("added", 2) == 42
@@ -39,7 +39,7 @@ def test_values_that_are_too_large_to_keep_can_be_changed(shared, label):
     assert storage == {}
 
 
-def test_what_is_absent_or_has_expired_is_not_there(shared, label):
+def test_absent_and_expired_keys_are_not_found(shared, label):
     cache = shared.cache(label, load={}.__getitem__)
     cache.put("brief", 1, ttl=0.01)
     assert cache.get("absent") is None
@@ -60,7 +60,7 @@ def test_values_are_viewed_in_place(shared, label, ttl):
     assert cache.view("pair") == (1, 2)
 
 
-def test_live_tuples_are_at_hand_too(shared, label):
+def test_live_tuples_are_cached_in_the_process(shared, label):
     cache = shared.cache(label, live=True)
     cache[1] = (1, [2])
     assert cache[1] is cache[1] is cache.get_many([1])[0]
@@ -89,7 +89,7 @@ def test_a_key_has_one_writer_at_a_time(shared, label, meanwhile):
     cache["key"] = "slow"
 
 
-def test_a_value_that_cannot_be_unpickled_concerns_its_own_key(shared, label):
+def test_unpickling_error_affects_only_its_own_key(shared, label):
     storage = {}
     cache = shared.cache(label, store=storage, write="back")
     cache.update(bad=Unreadable(), good=1)
@@ -102,14 +102,14 @@ def test_a_value_that_cannot_be_unpickled_concerns_its_own_key(shared, label):
     assert plain._stored_count() == 0
 
 
-def test_popitem_goes_on_when_another_has_taken_its_key(shared, label, monkeypatch):
+def test_popitem_continues_when_another_process_takes_its_key(shared, label, monkeypatch):
     cache = shared.cache(label)
     cache["left"] = 1
     monkeypatch.setattr(dsm.Cache, "__iter__", lambda _: iter(["taken", "left"]))
     assert cache.popitem() == ("left", 1)
 
 
-def test_a_region_with_a_time_and_a_bound_has_them_for_everybody(cluster):
+def test_ttl_and_bound_of_a_region_apply_to_all_processes(cluster):
     region = cluster.region("sessions", ttl=0.05, max_bytes="1M")
     with dsm.attach(cluster.name) as other:
         other.region("sessions")["brief"] = 1
@@ -127,7 +127,7 @@ def test_a_region_with_a_time_and_a_bound_has_them_for_everybody(cluster):
             cluster.region(name, **settings)
 
 
-def test_messages_tell_what_other_processes_do(shared, label):
+def test_messages_report_changes_by_other_processes(shared, label):
     cache = shared.cache(label)
     cache["before"] = 0
     messages = cache.messages()

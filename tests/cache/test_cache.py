@@ -42,7 +42,7 @@ def test_threads_that_ask_for_a_cold_key_load_it_once(shared, label):
     assert found == [["key", 1]] * ASKING
 
 
-def test_when_the_loader_is_killed_the_next_one_loads_at_once(shared, label):
+def test_next_caller_loads_immediately_after_the_loader_is_killed(shared, label):
     """In some round, since the machine may be busy: below the slice in which waits look."""
     cache = shared.cache(label)
     keys = itertools.count()
@@ -80,7 +80,7 @@ def test_when_the_loader_is_killed_the_next_one_loads_at_once(shared, label):
         (lambda cache: cache.changing(1).__enter__(), None),
     ],
 )
-def test_what_was_loaded_before_a_change_is_not_kept(shared, label, change, after):
+def test_value_loaded_before_a_change_is_not_stored(shared, label, change, after):
     cache = shared.cache(label)
     began, changed = threading.Event(), threading.Event()
     found = []
@@ -122,7 +122,7 @@ def test_values_expire(shared, label):
         cache.put("short", 4, if_version=0)
 
 
-def test_one_refreshes_while_the_others_have_the_old_value(shared, label):
+def test_one_caller_refreshes_while_others_read_the_old_value(shared, label):
     count, go = counted(shared, label), shared.event(label)
 
     def load(key):
@@ -153,7 +153,7 @@ def test_a_refresh_that_fails_leaves_the_old_value(shared, label):
         cache["key"]
 
 
-def test_that_there_is_nothing_is_kept_too(shared, label):
+def test_absence_is_cached(shared, label):
     asked = []
 
     def load(key):
@@ -172,7 +172,7 @@ def test_that_there_is_nothing_is_kept_too(shared, label):
     assert list(cache) == ["there"]
 
 
-def test_an_error_of_the_loader_is_raised_and_not_kept(shared, label):
+def test_loader_error_is_raised_and_not_cached(shared, label):
     asked = []
 
     def load(key):
@@ -187,7 +187,7 @@ def test_an_error_of_the_loader_is_raised_and_not_kept(shared, label):
     assert cache._stored_count() == 0
 
 
-def test_a_loader_that_asks_for_its_own_key_ends(shared, label):
+def test_loader_that_requests_its_own_key_does_not_hang(shared, label):
     cache = shared.cache(label)
     inner = []
 
@@ -199,7 +199,7 @@ def test_a_loader_that_asks_for_its_own_key_ends(shared, label):
     assert cache["key"] == 2
 
 
-def test_who_has_waited_too_long_loads_for_himself(shared, label):
+def test_caller_loads_for_itself_after_the_load_timeout(shared, label):
     slow = shared.cache(label)
     with Child(
         lambda say: slow.get_or_load(1, lambda _: say("loading") or time.sleep(60))
@@ -210,7 +210,7 @@ def test_who_has_waited_too_long_loads_for_himself(shared, label):
         assert hasty.get_or_load(1, lambda _: "mine again") == "mine again"  # nothing was kept
 
 
-def test_a_change_of_the_storage_closes_the_key(shared, label):
+def test_key_is_not_cached_while_the_backing_store_changes(shared, label):
     storage = {1: "old"}
     cache = shared.cache(label, load=storage.__getitem__)
     other = shared.cache(label, load=lambda key: f"{storage[key]}, read meanwhile")
@@ -226,7 +226,7 @@ def test_a_change_of_the_storage_closes_the_key(shared, label):
         assert other[1] == "new"  # what is there stays until the block ends
 
 
-def test_who_is_killed_while_he_changes_the_storage_leaves_nothing_stale(shared, label):
+def test_kill_during_a_backing_store_change_leaves_no_stale_entry(shared, label):
     cache = shared.cache(label, load=lambda _: "new")
     cache[1] = "old"
 
@@ -243,7 +243,7 @@ def test_who_is_killed_while_he_changes_the_storage_leaves_nothing_stale(shared,
     eventually(lambda: cache[1] == "new", "the value in doubt is loaded anew")
 
 
-def test_counters_expire_as_they_began(shared, label):
+def test_counters_retain_their_first_expiry(shared, label):
     limits = shared.cache(label, ttl=60)
     assert limits.add("visitor", ttl=600) == 1
     assert limits.add("visitor", ttl=6000) == 2
@@ -254,7 +254,7 @@ def test_counters_expire_as_they_began(shared, label):
         limits.add("text")
 
 
-def test_it_is_a_mapping(shared, label):
+def test_cache_is_a_mapping(shared, label):
     cache = shared.cache(label)
     cache.update({1: "a", "two": (2, 2), b"3": None, (4, "four"): {"d": 4}})
     assert dict(cache) == {1: "a", "two": (2, 2), b"3": None, (4, "four"): {"d": 4}}
@@ -273,7 +273,7 @@ def test_it_is_a_mapping(shared, label):
         transaction.region(cache)
 
 
-def test_a_handle_travels_with_its_settings(shared, label):
+def test_pickled_handle_retains_its_settings(shared, label):
     cache = shared.cache(label, ttl=60, load=os.path.basename)
     again = pickle.loads(pickle.dumps(cache))
     assert again["/a/b"] == "b"
@@ -297,7 +297,7 @@ def test_live_values_are_the_same_object_until_they_change(shared, label, ttl):
     assert cache.get(1) is None
 
 
-def test_copies_at_hand_expire_and_are_never_older_than_what_others_read(shared, label):
+def test_local_copies_expire_and_are_never_stale(shared, label):
     """Plain values with a time are at hand, too: they are read while another process writes."""
     cache = shared.cache(label, ttl=60)
     expires = time.monotonic() + 0.2
@@ -321,7 +321,7 @@ def test_copies_at_hand_expire_and_are_never_older_than_what_others_read(shared,
     assert cache.get("short") is None
 
 
-def test_copies_at_hand_are_bounded(shared, label):
+def test_local_copies_are_bounded(shared, label):
     cache = shared.cache(label, live=True)
     for number in range(10):
         cache[number] = ["x" * (10 << 20)]
@@ -342,7 +342,7 @@ class Decoded:
         Decoded.latest = self.number, self.thread
 
 
-def test_new_values_are_decoded_before_they_are_asked_for(shared, label):
+def test_new_values_are_decoded_before_they_are_requested(shared, label):
     cache = shared.cache(label, live=True, on_change="update")
     cache[1] = Decoded(0)
     assert cache[1].thread == "MainThread"
@@ -378,7 +378,7 @@ def test_coroutines_load_too(shared, label):
     assert calls == [1]
 
 
-def test_a_loaders_death_is_heard_of_in_a_cluster_without_nodes(name, monkeypatch):
+def test_death_of_a_loader_is_detected_in_a_cluster_without_nodes(name, monkeypatch):
     woken = []
     monkeypatch.setattr(holders, "WATCH_MS", 20_000)
     monkeypatch.setattr(holders, "wake_all", woken.append)

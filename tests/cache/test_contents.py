@@ -13,7 +13,7 @@ import dsm_native as dsm
 from dsm_native import cli
 
 
-def test_a_restored_cache_has_what_no_storage_has(tmp_path):
+def test_restored_cache_has_the_entries_that_no_backing_store_has(tmp_path):
     rows = {"saved": "old"}
     settings = {"store": rows, "write": "back", "flush_delay": 600, "maxsize": 3}
     with dsm.Cluster(1, stripes=64) as cluster:
@@ -64,7 +64,7 @@ def test_restored_values_expire_by_the_wall_clock(tmp_path, monkeypatch):
         assert dict(cluster.cache("pages")) == {"new": 3}
 
 
-def test_the_command_line_shows_what_is_there(shared, capsys):
+def test_command_line_shows_the_entries(shared, capsys):
     cache = shared.cache("shown", store={}, write="back", flush_delay=600)
     cache[7] = ("Ada",)
     cache.put(9, "expired and not saved", ttl=1e-9)

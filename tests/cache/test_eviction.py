@@ -85,7 +85,7 @@ def test_the_hit_ratio_is_that_of_s3_fifo_and_above_lru(shared, label, handles):
     assert hits > hits_of_lru(keys, 200) + len(keys) / 50
 
 
-def test_what_is_read_often_survives_a_flood(shared, label):
+def test_frequently_read_entries_survive_a_flood(shared, label):
     cache = shared.cache(label, max_bytes=room_for(ROOM))
     for number in range(1000):
         for hot in range(5):

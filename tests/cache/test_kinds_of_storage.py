@@ -20,7 +20,7 @@ from processes import eventually, run
 import dsm_native as dsm
 
 
-def test_missing_keys_are_loaded_at_once(shared, label):
+def test_missing_keys_are_loaded_in_one_batch(shared, label):
     asked = []
 
     def load_many(keys):
@@ -50,7 +50,7 @@ def test_batches_that_overlap_load_each_key_once(shared, label):
     assert sorted(asked) == list(range(300))
 
 
-def test_changes_are_saved_at_once(shared, label):
+def test_changes_are_saved_in_one_batch(shared, label):
     calls = []
     cache = shared.cache(
         label, save_many=calls.append, delete_many=calls.append, write="back", flush_delay=600
@@ -60,7 +60,7 @@ def test_changes_are_saved_at_once(shared, label):
     assert (cache.flush(), calls) == ({}, [{"a": 1, "b": 2}, ["c"]])
 
 
-def test_a_delete_that_the_storage_could_never_do_is_refused(shared, label):
+def test_delete_is_refused_if_the_backing_store_cannot_delete(shared, label):
     cache = shared.cache(label, save={}.__setitem__, write="back")
     cache["key"] = 1
     with pytest.raises(dsm.UsageError, match="no delete="):
@@ -83,7 +83,7 @@ def awaiting(storage, loops):
 
 
 @pytest.mark.parametrize("write", ["through", "back"])
-def test_calls_that_block_have_coroutines_run_in_one_loop(shared, label, write):
+def test_blocking_calls_run_coroutines_in_one_loop(shared, label, write):
     storage, loops = {"old": 1}, set()
     cache = shared.cache(label, write=write, **awaiting(storage, loops))
     cache.update(new=cache.pop("old") + cache.get("absent", 1), brief=0)
@@ -91,7 +91,7 @@ def test_calls_that_block_have_coroutines_run_in_one_loop(shared, label, write):
     assert (cache.flush(), storage, len(loops)) == ({}, {"new": 2}, 1)
 
 
-def test_calls_that_are_awaited_have_them_run_in_the_callers_loop(shared, label):
+def test_awaited_calls_run_coroutines_in_the_callers_loop(shared, label):
     storage, loops = {"old": 1}, set()
     cache = shared.cache(label, **awaiting(storage, loops))
 
@@ -120,7 +120,7 @@ def url():
                 server.kill()
 
 
-def test_redis_keeps_keys_and_values_as_they_are(shared, label, url):
+def test_redis_store_preserves_keys_and_values(shared, label, url):
     client = pytest.importorskip("redis").from_url(url)
     items = {"7": 7, 7: "7", (7, b"7"): [7], None: None, "\0": b""}
     store = dsm.stores.Redis(url, "[a]*")
@@ -135,7 +135,7 @@ def test_redis_keeps_keys_and_values_as_they_are(shared, label, url):
     assert pickle.loads(client.get("another's")) == {"a": 1}
 
 
-def test_who_gets_no_standby_is_told(shared, monkeypatch):
+def test_failure_to_start_a_standby_is_reported(shared, monkeypatch):
     def refuse(*_arguments):
         raise OSError(errno.EMFILE, "Too many open files")
 
@@ -163,12 +163,12 @@ else:
 """
 
 
-def test_sqlite_keeps_what_a_child_writes_after_its_parent_has_ended(tmp_path):
+def test_sqlite_persists_writes_of_a_child_after_its_parent_exits(tmp_path):
     run(FORKED.format(str(tmp_path / "app.db")))
     assert set(dsm.stores.SQLite(tmp_path / "app.db")) == {"before", "beside", "after"}
 
 
-def test_sqlite_waits_for_who_makes_the_database(tmp_path):
+def test_sqlite_waits_for_the_creator_of_the_database(tmp_path):
     other = sqlite3.connect(tmp_path / "app.db", isolation_level=None, check_same_thread=False)
     other.execute("BEGIN IMMEDIATE")
     timer = threading.Timer(0.2, other.close)

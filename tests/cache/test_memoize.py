@@ -62,19 +62,19 @@ def test_a_result_is_computed_once():
     assert after.currsize == 4
 
 
-def test_other_processes_have_it_too():
+def test_other_processes_share_the_result():
     double(2)
     with Child(lambda say: say((double(2), len(calls)))) as child:
         assert child.hears() == ([4], 1)
 
 
-def test_arguments_are_told_apart_by_value():
+def test_arguments_are_distinguished_by_value():
     given = [1, True, 1.0, "1", b"1", (1,), [1], {1: 2}, None]
     assert [kind(one) for one in given * 2] == [type(one).__name__ for one in given * 2]
     assert len(calls) == len(given)
 
 
-def test_errors_are_not_kept():
+def test_errors_are_not_cached():
     for _ in range(2):
         with pytest.raises(ValueError, match="nothing"):
             double(None)
@@ -91,7 +91,7 @@ def test_any_error_and_any_int_is_passed_on():
         first(0)
 
 
-def test_a_result_at_hand_is_never_an_old_one():
+def test_process_local_result_is_never_stale():
     for count in (1, 2):
         assert [kind(1) for _ in range(5)] == ["int"] * 5
         assert len(calls) == count
@@ -99,7 +99,7 @@ def test_a_result_at_hand_is_never_an_old_one():
             child.hears()
 
 
-def test_clearing_is_for_one_function():
+def test_clearing_affects_only_one_function():
     double(2)
     asyncio.run(later(3))
     double.cache_clear()
@@ -108,7 +108,7 @@ def test_clearing_is_for_one_function():
     assert calls == [2, 3, 2]
 
 
-def test_coroutines_that_ask_at_once():
+def test_concurrent_coroutines_share_one_computation():
     async def all_of_them():
         return await asyncio.gather(*(later(1) for _ in range(5)))
 
@@ -118,7 +118,7 @@ def test_coroutines_that_ask_at_once():
     assert time.monotonic() - start < 5
 
 
-def test_it_goes_on_in_the_next_cluster():
+def test_memoized_function_continues_in_the_next_cluster():
     """The first one was stopped by its owner, another process."""
     source = """
 import dsm_native as dsm, sys
@@ -160,7 +160,7 @@ def test_a_scripts_function_runs_in_tasks():
     assert ran.stdout.splitlines() == ["2", "3", "[4, 9, 9] 9"], ran.stderr
 
 
-def test_without_a_cluster_it_says_what_to_do():
+def test_error_without_a_cluster_names_the_remedy():
     ran = run(
         "import dsm_native as dsm\n"
         "@dsm.memoize('results')\n"
@@ -177,7 +177,7 @@ def test_functions_without_a_name_are_refused(function):
         dsm.memoize("results")(function)
 
 
-def test_equal_arguments_are_one_call_however_they_were_made():
+def test_equal_arguments_share_a_result_however_they_were_built():
     word, circle = "a word", []
     circle.append(circle)
     for one, other in [
@@ -229,14 +229,14 @@ def enclosing(held, read=repr):
     return told
 
 
-def test_whatever_a_function_encloses_tells_it_from_others():
+def test_closures_are_distinguished_by_their_variables():
     given = [[1], [2], {"a": 1}, Fraction(1, 2), Fraction(1, 3), time, asyncio]
     assert [enclosing(one)() for one in given * 2] == [*map(repr, given * 2)]
     assert len(calls) == 2 * len(given)  # equal ones share
     assert [enclosing(3, read)() for read in (lambda n: n + 1, lambda n: n - 1)] == [4, 2]
 
 
-def test_what_cannot_be_compared_is_never_taken_for_the_same():
+def test_incomparable_values_never_share_a_result():
     with pytest.warns(RuntimeWarning, match="make that object a global"):
         assert [enclosing(memoryview(text), bytes)() for text in (b"a", b"b")] == [b"a", b"b"]
 

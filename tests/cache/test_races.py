@@ -36,7 +36,7 @@ def through(cache, _storage, key, value):
 
 @pytest.mark.parametrize("change", [by_other_means, through])
 @pytest.mark.parametrize("live", [False, True])
-def test_in_the_end_the_cache_has_what_the_storage_has(shared, label, change, live):
+def test_cache_converges_to_the_backing_store(shared, label, change, live):
     storage = Slow(shared, label)
     storage.trouble["all"] = 0.001
     cache = shared.cache(label, store=storage, live=live)  # nothing expires
@@ -57,7 +57,7 @@ def test_in_the_end_the_cache_has_what_the_storage_has(shared, label, change, li
         assert cache.get(key) == storage.get(key), f"DSM_KILL_SEED={SEED}, key {key}"
 
 
-def test_an_interrupt_leaves_neither_key_nor_lock_taken(shared, label):
+def test_interrupt_releases_the_key_and_its_lock(shared, label):
     def interrupted(say):
         cache, chance = shared.cache(label, store={}, maxsize=5), random.Random(SEED)
         cache[1] = cache[2] = 0

@@ -38,7 +38,7 @@ def saved(cache):
     return cache.flush() == {}
 
 
-def test_values_come_from_the_storage_and_go_there(both, storage):
+def test_values_are_loaded_from_and_saved_to_the_backing_store(both, storage):
     storage.kept["there"] = [1]
     assert both["there"] == [1]
     both["new"] = (2, 3)
@@ -56,7 +56,7 @@ def test_values_come_from_the_storage_and_go_there(both, storage):
         del both["unknown"]
 
 
-def test_only_if_nothing_has_changed(both):
+def test_conditional_write_requires_an_unchanged_version(both):
     version = both.put(1, "a")
     assert both.put(1, "b", if_version=version) > version
     with pytest.raises(dsm.VersionConflictError):
@@ -70,7 +70,7 @@ def test_only_if_nothing_has_changed(both):
 # ---- through ----------------------------------------------------------------------------------
 
 
-def test_through_nobody_reads_what_the_storage_has_not(shared, label, storage):
+def test_write_through_shows_no_unsaved_value(shared, label, storage):
     cache = shared.cache(label, store=storage)
     cache[1] = "old"
     storage.trouble[1] = 0.2
@@ -81,7 +81,7 @@ def test_through_nobody_reads_what_the_storage_has_not(shared, label, storage):
         assert cache[1] == "new"
 
 
-def test_through_what_the_storage_refuses_is_raised(shared, label, storage):
+def test_write_through_raises_the_error_of_the_backing_store(shared, label, storage):
     cache = shared.cache(label, store=storage)
     cache[1] = "old"
     storage.trouble[1] = "the disk is full"
@@ -91,7 +91,7 @@ def test_through_what_the_storage_refuses_is_raised(shared, label, storage):
 
 
 @pytest.mark.parametrize("there", [True, False])
-def test_through_a_writer_killed_after_the_storage_has_it(shared, label, storage, there):
+def test_write_through_survives_a_kill_after_the_save(shared, label, storage, there):
     cache = shared.cache(label, store=storage)
     if there:
         cache[1] = "old"
@@ -111,7 +111,7 @@ def test_through_a_writer_killed_after_the_storage_has_it(shared, label, storage
     assert cache[1] == "new"
 
 
-def test_through_the_last_write_is_the_last_in_both(shared, label, storage):
+def test_write_through_orders_writes_like_the_backing_store(shared, label, storage):
     cache = shared.cache(label, store=storage)
     draw = random.Random(SEED)
     storage.trouble["all"] = 0.001
@@ -132,7 +132,7 @@ def test_through_the_last_write_is_the_last_in_both(shared, label, storage):
 # ---- back -------------------------------------------------------------------------------------
 
 
-def test_back_a_put_during_a_save_stays_dirty(shared, label):
+def test_write_back_put_during_a_save_stays_dirty(shared, label):
     def save(key, value):
         rows[key] = value
         if value == "old":
@@ -146,7 +146,7 @@ def test_back_a_put_during_a_save_stays_dirty(shared, label):
     assert rows == {1: "new"}
 
 
-def test_back_a_version_stays_valid_after_its_value_is_saved(shared, label):
+def test_write_back_version_stays_valid_after_the_save(shared, label):
     cache = shared.cache(label, store={}, write="back", flush_delay=600)
     version = cache.put(1, "a")
     assert saved(cache)
@@ -156,7 +156,7 @@ def test_back_a_version_stays_valid_after_its_value_is_saved(shared, label):
     assert saved(cache)
 
 
-def test_back_writers_save_only_when_saving_lags(shared, label, monkeypatch):
+def test_write_back_writers_save_only_when_saving_lags(shared, label, monkeypatch):
     monkeypatch.setattr(write_back, "BACKLOG_MAX", 10)
     rows = {}
     cache = shared.cache(label, store=rows, write="back", flush_delay=600)
@@ -168,7 +168,7 @@ def test_back_writers_save_only_when_saving_lags(shared, label, monkeypatch):
     assert saved(cache)
 
 
-def test_back_the_storage_hears_later_and_once(shared, label, storage):
+def test_write_back_saves_later_and_once(shared, label, storage):
     cache = shared.cache(label, store=storage, write="back", flush_delay=0.3, ttl=0.01)
     with cache._maintenance.guard:  # nothing is saved meanwhile, however long it takes
         for number in range(50):
@@ -183,7 +183,7 @@ def test_back_the_storage_hears_later_and_once(shared, label, storage):
     assert cache[1] == "changed there"
 
 
-def test_back_one_refused_value_keeps_nobody_back(shared, label, storage):
+def test_write_back_refused_value_blocks_no_other(shared, label, storage):
     cache = shared.cache(label, store=storage, write="back", flush_delay=0.001)
     storage.trouble["bad"] = "no such column"
     cache.put_many({"good": 1, "bad": 2, "better": 3})
@@ -196,7 +196,7 @@ def test_back_one_refused_value_keeps_nobody_back(shared, label, storage):
     assert cache.flush(timeout=5) == {}
 
 
-def test_back_what_a_killed_writer_has_put_is_saved_by_others(shared, label, storage):
+def test_write_back_saves_the_values_of_a_killed_writer(shared, label, storage):
     cache = shared.cache(label, store=storage, write="back", flush_delay=0.2)
     assert cache.get(2) is None  # who uses the cache saves for the others
     with Child(lambda say: (cache.put(1, "new"), say("put"), time.sleep(60))) as writer:
@@ -206,7 +206,7 @@ def test_back_what_a_killed_writer_has_put_is_saved_by_others(shared, label, sto
 
 
 @pytest.mark.timeout(400)
-def test_back_random_writes_with_everybody_killed(shared, label, storage):
+def test_write_back_survives_random_writes_and_kills_of_all_writers(shared, label, storage):
     """Writers, who save as well, die all the time; the storage fails and is slow."""
     cache = shared.cache(label, store=storage, write="back", flush_delay=0.01)
     storage.trouble["all"] = 0.0002
@@ -237,7 +237,7 @@ def test_back_random_writes_with_everybody_killed(shared, label, storage):
     assert len(cache) > 20
 
 
-def test_back_who_only_inherits_the_cache_leaves_its_storage_alone(shared, label, storage):
+def test_write_back_child_that_only_inherits_the_cache_does_not_save(shared, label, storage):
     cache = shared.cache(label, store=storage, write="back", flush_delay=60)
     assert cache._idle
     cache[1] = "new"
@@ -248,7 +248,7 @@ def test_back_who_only_inherits_the_cache_leaves_its_storage_alone(shared, label
     assert cache.flush() == {}
 
 
-def test_back_nobody_forks_while_the_storage_is_written(shared, label):
+def test_write_back_delays_a_fork_during_a_save(shared, label):
     connection, writing = threading.Lock(), threading.Event()
 
     def save(_key, _value):
@@ -278,12 +278,12 @@ else:
 """
 
 
-def test_back_the_last_to_leave_saves(name, tmp_path):
+def test_write_back_last_process_saves_before_it_exits(name, tmp_path):
     assert run(PROGRAM, name, str(tmp_path / "app.db"), "ends").stderr == ""
     assert dict(stores.SQLite(tmp_path / "app.db", "users")) == {7: {"name": "Ada"}}
 
 
-def test_back_after_everybody_was_killed_the_next_one_saves(name, tmp_path):
+def test_write_back_next_process_saves_after_all_were_killed(name, tmp_path):
     run(PROGRAM, name, str(tmp_path / "app.db"), "killed")
     assert 7 not in stores.SQLite(tmp_path / "app.db", "users")
     assert run(PROGRAM, name, str(tmp_path / "app.db"), "look").stdout == "{}\n"
@@ -293,7 +293,7 @@ def test_back_after_everybody_was_killed_the_next_one_saves(name, tmp_path):
 # ---- settings, SQLite ---------------------------------------------------------------------------
 
 
-def test_settings_that_make_no_sense(shared, label):
+def test_invalid_settings_are_refused(shared, label):
     for settings in (
         {"write": "back"},
         {"write": "around", "store": {}},
@@ -327,7 +327,7 @@ def test_sqlite_is_a_mapping_for_processes_and_threads(tmp_path):
     assert len(store) == len(items) + 8
 
 
-def test_back_a_cache_that_is_opened_for_each_request_saves_too(shared, label, storage):
+def test_write_back_cache_opened_per_request_saves(shared, label, storage):
     def request():
         shared.cache(label, store=storage, write="back", flush_delay=0.4).add("requests")
         return "requests" in storage.kept
@@ -335,7 +335,7 @@ def test_back_a_cache_that_is_opened_for_each_request_saves_too(shared, label, s
     eventually(request, "it is saved")
 
 
-def test_back_a_flush_gives_up_in_time(shared, label, storage):
+def test_write_back_flush_respects_its_timeout(shared, label, storage):
     def refuse(changes):
         asked.append(changes)
         time.sleep(0.2)
@@ -349,7 +349,7 @@ def test_back_a_flush_gives_up_in_time(shared, label, storage):
     assert shared.cache(label, store=storage, write="back").flush() == {}
 
 
-def test_through_a_value_that_only_the_storage_takes_leaves_the_key_free(shared, label):
+def test_write_through_value_that_only_the_backing_store_accepts_releases_the_key(shared, label):
     cache = shared.cache(label, store={})
     cache[1] = "old"
     with pytest.raises(TypeError):
@@ -358,7 +358,7 @@ def test_through_a_value_that_only_the_storage_takes_leaves_the_key_free(shared,
     cache.put(1, "new", timeout=1)
 
 
-def test_back_counts_of_who_only_counts_are_saved(shared, label, storage):
+def test_write_back_saves_counters_of_a_process_that_only_increments(shared, label, storage):
     def count(say):  # this process has not opened the cache, and saves nothing
         cache = shared.cache(label, store=storage, write="back", flush_delay=0.01)
         hits = cache.add("hits")
@@ -380,6 +380,6 @@ cluster.cache("late", save=save, write="back", flush_delay=600).update(a=1, b=[2
 
 
 @pytest.mark.parametrize("end", ["os.kill(os.getpid(), 9)", "cluster.close()", ""])
-def test_back_an_owner_that_is_alone_loses_nothing_however_it_ends(name, tmp_path, end):
+def test_write_back_sole_owner_loses_nothing_however_it_exits(name, tmp_path, end):
     assert run(OWNER + end, name, str(tmp_path / "db")).stderr == ""
     assert dict(stores.SQLite(tmp_path / "db")) == {"a": 1, "b": [2]}

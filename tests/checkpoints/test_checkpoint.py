@@ -88,7 +88,7 @@ def test_a_directory_holds_objects_arrays_and_versions(path, nodes):
         assert cluster.default.put(1, "later") >= next_version
 
 
-def test_a_version_is_never_given_twice(path):
+def test_version_is_never_reused(path):
     with dsm.Cluster(nodes=1, stripes=1) as cluster:
         cluster["key"] = 1
         latest = cluster.default.delete("key")
@@ -98,7 +98,7 @@ def test_a_version_is_never_given_twice(path):
         assert cluster.default.put("key", 2) > latest
 
 
-def test_changes_only_are_written_again(path):
+def test_only_changes_are_written_again(path):
     with dsm.Cluster(nodes=2, stripes=256) as cluster:
         fill(cluster)
         whole = cluster.checkpoint(path)
@@ -176,7 +176,7 @@ def test_two_generations_are_kept(path):
     assert len(report.problems) == 1
 
 
-def test_a_damaged_base_does_not_take_all_generations(path):
+def test_corrupt_base_does_not_invalidate_all_generations(path):
     with dsm.Cluster(nodes=1, stripes=16) as cluster:
         cluster.default.update({number: bytes(500) for number in range(200)})
         for number, full in enumerate([True, False, True, False, False], 1):
@@ -200,7 +200,7 @@ def test_a_damaged_base_does_not_take_all_generations(path):
         dsm.restore(path, allow_previous=True)
 
 
-def test_the_command_tells_what_is_damaged(path, capsys):
+def test_command_reports_the_corrupt_part(path, capsys):
     with dsm.Cluster(nodes=1, stripes=16) as cluster:
         cluster["key"] = "value"
         cluster.checkpoint(path)
@@ -213,7 +213,7 @@ def test_the_command_tells_what_is_damaged(path, capsys):
     assert cli.main(["verify", path]) == 1
 
 
-def test_a_restoration_that_fails_leaves_nothing(path):
+def test_failed_restore_leaks_nothing(path):
     with dsm.Cluster(nodes=1, stripes=16) as cluster:
         fill(cluster)
         cluster.checkpoint(path)
@@ -229,7 +229,7 @@ def test_a_restoration_that_fails_leaves_nothing(path):
         dsm.attach("restored")
 
 
-def test_intervals_and_the_last_one(path):
+def test_checkpoints_are_taken_at_intervals_and_at_close(path):
     with dsm.Cluster(
         nodes=1, stripes=16, checkpoint_interval=0.05, checkpoint_path=path
     ) as cluster:
@@ -244,7 +244,7 @@ def test_intervals_and_the_last_one(path):
         assert cluster["key"] == "at the end"
 
 
-def test_a_failing_interval_is_warned_of(tmp_path):
+def test_failed_periodic_checkpoint_causes_a_warning(tmp_path):
     blocked = tmp_path / "file"
     blocked.write_text("not a directory")
     with pytest.warns(RuntimeWarning, match="not a directory"):
@@ -267,7 +267,7 @@ def test_settings_are_checked(options, text):
         dsm.Cluster(nodes=1, **options)
 
 
-def test_wrong_sources_are_told(tmp_path):
+def test_invalid_sources_are_reported(tmp_path):
     with pytest.raises(dsm.UsageError, match="no checkpoint"):
         dsm.restore(tmp_path)
     with pytest.raises(FileNotFoundError):
@@ -280,7 +280,7 @@ def test_wrong_sources_are_told(tmp_path):
         dsm.restore(io.BytesIO(b""))
 
 
-def test_one_at_a_time(path):
+def test_only_one_checkpoint_runs_at_a_time(path):
     class Slow(io.BytesIO):
         """A stream during whose writing another checkpoint is asked for."""
 
@@ -310,7 +310,7 @@ def test_a_failing_file_leaves_the_cluster_as_it_was(path):
         assert cluster.check().clean
 
 
-def test_a_program_that_ends_without_closing_saves_at_its_end(path):
+def test_program_that_exits_without_closing_saves_a_checkpoint(path):
     script = f"""
 import dsm_native as dsm
 cluster = dsm.Cluster(nodes=1, stripes=16, checkpoint_interval=1000, checkpoint_path={path!r})
@@ -322,7 +322,7 @@ cluster["key"] = "saved"
         assert cluster["key"] == "saved"
 
 
-def test_as_many_nodes_as_there_were(path):
+def test_restore_creates_the_original_number_of_nodes(path):
     with dsm.Cluster(nodes=2, stripes=16) as cluster:
         cluster["key"] = 1
         cluster.remove_node(0 if cluster.add_node() else 1)

@@ -25,7 +25,7 @@ def path(tmp_path):
     return str(tmp_path / "checkpoints")
 
 
-def test_several_at_once_to_one_directory_wait_for_each_other(path):
+def test_concurrent_checkpoints_to_one_directory_wait_for_each_other(path):
     with dsm.Cluster(nodes=1, stripes=16) as cluster:
         for i in range(200):
             cluster[i] = os.urandom(20_000)
@@ -58,14 +58,14 @@ def test_two_clusters_to_one_directory_wait_for_each_other(path):
         assert other.checkpoint(path, timeout=0.05).number == 2
 
 
-def test_a_child_forked_meanwhile_does_not_keep_the_directory(shared, tmp_path):
+def test_child_forked_during_a_checkpoint_does_not_lock_the_directory(shared, tmp_path):
     with directory.locked(str(tmp_path), math.inf):
         child = Child(forever)
     with child:
         assert shared.checkpoint(tmp_path, timeout=0).number == 1
 
 
-def test_what_cannot_be_read_just_now_is_not_swept_away(shared, path, monkeypatch):
+def test_temporarily_unreadable_checkpoint_is_not_removed(shared, path, monkeypatch):
     def refuse(_):
         raise OSError(errno.EMFILE, "Too many open files")
 
@@ -110,7 +110,7 @@ def test_paths_are_text_bytes_or_path_objects(tmp_path):
         dsm.Cluster(nodes=1, checkpoint_interval=1, checkpoint_path=5)
 
 
-def test_a_time_out_of_a_handler_is_no_problem_of_the_file(shared, tmp_path):
+def test_timeout_from_a_signal_handler_is_not_a_file_error(shared, tmp_path):
     def late(_):  # as if a signal had come
         raise TimeoutError("late")
 
@@ -120,7 +120,7 @@ def test_a_time_out_of_a_handler_is_no_problem_of_the_file(shared, tmp_path):
         verify(str(tmp_path / "file"), late)
 
 
-def test_a_file_with_more_behind_its_end_does_not_verify(tmp_path):
+def test_file_with_trailing_bytes_does_not_verify(tmp_path):
     with dsm.Cluster(nodes=1, stripes=16) as cluster:
         cluster["key"] = 1
         with open(tmp_path / "file", "wb") as file:
@@ -137,7 +137,7 @@ def test_a_file_with_more_behind_its_end_does_not_verify(tmp_path):
         assert cluster["key"] == 1
 
 
-def test_a_warning_that_is_an_error_keeps_no_cluster_open(tmp_path):
+def test_warning_raised_as_an_error_leaves_no_cluster_open(tmp_path):
     (tmp_path / "file").write_text("not a directory")
     name = fresh_name()
     cluster = dsm.Cluster(
@@ -151,7 +151,7 @@ def test_a_warning_that_is_an_error_keeps_no_cluster_open(tmp_path):
     gone(name)
 
 
-def test_any_failure_of_one_leaves_the_timer_going(path, monkeypatch):
+def test_timer_continues_after_any_failed_checkpoint(path, monkeypatch):
     with dsm.Cluster(1, checkpoint_interval=0.02, checkpoint_path=path) as cluster:
         failing = [MemoryError("m"), RuntimeError("can't start new thread"), ValueError("v")]
         real, succeeded = cluster.checkpoint, []
@@ -168,7 +168,7 @@ def test_any_failure_of_one_leaves_the_timer_going(path, monkeypatch):
         assert {str(entry.message).split(";")[0][-1] for entry in warned} >= {"m", "d", "v"}
 
 
-def test_a_disk_that_is_full_keeps_no_half_of_a_file(path):
+def test_full_disk_leaves_no_partial_file(path):
     with dsm.Cluster(nodes=1, stripes=16) as cluster:
         cluster["key"] = os.urandom(9_000_000)
         cluster.checkpoint(path)
@@ -186,7 +186,7 @@ def test_a_disk_that_is_full_keeps_no_half_of_a_file(path):
         assert cluster.checkpoint(path, full=True).number == 2
 
 
-def test_a_child_forked_within_one_does_not_end_it(path):
+def test_child_forked_within_a_checkpoint_does_not_end_it(path):
     class Forking(io.BytesIO):
         def write(self, data):
             child = os.fork()
@@ -223,7 +223,7 @@ class Stops(io.BytesIO):
 
 
 @pytest.mark.parametrize("killed", [False, True])
-def test_one_that_fails_keeps_no_memory(name, killed):
+def test_failed_checkpoint_frees_its_memory(name, killed):
     def control_bytes():
         return os.stat(f"/dev/shm/dsm-{os.getuid()}-{name}").st_blocks * 512
 
@@ -256,7 +256,7 @@ class Taker:
         return self._answer(len(data))
 
 
-def test_a_stream_may_keep_what_it_is_given():
+def test_stream_may_retain_the_buffers_that_it_receives():
     with dsm.Cluster(nodes=1, stripes=2) as cluster:
         for number in range(12):
             cluster[number] = os.urandom(1 << 20)
@@ -290,7 +290,7 @@ def test_a_stream_that_would_block_is_an_error():
             cluster.checkpoint(stream)
 
 
-def test_a_relative_path_of_the_timer_is_that_of_the_beginning(tmp_path, monkeypatch):
+def test_relative_path_of_the_timer_is_resolved_at_the_start(tmp_path, monkeypatch):
     (tmp_path / "one").mkdir()
     (tmp_path / "other").mkdir()
     monkeypatch.chdir(tmp_path / "one")

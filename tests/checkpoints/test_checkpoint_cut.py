@@ -82,7 +82,7 @@ def assert_an_instant(source):
         assert cluster.check().clean
 
 
-def test_every_checkpoint_is_an_instant(writers, tmp_path):
+def test_every_checkpoint_is_a_consistent_snapshot(writers, tmp_path):
     streams = []
     for number in range(ROUNDS):
         writers.checkpoint(tmp_path / "directory", full=number % 3 == 0)
@@ -96,7 +96,7 @@ def test_every_checkpoint_is_an_instant(writers, tmp_path):
         assert_an_instant(file)
 
 
-def test_killed_writers_leave_an_instant(name):
+def test_snapshot_is_consistent_while_writers_are_killed(name):
     """Transfers whose process is killed at random, while checkpoints are taken in a row."""
     with dsm.Cluster(nodes=2, stripes=32, name=name) as cluster:
         bank = cluster.region("bank")
@@ -126,7 +126,7 @@ def test_killed_writers_leave_an_instant(name):
             assert (len(balances), sum(balances)) == (ACCOUNTS, 100 * ACCOUNTS)
 
 
-def test_what_returned_before_is_in_it_and_what_began_after_is_not(writers):
+def test_checkpoint_has_earlier_writes_and_no_later_ones(writers):
     """Real time: a thread says what it has put, at the call and at the return."""
     region = writers.region("times")
     said = [0]
@@ -159,7 +159,7 @@ def test_what_returned_before_is_in_it_and_what_began_after_is_not(writers):
         thread.join()
 
 
-def test_arrays_are_of_the_same_instant(name, tmp_path):
+def test_arrays_belong_to_the_same_snapshot(name, tmp_path):
     """A block writes one number everywhere, then a key tells it: the key is never ahead."""
     with dsm.Cluster(nodes=2, stripes=16, name=name) as cluster:
         grid = cluster.array("grid", (512, 512), "i4", tile_rows=32)
@@ -204,7 +204,7 @@ def test_raw_writes_are_written_again(tmp_path):
                 assert np.array_equal(restored.array("grid").snapshot(), raw)
 
 
-def test_torn_tiles_are_told(tmp_path):
+def test_torn_tiles_are_reported(tmp_path):
     with dsm.Cluster(nodes=1, stripes=4) as cluster:
         grid = cluster.array("grid", 100, "f8", undo=False)
         child = context.Process(target=die_within, args=(grid,))
@@ -225,7 +225,7 @@ def die_within(grid):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_a_block_of_this_thread_is_told(tmp_path):
+def test_open_block_of_the_calling_thread_is_reported(tmp_path):
     with dsm.Cluster(nodes=1, stripes=4) as cluster:
         grid = cluster.array("grid", 100, "f8")
         with grid.writing() as block:
@@ -235,7 +235,7 @@ def test_a_block_of_this_thread_is_told(tmp_path):
         cluster.checkpoint(tmp_path)
 
 
-def test_nodes_come_and_go_while_checkpoints_are_taken(writers, tmp_path):
+def test_nodes_are_added_and_removed_during_checkpoints(writers, tmp_path):
     """Stripes move, and segments appear and go, under the scan and under what writers keep."""
     ended = threading.Event()
     failures = []

@@ -74,7 +74,7 @@ def test_every_flipped_bit_of_a_manifest_is_noticed(saved, tmp_path):
         data[place] ^= 1 << place % 8
 
 
-def test_every_length_is_too_short():
+def test_every_truncation_is_detected():
     with dsm.Cluster(nodes=1, stripes=1) as cluster:
         cluster["a"] = b"a" * 300
         file = io.BytesIO()
@@ -84,7 +84,7 @@ def test_every_length_is_too_short():
         assert not dsm.verify(io.BytesIO(data[:size])).sound, size
 
 
-def test_restoring_what_is_damaged_is_refused(saved, tmp_path):
+def test_restoring_a_corrupt_checkpoint_is_refused(saved, tmp_path):
     """Bytes of every kind of frame, in header, payload and padding, in both files."""
     draw = random.Random(SEED)
     path = copy_of(saved, tmp_path)
@@ -106,14 +106,14 @@ def test_restoring_what_is_damaged_is_refused(saved, tmp_path):
 
 
 @pytest.mark.parametrize("cut", [1, 63, 64, 1000, 70_000])
-def test_cut_files_are_refused(saved, tmp_path, cut):
+def test_truncated_files_are_refused(saved, tmp_path, cut):
     path = copy_of(saved, tmp_path)
     os.truncate(path / "00000001.full", os.path.getsize(path / "00000001.full") - cut)
     with pytest.raises(dsm.CorruptError, match=r"00000001.full.*offset"):
         dsm.restore(path)
 
 
-def test_files_of_others_are_refused(saved, tmp_path):
+def test_foreign_files_are_refused(saved, tmp_path):
     path = copy_of(saved, tmp_path)
     with dsm.Cluster(nodes=1, stripes=2) as cluster:
         cluster["text"] = "to another cluster"
@@ -133,7 +133,7 @@ def test_a_delta_alone_is_no_checkpoint(saved):
     assert not dsm.verify(saved / "00000002.delta").sound
 
 
-def test_frames_out_of_their_place_are_refused():
+def test_reordered_frames_are_refused():
     with dsm.Cluster(nodes=1, stripes=8) as cluster:
         for i in range(40):
             cluster[i] = i
@@ -176,7 +176,7 @@ def two_whole_ones(path):
     return sorted(name for name in os.listdir(path) if name != "lock")
 
 
-def test_files_that_changed_places_are_named(tmp_path):
+def test_swapped_files_are_named(tmp_path):
     """Of one cluster and of one size: nothing but their numbers tells them apart."""
     first, one, second, other = two_whole_ones(tmp_path)
     assert (first, other) == ("00000002.full", "00000003.json")
@@ -194,7 +194,7 @@ def test_files_that_changed_places_are_named(tmp_path):
 
 @pytest.mark.parametrize("name", ["00000003.full", "00000003.json"])
 @pytest.mark.parametrize("make", [os.mkdir, lambda path: os.symlink("/nowhere", path)])
-def test_what_is_no_file_is_damage_and_the_checkpoint_before_helps(tmp_path, name, make):
+def test_non_regular_file_is_corruption_and_the_previous_checkpoint_is_used(tmp_path, name, make):
     two_whole_ones(tmp_path)
     os.unlink(tmp_path / name)
     make(tmp_path / name)

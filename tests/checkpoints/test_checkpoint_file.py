@@ -51,7 +51,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_frames_lie_end_to_end(tmp_path, monkeypatch, fault):
+def test_frames_are_contiguous(tmp_path, monkeypatch, fault):
     for name, function in FAULTS[fault].items():
         monkeypatch.setattr(os, name, function)
     path = str(tmp_path / "file")
@@ -77,7 +77,7 @@ def test_frames_lie_end_to_end(tmp_path, monkeypatch, fault):
             assert (frame.subject, bytes(frame.payload)) == (number, payload)
 
 
-def test_what_follows_a_buffer_takes_what_fills_no_block():
+def test_partial_block_of_a_buffer_is_written_with_the_next_data():
     first, second = (FrameBuffer(4 * DISK_BLOCK_BYTES, 9) for _ in range(2))
     first.reset(DISK_BLOCK_BYTES)
     assert first.add(GENS, bytes(5_000), 7)

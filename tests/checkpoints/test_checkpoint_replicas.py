@@ -12,7 +12,7 @@ KEYS = 1000
 
 
 @pytest.mark.parametrize("level", ["sequential", "causal", "eventual"])
-def test_a_replicated_region_comes_back_with_all_copies(tmp_path, level):
+def test_replicated_region_is_restored_with_all_replicas(tmp_path, level):
     with dsm.Cluster(nodes=3, stripes=64) as cluster:
         region = cluster.region("feed", consistency=level)
         cluster["plain"] = 1
@@ -46,7 +46,7 @@ def test_a_replicated_region_comes_back_with_all_copies(tmp_path, level):
         assert cluster.check().clean
 
 
-def test_what_was_written_before_the_call_is_in_the_checkpoint(tmp_path):
+def test_checkpoint_contains_writes_from_before_the_call(tmp_path):
     with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
         region = cluster.region("feed", consistency="causal")
         cluster.links.delay(0, 1, 100)
@@ -72,7 +72,7 @@ class Busy(io.BytesIO):
 
 
 @pytest.mark.parametrize("level", ["sequential", "causal", "eventual"])
-def test_what_changes_meanwhile_is_saved_as_it_was(level):
+def test_value_changed_during_a_checkpoint_is_saved_in_its_earlier_state(level):
     with dsm.Cluster(nodes=2, stripes=16) as cluster:
         region = cluster.region("feed", consistency=level)
         for key in range(KEYS):
@@ -84,7 +84,7 @@ def test_what_changes_meanwhile_is_saved_as_it_was(level):
         assert len(cluster.region("feed")) == KEYS
 
 
-def test_what_is_written_after_a_restore_replaces_what_came_back(tmp_path):
+def test_write_after_a_restore_replaces_the_restored_value(tmp_path):
     with dsm.Cluster(nodes=3, stripes=64) as cluster:
         region = cluster.region("carts", consistency="eventual", conflict="first_write_wins")
         region.at(0)["put"] = "old"
@@ -98,7 +98,7 @@ def test_what_is_written_after_a_restore_replaces_what_came_back(tmp_path):
         assert region.wait("deleted", newer_than=version, timeout=0) == (None, 0)
 
 
-def test_ordered_regions_go_on_while_arrays_are_copied_ahead(cluster):
+def test_ordered_regions_stay_available_while_arrays_are_copied(cluster):
     """They stand still for two seconds at most, and a large array may take longer."""
     region = cluster.region("feed", consistency="sequential")
     region.transact(lambda transaction: transaction.put(0, 0))

@@ -32,7 +32,7 @@ def outcomes(cluster: dsm.Cluster) -> list:
     return [outcome(cluster, f"key {index}") for index in range(KEYS)]
 
 
-def test_lost_values_come_back(tmp_path):
+def test_lost_values_are_restored(tmp_path):
     with filled(2, 1) as cluster:
         before = {key: cluster.default.get_versioned(key)[1] for key in cluster.default}
         taken = cluster.checkpoint(tmp_path)
@@ -73,7 +73,7 @@ def test_a_value_that_cannot_be_unpickled_here_is_no_loss():
         assert "odd" in cluster
 
 
-def test_a_subscriber_has_it_done_as_soon_as_a_loss_is_found(tmp_path):
+def test_subscriber_can_restore_values_when_a_loss_is_found(tmp_path):
     with filled(2, 1, scrub_bytes_per_s=0) as cluster:
         cluster.checkpoint(tmp_path)
         seen_lost = threading.Event()  # or the read that finds the damage may get the filled value
@@ -107,7 +107,7 @@ def test_a_zeroed_segment_is_replaced_and_filled(tmp_path):
         assert outcomes(again) == expected
 
 
-def test_by_default_what_is_lost_stays_lost_and_is_named(tmp_path):
+def test_by_default_lost_values_stay_lost_and_are_named(tmp_path):
     with filled(2, 1) as cluster:
         cluster.checkpoint(tmp_path)
         lost = flip(cluster, [1, 2, 3])
@@ -126,7 +126,7 @@ def test_by_default_what_is_lost_stays_lost_and_is_named(tmp_path):
         assert not cluster.lost()
 
 
-def test_what_is_in_no_checkpoint_stays_lost(tmp_path):
+def test_value_that_is_in_no_checkpoint_stays_lost(tmp_path):
     with filled(2, 1) as cluster:
         cluster.checkpoint(tmp_path)
         cluster["key new"] = b"saved900000"
@@ -141,7 +141,7 @@ def test_what_is_in_no_checkpoint_stays_lost(tmp_path):
             cluster["key new"]
 
 
-def test_a_checkpoint_that_was_taken_after_the_loss_is_followed_by_the_one_before(tmp_path):
+def test_checkpoint_taken_after_the_loss_falls_back_to_the_previous_one(tmp_path):
     with filled(2, 1) as cluster:
         cluster.checkpoint(tmp_path)
         cluster["key 3"] = "changed since"
@@ -165,7 +165,7 @@ def damage_file(path, name: str) -> None:
     file.write_bytes(data)
 
 
-def test_a_damaged_checkpoint_is_told_and_the_one_before_is_taken(tmp_path):
+def test_corrupt_checkpoint_is_reported_and_the_previous_one_is_used(tmp_path):
     with filled(2, 1) as cluster:
         cluster.checkpoint(tmp_path, full=True)
         cluster["key 1"] = "as of the second"
@@ -184,7 +184,7 @@ def test_a_damaged_checkpoint_is_told_and_the_one_before_is_taken(tmp_path):
         assert outcome(cluster, "key 2") == "lost"
 
 
-def test_checkpoints_of_others_are_refused(tmp_path):
+def test_checkpoints_of_other_clusters_are_refused(tmp_path):
     with filled(2, 1) as cluster, dsm.Cluster(1, stripes=32) as stranger:
         stranger.checkpoint(tmp_path)
         flip(cluster, [1])
@@ -204,7 +204,7 @@ with dsm.attach(sys.argv[1]) as cluster:
 """
 
 
-def test_whoever_is_killed_while_filling_is_followed(tmp_path):
+def test_another_process_continues_a_killed_recovery(tmp_path):
     with filled(2, 1, stripes=256) as cluster:
         cluster.default.put_many({f"more {index}": b"x" * 3000 for index in range(2000)})
         cluster.checkpoint(tmp_path)

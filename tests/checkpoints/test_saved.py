@@ -48,7 +48,7 @@ def test_every_object_is_found_with_its_version(chain):
                 saved.find(region, key)
 
 
-def test_a_delta_alone_is_not_taken_for_the_whole(chain):
+def test_delta_alone_is_not_a_complete_checkpoint(chain):
     delta = max(chain[1].glob("*.delta"))
     with pytest.raises(dsm.CorruptError, match="open its directory"):
         dsm.SavedCheckpoint(delta)
@@ -64,7 +64,7 @@ def test_stripes_hold_each_object_once(chain):
     assert {(e.region, e.key): e.version for e in found} == {k: v for k, (_, v) in held.items()}
 
 
-def test_damage_is_told_when_it_is_met(chain):
+def test_corruption_is_reported_when_it_is_read(chain):
     _, path, held = chain
     files = sorted(path.glob("*.full"))
     data = bytearray(files[0].read_bytes())

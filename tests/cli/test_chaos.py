@@ -154,7 +154,7 @@ def test_a_client_that_has_ended_by_itself_is_noticed_though_it_is_killed(cluste
 
 
 @pytest.mark.usefixtures("_own_journals")
-def test_the_command_tells_by_its_exit_status(capsys, monkeypatch):
+def test_exit_status_reports_the_verdict(capsys, monkeypatch):
     arguments = ["chaos", "--kill", "--seconds", "1", "--seed", "7"]
     assert main(arguments) == 0
     told = capsys.readouterr().out
@@ -185,7 +185,7 @@ def test_faults_must_be_allowed(name):
         assert cluster.regions == ["default"]
 
 
-def test_what_the_cluster_does_not_promise_is_not_tried(name, capsys):
+def test_faults_beyond_the_guarantees_are_not_injected(name, capsys):
     assert main(["chaos", "--corrupt", "--nodes", "1", "--seconds", "1"]) == 2
     assert "replication_factor=2" in capsys.readouterr().err
     with dsm.Cluster(nodes=2, name=name, faults=True, recovery="none") as cluster:
@@ -206,7 +206,7 @@ def test_a_run_without_a_victim_says_so():
     assert any("NOTHING WAS INJECTED" in line for line in report.lines())
 
 
-def test_ctrl_c_ends_the_faults_and_judges_what_was_done():
+def test_ctrl_c_stops_the_faults_and_checks_the_history():
     with subprocess.Popen(
         [sys.executable, "-m", "dsm_native", "chaos", "--kill", "--seconds", "60"],
         env=environment(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,

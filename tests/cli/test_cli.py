@@ -61,7 +61,7 @@ def after_massacre(name, command, expected):
 
 
 @pytest.mark.sweep
-def test_ls_lists_what_runs_and_counts_what_is_dead(cluster):
+def test_ls_lists_running_clusters_and_counts_dead_ones(cluster):
     cluster["k"] = 1
     dead = f"{cluster.name}.dead"
     lines = after_massacre(dead, "ls", "`dsm clean` removes them").splitlines()
@@ -73,7 +73,7 @@ def test_ls_lists_what_runs_and_counts_what_is_dead(cluster):
     dsm.clean()
 
 
-def test_stat_tells_nodes_regions_and_participants(cluster):
+def test_stat_reports_nodes_regions_and_participants(cluster):
     cluster.region("the prices").update({number: number for number in range(50)})
     killed = cluster.nodes[2].pid
     os.kill(killed, signal.SIGKILL)
@@ -98,7 +98,7 @@ def unscrubbed(name):
         yield cluster
 
 
-def test_check_reports_and_its_status_tells(unscrubbed):
+def test_check_reports_by_output_and_exit_status(unscrubbed):
     cluster = unscrubbed
     cluster.default.update(dict.fromkeys(range(100), b"x" * 100))
     result = dsm_command("check", cluster.name)
@@ -129,7 +129,7 @@ def damage_one_object(name):
 
 
 @pytest.mark.sweep
-def test_clean_removes_what_is_dead_and_nothing_else(cluster):
+def test_clean_removes_only_dead_clusters(cluster):
     dead = f"{cluster.name}.dead"
     after_massacre(dead, "clean", f"removed dsm-{os.geteuid()}-{dead}-n1")
     assert not segments_of(dead)
@@ -200,7 +200,7 @@ def test_the_demo_does_real_work_and_cleans_up():
     assert "@@@@@@@@" in result.stdout  # the picture
 
 
-def test_the_bench_prints_figures():
+def test_bench_prints_measurements():
     result = dsm_command("bench", "--nodes", "2")
     assert result.returncode == 0, result.stderr
     assert "get" in result.stdout
@@ -224,7 +224,7 @@ def test_top_shows_tasks_and_nodes(cluster):
     assert sum(int(row[8]) for row in nodes) == 40
 
 
-def test_top_shows_who_waits_for_what_and_who_has_it(cluster):
+def test_top_shows_waiters_and_holders(cluster):
     lock, jobs, locks = cluster.lock("printer"), cluster.queue("jobs"), cluster.region("shop")
     array = cluster.array("grid", 4)
 
@@ -268,7 +268,7 @@ def test_top_shows_who_waits_for_what_and_who_has_it(cluster):
     eventually(lambda: "waited for by" not in quiet(), "nobody waits any more")
 
 
-def test_objects_are_put_listed_and_got_as_python_writes_them(cluster):
+def test_objects_are_put_listed_and_read_as_python_literals(cluster):
     def say(*arguments, status=0):
         result = dsm_command(*arguments)
         assert result.returncode == status, result.stderr
@@ -315,7 +315,7 @@ def test_a_closed_pipe_is_no_error(cluster):
     assert ran.stdout.splitlines()[1:] == ["141"]
 
 
-def test_the_version_and_a_script_that_completes(cluster):
+def test_version_and_completion_script(cluster):
     assert dsm_command("--version").stdout == f"dsm {dsm.__version__}\n"
     script = dsm_command("completion", "bash").stdout
     words = f"COMP_WORDS=(dsm stat {cluster.name[:2]}); COMP_CWORD=2"
@@ -326,7 +326,7 @@ def test_the_version_and_a_script_that_completes(cluster):
     assert cluster.name in ran.stdout.split()
 
 
-def test_json_has_all_of_an_array_and_is_json(cluster):
+def test_json_output_is_valid_and_has_the_complete_array(cluster):
     cluster["found"] = [np.arange(2000), np.float32(0.5), float("nan")]
     assert told("get", cluster.name, "found") == [[[*range(2000)], 0.5, "nan"]]
 
@@ -348,7 +348,7 @@ def first(siblings):
     return siblings[0].value
 
 
-def test_regions_are_looked_at_without_the_code_of_their_program(cluster, monkeypatch):
+def test_regions_are_inspected_without_the_code_of_their_program(cluster, monkeypatch):
     monkeypatch.setitem(sys.modules, "elsewhere", sys.modules[__name__])
     monkeypatch.setattr(Colour, "__module__", "elsewhere")
     cluster.region("carts", consistency="eventual", conflict="elsewhere:first")
@@ -358,7 +358,7 @@ def test_regions_are_looked_at_without_the_code_of_their_program(cluster, monkey
     assert result.stderr.startswith("dsm keys: cannot decode the stored key elsewhere.Colour.RED")
 
 
-def test_keys_are_taken_as_they_are_listed(cluster, capsys):
+def test_listed_keys_are_accepted_as_arguments(cluster, capsys):
     noon = datetime.datetime(2026, 1, 2, 12, tzinfo=datetime.UTC)
     keys = [uuid.uuid4(), (noon, noon.date(), 1), datetime.timedelta(1), " 1", "1if", "\udc80"]
     cluster.default.update(dict.fromkeys(keys, 0))

@@ -130,7 +130,7 @@ def test_the_number_of_regions_grows_with_the_segments(name, tmp_path):
         assert again.region(last)["key"] == 1
 
 
-def test_nodes_and_stats_tell_what_is_there(cluster):
+def test_nodes_and_stats_report_the_contents(cluster):
     cluster.region("r").update(dict.fromkeys(range(200), b"x" * 100))
     nodes = cluster.nodes
     assert [node.id for node in nodes] == [0, 1, 2]
@@ -144,7 +144,7 @@ def test_nodes_and_stats_tell_what_is_there(cluster):
     assert [entry["kind"] for entry in stats["participants"]] == ["owner"] + ["node"] * 3
 
 
-def test_a_killed_node_is_told_and_its_objects_stay(cluster):
+def test_killed_node_is_reported_and_its_objects_stay(cluster):
     cluster["k"] = b"x" * 10_000
     os.kill(cluster.nodes[1].pid, signal.SIGKILL)
     eventually(lambda: "dead" in kinds(cluster.events(), 1), "the node is known to be dead")
@@ -198,7 +198,7 @@ def test_attach_by_name(cluster):
     assert cluster["k"] == 1
 
 
-def test_attach_to_nothing(name):
+def test_attach_to_a_missing_cluster_fails(name):
     with pytest.raises(dsm.ClusterNotFoundError, match=name) as caught:
         dsm.attach(name)
     assert isinstance(caught.value, FileNotFoundError)
@@ -218,7 +218,7 @@ def test_attached_handles_learn_that_the_cluster_stopped(name):
     other.close()
 
 
-def test_the_table_of_participants_has_an_end(name, tmp_path):
+def test_participant_table_has_a_limit(name, tmp_path):
     with dsm.Cluster(nodes=1, name=name, stripes=1) as cluster:
         handles = [dsm.attach(name) for _ in range(192)]
         with pytest.raises(dsm.LimitError, match="192"):
@@ -286,7 +286,7 @@ def test_the_name_is_free_at_once_after_close(name):
 
 
 @pytest.mark.parametrize("damage", [b"\0\0\0\0", b"\4\0\0\0", b"\xff\xff\xff\xff"])
-def test_a_damaged_state_word_is_no_end_and_is_written_back(name, damage):
+def test_corrupt_state_word_is_repaired_and_does_not_stop_the_cluster(name, damage):
     place = f"/dev/shm/dsm-{os.getuid()}-{name}"
     with dsm.Cluster(nodes=1, stripes=64, name=name) as cluster:
         cluster["key"] = "value"
@@ -303,7 +303,7 @@ def test_a_damaged_state_word_is_no_end_and_is_written_back(name, damage):
             assert control.read(4) == before
 
 
-def test_one_that_is_dropped_ends_whatever_was_used_of_it():
+def test_dropped_cluster_stops_whichever_features_were_used():
     def used():
         cluster = dsm.Cluster(nodes=1, stripes=64)
         with cluster.default.lock("key"):

@@ -37,7 +37,7 @@ def ids(cluster):
     return [node.id for node in cluster.nodes]
 
 
-def test_a_node_comes_and_goes(cluster):
+def test_node_is_added_and_removed(cluster):
     regions = filled(cluster)
     assert cluster.add_node() == 3
     assert ids(cluster) == [0, 1, 2, 3]
@@ -63,7 +63,7 @@ def test_a_node_comes_and_goes(cluster):
     assert cluster.failures() == []
 
 
-def test_who_comes_after_a_node_has_left_can_make_regions(cluster):
+def test_process_attached_after_a_node_removal_can_create_regions(cluster):
     """It never had that node's segment, where a copy of each region's record would go."""
     cluster.remove_node(1)
     source = f"""
@@ -77,7 +77,7 @@ print(region["key"])
 
 
 @pytest.mark.parametrize("replicas", [1, 2])
-def test_no_more_is_moved_than_the_share_of_who_comes(name, replicas):
+def test_only_the_share_of_a_new_node_is_moved(name, replicas):
     with dsm.Cluster(nodes=4, replication_factor=replicas, name=name) as cluster:
         cluster.default.update(dict.fromkeys(range(20000), b"x"))
         copies = 20_000 * replicas
@@ -93,7 +93,7 @@ def test_no_more_is_moved_than_the_share_of_who_comes(name, replicas):
         assert cluster.check().clean
 
 
-def test_what_is_refused(name):
+def test_invalid_node_changes_are_refused(name):
     with dsm.Cluster(nodes=2, replication_factor=2, name=name, stripes=64) as cluster:
         with pytest.raises(dsm.UsageError, match="replication_factor=2"):
             cluster.remove_node(1)
@@ -141,7 +141,7 @@ def ask(client, line, answer):
     said(client, answer)
 
 
-def test_who_was_attached_before_goes_on_through_builds_of_the_same_id(cluster):
+def test_attached_process_continues_when_a_node_id_is_reused(cluster):
     region = cluster.region("all")
     region.update(dict.fromkeys(range(300), 1))
     region["viewed"] = b"abc" + bytes(20_000)
@@ -175,7 +175,7 @@ def test_who_was_attached_before_goes_on_through_builds_of_the_same_id(cluster):
 
 
 @pytest.mark.parametrize("removed", ["home", "other"])
-def test_a_stripe_of_a_stopped_process_is_left_named_and_moved_later(name, removed):
+def test_stripe_locked_by_a_stopped_process_is_reported_and_moved_later(name, removed):
     with dsm.Cluster(nodes=2, replication_factor=1, name=name, stripes=16) as cluster:
         cluster.default.update({number: number for number in range(200)})
         with stopped_holder(cluster) as holder:
@@ -211,7 +211,7 @@ def workers(cluster):
     return set(cluster.map(lambda _: (time.sleep(0.01), where())[1], range(60)))
 
 
-def test_tasks_follow(cluster):
+def test_tasks_follow_node_changes(cluster):
     regions = filled(cluster, 100)
     node = cluster.add_node()
     cluster.rebalance(timeout=60)
@@ -249,7 +249,7 @@ def test_a_task_and_a_client_may_add_and_remove(cluster):
     holds(cluster, regions)
 
 
-def test_a_view_outlives_the_node_that_it_looks_at(name):
+def test_view_outlives_the_node_that_stores_it(name):
     with dsm.Cluster(nodes=2, replication_factor=1, name=name, stripes=16) as cluster:
         region = cluster.default
         held = {number: bytes([number]) * 50_000 for number in range(12)}
@@ -268,7 +268,7 @@ def test_a_view_outlives_the_node_that_it_looks_at(name):
         assert cluster.check().clean
 
 
-def test_transactions_and_waits_go_across(cluster):
+def test_transactions_and_waits_continue_across_node_changes(cluster):
     region = cluster.default
     region.update({"a": 50, "b": 50})
     with cluster.transaction() as kept:
@@ -291,7 +291,7 @@ def test_transactions_and_waits_go_across(cluster):
     assert region.wait("a", newer_than=version, timeout=5)[0] == 12
 
 
-def test_arrays_do_not_mind(cluster):
+def test_arrays_are_unaffected_by_node_changes(cluster):
     import numpy as np
 
     grid = cluster.array("grid", shape=(400, 100))
@@ -307,7 +307,7 @@ def test_arrays_do_not_mind(cluster):
     assert cluster.check().clean
 
 
-def test_rebalance_shows_how_far_it_is(cluster, capsys):
+def test_rebalance_reports_its_progress(cluster, capsys):
     regions = filled(cluster, 300)
     told = []
     cluster.rebalance(bytes_per_s=40_000)

@@ -20,7 +20,7 @@ HEAVY = ("asyncio", "numpy", "ssl", "subprocess", "multiprocessing", "psutil")
 HEAVY += ("sqlite3", "_hashlib", "html", "dsm_native.checkpoints.frames")
 
 
-def test_who_deals_with_nodes_is_called_out_of_its_sleep(shared):
+def test_wakeup_reaches_a_sleeping_thread_and_is_never_lost(shared):
     wakeup = Wakeup(shared._handle)
     changes = wakeup.changes()
     wakeup.wait(changes, 1)  # calls from before
@@ -37,7 +37,7 @@ def test_who_deals_with_nodes_is_called_out_of_its_sleep(shared):
     assert ended
 
 
-def test_a_node_starts_without_what_it_may_never_need():
+def test_node_starts_without_optional_imports():
     script = "import sys, dsm_native.node; print(*sys.modules)"
     done = subprocess.run(
         [sys.executable, "-P", "-c", script], capture_output=True, text=True, check=True
@@ -45,7 +45,7 @@ def test_a_node_starts_without_what_it_may_never_need():
     assert [name for name in HEAVY if name in done.stdout.split()] == []
 
 
-def test_what_begins_and_ends_is_told_in_pairs(name):
+def test_start_and_end_events_come_in_pairs(name):
     with dsm.Cluster(nodes=3, name=name, stripes=64, recovery="none", faults=True) as cluster:
         cluster.default.update({number: number for number in range(100)})
         cluster.faults.kill(2)
@@ -76,7 +76,7 @@ def test_a_node_that_is_being_removed_is_named_as_that(cluster):
 
 
 @pytest.mark.parametrize("progress", [1, "yes", 0])
-def test_what_shows_progress_is_checked_before_there_is_any(shared, progress):
+def test_progress_argument_is_checked_before_the_change(shared, progress):
     with pytest.raises(dsm.UsageError, match="progress"):
         shared.rebalance(progress=progress)
 
@@ -107,14 +107,14 @@ def test_a_stopped_owner_is_named(name, monkeypatch):
             eventually(lambda: [node.id for node in cluster.nodes] == [0], "it goes on")
 
 
-def test_handles_tell_what_they_are(shared):
+def test_handles_describe_themselves(shared):
     with shared.subscribe(print) as subscription:
         assert repr(subscription) == f"<Subscription to events of {shared.name}, active>"
     assert repr(subscription).endswith("ended>")
     assert repr(shared.faults) == f"<Faults of cluster {shared.name!r}>"
 
 
-def test_nodes_are_listed_while_they_come_and_go(cluster):
+def test_nodes_are_listed_while_they_are_added_and_removed(cluster):
     over = threading.Event()
     wrong = []
 

@@ -39,7 +39,7 @@ def end_of(load):
 
 @pytest.mark.parametrize(("replicas", "keys"), [(1, 8), (2, 8), (2, 400), (3, 40)])
 @pytest.mark.long
-def test_histories_across_nodes_that_come_and_go_are_linearizable(name, tmp_path, replicas, keys):
+def test_histories_across_node_changes_are_linearizable(name, tmp_path, replicas, keys):
     print(f"DSM_KILL_SEED={SEED}")
     draw = random.Random(SEED + keys)
     with dsm.Cluster(nodes=replicas, replication_factor=replicas, name=name, stripes=16) as cluster:
@@ -69,7 +69,7 @@ sys.stdin.read()
 """
 
 
-def test_whoever_moves_is_killed_again_and_again(name, tmp_path):
+def test_moves_survive_repeated_kills_of_the_mover(name, tmp_path):
     print(f"DSM_KILL_SEED={SEED}")
     draw = random.Random(SEED)
     with started(OWNER, name) as owner:
@@ -110,7 +110,7 @@ def test_whoever_moves_is_killed_again_and_again(name, tmp_path):
             cluster.close()
 
 
-def test_a_node_that_drains_is_killed_and_is_gone_all_the_same(name):
+def test_draining_node_is_removed_even_if_it_is_killed(name):
     with dsm.Cluster(nodes=3, replication_factor=2, name=name, stripes=64) as cluster:
         held = {number: bytes(1000) for number in range(800)}
         cluster.default.update(held)

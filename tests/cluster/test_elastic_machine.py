@@ -100,7 +100,7 @@ class ElasticMachine(RuleBasedStateMachine):
             assert self.clusters[1].check().clean
 
 
-def test_regions_are_dicts_whatever_nodes_there_are() -> None:
+def test_regions_behave_as_dicts_while_nodes_change() -> None:
     name = fresh_name()
     with dsm.Cluster(nodes=3, replication_factor=2, name=name, stripes=8) as cluster:
         cluster.rebalance(bytes_per_s=4_000_000)

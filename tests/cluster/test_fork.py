@@ -53,7 +53,7 @@ def test_a_child_joins_at_first_use_under_its_own_identity(cluster):
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
-def test_children_of_multiprocessing_end_in_good_order(cluster, method):
+def test_children_of_multiprocessing_exit_cleanly(cluster, method):
     context, barrier = multiprocessing.get_context(method), cluster.barrier("all", 2)
     for _ in range(2):
         child = context.Process(target=barrier.wait)
@@ -81,7 +81,7 @@ def test_children_that_do_nothing_leave_no_trace(cluster):
     assert len(cluster.stats()["participants"]) == 4
 
 
-def test_a_child_may_close_and_the_parent_goes_on(cluster):
+def test_parent_continues_after_its_child_closes(cluster):
     def work():
         cluster.close()
         with pytest.raises(dsm.ClosedError):
@@ -98,7 +98,7 @@ def test_a_child_may_close_and_the_parent_goes_on(cluster):
     assert cluster.map(lambda x: x + 1, [1]) == [2]
 
 
-def test_what_was_submitted_before_the_fork_is_the_parents(cluster):
+def test_tasks_submitted_before_a_fork_belong_to_the_parent(cluster):
     go = cluster.event("go")
     pool, asked = cluster.executor(), cluster.submit(go.wait)
 

@@ -21,7 +21,7 @@ def _use(cluster, region, key):
 
 
 @pytest.mark.parametrize("method", ["spawn", "fork", "forkserver"])
-def test_handles_travel_to_processes_of_every_start_method(cluster, method):
+def test_handles_can_be_sent_to_processes_of_every_start_method(cluster, method):
     cluster["k"] = "from the owner"
     region = cluster.region("r", allow_pickle=False)
     context = multiprocessing.get_context(method)
@@ -95,7 +95,7 @@ def test_cells_of_a_notebook_work(name):
     assert (result.stdout, result.stderr) == ("[0, 1, 4]\n[0, -1, -2]\n", "")
 
 
-def test_the_current_folder_is_not_the_nodes_business(name, tmp_path):
+def test_nodes_do_not_depend_on_the_current_directory(name, tmp_path):
     for module in ("signal", "select", "threading", "cloudpickle"):
         (tmp_path / f"{module}.py").write_text("raise SystemExit('the wrong module')")
     script = tmp_path / "sub" / "script.py"

@@ -51,7 +51,7 @@ def identity(cluster):
     return sizes(cluster._handle)["identity"]
 
 
-def test_forty_at_once_get_one_cluster(name):
+def test_forty_concurrent_opens_get_one_cluster(name):
     def work(say):
         cluster = small(name)
         cluster.default.add("n")
@@ -68,7 +68,7 @@ def test_forty_at_once_get_one_cluster(name):
     gone(name)
 
 
-def test_makers_killed_at_any_instant_hold_nobody_up(name):
+def test_killed_creators_block_no_other_process(name):
     draw = random.Random(7)
     for _ in range(10):
 
@@ -93,7 +93,7 @@ def test_makers_killed_at_any_instant_hold_nobody_up(name):
         gone(name)
 
 
-def test_what_all_killed_ones_had_is_there_for_the_next(name):
+def test_data_of_killed_processes_is_available_to_the_next_one(name):
     with Child(lambda say: (small(name).default.put("k", 1), say("put"), signal.pause())) as child:
         child.hears()
     with dsm.Cluster(nodes=1, stripes=64):
@@ -104,7 +104,7 @@ def test_what_all_killed_ones_had_is_there_for_the_next(name):
     gone(name)
 
 
-def test_it_ends_with_the_last_to_leave_and_not_before(name):
+def test_cluster_stops_when_its_last_user_leaves(name):
     def work(say):
         with small(name) as cluster:
             cluster["k"] = 1
@@ -123,7 +123,7 @@ def test_it_ends_with_the_last_to_leave_and_not_before(name):
     gone(name)
 
 
-def test_opened_twice_in_a_process_it_is_one_and_needs_two_closes(name):
+def test_cluster_opened_twice_needs_two_closes(name):
     cluster = small(name)
     again = dsm.open(name)
     assert again is cluster
@@ -136,7 +136,7 @@ def test_opened_twice_in_a_process_it_is_one_and_needs_two_closes(name):
     gone(name)
 
 
-def test_a_child_keeps_what_its_parent_leaves(name):
+def test_child_keeps_the_cluster_alive_after_its_parent_leaves(name):
     cluster = small(name)
     cluster["k"] = 1
     reader, writer = os.pipe()
@@ -158,7 +158,7 @@ def test_settings_that_were_given_and_differ_are_refused(name):
         dsm.open(name, colour="red")
 
 
-def test_who_attaches_waits_for_the_maker(name):
+def test_attach_waits_for_the_creator(name):
     made = Handle.create(name, 1, 1, 64, 0, (100, 1000, 3000, 0, 3000, 8000, 500, 1, 0), 7)
     found = []
     thread = threading.Thread(target=lambda: found.append(dsm.attach(name)))
@@ -174,7 +174,7 @@ def test_who_attaches_waits_for_the_maker(name):
     made.close()
 
 
-def test_it_travels_by_pickle(name):
+def test_opened_cluster_can_be_pickled(name):
     with small(name) as cluster:
         assert pickle.loads(pickle.dumps(cluster)) is cluster
         cluster["k"] = 1
@@ -183,7 +183,7 @@ def test_it_travels_by_pickle(name):
         assert (ran.stdout, ran.stderr) == ("1\n", "")
 
 
-def test_a_name_whose_nodes_were_all_killed_lives_again(name):
+def test_cluster_can_be_reopened_after_all_nodes_were_killed(name):
     run(f"import dsm_native as d; d.Cluster(1, name={name!r}, stripes=64, detach=True)['k'] = 1")
     old = dsm.attach(name)  # a web worker that lives on
     while node_pids(name):
@@ -201,7 +201,7 @@ def test_a_name_whose_nodes_were_all_killed_lives_again(name):
     gone(name)
 
 
-def test_nothing_is_left_by_a_script_that_says_no_word_of_leaving(name):
+def test_script_that_never_closes_leaks_nothing(name):
     assert run(f"import dsm_native as d; c = d.open({name!r}, stripes=64); c['k'] = 1").stderr == ""
     assert segments_of(name) == []
 
@@ -218,7 +218,7 @@ def test_tasks_of_any_participant_start_the_nodes(name):
     gone(name)
 
 
-def test_it_lingers_without_anybody_for_as_long_as_it_was_told(name):
+def test_unused_cluster_lingers_for_the_requested_time(name):
     with small(name, linger=3) as cluster:
         cluster["k"] = 1
     assert segments_of(name)
@@ -233,7 +233,7 @@ def guards(name):
     return [line for line in lines if line and f"clear({name!r})" in line[-1]]
 
 
-def test_what_nobody_comes_back_to_is_removed_and_nothing_is_left(name, monkeypatch):
+def test_abandoned_cluster_is_removed_completely(name, monkeypatch):
     monkeypatch.setattr(opening, "ensure_guard", partial(lifetimes.ensure_guard, grace_s=1))
     with Child(lambda say: (small(name), say("in"), signal.pause())) as child:
         child.hears()
@@ -243,7 +243,7 @@ def test_what_nobody_comes_back_to_is_removed_and_nothing_is_left(name, monkeypa
     eventually(lambda: not guards(name), "and ends")
 
 
-def test_who_does_not_wait_gets_what_a_killed_one_held(name):
+def test_non_blocking_acquire_gets_the_lock_of_a_killed_process(name):
     """Also where no node and no owner sees to that."""
 
     def work(say):
@@ -262,7 +262,7 @@ def test_who_does_not_wait_gets_what_a_killed_one_held(name):
         assert cluster.semaphore("s", 1).acquire(blocking=False)
 
 
-def test_checkpoints_go_on_when_who_took_them_is_killed(name, tmp_path):
+def test_checkpoints_continue_when_their_writer_is_killed(name, tmp_path):
     saving = {"checkpoint_interval": 0.1, "checkpoint_path": tmp_path / "saved"}
 
     def saved(key):
@@ -303,7 +303,7 @@ def test_a_forked_child_that_asks_for_checkpoints_takes_them(name, tmp_path):
         assert child.hears() == "saved"
 
 
-def test_a_handle_joins_the_cluster_that_was_made_anew(name):
+def test_handle_joins_the_recreated_cluster(name):
     with small(name) as cluster:
         cluster["k"] = 1
         region = cluster.region("r")
@@ -339,7 +339,7 @@ def test_start_in_the_foreground_is_ready_and_ends_in_order(name):
     gone(name)
 
 
-def test_regions_and_caches_are_those_of_the_cluster_that_is_there(name):
+def test_regions_and_caches_belong_to_the_current_cluster(name):
     """Also when they are asked for first, and through the adapter of a framework."""
     from dsm_native.cachelib import Cache
 
@@ -359,7 +359,7 @@ def test_regions_and_caches_are_those_of_the_cluster_that_is_there(name):
     gone(name)
 
 
-def test_a_second_attachment_takes_nothing_with_it():
+def test_closing_a_second_attachment_does_not_affect_the_first():
     """It is dropped, as an attachment for a moment is; the first one is still the one at hand."""
     source = """
 import gc, dsm_native as dsm

@@ -28,7 +28,7 @@ def count_deleted(pid: int, name: str) -> tuple[int, int]:
     )
 
 
-def test_nothing_grows_while_nodes_come_and_go(name):
+def test_adding_and_removing_nodes_leaks_nothing(name):
     with dsm.Cluster(nodes=2, name=name, stripes=16, segment_bytes=SEGMENT_BYTES) as cluster:
         pids = os.getpid(), cluster.nodes[0].pid
         cluster.remove_node(cluster.add_node())

@@ -58,7 +58,7 @@ def ask(page, path="/?token={token}", host=None, method="GET", **headers):
         ({"method": "DELETE"}, 501),
     ],
 )
-def test_only_who_has_the_link_may_read_and_nobody_may_do_more(shared, request_, status):
+def test_access_needs_the_token_and_is_read_only(shared, request_, status):
     got, text, headers = ask(shared.dashboard(), **request_)
     assert got == status
     if status != 200:
@@ -68,7 +68,7 @@ def test_only_who_has_the_link_may_read_and_nobody_may_do_more(shared, request_,
         assert "default-src 'none'" in headers["Content-Security-Policy"]
 
 
-def test_the_page_escapes_what_users_have_named(cluster):
+def test_page_escapes_names_chosen_by_users(cluster):
     cluster.region(WICKED, consistency="eventual")["a"] = 1
     with cluster.lock(WICKED), cluster.region("shop").lock(WICKED):
         cluster.queue(WICKED).put(1)
@@ -81,7 +81,7 @@ def test_the_page_escapes_what_users_have_named(cluster):
     assert text.count("<script") == 1
 
 
-def test_the_page_tells_what_happens(cluster):
+def test_page_reports_activity(cluster):
     jobs, lock, over = cluster.queue("jobs"), cluster.lock("printer"), threading.Event()
     waiter = threading.Thread(target=lambda: over.set() if jobs.get() else None)
     waiter.start()
@@ -167,7 +167,7 @@ def test_the_page_shows_hit_ratios_of_all_processes_and_the_memory_limit(cluster
     assert 0 < int(taken) < int(limit) <= shutil.disk_usage("/dev/shm").total
 
 
-def test_bars_tell_waiting_from_working():
+def test_bars_distinguish_waiting_from_working():
     """A long task has its own bar, paler as far as it waited; short ones are summed up."""
     lane = Lane(loads=[Load(92.0, 94.0, 0.5)])
     lane.bars += [Bar("busy", 80.0, 85.0, 0.0), Bar("idle", 86.0, 90.0, 0.9, failed=True)]
@@ -207,7 +207,7 @@ def test_long_tasks_are_traced_with_the_time_that_they_waited(cluster):
     assert tasks["fail"][3]
 
 
-def test_a_browser_shows_it_and_keeps_it_current(cluster):
+def test_browser_shows_and_refreshes_the_page(cluster):
     browser = shutil.which("chromium")
     if browser is None:
         pytest.skip("there is no chromium: apt-get install chromium")
@@ -227,7 +227,7 @@ def test_a_browser_shows_it_and_keeps_it_current(cluster):
     assert len(points.split()) > 2  # the page as it was first sent has one
 
 
-def test_without_descriptors_it_rests_and_then_goes_on(shared, monkeypatch):
+def test_server_pauses_without_descriptors_and_then_continues(shared, monkeypatch):
     page, failures = shared.dashboard(), []
     accept = socketserver.TCPServer.get_request
 
@@ -242,7 +242,7 @@ def test_without_descriptors_it_rests_and_then_goes_on(shared, monkeypatch):
     assert failures[3] - failures[0] > 0.2  # else it takes a whole processor
 
 
-def test_strangers_take_few_descriptors_and_not_for_long(shared, monkeypatch):
+def test_unauthorized_connections_are_limited_and_time_out(shared, monkeypatch):
     monkeypatch.setattr("dsm_native.dashboard.server.REQUEST_TIMEOUT_S", 0.5)
     page, served, counts = shared.dashboard(), set(), []
     finish_request = page._server.finish_request
@@ -294,7 +294,7 @@ def test_tasks_have_the_name_of_the_user_s_function_whatever_wraps_it(cluster):
     eventually(lambda: names() == ["sleep"] * 2, "both are traced")
 
 
-def test_progress_goes_on_while_the_first_item_is_slow(cluster):
+def test_progress_advances_while_the_first_item_is_slow(cluster):
     def work(number):
         def told():
             return [*progress(cluster._handle).values()] == [(1, 2)]

@@ -34,7 +34,7 @@ def test_addresses():
             dsm.open(wrong)
 
 
-def test_etcd_that_is_not_there():
+def test_unreachable_etcd_is_reported():
     with dsm.open("etcd://127.0.0.1:1/shop", lock_timeout=0.2) as shop:
         region = shop.region("pages")
         for call in (lambda: region.get("a"), lambda: region.put("a", 1)):
@@ -94,7 +94,7 @@ def test_values_expire(application):
     assert region.wait("a", newer_than=version, timeout=20) == (None, 0)
 
 
-def test_what_stays_on_a_host_says_so(application):
+def test_host_local_features_are_refused_with_an_explanation(application):
     with pytest.raises(dsm.UsageError, match=r"\.host\.queue"):
         application.queue("jobs")
     application.host.queue("jobs").put(1)
@@ -105,7 +105,7 @@ def test_what_stays_on_a_host_says_so(application):
             application.region("a", **bound)
 
 
-def test_another_host_sees_what_it_was_told_of(application, other):
+def test_another_host_sees_the_writes_in_a_token(application, other):
     mine = application.region("told")
     theirs = pickle.loads(pickle.dumps(other.region("told", consistency="causal")))
     for number in range(20):
@@ -143,7 +143,7 @@ sys.stdin.read()
 """
 
 
-def test_the_follower_is_killed_and_history_forgotten(members, application):
+def test_replica_recovers_from_a_killed_follower_and_compacted_history(members, application):
     region, host = application.region("fed"), fresh_name()
     region.update({"a": 0, "gone": 1})
     with started(FOLLOWER, application.url, host) as first:
@@ -208,7 +208,7 @@ def test_locks(application, other, monkeypatch):
     assert fences == sorted(set(fences))
 
 
-def test_a_lock_is_lost_by_time(application, monkeypatch):
+def test_lock_is_lost_when_its_lease_expires(application, monkeypatch):
     """As to a process that was stopped: its lease is kept no longer."""
     monkeypatch.setattr(lock, "LEASE_S", 1)
     monkeypatch.setattr(leases.Leases, "keep_alive", lambda *_: None)
@@ -237,7 +237,7 @@ def test_tasks_use_the_regions_of_their_application(application):
     assert dict(pages) == {number: number * number for number in range(5)}
 
 
-def test_nothing_of_it_is_imported_otherwise():
+def test_etcd_modules_are_imported_only_when_used():
     code = (
         "import sys, dsm_native; print([m for m in sys.modules if 'backends' in m or 'dask' in m])"
     )
@@ -255,7 +255,7 @@ def test_a_lock_is_the_same_through_all_its_handles(application):
     assert not application.lock("till").locked()
 
 
-def test_what_a_program_says_to_its_cluster(application, tmp_path):
+def test_application_supports_the_calls_of_a_cluster(application, tmp_path):
     application["key"] = 1
     assert application.region("default", replication_factor=3)["key"] == application["key"] == 1
     del application["key"]

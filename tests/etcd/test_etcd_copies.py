@@ -55,7 +55,7 @@ def test_pickles_are_allowed_at_all_levels_or_at_none(application):
         application.region("pickles", consistency="causal").view("a")
 
 
-def test_what_other_programs_put_there_is_left_alone(application):
+def test_keys_of_other_programs_are_not_changed(application):
     region = application.region("foreign")
     near = application.region("foreign", consistency="sequential")
     region.update({"a": 1, "b": 2})
@@ -100,7 +100,7 @@ sys.stdin.read()
 """
 
 
-def test_who_cannot_reach_etcd_leaves_it_to_another_process(application, other):
+def test_process_that_cannot_reach_etcd_lets_another_one_follow(application, other):
     with started(FULL, application.url, other.host_name) as full:
         said(full, "no descriptor is left")
         near = other.region("full", consistency="sequential")
@@ -111,7 +111,7 @@ def test_who_cannot_reach_etcd_leaves_it_to_another_process(application, other):
         assert near["a"] == 1
 
 
-def test_nobody_waits_behind_who_waits_for_the_first_copy():
+def test_waiting_for_the_first_replica_blocks_no_other_caller():
     host, caught = fresh_name(), []
     shop = dsm.open(f"etcd://127.0.0.1:{free_ports(1)[0]}/shop", host=host)
 
@@ -134,7 +134,7 @@ def test_nobody_waits_behind_who_waits_for_the_first_copy():
     gone(host)
 
 
-def test_old_news_change_nothing(application, other):
+def test_old_notifications_change_nothing(application, other):
     region, near = application.region("old"), other.region("old", consistency="sequential")
     old = {
         "key": encode_key(region._prefix, "a"),
@@ -160,7 +160,7 @@ def test_a_deletion_at_which_history_begins(members, application, other):
     assert "a" not in near
 
 
-def test_what_was_read_by_whatever_call_is_seen(application, other):
+def test_every_kind_of_read_advances_the_session(application, other):
     region, theirs = application.region("seen"), other.region("seen")
     near = other.region("seen", consistency="sequential")
     for number in range(10):
@@ -169,7 +169,7 @@ def test_what_was_read_by_whatever_call_is_seen(application, other):
         assert near["a"] == number
 
 
-def test_an_application_that_is_opened_again_has_seen_what_it_had(application):
+def test_reopened_application_retains_its_session(application):
     application.region("again")["a"] = 1
     host = fresh_name()
     with dsm.open(application.url, host=host) as first:
@@ -184,7 +184,7 @@ def start(members):
     eventually(lambda: members.leader(0) == 0, "the member leads")
 
 
-def test_an_etcd_that_is_put_back_and_another_one(tmp_path):
+def test_restored_or_replaced_etcd_is_detected(tmp_path):
     host = fresh_name()
     with etcd(1) as members, etcd(1) as others:
         data, saved = members._folder / "m0", tmp_path / "saved"
@@ -224,7 +224,7 @@ while (number := jobs.get()) is not None:
 """
 
 
-def test_items_of_the_hosts_queues_carry_what_was_seen(application):
+def test_items_of_host_queues_carry_the_session(application):
     region, (jobs, done) = application.region("jobs"), map(application.host.queue, "ab")
     application.region("jobs", consistency="causal")
     with started(TAKER, application.url, application.host_name):
@@ -235,7 +235,7 @@ def test_items_of_the_hosts_queues_carry_what_was_seen(application):
         jobs.put(None)
 
 
-def test_two_etcds_that_were_set_up_alike_share_no_copy():
+def test_two_identically_configured_etcds_share_no_replica():
     """etcd derives its number from its settings: all that run by the defaults have the same."""
     host = fresh_name()
     with dsm.open(host), etcd(1) as members:

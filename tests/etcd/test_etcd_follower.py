@@ -49,7 +49,7 @@ def test_keys_of_classes_that_the_follower_does_not_have(shop, monkeypatch):
     assert not imported
 
 
-def test_changes_that_take_long_to_tell(shop, monkeypatch):
+def test_changes_with_slow_notifications(shop, monkeypatch):
     """etcd gathers all that a host has missed before it sends the first byte."""
     near = shop.region("missed", consistency="causal")
     shop._follower.close()
@@ -59,7 +59,7 @@ def test_changes_that_take_long_to_tell(shop, monkeypatch):
     shop._follower.close()
 
 
-def test_a_page_that_is_too_large_is_asked_for_in_parts(shop, monkeypatch):
+def test_oversized_page_is_requested_in_parts(shop, monkeypatch):
     """As where large values follow many small ones."""
     near, read = shop.region("pages", consistency="causal"), shop._gateway.read
 
@@ -75,7 +75,7 @@ def test_a_page_that_is_too_large_is_asked_for_in_parts(shop, monkeypatch):
     assert len(near) == 50
 
 
-def test_changes_are_told_by_the_member_that_has_answered(members):
+def test_watch_uses_the_member_that_answered(members):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         ports = members.clients[0], silent.getsockname()[1]
         gateway = Gateway(tuple(f"127.0.0.1:{port}" for port in ports), 20)
@@ -88,7 +88,7 @@ def test_changes_are_told_by_the_member_that_has_answered(members):
         gateway._disconnect()
 
 
-def test_a_watch_ends_when_its_member_is_given_up(members):
+def test_watch_ends_when_its_member_is_abandoned(members):
     gateway = Gateway((f"127.0.0.1:{members.clients[0]}",), 20)
     gateway._get_connection(gateway.deadline_after(None))
     looks = []
@@ -117,7 +117,7 @@ def test_a_follower_that_was_killed_at_the_very_end_of_a_change(shop):
     assert near["a"] == 1
 
 
-def test_the_end_comes_though_a_reader_asks_for_help(shop, monkeypatch):
+def test_follower_stops_although_a_reader_requests_help(shop, monkeypatch):
     shop.region("ending", consistency="causal")
     following, asking, answer = shop._follower, threading.Event(), threading.Event()
     following.close()
@@ -139,7 +139,7 @@ def test_the_end_comes_though_a_reader_asks_for_help(shop, monkeypatch):
     following.close()
 
 
-def test_a_copy_that_is_behind_holds_up_no_event_loop(shop, monkeypatch):
+def test_lagging_replica_blocks_no_event_loop(shop, monkeypatch):
     near = shop.region("awaited", consistency="causal")
     shop._follower.close()
     near["a"] = 1
@@ -148,7 +148,7 @@ def test_a_copy_that_is_behind_holds_up_no_event_loop(shop, monkeypatch):
         asyncio.run(near.wait_async("a", timeout=0.01))
 
 
-def test_what_is_handed_over_counts_after_etcd_was_put_back(shop):
+def test_handover_applies_after_etcd_was_restored(shop):
     with dsm.open(f"{shop.url}.back", host=shop.host_name) as back:
         near = back.region("a", consistency="causal")
         observe_revisions([(back.url, 1 << 40)])

@@ -18,7 +18,7 @@ import dsm_native as dsm
 from dsm_native.etcd.leases import Leases
 
 
-def test_the_last_close_gives_locks_back(application):
+def test_last_close_releases_locks(application):
     with dsm.open(application.url, host=fresh_name()) as first:
         first.lock("closed").acquire()
         with dsm.open(application.url, host=first.host_name):
@@ -58,7 +58,7 @@ def test_keys_count_for_the_size_of_a_batch(application):
     region.clear()
 
 
-def test_what_expires_still_does_after_it_was_changed(application):
+def test_changed_value_retains_its_expiry(application):
     region = application.region("hits")
 
     def lease():
@@ -75,7 +75,7 @@ def test_what_expires_still_does_after_it_was_changed(application):
     assert lease() is None
 
 
-def test_calls_end_in_time_when_etcd_is_silent():
+def test_calls_time_out_when_etcd_is_unresponsive():
     with socket.create_server(("127.0.0.1", 0)) as server:
         url = f"etcd://127.0.0.1:{server.getsockname()[1]}/shop"
         with dsm.open(url, lock_timeout=100) as shop:
@@ -88,7 +88,7 @@ def test_calls_end_in_time_when_etcd_is_silent():
             assert time.monotonic() - start < 50
 
 
-def test_a_time_out_of_a_handler_is_the_callers():
+def test_timeout_from_a_signal_handler_reaches_the_caller():
     """It is no sign that the member is slow."""
 
     def late(*_):
@@ -114,7 +114,7 @@ def test_a_time_out_of_a_handler_is_the_callers():
             thread.join()
 
 
-def test_an_answer_that_trickles_ends_in_time():
+def test_slow_answer_times_out():
     with socket.create_server(("127.0.0.1", 0)) as server:
 
         def trickle():
@@ -134,7 +134,7 @@ def test_an_answer_that_trickles_ends_in_time():
         assert not thread.is_alive()
 
 
-def test_what_is_too_large_is_a_limit_and_no_full_store(application):
+def test_oversized_request_is_a_limit_error_and_not_a_full_store(application):
     region = application.region("large")
     transaction = region.transaction()
     for number in range(3):

@@ -105,7 +105,7 @@ def test_a_task_on_a_hung_node_runs_elsewhere(watched):
 
 
 @pytest.mark.parametrize("detection", [LENIENT])
-def test_writers_go_on_once_a_hung_holder_is_fenced(watched):
+def test_writers_continue_once_a_hung_holder_is_fenced(watched):
     def overwrite(_):
         region, value = dsm.current().default, bytes(32 << 20)
         while True:
@@ -149,7 +149,7 @@ def test_a_node_that_dies_again_and_again(watched):
     assert [failure.successor for failure in watched.failures()] == [2, 3, 4, 5]
 
 
-def test_the_owner_was_stopped_and_accuses_nobody(name):
+def test_stopped_owner_suspects_no_node_after_it_resumes(name):
     """Longer than any time-out: who was away itself has nothing to say of others' silence."""
     source = """
 import sys, time
@@ -178,7 +178,7 @@ with dsm.Cluster(nodes=3, name=sys.argv[1], stripes=64, detection=watch) as clus
         assert owner.wait(20) == 0
 
 
-def test_a_whole_cluster_that_was_stopped_goes_on(name):
+def test_cluster_continues_after_all_its_processes_were_stopped(name):
     """As after a suspend: everybody was away."""
     with dsm.Cluster(nodes=3, name=name, stripes=64) as cluster:
         source = """
@@ -213,7 +213,7 @@ def test_no_false_alarm_on_a_loaded_machine(name):
 
 
 @pytest.mark.parametrize("detection", [HASTY])
-def test_a_client_that_dies_is_told_and_never_killed(watched):
+def test_client_death_is_reported_and_clients_are_never_killed(watched):
     source = """
 import sys, dsm_native as dsm
 cluster = dsm.attach(sys.argv[1])
@@ -231,7 +231,7 @@ sys.stdin.readline()
     assert (failure.member, failure.node, failure.found) == ("client", None, "kernel")
 
 
-def test_none_reports_and_replaces_nobody(name):
+def test_recovery_none_reports_a_death_and_replaces_no_node(name):
     with dsm.Cluster(nodes=2, name=name, stripes=64, recovery="none", faults=True) as cluster:
         assert cluster.recovery == "none"
         cluster["k"] = 1
@@ -256,7 +256,7 @@ def test_none_reports_and_replaces_nobody(name):
         assert cluster["k"] == 1
 
 
-def test_none_suspects_but_does_not_kill_who_is_silent(name):
+def test_recovery_none_suspects_but_does_not_kill_an_unresponsive_node(name):
     with dsm.Cluster(
         nodes=2, name=name, stripes=64, recovery="none", detection="fast", faults=True
     ) as cluster:
@@ -269,7 +269,7 @@ def test_none_suspects_but_does_not_kill_who_is_silent(name):
         assert cluster.failures() == []
 
 
-def test_an_end_that_the_parent_learns_of_first_is_told():
+def test_exit_that_the_parent_detects_first_is_reported():
     """With several deaths at once, the record of the exit can come before that of the death."""
     common = {"node": 3, "incarnation": 2, "pid": 77}
     exited = dsm.NodeEvent(1, 5.0, "exited", exitcode=-9, **common)

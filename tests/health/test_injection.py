@@ -43,7 +43,7 @@ def test_faults_are_off_unless_asked_for(cluster):
     assert cluster.failures() == []
 
 
-def test_whom_faults_refuse(faulty):
+def test_faults_refuse_invalid_targets(faulty):
     for node in (-1, 2, 1.0, "1", None, True):
         with pytest.raises((dsm.UsageError, dsm.NodeLostError)):
             faulty.faults.kill(node)
@@ -76,7 +76,7 @@ def test_a_client_may_inject(faulty):
         assert other.failures()[0].found == "injected"
 
 
-def test_flipped_bits_are_where_they_are_said_to_be(faulty):
+def test_bits_are_flipped_at_the_reported_positions(faulty):
     path = f"{stale_segments.FOLDER}/{stale_segments.segment_of(faulty.name, 0)}"
     with open(path, "rb") as file:
         before = file.read()
@@ -95,7 +95,7 @@ def test_flipped_bits_are_where_they_are_said_to_be(faulty):
 
 
 @pytest.mark.parametrize("area", ["stripe_copies", "pages", "data"])
-def test_damage_is_met_as_damage_and_repaired(faulty, area):
+def test_injected_corruption_is_detected_and_repaired(faulty, area):
     """Never a wrong value: the right one, or CorruptError; afterwards a copy repairs it."""
     for seed in range(6):
         faulty.faults.corrupt(0, area=area, flips=3, seed=seed)
@@ -116,7 +116,7 @@ def test_a_zeroed_range(faulty):
 
 
 @pytest.mark.parametrize("faulty", ["none"], indirect=True)  # or the segment is soon replaced
-def test_an_unlinked_segment_serves_those_who_have_it(faulty):
+def test_unlinked_segment_serves_processes_that_map_it(faulty):
     name = faulty.faults.unlink(1)
     assert name not in segments_of(faulty.name)
     assert faulty[7] == bytes([7]) * 2000
@@ -159,7 +159,7 @@ def test_settings_out_of_range_are_named(wrong):
         dsm.Detection(**wrong)
 
 
-def test_what_a_cluster_refuses(name):
+def test_cluster_refuses_invalid_detection_settings(name):
     for wrong, match in (
         ({"detection": "slow"}, "'default', 'fast', 'relaxed'"),
         ({"detection": None}, "Detection"),

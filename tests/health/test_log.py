@@ -102,7 +102,7 @@ def test_a_cluster_without_nodes_notices_deaths_and_frees_their_views(name):
         assert [failure.pid for failure in cluster.failures()] == [child.pid]
 
 
-def test_who_leaves_with_a_view_has_not_died(name):
+def test_process_that_closes_with_a_view_is_not_logged_as_dead(name):
     with dsm.open(name) as cluster:
         cluster["model"] = bytes(1 << 20)
         view = cluster.default.view("model")

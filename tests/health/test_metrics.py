@@ -24,7 +24,7 @@ def told(cluster):
     return found
 
 
-def test_the_clusters_figures(cluster):
+def test_cluster_metrics_are_reported(cluster):
     wicked = 'a "b"\\ \n{c}'
     cluster.region(wicked).update(a=1, b=2)
     cluster.queue("jobs").put(1)
@@ -122,7 +122,7 @@ with dsm.open(f"etcd://127.0.0.1:1/{sys.argv[1]}") as shops:
 """
 
 
-def test_a_program_means_the_cluster_that_it_has_opened(name):
+def test_metrics_use_the_cluster_that_the_program_has_opened(name):
     """Not those of its managers and pools; of an application in etcd, that of its host."""
     ran = run(PROGRAM, name)
     assert ran.stdout.splitlines() == [
@@ -150,7 +150,7 @@ def test_the_latest_definition_counts(shared, caplog):
     assert metrics["visit_bucket"] == {("2.0",): 1, ("+Inf",): 1}
 
 
-def test_what_is_wrong_is_told(shared):
+def test_invalid_use_is_reported(shared):
     hits = Counter("hits", "…", ["path"], cluster=shared.name)
     hits.labels("/").inc()
     for wrong in (
@@ -167,7 +167,7 @@ def test_what_is_wrong_is_told(shared):
             wrong()
 
 
-def test_any_kind_of_number_is_told_as_one(shared):
+def test_every_kind_of_number_is_reported_as_a_number(shared):
     loss = Gauge("loss", "…", ["of"], cluster=shared.name, registry=object())
     spread = Histogram("spread", "…", buckets=[1], cluster=shared.name)
     for of, value in enumerate([np.float32(0.5), np.int64(2), math.inf, 2.0**62]):
@@ -207,7 +207,7 @@ def test_gauges_have_the_modes_of_the_usual_client(shared):
     assert metrics["all"] == {**metrics["liveall"], (str(killed.pid),): 9}
 
 
-def test_what_has_counted_nothing_is_zero(shared):
+def test_unused_metric_is_zero(shared):
     made = [
         Counter("faults", "…", cluster=shared.name),
         Counter("answers", "…", ["status"], cluster=shared.name),
@@ -222,7 +222,7 @@ def test_what_has_counted_nothing_is_zero(shared):
     assert "answers_total" not in told(shared)
 
 
-def test_figures_are_told_while_no_majority_answers(name):
+def test_metrics_are_reported_while_no_majority_answers(name):
     with dsm.Cluster(nodes=3, name=name, faults=True) as cluster:
         cluster.region("config", protocol="raft")
         cluster.cache("users")[7] = "Ada"

@@ -28,7 +28,7 @@ def resume(holder):
     os.kill(holder.pid, signal.SIGCONT)
 
 
-def test_a_stopped_holder_is_named_and_others_go_on(opened):
+def test_stopped_holder_is_named_and_other_processes_continue(opened):
     opened.default.update(dict.fromkeys(range(400), -1))
     opened.default.update(dict.fromkeys(range(400), -2))
     with stopped_holder(opened) as holder:
@@ -74,7 +74,7 @@ def test_a_stopped_holder_is_named_and_others_go_on(opened):
     eventually(lambda: opened.check().clean, "everything is in order")
 
 
-def test_the_clusters_time_out_is_the_default(name):
+def test_timeout_of_the_cluster_is_the_default(name):
     with dsm.Cluster(nodes=1, name=name, stripes=1, lock_timeout=0.3) as cluster:
         cluster["held"] = b"first"
         with stopped_holder(cluster) as holder:
@@ -115,7 +115,7 @@ except KeyboardInterrupt:
         said(waiting, "interrupted")
 
 
-def test_a_stopped_node_blocks_nobody(opened):
+def test_stopped_node_blocks_no_process(opened):
     pid = opened.nodes[0].pid
     os.kill(pid, signal.SIGSTOP)
     try:

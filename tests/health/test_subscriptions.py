@@ -97,7 +97,7 @@ def test_an_exception_of_a_callback_ends_nothing(watched, monkeypatch):
     assert "callback" in noted[0].err_msg
 
 
-def test_pythons_own_hook_tells_what_callbacks_raise(shared, monkeypatch, capsys):
+def test_callback_exceptions_reach_pythons_hook(shared, monkeypatch, capsys):
     monkeypatch.setattr(sys, "unraisablehook", sys.__unraisablehook__)
     heard = []
 
@@ -116,7 +116,7 @@ def test_pythons_own_hook_tells_what_callbacks_raise(shared, monkeypatch, capsys
     assert "KeyError: 'of a task'" in told
 
 
-def test_no_call_begins_after_close(watched):
+def test_no_callback_starts_after_close(watched):
     heard = []
     subscription = watched.subscribe(heard.append)
     subscription.close()
@@ -141,7 +141,7 @@ def test_a_subscription_may_be_closed_by_its_callback(watched):
     assert kinds(heard) in (["dead"], ["exited"])
 
 
-def test_since_tells_what_was_before(watched):
+def test_since_replays_earlier_events(watched):
     watched.faults.kill(2)
     eventually(lambda: serving(watched, 2, 2), "the node serves again")
     heard = []
@@ -224,7 +224,7 @@ def test_a_forked_child_subscribes_itself(watched):
     subscription.close()
 
 
-def test_a_program_with_a_subscription_ends_in_silence(name):
+def test_program_with_a_subscription_exits_silently(name):
     source = """
 import sys, dsm_native as dsm
 cluster = dsm.Cluster(nodes=1, name=sys.argv[1], stripes=1)

@@ -208,7 +208,7 @@ def fill(some, pairs, begun, me):
         pairs[me, count] = count
 
 
-def test_whoever_is_killed_while_he_changes_something_leaves_it_whole(manager):
+def test_kill_during_a_change_leaves_the_object_intact(manager):
     some, pairs = manager.list(), manager.dict()
     for me in range(3):
         begun = manager.Event()
@@ -264,14 +264,14 @@ def test_results_outlive_the_pool():
         pool.apply(abs, (1,))
 
 
-def test_calls_outlive_a_pool_that_nobody_has(shared):
+def test_calls_outlive_an_unreferenced_pool(shared):
     """Those that somebody waits for, and those that nobody does."""
     assert dsm.Pool(1).map_async(bytes, [1 << 18] * 2).get() == [bytes(1 << 18)] * 2
     dsm.Pool(1).apply_async(shared.queue("forsaken").put, ("done",))
     assert shared.queue("forsaken").get(timeout=60) == "done"
 
 
-def test_a_time_out_of_a_handler_is_the_callers(shared):
+def test_timeout_from_a_signal_handler_reaches_the_caller(shared):
     """What the handler of a signal raises, `pool` does not take for its own."""
 
     def late(*_):
@@ -332,7 +332,7 @@ def test_arguments_may_wait_for_results(manager, method):
     assert seen == [3, 2, 1]
 
 
-def test_join_waits_for_all_of_an_iterator_that_nobody_has(manager, monkeypatch):
+def test_join_waits_for_all_items_of_an_unreferenced_iterator(manager, monkeypatch):
     monkeypatch.setattr(results, "AHEAD", 2)
     pool, done = manager.Pool(), manager.list()
     pool.imap(done.append, range(9))
@@ -351,7 +351,7 @@ class Edge:
     end: str
 
 
-def test_equal_keys_are_one_whatever_their_pickles(manager):
+def test_equal_keys_match_even_if_their_pickles_differ(manager):
     word = "town"
     some = manager.dict({frozenset([0, 8]): 1, (1, Edge(word, word)): 2})
     assert some.pop(frozenset([8, 0])) == 1

@@ -30,7 +30,7 @@ def printed(tmp_path, source):
     return done.stdout.splitlines()
 
 
-def test_it_has_every_name():
+def test_module_exports_every_name_of_multiprocessing():
     assert all(hasattr(ours, name) for name in multiprocessing.__all__)
     assert (ours.Pool, ours.Manager) == (dsm.Pool, dsm.Manager)
 
@@ -61,7 +61,7 @@ def test_workers_inherit_by_initargs_and_globals_and_so_do_their_successors(tmp_
     assert printed(tmp_path, INHERITS) == ["[0, 1, 2, 3]", "6 [0.0, 1.0, 4.0, 9.0] False"]
 
 
-def test_what_a_task_is_to_inherit_is_kept_for_it(shared, label):
+def test_inherited_objects_are_kept_alive_for_their_task(shared, label):
     gate = shared.event(label)
     before = shared.submit(gate.wait, node=0)
     future = shared.submit(partial(getattr, ours.Value("i", 7), "value"), node=0)
@@ -135,7 +135,7 @@ def test_no_tracker_of_a_worker_deletes_shared_memory_that_it_has_opened(tmp_pat
 
 
 @pytest.mark.parametrize("method", ["map", "imap", "imap_unordered"])
-def test_what_a_function_takes_along_is_pickled_once_for_all_chunks(shared, method):
+def test_captured_values_are_pickled_once_for_all_chunks(shared, method):
     pickles = []
 
     class Table:

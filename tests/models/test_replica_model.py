@@ -24,7 +24,7 @@ def first_wrong(model, start):
 
 
 @pytest.mark.parametrize("level", ["sequential", "causal"])
-def test_copies_agree_and_nothing_acknowledged_is_lost(level):
+def test_replicas_agree_and_no_acknowledged_write_is_lost(level):
     model = Model(level)
     assert not first_wrong(model, model.start(2, WRITERS[level], kills=1))
     assert model.met > 1_000
@@ -39,7 +39,7 @@ def answered_without_question(model):
     )
 
 
-def test_the_run_that_tells_causal_from_eventual():
+def test_one_run_distinguishes_causal_from_eventual():
     assert not answered_without_question(Model("causal"))
     assert answered_without_question(Model("eventual"))
 

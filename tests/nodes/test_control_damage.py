@@ -25,7 +25,7 @@ LOCK_WORDS = {"held by nobody alive": (0, 0x3FFFFFF1), "of no kind": (16, 0xFFFF
 
 @pytest.mark.parametrize("how", ["zeroed", "ones", "flips"])
 @pytest.mark.parametrize("owned", [False, True])
-def test_a_damaged_header_is_written_back_by_who_knows_it(name, how, owned):
+def test_corrupt_header_is_restored_by_an_attached_process(name, how, owned):
     told = trial(name, AREAS["header"], how, owned, f"header {how} {owned}")
     assert wrong(told, how) == []
     if how != "ones":  # of which the registry's lock would be refused
@@ -33,7 +33,7 @@ def test_a_damaged_header_is_written_back_by_who_knows_it(name, how, owned):
 
 
 @pytest.mark.parametrize("area", [*REPAIRED, "events"])
-def test_a_damaged_area_leads_to_no_wrong_value(name, area):
+def test_corrupt_area_causes_no_wrong_value(name, area):
     """`make crash` tries every area in every way."""
     draw = random.Random(area)
     how = draw.choice(["zeroed", "ones", "flips"])
@@ -44,7 +44,7 @@ def test_a_damaged_area_leads_to_no_wrong_value(name, area):
         assert {said for steps in told.values() for said in steps.values()} == {"ok"}, label
 
 
-def test_a_lock_whose_bytes_tell_of_nobody_is_taken(name):
+def test_lock_with_an_invalid_owner_can_be_acquired(name):
     """Stripe locks that a thread number which does not exist holds, or that are of no kind."""
     with dsm.Cluster(2, 2, name=name, stripes=64, segment_bytes=16 << 20) as cluster:
         control, (begin, end) = Segment(name), AREAS["locks"]
@@ -55,7 +55,7 @@ def test_a_lock_whose_bytes_tell_of_nobody_is_taken(name):
         assert cluster.check().clean
 
 
-def test_a_stray_name_in_the_folder_stops_nobody(name):
+def test_stray_file_in_the_directory_causes_no_failure(name):
     stray = os.fsencode(f"/dev/shm/dsm-{os.getuid()}-{name}") + b"\xae-n0"
     Path(os.fsdecode(stray)).write_bytes(b"")
     with dsm.Cluster(1, name=name, stripes=64) as cluster:
@@ -63,7 +63,7 @@ def test_a_stray_name_in_the_folder_stops_nobody(name):
     assert not os.path.exists(stray)
 
 
-def test_check_tells_of_objects_of_synchronisation_by_name(name):
+def test_check_reports_synchronization_primitives_by_name(name):
     with dsm.Cluster(2, 2, name=name, stripes=64, **UNSCRUBBED) as cluster:
         cluster.semaphore("seats", 3)  # the first record
         cluster.queue("jobs").put("work")
@@ -80,7 +80,7 @@ def test_check_tells_of_objects_of_synchronisation_by_name(name):
         assert cluster.queue("jobs").get(timeout=1) == "work"
 
 
-def test_repairs_are_told_item_by_item(name):
+def test_repairs_are_reported_individually(name):
     with dsm.Cluster(2, 2, name=name, stripes=16, **UNSCRUBBED) as cluster:
         cluster.default.put_many({index: b"needle%06d" % index for index in range(100)})
         assert cluster.check().clean

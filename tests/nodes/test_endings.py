@@ -37,7 +37,7 @@ ENDINGS = {
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_the_interpreter_ends_silently_in_any_order(name, ending):
+def test_interpreter_exits_silently_in_any_order(name, ending):
     source = f"import dsm_native as dsm\ncluster = dsm.Cluster({SMALL}, name={name!r})\n"
     result = run(source + ENDINGS[ending])
     assert (result.stderr, result.returncode) == ("", 0)
@@ -59,7 +59,7 @@ threading.Thread(target=work).start()
     gone(name)
 
 
-def test_a_dropped_cluster_ends_while_the_program_goes_on(name):
+def test_dropped_cluster_stops_while_the_program_continues(name):
     cluster = dsm.Cluster(nodes=2, name=name, stripes=64)
     cluster["k"] = 1
     pool = cluster.executor()
@@ -68,7 +68,7 @@ def test_a_dropped_cluster_ends_while_the_program_goes_on(name):
     collected(name)
 
 
-def test_threads_may_close_under_the_feet_of_others(name):
+def test_thread_may_close_a_cluster_that_others_are_using(name):
     for _ in range(5):
         cluster = dsm.Cluster(nodes=2, name=name, stripes=64)
         region = cluster.region("r")
@@ -195,7 +195,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 
 @pytest.mark.sweep
-def test_a_sweep_keeps_a_node_that_nobody_has_mapped_yet(name):
+def test_sweep_retains_a_segment_that_no_process_has_mapped_yet(name):
     """Whoever adds a node may be killed before anybody else has its segment open."""
     with dsm.Cluster(nodes=1, name=name, stripes=64) as cluster:
         fresh = f"dsm-{os.getuid()}-{cluster.name}-n7"

@@ -70,19 +70,19 @@ def answered(tmp_path, source, *arguments):
 
 
 @pytest.mark.parametrize("named", [True, False])
-def test_a_module_that_makes_a_cluster_is_imported_by_its_nodes(tmp_path, name, named):
+def test_module_that_creates_a_cluster_is_imported_by_its_nodes(tmp_path, name, named):
     (tmp_path / "app.py").write_text(BOUNDED + APP.format(name=f", name={name!r}" * named))
     said = answered(tmp_path, "import app; print(app.request())")
     assert said == ["(499500, True, [2, 2])"]
 
 
-def test_what_a_module_makes_at_its_top_level_travels_with_its_functions(tmp_path):
+def test_top_level_objects_of_a_module_are_sent_with_its_functions(tmp_path):
     (tmp_path / "sums.py").write_text(BOUNDED + GLOBALS)
     assert answered(tmp_path, BOUNDED + GLOBALS) == ["[56, 6766]"]
     assert answered(tmp_path, "import sums") == ["[56, 6766]"]
 
 
-def test_a_global_that_cannot_travel_is_named():
+def test_unpicklable_global_is_named():
     source = "import threading; own = threading.Lock()\ndef work(): return own\n"
     found = run(f"{source}import dsm_native as dsm\ndsm.Cluster(nodes=1, stripes=64).submit(work)")
     assert "'own'" in found.stderr.splitlines()[-1]
@@ -112,7 +112,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("named", [True, False])
-def test_who_imports_the_script_means_its_cluster(tmp_path, name, named):
+def test_process_that_imports_the_script_uses_its_cluster(tmp_path, name, named):
     script = tmp_path / "script.py"
     script.write_text(SCRIPT.format(name=f", name={name!r}" * named))
     found = subprocess.run(

@@ -39,7 +39,7 @@ def serving(cluster):
     return [info.pid for info in cluster.nodes if info.state == "alive"]
 
 
-def test_many_at_once_start_each_node_once(name, nodeless):
+def test_concurrent_processes_start_each_node_once(name, nodeless):
 
     def work(say):
         say("here")
@@ -69,7 +69,7 @@ def test_many_at_once_start_each_node_once(name, nodeless):
     assert nodeless["k"] == "still there"
 
 
-def test_who_starts_a_node_reaps_nothing_and_hears_nothing(name, nodeless):
+def test_process_that_starts_a_node_gets_no_child_and_no_signal(name, nodeless):
     heard = []  # other tests' children may end now, too
 
     def note(*_):
@@ -95,7 +95,7 @@ def test_who_starts_a_node_reaps_nothing_and_hears_nothing(name, nodeless):
         signal.signal(signal.SIGCHLD, before)
 
 
-def test_a_server_that_waits_for_any_child_meets_none(nodeless):
+def test_server_that_waits_for_any_child_finds_no_node(nodeless):
     with Child(lambda say: (ensure_nodes(nodeless._handle), say(waited()))) as child:
         assert child.hears() == "no child"
     eventually(lambda: len(serving(nodeless)) == 2, "both nodes serve, though who began has gone")

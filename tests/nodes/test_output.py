@@ -28,12 +28,12 @@ def run(opening, **streams):
 
 
 @pytest.mark.parametrize("opening", ["dsm.Cluster(nodes=1)", "dsm.open({!r}, nodes=1)"])
-def test_before_the_result_is_there(name, opening):
+def test_output_arrives_before_the_result(name, opening):
     done = run(opening.format(name), capture_output=True)
     assert (done.stdout, done.stderr) == ("from a task\ndone\n", "a warning\n")
 
 
-def test_nodes_of_nobody_print_for_each_and_keep_no_pipe_open(name, tmp_path):
+def test_ownerless_nodes_print_for_each_client_and_hold_no_pipe_open(name, tmp_path):
     with dsm.open(name, nodes=1) as cluster:
         cluster.submit(print, "for this process", end="").result()
         assert run(f"dsm.open({name!r})", capture_output=True).stdout == "from a task\ndone\n"

@@ -39,7 +39,7 @@ def ownerless(name: str) -> Iterator[dsm.Cluster]:
                 Path("/dev/shm", segment).unlink(missing_ok=True)
 
 
-def test_nodes_that_nobody_is_left_to_judge_are_suspected(name, ownerless):
+def test_nodes_are_suspected_when_no_coordinator_is_left(name, ownerless):
     pids = sorted(node_pids(name))
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)

@@ -41,7 +41,7 @@ if __name__ == "__main__":
 """
 
 
-def test_nodes_have_what_spawned_children_have(tmp_path):
+def test_nodes_inherit_the_same_state_as_spawned_children(tmp_path):
     script = tmp_path / "looking.py"
     script.write_text(LOOKING)
     options = ["-O", "-W", "ignore::UserWarning", "-X", "faulthandler"]
@@ -74,7 +74,7 @@ def _say(connection):
     connection.send("said")
 
 
-def test_what_multiprocessing_shares_is_shared_with_tasks(cluster):
+def test_shared_objects_of_multiprocessing_are_shared_with_tasks(cluster):
     cluster.submit(_note, {}, 0).result()  # known before there is a manager
     with multiprocessing.Manager() as manager:
         shared = manager.dict()
@@ -104,7 +104,7 @@ if __name__ == "__main__":
 """
 
 
-def test_a_task_may_have_a_pool_run_what_is_in_the_script(tmp_path):
+def test_task_may_run_script_functions_in_a_pool(tmp_path):
     script = tmp_path / "pools.py"
     script.write_text(POOLS)
     done = subprocess.run(
@@ -113,7 +113,7 @@ def test_a_task_may_have_a_pool_run_what_is_in_the_script(tmp_path):
     assert done.stdout == "[[2, 4], [2, 4]]\n", done.stderr
 
 
-def test_numeric_libraries_share_the_processors(name, monkeypatch):
+def test_numeric_libraries_share_the_cpus(name, monkeypatch):
     """Each node with as many threads as there are processors is much slower than one process."""
 
     def threads(_):
@@ -132,7 +132,7 @@ def test_numeric_libraries_share_the_processors(name, monkeypatch):
         assert cluster.map(threads, range(1)) == [["5", "5"]]
 
 
-def test_there_are_as_many_nodes_as_processors_may_be_used(name, monkeypatch):
+def test_node_count_defaults_to_the_usable_cpus(name, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {4, 5, 6, 7, 8})
     for quota, count in [(None, 5), (9, 5), (3, 3)]:
         monkeypatch.setattr(cgroups, "cpu_quota", lambda quota=quota: quota)

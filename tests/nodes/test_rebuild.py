@@ -74,7 +74,7 @@ class Load:
 
 @pytest.mark.parametrize("copies", [2, 3])
 @pytest.mark.parametrize("how", ["unlink", "zero"])
-def test_a_lost_segment_is_replaced_while_everybody_goes_on(how, copies):
+def test_lost_segment_is_replaced_while_clients_continue(how, copies):
     with filled(4, copies) as cluster:
         load = Load(cluster)
         for node in (1, 2):
@@ -114,7 +114,7 @@ def lost_keys(cluster: dsm.Cluster) -> list[int]:
     return lost
 
 
-def test_what_no_replica_has_is_named_until_it_is_accepted():
+def test_lost_keys_are_reported_until_the_loss_is_accepted():
     with filled(2, 1) as cluster:
         lose(cluster, 0, "zero")
         lost = lost_keys(cluster)
@@ -166,7 +166,7 @@ def test_with_recovery_none_a_loss_is_reported_only():
         assert cluster.check().problems
 
 
-def test_the_scrubber_finds_what_nobody_reads():
+def test_scrubber_finds_corruption_in_unread_objects():
     with filled(2, 2, scrub_bytes_per_s=1 << 30) as cluster:
         segment = Segment(cluster.name, 0)
         hits = sum(segment.flip(needle(index)) for index in range(0, KEYS, 7))
@@ -247,7 +247,7 @@ def backed_bytes_of_old_segments(name: str) -> list[int]:
 
 
 @pytest.mark.parametrize("how", ["unlink", "zero"])
-def test_the_memory_of_a_replaced_segment_goes_back_but_for_what_is_looked_at(how):
+def test_replaced_segment_is_freed_except_for_viewed_objects(how):
     large = [bytes([index]) * 1_000_000 for index in range(5)]
     with filled(3, 2) as cluster:
         for index, value in enumerate(large):

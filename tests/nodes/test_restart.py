@@ -30,7 +30,7 @@ def count(*pauses_s):
     return dsm.current().default.add("ended")
 
 
-def test_new_processes_have_what_is_so_now(restarted, tmp_path, monkeypatch):
+def test_restarted_nodes_get_the_current_environment(restarted, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delenv("SHOP", raising=False)
     module = tmp_path / "shop_prices.py"
@@ -48,7 +48,7 @@ def test_new_processes_have_what_is_so_now(restarted, tmp_path, monkeypatch):
     assert (restarted["begun"], restarted.failures()) == (4, [])  # each ran once
 
 
-def test_what_takes_too_long_runs_again(restarted):
+def test_task_that_outlasts_the_timeout_runs_again(restarted):
     await_idle_nodes(restarted)  # a first task is slow, and its node could count as busy
     running = restarted.submit(count, 600, 0)
     while restarted.default.get("begun") is None:

@@ -75,7 +75,7 @@ def test_the_words_of_the_arena_are_repaired():
         assert cluster.check().clean
 
 
-def test_nothing_is_repaired_where_nothing_is_damaged():
+def test_intact_segment_needs_no_repair():
     with filled(3, 2, **OPTIONS) as cluster:
         assert kill(cluster, 2).amount == 0
         eventually(lambda: stats(cluster, 2)["takeover_stripes_left"] == 0, "all is verified")

@@ -117,7 +117,7 @@ def test_an_exception_comes_with_its_remote_traceback(pool):
     assert pool.map(raiser, range(3)) == [0, 1, 2]
 
 
-def test_exceptions_that_do_not_pickle_are_told_as_text(pool):
+def test_unpicklable_exceptions_are_reported_as_text(pool):
     def raiser(_):
         raise GrumbleError(1, threading.Lock())
 
@@ -150,7 +150,7 @@ class Leaver:
         raise SystemExit(3)
 
 
-def test_exceptions_with_an_init_of_their_own_arrive_as_they_were(pool):
+def test_exceptions_with_a_custom_init_are_preserved(pool):
     def raiser(_):
         error = PairError("one", 2)
         error.add_note("seen by nobody")
@@ -178,7 +178,7 @@ def test_no_exception_ends_the_worker(pool, kind):
 
 
 @pytest.mark.parametrize("when", ["pickled", "unpickled"])
-def test_items_and_results_that_go_off(pool, when):
+def test_items_and_results_that_raise_when_unpickled(pool, when):
     with pytest.raises(ValueError, match=f"goes off when {when}"):
         pool.map(lambda x: x, [1, 2, 3, Bomb(when), 5])
     with pytest.raises(ValueError, match=f"goes off when {when}"):
@@ -193,7 +193,7 @@ def test_functions_that_do_not_pickle_are_refused(pool):
     assert pool.map(abs, [-1]) == [1]
 
 
-def test_progress_is_told_and_may_fail(pool):
+def test_progress_is_reported_and_its_callback_may_fail(pool):
     told = []
     pool.map(abs, range(20), progress=told.append)
     assert told == [1] * 20

@@ -162,12 +162,12 @@ def test_a_node_beyond_the_last_one_is_refused_and_never_another_one(call):
         lambda: PaxosMessage(0, 1, "accept", 1, (1, 0, 1), value=b"x" * 121),
     ],
 )
-def test_what_does_not_fit_a_consensus_core_is_a_usage_error(call):
+def test_oversized_input_of_a_consensus_core_is_a_usage_error(call):
     with pytest.raises(dsm.UsageError):
         call()
 
 
-def test_a_handle_that_was_never_initialised_says_so_and_touches_nothing():
+def test_uninitialized_handle_raises_and_changes_nothing():
     for call in (
         lambda: Raft.__new__(Raft).tick(0),
         lambda: Raft.__new__(Raft).term,
@@ -179,7 +179,7 @@ def test_a_handle_that_was_never_initialised_says_so_and_touches_nothing():
             call()
 
 
-def test_time_outs_as_long_as_allowed_do_not_overflow():
+def test_longest_allowed_timeouts_do_not_overflow():
     longest = 2**56
     last = 2**63 - 1
     patient = Coordinator(1, 0, [1], Options(vote_timeout_us=longest, resend_us=longest))

@@ -106,7 +106,7 @@ def accrual(now=0, **options):
     return Detector(now, **(settings_ | options))
 
 
-def test_phi_after_one_beat_as_akka_publishes_it():
+def test_phi_after_one_heartbeat_as_akka_publishes_it():
     """ "Return phi based on guess when only one heartbeat"."""
     detector, health = accrual(), LocalHealth()
     assert detector.phi(1 * SECOND, health) == pytest.approx(0.3, abs=0.2)
@@ -211,7 +211,7 @@ def test_health_table_of_memberlist():
         assert health.stretch_us(SECOND) == seconds * SECOND
 
 
-def test_missed_beats_go_through_suspicion_and_death_is_final():
+def test_missed_heartbeats_lead_to_suspicion_and_death_is_final():
     health = LocalHealth()
     detector = Detector(0, interval_us=SECOND, missed_suspected=3, missed_dead=5)
     assert not detector.check(3 * SECOND - 1, health)
@@ -242,7 +242,7 @@ def test_an_overloaded_observer_doubts_itself():
         assert calm.check(20 * SECOND, tired)
 
 
-def test_a_stopped_observer_forgives_what_it_slept_through():
+def test_stopped_observer_ignores_heartbeats_missed_while_it_was_stopped():
     observer = Observer(100 * MS, 0)
     detector = Detector(0, interval_us=SECOND)
     for moment in range(1, 11):
@@ -286,7 +286,7 @@ class TwinDetector:
         )
     )
 )
-def test_missed_beats_like_the_naive_twin(events):
+def test_missed_heartbeats_match_the_naive_twin(events):
     detector = Detector(0, incarnation=1, interval_us=SECOND, missed_suspected=3, missed_dead=6)
     twin, health, now = TwinDetector(), LocalHealth(), 0
     for event, passed, number in events:
@@ -317,6 +317,6 @@ def test_missed_beats_like_the_naive_twin(events):
         {"accrual": True, "deviation_min_us": 0},
     ],
 )
-def test_options_that_make_no_sense_are_refused(options):
+def test_invalid_options_are_refused(options):
     with pytest.raises(ValueError, match="outside its documented range"):
         Detector(0, **options)

@@ -184,7 +184,7 @@ def test_a_participant_like_its_naive_twin(events, non_blocking):
         assert again.state == side.state
 
 
-def test_a_recovered_coordinator_goes_on_telling_until_all_acknowledge():
+def test_recovered_coordinator_resends_until_all_acknowledge():
     coordinator = Coordinator(5, 0, [1, 2], Options(**TIMES))
     coordinator.begin(0)
     coordinator.receive(TwoPhaseMessage(1, 0, "vote", 5, "yes"), 1)
@@ -199,7 +199,7 @@ def test_a_recovered_coordinator_goes_on_telling_until_all_acknowledge():
     assert not any(again.tick(500))
 
 
-def test_no_record_means_abort_but_the_word_knows_better():
+def test_no_record_means_abort_unless_the_decision_word_differs():
     inquiry = TwoPhaseMessage(3, 0, "inquire", 8)
     assert presume(inquiry) == TwoPhaseMessage(0, 3, "abort", 8)
     assert presume(inquiry, "committed") == TwoPhaseMessage(0, 3, "commit", 8)

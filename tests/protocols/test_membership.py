@@ -23,7 +23,7 @@ def news_strategy(nodes):
 
 
 @given(st.lists(news_strategy([1, 2, 3])), st.randoms())
-def test_news_end_the_same_in_any_order(news, shuffler):
+def test_updates_converge_in_any_order(news, shuffler):
     """The table is the greatest (incarnation, state) heard: the naive twin is `max`."""
     twin = {}
     for item in news:
@@ -43,7 +43,7 @@ def test_news_end_the_same_in_any_order(news, shuffler):
 
 
 @given(st.lists(news_strategy([0])))
-def test_a_member_outbids_whatever_is_said_of_it(news):
+def test_member_refutes_every_accusation(news):
     node = MembershipNode(0, {}, 1, 0, capacity=4, seeds=())
     for item in news:
         life = node.view()[0][1]
@@ -62,7 +62,7 @@ def test_confirmations_count_each_accuser_once_and_shorten_the_suspicion():
     assert MemberUpdate(7, "dead", 3, 0) in node.tick(150 * MS).apply
 
 
-def test_who_is_known_from_a_list_is_not_told_on():
+def test_member_learned_from_a_list_is_not_gossiped():
     node = MembershipNode(0, {}, 1, 0, capacity=200, seeds=(), **FAST)
     node.know(dict.fromkeys(range(200), 3))
     assert node.view() == {member: ("alive", 3 if member else 1) for member in range(200)}
@@ -76,7 +76,7 @@ def test_who_is_known_from_a_list_is_not_told_on():
             node.know({member: 1} if member else {8: 1})
 
 
-def test_a_message_tells_its_target_first_what_it_must_refute():
+def test_message_starts_with_the_accusation_of_its_target():
     node = MembershipNode(0, {}, 1, 0, capacity=200, seeds=range(150), **FAST)
     node.hear(MemberUpdate(199, "suspect", 7, 3), 0)
     answer = node.step(MembershipMessage(199, 0, "ping", 5, 0), 1).send_now[0]
@@ -84,7 +84,7 @@ def test_a_message_tells_its_target_first_what_it_must_refute():
     assert len(answer.updates) == 32
 
 
-def test_damaged_messages_are_refused():
+def test_corrupt_messages_are_refused():
     node = MembershipNode(0, {}, 1, 0, capacity=4, seeds=range(4), **FAST)
     bad = [
         MembershipMessage(9, 0, "ping", 1, 0),
@@ -98,7 +98,7 @@ def test_damaged_messages_are_refused():
             node.step(message, 0)
 
 
-def test_the_dead_are_found_by_all_and_nobody_else_is_buried():
+def test_all_members_detect_the_dead_and_no_live_member_is_declared_dead():
     for seed in range(40):
         plan = [Fault("crash", 1_000_000, 9_000_000, (5,), 0.5)]
         simulation = cluster(seed, 8, plan)
@@ -108,7 +108,7 @@ def test_the_dead_are_found_by_all_and_nobody_else_is_buried():
             assert view == expected, (seed, node)
 
 
-def test_who_leaves_is_not_buried_and_does_not_come_back():
+def test_member_that_leaves_is_not_declared_dead_and_does_not_return():
     simulation = cluster(3, 5, [])
     simulation.run_until(1_000_000)
     simulation.inject(Message(CLIENT, 4, "leave"))

@@ -164,7 +164,7 @@ def test_a_value_that_a_minority_took_is_found_by_every_other_majority():
     assert rival.register.value == b"x"
 
 
-def test_a_minority_decides_nothing_and_the_deadline_tells_what_is_known():
+def test_minority_decides_nothing_and_the_deadline_reports_the_known_outcome():
     rig = Rig()
     rig.answer(rig.register.begin(0, 100), up=(0,))
     assert rig.register.busy

@@ -28,7 +28,7 @@ def test_a_wrong_argument_is_refused_by_a_typed_error(call):
         assert str(caught.value), wrong
 
 
-def test_an_interval_of_nothing_is_a_usage_error():
+def test_zero_interval_is_a_usage_error():
     with pytest.raises(dsm.UsageError):
         Detector(0, interval_us=0)
 

@@ -16,7 +16,7 @@ def leader(voters=(0, 1, 2), **settings):
     return node
 
 
-def test_a_window_bounds_what_is_under_way_and_an_answer_opens_it():
+def test_window_bounds_messages_in_flight_and_an_answer_opens_it():
     node = leader(inflight_max=3, entries_per_message_max=2)
     for i in range(8):
         node.propose(b"%d" % i)
@@ -28,7 +28,7 @@ def test_a_window_bounds_what_is_under_way_and_an_answer_opens_it():
     assert [(m.index, len(m.entries)) for m in sent] == [(4, 2), (6, 2)]
 
 
-def test_a_window_lost_as_a_whole_is_found_out_by_a_heartbeat():
+def test_heartbeat_detects_a_completely_lost_window():
     node = leader(inflight_max=2)
     for i in range(4):
         node.propose(b"%d" % i)
@@ -98,7 +98,7 @@ def test_a_snapshot_without_an_answer_is_sent_again():
     assert len(snapshots(node)) == 1
 
 
-def test_a_snapshot_of_what_the_log_has_cuts_nothing():
+def test_snapshot_of_existing_entries_truncates_nothing():
     source = leader()
     for payload in (b"a", b"b"):
         source.propose(payload)
@@ -117,7 +117,7 @@ def test_a_snapshot_of_what_the_log_has_cuts_nothing():
     assert follower.raft.commit == 3
 
 
-def test_a_contradiction_to_what_is_committed_is_refused_and_named():
+def test_conflict_with_a_committed_entry_is_refused_and_named():
     node = Stepper(entries=log_of(1, 1), term=1, commit=2)
     with pytest.raises(ValueError, match="contradicts"):
         node.step("append", 1, 3, index=1, log_term=1, entries=log_of(1, 2, first=1))
@@ -143,7 +143,7 @@ appends = st.tuples(st.integers(0, 6), st.integers(0, 4), st.lists(st.integers(0
 
 
 @given(st.lists(appends, max_size=12))
-def test_a_followers_log_is_what_a_list_would_be(messages):
+def test_log_of_a_follower_matches_a_list_model(messages):
     node = Stepper()
     twin: list[int] = []
     for index, log_term, terms in messages:

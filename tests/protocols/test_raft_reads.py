@@ -56,13 +56,13 @@ def test_a_new_leader_serves_no_read_before_its_first_commit():
     assert appends
 
 
-def test_a_single_voter_needs_nobody():
+def test_single_voter_reads_without_messages():
     node = Stepper(voters=(0,))
     node.lead()
     assert ask(node, 5)[0] == [RaftRead(5, 1)]
 
 
-def test_a_follower_asks_its_leader_and_hands_on_the_answer():
+def test_follower_asks_its_leader_and_forwards_the_answer():
     node = Stepper()
     with pytest.raises(RaftRefusedError, match="no leader is known"):
         node.raft.read(3, 0)
@@ -117,7 +117,7 @@ def test_a_restarted_node_keeps_the_promise_it_may_have_given():
     assert [m.kind for m in node.take_sent()] == ["vote_reply"]
 
 
-def test_leadership_is_handed_over_once_the_target_has_everything():
+def test_leadership_is_transferred_once_the_target_has_all_entries():
     node = leader()
     node.propose(b"x")
     node.propose(b"z")
@@ -137,7 +137,7 @@ def test_leadership_is_handed_over_once_the_target_has_everything():
     assert [(m.kind, m.term, m.force) for m in asked] == [("vote", 2, True)] * 2
 
 
-def test_a_handing_over_that_takes_too_long_is_given_up():
+def test_slow_leadership_transfer_is_abandoned():
     node = leader()
     node.propose(b"x")
     node._take(node.raft.transfer(2, node.now))
@@ -146,7 +146,7 @@ def test_a_handing_over_that_takes_too_long_is_given_up():
     assert node.raft.last_index == 3
 
 
-def test_a_pre_candidate_disturbs_nobody_and_asks_again_in_earnest_when_it_would_win():
+def test_pre_candidate_disturbs_no_node_and_campaigns_only_if_it_would_win():
     node = Stepper(pre_vote=True)
     node.campaign()
     asked = node.take_sent()

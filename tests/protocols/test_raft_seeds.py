@@ -24,7 +24,7 @@ PER_TEST = 4 * len(SHAPES)
 
 @pytest.mark.parametrize("first", range(0, SEEDS, PER_TEST))
 @pytest.mark.long
-def test_what_must_hold_holds_under_faults(first):
+def test_invariants_hold_under_faults(first):
     for seed in range(first, first + PER_TEST):
         outcome = Trial(seed).run()
         assert outcome.counts.checks > 0, f"seed {seed}"
@@ -38,7 +38,7 @@ def seen_by_clients(seed):
 
 
 @pytest.mark.parametrize("seed", range(2 * len(SHAPES)))
-def test_what_clients_saw_under_faults_is_linearizable(seed):
+def test_client_histories_under_faults_are_linearizable(seed):
     seen = seen_by_clients(seed)
     verdict = check_linearizable(seen)
     assert verdict, str(verdict)
@@ -95,7 +95,7 @@ def test_different_seeds_give_different_runs():
     assert fingerprint(0)[0] != fingerprint(len(SHAPES))[0]
 
 
-def test_every_kind_of_fault_is_met():
+def test_every_kind_of_fault_occurs():
     total = Trial(0).run().counts
     for seed in range(1, 3 * len(SHAPES)):
         total += Trial(seed).run().counts

@@ -39,7 +39,7 @@ def test_every_order_has_the_same_winner(rows):
         assert winner == asked[0][0]
 
 
-def test_resolvers_errors_come_through():
+def test_resolver_errors_are_propagated():
     rows = [Version(1, 1, 1), Version(2, 1, 1)]
     with pytest.raises(ZeroDivisionError):
         resolve(rows, Policy.CUSTOM, lambda seen: 1 // 0)
@@ -93,7 +93,7 @@ items = st.builds(Item, WORDS, st.integers(0, 3), versions)
 
 
 @given(st.lists(items, max_size=30), st.randoms(use_true_random=False))
-def test_digests_do_not_know_the_order(rows, source):
+def test_digests_do_not_depend_on_the_order(rows, source):
     one, other = DigestTree(2), DigestTree(2)
     for row in rows:
         one.add(row)
@@ -126,7 +126,7 @@ def exchange(mine, theirs, source, loss):
 
 @given(st.integers(1, 4), st.integers(0, 60), st.sampled_from([0.0, 0.4]), st.integers(0, 2**32))
 @settings(max_examples=40, deadline=None)
-def test_an_exchange_finds_exactly_what_differs(depth, changed, loss, seed):
+def test_exchange_finds_exactly_the_differences(depth, changed, loss, seed):
     source = random.Random(seed)
     mine, theirs, expected = DigestTree(depth), DigestTree(depth), set()
     for i in range(200):

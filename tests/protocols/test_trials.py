@@ -32,7 +32,7 @@ NEVER_MET = {"failure detector": {"writes_lost"}, "two-phase commit": {"writes_l
 
 @pytest.mark.parametrize("first", range(0, SEEDS, PER_TEST))
 @pytest.mark.parametrize("name", HERE)
-def test_what_must_hold_holds_under_faults(name, first):
+def test_invariants_hold_under_faults(name, first):
     total, checks, answers = Counts(), Counter(), 0
     for seed in range(first, first + PER_TEST):
         outcome = TRIALS[name](seed).run()
@@ -84,7 +84,7 @@ class ForgetfulNode(RegisterNode):
         super().__init__(node, kept, seed, now, **options)
 
 
-def test_a_planted_bug_is_found_and_told_shortly(monkeypatch):
+def test_planted_bug_is_found_and_reported_briefly(monkeypatch):
     monkeypatch.setattr("paxos_trial.RegisterNode", ForgetfulNode)
     for seed in range(20):
         trial = RegisterTrial(seed)

@@ -118,7 +118,7 @@ def follow_the_table(events):
         assert side.vote_wanted == (side.state == "asked" and before == "working")
 
 
-def test_who_has_forgotten_that_it_had_prepared_takes_the_commit():
+def test_participant_that_forgot_its_prepare_accepts_the_commit():
     side = Participant(1, 2, 0)
     commit = TwoPhaseMessage(0, 2, "commit", 1)
     with pytest.raises(ValueError, match="."):

@@ -74,7 +74,7 @@ def test_coroutines_store_together(region):
     assert region.status().decided == before + 302
 
 
-def test_it_is_a_region_like_others(region):
+def test_consensus_region_behaves_like_other_regions(region):
     first = region.put("a", 1)
     second = region.put("a", 2)
     assert second > first
@@ -93,7 +93,7 @@ def test_it_is_a_region_like_others(region):
         region.delete("a")
 
 
-def test_its_status_counts_what_was_decided(region):
+def test_status_counts_the_decisions(region):
     before = region.status()
     for number in range(10):
         region["x"] = number
@@ -104,7 +104,7 @@ def test_its_status_counts_what_was_decided(region):
         time.sleep(0.001)
 
 
-def test_many_are_decided_together(region):
+def test_batch_is_decided_together(region):
     region.put_many((number % 700, number) for number in range(3000))
     assert len(region) == 700
     assert region[99] == 2899
@@ -113,7 +113,7 @@ def test_many_are_decided_together(region):
     assert region["a"] == 1
 
 
-def test_many_that_time_out_are_taken_back(cluster, region):
+def test_batch_that_times_out_is_withdrawn(cluster, region):
     region["x"] = "before"
     cluster.links.partition([0], [1, 2])
     with pytest.raises(dsm.UnreachableError, match="Some items may be stored"):
@@ -124,7 +124,7 @@ def test_many_that_time_out_are_taken_back(cluster, region):
     assert region["x"] == "after"
 
 
-def test_clients_of_a_hung_node_go_on():
+def test_clients_of_a_hung_node_continue():
     never = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
     with dsm.Cluster(nodes=3, stripes=64, faults=True, detection=never) as made:
         regions = [made.region(name, protocol=name).at(2) for name in PROTOCOLS[1:]]
@@ -164,7 +164,7 @@ def test_a_side_without_majority_refuses_and_changes_nothing(cluster, region):
     assert alone["x"] == others["x"] == "majority"
 
 
-def test_nodes_sleep_while_a_copy_is_cut_off(cluster, region):
+def test_nodes_sleep_while_a_replica_is_cut_off(cluster, region):
     def used():
         return sum(sum(psutil.Process(node.pid).cpu_times()[:2]) for node in cluster.nodes)
 
@@ -203,7 +203,7 @@ def test_nothing_is_lost_nor_done_twice_while_members_are_killed(cluster, region
     assert region["n"] == sum(sums)
 
 
-def test_it_goes_on_when_all_nodes_were_killed_at_once(cluster, region):
+def test_region_continues_after_all_nodes_are_killed_at_once(cluster, region):
     whole(cluster, region)
     region["kept"] = 1
     for node in (0, 1, 2):
@@ -213,7 +213,7 @@ def test_it_goes_on_when_all_nodes_were_killed_at_once(cluster, region):
     whole(cluster, region)
 
 
-def test_a_node_that_is_removed_leaves_its_seat():
+def test_removed_node_passes_its_replica_slot_on():
     with dsm.Cluster(nodes=4, stripes=64) as made:
         region = made.region("config", protocol="raft")
         region["x"] = 1
@@ -254,7 +254,7 @@ def test_a_member_that_lost_its_vote_is_unresponsive_until_it_is_readmitted(monk
         assert (region.at(1)["n"], region.at(0).add("n")) == (2, 3)
 
 
-def test_the_lead_is_handed_over(cluster, region, protocol):
+def test_leadership_can_be_transferred(cluster, region, protocol):
     whole(cluster, region)
     if protocol != "raft":
         with pytest.raises(dsm.UsageError, match="raft"):
@@ -286,7 +286,7 @@ def test_messages_can_be_watched_and_drawn(cluster, region):
     assert len(drawn.findall("{http://www.w3.org/2000/svg}line")) >= len(seen)
 
 
-def test_it_comes_back_from_a_checkpoint(cluster, region, tmp_path):
+def test_region_is_restored_from_a_checkpoint(cluster, region, tmp_path):
     region.update(a=1, b=[2])
     cluster.checkpoint(tmp_path / "saved")
     protocol = type(region).__name__
@@ -309,13 +309,13 @@ def test_it_comes_back_from_a_checkpoint(cluster, region, tmp_path):
         ({"protocol": "raft", "replication_factor": 9}, "9"),
     ],
 )
-def test_settings_that_make_no_sense_are_refused(cluster, settings, match):
+def test_invalid_settings_are_refused(cluster, settings, match):
     with pytest.raises(dsm.UsageError, match=match):
         cluster.region("other", **settings)
     assert "other" not in cluster.regions
 
 
-def test_its_protocol_is_part_of_a_region(cluster, region):
+def test_protocol_is_a_setting_of_the_region(cluster, region):
     assert cluster.region("config", consistency="strong").consistency == "strong"
     with pytest.raises(dsm.UsageError, match="protocol="):
         cluster.region("config", protocol="direct")
@@ -338,7 +338,7 @@ class Raises:
         return NOTHING
 
 
-def test_a_protocol_that_raises_concerns_its_own_region(monkeypatch, capfd):
+def test_protocol_that_raises_affects_only_its_region(monkeypatch, capfd):
     monkeypatch.syspath_prepend(str(Path(__file__).parent))
     with dsm.Cluster(nodes=3, stripes=64) as made:
         broken = made.region("broken", protocol="test_agreed:Raises")

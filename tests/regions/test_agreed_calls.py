@@ -45,7 +45,7 @@ def then_a_bad_one(count):
 
 
 @pytest.mark.parametrize("count", [3, OUTSTANDING + 1])
-def test_many_that_have_failed_overwrite_nothing_later(cluster, count):
+def test_failed_batch_overwrites_nothing_later(cluster, count):
     region = cluster.region("paxos")
     eventually(lambda: is_at_rest(region), "no node has any of its locks")
     cluster.links.partition([0], [1, 2])
@@ -58,7 +58,7 @@ def test_many_that_have_failed_overwrite_nothing_later(cluster, count):
     assert region["x"] == "after"
 
 
-def test_what_came_before_a_bad_item_is_stored(cluster):
+def test_items_before_an_invalid_one_are_stored(cluster):
     region = cluster.region("raft")
     cluster.links.delay(0, 1, 20)
     cluster.links.delay(0, 2, 20)
@@ -84,7 +84,7 @@ def test_coroutines_store_after_all_tasks_were_cancelled(cluster):
 
 
 @pytest.mark.parametrize(("protocol", "ms"), [("raft", 90), ("two_phase_commit", 55)])
-def test_answers_count_that_take_longer_than_was_expected(cluster, protocol, ms):
+def test_late_answers_are_accepted(cluster, protocol, ms):
     """A follower's read passes four links, and is asked again after 0.3 s; votes have 60 ms."""
     region = cluster.region(protocol)
     region["x"] = 1

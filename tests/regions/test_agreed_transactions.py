@@ -82,7 +82,7 @@ def test_several_regions_change_together(regions):
     assert set(change.reads) == {("cash", "all"), ("bank", "all")}
 
 
-def test_what_has_changed_aborts_it(regions):
+def test_concurrent_change_aborts_the_transaction(regions):
     cash, bank, _ = regions
     change = cash.transaction()
     change["all"] = change.region(bank).get("all", 0) + 1
@@ -93,7 +93,7 @@ def test_what_has_changed_aborts_it(regions):
     assert (cash["all"], bank["all"], change.state) == (MONEY, 7, "aborted")
 
 
-def test_it_is_not_shown_what_was_not_there_together(regions):
+def test_transaction_never_reads_an_inconsistent_state(regions):
     cash, bank, _ = regions
     change = cash.transaction()
     change.region(bank).get("all")
@@ -102,7 +102,7 @@ def test_it_is_not_shown_what_was_not_there_together(regions):
         change.get("all")
 
 
-def test_it_can_be_left(regions):
+def test_transaction_can_be_discarded(regions):
     cash, bank, _ = regions
     change = cash.transaction()
     with pytest.raises(ZeroDivisionError), change:
@@ -116,7 +116,7 @@ def test_it_can_be_left(regions):
         cash.transaction().region(object())
 
 
-def test_many_at_once_lose_nothing(regions):
+def test_concurrent_transactions_lose_no_update(regions):
     stop = time.monotonic() + 2
 
     def work(say):
@@ -136,7 +136,7 @@ def test_many_at_once_lose_nothing(regions):
     assert sum_of(regions) == MONEY
 
 
-def test_whoever_sees_one_region_changed_sees_the_others(regions):
+def test_reader_that_sees_one_region_changed_sees_all_changed(regions):
     first, second, _ = regions
     second["all"] = 0
     stop = threading.Event()
@@ -202,7 +202,7 @@ def test_a_kill_at_any_step_leaves_all_or_nothing(regions, step):
     assert sum_of(regions) == MONEY
 
 
-def test_a_blocking_one_waits_until_somebody_ends_it(regions):
+def test_blocking_transaction_waits_until_it_is_resolved(regions):
     cash, bank, _ = regions
 
     def work(say):
@@ -227,7 +227,7 @@ def test_a_blocking_one_waits_until_somebody_ends_it(regions):
         cash.abort(number)
 
 
-def test_an_undecided_one_holds_up_its_own_regions_only(regions):
+def test_undecided_transaction_blocks_only_its_own_regions(regions):
     """Not even with more requests behind it than the log has room for."""
     cash, _, loans = regions
 
@@ -249,7 +249,7 @@ def test_an_undecided_one_holds_up_its_own_regions_only(regions):
     assert (cash["all"], len(cash)) == (MONEY, 1 + 2 * LOG)
 
 
-def test_what_cannot_be_stored_is_told_at_once(cluster, regions):
+def test_unstorable_value_is_refused_immediately(cluster, regions):
     cash = regions[0]
     with cash.transaction() as change, pytest.raises(dsm.KeyTooLongError):
         change["k" * 70_000] = 1
@@ -258,7 +258,7 @@ def test_what_cannot_be_stored_is_told_at_once(cluster, regions):
     assert cash["all"] == MONEY
 
 
-def test_a_checkpoint_has_all_of_it_or_nothing(cluster, regions, tmp_path):
+def test_checkpoint_contains_all_of_a_transaction_or_none(cluster, regions, tmp_path):
     def work(say):
         say("ready")
         while True:
@@ -274,7 +274,7 @@ def test_a_checkpoint_has_all_of_it_or_nothing(cluster, regions, tmp_path):
                 assert sum(saved.find(name, "all").value for name in REGIONS) == MONEY
 
 
-def test_decisions_go_with_their_records(regions):
+def test_decisions_are_removed_with_their_records(regions):
     decisions = agreed_transaction.decisions(regions[0]._handle)
     left = set(decisions)  # by those who were killed before there was a record
     regions[0].transact(move(1, *regions[:2]))

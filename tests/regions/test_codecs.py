@@ -160,7 +160,7 @@ def test_a_region_can_refuse_pickle(shared):
     assert np.array_equal(strict["k"], np.arange(4))
 
 
-def test_what_cannot_be_pickled_is_the_callers_error(region):
+def test_unpicklable_value_raises_in_the_caller(region):
     region["k"] = 1
     with pytest.raises(RuntimeError, match="never"):
         region["k"] = Unpicklable()
@@ -169,7 +169,7 @@ def test_what_cannot_be_pickled_is_the_callers_error(region):
     assert region["k"] == 1
 
 
-def test_a_class_of_another_programs_script_is_named_with_the_way_out(region):
+def test_class_of_another_script_is_named_with_a_remedy(region):
     script = (
         "import sys, dsm_native as dsm\nclass Order: pass\n"
         "dsm.attach(sys.argv[1]).region(sys.argv[2])['order'] = Order()"
@@ -198,7 +198,7 @@ def test_distinct_keys_are_distinct(region):
     assert sorted(map(repr, map(type, listed))) == sorted(map(repr, map(type, KEYS)))
 
 
-def test_keys_have_a_longest(region):
+def test_keys_have_a_maximum_length(region):
     region[b"x" * 65_535] = 1
     for key in (b"x" * 65_536, "é" * 40_000, ("a" * 66_000,)):
         with pytest.raises(dsm.KeyTooLongError, match="65,535"):

@@ -38,7 +38,7 @@ while True:
 """
 
 
-def test_opening_a_replicated_region_waits_for_the_registry_as_long_as_it_says(cluster):
+def test_opening_a_replicated_region_waits_for_the_registry_as_long_as_reported(cluster):
     region = cluster.region("feed", consistency="causal")
     number = region._handle.region_numbers()["feed"]
     began = []

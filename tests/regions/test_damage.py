@@ -43,7 +43,7 @@ def test_reads_are_served_by_a_replica_that_validates(how, copies):
         assert is_whole(cluster)
 
 
-def test_changes_rest_on_a_replica_that_validates():
+def test_changes_use_a_replica_that_validates():
     with filled(2, 2, scrub_bytes_per_s=0) as cluster:
         region = cluster.region("numbers")
         for index in range(50):
@@ -84,7 +84,7 @@ def test_without_a_replica_the_key_is_named_and_others_are_unaffected():
         assert cluster.check().clean
 
 
-def test_a_table_that_is_gone_is_made_anew_from_its_objects():
+def test_lost_table_is_rebuilt_from_its_objects():
     with filled(1, 1, stripes=16) as cluster:
         segment = Segment(cluster.name, 0)
         stripe_copies = 192 * 16
@@ -100,7 +100,7 @@ def test_a_table_that_is_gone_is_made_anew_from_its_objects():
         assert len(cluster.default) == KEYS
 
 
-def test_arrays_are_read_around_damage_as_well():
+def test_arrays_are_read_from_an_intact_replica():
     with dsm.Cluster(2, 2, segment_bytes=SMALL) as cluster:
         wanted = np.arange(4000, dtype="f8")
         cluster["array"] = wanted
@@ -110,7 +110,7 @@ def test_arrays_are_read_around_damage_as_well():
 
 
 @pytest.mark.parametrize("part", ["magic", "configuration", "routes", "regions"])
-def test_a_damaged_control_segment_is_told_by_the_nodes(part):
+def test_nodes_report_a_corrupt_control_segment(part):
     with filled(2, 2, stripes=16) as cluster:
         control = Segment(cluster.name)
         ranges = {"magic": (1, 3), "configuration": (16, 60)}
@@ -133,7 +133,7 @@ def test_a_damaged_control_segment_is_told_by_the_nodes(part):
 @pytest.mark.parametrize(
     "key", ["text", b"bytes", ("a", 1), 2.5, 77, 2**60 + 1, 2**1030], ids=lambda key: repr(key)[:9]
 )
-def test_a_key_stays_itself_whatever_becomes_of_how_it_is_shown(key, bit):
+def test_key_keeps_its_identity_when_its_display_form_is_corrupt(key, bit):
     """These bits are not hashed: a listing does not verify them, and a loss keeps them."""
     with dsm.Cluster(1, 1, stripes=1, segment_bytes=SMALL, scrub_bytes_per_s=0) as cluster:
         cluster[key] = b"the value"

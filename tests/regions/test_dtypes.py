@@ -59,7 +59,7 @@ def filled(dtype, count=3):
 
 @pytest.mark.parametrize("label", [*DTYPES, *PICKLED])
 @pytest.mark.parametrize("count", [3, 3000])
-def test_arrays_keep_their_dtype_by_every_way(shared, region, label, count):
+def test_arrays_keep_their_dtype_on_every_path(shared, region, label, count):
     array = filled({**DTYPES, **PICKLED}[label], count if label != "many fields" else 3)
     region["k"] = array
     assert same(region["k"], array)
@@ -76,7 +76,7 @@ def _itself(array):
 
 
 @pytest.mark.parametrize("label", DTYPES)
-def test_views_and_safe_regions_know_them_without_pickle(shared, label):
+def test_views_and_safe_regions_support_the_dtypes_without_pickle(shared, label):
     safe = shared.region("safe", allow_pickle=False)
     array = filled(DTYPES[label], 300 if label != "many fields" else 3)
     if label == "many fields":  # its text would not fit
@@ -88,7 +88,7 @@ def test_views_and_safe_regions_know_them_without_pickle(shared, label):
     assert same(safe.view("k"), array)
 
 
-def test_shared_arrays_have_them_also_in_other_processes_and_from_checkpoints(name, tmp_path):
+def test_shared_arrays_keep_the_dtypes_across_processes_and_checkpoints(name, tmp_path):
     arrays = {label: filled(dtype, 30) for label, dtype in DTYPES.items() if len(dtype) < 1000}
     with dsm.Cluster(nodes=1, name=name) as cluster:
         for label, array in arrays.items():
@@ -106,7 +106,7 @@ def _seen(labels):
 
 
 @pytest.mark.parametrize("label", PICKLED)
-def test_shared_arrays_refuse_what_others_would_see_as_something_else(shared, label):
+def test_shared_arrays_refuse_dtypes_that_other_processes_would_misread(shared, label):
     with pytest.raises(dsm.UsageError, match="dtype"):
         shared.array("refused", 3, PICKLED[label])
 

@@ -50,7 +50,7 @@ def in_full_house(source: str, size: int = 64 * MIB, prelude: str = "") -> str:
     return result.stdout
 
 
-def test_a_full_store_says_so_loses_nothing_and_works_on():
+def test_full_store_raises_loses_nothing_and_stays_usable():
     output = in_full_house("""
 import dsm_native as dsm, os, random
 draw = random.Random(7)
@@ -177,7 +177,7 @@ for size in (20_000, 1_000, 10):
 """
 
 
-def test_a_store_that_is_full_can_be_looked_at_saved_and_stopped():
+def test_full_store_can_be_inspected_saved_and_stopped():
     output = in_full_house(
         FULL
         + """
@@ -207,7 +207,7 @@ print(subprocess.run([sys.executable, "-m", "dsm_native", "stop", "full"]).retur
     assert output == "full stopped\n0\n"
 
 
-def test_what_was_deleted_is_there_for_everything_else():
+def test_deleted_space_is_reusable_by_every_kind_of_object():
     output = in_full_house(
         FULL
         + """
@@ -286,7 +286,7 @@ for segment_bytes in (0, 8 << 20):
 
 
 @pytest.mark.parametrize("size", [100, 3000, 1 << 20])
-def test_a_replicated_region_keeps_room_for_its_deletes(size):
+def test_replicated_region_reserves_space_for_its_deletes(size):
     in_full_house(
         f"""
 import contextlib, dsm_native as dsm

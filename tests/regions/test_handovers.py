@@ -119,7 +119,7 @@ KINDS += ("task done", "acknowledged", "channel")
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_who_goes_on_sees_what_the_giver_wrote(cluster, feed, kind):
+def test_receiver_sees_the_writes_of_the_sender(cluster, feed, kind):
     away = next(node for node in feed.members if node != feed.home)
     begin(cluster, kind)
     cluster.default.pop("begun", None)
@@ -177,7 +177,7 @@ def test_the_lock_of_a_killed_process(cluster, feed):
         assert feed["x"] == "last words"
 
 
-def test_the_lock_of_a_killed_process_holds_up_no_eventual_region(cluster, label):
+def test_lock_of_a_killed_process_blocks_no_eventual_region(cluster, label):
     likes = cluster.region(label, consistency="eventual")
     away = next(node for node in likes.members if node != likes.home)
     with dsm.attach(cluster.name) as heir, heir.session(home=likes.home) as session:
@@ -205,7 +205,7 @@ def written_elsewhere(cluster, feed):
 
 
 @pytest.mark.parametrize("before", [False, True])
-def test_a_region_that_is_opened_again_owes_the_same(cluster, feed, before):
+def test_reopened_region_has_the_same_pending_writes(cluster, feed, before):
     if before:
         cluster.region(feed.name, consistency="causal")
     cluster.session(after=written_elsewhere(cluster, feed))
@@ -252,7 +252,7 @@ def owes(cluster, feed, lock):
         return max(session.region(feed.name)._observed())
 
 
-def test_who_inherits_a_lock_hands_on_regions_that_he_never_opened():
+def test_next_owner_of_a_lock_passes_on_regions_that_it_never_opened():
     with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
         feed = cluster.region("feed", consistency="causal")
         cluster.links.delay(1, 2, 50_000)
@@ -280,7 +280,7 @@ def die_at_line(last):
 
 
 @pytest.mark.parametrize("of_key", [False, True])
-def test_a_kill_anywhere_in_a_hand_over_loses_nothing_of_it(of_key):
+def test_kill_at_any_point_of_a_handover_loses_nothing(of_key):
     def work(_say):
         with cluster.session(home=1) as session:
             die_at_line(line)
@@ -303,7 +303,7 @@ def test_a_kill_anywhere_in_a_hand_over_loses_nothing_of_it(of_key):
         assert 10 < feed.at(1)["n"] < line
 
 
-def test_notes_of_hand_overs_go_once_all_copies_have_what_they_tell():
+def test_handover_records_are_removed_once_all_replicas_have_their_writes():
     with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
         feed = cluster.region("feed", consistency="causal")
 

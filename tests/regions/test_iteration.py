@@ -107,7 +107,7 @@ def test_regions_do_not_see_each_others_keys(shared):
     assert (len(mine), len(other)) == (500, 499)
 
 
-def test_values_and_items_leave_out_what_vanishes_meanwhile(region):
+def test_values_and_items_omit_keys_deleted_meanwhile(region):
     region.update({number: bytes(100) for number in range(2000)})
     stop = threading.Event()
 
@@ -129,7 +129,7 @@ def test_values_and_items_leave_out_what_vanishes_meanwhile(region):
         thread.join()
 
 
-def test_many_keys_in_a_stripe_are_no_wait_for_its_lock(name):
+def test_scanning_a_large_stripe_does_not_wait_for_its_lock(name):
     with dsm.Cluster(1, name=name, stripes=1, scrub_bytes_per_s=0) as cluster:
         cluster.default.put_many({key: key for key in range(500)})
         with dsm.attach(name, lock_timeout=0) as impatient:

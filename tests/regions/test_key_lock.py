@@ -104,7 +104,7 @@ def test_owner_is_the_thread(region):
         lock.release()
 
 
-def test_keys_regions_and_values_are_apart(region, shared):
+def test_keys_regions_and_values_are_independent(region, shared):
     other = shared.region("other of locks")
     with region.lock("a"), region.lock("b"), region.lock(("a", 1)), other.lock("a"):
         region["a"] = 1
@@ -121,7 +121,7 @@ def test_handles_pickle(region):
         assert region.lock(("a", 1)).locked()
 
 
-def test_the_time_out_names_the_holder(region):
+def test_timeout_names_the_holder(region):
     with region.lock("a"):
         caught = []
 
@@ -179,7 +179,7 @@ def taken_from_the_dead(cluster, how):
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
-def test_a_dead_holder_loses_it(cluster, how):
+def test_dead_holder_loses_the_lock(cluster, how):
     # Told by the death, some hundred microseconds after it, not by the end of a slice. The best of
     # several counts, since the machine may be busy.
     assert any(taken_from_the_dead(cluster, how) < 0.02 for _ in range(10))
@@ -189,7 +189,7 @@ def test_a_dead_holder_loses_it(cluster, how):
     assert cluster.check().clean
 
 
-def test_a_stopped_holder_keeps_it_and_is_named(cluster):
+def test_stopped_holder_keeps_the_lock_and_is_named(cluster):
     with started(HOLDER, cluster.name) as holder:
         said(holder, "held")
         os.kill(holder.pid, signal.SIGSTOP)
@@ -263,7 +263,7 @@ with dsm.Cluster(nodes=1, name=sys.argv[1]) as cluster:
 """
 
 
-def test_a_forked_child_does_not_hold_it(name):
+def test_forked_child_does_not_hold_the_lock(name):
     result = run(FORKING, name)
     assert (result.returncode, result.stdout, result.stderr) == (0, "refused False\nFalse\n", "")
 
@@ -308,7 +308,7 @@ def test_a_task_gives_up_in_time_and_when_it_is_cancelled(region):
     asyncio.run(work())
 
 
-def test_who_waits_is_told(shared, region):
+def test_waiters_are_reported(shared, region):
     def waiting():
         locks = [one for one in shared.stats()["locks"] if one["region"] == region.name]
         return {one["name"]: set(one["waiting"]) for one in locks}

@@ -60,7 +60,7 @@ def test_without_a_version_the_next_change_is_waited_for(region):
     assert waiting.result()[1] > first
 
 
-def test_the_time_ends_and_other_keys_of_the_stripe_do_not_count(region):
+def test_wait_times_out_and_ignores_other_keys_of_the_stripe(region):
     version = region.put("a", 1)
     stop = threading.Event()
 
@@ -128,7 +128,7 @@ def test_another_process_wakes(cluster):
             assert value == number
 
 
-def test_a_sleeping_wait_uses_no_processor(cluster):
+def test_sleeping_wait_uses_no_cpu(cluster):
     with pytest.raises(dsm.WaitTimeoutError):  # the first wait imports modules
         cluster.default.wait("never", newer_than=0, timeout=0)
     gc.disable()
@@ -178,7 +178,7 @@ while True:
 """
 
 
-def test_a_change_that_others_finish_wakes_too(cluster):
+def test_change_completed_by_another_process_wakes_waiters(cluster):
     """Killed within its put, most likely: whoever repairs the stripe rings for it."""
     with started(KILLED, cluster.name) as writer:
         said(writer, "ready")
@@ -243,7 +243,7 @@ def test_apply_loses_nothing(region):
         assert [number for who, number in region["list"] if who == name] == list(range(50))
 
 
-def test_a_daemon_that_waits_does_not_disturb_the_end(name):
+def test_waiting_daemon_thread_does_not_disturb_the_exit(name):
     source = (
         "import dsm_native as dsm, sys, threading\n"
         "cluster = dsm.Cluster(nodes=1, name=sys.argv[1])\n"
@@ -254,7 +254,7 @@ def test_a_daemon_that_waits_does_not_disturb_the_end(name):
 
 
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
-def test_many_who_await_a_key_leave_the_threads_of_the_loop_to_others(shared, consistency):
+def test_many_async_waiters_do_not_occupy_the_loops_threads(shared, consistency):
     region = shared.region(f"awaited {consistency}", consistency=consistency)
 
     async def work():

@@ -78,7 +78,7 @@ def mapping(shared, request):
         )
 
 
-def test_they_come_back_as_the_rules_say_and_are_those_of_a_dict(mapping):
+def test_keys_round_trip_by_the_rules_and_compare_as_in_a_dict(mapping):
     twin = {}
     for number, key in enumerate([*KEPT, *PLAIN]):
         mapping[key] = twin[key] = number
@@ -98,7 +98,7 @@ def test_they_come_back_as_the_rules_say_and_are_those_of_a_dict(mapping):
 @pytest.mark.parametrize(
     "key", [2j, math.nan, object(), print, Stubborn("a"), pd.NaT, np.datetime64(), (1, math.nan)]
 )
-def test_what_can_be_no_key_is_absent_and_cannot_be_stored(mapping, key):
+def test_invalid_key_is_absent_and_cannot_be_stored(mapping, key):
     assert key not in mapping
     assert mapping.get(key, 5) == 5
     assert mapping.pop(key, 6) == 6
@@ -112,7 +112,7 @@ def test_what_can_be_no_key_is_absent_and_cannot_be_stored(mapping, key):
 
 
 @pytest.mark.parametrize("key", [[1], {}, ("a", [1])])
-def test_what_a_dict_refuses_is_refused(mapping, key):
+def test_unhashable_keys_are_refused(mapping, key):
     assert key not in mapping
     for call in (mapping.get, mapping.__getitem__, mapping.__delitem__):
         with pytest.raises(TypeError, match="a key must be"):
@@ -128,7 +128,7 @@ def test_locks_waits_and_counters_know_equal_keys(region):
         region.lock(True).acquire()
 
 
-def test_they_survive_a_checkpoint_and_sqlite(name, tmp_path):
+def test_keys_survive_a_checkpoint_and_sqlite(name, tmp_path):
     keys = [*KEPT, *PLAIN]
     with dsm.Cluster(nodes=1, name=name) as cluster:
         cluster.default.put_many((key, 1) for key in keys)
@@ -149,7 +149,7 @@ anything = st.recursive(atoms, lambda inner: st.lists(inner, max_size=3).map(tup
 
 
 @given(anything, anything)
-def test_two_are_one_exactly_if_they_are_equal(one, other):
+def test_two_keys_match_exactly_if_they_are_equal(one, other):
     assert (encoded_key(one) == encoded_key(other)) == (one == other)
     back = key_of(*place_of(one, 0, 0, 1)[2:])
     assert back == one

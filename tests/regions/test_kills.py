@@ -99,7 +99,7 @@ except dsm.ClosedError:
 """
 
 
-def test_everything_killed_at_once_then_just_run_it_again(name, tmp_path):
+def test_program_can_restart_after_all_processes_are_killed(name, tmp_path):
     def massacre():
         """What it leaves: nothing if another test's cluster has just begun, and has swept."""
         with started(OWNER, name, str(tmp_path)) as owner:
@@ -151,7 +151,7 @@ while sys.stdin.readline() == "\\n":
 
 
 @pytest.mark.parametrize("end", ["killed", "by exit"])
-def test_an_owner_that_does_not_close_leaves_the_cluster_to_who_is_attached(name, end):
+def test_owner_that_exits_without_closing_leaves_the_cluster_to_attached_processes(name, end):
     """Workers of a server, of which the first to come made the cluster: any may be restarted."""
 
     def leave(worker):
@@ -229,7 +229,7 @@ def read_all(descriptor: int) -> str:
 
 
 @pytest.mark.parametrize("turn", range(8))
-def test_ctrl_c_at_any_moment_ends_in_order(name, turn):
+def test_ctrl_c_at_any_moment_exits_cleanly(name, turn):
     """Start-up, work and close take turns of about a third of a second in the script."""
     draw = random.Random(SEED * 100 + turn)
     process, terminal = on_terminal(name)
@@ -292,7 +292,7 @@ def test_a_second_ctrl_c_leaves_nothing_either(name):
 
 
 @pytest.mark.sweep
-def test_a_sweep_leaves_the_living_alone(cluster):
+def test_sweep_does_not_touch_live_clusters(cluster):
     cluster["k"] = 1
     assert not [found for found in dsm.clean() if cluster.name in found]
     source = f"import dsm_native as dsm; print(dsm.attach({cluster.name!r})['k'])"

@@ -30,7 +30,7 @@ def test_learners_follow_and_make_no_majority(cluster):
     cluster.links.heal()
 
 
-def test_what_is_refused(cluster):
+def test_invalid_learner_settings_are_refused(cluster):
     for name, protocol, learners in ("config", "raft", 1), ("new", "raft", 3), ("new", "paxos", 1):
         with pytest.raises(dsm.UsageError, match="learners"):
             cluster.region(name, protocol=protocol, learners=learners)
@@ -38,7 +38,7 @@ def test_what_is_refused(cluster):
         cluster.region("config").transfer(2)
 
 
-def test_a_checkpoint_keeps_them(cluster, tmp_path):
+def test_checkpoint_retains_learners(cluster, tmp_path):
     cluster.checkpoint(tmp_path)
     with dsm.restore(tmp_path) as again:
         assert again.region("config").voters == (0,)

@@ -121,7 +121,7 @@ def one_run(name: str, folder: Path, level: str, draw: random.Random) -> int:
 @pytest.mark.timeout(300 + ROUNDS + OPERATIONS // 200)
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.long
-def test_histories_are_what_the_level_allows(name, tmp_path_factory, level):
+def test_histories_satisfy_their_level(name, tmp_path_factory, level):
     print(f"DSM_KILL_SEED={SEED}")
     draw, operations, rounds = random.Random(f"{SEED} {level}"), 0, 0
     while operations < OPERATIONS:
@@ -180,7 +180,7 @@ def test_histories_hold_with_dropped_updates_and_long_partitions(name, tmp_path,
         ("two_phase_commit", "agreement", ["commit transaction=1", "commit transaction=2"]),
     ],
 )
-def test_a_trace_that_was_made_wrong_is_refused(protocol, broken, said):
+def test_falsified_trace_is_refused(protocol, broken, said):
     messages = [
         (kind, Counter({word.split("=")[0]: int(word.split("=")[1]) for word in words}))
         for kind, *words in map(str.split, said)

@@ -157,7 +157,7 @@ def test_put_many_takes_mappings_and_pairs(region):
     assert dict(region.items()) == {"a": 5, "b": [2], "c": 3, "d": b"4"}
 
 
-def test_put_many_stores_what_comes_before_an_error(region):
+def test_put_many_stores_the_items_before_an_error(region):
     with pytest.raises(dsm.KeyTypeError):
         region.put_many([("a", 1), (2j, 2), ("c", 3)])
     assert dict(region.items()) == {"a": 1}

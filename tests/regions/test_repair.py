@@ -51,7 +51,7 @@ def count_lost(cluster: dsm.Cluster) -> int:
     return lost
 
 
-def test_of_a_stripe_that_cannot_be_repaired_no_miss_is_believed():
+def test_miss_in_an_unrepairable_stripe_is_not_trusted():
     """One copy, whose memory is not known any more: what is gone is lost, and never absent."""
     with filled(3, 1, recovery="none", scrub_bytes_per_s=0) as cluster:
         segment = Segment(cluster.name, 1)
@@ -83,7 +83,7 @@ def test_repair_leaves_nothing_to_be_repaired(how, copies):
         assert cluster.check().clean
 
 
-def test_with_recovery_none_repair_tells_of_what_is_beyond_repair():
+def test_with_recovery_none_repair_reports_unrepairable_corruption():
     with filled(3, 2, recovery="none", scrub_bytes_per_s=0) as cluster:
         damage(cluster, "zeroed", random.Random(1))
         cluster.check(repair=True)
@@ -93,7 +93,7 @@ def test_with_recovery_none_repair_tells_of_what_is_beyond_repair():
 
 @pytest.mark.parametrize("bit", [18, 27])
 @pytest.mark.parametrize("use", ["get", "put", "add", "transaction", "checkpoint", "check"])
-def test_a_length_that_is_not_true_is_not_followed(use, bit, tmp_path):
+def test_corrupt_length_is_not_followed(use, bit, tmp_path):
     """One flipped bit says that a few bytes are gigabytes. Whoever hashed them would hold the lock
     for seconds, and fill the segment's memory."""
     with dsm.Cluster(

@@ -41,7 +41,7 @@ def caught_up(region):
     return region
 
 
-def test_it_is_a_mapping(region):
+def test_replicated_region_is_a_mapping(region):
     region["a"] = 1
     region.update({"b": "two", ("c", 3): b"3"}, d=[4])
     assert (region["a"], region.get("b"), region[("c", 3)], region["d"]) == (1, "two", b"3", [4])
@@ -62,7 +62,7 @@ def test_it_is_a_mapping(region):
 
 
 @pytest.mark.parametrize("size", [0, 1, 150, 5000, 300_000])
-def test_values_of_every_size_reach_every_copy(region, size):
+def test_values_of_every_size_reach_every_replica(region, size):
     value = np.arange(size, dtype="u1")
     region["key"] = value
     region["bytes"] = bytes(value)
@@ -73,7 +73,7 @@ def test_values_of_every_size_reach_every_copy(region, size):
         assert bytes(copy.view("bytes")) == bytes(value)
 
 
-def test_versions_are_the_same_at_every_copy(region):
+def test_versions_are_the_same_at_every_replica(region):
     version = region.put("key", 1)
     found = {region.at(node).get_versioned("key") for node in caught_up(region).members}
     assert found == {(1, version)}
@@ -87,7 +87,7 @@ def test_additions_are_never_lost(region):
     assert [copy["n"] for copy in copies] == [sum(range(300))] * 3
 
 
-def test_additions_that_wait_for_room_in_the_log_count_once(region, cluster):
+def test_additions_that_wait_for_log_space_count_once(region, cluster):
     cluster.links.delay(0, 1, ms=50)
     home = region.at(0)
     for _ in range(2500):
@@ -96,7 +96,7 @@ def test_additions_that_wait_for_room_in_the_log_count_once(region, cluster):
     assert [copy["n"] for copy in map(caught_up(region).at, region.members)] == [2500] * 3
 
 
-def test_what_no_copy_can_take_is_refused_before_it_is_written(region):
+def test_value_that_no_replica_can_store_is_refused_before_it_is_logged(region):
     with pytest.raises(dsm.KeyTooLongError):
         region["k" * 70_000] = 1
     with pytest.raises(dsm.KeyTooLongError):
@@ -108,7 +108,7 @@ def test_what_no_copy_can_take_is_refused_before_it_is_written(region):
     assert [copy["key"] for copy in map(region.at, region.members)] == [2] * 3
 
 
-def test_refusals_tell_what_there_is(cluster):
+def test_refusals_list_the_valid_choices(cluster):
     region = cluster.region("refusals", consistency="sequential")
     version = region.put("n", (1 << 63) - 1)
     with pytest.raises(dsm.CounterOverflowError, match=f"{(1 << 63) - 1} plus 1 "):
@@ -118,7 +118,7 @@ def test_refusals_tell_what_there_is(cluster):
     assert caught.value.version == version
 
 
-def test_a_copy_that_is_made_up_shows_no_state_that_never_was(region, cluster):
+def test_resynchronized_replica_shows_no_state_that_never_existed(region, cluster):
     """However fast others write meanwhile."""
     here, there = region.at(0), region.at(2)
     for number in range(5000):
@@ -142,14 +142,14 @@ def test_a_copy_that_is_made_up_shows_no_state_that_never_was(region, cluster):
         os.waitpid(pid, 0)
 
 
-def test_it_can_be_pickled(region):
+def test_replicated_region_can_be_pickled(region):
     region["key"] = 1
     assert pickle.loads(pickle.dumps(region)).get("key", consistency="strong") == 1
     with pytest.raises(dsm.UsageError, match="9"):
         region.at(9)
 
 
-def test_a_cut_off_copy_reads_on_and_says_that_it_is_behind(region, cluster):
+def test_cut_off_replica_serves_reads_and_reports_its_lag(region, cluster):
     here, there = region.at(0), region.at(2)
     here["key"] = "old"
     caught_up(region)
@@ -165,12 +165,12 @@ def test_a_cut_off_copy_reads_on_and_says_that_it_is_behind(region, cluster):
     assert there.get("key", consistency="strong") == "new"
 
 
-def test_a_strong_put_has_reached_every_copy(region):
+def test_strong_put_has_reached_every_replica(region):
     region.put("key", 7, consistency="strong")
     assert [region.at(node)["key"] for node in region.members] == [7] * 3
 
 
-def test_waiting_for_a_change_at_another_copy(region):
+def test_wait_sees_a_change_at_another_replica(region):
     here, there = region.at(0), region.at(1)
     version = here.put("key", 1)
     assert there.wait("key", newer_than=0, timeout=5) == (1, version)
@@ -191,7 +191,7 @@ def test_sequential_a_later_read_may_be_old(cluster):
 
 
 @pytest.mark.parametrize(("level", "stale"), [("sequential", False), ("causal", True)])
-def test_two_writers_who_do_not_see_each_other(cluster, level, stale):
+def test_two_writers_may_miss_each_others_writes(cluster, level, stale):
     region = cluster.region(f"two writers {level}", consistency=level)
     a, b = region.at(0), region.at(1)
     cluster.links.delay(0, 1, ms=HELD_MS if stale else 200)
@@ -237,7 +237,7 @@ def test_a_session_that_moves_sees_what_it_had_seen(cluster, level):
     healer.join()
 
 
-def test_tokens_of_others_are_refused(cluster):
+def test_tokens_of_other_clusters_are_refused(cluster):
     for token in (b"", b"12345678", "text", 5):
         with pytest.raises(dsm.UsageError):
             cluster.session(after=token)
@@ -287,7 +287,7 @@ def test_a_conflict_function_that_fails(cluster):
 
 
 @pytest.mark.parametrize("level", ["causal", "eventual"])
-def test_what_needs_one_order_is_refused(cluster, level):
+def test_calls_that_need_a_total_order_are_refused(cluster, level):
     region = cluster.region(f"unordered {level}", consistency=level)
     for call in (
         lambda: region.put("x", 1, if_version=0),

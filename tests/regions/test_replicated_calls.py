@@ -50,7 +50,7 @@ def at_rest(cluster, region, key):
     return value
 
 
-def test_reads_are_of_the_home_copy(cluster, region):
+def test_reads_use_the_home_replica(cluster, region):
     version = region.put("key", b"old", consistency="strong")
     here, there = apart(cluster, region)
     here.update(key=b"new", more=1)
@@ -64,7 +64,7 @@ def test_reads_are_of_the_home_copy(cluster, region):
 
 
 @unordered
-def test_without_one_order_changes_are_judged_by_the_home_copy(cluster, region):
+def test_without_a_total_order_the_home_replica_evaluates_changes(cluster, region):
     region.put("both", 1, consistency="strong")
     here, there = apart(cluster, region)
     here["key"] = "first"
@@ -77,7 +77,7 @@ def test_without_one_order_changes_are_judged_by_the_home_copy(cluster, region):
 
 
 @pytest.mark.parametrize("level", ["sequential"])
-def test_with_one_order_changes_are_judged_by_it(cluster, region):
+def test_with_a_total_order_changes_are_evaluated_in_that_order(cluster, region):
     here, there = region.at(0), region.at(2)
     cluster.links.delay(0, 2, ms=30)
     here["key"] = "first"
@@ -104,7 +104,7 @@ def test_a_change_takes_the_link_to_the_log(cluster, region):
 
 
 @pytest.mark.parametrize("level", ["sequential"])
-def test_a_transaction_at_a_late_copy_reads_the_latest(cluster, region):
+def test_transaction_at_a_lagging_replica_reads_the_latest_value(cluster, region):
     here, there = region.at(0), region.at(2)
     cluster.links.delay(0, 2, ms=30)
     here["a"] = 10
@@ -120,7 +120,7 @@ def test_a_transaction_at_a_late_copy_reads_the_latest(cluster, region):
 
 
 @unordered
-def test_transactions_say_which_regions_have_them(cluster, region):
+def test_transaction_error_names_the_regions_that_support_them(cluster, region):
     with pytest.raises(dsm.UsageError, match="strong"):
         region.transact(lambda tx: None)
     with pytest.raises(dsm.UsageError, match="strong"):
@@ -150,12 +150,12 @@ def test_a_narrow_link_holds_back_its_first_record_too(cluster, region):
     assert time.monotonic() - began >= 1 / 8
 
 
-def test_a_timeout_is_looked_at_although_nothing_waits(region):
+def test_timeout_is_validated_although_nothing_waits(region):
     with pytest.raises(dsm.UsageError, match="timeout"):
         region.put("key", 1, timeout=-1)
 
 
-def test_a_token_that_was_changed_holds_nobody_up(cluster, region):
+def test_modified_token_blocks_no_caller(cluster, region):
     region["key"] = 1
     with pytest.raises(dsm.UsageError, match="was modified"):
         cluster.session(after=cluster.session().token()[:-1] + b"\xff")
@@ -174,7 +174,7 @@ def test_an_addition_replaces_no_put_that_it_has_not_seen(cluster, region):
 
 
 @unordered
-def test_an_addition_brings_back_none_that_were_deleted(cluster, region):
+def test_addition_does_not_revive_deleted_additions(cluster, region):
     here, there = apart(cluster, region)
     here.add("n", 100)
     del here["n"]
@@ -182,7 +182,7 @@ def test_an_addition_brings_back_none_that_were_deleted(cluster, region):
     assert at_rest(cluster, region, "n") == 1
 
 
-def test_a_sum_of_zero_is_there(cluster, region):
+def test_counter_with_sum_zero_is_present(cluster, region):
     for _ in range(2):
         region.add("n", 0)
         assert at_rest(cluster, region, "n") == 0
@@ -199,7 +199,7 @@ def test_a_large_value_in_the_place_of_a_counter(cluster, region):
     assert at_rest(cluster, region, "n") == bytes(5000)
 
 
-def test_a_copy_that_was_made_up_sets_a_counter(cluster, region):
+def test_resynchronized_replica_can_set_a_counter(cluster, region):
     here, there = apart(cluster, region)
     for _ in range(2 * LOG_SLOTS):
         here.add("n")
@@ -236,7 +236,7 @@ def test_calls_of_a_strong_region_take_a_level(cluster, label):
     test_calls_take_a_level(cluster.region(label))
 
 
-def test_atomic_calls_take_a_level_where_there_is_one_order(cluster, region):
+def test_atomic_calls_take_a_level_where_there_is_a_total_order(cluster, region):
     here, there = region.at(0), region.at(2)
     cluster.links.delay(0, 2, ms=30)
     for call, argument, result in (
@@ -252,7 +252,7 @@ def test_atomic_calls_take_a_level_where_there_is_one_order(cluster, region):
                 call("key", argument, consistency="strong")
 
 
-def test_a_timeout_covers_what_a_session_is_owed(cluster, region):
+def test_timeout_covers_the_pending_writes_of_a_session(cluster, region):
     _, there = apart(cluster, region)
     with cluster.session(home=0) as session:
         session.region(region.name)["key"] = 1
@@ -304,7 +304,7 @@ def total(siblings):
 
 @pytest.mark.parametrize("awaits", [False, True])
 @pytest.mark.parametrize("conflict", [None, total])
-def test_who_waits_hears_of_an_older_write_that_comes_late(cluster, label, conflict, awaits):
+def test_waiter_is_woken_by_an_older_write_that_arrives_late(cluster, label, conflict, awaits):
     region = cluster.region(label, consistency="eventual", conflict=conflict)
     here, there = apart(cluster, region)
     for copy in (here, there):

@@ -59,7 +59,7 @@ def everywhere(region, key):
     return {region.at(node).get(key, consistency="strong") for node in region.members}
 
 
-def test_a_value_that_is_lost_before_any_copy_has_it(cluster, region, tmp_path):
+def test_value_lost_before_any_replica_has_applied_it(cluster, region, tmp_path):
     region["report"] = "old"
     cluster.checkpoint(tmp_path)
     go_on = hold(region)
@@ -120,13 +120,13 @@ def set_aside(region):
     return hidden, [key for key in keys if not key.startswith(b"kept")]
 
 
-def test_a_writer_who_was_overtaken_hears_what_came_of_his_change(region):
+def test_overtaken_writer_receives_the_outcome_of_its_change(region):
     region["n"] = 2
     with overtaken(region):
         assert region.add("n", 3, timeout=100) == 5
 
 
-def test_an_outcome_that_is_lost_is_said_to_be_unknown(region):
+def test_lost_outcome_is_reported_as_unknown(region):
     def lose():
         hidden, keys = set_aside(region)
         for key in keys:
@@ -137,7 +137,7 @@ def test_an_outcome_that_is_lost_is_said_to_be_unknown(region):
     assert region["n"] == 1
 
 
-def test_nothing_is_kept_for_a_writer_who_has_given_up(cluster):
+def test_nothing_is_retained_for_a_writer_that_timed_out(cluster):
     region = cluster.region("feed", consistency="sequential")
     go_on = hold(region)
 

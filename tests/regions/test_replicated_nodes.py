@@ -19,7 +19,7 @@ def everywhere(region, key):
     return [region.at(node).get(key, consistency="strong") for node in region.members]
 
 
-def test_nodes_that_are_killed_are_missed_by_nobody():
+def test_killed_nodes_affect_no_client():
     with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
         regions = [cluster.region(level, consistency=level) for level in ("sequential", "causal")]
         for turn in range(12):
@@ -31,7 +31,7 @@ def test_nodes_that_are_killed_are_missed_by_nobody():
             assert everywhere(region, "n") == [12, 12, 12]
 
 
-def test_a_removed_node_hands_its_copy_on():
+def test_removed_node_hands_its_replica_over():
     with dsm.Cluster(nodes=3, stripes=64) as cluster:
         region = cluster.region("feed", consistency="causal")
         region.at(1)["x"] = 1
@@ -43,7 +43,7 @@ def test_a_removed_node_hands_its_copy_on():
         assert region.at(added).get("y", consistency="strong") == 2
 
 
-def test_a_region_of_a_cluster_that_nobody_owns(name):
+def test_replicated_region_in_an_ownerless_cluster(name):
     with dsm.open(name, nodes=3) as cluster:
         region = cluster.region("feed", consistency="eventual")
         region.at(0)["x"] = 1
@@ -77,7 +77,7 @@ def test_others_see_a_partitioned_region_whose_conflict_function_is_a_script_s()
 
 
 @pytest.mark.parametrize("lagging", [False, True])
-def test_a_full_store_leaves_all_copies_equal(lagging):
+def test_full_store_leaves_all_replicas_equal(lagging):
     with dsm.Cluster(nodes=3, stripes=64, segment_bytes=SIZE, faults=True) as cluster:
         region = cluster.region("feed", consistency="causal").at(0)
         if lagging:
@@ -137,7 +137,7 @@ def test_a_store_that_others_have_filled(level):
         assert set(region.keys(consistency="strong")) == {"first", "in the log"}
 
 
-def test_what_a_copy_has_lost_comes_from_the_others():
+def test_data_lost_by_one_replica_is_restored_from_the_others():
     with dsm.Cluster(nodes=4, replication_factor=1, stripes=64, segment_bytes=SIZE) as cluster:
         region = cluster.region("feed", consistency="causal", replication_factor=5)
         for number in range(200):
@@ -156,7 +156,7 @@ def test_what_a_copy_has_lost_comes_from_the_others():
         assert {*range(200)} - {*held[0]} == {n for n in range(200) if region.get(n) is None}
 
 
-def test_a_segment_is_zeroed_while_all_copies_are_changed():
+def test_segment_is_zeroed_while_all_replicas_are_changed():
     with dsm.Cluster(nodes=4, stripes=64, segment_bytes=SIZE) as cluster:
         levels = ("sequential", "causal", "eventual")
         regions = [cluster.region(level, consistency=level) for level in levels]
@@ -182,7 +182,7 @@ def test_a_segment_is_zeroed_while_all_copies_are_changed():
             assert dict(region.at(0)) == dict(region.at(1)) == dict(region.at(2))
 
 
-def test_a_strong_read_ends_when_the_last_record_of_a_log_is_damaged():
+def test_strong_read_ends_when_the_last_log_record_is_corrupt():
     with dsm.Cluster(nodes=3, stripes=64, faults=True) as made:
         region = made.region("feed", consistency="causal")
         made.links.partition([0, 1], [2])

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from test_agreed_transactions import (  # noqa: F401
     regions,
-    test_a_checkpoint_has_all_of_it_or_nothing,
     test_a_kill_at_any_step_leaves_all_or_nothing,
-    test_decisions_go_with_their_records,
-    test_it_is_not_shown_what_was_not_there_together,
-    test_many_at_once_lose_nothing,
+    test_checkpoint_contains_all_of_a_transaction_or_none,
+    test_concurrent_change_aborts_the_transaction,
+    test_concurrent_transactions_lose_no_update,
+    test_decisions_are_removed_with_their_records,
     test_several_regions_change_together,
-    test_what_has_changed_aborts_it,
+    test_transaction_never_reads_an_inconsistent_state,
 )
 
 import dsm_native as dsm
@@ -27,6 +27,6 @@ def cluster():
         assert made.check().clean
 
 
-def test_none_waits_for_a_decision_that_nobody_can_make(cluster):
+def test_no_transaction_waits_for_an_impossible_decision(cluster):
     with pytest.raises(dsm.UsageError, match="blocking"):
         cluster.region("loans").transaction(blocking=True).region(cluster.region("cash"))

@@ -60,7 +60,7 @@ with dsm.Cluster(nodes=1, name=sys.argv[1]) as cluster:
 """
 
 
-def test_a_forked_child_begins_its_own(name):
+def test_forked_child_starts_its_own_transaction(name):
     result = run(FORKING, name)
     assert (result.returncode, result.stdout, result.stderr) == (0, "refused\nrefused\n1 2\n", "")
 
@@ -77,7 +77,7 @@ while True:
 """
 
 
-def test_a_stopped_committer_is_named_and_readers_go_on(name):
+def test_stopped_committer_is_named_and_readers_continue(name):
     def probe():
         with cluster.transaction(timeout=0.05) as tx:
             tx["held"] = b"probe"

@@ -75,7 +75,7 @@ def test_a_block_that_raises_changes_nothing(region):
     assert "a" not in region
 
 
-def test_values_are_taken_as_they_are_when_written(region):
+def test_values_are_serialized_when_they_are_written(region):
     array, names = np.zeros(3), ["a"]
     with region.transaction() as tx:
         tx["array"], tx["names"] = array, names
@@ -88,7 +88,7 @@ def test_values_are_taken_as_they_are_when_written(region):
     assert region["names"] == ["a"]
 
 
-def test_keys_are_one_where_they_are_one_in_a_dict(region):
+def test_keys_match_as_in_a_dict(region):
     with region.transaction() as tx:
         tx[1], tx["1"], tx[b"1"], tx[(1,)], tx[("1",)] = range(5)
         assert tx[True] == tx[1.0] == 0
@@ -136,7 +136,7 @@ def test_presence_is_read_too(region, change):
     assert "b" not in region
 
 
-def test_what_only_reads_is_checked_as_well(region):
+def test_read_only_transaction_is_validated(region):
     region.update({"a": 1, "b": 1})
     tx = region.transaction()
     assert tx["a"] == 1
@@ -147,7 +147,7 @@ def test_what_only_reads_is_checked_as_well(region):
         assert tx["a"] + tx["b"] == 3
 
 
-def test_a_block_never_sees_values_that_were_not_there_together(region):
+def test_block_never_sees_an_inconsistent_state(region):
     region.update({"a": 1, "b": -1})
     tx = region.transaction()
     assert tx["a"] == 1
@@ -264,7 +264,7 @@ def test_counters_have_the_limits_of_add(region):
             tx.add("top")
 
 
-def test_transact_runs_again_until_it_fits(region):
+def test_transact_retries_until_it_commits(region):
     region["n"] = 0
     runs = []
 
@@ -324,7 +324,7 @@ def test_threads_lose_no_update(region):
 @settings(max_examples=40, deadline=None,
           suppress_health_check=[HealthCheck.function_scoped_fixture])  # fmt: skip
 @given(st.data())
-def test_like_a_dict_that_is_replaced_as_a_whole(region, data):
+def test_transactions_match_a_dict_that_is_replaced_atomically(region, data):
     region.clear()
     model = {}
     keys = st.sampled_from(["a", "b", 1, (1, "x"), b"c"])
@@ -379,7 +379,7 @@ def test_many_keys_come_and_go_in_one_stripe(name):
 
 
 @pytest.mark.parametrize("changed", [0, 300, 5_000, 9_999])
-def test_of_many_reads_each_is_watched(region, changed):
+def test_each_of_many_reads_is_validated(region, changed):
     region.put_many(dict.fromkeys(range(10_000), 1))
     tx = region.transaction()
     assert sum(tx[key] for key in range(10_000)) == len(tx.reads) == 10_000

@@ -76,7 +76,7 @@ def test_views_of_every_size(region, size):
 
 
 @pytest.mark.parametrize("value", [None, 1, 1.5, "text" * 5000, [1], ["text" * 5000]])
-def test_what_has_no_buffers_is_read_as_by_get(region, shared, value):
+def test_value_without_buffers_is_read_as_by_get(region, shared, value):
     region["k"] = value
     before = pins(shared)
     assert region.view("k") == value
@@ -115,7 +115,7 @@ def test_a_view_outlives_the_node(name):
     assert view == b"x" * LARGE
 
 
-def test_memory_comes_back_when_views_die(cluster):
+def test_memory_is_freed_with_the_views(cluster):
     cluster["k"] = bytes(LARGE)
     base = used_bytes(cluster)
     views = []
@@ -148,7 +148,7 @@ def test_churn_with_pins_held_runs_at_steady_memory(cluster):
     assert [bytes(view) for view in held] == expected
 
 
-def test_memory_comes_back_from_behind_views_that_are_held_for_long(cluster):
+def test_memory_around_long_lived_views_is_freed(cluster):
     """A replaced value waits for its views; what was replaced before it does not wait with it."""
     region = cluster.region("replaced", replication_factor=1)
 
@@ -254,7 +254,7 @@ def test_other_buffers_over_a_view(region):
     assert bytes(view[8:16]) == struct.pack("<q", 1)
 
 
-def test_a_child_does_not_let_go_of_its_parents_view(cluster):
+def test_child_does_not_release_the_view_of_its_parent(cluster):
     """Nor when the cluster's handle was closed before the fork."""
     region = cluster.region("r")
     region["key"] = bytes(100_000)

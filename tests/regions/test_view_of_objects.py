@@ -66,9 +66,7 @@ def pins(cluster):
 
 
 @pytest.mark.parametrize("kind", VALUES)
-def test_a_view_lies_in_shared_memory_read_only_and_is_let_go_with_its_last_part(
-    region, shared, kind
-):
+def test_view_is_shared_read_only_and_released_with_its_last_part(region, shared, kind):
     make, part_of = VALUES[kind]
     before, wanted = pins(shared), make()
     region["k"] = wanted
@@ -88,7 +86,7 @@ def test_a_view_lies_in_shared_memory_read_only_and_is_let_go_with_its_last_part
     assert pins(shared) == before
 
 
-def test_what_is_read_beside_a_view_is_private(region):
+def test_value_read_beside_a_view_is_private(region):
     region["k"] = nested()
     view, private = region.view("k"), region["k"]
     private["a"]["b"][0][0] = 7
@@ -115,7 +113,7 @@ def test_a_view_of_a_frame_outlives_node_and_cluster(name):
     assert view.equals(frame())
 
 
-def test_no_damaged_pickle_is_loaded():
+def test_no_corrupt_pickle_is_loaded():
     with dsm.Cluster(2, 2, segment_bytes=SMALL, stripes=64, scrub_bytes_per_s=0) as cluster:
         cluster["k"] = {"needle in the pickle": np.arange(5000)}
         assert cluster.check().clean
@@ -129,7 +127,7 @@ def test_no_damaged_pickle_is_loaded():
             cluster.default.view("k")
 
 
-def test_what_numpy_would_copy_is_in_place_within_other_objects_too(region):
+def test_nested_arrays_that_numpy_would_copy_are_viewed_in_place(region):
     dates = np.arange(20_000).astype("M8[s]")
     arrays = [
         dates,

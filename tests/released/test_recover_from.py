@@ -59,7 +59,7 @@ def kinds(cluster: dsm.Cluster) -> list[str]:
     return [event.kind for event in cluster.events()]
 
 
-def test_what_is_in_no_checkpoint_stays_lost(tmp_path):
+def test_value_that_is_in_no_checkpoint_stays_lost(tmp_path):
     with filled(recover_from=tmp_path) as cluster:
         cluster.checkpoint(tmp_path)
         cluster["key new"] = b"saved900000"
@@ -74,7 +74,7 @@ def test_what_is_in_no_checkpoint_stays_lost(tmp_path):
             cluster["key new"]
 
 
-def test_an_absent_checkpoint_is_warned_of_and_taken_when_it_comes(tmp_path):
+def test_absent_checkpoint_causes_a_warning_and_is_used_once_it_exists(tmp_path):
     place = tmp_path / "not yet"
     saved = tmp_path / "elsewhere"
     with warnings.catch_warnings(record=True) as told:
@@ -112,7 +112,7 @@ cluster.checkpoint(path)
 """
 
 
-def test_without_the_owner_the_keeper_among_the_nodes_does_it(name, tmp_path):
+def test_without_the_owner_a_node_performs_the_recovery(name, tmp_path):
     script = ORPHAN % (SMALL, KEYS)
     subprocess.run(
         [sys.executable, "-c", script, name, str(tmp_path)], check=True, env=environment()

@@ -22,18 +22,18 @@ PROMISES = "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "HA" + "CK"))
 
 
 @each(everything())
-def test_names_of_files_are_nouns_of_their_own(path):
+def test_file_names_are_specific_and_lowercase(path):
     assert not FORBIDDEN_NAMES.search(path.stem)
     assert path.stem == path.stem.lower()
 
 
 @each([*everything(), *found("docs/**/*.md", "*.md", "Makefile", "tests/*/Makefile")])
-def test_nothing_is_promised(path):
+def test_no_file_has_a_marker_of_unfinished_work(path):
     assert not re.search(rf"\b(?:{PROMISES})\b", text(path))
 
 
 @each(python())
-def test_nothing_is_used_that_the_pythons_of_conda_lack(path):
+def test_no_function_is_used_that_conda_pythons_lack(path):
     assert not re.search(r"\bos\.(?:pidfd_|memfd_|copy_file_range)|signal\.pidfd_", text(path))
 
 

@@ -86,7 +86,7 @@ def test_raw_atomics_are_in_one_header(path):
 
 
 @each(skins())
-def test_skins_import_only_what_is_below(path):
+def test_bindings_import_only_lower_layers(path):
     for line in text(path).splitlines():
         match = re.match(r"\s*(?:from|import|cimport)\s+(dsm_native[\w.]*)(.*)", line)
         if match:
@@ -165,7 +165,7 @@ def imports_at_run_time(tree):
         yield from imports_at_run_time(node)
 
 
-def test_judging_histories_needs_no_extension():
+def test_checking_histories_needs_no_extension():
     judges = {"history", "linearizability", "recorder", "register", "shrink", "verdict"}
     for path in python():
         if "/testing/" in relative(path) and path.stem in judges:

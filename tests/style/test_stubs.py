@@ -27,7 +27,7 @@ def _classes(module: str) -> dict[str, type]:
     return {name: found for name, found in members if found.__module__ == module}
 
 
-def test_public_classes_say_what_they_are():
+def test_public_classes_have_docstrings():
     silent = [
         f"{module}.{name}"
         for module in MODULES

@@ -143,7 +143,7 @@ def test_no_addition_is_lost_between_processes(shared):
     assert (array.load(0), array.load(1)) == (9000, 9000)
 
 
-def test_a_counter_tells_overflow(shared):
+def test_counter_reports_overflow(shared):
     counter = shared.counter("overflow")
     assert counter.add() == 1
     assert counter.reset((1 << 63) - 1) == 1

@@ -37,7 +37,7 @@ def test_barrier(make):
     assert barrier.n_waiting == 0
 
 
-def test_a_barrier_breaks_by_abort_and_by_time_out(make):
+def test_barrier_breaks_by_abort_and_by_timeout(make):
     barrier = make(2)
     thread, told = in_thread(barrier.wait)
     eventually(lambda: barrier.n_waiting == 1, "one waits")
@@ -68,7 +68,7 @@ def test_resetting_a_barrier_ends_waits(make):
     assert sorted(told[0] for _, told in waiting) == [0, 1]
 
 
-def test_the_action_of_a_barrier_comes_before_the_others_go_on(make):
+def test_action_runs_before_the_parties_continue(make):
     acts, slow = [], threading.Event()
 
     def act():
@@ -94,7 +94,7 @@ def test_the_action_of_a_barrier_comes_before_the_others_go_on(make):
     assert not barrier.broken
 
 
-def test_who_comes_while_a_barrier_acts_is_of_the_next_round(make):
+def test_party_arriving_during_the_action_joins_the_next_round(make):
     begun, go_on = threading.Event(), threading.Event()
 
     def act():
@@ -136,7 +136,7 @@ def test_an_action_that_meets_another_broken_barrier_breaks_its_own(make):
     assert barrier.broken
 
 
-def test_a_barrier_may_have_a_time_out_of_its_own(make):
+def test_barrier_may_have_its_own_timeout(make):
     barrier = make(2, None, 0.05)
     with pytest.raises(threading.BrokenBarrierError):
         barrier.wait()
@@ -170,7 +170,7 @@ def test_a_barrier_breaks_whether_its_party_waits_or_works(shared):
         assert not barrier.broken
 
 
-def test_who_left_in_good_order_is_not_missed_once_its_place_is_taken(shared):
+def test_party_that_left_cleanly_is_not_missed_once_it_is_replaced(shared):
     barrier = shared.barrier("left", 2)
     first = Process(target=barrier.wait)
     first.start()
@@ -190,7 +190,7 @@ def come_late(barrier):
     barrier.wait()
 
 
-def test_a_barrier_breaks_whose_action_is_killed(shared):
+def test_barrier_breaks_when_its_action_is_killed(shared):
     barrier = shared.barrier("breaks in its action", 2)
 
     def act(say):

@@ -59,7 +59,7 @@ def test_a_killed_writer_leaves_no_gap(open_news):
         assert left == [(me, 21 + number) for number in range(len(left))]
 
 
-def test_who_falls_behind_is_told_how_much_he_has_lost(open_news):
+def test_lagging_reader_learns_how_many_messages_it_lost(open_news):
     slow, prompt = open_news(history=4), open_news()
     for number in range(10):
         prompt.put(number)
@@ -75,7 +75,7 @@ def test_who_falls_behind_is_told_how_much_he_has_lost(open_news):
         open_news(history=5)
 
 
-def test_a_message_comes_once_its_count_is_there(open_news, monkeypatch):
+def test_message_is_delivered_once_its_count_is_visible(open_news, monkeypatch):
     """A put has changed the count and not yet the place, or the other way round."""
     monkeypatch.setattr(channels, "await_commit", await_commit)
     news = open_news(history=2)
@@ -138,7 +138,7 @@ def overtaken():
     return "first"
 
 
-def test_who_is_overtaken_at_a_shared_reader_gets_the_next_message(open_news):
+def test_overtaken_thread_of_a_shared_reader_gets_the_next_message(open_news):
     news, got = open_news(), []
     for message in (Unpickled(overtaken), "second"):
         news.put(message)

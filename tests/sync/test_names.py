@@ -11,7 +11,7 @@ from processes import eventually, run
 import dsm_native as dsm
 
 
-def test_names_that_nobody_has_open_come_back(cluster):
+def test_unused_names_are_reclaimed(cluster):
     indices, count = set(), 3000
     for number in range(count):
         answer = cluster.queue(f"answer {number}", 1)
@@ -22,13 +22,13 @@ def test_names_that_nobody_has_open_come_back(cluster):
     assert len(indices) < 20
 
 
-def test_more_names_at_once_than_there_used_to_be(shared):
+def test_many_names_can_be_open_at_once(shared):
     locks = [shared.lock(f"user {number}") for number in range(5000)]
     assert len({lock._index for lock in locks}) == len(locks)
     assert shared.lock("user 4321")._index == locks[4321]._index
 
 
-def test_what_holds_something_is_found_again(shared):
+def test_object_with_state_is_found_again(shared):
     shared.event("ready").set()
     shared.queue("jobs", 5).put("job")
     shared.semaphore("three", 3)
@@ -53,7 +53,7 @@ def test_a_name_without_a_user_takes_new_settings(shared):
     assert shared.queue("answer", 2).maxsize == 2
 
 
-def test_a_name_stays_while_another_process_has_it_and_comes_back_when_that_is_killed(shared):
+def test_name_is_retained_until_its_last_user_is_killed(shared):
     def hold(say):
         lock = shared.lock("of a child")
         say(lock._index)
@@ -93,13 +93,13 @@ print(index in {other._index for other in others}, cluster.queue("inherited").ge
 """
 
 
-def test_what_a_forked_child_inherits_keeps_its_name(shared):
+def test_object_inherited_by_a_child_retains_its_name(shared):
     result = run(FORKS, shared.name)
     assert (result.stdout, result.stderr) == ("False from the child\n", "")
 
 
 @pytest.mark.parametrize("acknowledge", [False, True])
-def test_a_name_that_is_given_back_leads_to_a_new_object(shared, acknowledge):
+def test_released_name_creates_a_new_object(shared, acknowledge):
     name = f"given back {acknowledge}"
     old = shared.queue(name, acknowledge=acknowledge)
     before = len(old._items())

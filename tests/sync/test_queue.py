@@ -187,7 +187,7 @@ def test_the_bound_and_the_counts_are_in_items_whatever_their_size(shared):
     found.delete()
 
 
-def test_an_item_that_found_no_room_leaves_nothing(shared):
+def test_item_refused_by_a_full_queue_leaks_nothing(shared):
     found = shared.queue("no room", 1)
     found.put(1)
     before = len(found._items())
@@ -207,7 +207,7 @@ class Bomb:
 
 
 @pytest.mark.parametrize("ballast", [0, 100_000])
-def test_an_item_that_goes_off_is_taken_or_given_back(shared, ballast):
+def test_item_that_raises_when_unpickled_is_consumed_or_requeued(shared, ballast):
     plain = shared.queue(f"bombs {ballast}", 4)
     before = len(plain._items())
     plain.put(Bomb(bytes(ballast)))
@@ -226,7 +226,7 @@ def test_an_item_that_goes_off_is_taken_or_given_back(shared, ballast):
         plain._discard_large(key)
 
 
-def test_a_block_that_raises_gives_the_item_back(shared):
+def test_block_that_raises_requeues_the_item(shared):
     found = shared.queue("raises", 4, True)
     found.put("item")
     with pytest.raises(ZeroDivisionError), found.take() as item:
@@ -293,7 +293,7 @@ def test_gets_are_acknowledged_by_the_task_that_got(shared):
     assert found.unfinished_tasks == 0
 
 
-def test_a_delivery_that_nobody_has_any_more_is_given_back(shared):
+def test_unreferenced_delivery_is_requeued(shared):
     found = shared.queue("dropped", 4, True)
     found.put("item")
     assert found.take().item == "item"
@@ -308,7 +308,7 @@ def shared_memory(cluster):
 
 
 @pytest.mark.parametrize("acknowledge", [False, True])
-def test_a_queue_grows_as_memory_allows_and_gives_it_back(shared, acknowledge):
+def test_queue_grows_as_memory_allows_and_frees_it_again(shared, acknowledge):
     found = shared.queue(f"grows {acknowledge}", acknowledge=acknowledge)
     count, before = 40_000, shared_memory(shared)
     for number in range(count):
@@ -323,7 +323,7 @@ def test_a_queue_grows_as_memory_allows_and_gives_it_back(shared, acknowledge):
     assert shared_memory(shared) < before + (1 << 20)
 
 
-def test_what_finds_no_memory_is_told_and_changes_nothing():
+def test_put_without_memory_raises_and_changes_nothing():
     with dsm.Cluster(nodes=1, stripes=64, segment_bytes=16 << 20, name=fresh_name()) as cluster:
         found, refused = cluster.queue("all of it"), None
         put = 0
@@ -350,7 +350,7 @@ for number in range(10**6):
 """
 
 
-def test_a_queue_that_is_being_checked_goes_on_and_is_neither_full_nor_empty(shared):
+def test_queue_stays_available_during_a_check(shared):
     with dsm.attach(shared.name, lock_timeout=0.1) as brief, started(CHECKER, shared.name) as other:
         found = shared.queue("checked", acknowledge=True)
         for number in range(20_000):
@@ -374,7 +374,7 @@ def test_a_queue_that_is_being_checked_goes_on_and_is_neither_full_nor_empty(sha
 
 
 @pytest.mark.parametrize("acknowledge", [False, True])
-def test_a_large_item_that_names_what_is_gone_raises_as_a_small_one_does(shared, acknowledge):
+def test_large_item_with_a_missing_reference_raises_like_a_small_one(shared, acknowledge):
     array = shared.array("goes before its item is taken", 1)
     found = shared.queue(f"names what is gone {acknowledge}", acknowledge=acknowledge)
     found.put((array, bytes(10_000)))

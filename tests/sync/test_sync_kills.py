@@ -62,7 +62,7 @@ def test_the_next_owner_has_the_lock_at_once_and_sees_why(shared):
     lock.release()
 
 
-def test_without_any_service_thread_a_waiter_finds_out(name):
+def test_waiter_detects_the_death_without_a_service_thread(name):
     """All nodes and the owner are gone: waiters look for themselves."""
 
     def own(say):
@@ -127,7 +127,7 @@ def test_permits_return(shared):
     assert permits.value == 3
 
 
-def test_a_notification_is_not_lost_with_who_got_it(shared):
+def test_notification_is_not_lost_when_its_receiver_is_killed(shared):
     condition = shared.condition("passed on")
 
     def wait(say):
@@ -151,7 +151,7 @@ def test_a_notification_is_not_lost_with_who_got_it(shared):
             assert second.hears() == "notified"
 
 
-def test_what_was_taken_and_not_acknowledged_is_delivered_again(shared):
+def test_unacknowledged_item_is_delivered_again(shared):
     queue = shared.queue("again", 10, acknowledge=True)
     large = list(range(1000))
     for item in ("small", large, "third"):
@@ -180,7 +180,7 @@ def test_what_was_taken_and_not_acknowledged_is_delivered_again(shared):
 
 
 @pytest.mark.parametrize("acknowledge", [False, True])
-def test_what_a_killed_producer_left_is_removed(shared, acknowledge):
+def test_leftovers_of_a_killed_producer_are_removed(shared, acknowledge):
     name = f"orphans {acknowledge}"
     queue = shared.queue(name, 4, acknowledge)
     region = queue._items()

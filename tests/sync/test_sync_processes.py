@@ -81,7 +81,7 @@ def test_an_event_and_a_condition_reach_other_processes(corner):
         assert child.ends() == 0
 
 
-def test_objects_pickle_and_attach_where_they_arrive(corner):
+def test_unpickled_objects_attach_to_their_cluster(corner):
     made = [
         corner.lock("l", reentrant=True),
         corner.semaphore("s", 3),
@@ -151,7 +151,7 @@ def test_settings_that_are_left_out_are_those_of_the_existing_object(cluster):
         assert other.queue("new").maxsize == 0
 
 
-def test_a_child_holds_nothing_that_its_parent_took(corner):
+def test_child_holds_no_lock_of_its_parent(corner):
     lock, again = corner.lock("l"), corner.lock("r", reentrant=True)
     queue = corner.queue("q", acknowledge=True)
     queue.put(1)
@@ -188,7 +188,7 @@ def test_a_child_holds_nothing_that_its_parent_took(corner):
     assert queue.join(0)
 
 
-def test_a_close_between_the_steps_of_a_wait_is_told(cluster):
+def test_close_between_the_steps_of_a_wait_raises(cluster):
     # The second steps of Barrier.wait, Queue.join and Condition.wait, as if another thread had
     # closed the cluster just before: its segments are not mapped any more.
     with dsm.attach(cluster.name) as other:
@@ -203,7 +203,7 @@ def test_a_close_between_the_steps_of_a_wait_is_told(cluster):
             step()
 
 
-def test_who_closes_leaves_nothing_taken(cluster):
+def test_close_releases_everything_that_the_process_holds(cluster):
     other = dsm.attach(cluster.name)
     lock, permits = other.lock("l"), other.semaphore("s", 2)
     queue = other.queue("q", acknowledge=True)

@@ -199,7 +199,7 @@ def test_event(kit):
     assert event.wait(0) is False
 
 
-def test_an_event_that_is_cleared_at_once_was_set(kit):
+def test_event_that_is_cleared_immediately_still_wakes_waiters(kit):
     event = kit.event()
     waiting = [in_thread(lambda: event.wait(20)) for _ in range(3)]
 
@@ -241,7 +241,7 @@ def test_condition(kit):
         assert told == [True]
 
 
-def test_notifications_are_for_those_who_wait_now(kit):
+def test_notifications_reach_only_current_waiters(kit):
     condition = kit.condition()
     with condition:
         condition.notify(5)
@@ -309,7 +309,7 @@ def test_queue(kit):
             wrong()
 
 
-def test_a_queue_counts_what_is_done(kit):
+def test_queue_counts_finished_items(kit):
     items = kit.queue(10)
     for number in range(3):
         items.put(number)

@@ -160,7 +160,7 @@ def ignore_interrupts(flag):
     return os.getpid()
 
 
-def test_a_task_that_does_not_listen_ends_with_its_process_and_costs_others_no_try(name, tmp_path):
+def test_task_that_ignores_interrupts_is_killed_and_costs_others_no_retry(name, tmp_path):
     flag = tmp_path / "began"
     made = dsm.Cluster(nodes=1, name=name, stripes=64)
     with made as cluster, cluster.executor(retries=0) as pool:
@@ -211,7 +211,7 @@ def test_ctrl_c_inside_submit_ends_the_task_that_has_started(shared, monkeypatch
     assert shared.submit(abs, -1, node=0).result(QUICK_S) == 1
 
 
-def test_a_time_out_of_a_wait_leaves_the_task_running(shared):
+def test_timeout_of_a_wait_leaves_the_task_running(shared):
     with shared.executor() as pool:
         go = shared.event("the wait is over")
         future = pool.submit(go.wait)
@@ -235,7 +235,7 @@ cluster.close()
 
 
 @pytest.mark.parametrize("how", ["killed", "closed"])
-def test_tasks_of_a_process_that_has_gone_end(shared, how):
+def test_tasks_of_an_exited_process_are_ended(shared, how):
     run(GOES, shared.name, how)
     start = time.monotonic()
     assert shared.map(abs, range(-8, 0)) == list(range(8, 0, -1))
@@ -267,7 +267,7 @@ def test_an_interrupt_ends_tasks_that_wait_for_their_node(shared):
     assert shared.submit(abs, -1, node=1).result(QUICK_S) == 1
 
 
-def test_a_map_is_done_when_nobody_keeps_its_executor(tmp_path):
+def test_map_completes_although_its_executor_is_unreferenced(tmp_path):
     source = """
 import dsm_native as dsm, pathlib, sys, time
 def save(place):

@@ -116,7 +116,7 @@ def test_map_is_an_ordered_lazy_iterator(pool):
         pool.map(add, [1], chunksize=0)
 
 
-def test_time_outs(pool, tmp_path):
+def test_timeouts(pool, tmp_path):
     flag = str(tmp_path / "go")
     future = pool.submit(first_after, flag, 5)
     with pytest.raises(TimeoutError):
@@ -174,7 +174,7 @@ def test_queued_tasks_can_be_cancelled_and_running_ones_not(pool, tmp_path):
     assert last in futures.wait(busy, timeout=20).done
 
 
-def test_after_shutdown_nothing_is_taken_and_everything_is_done(make):
+def test_shutdown_refuses_new_tasks_and_completes_the_others(make):
     pool = make()
     wanted = [pool.submit(sleep_then, 0.02, number) for number in range(6)]
     pool.shutdown()
@@ -300,7 +300,7 @@ def ask_in_child(pool, future):
         future.result(timeout=5)
 
 
-def test_a_map_with_a_buffer_begins_when_it_is_called(shared):
+def test_map_with_a_buffer_starts_when_it_is_called(shared):
     with shared.executor() as executor:
         results = executor.map(abs, [-1, -2], buffersize=4)
     assert list(results) == [1, 2]
@@ -310,7 +310,7 @@ def test_a_future_has_all_fields_of_its_base_class(shared):
     assert vars(futures.Future()).keys() <= vars(shared.submit(abs, 1)).keys()
 
 
-def test_what_can_only_be_inherited_is_refused_with_a_way_that_works(shared):
+def test_object_that_can_only_be_inherited_is_refused_with_a_remedy(shared):
     with pytest.raises(RuntimeError, match=r"dsm_native\.Manager"):
         shared.submit(id, CLEAN.Value("i", 7))
     with dsm.Manager() as manager:

@@ -93,7 +93,7 @@ def test_queued_tasks_of_a_lost_worker_do_not_count_as_tried(cluster):
 
 
 @pytest.mark.parametrize("how", ["sleep", "SIGSTOP"])
-def test_a_hung_task_is_killed_after_its_time_out(cluster, how):
+def test_hung_task_is_killed_after_its_timeout(cluster, how):
     def hang(x):  # refers to nothing of this module, whose import takes a second on a busy machine
         import os
         import signal
@@ -124,7 +124,7 @@ class Slow:
         return time.sleep, (1.2,)
 
 
-def test_a_time_out_counts_from_the_beginning_of_the_task_itself(cluster):
+def test_timeout_counts_from_the_start_of_the_task(cluster):
     settings = {"task_timeout": 0.6, "retries": 0}
     with cluster.executor(initializer=time.sleep, initargs=(1.2,), **settings) as pool:
         assert pool.submit(abs, -1).result(timeout=30) == 1
@@ -163,7 +163,7 @@ def test_an_idle_worker_that_dies_is_replaced_too(cluster):
     assert cluster.submit(abs, -1, node=2).result(timeout=20) == 1
 
 
-def test_replacements_killed_on_their_way_up(cluster):
+def test_replacements_killed_during_startup(cluster):
     """Whoever is seen starting is killed, some times; the tasks get done all the same."""
     name = cluster.name
     deadline = time.monotonic() + 30
@@ -183,7 +183,7 @@ def test_replacements_killed_on_their_way_up(cluster):
     assert [future.result(timeout=30) >= 1 for future in wanted] == [True] * 3
 
 
-def test_workers_killed_as_soon_as_they_are_there_are_replaced_for_ever(cluster):
+def test_workers_killed_right_after_startup_are_always_replaced(cluster):
     with cluster.executor(retries=1000) as pool:
         asked = [pool.submit(abs, -number) for number in range(20)]
         asked += [pool.submit(time.sleep, 0.3) for _ in range(6)]
@@ -200,7 +200,7 @@ def test_workers_killed_as_soon_as_they_are_there_are_replaced_for_ever(cluster)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_nobody_waits_when_the_collector_has_ended(cluster):
+def test_no_caller_hangs_after_the_collector_exits(cluster):
     check_processes = cluster._supervisor.check_processes
     waiting = cluster.submit(time.sleep, 10)
     cluster._supervisor.check_processes = lambda _: {}["an error of our own"]

@@ -140,6 +140,6 @@ print(problems)
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="there `with` loses any lock, theirs too")
 @pytest.mark.parametrize("seed", range(2))
-def test_interrupts_leave_nothing_taken(name, seed):
+def test_interrupts_leave_no_lock_held(name, seed):
     result = run(REPEAT_DROPPED_INTERRUPTS + HOLDERS, name, str(seed))
     assert (result.stdout, result.stderr, result.returncode) == ("[]\n", "", 0)

@@ -77,7 +77,7 @@ def test_nested_calls(configured):
     assert Parallel()(delayed(outer)(n) for n in range(6)) == [0, 0, 1, 3, 6, 10]
 
 
-def test_a_task_means_the_cluster_of_its_node(shared):
+def test_task_uses_the_cluster_of_its_node(shared):
     def outer(n):
         importlib.import_module("dsm_native.joblib_backend")  # offers the backend there
         return Parallel(backend="dsm_native")(delayed(abs)(-m) for m in range(n))
@@ -92,7 +92,7 @@ def test_the_cluster_is_found_or_must_be_named(shared):
         Parallel(backend="dsm_native")(delayed(abs)(-n) for n in range(3))
 
 
-def test_so_many_jobs_as_were_asked_for(configured):
+def test_n_jobs_sets_the_number_of_jobs(configured):
     inside, pair = configured.region("joblib"), configured.barrier("pair", 2, timeout=60)
 
     def work():
@@ -145,7 +145,7 @@ def test_more_jobs_than_nodes_run_at_once(cluster):
     assert len({pids[-1] for pids in found}) == 5
 
 
-def test_max_nbytes_says_what_arrives_as_a_memmap(configured, tmp_path):
+def test_max_nbytes_selects_the_arguments_that_are_memmaps(configured, tmp_path):
     def arrived(**settings):
         look = delayed(lambda array: (type(array), array.flags.writeable))
         arrays = np.frombuffer(bytes(80)), np.frombuffer(bytes(2 << 20))

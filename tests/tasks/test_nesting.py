@@ -97,7 +97,7 @@ def widest(count):
     return max(future.result() for future in futures.as_completed(asked))
 
 
-def test_threads_are_as_many_as_tasks_are_deep_and_not_as_they_are_many(shared):
+def test_thread_count_follows_the_nesting_depth_and_not_the_task_count(shared):
     assert shared.submit(tree, 6).result(timeout=60) == 64
     assert shared.submit(widest, 100).result(timeout=60) < 12
 
@@ -108,7 +108,7 @@ def for_ever():
     return asked[0].result()
 
 
-def test_tasks_that_ask_without_end_end(shared):
+def test_endless_nesting_ends_with_an_error(shared):
     with pytest.raises(dsm.UsageError, match="100 deep"):
         shared.submit(for_ever).result(timeout=60)
 
@@ -137,7 +137,7 @@ def test_tasks_may_ask_for_tasks_on_their_own_node(shared):
     assert shared.submit(down, 20, node=1).result(timeout=60) == 20
 
 
-def test_no_task_of_a_task_waits_behind_one_that_waits_for_nobody(shared, tmp_path):
+def test_nested_task_never_waits_behind_an_independent_one(shared, tmp_path):
     flag = str(tmp_path / "go on")
 
     def stay():
@@ -181,7 +181,7 @@ def test_an_initializer_runs_once_however_many_threads_run_tasks(shared):
     assert set(counts.values()) == {1}
 
 
-def test_what_failed_in_an_initializer_is_told_to_a_task(shared):
+def test_initializer_error_is_reported_to_a_task(shared):
     def prepare():
         raise ValueError("out of paint")
 

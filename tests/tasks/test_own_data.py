@@ -71,7 +71,7 @@ def change(value):
 
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("kind", ["in a list", "fortran", "records", "frame", "of a frame", "none"])
-def test_what_is_given_and_got_can_be_changed_in_place(shared, kind, length):
+def test_arguments_and_results_are_writable(shared, kind, length):
     result = shared.submit(made, kind, length).result()
     sent = shared.submit(change, result).result()
     assert sent == change(result)  # so the task did not change ours
@@ -80,7 +80,7 @@ def test_what_is_given_and_got_can_be_changed_in_place(shared, kind, length):
     assert change(region["k"]) == sent
 
 
-def test_a_result_stays_itself_when_its_memory_would_be_needed(name):
+def test_result_stays_intact_under_memory_pressure(name):
     with dsm.Cluster(nodes=1, name=name, stripes=64) as cluster:
         length = LENGTHS[-1]
         kept = [cluster.submit(np.full, length, 1.0 * number).result() for number in (1, 2, 3)]
@@ -92,7 +92,7 @@ def test_a_result_stays_itself_when_its_memory_would_be_needed(name):
     assert (kept[0][0], kept[0][-1], kept[1].sum(), kept[2].sum()) == (2, 1, 2 * length, 3 * length)
 
 
-def test_a_forked_child_has_the_result_for_itself(shared):
+def test_forked_child_has_a_private_copy_of_the_result(shared):
     array = shared.submit(np.ones, LENGTHS[-1]).result()
     child = os.fork()
     if child == 0:
@@ -116,7 +116,7 @@ def test_a_kept_result_pins_no_shared_memory(shared):
     assert part[0] == 2
 
 
-def test_what_a_task_does_to_its_callable_no_other_call_sees(shared):
+def test_changes_of_a_task_to_its_callable_are_private(shared):
     class Tally:
         ever = 0
 

@@ -85,7 +85,7 @@ print(sum(region[number] == number for number in range(500)))
     assert not cluster.lost()
 
 
-def test_a_process_that_cannot_tell_who_it_is_does_not_join(cluster):
+def test_process_that_cannot_identify_itself_does_not_join(cluster):
     source = (
         POOR
         + """
@@ -113,7 +113,7 @@ def test_a_bounded_address_space_is_named():
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("joined", [dsm.attach, dsm.attached.find])
-def test_an_error_costs_a_process_the_tasks_it_has_and_not_the_next_ones(name, joined):
+def test_error_fails_only_the_current_tasks_of_a_process(name, joined):
     def fail(_wanted):
         raise OSError("no memory")
 

@@ -98,12 +98,12 @@ def run_script(source, *arguments, how="file", folder=None, status=0):
 
 @pytest.mark.parametrize("how", ["file", "-c", "stdin"])
 @pytest.mark.parametrize("guard", ["if __name__ == '__main__': main()", "main()"])
-def test_they_work_everywhere_and_in_both_directions(tmp_path, how, guard):
+def test_script_definitions_work_everywhere_and_in_both_directions(tmp_path, how, guard):
     source = DEFINITIONS + EVERY_WAY + guard
     assert run_script(source, how=how, folder=tmp_path) == "6.0"
 
 
-def test_what_is_stored_while_a_task_waits_is_known_to_it(tmp_path):
+def test_waiting_task_sees_definitions_that_are_stored_meanwhile(tmp_path):
     source = (
         DEFINITIONS
         + """
@@ -156,7 +156,7 @@ def test_tasks_see_the_script_as_it_is_now(tmp_path, name):
     )
 
 
-def test_what_cannot_come_to_the_nodes_says_why(tmp_path):
+def test_definition_that_cannot_be_sent_is_explained(tmp_path):
     source = """
 import threading, dsm_native as dsm
 lock = threading.Lock()
@@ -219,7 +219,7 @@ with dsm.Cluster(nodes=1) as cluster:
 """
 
 
-def test_tasks_find_what_their_initializer_has_left(tmp_path):
+def test_tasks_see_the_globals_of_their_initializer(tmp_path):
     assert run_script(INITIALIZED, folder=tmp_path) == "(None, {}, None) (None, {}, None)"
 
 
@@ -251,7 +251,7 @@ with dsm.Cluster(nodes=1) as cluster:
 """
 
 
-def test_what_comes_back_fits_its_class_and_leaves_it_as_it_is(tmp_path):
+def test_result_matches_its_class_and_does_not_change_it(tmp_path):
     assert run_script(RETURNED, folder=tmp_path) == "2 2 7\nSlotted(size=3) [0, 2]"
 
 
@@ -304,7 +304,7 @@ with dsm.Cluster(nodes=1) as cluster:
 """
 
 
-def test_what_is_only_stored_has_the_globals_and_methods_of_now(tmp_path):
+def test_stored_object_uses_the_current_globals_and_methods(tmp_path):
     assert run_script(REBOUND, folder=tmp_path) == "(10, 1)\n(20, 2)\n(0, 2)\n0\n(0, 2) 0"
 
 

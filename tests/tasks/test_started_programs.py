@@ -107,11 +107,11 @@ def started(what):
     )
 
 
-def test_what_tasks_have_printed_arrives_when_their_node_ends():
+def test_output_of_tasks_arrives_when_their_node_exits():
     printed, _ = started("runs").communicate(timeout=60)
     assert sorted(printed.splitlines()) == ["by a node that was removed", "by a task that runs"]
 
 
-def test_nobody_waits_for_who_does_not_read_what_tasks_print():
+def test_process_that_does_not_read_task_output_blocks_no_other():
     with started("fills the pipe" * 8000) as script:
         assert script.wait(60) == 0

@@ -192,7 +192,7 @@ HOWS = [
 
 
 @pytest.mark.parametrize("how", HOWS)
-def test_what_many_tasks_are_given_is_stored_once(shared, tmp_path, how):
+def test_argument_of_many_tasks_is_stored_once(shared, tmp_path, how):
     flag, before = str(tmp_path / "go"), used(shared)
     with shared.executor() as pool:
         waiting = list(fifty_calls(pool, flag, how))
@@ -309,7 +309,7 @@ def die(_array):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_arguments_go_with_their_task_whatever_becomes_of_it(shared, tmp_path):
+def test_arguments_are_freed_with_their_task_whatever_its_outcome(shared, tmp_path):
     flag, before = str(tmp_path / "go"), used(shared)
     with shared.executor() as pool:
         running = [pool.submit(when, flag) for _ in range(3)]
@@ -346,7 +346,7 @@ else:
 
 
 @pytest.mark.parametrize("how", ["closes", "is killed", "is killed with results"])
-def test_what_a_client_has_sent_and_would_get_goes_with_it(shared, tmp_path, how):
+def test_arguments_and_results_of_a_client_are_freed_when_it_exits(shared, tmp_path, how):
     flag, stored = tmp_path / "go", Payloads(shared._handle)._keys
     await_idle_nodes(shared)
     eventually(lambda: not stored(), "nothing is left of others")
@@ -396,7 +396,7 @@ def begin(weight):
     dsm.current().default.add("begun", len(weight.data) // 50_000)
 
 
-def test_initializers_go_with_their_executors(shared):
+def test_initializers_are_freed_with_their_executors(shared):
     before = used(shared)
     for _ in range(30):
         with shared.executor(initializer=begin, initargs=(Weight(50_000),)) as pool:

@@ -34,7 +34,7 @@ def first_after(flag, value):
     return value
 
 
-def test_lambdas_closures_and_what_they_refer_to_are_never_stale(shared):
+def test_lambdas_closures_and_their_references_are_never_stale(shared):
     with shared.executor() as pool:
         factor = 2
         by_cell = lambda x: x * factor  # noqa: E731
@@ -167,7 +167,7 @@ def test_a_changed_array_arrives_as_it_is_at_each_submit(shared):
         assert [one.result() for one in waiting] == [(n, n) for n in map(float, range(20))]
 
 
-def test_a_description_that_is_cut_off_is_refused():
+def test_truncated_description_is_refused():
     array = np.arange(60_000.0)
     stored = [memoryview(array.tobytes())]
     sides = (60_000).to_bytes(8, "little")
@@ -187,7 +187,7 @@ def payloads_of(cluster):
     return cluster._scheduler.payloads.region
 
 
-def test_more_buffers_than_a_record_has_room_to_describe(shared):
+def test_more_buffers_than_a_record_can_describe(shared):
     def parts(data):
         return [data[number : number + 4100] for number in range(5000)]  # each is stored
 
@@ -227,7 +227,7 @@ def test_a_task_is_put_on_the_node_asked_for(shared):
             shared.submit(os.getpid, **wrong)
 
 
-def test_nobody_waits_behind_a_long_task(shared, tmp_path):
+def test_no_task_waits_behind_a_long_one(shared, tmp_path):
     flag = str(tmp_path / "go")
     with shared.executor() as pool:
         list(pool.map(add, range(2000)))  # windows are wide now
@@ -265,7 +265,7 @@ def test_tasks_may_wait_for_tasks_on_all_nodes_at_once(shared):
     eventually(lambda: not list(payloads_of(shared)), "no payload is left")
 
 
-def test_ends_of_the_cluster_end_everything(name, tmp_path):
+def test_stopping_the_cluster_ends_all_tasks(name, tmp_path):
     cluster = dsm.Cluster(nodes=1, name=name, stripes=64)
     pool = cluster.executor()
     wanted = [pool.submit(time.sleep, 60) for _ in range(5)]
@@ -293,7 +293,7 @@ ENDINGS = {
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_the_interpreter_ends_silently(name, ending):
+def test_interpreter_exits_silently(name, ending):
     source = f"""
 import dsm_native as dsm, time
 cluster = dsm.Cluster(nodes=1, name={name!r}, stripes=64)
@@ -308,7 +308,7 @@ f = pool.submit(lambda: (time.sleep(0.3), "done")[1])
         assert result.stdout == "done\n"
 
 
-def test_idle_processes_use_no_processor(shared):
+def test_idle_processes_use_no_cpu(shared):
     assert shared.map(abs, [-1]) == [1]
 
     def used():

@@ -89,7 +89,7 @@ def test_a_task_and_its_children_get_their_own_answers(shared, way):
     assert shared.map(way, [range(20)] * 4) == [({}, "{}")] * 4
 
 
-def test_a_child_that_comes_back_from_the_task_answers_nothing(shared):
+def test_child_that_returns_from_the_task_sends_no_result(shared):
     assert shared.map(lambda n: (os.fork(), n)[1], range(10)) == list(range(10))
     assert shared.map(abs, range(-9, 0)) == list(range(9, 0, -1))
 
@@ -112,7 +112,7 @@ with cluster.executor(initializer=os.putenv, initargs=("A", "b")) as pool:
         assert process.communicate(timeout=60)[0] == "[0, 1, 4, 9, 16] 100000\n500500\n"
 
 
-def test_what_a_killed_process_had_queued_does_not_begin(shared):
+def test_queued_tasks_of_a_killed_process_do_not_start(shared):
     begun = shared.region("begun")
     script = f"""
 import time, dsm_native as dsm
@@ -142,7 +142,7 @@ time.sleep(60)
         assert begun["n"] == before < 100
 
 
-def test_nobody_waits_for_what_another_process_keeps_busy(shared, tmp_path):
+def test_no_task_waits_for_a_node_that_another_process_keeps_busy(shared, tmp_path):
     flag = str(tmp_path / "go on")
 
     def stay():
@@ -215,7 +215,7 @@ def test_a_task_that_waits_keeps_its_locks_to_itself(name, work):
         assert cluster.map(work, range(4)) == [1] * 4
 
 
-def test_a_task_that_another_one_is_to_wake_begins(name):
+def test_task_that_another_task_waits_for_is_started(name):
     """The first waits for nothing that we know of, but for what a task of it does."""
 
     def wait_for_it():
@@ -227,7 +227,7 @@ def test_a_task_that_another_one_is_to_wake_begins(name):
         assert cluster.submit(wait_for_it).result(60) == "done"
 
 
-def test_a_successor_is_known_to_a_node_that_has_not_read_what_was_sent_before(name, tmp_path):
+def test_node_with_unread_messages_recognizes_a_successor(name, tmp_path):
     """Both call their first function number 1; the node's mailbox is full as the second comes."""
     gate = open(tmp_path / "gate", "w")  # noqa: SIM115 - closing it opens the gate
     fcntl.flock(gate, fcntl.LOCK_EX)
@@ -310,7 +310,7 @@ print("dsm_native.tasks.scheduler" in guarded, unguarded)
     assert subprocess.check_output([sys.executable, "-c", script], timeout=90) == b"True []\n"
 
 
-def test_what_was_done_in_time_is_not_late_because_its_sender_is(shared):
+def test_timely_result_is_not_a_timeout_if_its_submitter_is_late(shared):
     await_idle_nodes(shared)
     before = {node.pid for node in shared.nodes}
     assert shared.submit(double, 1, node=0).result(20) == 2  # imports this module
@@ -321,7 +321,7 @@ def test_what_was_done_in_time_is_not_late_because_its_sender_is(shared):
     assert {node.pid for node in shared.nodes} == before
 
 
-def test_who_comes_and_goes_leaves_nothing(shared, tmp_path):
+def test_short_lived_clients_leak_nothing(shared, tmp_path):
     flag = str(tmp_path / "go on")
 
     def stay(_data):
@@ -339,7 +339,7 @@ def test_who_comes_and_goes_leaves_nothing(shared, tmp_path):
     eventually(lambda: len(lent()) <= 2, "what they had lent is gone")
 
 
-def test_who_takes_in_no_answers_keeps_nobody_waiting(shared):
+def test_client_that_receives_no_results_blocks_no_other(shared):
     script = f"""
 import os, signal, dsm_native as dsm
 cluster = dsm.attach({shared.name!r})
@@ -359,7 +359,7 @@ print({{len(future.result(20)) for future in asked}})
         assert process.communicate(timeout=60)[0] == "{8000}\n"
 
 
-def test_nobody_waits_for_a_node_that_is_not_replaced(name):
+def test_no_task_waits_for_a_node_that_is_not_replaced(name):
     with dsm.Cluster(nodes=2, name=name, stripes=64, recovery="none") as cluster:
         pids = {entry["node"]: entry["pid"] for entry in cluster.stats()["participants"]}
         with dsm.attach(name) as attached:
@@ -374,7 +374,7 @@ def test_nobody_waits_for_a_node_that_is_not_replaced(name):
                 attached.submit(double, 4).result(20)
 
 
-def test_a_future_shows_what_it_came_to_before_and_after_it_is_read(shared):
+def test_future_shows_its_outcome_before_and_after_it_is_read(shared):
     good, bad = shared.submit(list, "ab"), shared.submit(divmod, 1, 0)
     futures.wait([good, bad], timeout=20)
     assert "a result not read yet" in repr(good)

@@ -112,7 +112,7 @@ def raise_wayward():
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, MemoryError, GeneratorExit])
-def test_a_result_that_raises_when_it_is_unpickled_raises_for_who_asks(shared, kind):
+def test_unpickling_error_of_a_result_is_raised_in_the_caller(shared, kind):
     with shared.executor() as pool:
         asked = pool.submit(Unpickles, throw, kind)
         other = pool.submit(abs, -1)
@@ -125,7 +125,7 @@ def test_a_result_that_raises_when_it_is_unpickled_raises_for_who_asks(shared, k
         assert shared.map(abs, [-1]) == [1]
 
 
-def test_an_outcome_is_the_same_by_all_ways_to_ask(shared, monkeypatch):
+def test_outcome_is_the_same_through_every_accessor(shared, monkeypatch):
     monkeypatch.setattr(sys.modules[__name__], "here", ["the test"])
     with shared.executor() as pool:
         deep = pool.submit(Unpickles, overflow)
@@ -154,7 +154,7 @@ def test_an_unpickling_and_a_progress_callback_may_wait_for_tasks(shared):
     assert told == [5] * 3
 
 
-def test_callbacks_may_wait_and_exit_and_are_made_before_the_executor_ends(shared, monkeypatch):
+def test_callbacks_may_wait_and_exit_and_run_before_the_executor_ends(shared, monkeypatch):
     told, complaints = [], []
     monkeypatch.setattr(sys, "unraisablehook", lambda text: complaints.append(text.exc_type))
     with shared.executor() as pool:
@@ -210,7 +210,7 @@ def inner():
 
 
 @pytest.mark.parametrize("way", ["submit", "map", "Pool"])
-def test_a_trace_begins_with_the_users_function_and_shows_its_lines(shared, way):
+def test_traceback_starts_with_the_users_function_and_shows_its_lines(shared, way):
     calls = {
         "submit": lambda: shared.submit(fails, 1).result(),
         "map": lambda: shared.map(fails, [1]),

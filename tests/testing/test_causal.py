@@ -102,7 +102,7 @@ def test_values_may_not_cause_themselves():
     assert "before themselves" in verdict.violation.reason
 
 
-def test_replicas_at_rest_hold_what_is_arbitrated_last():
+def test_converged_replicas_hold_the_last_arbitrated_write():
     run = [
         op("P1", "put", "x", 1, 0, 1),
         op("P2", "put", "x", 2, 0, 1),
@@ -139,7 +139,7 @@ def test_a_read_of_absence_finds_the_delete_that_fits():
 
 
 @pytest.mark.parametrize("kind", ["add", "cas"])
-def test_other_kinds_cannot_be_judged(kind):
+def test_other_kinds_of_operations_cannot_be_checked(kind):
     with pytest.raises(HistoryError, match="defined for get, put, delete"):
         check_causal([Operation("P1", kind, "x", 1, 0, 1, True)])
 

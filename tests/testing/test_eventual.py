@@ -105,7 +105,7 @@ def test_a_write_after_a_read_supersedes_what_was_read():
     assert {item.value for item in verdict.violation.operations} == {1, 2}
 
 
-def test_what_another_key_told_does_not_supersede():
+def test_dependency_through_another_key_does_not_supersede():
     run = [
         op("a", "put", "x", 1, 0, 1),
         op("a", "put", "y", 1, 2, 3),

@@ -17,7 +17,7 @@ def bank(region):
     return region
 
 
-def test_a_transaction_is_whole_whenever_its_process_is_killed(bank):
+def test_transaction_is_atomic_wherever_its_process_is_killed(bank):
     def move():
         with bank.transaction() as transaction:
             transaction["alice"] -= 10
@@ -28,7 +28,7 @@ def test_a_transaction_is_whole_whenever_its_process_is_killed(bank):
     assert bank["bob"] == 10  # only the last run came through
 
 
-def test_the_first_step_that_breaks_it_is_told(bank):
+def test_first_step_that_breaks_the_invariant_is_reported(bank):
     def setup():
         bank.update(alice=100, bob=0)
 
@@ -44,7 +44,7 @@ def test_the_first_step_that_breaks_it_is_told(bank):
         every_kill(hasty, whole, setup=setup)
 
 
-def test_what_the_function_raises_is_told(bank):
+def test_exception_of_the_function_is_reported(bank):
     with pytest.raises(InvariantError, match="KeyNotFoundError"):
         every_kill(lambda: bank["carol"], lambda: True)
 
@@ -62,12 +62,12 @@ def test_locks_pass_on(bank, shared):
     assert sold[-1] == sold[-2] + 1
 
 
-def test_what_numpy_calls_false_is_broken(bank):
+def test_numpy_false_counts_as_a_broken_invariant(bank):
     with pytest.raises(InvariantError, match="is broken"):
         every_kill(lambda: bank["bob"], lambda: np.sum([*bank.values()]) == 99)
 
 
-def test_a_death_of_its_own_is_not_taken_for_a_kill():
+def test_spontaneous_death_is_not_counted_as_a_kill():
     with pytest.raises(InvariantError, match="status -9"):
         every_kill(lambda: signal.raise_signal(signal.SIGKILL), lambda: True)
 

@@ -62,7 +62,7 @@ def test_a_history_survives_its_file(tmp_path):
     assert read_history(tmp_path / "run.jsonl") == operations
 
 
-def test_a_damaged_file_names_its_line(tmp_path):
+def test_corrupt_file_is_reported_with_its_line(tmp_path):
     path = tmp_path / "run.jsonl"
     write_history(path, [Operation("a", "put", "x", 1, 0, 5)])
     path.write_text(path.read_text() + '{"session": "a"}\n')
@@ -91,7 +91,7 @@ def test_plain_tuples_are_a_history_and_are_sorted():
         ([("a", "put", "x", 1, 0, 4), ("a", "get", "x", 1, 4, 5)], "not after its previous"),
     ],
 )
-def test_a_history_that_breaks_a_law_is_refused(operations, message):
+def test_malformed_history_is_refused(operations, message):
     with pytest.raises(HistoryError, match=message):
         history(operations)
 
@@ -125,7 +125,7 @@ def test_the_clock_is_that_of_the_whole_system(tmp_path):
     assert before <= put.invoked <= inside <= put.returned <= after
 
 
-def test_an_exception_leaves_the_operation_open_and_the_session_goes_on_renamed(tmp_path):
+def test_exception_leaves_the_operation_open_and_renames_the_session(tmp_path):
     recorder = Recorder(tmp_path, "p")
     with pytest.raises(TimeoutError), recorder.recording("put", "x", 1):
         raise TimeoutError
@@ -196,7 +196,7 @@ def test_a_record_torn_at_any_byte_is_an_open_operation_or_none(tmp_path):
         assert [item.is_open for item in operations] == [length < begins[3]] * len(operations)
 
 
-def test_damage_before_the_last_line_is_an_error(tmp_path):
+def test_corruption_before_the_last_line_is_an_error(tmp_path):
     with Recorder(tmp_path, "p") as recorder, recorder.recording("put", "x", 1):
         pass
     lines = recorder.path.read_bytes().splitlines(keepends=True)
@@ -322,6 +322,6 @@ def test_operations_may_be_mappings_with_the_names_of_the_fields():
         ("a", "put", "x", 1, None, None),
     ],
 )
-def test_what_is_no_operation_is_told_as_such(row):
+def test_invalid_operation_is_reported(row):
     with pytest.raises(HistoryError):
         history([row, ("b", "get", "x", None, 0, 1)])

@@ -232,7 +232,7 @@ def test_versions_cannot_be_followed_where_values_repeat():
         check_linearizable(history)
 
 
-def test_the_timeline_shows_each_session_and_who_was_first():
+def test_timeline_shows_each_session_and_the_order_of_operations():
     history, _ = BAD["stale read"]
     lines = check_linearizable(history).violation.timeline().splitlines()
     assert [line.split("[")[0].strip() for line in lines] == ["session a", "session b", "session c"]
@@ -241,7 +241,7 @@ def test_the_timeline_shows_each_session_and_who_was_first():
     assert "get(x)=1" in lines[2]
 
 
-def test_the_reason_names_the_operation_and_what_the_key_held():
+def test_reason_names_the_operation_and_the_value_of_the_key():
     history, _ = BAD["stale read"]
     reason = check_linearizable(history).violation.reason
     assert "get(x)=1 of session c" in reason

@@ -44,7 +44,7 @@ def test_the_separating_run_of_causal_is_not_sequential():
     assert set(verdict.violation.operations) == set(STORE_BUFFERS)
 
 
-def test_no_one_key_tells_them_apart_although_two_do():
+def test_violation_that_needs_two_keys_is_found():
     for key in "xy":
         assert check_sequential([item for item in STORE_BUFFERS if item.key == key], ZERO)
 
@@ -80,7 +80,7 @@ def test_an_open_write_may_have_happened_or_not():
     assert check_sequential([opened, op("P2", "get", "x", None, 2, 3)])
 
 
-def test_counters_and_conditional_writes_are_judged_too():
+def test_counters_and_conditional_writes_are_checked():
     adds = [op("P1", "add", "n", 1, 0, 1, 2), op("P2", "add", "n", 1, 2, 3, 1)]
     assert check_sequential(adds)
     assert not check_linearizable(adds)
@@ -89,7 +89,7 @@ def test_counters_and_conditional_writes_are_judged_too():
     assert not check_sequential(swaps)
 
 
-def test_a_value_that_nobody_wrote_is_named():
+def test_value_that_was_never_written_is_named():
     verdict = check_sequential([op("P1", "get", "x", 7, 0, 1), op("P1", "get", "y", None, 2, 3)])
     assert not verdict
     assert [item.value for item in verdict.violation.operations] == [7]
@@ -175,7 +175,7 @@ def test_a_changed_read_among_2000_is_found():
     assert len(verdict.violation.operations) <= 8, str(verdict)
 
 
-def test_a_search_without_end_says_so():
+def test_unfinished_search_is_reported():
     run = run_atomic_store(60, 6, 2, 5, ("get", "put", "delete", "cas"))
     with pytest.raises(UndecidedError, match="dead ends"):
         check_sequential(run, effort_max=3)

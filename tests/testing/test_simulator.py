@@ -49,7 +49,7 @@ def go(sim, at=1_000):
     sim.inject(Message(1, 0, "go"), at)
 
 
-def test_what_needs_no_disk_leaves_at_once_and_the_rest_after_it():
+def test_messages_wait_for_the_disk_only_if_they_depend_on_it():
     sim = simulation(disk_delay_us=5_000)
     go(sim)
     sim.run_until(1_500)
@@ -63,7 +63,7 @@ def test_what_needs_no_disk_leaves_at_once_and_the_rest_after_it():
     assert second.heard == ["early", "early too", "late"]
 
 
-def test_inputs_go_on_while_the_disk_works_and_order_is_kept():
+def test_inputs_continue_in_order_while_the_disk_works():
     sim = simulation(disk_delay_us=5_000)
     go(sim, 1_000)
     go(sim, 2_000)

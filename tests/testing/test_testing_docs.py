@@ -18,12 +18,12 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "testing.md").read_text()
 
 
-def test_its_examples_print_what_it_says():
+def test_examples_print_the_documented_output():
     failed, tried = doctest.testfile(str(ROOT / "docs" / "testing.md"), module_relative=False)
     assert (failed, tried) == (0, 2)
 
 
-def test_every_kind_of_fault_and_every_checker_is_told(monkeypatch):
+def test_every_kind_of_fault_and_every_checker_is_documented(monkeypatch):
     for name in (*KINDS, *(name for name in testing.__all__ if name.startswith("check_"))):
         assert re.search(rf"^\| `{name}` \|", PAGE, re.MULTILINE), name
     assert PAGE.count("\n| two-phase commit |") == 1
