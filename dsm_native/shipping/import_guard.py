@@ -124,7 +124,7 @@ def _file(module: str) -> str:
     return os.path.realpath(file) if file else ""
 
 
-def _ancestors() -> set[int]:
+def find_ancestors() -> set[int]:
     """Return the pids of this process and all its ancestors. The parent may be a forkserver."""
     pids, pid = set(), os.getpid()
     while pid > 0 and pid not in pids:
@@ -141,7 +141,7 @@ def _find_created(
     name: str | None, own: ClusterLike | None, attach: Callable[[str], ClusterLike]
 ) -> list[ClusterLike]:
     """Return the matching clusters to which this process or an ancestor is attached."""
-    start, family, found = f"anon.{_place()}.", _ancestors(), []
+    start, family, found = f"anon.{_place()}.", find_ancestors(), []
     for known in stale_segments.running():
         if known != name if name else not known.startswith(start):
             continue

@@ -41,6 +41,10 @@ class Descriptor:
         self._flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_NONBLOCK)
         self._inode = os.fstat(descriptor).st_ino
 
+    def file_name(self) -> str:
+        """Return the name of the open file. Only the sender may call this."""
+        return os.readlink(f"/proc/self/fd/{os.path.basename(self._path)}")
+
     def detach(self) -> int:
         opened = os.open(self._path, self._flags)
         if os.fstat(opened).st_ino != self._inode:

@@ -6,11 +6,8 @@ No library is imported here until one of its objects is pickled or unpickled.
 from __future__ import annotations
 
 import importlib
-import os
 import sys
 from typing import Any
-
-from dsm_native.shipping.inheritance import Descriptor
 
 
 def reduce_for_pool(value: Any, _by_value: Any = None) -> Any:
@@ -82,47 +79,3 @@ def reduce_random_function(method: Any) -> Any:
 
 def _find_method(module: str, generator: str, name: str) -> Any:
     return getattr(getattr(importlib.import_module(module), generator), name)
-
-
-def is_shared_tensor(value: Any) -> bool:
-    """Return whether the value is a dense CPU tensor after `share_memory_()`."""
-    torch = sys.modules.get("torch")
-    if torch is None or type(value) is not getattr(torch, "Tensor", None):
-        return False
-    is_dense = value.layout is torch.strided and not (value.is_nested or value.is_quantized)
-    return bool(is_dense and value.is_cpu and value.numel() and value.is_shared())
-
-
-def reduce_shared_tensor(value: Any) -> Any:
-    """Return a reduction that maps a shared tensor's memory, or None for other values.
-
-    Any number of workers can unpickle it while the sender keeps the tensor alive.
-    """
-    if not is_shared_tensor(value):
-        return None
-    storage = value.untyped_storage()
-    try:
-        descriptor = storage._get_shared_fd()
-    except RuntimeError:  # the "file_system" sharing strategy
-        source = storage._share_filename_cpu_()
-    else:
-        if descriptor < 0:  # a mapped file
-            return None
-        source = Descriptor(descriptor), storage.nbytes()
-    layout = value.storage_offset(), tuple(value.shape), value.stride()
-    return _rebuild_shared_tensor, (source, value.dtype, layout, value.requires_grad)
-
-
-def _rebuild_shared_tensor(source: Any, dtype: Any, layout: Any, requires_grad: bool) -> Any:
-    import torch
-
-    storages: Any = torch.UntypedStorage
-    if isinstance(source[0], Descriptor):
-        descriptor = source[0].detach()
-        try:
-            storage = storages._new_shared_fd_cpu(descriptor, source[1])
-        finally:
-            os.close(descriptor)
-    else:
-        storage = storages._new_shared_filename_cpu(*source)
-    return torch.empty(0, dtype=dtype).set_(storage, *layout).requires_grad_(requires_grad)

@@ -34,7 +34,7 @@ from dsm_native._native.pickles import (
     reducers,
 )
 from dsm_native.exceptions import UsageError
-from dsm_native.shipping import inheritance, libraries, namespaces
+from dsm_native.shipping import inheritance, libraries, namespaces, tensors
 from dsm_native.shipping.import_guard import being_imported
 
 # Called with each object and with cloudpickle's reducer. Returns a reduction, or None to decline.
@@ -151,7 +151,7 @@ def _dump_by_name(
 
 
 def _reduce_container(reducer: Any, shared: list[Any] | None, value: Any) -> Any:
-    if shared is not None and (reduction := libraries.reduce_shared_tensor(value)):
+    if shared is not None and (reduction := tensors.reduce_shared_tensor(value)):
         shared.append(value)
         return reduction
     return reducer(value)

@@ -1,0 +1,88 @@
+"""Decides which PyTorch tensors a task shares with its caller, and maps them in the worker.
+
+`is_shared()` does not show intent, because a `DataLoader` delivers every batch in shared memory.
+The creator of the memory does, and PyTorch puts its pid into the name of the file. A tensor stays
+shared if this process or an ancestor created the memory, or if a task received it as shared. Any
+other tensor was sent here by another process, and tasks get a copy.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import sys
+from typing import Any
+
+from dsm_native.shipping.import_guard import find_ancestors
+from dsm_native.shipping.inheritance import Descriptor
+
+_FILE_NAME = re.compile(r"/torch_(\d+)_")
+_senders: set[int] = set()  # the creators of the tensors that tasks have received as shared
+
+
+@functools.lru_cache(maxsize=1)
+def _lineage(_pid: int) -> set[int]:
+    return find_ancestors()
+
+
+def _is_shared_on_purpose(file: str) -> bool:
+    found = _FILE_NAME.search(file)
+    return found is None or int(found[1]) in _senders or int(found[1]) in _lineage(os.getpid())
+
+
+def maps_received_tensors() -> bool:
+    """Return whether a forked child could write to a tensor that tasks must get as a copy."""
+    if "torch" not in sys.modules:
+        return False
+    with open("/proc/self/maps", errors="replace") as mappings:
+        return not all(map(_is_shared_on_purpose, mappings))
+
+
+def reduce_shared_tensor(value: Any) -> Any:
+    """Return a reduction that maps a deliberately shared tensor's memory, or else None.
+
+    Any number of workers can unpickle it while the sender keeps the tensor alive.
+    """
+    torch = sys.modules.get("torch")
+    if torch is None or type(value) is not getattr(torch, "Tensor", None):
+        return None
+    is_dense = value.layout is torch.strided and not (value.is_nested or value.is_quantized)
+    if not (is_dense and value.is_cpu and value.numel() and value.is_shared()):
+        return None
+    storage = value.untyped_storage()
+    try:
+        descriptor = storage._get_shared_fd()
+    except RuntimeError:  # the "file_system" sharing strategy
+        source = storage._share_filename_cpu_()
+    else:
+        if descriptor < 0:  # a mapped file
+            return None
+        source = Descriptor(descriptor), storage.nbytes()
+    file = _file_of(source)
+    if not _is_shared_on_purpose(file):
+        return None
+    layout = value.storage_offset(), tuple(value.shape), value.stride()
+    return _rebuild_shared_tensor, (source, file, value.dtype, layout, value.requires_grad)
+
+
+def _file_of(source: Any) -> str:
+    return source[0].file_name() if isinstance(source[0], Descriptor) else os.fsdecode(source[1])
+
+
+def _rebuild_shared_tensor(
+    source: Any, file: str, dtype: Any, layout: Any, requires_grad: bool
+) -> Any:
+    import torch
+
+    _senders.update(map(int, _FILE_NAME.findall(file)))
+    storages: Any = torch.UntypedStorage
+    if isinstance(source[0], Descriptor):
+        descriptor = source[0].detach()
+        try:
+            storage = storages._new_shared_fd_cpu(descriptor, source[1])
+        finally:
+            os.close(descriptor)
+    else:
+        storage = storages._new_shared_filename_cpu(*source)
+    return torch.empty(0, dtype=dtype).set_(storage, *layout).requires_grad_(requires_grad)

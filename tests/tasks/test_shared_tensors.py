@@ -1,0 +1,71 @@
+"""Tasks share the tensors that the program has shared, and get copies of all others."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+import dsm_native as dsm
+from dsm_native.shipping import tensors
+
+
+def test_only_memory_of_this_process_and_its_ancestors_counts_as_shared_on_purpose():
+    def is_shared(pid):
+        return tensors._is_shared_on_purpose(f"/dev/shm/torch_{pid}_577129329_0 (deleted)")
+
+    assert (is_shared(os.getpid()), is_shared(os.getppid())) == (True, True)
+    assert not is_shared(1 << 23)
+
+
+def increment(tensor):
+    tensor += 1
+    return tensor
+
+
+def increment_and_die_once(tensor, tries):
+    tensor += 1
+    if tries.add("tries") == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return tensor
+
+
+def pass_on(tensor):
+    return dsm.current().submit(increment, tensor).result()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("strategy", ["file_descriptor", "file_system"])
+def test_every_call_copies_a_batch_and_shares_a_shared_tensor(strategy):
+    torch, joblib = pytest.importorskip("torch"), pytest.importorskip("joblib")
+    import dsm_native.joblib_backend  # noqa: F401
+
+    before = torch.multiprocessing.get_sharing_strategy()
+    torch.multiprocessing.set_sharing_strategy(strategy)
+    try:
+        [batch] = torch.utils.data.DataLoader(torch.zeros(2, 1), batch_size=2, num_workers=1)
+        shared = torch.zeros(2, 1).share_memory_()
+    finally:
+        torch.multiprocessing.set_sharing_strategy(before)
+    assert batch.is_shared()
+    with dsm.Cluster(nodes=1) as cluster, dsm.Pool(1) as pool:
+        calls = [
+            lambda one: cluster.submit(increment, one).result(),
+            lambda one: cluster.submit(lambda: increment(one)).result(),
+            lambda one: cluster.submit(pass_on, one).result(),
+            lambda one: cluster.map(increment, [one])[0],
+            lambda one: next(cluster.executor().map(increment, [one])),
+            lambda one: pool.map(increment, [one])[0],
+            lambda one: pool.apply(increment, [one]),
+        ]
+        for count, call in enumerate(calls, 1):
+            assert (call(batch).sum(), batch.sum()) == (2, 0), count
+            call(shared).zero_()  # a result is a copy
+            assert shared.sum() == 2 * count
+        for one in (batch, shared):  # joblib copies all arguments, as its own backends do
+            expected = one.sum() + 2
+            [result] = joblib.Parallel(2, backend="dsm_native")([joblib.delayed(increment)(one)])
+            assert (result.sum(), one.sum() + 2) == (expected, expected)
+        retried = cluster.submit(increment_and_die_once, batch, cluster.default).result()
+        assert (retried.sum(), batch.sum()) == (2, 0)
