@@ -2,11 +2,13 @@
 
 The submitter's standard output or error is opened for each line and closed again, because the node
 outlives the submitter and the reader of a pipe must see its end. Unwritable output is dropped.
+A submitter appends to a redirected file, so that it does not overwrite the lines of its tasks.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import io
 import os
 import stat
@@ -34,6 +36,16 @@ def _appends(info: str) -> bool:
     """Return whether a descriptor appends. If not, its owner would overwrite forwarded output."""
     with open(info) as file:
         return bool(int(file.read().partition("flags:")[2].split()[0], 8) & os.O_APPEND)
+
+
+def share_output_files() -> None:
+    """In a submitter, make output that goes to the end of a file append, as `>>` does."""
+    for number in (1, 2):
+        with contextlib.suppress(OSError):  # it is closed
+            info = os.fstat(number)
+            if stat.S_ISREG(info.st_mode) and os.lseek(number, 0, os.SEEK_CUR) >= info.st_size:
+                flags = fcntl.fcntl(number, fcntl.F_GETFL)
+                fcntl.fcntl(number, fcntl.F_SETFL, flags | os.O_APPEND)
 
 
 def forward() -> None:

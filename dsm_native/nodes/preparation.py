@@ -14,6 +14,7 @@ import os
 import pickle
 import sys
 import time
+import warnings
 from typing import Any, NamedTuple
 
 from dsm_native import attached
@@ -125,6 +126,9 @@ class Watch:
 def take_over(state: NodeEnvironment) -> None:
     """On a node, adopt a submitter's state."""
     global _submitter
+    if _submitter is not None and _submitter.token != state.submitter.token:
+        with warnings.catch_warnings():
+            pass  # this resets the record of shown warnings, which the new submitter has not seen
     _submitter = state.submitter
     sys.path[:] = state.path if PACKAGE_PARENT in state.path else [*state.path, PACKAGE_PARENT]
     sys.argv[:] = state.arguments

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import dsm_native._base.progress
 import dsm_native.tasks.executor  # noqa: F401
 from dsm_native.nodes.observer import Observer
+from dsm_native.nodes.output import share_output_files
 from dsm_native.tasks.scheduler import Scheduler
 
 if TYPE_CHECKING:
@@ -31,6 +32,8 @@ def start_scheduler(
     """
     if subtasks is not None and subtasks.pid != os.getpid():
         subtasks = None
+    if supervisor is None and subtasks is None:
+        share_output_files()
     scheduler = Scheduler(handle, supervisor or Observer(handle), subtasks, depth)
     scheduler.start()
     return scheduler

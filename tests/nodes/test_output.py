@@ -40,3 +40,21 @@ def test_ownerless_nodes_print_for_each_client_and_hold_no_pipe_open(name, tmp_p
         with open(tmp_path / "log", "a") as log:
             run(f"dsm.open({name!r})", stdout=log)
     assert (tmp_path / "log").read_text() == "from a task\ndone\n"
+
+
+def test_a_redirection_without_append_gets_the_output_of_tasks_on_each_run(name, tmp_path):
+    (tmp_path / "noisy.py").write_text(
+        "import warnings\ndef work():\n    print('task')\n    warnings.warn('careful')\n"
+    )
+    (tmp_path / "job.py").write_text(
+        "import dsm_native as dsm, noisy\nprint('before', flush=True)\n"
+        f"dsm.open({name!r}).submit(noisy.work).result()\nprint('after')\n"
+    )
+    with dsm.open(name, nodes=1):
+        for _ in range(2):
+            with open(tmp_path / "log", "w") as log:
+                command = [sys.executable, tmp_path / "job.py"]
+                subprocess.run(command, stdout=log, stderr=log, env=environment(), check=True)
+            lines = (tmp_path / "log").read_text().splitlines()
+            assert (lines[:2], lines[-1]) == (["before", "task"], "after")
+            assert lines[2].endswith("UserWarning: careful")
