@@ -22,7 +22,6 @@ import stat
 import sys
 import threading
 import time
-from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -50,7 +49,7 @@ from dsm_native.nodes.preparation import NodeEnvironment, take_over
 from dsm_native.regions.agreed import factory_finder
 from dsm_native.shipping import definitions, script
 from dsm_native.shipping.namespaces import Namespaces
-from dsm_native.tasks import reuse
+from dsm_native.tasks import garbage, reuse
 from dsm_native.tasks.nesting import Subtasks, end_at_once
 from dsm_native.tasks.outcomes import failure
 from dsm_native.tasks.payloads import CALLS, Payloads
@@ -209,10 +208,7 @@ class TaskRunner:
                 if settings is not None and (spill := self.payloads.decode(*settings).spill):
                     payloads.spill = SpillFile(*spill)
             known = self._senders[sender] = settings, payloads
-        if script.top_level is not None and known[1].extension is None:
-            from dsm_native.shipping.script_globals import ByName
-
-            known[1].extension = partial(ByName, script.top_level_names)
+        known[1].extension = script.result_extension
         return known[1]
 
     def answer(self, origin: Origin, result: Any) -> None:
@@ -295,6 +291,7 @@ class TaskRunner:
                     deferred.clear()
                 elif not wait(1 if self.subtasks.leaving or deferred else IDLE_SLICES):
                     self._suspend_caches()
+                    garbage.collect_when_idle()
             except KeyboardInterrupt:
                 pass  # it arrived after its task had finished
 
@@ -418,10 +415,10 @@ def _start_filler(handle: Handle, node: int) -> None:
         LossFiller(handle, source, node)
 
 
-def main() -> None:
-    """Run the node with the command-line arguments."""
+def main(arguments: list[str] | None = None) -> None:
+    """Run the node with these arguments, or else with those of the command line."""
     gc.freeze()  # exempt the imported modules from all garbage collections
-    name, number, end = sys.argv[1:]
+    name, number, end = arguments or sys.argv[1:]
     node, descriptor = int(number), int(end)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     releases.follow_handover(name, node)

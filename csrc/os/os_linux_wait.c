@@ -177,6 +177,7 @@ dsm_status dsm_os_thread_start(void (*run)(void *), void *argument, dsm_os_threa
     free(thread);
     return DSM_OS;
   }
+  pthread_setname_np(thread->thread, "dsm_native"); /* Pool checks for foreign threads by name */
   *out = thread;
   return DSM_OK;
 }

@@ -104,6 +104,8 @@ cdef class WorkerEndpoint(Mailbox):
     cdef uint32_t misses         # consecutive replies for which no caller came to wait
 
     def __init__(self, handle, node, slow):
+        global forked
+        forked = False  # the node itself may be a fork
         handle_ready(self.handle)
         self.functions = {}
         self.defined = {}

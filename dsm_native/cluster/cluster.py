@@ -45,7 +45,13 @@ from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
 from dsm_native.health import unlinking
 from dsm_native.health.log import EventLog
-from dsm_native.nodes.lifetimes import LINGER_MAX_S, RECOVER_FROM, THREADS_PER_NODE, revive
+from dsm_native.nodes.lifetimes import (
+    LINGER_MAX_S,
+    RECOVER_FROM,
+    TEMPLATE,
+    THREADS_PER_NODE,
+    revive,
+)
 from dsm_native.shipping import import_guard
 
 if TYPE_CHECKING:
@@ -151,6 +157,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         _seed: int = 0,
         _fill: Callable[[Handle], None] | None = None,
         _private: bool = False,
+        _template: object = None,
     ) -> None:
         name = cluster_name_of(name)
         existing = import_guard.existing(name, attached.own(), attached.reattach)
@@ -187,6 +194,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         self._set_up(handle, lock_timeout)
         set_pace(handle, pace)
         self._detached = detach
+        handle.kept[TEMPLATE] = _template
         self._start(settings, threads_per_node, source, schedule)
 
     def _start(
@@ -198,14 +206,14 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
     ) -> None:
         """Start the nodes and background threads of a new cluster, or remove it on failure."""
         try:
-            from dsm_native.checkpoints.timer import CheckpointTimer
-
             self._handle.start_service()
             self._start_filler(recover_from)
             self._start_nodes(settings.nodes, settings.recovery != "none", threads_per_node)
             if self._detached:
                 self._handle.detach()
             if schedule is not None:
+                from dsm_native.checkpoints.timer import CheckpointTimer
+
                 self._timer = CheckpointTimer(self, *schedule)
             self._start_event_log()
         except BaseException:

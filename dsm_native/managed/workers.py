@@ -9,6 +9,7 @@ import contextlib
 import multiprocessing
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from dsm_native._native.waiting import pidfd_open
@@ -38,6 +39,7 @@ def start_worker(guarded: GuardedScript | None, measure_coverage: bool) -> None:
             _start_coverage()
     if guarded is not None:
         guarded.run()
+        script.result_extension = partial(script_globals.ByName, guarded.names)
 
 
 def _set_parent_process() -> None:

@@ -34,6 +34,7 @@ PROMPT_TRIES = 3
 BACK_OFF_S = 0.05
 LINGER_MAX_S = 1e9  # more than thirty years counts as forever
 THREADS_PER_NODE = "threads per node"  # in `Handle.kept`: the value that this process was given
+TEMPLATE = "template"  # in `Handle.kept`: the `Template` that forks the nodes, or None
 RECOVER_FROM = "DSM_RECOVER_FROM"  # in `Handle.kept` and a node's environment: a checkpoint's path
 
 

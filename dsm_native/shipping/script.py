@@ -22,6 +22,7 @@ _served: Script | None = None
 # that mean the same definition in the parent.
 top_level: dict[str, Any] | None = None
 top_level_names: frozenset[str] = frozenset()
+result_extension: Callable[[], Any] | None = None  # creates the pickler extension for results
 
 
 def served() -> Script:

@@ -22,6 +22,7 @@ from typing import Any
 from dsm_native._base.threads import Thread
 from dsm_native._native.payload import address
 from dsm_native._native.view import private
+from dsm_native.tasks import garbage
 
 MAPPED_BYTES_MIN = 1 << 22  # a smaller argument is copied
 MAPPINGS_MAX = 16
@@ -40,6 +41,7 @@ _releasing = threading.Lock()  # held while the releasing thread runs
 
 def map_argument(key: bytes, view: memoryview) -> memoryview:
     """Return a stored argument as a writable buffer that no other task refers to."""
+    garbage.note_loaded(view.nbytes)
     if view.nbytes < MAPPED_BYTES_MIN:
         return memoryview(bytearray(view))
     mapping, unshared = _mappings.pop(key, (None,))[0], object()
