@@ -76,7 +76,8 @@ class Cache(BaseCache):
 
     Args:
         cluster: The name of the cluster.
-        default_timeout: Seconds until a value expires, or a timedelta. 0 means never.
+        default_timeout: Seconds until a value expires, as a number, a string such as "300" or a
+            timedelta. 0 means never.
         ignore_delete_many_errors: Accepted for Flask-Caching. `delete_many` has no such errors.
         key_prefix: Each prefix has a separate cache, with its own bound. Defaults to
             CACHE_KEY_PREFIX under Flask-Caching. A function is called for each operation, for
@@ -118,6 +119,11 @@ class Cache(BaseCache):
 
     def _ttl(self, timeout: Any) -> float:
         timeout = self.default_timeout if timeout is None else timeout
+        if isinstance(timeout, str | bytes):  # from an environment variable or a settings file
+            with contextlib.suppress(ValueError):
+                timeout = float(timeout)
+        elif hasattr(timeout, "total_seconds"):
+            timeout = timeout.total_seconds()
         return max(parse_seconds("timeout", timeout) or math.inf, _EXPIRED_S)
 
     def get(self, key: str) -> Any:

@@ -96,9 +96,21 @@ class Storage(
         cache._count_hit(entry)  # so that a client at its limit is the last to be evicted
         return entry.value, entry.version
 
-    def incr(self, key: str, expiry: float, amount: int = 1) -> int:
-        """Add to a counter and return it. A new counter expires after `expiry` seconds."""
-        return self._cache.add(key, amount, ttl=max(expiry, _EXPIRED_S))
+    def incr(self, key: str, expiry: float, amount: int = 1, elastic_expiry: bool = False) -> int:
+        """Add to a counter and return it. A new counter expires after `expiry` seconds.
+
+        With `elastic_expiry`, which only limits 4 passes, every hit restarts that time.
+        """
+        ttl = max(expiry, _EXPIRED_S)
+        if not elastic_expiry:
+            return self._cache.add(key, amount, ttl=ttl)
+
+        def attempt() -> int:
+            count, version = self._read(key, 0)
+            self._cache.put(key, count + amount, ttl=ttl, if_version=version)
+            return int(count + amount)
+
+        return until_unchanged(attempt)
 
     def get(self, key: str) -> int:
         """Return a counter, or 0."""
@@ -208,8 +220,10 @@ class AsyncStorage(
         """The errors that `wrap_exceptions` applies to."""
         return DSMError
 
-    async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return self._storage.incr(key, expiry, amount)
+    async def incr(
+        self, key: str, expiry: int, amount: int = 1, elastic_expiry: bool = False
+    ) -> int:
+        return self._storage.incr(key, expiry, amount, elastic_expiry)
 
     async def get(self, key: str) -> int:
         return self._storage.get(key)

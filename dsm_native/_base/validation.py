@@ -15,6 +15,7 @@ from dsm_native._base import cgroups, stale_segments
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import node_table
 from dsm_native._native.parsing import (
+    as_count,
     as_integer,
     as_text,
     parse_choice,
@@ -44,7 +45,7 @@ def processors() -> int:
 
 def check_count(name: str, value: Any, low: int, high: int) -> int:
     """Return a count from `low` to `high`."""
-    count = as_integer(value)
+    count = as_count(name, value)
     if count is None or not low <= count <= high:
         raise UsageError(f"{name} must be an int from {low} to {high}, not {value!r}")
     return count

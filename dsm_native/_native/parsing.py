@@ -42,6 +42,7 @@ else:
     Duration = Any  # `typing.get_type_hints` needs the name, and the imports above are slow
 
 _SIZE = r"(?ai)(\d{1,40}(?:_\d{1,40}){0,9})?(?:\.(\d{0,40}))?(?:e\+?(\d\d?))?(?:([kmgt])i?)?b?"
+_LENIENT_COUNTS = ("chunksize", "retries")  # programs pass `retries=False` and `chunksize=1e3`
 _ATTOSECONDS = {  # in each unit of numpy.timedelta64 that has a fixed length
     **{unit: 1000**power for power, unit in enumerate(("as", "fs", "ps", "ns", "us", "ms", "s"))},
     **{unit: s * 10**18 for unit, s in (("m", 60), ("h", 3600), ("D", 86_400), ("W", 604_800))},
@@ -91,6 +92,15 @@ def as_real(value: Any) -> float | None:
         return None
 
 
+def as_count(name: str, value: Any) -> int | None:
+    """Return the plain int for a count, or None. Some counts also take bools and whole floats."""
+    number = as_integer(value)
+    if number is None and name in _LENIENT_COUNTS:
+        real = as_real(value)
+        return int(real) if real is not None and real.is_integer() else None
+    return number
+
+
 def as_text(value: Any) -> Any:
     """Return the value of a str subclass as a plain str, and anything else unchanged.
 
@@ -115,8 +125,8 @@ def parse_choice(name: str, value: Any, choices: Collection[str]) -> str:
 
 
 def parse_count(name: str, value: Any) -> int:
-    """Return the plain int for anything with `__index__`. The caller checks the range."""
-    number = as_integer(value)
+    """Return the plain int for a count. The caller checks the range."""
+    number = as_count(name, value)
     if number is None:
         raise ArgumentTypeError(f"{name} must be an int, not {value!r}")
     return number
