@@ -13,6 +13,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+import history
+
 import dsm_native as dsm
 
 HERE = Path(__file__).resolve().parent
@@ -30,6 +32,7 @@ def add_release(name: str) -> None:
     with tempfile.TemporaryDirectory() as scratch:  # a failed run leaves no partial fixture
         folder = Path(scratch, "release")
         folder.mkdir()
+        (folder / "commit.txt").write_bytes(history.git("rev-parse", "HEAD"))
         (folder / "surface.txt").write_bytes(run("surface.py", "dump"))
         (folder / "paths.txt").write_bytes(run("paths.py"))
         run("stored.py", "make", folder / "checkpoint")
