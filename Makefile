@@ -7,13 +7,15 @@ SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* tests/protocols/
 # One worker more than CPUs, because the tests spend much of their time waiting.
 PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist worksteal -m "not sweep"
 
-.PHONY: help build demo test test-rest test-all test-long others bench microbench wheel test-wheel \
+.PHONY: help build demo test test-rest test-releases test-old test-lowest test-all test-long \
+	others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan asan-sim asan-linux tsan sanitizer-programs \
 	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release-fixtures clean
 
+# Prints the lines that start with "## ".
+## help: List these targets
 help:
-	@echo "make demo | test | test-all | test-long | others | bench | microbench | wheels | docs | lint | types | ctest | asan | tsan | kill | crash | sim"
-	@echo "make memcheck | levels | mutations | litmus | fuzz | cross | wheel | test-wheel | release-fixtures | clean"
+	@sed -n 's/^## //p' Makefile | awk -F ': ' '{ printf "make %-19s %s\n", $$1, $$2 }'
 
 $(BIN)/python:
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
@@ -33,6 +35,7 @@ $(VENV)/built: $(VENV)/installed $(SOURCES)
 	@touch $@
 
 # Under PYTHONDONTWRITEBYTECODE, each node would otherwise compile the modules that it imports.
+## build: Compile the package in place
 build: $(VENV)/built
 	@$(BIN)/python -m compileall -q dsm_native tests
 
@@ -40,41 +43,61 @@ $(VENV)/test: $(VENV)/installed
 	$(BIN)/python -m pip install -q --group test
 	@touch $@
 
+## demo: Run a parallel job and kill one of its nodes
 demo: build
 	$(BIN)/dsm demo
 
-# The most important tests of every part, within a few minutes.
 CORE_TESTS := tests/style tests/released tests/test_examples.py tests/arrays/test_arrays.py tests/cache/test_cache.py \
 	tests/checkpoints/test_checkpoint.py tests/cluster/test_cluster.py tests/cluster/test_open.py \
 	tests/regions/test_codecs.py tests/regions/test_key_lock.py tests/regions/test_region.py \
 	tests/regions/test_transactions.py tests/mutations/test_mutations.py \
 	tests/sync/test_barriers.py tests/sync/test_queue.py tests/tasks/test_executor.py \
 	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/regions/test_levels.py
+## test: Run the most important tests of every part, within a few minutes
 test: build $(VENV)/test
 	$(MAKE) -C tests/kill -j$(PROCESSORS) put
 	$(PYTEST) $(CORE_TESTS)
 
+## test-rest: Run all other Python tests
 test-rest: build $(VENV)/test
 	$(PYTEST) $(addprefix --ignore=,$(CORE_TESTS))
 	$(BIN)/python -m pytest -q -m sweep $$(grep -rl --include="test_*.py" mark.sweep tests)
 
-test-all: test test-rest ctest kill
+## test-releases: Run the examples and doc pages of every release against this checkout
+test-releases: build $(VENV)/test
+	$(PYTEST) -rsf --dist loadgroup tests/released/old_programs.py
+	$(BIN)/python -m pytest -q -m sweep tests/released/old_programs.py
 
-# Every campaign at full length, and wheels for the other Pythons. This takes hours.
+## test-old: Run the latest release's tests of the public API against this checkout
+test-old: build $(VENV)/test
+	$(BIN)/python tests/released/old_tests.py
+
+## test-lowest: Build and test with the lowest declared version of each dependency and extra
+test-lowest:
+	.ci/packages build-lowest
+	.ci/packages test-lowest
+
+## test-all: Run test, test-rest, test-releases, ctest and kill
+test-all: test test-rest test-releases ctest kill
+
+## test-long: Run every campaign at full length, old tests, old dependencies and wheels (hours)
 test-long: ctest crash levels sim fuzz mutations
 	$(BIN)/python -m pip install -q --group bench
 	DSM_LONG=1 $(BIN)/python -m pytest -q -m long --timeout 3600
+	$(MAKE) test-old test-lowest
 	$(MAKE) wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14"
 
-# Builds a wheel from the source distribution for each of these Pythons, and tests it installed.
 PYTHONS ?= 3.11
+## wheel: Build a wheel from the source distribution for each of PYTHONS
 wheel:
 	.ci/packages build $(PYTHONS)
 
+## test-wheel: Test those wheels installed
 test-wheel:
 	.ci/packages test $(PYTHONS)
 
-# Installs everything that the checks of CI need, so that no install runs beside a test.
+# CI installs first, so that no install runs beside a test.
+## tools: Install everything that the checks of CI need
 tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench build/others
 
 # Runs the test suites of other projects against our classes, and our multi-host tests on Ray. Some
@@ -85,6 +108,7 @@ build/others: | $(VENV)/built
 	  cachelib==0.17.2 cachetools==8.0.5 django==5.2.20 limits==5.8.0
 	cd $@ && for archive in *.tar.gz; do tar xzf $$archive; done
 
+## others: Run the test suites of other projects against our classes, and our tests on Ray
 others: build $(VENV)/test build/others
 	$(BIN)/python -m pytest -q -rsf -n 4 --dist worksteal -o 'python_files=suite_*.py' tests/others
 
@@ -93,6 +117,7 @@ $(VENV)/bench: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q ray || echo "Ray cannot be installed here: its rows will say so"
 	@touch $@
 
+## bench: Measure against the peers, and write the tables in the docs
 bench: build $(VENV)/bench
 	$(BIN)/python benches/compare.py
 	$(BIN)/python benches/readme_table.py
@@ -102,10 +127,11 @@ $(VENV)/microbench: $(VENV)/test
 	@touch $@
 
 # Options go to pytest: make microbench ARGS="-k ring --benchmark-save=before"
+## microbench: Run the pytest benchmarks; ARGS goes to pytest
 microbench: build $(VENV)/microbench
 	$(BIN)/python -m pytest benches/ $(ARGS)
 
-# For all supported Pythons, in the containers of cibuildwheel: needs Docker or Podman.
+## wheels: Build wheels for all supported Pythons with cibuildwheel (needs Docker or Podman)
 wheels: $(BIN)/python
 	$(BIN)/python -m pip install -q cibuildwheel
 	$(BIN)/cibuildwheel --platform linux --output-dir dist
@@ -114,7 +140,8 @@ $(VENV)/docs: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q --group docs
 	@touch $@
 
-# Builds the manual. Every warning, such as a dead link, is an error.
+# Every warning, such as a dead link, is an error.
+## docs: Build the manual in build/docs
 docs: $(VENV)/docs
 	$(BIN)/sphinx-build -q -W --keep-going docs build/docs
 	@echo "build/docs/index.html"
@@ -123,40 +150,51 @@ $(VENV)/lint: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q --group lint
 	@touch $@
 
+## lint: Run ruff, cython-lint and clang-format
 lint: $(VENV)/lint
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/cython-lint dsm_native tests/protocols
 	$(BIN)/clang-format --dry-run --Werror $$(git ls-files '*.c' '*.h')
 
+## types: Run mypy, and compare the stubs with the bindings
 types: $(VENV)/lint
 	$(BIN)/mypy
 	$(BIN)/python -m pytest -q tests/style/test_stubs.py
 
+## ctest: Run the C tests on the real and a simulated kernel
+## asan: Run the C tests under AddressSanitizer and UBSan
+## asan-sim: Run the part of asan that uses the simulated kernel
+## asan-linux: Run the part of asan that uses the real kernel
+## tsan: Run the threaded C tests under ThreadSanitizer
 ctest asan asan-sim asan-linux tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
 
+## sanitizer-programs: Compile the programs of asan and tsan without running them
 sanitizer-programs:
 	$(MAKE) -C tests/c sanitizer-programs
 
+## kill-programs: Compile the programs of kill and crash without running them
 kill-programs:
 	$(MAKE) -C tests/kill all
 
-# Compiles and links the C core for aarch64. Debian: gcc-aarch64-linux-gnu, libc6-dev-arm64-cross.
+# Debian: gcc-aarch64-linux-gnu, libc6-dev-arm64-cross.
 CROSS_CC ?= aarch64-linux-gnu-gcc
+## cross: Compile and link the C core for aarch64
 cross:
 	@mkdir -p build
 	$(CROSS_CC) -std=gnu11 -O1 -Wall -Wextra -Werror -fPIC -shared -Wl,--no-undefined \
 	  csrc/*/*.c -o build/libdsm_core_aarch64.so -lpthread -lm
 
-# Checks the data that the bindings pass to the core, under Valgrind.
+## memcheck: Check the data that the bindings pass to the core, under Valgrind
 memcheck: build $(VENV)/test
 	$(BIN)/python tests/regions/memcheck.py
 
-# Kills at every instruction of the cache calls, and some thousands of corrupted segments.
+## kill: Kill cache calls at every instruction, and corrupt thousands of segments
 kill:
 	$(MAKE) -C tests/kill -j$(PROCESSORS) quick
 
+## crash: Kill every kind of change at every instruction, and run long chaos campaigns
 crash: build $(VENV)/test
 	$(MAKE) -C tests/c crash
 	$(MAKE) -C tests/kill crash
@@ -166,12 +204,12 @@ crash: build $(VENV)/test
 	DSM_CHAOS_SEED=$$$$ DSM_CHAOS_SECONDS=3600 DSM_CHAOS_ROUNDS=170 $(BIN)/python -m pytest -q \
 	  tests/cli/test_chaos.py -k every_promise --timeout 900
 
-# A million operations at each weaker level, under faults, judged by its checker.
+## levels: Check a million operations at each weaker consistency level, under faults
 levels: build $(VENV)/test
 	DSM_LONG=1 DSM_LEVEL_OPERATIONS=1000000 $(BIN)/python -m pytest -qs tests/regions/test_levels.py \
 	  -k 'sequential or causal or eventual'
 
-# Minutes of simulated clusters of every protocol, over many seeds.
+## sim: Simulate clusters of every protocol for minutes, over many seeds
 sim: build $(VENV)/test
 	$(BIN)/python tests/protocols/run.py --minutes 3
 
@@ -181,21 +219,23 @@ $(VENV)/fuzz: $(VENV)/installed
 
 # The readers of keys, records and checkpoints under a coverage-guided fuzzer with AddressSanitizer,
 # for FUZZ_SECONDS each (60 by default). Needs clang.
+## fuzz: Fuzz the readers of keys, records and checkpoints for FUZZ_SECONDS each
 fuzz: build $(VENV)/fuzz
 	$(MAKE) -C tests/fuzz -j$(PROCESSORS) PYTHON=$(abspath $(BIN))/python
 
-# Counts the outcomes that each memory order allows between two processes.
+## litmus: Count the outcomes that each memory order allows between two processes
 litmus:
 	$(MAKE) -C tests/litmus run
 
-# Plants every known bug in the C core; docs/mutations.md says which test caught it.
+## mutations: Plant every known bug in the C core, and record which test catches it
 mutations: build $(VENV)/test
 	$(BIN)/python tests/mutations/plant.py --write
 
-# Records the API and stored data of this version, so that the tests hold later versions to them.
+## release-fixtures: Record this version's API and stored data under the name RELEASE
 release-fixtures: build $(VENV)/test
 	$(BIN)/python tests/released/add_release.py $(RELEASE)
 
+## clean: Remove the build products and the virtual environment
 clean:
 	rm -rf build dist *.egg-info $(VENV) .pytest_cache .hypothesis .mypy_cache .ruff_cache
 	rm -f dsm_native/_native/*.so dsm_native/_native/*.c tests/protocols/*.so tests/protocols/*.c
