@@ -39,7 +39,7 @@ class Child:
             os._exit(status)
 
     def hears(self) -> Any:
-        """What the child says next."""
+        """Return the child's next message."""
         assert self._ear.poll(PATIENCE_S), f"child {self.pid} says nothing"
         kind, said = self._ear.recv()
         assert kind == "said", said

@@ -109,20 +109,20 @@ def copied(name: str) -> Iterator[dsm.Cluster]:
 
 @pytest.fixture
 def hasty(copied: dsm.Cluster) -> dsm.Cluster:
-    """The same with short waits, for tests in which a holder is waited out."""
+    """A `copied` cluster with short timeouts, for tests that wait until a holder times out."""
     copied._handle.lock_timeout = 0.3
     return copied
 
 
 @pytest.fixture
 def detection() -> dsm.Detection:
-    """Nobody is suspected, however late; tests of silence give another as their parameter."""
+    """Settings that never suspect a node. Tests of unresponsive nodes override this fixture."""
     return PATIENT
 
 
 @pytest.fixture
 def watched(name: str, detection: dsm.Detection) -> Iterator[dsm.Cluster]:
-    """Three nodes that beat often, and to which faults may be done."""
+    """Three nodes with frequent heartbeats and with fault injection enabled."""
     with dsm.Cluster(
         nodes=3, replication_factor=2, name=name, stripes=64, detection=detection, faults=True
     ) as cluster:

@@ -24,7 +24,7 @@ SIZES = (8, 8, 8, 100, 1500, 5000, 40_000)
 
 
 class Client(KeySession):
-    """One session: what it does next is drawn, what it did is recorded."""
+    """One session, which chooses its operations at random and records them."""
 
     def step(self, keys: int) -> None:
         number = self.draw.randrange(keys)
@@ -57,7 +57,10 @@ def main() -> None:
 
 
 def judge(cluster: dsm.Cluster, folder: Path, seed: int) -> int:
-    """The history and a last look at every key, and the structure; how long the history is."""
+    """Check the history, a final read of every key and the structure.
+
+    Return the history's length.
+    """
     history = merge(folder)
     # The last word on every key is the survivors': a read after everything.
     now = time.clock_gettime_ns(time.CLOCK_MONOTONIC)

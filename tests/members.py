@@ -6,30 +6,30 @@ from collections.abc import Callable, Iterable
 
 import dsm_native as dsm
 
-# Who is hung is soon found so; on a loaded machine now and then also who is not.
+# HASTY detects a hung node quickly. On a loaded machine, it may also kill a healthy one.
 HASTY = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=600)
 PATIENT = dsm.Detection(heartbeat_ms=20, suspect_ms=600_000, timeout_ms=700_000)
 SUSPICIOUS = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=700_000)
 
 
 def kinds(events: Iterable[dsm.NodeEvent], node: int | None = None) -> list[str]:
-    """Kinds of the events (of a node), in order."""
+    """Return the kinds of the events in order, optionally for one node only."""
     return [event.kind for event in events if node is None or event.node == node]
 
 
-def beside_the_exit(told: list[str]) -> list[str]:
-    """Kinds of one death but "exited", which the parent records before, between or after others."""
-    assert told.count("exited") == 1, told
-    return [kind for kind in told if kind != "exited"]
+def beside_the_exit(reported: list[str]) -> list[str]:
+    """Return the event kinds of one death without "exited", which can come at any position."""
+    assert reported.count("exited") == 1, reported
+    return [kind for kind in reported if kind != "exited"]
 
 
 def failures_of_pid(cluster: dsm.Cluster, pid: int) -> list[dsm.Failure]:
-    """What is recorded of that process's end."""
+    """Return the recorded failures of a process."""
     return [failure for failure in cluster.failures() if failure.pid == pid]
 
 
 def node_of(cluster: dsm.Cluster, node: int) -> dsm.NodeInfo:
-    """What the cluster tells of a node."""
+    """Return the cluster's record of a node."""
     return next(info for info in cluster.nodes if info.id == node)
 
 
@@ -44,9 +44,9 @@ def await_idle_nodes(cluster: dsm.Cluster, function: Callable[[], object] = int)
 
 
 def serving(cluster: dsm.Cluster, node: int, incarnation: int) -> bool:
-    """Whether that incarnation of the node, or a later one, has said that it serves."""
-    told = ("joined", "replaced")
+    """Return whether that incarnation of the node, or a later one, has reported that it serves."""
+    ready = ("joined", "replaced")
     return any(
-        event.kind in told and event.node == node and event.incarnation >= incarnation
+        event.kind in ready and event.node == node and event.incarnation >= incarnation
         for event in cluster.events()
     )

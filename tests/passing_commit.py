@@ -9,7 +9,7 @@ ABSENT = object()
 
 
 class PassingRegion(DirectRegion):
-    """Shows old values, by key, until somebody waits for the commit that replaces them."""
+    """Shows old values, by key, until a caller waits for the commit that replaces them."""
 
     def __init__(self, handle, name, *_):
         self.old = {}

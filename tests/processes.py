@@ -46,17 +46,17 @@ sys.unraisablehook = repeat_interrupt
 
 
 def fresh_name() -> str:
-    """A cluster name that this session never used before."""
+    """Return a cluster name that this test run has not used yet."""
     return f"{PREFIX}{next(_serial)}"
 
 
 def segments_of(name: str) -> list[str]:
-    """Segments whose names begin with the cluster name (or name prefix)."""
+    """Return the segments of all clusters whose names start with `name`."""
     return [found for found in stale_segments.segments() if found.split("-", 2)[2].startswith(name)]
 
 
 def node_pids(name: str) -> list[int]:
-    """Processes of nodes of clusters whose names begin so, zombies left out."""
+    """Return the node pids of all clusters whose names start with `name`, without zombies."""
     found = []
     for process in psutil.process_iter(["cmdline", "status"]):
         line = process.info["cmdline"] or []
@@ -66,7 +66,7 @@ def node_pids(name: str) -> list[int]:
 
 
 def eventually(condition: Callable[[], object], what: str, patience_s: float = PATIENCE_S) -> None:
-    """Waits until the condition holds; fails with `what` when it does not in time."""
+    """Wait until the condition holds. After the timeout, fail with the message `what`."""
     deadline = time.monotonic() + patience_s
     while not condition():
         assert time.monotonic() < deadline, f"not within {patience_s:g} s: {what}"
@@ -74,7 +74,7 @@ def eventually(condition: Callable[[], object], what: str, patience_s: float = P
 
 
 def stop(*pids: int) -> None:
-    """SIGSTOP, and waits until it has had its effect, which is when the process next runs."""
+    """Send SIGSTOP and wait for its effect, which comes only when the process next runs."""
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     for process in map(psutil.Process, pids):
@@ -112,15 +112,15 @@ def free_port() -> int:
 
 
 def gone(name: str, patience_s: float = PATIENCE_S) -> None:
-    """Waits until neither segments nor nodes of that name are left."""
+    """Wait until the cluster has no segments and no nodes left."""
     eventually(lambda: not segments_of(name), f"segments {segments_of(name)} vanish", patience_s)
     eventually(lambda: not node_pids(name), f"nodes {node_pids(name)} end", patience_s)
 
 
 def collected(name: str) -> None:
-    """Waits until a cluster that was dropped has ended.
+    """Wait until the garbage collector has stopped an unreferenced cluster.
 
-    One collection is not enough: it may come while a thread of the cluster is in its round.
+    One collection is not enough, because a background thread may hold a reference at that moment.
     """
 
     def has_ended() -> bool:
@@ -132,9 +132,9 @@ def collected(name: str) -> None:
 
 
 def environment(**more: str) -> dict[str, str]:
-    """Ours, with this package importable and the test's own variables."""
-    # From 3.12 Python warns of any fork beside a thread. The service thread takes no lock that a
-    # child could find taken: forking is what some of these scripts are for.
+    """Return this process's environment, with the package importable and `more` added."""
+    # From 3.12, Python warns when a process with threads forks. Some scripts test exactly that, and
+    # the service thread holds no lock that a child could inherit.
     quiet = "ignore:This process:DeprecationWarning"
     return {
         **os.environ,
@@ -146,7 +146,7 @@ def environment(**more: str) -> dict[str, str]:
 
 
 def run(source: str, *arguments: str, **options: object) -> subprocess.CompletedProcess[str]:
-    """Runs a script to its end by `python -c`; the test looks at its status and output."""
+    """Run a script with `python -c`, and return its exit status and output."""
     return subprocess.run(
         [sys.executable, "-c", source, *arguments],
         env=environment(),
@@ -160,7 +160,7 @@ def run(source: str, *arguments: str, **options: object) -> subprocess.Completed
 
 @contextmanager
 def started(source: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-    """A script that runs beside the test, with pipes; killed at the end if it still runs."""
+    """Start a script with pipes for input and output. It is killed when the block ends."""
     process = subprocess.Popen(
         [sys.executable, "-c", source, *arguments],
         env=environment(),
@@ -178,7 +178,7 @@ def started(source: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def said(process: subprocess.Popen[str], expected: str) -> None:
-    """Reads the script's next line, which must be the expected one."""
+    """Read the script's next line, and assert that it is the expected one."""
     assert process.stdout is not None
     line = process.stdout.readline().strip()
-    assert line == expected, f"expected {expected!r}, the script said {line!r}"
+    assert line == expected, f"expected {expected!r}, the script printed {line!r}"

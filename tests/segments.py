@@ -53,7 +53,10 @@ class Segment:
         return found >= 0
 
     def flip_all(self, needle: bytes) -> int:
-        """The same in every place: the first may be memory that was given back. How many."""
+        """Flip a bit in every occurrence, because the first may be in freed memory.
+
+        Return the count.
+        """
         places = self.find_all(needle)
         for place in places:
             self.bytes[place] ^= 1
@@ -68,7 +71,7 @@ class Segment:
         return places
 
     def empty(self) -> None:
-        """Zeroes all at once, before anybody can copy a part of it to where it is safe."""
+        """Zero everything at once, before another process can copy a part of it elsewhere."""
         self.bytes.madvise(mmap.MADV_REMOVE)
 
     def zero(self, start: int = 0, end: int | None = None) -> None:

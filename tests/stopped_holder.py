@@ -29,7 +29,7 @@ sys.stdin.read()
 def stopped_holder(cluster: dsm.Cluster) -> Iterator[subprocess.Popen[str]]:
     """One within a put, with the stripe of "held"; killed at the end.
 
-    It goes on by SIGCONT, and rests once it has got a line.
+    The holder continues on SIGCONT, and idles once it has read a line.
     """
     with started(HOLDER, cluster.name) as holder:
         said(holder, "ready")
@@ -38,7 +38,7 @@ def stopped_holder(cluster: dsm.Cluster) -> Iterator[subprocess.Popen[str]]:
 
 
 def stop_inside(pid: int, probe: Callable[[], object]) -> str:
-    """Stops the process while it holds the lock that the probe needs; what the probe was told."""
+    """Stop the process while it holds the lock that the probe needs. Return the probe's error."""
     for _ in range(200):
         stop(pid)
         try:

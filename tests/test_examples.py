@@ -15,7 +15,7 @@ from processes import ROOT, environment
 EXAMPLES = Path(ROOT) / "examples"
 README = (Path(ROOT) / "README.md").read_text()
 
-# Lines that must be printed, as patterns: what differs from run to run is left open.
+# Patterns of the lines that must be printed. They omit the parts that vary between runs.
 PROOFS = {
     "hash_ring": [
         r"a fourth server takes 2\d% of the keys",

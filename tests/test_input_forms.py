@@ -124,7 +124,7 @@ def blocked(c):
     return c.submit(c.event("end").wait)
 
 
-WAITS = {  # each waits in vain until its timeout expires
+WAITS = {  # each waits until its timeout expires
     "Lock.acquire": lambda c, t: held(c.lock(new())).acquire(timeout=t),
     "Lock.acquire_async": lambda c, t: held(c.lock(new())).acquire_async(timeout=t),
     "KeyLock.acquire": lambda c, t: held(c.default.lock(new())).acquire(timeout=t),

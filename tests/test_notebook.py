@@ -29,7 +29,7 @@ def kernel(tmp_path_factory, monkeypatch):
 
 
 def cell(client, source, interrupt=None):
-    """Runs a cell; what it printed, or the name of its error."""
+    """Run a cell, and return its output or the name of its error."""
     printed = []
 
     def hear(message):

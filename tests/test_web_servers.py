@@ -69,7 +69,7 @@ ANSWERS = 40  # before each kill, and after the last
 
 
 class Load:
-    """Clients that ask until enough was answered; whoever answers is told to the test."""
+    """Clients that send requests until enough were answered, and record the answering workers."""
 
     def __init__(self, address: str) -> None:
         self.address, self.answered, self.failed = f"http://{address}/", 0, 0

@@ -45,7 +45,7 @@ def test_no_block_is_torn_or_lost(name, tmp_path, replicas, raw):
         assert (rows == rows[:, :1]).all()
         counts = rows[:, 0].reshape(len(begun), -1)
         assert (counts == counts[:, :1]).all()
-        # What was acknowledged is there; of the rest each happened or did not.
+        # Every acknowledged block is present. Each other block is either complete or absent.
         assert (done <= counts[:, 0]).all(), (done, counts[:, 0])
         assert (counts[:, 0] <= begun).all(), (begun, counts[:, 0])
         assert done.sum() > 20 * int(result.stdout)

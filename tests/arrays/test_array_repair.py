@@ -70,13 +70,13 @@ def whole(cluster: dsm.Cluster, expected: np.ndarray, copies: int) -> None:
 
 @pytest.mark.parametrize("copy", [0, 1])
 def test_coordinator_recreates_a_lost_file(name, copy):
-    """Nobody touches the array but `check`, which finds what the kernel cannot tell."""
+    """Only `check` touches the array. It finds a loss that the kernel does not report."""
     with dsm.Cluster(nodes=2, replication_factor=2, name=name) as cluster:
         for how in HURTS:
             expected = filled(cluster, 2)
             hurt(segments_of_array(name)[copy], how)
             if "zeroed" in how:
-                cluster.check(repair=True)  # or whoever was faster
+                cluster.check(repair=True)  # unless another process repaired it first
             eventually(lambda: whole_files(name), f"{how}: the coordinator makes the file anew")
             whole(cluster, expected, 2)
             cluster.array("grid").delete()
@@ -111,7 +111,7 @@ def test_open_block_survives_the_loss_of_its_file(name, copy):
         with started(HOLDER, name, "") as holder:
             said(holder, "inside")
             os.unlink(segments_of_array(name)[copy])
-            # Whoever opens it meanwhile uses the files that the holder has open.
+            # A process that opens the array meanwhile uses the files that the holder has open.
             assert np.array_equal(cluster.array("grid").snapshot(), expected)
             holder.stdin.write("\n")
             holder.stdin.flush()

@@ -156,7 +156,7 @@ def test_users_own_processes_get_arrays_as_arguments(triple, label, method):
 
 
 def indices(shape):
-    """Basic indices: what numpy gives views for."""
+    """Basic indices, for which numpy returns views."""
     ints = [st.integers(-size, size - 1) if size else st.nothing() for size in shape]
     parts = [st.one_of(st.slices(size), own) for size, own in zip(shape, ints, strict=True)]
     full = st.tuples(*parts)
@@ -270,7 +270,7 @@ def test_block_uses_the_state_of_the_array_at_its_start(triple, label, monkeypat
     def resized_meanwhile(view, base):
         monkeypatch.setattr(blocks, "extent_of", measure)
         triple.array(label).resize(6)
-        assert array.shape == (6,)  # as another thread looks at the same object
+        assert array.shape == (6,)  # another thread may use the same object
         return measure(view, base)
 
     monkeypatch.setattr(blocks, "extent_of", resized_meanwhile)

@@ -96,7 +96,7 @@ def test_value_loaded_before_a_change_is_not_stored(shared, label, change, after
     change(cache)
     changed.set()
     loader.join()
-    assert found == ["old"]  # who asked before the change gets it, and nobody else
+    assert found == ["old"]  # only the caller from before the change gets it
     assert cache.get(1) == after
 
 
@@ -117,7 +117,7 @@ def test_values_expire(shared, label):
     assert cache.get("long") is None  # touched: it had the cache's ttl from then on
     assert list(cache) == ["ever"]
     assert not cache.touch("short")
-    assert cache.setdefault("short", 3) == 3  # absent, though something still lies there
+    assert cache.setdefault("short", 3) == 3  # absent, although it is still stored
     with pytest.raises(dsm.VersionConflictError):
         cache.put("short", 4, if_version=0)
 
@@ -223,7 +223,7 @@ def test_key_is_not_cached_while_the_backing_store_changes(shared, label):
     assert cache._stored_count() == 0
     assert cache[1] == "new"
     with cache.changing(1):
-        assert other[1] == "new"  # what is there stays until the block ends
+        assert other[1] == "new"  # the entry stays until the block ends
 
 
 def test_kill_during_a_backing_store_change_leaves_no_stale_entry(shared, label):
@@ -298,7 +298,10 @@ def test_live_values_are_the_same_object_until_they_change(shared, label, ttl):
 
 
 def test_local_copies_expire_and_are_never_stale(shared, label):
-    """Plain values with a time are at hand, too: they are read while another process writes."""
+    """Plain values with a TTL are cached locally too.
+
+    They are read while another process writes.
+    """
     cache = shared.cache(label, ttl=60)
     expires = time.monotonic() + 0.2
     cache.put("short", "x", ttl=0.2)
@@ -348,7 +351,7 @@ def test_new_values_are_decoded_before_they_are_requested(shared, label):
     assert cache[1].thread == "MainThread"
 
     def write(say):
-        mine = shared.cache(label, live=False)  # it need not know that somebody listens
+        mine = shared.cache(label, live=False)  # it need not know about the listener
         for number in range(1, 1000):  # more messages than are kept
             mine[2] = mine[1] = Decoded(number)
         say("done")

@@ -155,7 +155,7 @@ with dsm.Cluster(1) as cluster:
 
 
 def test_a_scripts_function_runs_in_tasks():
-    """It travels by value, and has the same results there."""
+    """The function is pickled by value, and shares its results with the workers."""
     ran = run(SCRIPT)
     assert ran.stdout.splitlines() == ["2", "3", "[4, 9, 9] 9"], ran.stderr
 

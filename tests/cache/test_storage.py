@@ -198,7 +198,7 @@ def test_write_back_refused_value_blocks_no_other(shared, label, storage):
 
 def test_write_back_saves_the_values_of_a_killed_writer(shared, label, storage):
     cache = shared.cache(label, store=storage, write="back", flush_delay=0.2)
-    assert cache.get(2) is None  # who uses the cache saves for the others
+    assert cache.get(2) is None  # any user of the cache saves for the others
     with Child(lambda say: (cache.put(1, "new"), say("put"), time.sleep(60))) as writer:
         assert writer.hears() == "put"
         writer.kill()
@@ -207,7 +207,7 @@ def test_write_back_saves_the_values_of_a_killed_writer(shared, label, storage):
 
 @pytest.mark.timeout(400)
 def test_write_back_survives_random_writes_and_kills_of_all_writers(shared, label, storage):
-    """Writers, who save as well, die all the time; the storage fails and is slow."""
+    """The writers also save, and are killed repeatedly. The backing store is slow and fails."""
     cache = shared.cache(label, store=storage, write="back", flush_delay=0.01)
     storage.trouble["all"] = 0.0002
     tally = shared.region(f"{label} tally")

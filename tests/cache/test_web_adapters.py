@@ -500,7 +500,7 @@ def test_a_refused_cache_setting_does_not_restart_the_linger_time(site):
 
 @pytest.fixture
 def keeps_end(site, monkeypatch):
-    """Return a function that tells whether a lingering cluster has its original end time."""
+    """Return a function that checks whether a lingering cluster has its original end time."""
     monkeypatch.setattr(refusals, "STARTUP_S", 1000)
     with dsm.open(site, stripes=64, linger=3600) as cluster:
         cluster.cache("pages", store={}, write="back")

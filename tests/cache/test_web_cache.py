@@ -105,7 +105,7 @@ def test_workers_compute_once_and_count_together(name, tmp_path):
             served.terminate()
         served.wait(60)
     gone(name)
-    # A killed worker may have computed a page that nobody got.
+    # A killed worker may have computed a page that no client received.
     assert computed <= time.monotonic() - began + 1 + KILLS
     assert {number for _, _, number in clients.answers} <= set(range(1, computed + 1))
     allowed = sum(status == 200 for status, _, _ in clients.answers)

@@ -84,7 +84,7 @@ def test_a_directory_holds_objects_arrays_and_versions(path, nodes):
         assert cluster.default.replication_factor == min(2, nodes)
         assert len(cluster.default) == len([key for key in expected[0] if key[0] == "default"])
         assert cluster.check().clean
-        # Versions go on where they were.
+        # Versions continue from their saved values.
         assert cluster.default.put(1, "later") >= next_version
 
 

@@ -19,7 +19,7 @@ ROUNDS = 8
 
 
 def transfer_for_ever(region, seed, stop=None):
-    """Until told or killed. Who may be killed shares no event: its lock would stay taken."""
+    """Run until stopped or killed. A victim shares no event, because its lock would stay held."""
     draw = np.random.default_rng(seed)
     while stop is None or not stop.is_set():
         source, target = (int(i) for i in draw.choice(ACCOUNTS, 2, replace=False))
@@ -42,7 +42,7 @@ def count_for_ever(region, number, stop):
         region.put(("link", number, step), step)
         region.put(("latest", number), step)
         region.put(("large", number), step.to_bytes(8, "little") * 12_000)
-        time.sleep(0.001)  # what a slow machine must save and restore stays bounded
+        time.sleep(0.001)  # bounds the data that a slow machine must save
 
 
 @pytest.fixture
@@ -160,7 +160,10 @@ def test_checkpoint_has_earlier_writes_and_no_later_ones(writers):
 
 
 def test_arrays_belong_to_the_same_snapshot(name, tmp_path):
-    """A block writes one number everywhere, then a key tells it: the key is never ahead."""
+    """A block fills the array with one number, and then a key records it.
+
+    The key is never ahead.
+    """
     with dsm.Cluster(nodes=2, stripes=16, name=name) as cluster:
         grid = cluster.array("grid", (512, 512), "i4", tile_rows=32)
         cluster["number"] = 0

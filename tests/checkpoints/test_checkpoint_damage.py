@@ -177,7 +177,7 @@ def two_whole_ones(path):
 
 
 def test_swapped_files_are_named(tmp_path):
-    """Of one cluster and of one size: nothing but their numbers tells them apart."""
+    """The files have the same cluster and size, so only their numbers distinguish them."""
     first, one, second, other = two_whole_ones(tmp_path)
     assert (first, other) == ("00000002.full", "00000003.json")
     for name, by in ((second, first), (other, one)):
@@ -236,7 +236,7 @@ def test_verify_finds_the_checkpoints_that_replaced_all_listed_ones(tmp_path, mo
 
 
 def test_verifying_and_restoring_beside_a_writer_of_the_directory(tmp_path):
-    """What is swept between looking and opening is no damage."""
+    """A file that is removed between the listing and the open does not count as corruption."""
     ended = threading.Event()
     with dsm.Cluster(nodes=1, stripes=2) as cluster:
         cluster.checkpoint(tmp_path)

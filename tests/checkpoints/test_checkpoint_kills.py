@@ -89,7 +89,7 @@ def test_killed_at_every_step_of_writing_a_directory(tmp_path, full, late):
 
 
 def test_killed_in_the_middle_of_the_walk(tmp_path):
-    """A process that takes checkpoints without end is killed at random; another one goes on."""
+    """A process that takes checkpoints in a loop is killed at random, and another one continues."""
     path = str(tmp_path / "checkpoints")
 
     class Nowhere:

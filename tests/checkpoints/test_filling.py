@@ -13,7 +13,7 @@ import dsm_native as dsm
 
 
 def flip(cluster: dsm.Cluster, indices) -> list[str]:
-    """Damages the values of these keys, wherever they lie, and has the loss found."""
+    """Corrupt the values of these keys on every node, and trigger the detection of the loss."""
     segments = [Segment(cluster.name, node) for node in (0, 1)]
     for index in indices:
         hits = [segment.flip_all(needle(index)) for segment in segments]

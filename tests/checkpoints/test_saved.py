@@ -10,7 +10,7 @@ import dsm_native as dsm
 
 @pytest.fixture
 def chain(tmp_path):
-    """A whole file and two deltas; what they hold: {(region, key): (value, version)}."""
+    """A full file and two deltas, with their contents as {(region, key): (value, version)}."""
     with dsm.Cluster(nodes=2, stripes=8) as cluster:
         other = cluster.region("other")
         for i in range(60):

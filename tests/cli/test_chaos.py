@@ -82,7 +82,7 @@ def await_fault() -> None:
 
 
 def lose_a_write(victim: injuries.Victim) -> str:
-    """Not a fault that the engine may suffer: somebody takes back what others have written."""
+    """Undo the writes of other clients, which the engine itself must never do."""
     region = victim.cluster.region(load.REGION)
     for number in range(8):
         region.put(f"key {number}", keys.written(1, victim.draw))
@@ -97,7 +97,7 @@ def steal(victim: injuries.Victim) -> str:
 
 
 def answer_out_of_thin_air(victim: injuries.Victim) -> str:
-    """A value in a weaker region that nobody has written."""
+    """Store a value that no client has written in a region of a weaker level."""
     level = victim.draw.choice(levels.LEVELS)
     region = victim.cluster.region(levels.region_name(level))
 

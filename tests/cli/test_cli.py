@@ -29,14 +29,14 @@ def dsm_command(*arguments, timeout=100):
 
 
 def told(*arguments):
-    """What a command says with --json."""
+    """Return the parsed output of a command with --json."""
     result = dsm_command(*arguments, "--json")
     assert (result.returncode, result.stderr) == (0, "")
     return [json.loads(line) for line in result.stdout.splitlines()]
 
 
 def massacre(name):
-    """A cluster whose processes are all killed at once, so that nobody cleans up."""
+    """Create a cluster and kill all its processes at once, so that none cleans up."""
     run(f"""
 import dsm_native as dsm, os, signal
 cluster = dsm.Cluster(nodes=2, name={name!r}, stripes=64)
@@ -50,7 +50,7 @@ for pid in pids + [os.getpid()]:
 
 
 def after_massacre(name, command, expected):
-    """What the command says of such a cluster; another test's may have swept it just before."""
+    """Return the command's output for a dead cluster. Another test may have just removed it."""
     for _ in range(20):
         massacre(name)
         result = dsm_command(command)
@@ -93,7 +93,7 @@ def test_stat_reports_nodes_regions_and_participants(cluster):
 
 @pytest.fixture
 def unscrubbed(name):
-    """Nobody but the command looks for damage."""
+    """A cluster in which only the command checks for corruption."""
     with dsm.Cluster(3, 2, name=name, stripes=64, scrub_bytes_per_s=0) as cluster:
         yield cluster
 
@@ -117,7 +117,7 @@ def test_check_reports_by_output_and_exit_status(unscrubbed):
 
 
 def damage_one_object(name):
-    """Flips a bit of a value where it lies in the first node's segment."""
+    """Flip a bit of a value in the first node's segment."""
     path = next(f"/dev/shm/{found}" for found in segments_of(name) if found.endswith("-n0"))
     with open(path, "r+b") as segment:
         offset = 0

@@ -16,7 +16,7 @@ VALUES = (b"", b"small", bytes(3000), bytes(range(256)) * 40, 7, "text", [1, 2])
 
 
 def filled(cluster, keys=600):
-    """Two regions, one of them with a single copy; what they hold."""
+    """Fill two regions, one of them with a single replica, and return their contents."""
     region, single = cluster.region("all"), cluster.region("single", replication_factor=1)
     held = {number: VALUES[number % len(VALUES)] for number in range(keys)}
     region.update(held)
@@ -161,7 +161,7 @@ def test_attached_process_continues_when_a_node_id_is_reused(cluster):
         ask(client, "all", "all 301 300")
         ask(client, "put 7", "put")
         assert region[7] == 21
-        # What it looks at is what it was, wherever that memory's node has gone.
+        # The viewed data is unchanged, although its node has been removed.
         ask(client, "view", "view 616263 20003")
         os.kill(client.pid, signal.SIGSTOP)
         cluster.add_node()
@@ -187,8 +187,8 @@ def test_stripe_locked_by_a_stopped_process_is_reported_and_moved_later(name, re
             message = str(caught.value)
             assert f"pid {holder.pid}" in message
             assert "stopped" in message
-            # A stopped process may keep new memory of a node from others, too: what does not need
-            # any has moved, and reads go on.
+            # A stopped process may also block allocation on a node. Stripes that need no new memory
+            # have moved, and reads continue.
             assert cluster.rebalancing.blocked >= 1
             assert [cluster[number] for number in range(200)] == list(range(200))
             print(file=holder.stdin, flush=True)  # else it leaves the lock free only for instants
@@ -207,7 +207,7 @@ def where():
 
 
 def workers(cluster):
-    """The nodes that take part in a map; who is late finds the work done."""
+    """Return the nodes that take part in a map. A late node finds the work done."""
     return set(cluster.map(lambda _: (time.sleep(0.01), where())[1], range(60)))
 
 

@@ -85,7 +85,7 @@ def test_moves_survive_repeated_kills_of_the_mover(name, tmp_path):
                     victim = owner.pid  # the coordinator; then the living node of the lowest id
                 else:
                     living = [node for node in cluster.nodes if node.state == "alive"]
-                    # Somebody must be left, or there is nobody to start the others again.
+                    # One process must survive to restart the others.
                     victim = living[0].pid if len(living) >= 2 else 0
                 if victim:
                     os.kill(victim, signal.SIGKILL)

@@ -360,7 +360,10 @@ def test_regions_and_caches_belong_to_the_current_cluster(name):
 
 
 def test_closing_a_second_attachment_does_not_affect_the_first():
-    """It is dropped, as an attachment for a moment is; the first one is still the one at hand."""
+    """The second attachment is dropped, as a temporary one would be.
+
+    The first remains the default.
+    """
     source = """
 import gc, dsm_native as dsm
 @dsm.memoize("results")

@@ -218,7 +218,7 @@ def test_browser_shows_and_refreshes_the_page(cluster):
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
     ) as running:  # fmt: skip
         eventually(lambda: len(page._history.memory) > 3, "it follows the events", 60)
-        page.close()  # the browser tells what it shows once nothing more comes
+        page.close()  # the browser prints the page once no more data arrives
         shown, complaints = running.communicate(timeout=60)
     assert "Refused to" not in complaints  # by the page's own Content-Security-Policy
     assert "Uncaught" not in complaints
@@ -239,7 +239,7 @@ def test_server_pauses_without_descriptors_and_then_continues(shared, monkeypatc
 
     monkeypatch.setattr(socketserver.TCPServer, "get_request", full)
     assert ask(page)[0] == 200
-    assert failures[3] - failures[0] > 0.2  # else it takes a whole processor
+    assert failures[3] - failures[0] > 0.2  # otherwise it would occupy a whole CPU
 
 
 def test_unauthorized_connections_are_limited_and_time_out(shared, monkeypatch):

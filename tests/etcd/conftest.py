@@ -26,14 +26,14 @@ def members() -> Iterator[Members]:
 
 @pytest.fixture(scope="module")
 def application(members: Members) -> Iterator[Any]:
-    """An application of its own for the tests of a module, and a host that nobody else uses."""
+    """A separate application for the tests of one module, with a private host cluster."""
     name = fresh_name()
     with dsm.open(f"{members.address}/{name}", host=name) as opened:
         yield opened
 
 
 class Shared:
-    """What the tests of regions expect of a cluster."""
+    """The part of a cluster's interface that the tests of regions use."""
 
     def __init__(self, application: Any, level: str) -> None:
         self.name, self._application, self._level = application.url, application, level

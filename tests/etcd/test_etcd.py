@@ -117,7 +117,7 @@ def test_another_host_sees_the_writes_in_a_token(application, other):
 
 
 def test_keys_that_change_together_are_seen_together(application, other):
-    """Whoever has seen one half sees the other."""
+    """A reader that has seen one half also sees the other."""
     region, near = application.region("pair"), other.region("pair", consistency="sequential")
     region.put_many({"a": 0, "b": 0})
     ended = threading.Event()

@@ -22,13 +22,13 @@ from dsm_native.etcd.gateway import Gateway
 
 @pytest.fixture(scope="module")
 def shop(members):
-    """Its own, since these tests look at its revisions and end its thread."""
+    """A separate application, because these tests check its revisions and stop its thread."""
     with dsm.open(f"{members.address}/{fresh_name()}") as opened:
         yield opened
 
 
 def test_keys_of_classes_that_the_follower_does_not_have(shop, monkeypatch):
-    """It imports nothing either: the name of the module comes from whoever can write to etcd."""
+    """The follower imports nothing, because any writer to etcd can choose the module's name."""
     module = types.ModuleType("paints")
     colour = module.Colour = enum.Enum("Colour", "RED BLUE", module="paints")
     region, near = shop.region("paints"), shop.region("paints", consistency="causal")
@@ -112,7 +112,7 @@ def test_a_follower_that_was_killed_at_the_very_end_of_a_change(shop):
     assert len(near) == 2
     shop._follower.close()
     mark = shop._follower.mark
-    mark.finish(shop._follower.tick())  # so that nothing is still to be told
+    mark.finish(shop._follower.tick())  # so that no notification is pending
     mark.begin(mark.applied, PARTIAL)
     assert near["a"] == 1
 
@@ -131,7 +131,7 @@ def test_follower_stops_although_a_reader_requests_help(shop, monkeypatch):
     others[0].start()
     assert ended.wait(20)
     others[1].start()
-    others[1].join(0.2)  # until it has begun anew, if it does that now
+    others[1].join(0.2)  # until it has restarted, if it does so now
     answer.set()
     for each in (thread, *others):
         each.join(20)

@@ -67,7 +67,7 @@ def test_a_hung_node_is_fenced_and_replaced(watched):
 
 
 def test_a_node_in_a_long_call_is_not_hung(watched, tmp_path):
-    """The interpreter is held until the test lets go; the service thread beats on."""
+    """The GIL is held until the test releases it. The service thread still sends heartbeats."""
 
     def hold(path):
         import ctypes
@@ -150,7 +150,10 @@ def test_a_node_that_dies_again_and_again(watched):
 
 
 def test_stopped_owner_suspects_no_node_after_it_resumes(name):
-    """Longer than any time-out: who was away itself has nothing to say of others' silence."""
+    """The pause exceeds every timeout.
+
+    A process that was stopped cannot evaluate missed heartbeats.
+    """
     source = """
 import sys, time
 import dsm_native as dsm
@@ -179,7 +182,7 @@ with dsm.Cluster(nodes=3, name=sys.argv[1], stripes=64, detection=watch) as clus
 
 
 def test_cluster_continues_after_all_its_processes_were_stopped(name):
-    """As after a suspend: everybody was away."""
+    """All processes were stopped together, as during a suspend."""
     with dsm.Cluster(nodes=3, name=name, stripes=64) as cluster:
         source = """
 import os, signal, sys, time
@@ -189,7 +192,7 @@ time.sleep(4)  # longer than the time-out of 3 s
 for pid in map(int, sys.argv[1:]):
     os.kill(pid, signal.SIGCONT)
 """
-        # Who judges is stopped first: the machine may be slow between two signals.
+        # The observer is stopped first, because the machine may be slow between two signals.
         pids = [str(os.getpid()), *(str(info.pid) for info in cluster.nodes)]
         subprocess.run([sys.executable, "-c", source, *pids], check=True, env=environment())
         time.sleep(1)

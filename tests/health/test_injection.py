@@ -15,14 +15,14 @@ from dsm_native.health import detection
 
 @pytest.fixture
 def faulty(name, request):
-    """Two nodes, each with a copy of everything; nobody scrubs."""
+    """Two nodes that each have a replica of everything. The scrubber is off."""
     with dsm.Cluster(
         nodes=2,
         replication_factor=2,
         name=name,
         stripes=16,
         segment_bytes=64 << 20,
-        scrub_bytes_per_s=0,  # or it might repair what a test looks at
+        scrub_bytes_per_s=0,  # otherwise it might repair the injected fault
         faults=True,
         recovery=getattr(request, "param", "takeover"),
     ) as cluster:

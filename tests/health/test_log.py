@@ -114,7 +114,7 @@ def test_process_that_closes_with_a_view_is_not_logged_as_dead(name):
 
 
 def test_nodes_that_end_with_their_cluster_have_not_died(caplog):
-    """Whoever clears up after a killed client looks at the nodes, too."""
+    """The process that cleans up after a killed client also checks the nodes."""
     for _ in range(8):
         with dsm.Cluster(nodes=3, stripes=64) as cluster:
             for _ in range(3):

@@ -132,7 +132,7 @@ def test_metrics_use_the_cluster_that_the_program_has_opened(name):
 
 
 def test_the_latest_definition_counts(shared, caplog):
-    """Old workers go on beside the new ones, and some begin to count only then."""
+    """Old workers continue beside the new ones, and some start to count only then."""
     late = Counter("visits", "…", cluster=shared.name)
     old = Counter("visits", "…", ["path"], cluster=shared.name)
     old.labels("/").inc()

@@ -32,7 +32,7 @@ def manager(shared):
 
 
 def outcome(call, *arguments):
-    """What it returns or raises."""
+    """Return the call's result or its exception."""
     try:
         return call(*arguments)
     except (IndexError, ValueError, KeyError) as error:
@@ -250,7 +250,7 @@ def test_objects_within_objects_are_the_same_everywhere(manager, shared):
 
 
 def test_results_outlive_the_pool():
-    """The calls end before it does, whoever looks at them."""
+    """The calls finish before the pool does, whether or not their results are read."""
     with dsm.Pool(2) as pool:
         large = pool.apply_async(bytes, (1 << 20,))
         each = pool.imap(bytes, [1 << 18] * 3)
@@ -265,14 +265,14 @@ def test_results_outlive_the_pool():
 
 
 def test_calls_outlive_an_unreferenced_pool(shared):
-    """Those that somebody waits for, and those that nobody does."""
+    """This holds for calls with and without a waiting caller."""
     assert dsm.Pool(1).map_async(bytes, [1 << 18] * 2).get() == [bytes(1 << 18)] * 2
     dsm.Pool(1).apply_async(shared.queue("forsaken").put, ("done",))
     assert shared.queue("forsaken").get(timeout=60) == "done"
 
 
 def test_timeout_from_a_signal_handler_reaches_the_caller(shared):
-    """What the handler of a signal raises, `pool` does not take for its own."""
+    """The pool does not mistake an exception from a signal handler for its own."""
 
     def late(*_):
         raise TimeoutError("late")

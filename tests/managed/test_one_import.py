@@ -66,7 +66,7 @@ def test_inherited_objects_are_kept_alive_for_their_task(shared, label):
     before = shared.submit(gate.wait, node=0)
     future = shared.submit(partial(getattr, ours.Value("i", 7), "value"), node=0)
     gc.collect()
-    others = [ours.Value("i", 8) for _ in range(4)]  # one would lie where that one did
+    others = [ours.Value("i", 8) for _ in range(4)]  # one of them would reuse the memory
     gate.set()
     assert (before.result(), future.result(), others[0].value) == (True, 7, 8)
 

@@ -43,7 +43,7 @@ class Copy(NamedTuple):
 
 class Process(NamedTuple):
     home: int
-    program: tuple[tuple[Any, ...], ...]  # what is left; an applier has none
+    program: tuple[tuple[Any, ...], ...]  # the remaining steps; an applier has none
     step: str = "take"
     record: Record | None = None
     log: int = 0
@@ -96,7 +96,10 @@ class Model:
         return copy._replace(objects=tuple((key, *found) for key, found in sorted(objects.items())))
 
     def next_records(self, world: World, home: int) -> Iterator[tuple[int, Record]]:
-        """What the copy may apply now, and from which log: links decide what comes first."""
+        """Return the records that the replica may apply now, with their logs.
+
+        Links decide the order.
+        """
         copy = world.copies[home]
         for log, records in enumerate(world.logs):
             if copy.applied[log] < len(records):
@@ -142,7 +145,7 @@ class Model:
         own = 0 if self.level == "sequential" else home
         following = list(self.next_records(world, home))
         after = [process._replace(step="merge", log=log, record=each) for log, each in following]
-        if process.program and own not in [log for log, _ in following]:  # what is left comes first
+        if process.program and own not in [log for log, _ in following]:  # pending ones come first
             early = self.broken == "the log comes first"
             after.append(process._replace(step="merge_early" if early else "append"))
         for each in after:
@@ -208,7 +211,10 @@ class Model:
     # ---- all of them ----
 
     def ends(self, start: World) -> Iterator[World]:
-        """The worlds in which nobody has anything left to do; `met` counts all."""
+        """Return the worlds in which no process has a step left.
+
+        `met` counts all visited worlds.
+        """
         met, todo = {start}, [start]
         while todo:
             world = todo.pop()
@@ -223,7 +229,7 @@ class Model:
 
 
 def judge(world: World) -> str:
-    """What is wrong with a world in which all is quiet; "" if nothing is."""
+    """Return the violated invariant of a quiescent world, or "" if there is none."""
     held = [
         {key: value for key, value, _ in copy.objects if value is not None} for copy in world.copies
     ]

@@ -31,7 +31,7 @@ def test_replicas_agree_and_no_acknowledged_write_is_lost(level):
 
 
 def answered_without_question(model):
-    """Whether somebody reads the answer of one who had read the question, and then no question."""
+    """Return whether a process reads an answer and then misses the question that caused it."""
     return any(
         world.processes[1].results[0] == ("question", "why?")
         and world.processes[2].results == (("answer", "because"), ("question", None))

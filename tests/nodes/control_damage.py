@@ -32,7 +32,7 @@ STRIPES, SEGMENT_BYTES = 64, 16 << 20
 
 
 def areas() -> dict[str, tuple[int, int]]:
-    """Begin and end of each area in a cluster of control_probe.py, told by the headers."""
+    """Return the start and end of each area in a cluster of control_probe.py, from the headers."""
     text = (ROOT / "docs/segment-format.md").read_text()
     names = re.findall(r"\| [\d,]+ \| `(\w+)` \|$", text, re.MULTILINE)
     names = names[: names.index("control_bytes") + 1]
@@ -127,7 +127,7 @@ def answer(process: subprocess.Popen[str]) -> dict[str, str]:
 def trial(
     name: str, span: tuple[int, int], how: str, owned: bool, seed: str
 ) -> dict[str, dict[str, str]]:
-    """Role to step to outcome; "nodes" tells how many of their processes ended."""
+    """Return the outcome by role and step. "nodes" is the number of node processes that exited."""
     owner = start(name, "owner")
     client = start(name, "client")
     try:
@@ -157,7 +157,7 @@ def trial(
 
 
 def wrong(told: dict[str, dict[str, str]], how: str) -> list[str]:
-    """What must not be."""
+    """Return the outcomes that are not allowed."""
     roles = ["opener"] if how in ("truncated", "emptied") else told
     return [
         f"{role} {step}: {said}"

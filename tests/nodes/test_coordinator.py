@@ -67,7 +67,7 @@ def test_where_deaths_are_only_reported_an_added_node_is_started(name):
             cluster.faults.kill(3)
             told = ["dead", "exited", "joined", "repaired"]
             eventually(lambda: sorted(kinds(cluster.events(), 3)) == told, "its end is told")
-            time.sleep(0.3)  # ten beats, at each of which it would be started
+            time.sleep(0.3)  # ten heartbeats, each of which could start it
             assert cluster.nodes[2].incarnation == 1
             assert sorted(kinds(cluster.events(), 3)) == told
         finally:
@@ -84,7 +84,7 @@ def test_the_coordinator_and_others_die_at_once(ownerless):
 
 
 def test_the_coordinator_dies_while_it_replaces(ownerless):
-    """At any moment of a successor's start: the next coordinator goes on, and never two live."""
+    """At any point of a successor's start, the next coordinator continues, and never starts two."""
     for round_ in range(12):
         incarnations = [info.incarnation for info in ownerless.nodes]
         ownerless.faults.kill(1)
@@ -157,7 +157,7 @@ def test_the_stopped_owner_of_a_cluster_keeps_it(name):
 
 @pytest.mark.parametrize("detection", [HASTY])
 def test_a_coordinator_that_hangs_as_soon_as_it_has_joined(ownerless):
-    """Before its service thread has begun, too: its first beat is owed from the joining on."""
+    """Its first heartbeat is due once it has joined, even before its service thread starts."""
     for _ in range(5):
         (before,) = (info.pid for info in ownerless.nodes if info.id == 0)
         ownerless.faults.kill(0)

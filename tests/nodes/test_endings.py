@@ -196,7 +196,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 @pytest.mark.sweep
 def test_sweep_retains_a_segment_that_no_process_has_mapped_yet(name):
-    """Whoever adds a node may be killed before anybody else has its segment open."""
+    """The process that adds a node may be killed before another one has opened the segment."""
     with dsm.Cluster(nodes=1, name=name, stripes=64) as cluster:
         fresh = f"dsm-{os.getuid()}-{cluster.name}-n7"
         with open(f"/dev/shm/{fresh}", "xb") as file:

@@ -34,7 +34,7 @@ def nodeless(name):
 
 
 def serving(cluster):
-    """Pids of the nodes that serve; asked for again and again, as whoever needs them does."""
+    """Return the pids of the serving nodes. They are requested repeatedly, as a client would."""
     ensure_nodes(cluster._handle)
     return [info.pid for info in cluster.nodes if info.state == "alive"]
 

@@ -114,13 +114,13 @@ def test_task_may_run_script_functions_in_a_pool(tmp_path):
 
 
 def test_numeric_libraries_share_the_cpus(name, monkeypatch):
-    """Each node with as many threads as there are processors is much slower than one process."""
+    """If each node used one thread per CPU, the cluster would be much slower than one process."""
 
     def threads(_):
         return [os.environ.get(f"{library}_NUM_THREADS") for library in ("OMP", "OPENBLAS")]
 
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    monkeypatch.setenv("OPENBLAS_NUM_THREADS", "3")  # who says something is heard
+    monkeypatch.setenv("OPENBLAS_NUM_THREADS", "3")  # an explicit setting is respected
     with dsm.Cluster(nodes=2, name=name, stripes=64) as cluster:
         share = str(max(1, validation.processors() // 2))
         assert cluster.map(threads, range(2)) == [[share, "3"]] * 2

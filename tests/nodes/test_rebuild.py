@@ -32,7 +32,7 @@ def await_rebuilds(cluster: dsm.Cluster, nodes: list[int], times: int = 1) -> No
 
 
 def await_alone(cluster: dsm.Cluster, nodes: int) -> None:
-    """Until whoever was added for the rebuild's sake is gone again."""
+    """Wait until the node that was added for the rebuild has been removed."""
     eventually(lambda: len(cluster.nodes) == nodes, f"{nodes} nodes are left")
 
 

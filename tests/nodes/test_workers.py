@@ -26,7 +26,7 @@ class GrumbleError(Exception):
 
 
 class Bomb:
-    """Goes off when it is pickled or unpickled, as told."""
+    """Raises when it is pickled or unpickled, as its argument selects."""
 
     def __init__(self, when):
         self.when = when
@@ -62,7 +62,7 @@ def test_results_come_in_the_order_of_the_items(pool):
 
 
 def test_all_nodes_work(pool):
-    def workers():  # who is late finds the work done
+    def workers():  # a late node finds the work done
         return set(pool.map(lambda _: (time.sleep(0.01), os.getpid())[1], range(30)))
 
     eventually(lambda: workers() == {node.pid for node in pool.nodes}, "each has a share")

@@ -49,7 +49,7 @@ def _about_us(item: pytest.Item) -> bool:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """What is left out is run all the same: the run fails if it passes by now."""
+    """Excluded tests still run, and the run fails if one of them passes."""
     config.hook.pytest_deselected(items=[item for item in items if not _about_us(item)])
     items[:] = filter(_about_us, items)
     for item in items:

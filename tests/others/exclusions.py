@@ -4,16 +4,16 @@ A key is a pattern of the file (without "suite_"), class and test. Excluded test
 that passes fails the run, and must be removed from this list.
 """
 
-PRIVATE = "it looks into private fields of theirs"
-NAMES = "ours tell their names, not their addresses"
-OWNERS = "a lock has an owner, so that it is given back when that dies: no other thread releases it"
-WORKERS = "the workers are the cluster's nodes: an executor neither counts nor starts them"
-SUBMIT = "what cannot be pickled raises in submit(), not in result()"
-ALL = "without n_jobs, all nodes work"
-ALONE = "the error is the one of that task, and the executor works on: theirs is broken by it"
-HANDLES = "a copy of a handle is of the same cache"
-SIZES = "a value counts as one, or as its bytes: there is no getsizeof"
-BY_VALUE = "arguments are told apart by value, in whatever process: by their pickle, not their hash"
+PRIVATE = "the test reads private fields of the original class"
+NAMES = "our repr shows the object's name, not its address"
+OWNERS = "only its owner can release a lock, so that the lock is freed when the owner dies"
+WORKERS = "the workers are the cluster's nodes, so an executor neither counts nor starts them"
+SUBMIT = "an unpicklable argument raises in submit(), not in result()"
+ALL = "without n_jobs, all nodes run tasks"
+ALONE = "the error fails only its own task, whereas it breaks the standard executor"
+HANDLES = "a copy of a handle refers to the same cache"
+SIZES = "a value counts as one entry or as its bytes, so there is no getsizeof"
+BY_VALUE = "arguments are compared by pickle, not by hash, so that all processes agree"
 
 EXCLUDED = {
     "locks.py::LockTest::test_at_fork_reinit": PRIVATE,
@@ -25,18 +25,18 @@ EXCLUDED = {
     "locks.py::*::test_locked_repr": NAMES,
     "locks.py::LockTest::test_different_thread": OWNERS,
     "locks.py::LockTest::test_reacquire": OWNERS,
-    "locks.py::ConditionTest::test_acquire": "a condition of processes has a lock of processes",
-    "queues.py::QueueTest::test_shrinking_queue": "the room of a queue is taken when it is made",
-    "queues.py::*::test_references": "what is sent to other processes needs a name",
-    "managers.py::ContainersTest::test_dict_iter": "others' changes of a dict end no iteration",
-    "managers.py::ManagedPoolTest::test_make_pool": "errors keep their type: no RemoteError",
+    "locks.py::ConditionTest::test_acquire": "a shared condition needs a shared lock",
+    "queues.py::QueueTest::test_shrinking_queue": "a queue's maxsize is fixed at its creation",
+    "queues.py::*::test_references": "a class needs an importable name to be sent",
+    "managers.py::ContainersTest::test_dict_iter": "a concurrent change never ends an iteration",
+    "managers.py::ManagedPoolTest::test_make_pool": "errors are not wrapped in RemoteError",
     "managers.py::PoolTest::test_make_pool": PRIVATE,
     "managers.py::PoolTest::test_resource_warning": PRIVATE,
-    "managers.py::PoolTest::test_traceback": "the lines of the worker are in a cause of our class",
-    "managers.py::Pool*::test_unpickleable_result": "lambdas come back as results",
+    "managers.py::PoolTest::test_traceback": "the remote traceback has our own class",
+    "managers.py::Pool*::test_unpickleable_result": "a lambda is a valid result",
     "managers.py::PoolLifetimeTest::test_pool_worker_lifetime": PRIVATE,
     "managers.py::TypesTest::test_lock": OWNERS,
-    "managers.py::TypesTest::test_bounded_semaphore": "permits of a process return when it ends",
+    "managers.py::TypesTest::test_bounded_semaphore": "an exiting process releases its permits",
     "executors.py::ExecutorTest::test_idle_process_reuse_*": WORKERS,
     "executors.py::ExecutorTest::test_killed_child": PRIVATE,
     "executors.py::ExecutorTest::test_max_*": WORKERS,
@@ -53,13 +53,13 @@ EXCLUDED = {
     "caches.py::CachetoolsTest::test_*copy": HANDLES,
     "caches.py::CachetoolsTest::test_copy_attributes": HANDLES,
     "caches.py::CachetoolsTest::test_maxsize_infinite": "a cache without a bound has maxsize=None",
-    "caches.py::CachetoolsTest::test_maxsize_zero": "what does not fit is dropped, not refused",
-    "caches.py::CachetoolsTest::test_missing": "load= does what a subclass's __missing__ does",
-    "memoize.py::LRUTest::test_common_signatures": "cache_info() says what it returns",
+    "caches.py::CachetoolsTest::test_maxsize_zero": "an oversized value is dropped silently",
+    "caches.py::CachetoolsTest::test_missing": "load= replaces a subclass's __missing__",
+    "memoize.py::LRUTest::test_common_signatures": "cache_info() has a return annotation",
     "memoize.py::LRUTest::test_kwargs_order": "f(a=1, b=2) and f(b=2, a=1) are one call",
-    "memoize.py::LRUTest::test_*copy": "functions are known by name, and a partial has none",
+    "memoize.py::LRUTest::test_*copy": "a function needs a name, and a partial has none",
     "memoize.py::LRUTest::test_lru_cache_parameters": "no typed=: 1 and 1.0 always differ",
-    "memoize.py::LRUTest::test_lru_cache_threaded2": "of threads that miss at once, one computes",
+    "memoize.py::LRUTest::test_lru_cache_threaded2": "concurrent misses compute only once",
     "memoize.py::LRUTest::test_lru_cache_typed_is_not_recursive": BY_VALUE,
     "memoize.py::LRUTest::test_lru_hash_only_once": BY_VALUE,
     "memoize.py::LRUTest::test_lru_method": BY_VALUE,
@@ -68,9 +68,9 @@ EXCLUDED = {
     "joblib.py::test_backend_context_manager*": PRIVATE,
     "joblib.py::test_backend_hinting_and_constraints[[]*": ALL,
     "joblib.py::test_error_capture*": PRIVATE,
-    "joblib.py::test_initializer_not_reused*": "it runs once per executor and node",
+    "joblib.py::test_initializer_not_reused*": "an initializer runs once per executor and node",
     "joblib.py::test_nested_backend_in_sequential*": ALL,
     "joblib.py::test_nested_parallelism_limit*": PRIVATE,
-    "joblib.py::test_parallel_pickling": "what an argument's __reduce__ raises is raised as it is",
+    "joblib.py::test_parallel_pickling": "an error from __reduce__ is not wrapped",
     "joblib.py::test_parallel_with_interactively_defined_bound_method_loky": PRIVATE,
 }

@@ -22,8 +22,8 @@ import pytest
 import dsm_native as dsm
 
 ROOT = Path(__file__).resolve().parents[2]
-OPENED = f"others{os.getpid()}"  # what adapters open by name
-NODES = 5  # what the tests of executors ask for
+OPENED = f"others{os.getpid()}"  # the cluster that adapters open by name
+NODES = 5  # the number that the tests of executors need
 
 cluster: Any = None  # opened by conftest.py
 _serial = itertools.count()

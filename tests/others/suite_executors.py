@@ -43,7 +43,7 @@ class OnNodes(theirs.ExecutorMixin, theirs.BaseTestCase):
     executor_type = staticmethod(ours.executor)
 
     def get_context(self):
-        """What is shared with tasks is the cluster's as well."""
+        """Objects that are shared with tasks also belong to the cluster."""
         context = multiprocessing.get_context("spawn")
         context.Queue, context.Semaphore = ours.queue, ours.semaphore
         return context
@@ -76,6 +76,6 @@ class InitializerTest(theirs.InitializerMixin, OnNodes):
 class FailingInitializerTest(theirs.FailingInitializerMixin, OnNodes):
     @contextmanager
     def _assert_logged(self, message):
-        """What went wrong is in the error that is raised here, not in a log there."""
+        """The cause is in the error that the caller receives, not in a log of the worker."""
         yield
         assert message in str(self.executor._broken)

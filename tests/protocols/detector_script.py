@@ -87,7 +87,7 @@ class DetectorScript:
 
 
 class MembershipScript(NodeScript):
-    """Probes every 100 us, time-out 30 us, suspicion from 300 us to 900 us."""
+    """Probes every 100 us, with a timeout of 30 us and suspicion from 300 us to 900 us."""
 
     def build(self, node: int, durable: dict[Any, Any], seed: int) -> MembershipNode:
         return MembershipNode(

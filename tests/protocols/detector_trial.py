@@ -29,8 +29,10 @@ DRIFT = 0.97
 
 
 class BeatingNode:
-    """Sends beats with its incarnation and watches all peers; `apply` holds what changed, as
-    (peer, state before, state, incarnation)."""
+    """Sends heartbeats with its incarnation and watches all peers.
+
+    `apply` lists the changes as (peer, previous state, state, incarnation).
+    """
 
     def __init__(
         self,
@@ -56,7 +58,7 @@ class BeatingNode:
         self._owed: tuple[tuple[str, int], ...] = (("incarnation", self.incarnation),)
 
     def step(self, message: Message, now: int) -> Outputs:
-        """Takes a beat."""
+        """Receive a heartbeat."""
         detector = self.detectors[message.source]
         before, life = detector.state, detector.incarnation
         if not detector.beat(now, message.body) and detector.incarnation == life:
@@ -65,7 +67,7 @@ class BeatingNode:
         return Outputs(apply=(change,))
 
     def tick(self, now: int) -> Outputs:
-        """Beats when it is due, and looks at everybody."""
+        """Send a heartbeat if one is due, and check all peers."""
         slept = self.observer.tick(now)
         changes = []
         for peer, detector in self.detectors.items():
@@ -109,7 +111,7 @@ class LegalChanges(Invariant):
 
 
 class SilenceFirst(Invariant):
-    """Nobody is suspected who was heard of a short while ago."""
+    """No node is suspected shortly after one of its heartbeats arrived."""
 
     name = "silence first"
 
@@ -139,7 +141,7 @@ class SilenceFirst(Invariant):
 
 
 class CrashesFound(Invariant):
-    """Whoever has been down for long is suspected by everybody who looks."""
+    """A node that has been down for long is suspected by every observer."""
 
     name = "crashes found"
 
@@ -185,7 +187,7 @@ class DetectorTrial(Trial):
         )
 
     def run(self, plan: Sequence[Fault] | None = None, trace: list[str] | None = None) -> Outcome:
-        """Faults, then calm, at the end of which nobody is under suspicion."""
+        """Run with faults and then without. At the end, no node is suspected."""
 
         def factory(node: int, durable: Mapping[Hashable, Any], seed: int, now: int) -> BeatingNode:
             peers = range(self.nodes)

@@ -11,7 +11,7 @@ from dsm_native.testing.protocol import CLIENT, NOTHING, Message, Outputs, Proto
 
 
 class Atomicity(Invariant):
-    """No participant commits where another aborts, and no client is told otherwise."""
+    """No participant commits where another aborts, and no client receives another outcome."""
 
     name = "atomicity"
 
@@ -20,8 +20,8 @@ class Atomicity(Invariant):
         self.outcomes: dict[int, tuple[str, str]] = {}
 
     def stepped(self, node: int, protocol: Protocol, outputs: Outputs, now: int) -> None:
-        # A coordinator's own outcome may be lost with its record; a participant's never can,
-        # because the decision was durable before it was told.
+        # A coordinator's own outcome may be lost with its record. A participant's cannot, because
+        # the decision was durable before it was sent.
         for role, transaction, outcome in outputs.apply:
             if role == "participant":
                 self._saw(transaction, outcome, f"participant {node}")
@@ -39,7 +39,7 @@ class Atomicity(Invariant):
 
 
 class NonBlocking(Invariant):
-    """Nobody stays prepared for longer than `bound_us`, whoever else is dead or cut off."""
+    """No participant stays prepared beyond `bound_us`, whichever nodes are dead or cut off."""
 
     name = "non-blocking"
 

@@ -30,7 +30,7 @@ TIMES = {
     "resend_us": 30_000,
     "inquire_timeout_us": 50_000,
 }
-# A clock 2 % slow and a tick of 10 ms late; a disk of at most 40 ms holds nobody's tick up.
+# The clock may be 2 % slow and a tick 10 ms late. A disk write of up to 40 ms delays no tick.
 BOUND_US = 80_000
 
 

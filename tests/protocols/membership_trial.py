@@ -27,7 +27,7 @@ FAST = {
 
 
 class OwnIncarnation(Invariant):
-    """Nobody knows an incarnation of a member that the member itself never had."""
+    """No node knows an incarnation of a member that the member never had."""
 
     name = "own incarnation"
 
@@ -48,7 +48,7 @@ class OwnIncarnation(Invariant):
 
 
 class SuspectedFirst(Invariant):
-    """A node that declares a death itself has held the suspicion for the least time-out."""
+    """A node that declares a death itself has held the suspicion for the minimum timeout."""
 
     name = "suspected first"
 
@@ -86,7 +86,7 @@ def cluster(
             node, durable, node_seed, now, capacity=nodes, seeds=(0, 1, 2), **FAST
         )
 
-    # Clocks run at most 2 % fast, so a time-out is at least 0.98 of what it says.
+    # Clocks run at most 2 % fast, so a timeout lasts at least 0.98 of its nominal value.
     least_us = int(FAST["suspicion_min_us"] * 0.95)
     return Simulation(
         factory,
@@ -118,7 +118,7 @@ class MembershipTrial(Trial):
         self.refuted = 0
 
     def run(self, plan: Sequence[Fault] | None = None, trace: list[str] | None = None) -> Outcome:
-        """Faults, then calm until everybody sees everybody alive."""
+        """Run with faults, and then without until all members see each other alive."""
         healed = Finally("all see all alive")
         faults = self.plan if plan is None else plan
         simulation = cluster(self.seed, self.nodes, faults, [healed], trace)

@@ -17,7 +17,7 @@ from dsm_native.testing.protocol import CLIENT, NOTHING, Message, Outputs, Proto
 
 
 class PromiseKept(Invariant):
-    """What an acceptor has durably promised never falls."""
+    """An acceptor's durable promise never decreases."""
 
     name = "promise kept"
 

@@ -19,7 +19,7 @@ _Request: TypeAlias = tuple[Any, str, tuple[Any, ...]]
 
 
 class ClientMessage(NamedTuple):
-    """What a node says to a client."""
+    """A message from a node to a client."""
 
     source: int
     target: int

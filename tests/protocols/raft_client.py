@@ -48,7 +48,7 @@ class _Session:
 class RaftClient:
     """Some sessions at once, as one `Protocol` at node `CLIENT`.
 
-    With `operate_every_us` there is also an operator, who hands over leadership.
+    With `operate_every_us`, an operator also transfers the leadership.
     """
 
     def __init__(
@@ -98,7 +98,7 @@ class RaftClient:
         """An answer."""
         number, outcome, value, index = message.body
         if number >> _SESSION_SHIFT == len(self._sessions):
-            return Outputs()  # the operator asks everybody often enough
+            return Outputs()  # the operator asks all nodes often enough
         session = self._sessions[number >> _SESSION_SHIFT]
         if session.request != number or not session.waiting:
             return Outputs()

@@ -12,7 +12,7 @@ ELECTION = 10
 
 
 class Stepper:
-    """A node whose disk is immediate. `sent` holds the messages to others since last looked at."""
+    """A node whose disk is immediate. `sent` holds its messages since they were last read."""
 
     def __init__(
         self, node=0, voters=(0, 1, 2), *, entries=(), term=0, vote=None, commit=0, **more

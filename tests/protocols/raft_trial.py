@@ -41,7 +41,7 @@ TICK_US = 3_000
 
 @dataclass(frozen=True)
 class Shape:
-    """What a cluster is like; `settings` go to `Raft`."""
+    """The configuration of a cluster. `settings` are passed to `Raft`."""
 
     name: str
     nodes: int = 3

@@ -31,7 +31,7 @@ FAULTS = (
 
 @dataclass
 class Total:
-    """What all seeds of one protocol came to."""
+    """The totals over all seeds of one protocol."""
 
     seeds: int = 0
     seconds: float = 0.0

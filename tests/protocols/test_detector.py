@@ -46,7 +46,7 @@ def test_distribution_as_akka_publishes_it(elapsed, mean, deviation, expected, t
     [(0, 0.0), (500, 0.1), (1000, 0.3), (1200, 1.6), (1400, 4.7), (1600, 10.8), (1700, 15.3)],
 )
 def test_phi_table_of_akka(elapsed, expected):
-    """The same specification, "return realistic phi values": mean 1000, deviation 100."""
+    """Akka's "return realistic phi values", with mean 1000 and deviation 100."""
     assert phi(elapsed, 1000, 100) == pytest.approx(expected, abs=0.1)
 
 
@@ -64,7 +64,7 @@ def test_phi_is_finite_and_grows_with_silence(elapsed, mean, deviation, more):
 
 
 def test_window_as_akka_publishes_it():
-    """The same specification, "Statistics for heartbeats"."""
+    """Akka's "Statistics for heartbeats"."""
     window = PhiWindow(20)
     for interval in (100, 200, 125, 340, 130):
         window.add(interval)
@@ -115,7 +115,7 @@ def test_phi_after_one_heartbeat_as_akka_publishes_it():
 
 
 def test_old_intervals_leave_the_window_as_akka_publishes_it():
-    """ "Use maxSampleSize heartbeats": 100 ms beats, later 500 ms beats, the same phi."""
+    """ "Use maxSampleSize heartbeats": intervals of 100 ms and later 500 ms give the same phi."""
     health = LocalHealth()
     detector = accrual(interval_us=100 * MS, samples=3, phi_suspected=1e6, phi_dead=2e6)
     for moment in (100, 200, 300):
@@ -127,8 +127,10 @@ def test_old_intervals_leave_the_window_as_akka_publishes_it():
 
 
 def test_a_long_pause_is_no_sample_and_the_peer_may_come_back():
-    """Akka, "mark node as available if it starts heartbeat again after being marked dead"; here a
-    suspicion is what a beat takes back, and a death needs a new incarnation."""
+    """Akka's "mark node as available if it starts heartbeat again after being marked dead".
+
+    Here a heartbeat clears only a suspicion, and a dead peer needs a new incarnation.
+    """
     health = LocalHealth()
     detector = accrual(pause_us=3 * SECOND, phi_dead=1e9)
     for moment in range(1, 1000):
@@ -181,13 +183,13 @@ def test_suspicion_table_of_memberlist(confirmations, elapsed, remaining):
     ("confirmations", "expected"), [(0, 2000), (1, 1250), (2, 810), (3, 500), (4, 500)]
 )
 def test_suspicion_timer_of_memberlist(confirmations, expected):
-    """The same file's timer test, which allows 25 ms either way."""
+    """memberlist's timer test, which allows 25 ms either way."""
     timeout = suspicion_timeout_us(confirmations, 3, 500 * MS, 2000 * MS)
     assert timeout == pytest.approx(expected * MS, abs=25 * MS)
 
 
 def test_health_table_of_memberlist():
-    """memberlist's awareness_test.go: (change, score, what one second becomes), scores 0 to 7."""
+    """memberlist's awareness_test.go: (change, score, one second scaled), for scores 0 to 7."""
     health = LocalHealth(7)
     table = [
         (0, 0, 1),
@@ -219,7 +221,7 @@ def test_missed_heartbeats_lead_to_suspicion_and_death_is_final():
     assert detector.state == "suspected"
     assert detector.beat(3 * SECOND + 1)
     assert detector.state == "alive"
-    # Never from alive to dead in one check, however long nobody looked.
+    # One check never goes from alive to dead, however long ago the last check was.
     assert detector.check(100 * SECOND, health)
     assert detector.state == "suspected"
     assert detector.check(100 * SECOND, health)
@@ -258,7 +260,7 @@ def test_stopped_observer_ignores_heartbeats_missed_while_it_was_stopped():
 
 
 class TwinDetector:
-    """Missed beats, as plainly as they can be written."""
+    """The simplest possible detector of missed heartbeats."""
 
     def __init__(self):
         self.state, self.incarnation, self.last = "alive", 1, 0

@@ -176,7 +176,7 @@ def test_a_participant_like_its_naive_twin(events, non_blocking):
         asks = [message.kind for message in outputs.send_now] == ["inquire"]
         assert asks <= (side.state == "prepared" and not non_blocking)
         assert (side.decide == "aborted") <= (side.state == "prepared" and non_blocking)
-    # Whoever restarts from the records is where it was, unless it had promised nothing.
+    # A restart from the records restores the state, unless nothing had been promised.
     again = Participant(1, 2, 0, options, now)
     for value in durable:
         again.recover(value)

@@ -116,7 +116,7 @@ def test_one_round_needs_a_promise_from_a_whole_quorum():
     rig.answer(rig.register.begin(0, 1_000_000))
     accepts, _ = rig.register.change(b"x", 0)
     ballot, following = accepts[0].ballot, accepts[0].next
-    # Acceptor 1 took the value, but has promised a higher ballot to somebody else since.
+    # Acceptor 1 accepted the value, but has since promised a higher ballot to another proposer.
     rig.register.receive(PaxosMessage(0, 5, "accepted", 7, ballot, following=following), 0)
     rig.register.receive(PaxosMessage(1, 5, "accepted", 7, ballot), 0)
     assert rig.register.outcome == "done"
@@ -129,7 +129,7 @@ def test_a_rival_ends_the_one_round_path_and_no_change_is_lost():
     rival.register = Register(7, range(3), rival.identity, Options())
     rival.acceptors = rig.acceptors
     assert rig.change(add_one) == ("done", b"1")
-    # The rival is refused, learns the counter from it, and goes on after its backoff.
+    # The rival is refused, learns the counter from the refusal, and retries after its backoff.
     assert rival.register.begin(0, 10_000_000)
     for attempt in range(3):
         rival.answer(rival.register.tick((attempt + 1) * 1_000_000))
@@ -144,7 +144,7 @@ def test_a_rival_ends_the_one_round_path_and_no_change_is_lost():
     assert rig.register.busy
     rig.outcome = None
     rig.answer(rig.register.tick(1_000_000))
-    # It finds a foreign ballot above its own, so it cannot tell, and says so.
+    # It finds a foreign ballot above its own, so it reports an unknown outcome.
     assert rig.outcome == "unknown"
     assert [acceptor.durable[2] for acceptor in rig.acceptors] == [b"2"] * 3
 

@@ -31,7 +31,7 @@ def test_invariants_hold_under_faults(first):
 
 
 def seen_by_clients(seed):
-    """The history of a trial. A session that expired goes on under another number."""
+    """Return the history of a trial. An expired session continues under another number."""
     trial = Trial(seed)
     trial.run()
     return [astuple(operation) for operation in trial.client.history]

@@ -26,7 +26,7 @@ from dsm_native.testing.simulator import Counts
 SEEDS = 200
 PER_TEST = 50
 HERE = [name for name in TRIALS if name != "raft"]
-# What a protocol's nodes never do: these write only once, or never.
+# These faults do not apply to a protocol whose nodes write only once, or never.
 NEVER_MET = {"failure detector": {"writes_lost"}, "two-phase commit": {"writes_lost"}}
 
 
@@ -77,7 +77,7 @@ def test_transactions_end_both_ways():
 
 
 class ForgetfulNode(RegisterNode):
-    """Begins anew after a crash, whatever its acceptors had promised and accepted before."""
+    """Restarts after a crash without the promises and values that its acceptors had saved."""
 
     def __init__(self, node, durable, seed, now, **options):
         kept = {key: value for key, value in durable.items() if key[0] != "acceptor"}

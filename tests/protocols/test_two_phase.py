@@ -63,7 +63,7 @@ def test_a_coordinator_like_its_naive_twin(participants, events, held):
             continue
         assert coordinator.decide == (twin.state == "deciding")
         if coordinator.decide:
-            # Until what it had written is known, nobody hears of a commit.
+            # No participant learns of a commit until the coordinator's write is confirmed.
             assert messages == ()
             messages = coordinator.decided(held)
             twin.state = held
@@ -76,7 +76,7 @@ def test_a_coordinator_like_its_naive_twin(participants, events, held):
 
 
 PARTICIPANT_EVENTS = ("prepare", "commit", "abort", "yes", "no")
-# What becomes of a state; what is not here is refused, and changes nothing.
+# The state transitions. Any other input is refused and changes nothing.
 PARTICIPANT = {
     ("working", "prepare"): ("asked", ""),
     ("working", "abort"): ("aborted", ""),

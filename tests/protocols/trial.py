@@ -18,10 +18,10 @@ from dsm_native.testing.simulator import Counts, Simulation
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a trial that held came to.
+    """The result of a trial that passed.
 
-    `shape` names the kind of cluster, `counts` are the simulator's, `answers` counts requests that
-    were served, `checks` how often each invariant was looked at, by its name.
+    `shape` names the kind of cluster, and `counts` are the simulator's. `answers` counts the served
+    requests, and `checks` the evaluations of each invariant, by name.
     """
 
     shape: str

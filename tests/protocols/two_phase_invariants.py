@@ -11,7 +11,7 @@ from dsm_native.testing.protocol import CLIENT, NOTHING, Message, Outputs, Proto
 
 
 class Atomicity(Invariant):
-    """No participant commits where another aborts, and no client is told otherwise."""
+    """No participant commits where another aborts, and no client receives another outcome."""
 
     name = "atomicity"
 
@@ -36,7 +36,7 @@ class Atomicity(Invariant):
 
 
 class NonBlocking(Invariant):
-    """Nobody stays prepared for longer than `bound_us`, whoever else is dead or cut off."""
+    """No participant stays prepared beyond `bound_us`, whichever nodes are dead or cut off."""
 
     name = "non-blocking"
 

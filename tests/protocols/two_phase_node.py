@@ -17,10 +17,10 @@ from dsm_native.testing.protocol import CLIENT, NOTHING, Outputs
 class TwoPhaseNode:
     """One node: coordinator of what clients begin here, participant of what others begin.
 
-    A client's message has kind "begin" and body (transaction, participants); it is answered by
-    "committed" or "aborted". `vote(transaction)` is the application's say: "yes", "no" or None for
-    "not yet". `words` holds "none", "committed" or "aborted" for each transaction that has begun;
-    who writes first decides. A participant that has waited for `patience_us` writes "aborted".
+    A client's message has kind "begin" and body (transaction, participants). The answer is
+    "committed" or "aborted". `vote(transaction)` returns the application's vote: "yes", "no", or
+    None for "not yet". `words` holds "none", "committed" or "aborted" for each started transaction,
+    and the first write decides. A participant that has waited for `patience_us` writes "aborted".
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class TwoPhaseNode:
         return self._take_part(message, now)
 
     def tick(self, now: int) -> Outputs:
-        """Lets every side look at the clock."""
+        """Let the coordinator and the participants check their timers."""
         total = NOTHING
         for coordinator in self.coordinators.values():
             total = _joined(total, self._coordinate(coordinator, coordinator.tick(now)))

@@ -40,5 +40,5 @@ def corrupt_control(cluster, pattern: bytes) -> None:
 
 
 def find_member_state(cluster, first_key: str) -> int:
-    """Return the offset of a member's state, given the key of the first request at its seat."""
+    """Return the offset of a member's state, given the key of the member's first request."""
     return next(find_in_control(cluster, first_key.encode())) - KEY_OFFSET + LOG_BYTES

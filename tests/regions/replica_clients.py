@@ -17,7 +17,7 @@ from pathlib import Path
 import dsm_native as dsm
 from dsm_native.chaos.levels import LevelSession
 
-LOCK_TIMEOUT_S = 0.5  # who is cut off goes on soon
+LOCK_TIMEOUT_S = 0.5  # a client that is cut off continues soon
 
 
 def work(name: str, folder: Path, level: str, seed: int) -> None:

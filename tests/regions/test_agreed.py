@@ -100,7 +100,7 @@ def test_status_counts_the_decisions(region):
     after = region.status()
     assert after.decided == after.applied == before.decided + 10
     assert after.unresponsive == ()
-    while region.status().requests:  # who has decided counts it after it has told us
+    while region.status().requests:  # the member counts a decision after it reports it
         time.sleep(0.001)
 
 
@@ -231,7 +231,7 @@ def test_a_member_that_lost_its_vote_is_unresponsive_until_it_is_readmitted(monk
     monkeypatch.syspath_prepend(str(ROOT / "examples"))
     with dsm.Cluster(nodes=3, stripes=64, faults=True, lock_timeout=30) as made:
         region = made.region("config", protocol=kind)
-        made.links.partition([0, 1], [2])  # so that seat 1 has voted
+        made.links.partition([0, 1], [2])  # so that member 1 has voted
         assert region.at(0).add("n") == 1
         region.at(1)["first of seat 1"] = 1
         made.links.heal()

@@ -11,7 +11,7 @@ from processes import PATIENCE_S, eventually
 import dsm_native as dsm
 from dsm_native.regions.agreed import PROTOCOLS
 
-OUTSTANDING = 512  # requests of one seat, as csrc/replica/request.c has it
+OUTSTANDING = 512  # requests of one member, as in csrc/replica/request.c
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +103,7 @@ def test_the_term_of_two_phase_commit_counts_transactions(cluster):
 
 
 def test_requests_that_wait_are_not_promised_more_memory_than_there_is():
-    """What is decided must be applied, before any read and any delete."""
+    """A decided request must be applied before any read and any delete."""
     settings = {"stripes": 16, "segment_bytes": 24 << 20, "lock_timeout": PATIENCE_S}
     with dsm.Cluster(nodes=3, faults=True, **settings) as cluster:
         region = cluster.region("config", protocol="raft").at(0)

@@ -19,7 +19,7 @@ from dsm_native.regions.replicated import ReplicatedRegion
 
 MONEY = 1000
 REGIONS = {"cash": "raft", "bank": "paxos", "loans": "two_phase_commit"}
-LOG = 1024  # records, after which a log begins anew
+LOG = 1024  # records, after which a log wraps around
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def regions(cluster):
 
 
 def move(amount, first, second):
-    """What a transaction does to move money."""
+    """Move money within a transaction."""
 
     def steps(change):
         source, target = change.region(first), change.region(second)
@@ -66,7 +66,7 @@ def test_several_regions_change_together(regions):
     assert [region.get("all") for region in regions] == [970, 30, None]
     with cash.transaction() as change:
         change["a"] = values = [1]
-        values.append(2)  # what was put is as it was
+        values.append(2)  # the stored value does not change
         change.region(loans)["big"] = b"x" * 200_000
         assert (change["a"], change.pop("all"), "all" in change) == ([1], 970, False)
         assert change.region(bank).add("all", 5) == 35
@@ -228,7 +228,7 @@ def test_blocking_transaction_waits_until_it_is_resolved(regions):
 
 
 def test_undecided_transaction_blocks_only_its_own_regions(regions):
-    """Not even with more requests behind it than the log has room for."""
+    """This holds even if more requests wait behind it than fit into the log."""
     cash, _, loans = regions
 
     def work(say):
@@ -276,7 +276,7 @@ def test_checkpoint_contains_all_of_a_transaction_or_none(cluster, regions, tmp_
 
 def test_decisions_are_removed_with_their_records(regions):
     decisions = agreed_transaction.decisions(regions[0]._handle)
-    left = set(decisions)  # by those who were killed before there was a record
+    left = set(decisions)  # by clients killed before there was a record
     regions[0].transact(move(1, *regions[:2]))
     made = set(decisions) - left
     assert len(made) == 1

@@ -206,7 +206,7 @@ def test_two_phase_commit_replaces_a_corrupt_decision_record():
         eventually(lambda: not region.status().unresponsive, "all members have started")
         for _ in range(77):
             region.add("n")
-        # A step has its number, then the count of requests of each of five seats.
+        # A step has its number, and then the request count of each of five members.
         corrupt_control(cluster, struct.pack("=5Q", 0, 77, 0, 0, 0))
         assert region.add("n", timeout=PATIENCE_S) == 78
         assert not region.status().unresponsive

@@ -27,7 +27,7 @@ DTYPES = {
     "spans in a record": np.dtype([("at", ">M8[3h]"), ("for", "m8[7D]", (2,))]),
     "big endian text": np.dtype(">U3"),
 }
-# Those whose arrays travel as pickles: not for shared arrays, nor regions that refuse pickles.
+# Arrays of these types are pickled, so shared arrays and regions without pickle refuse them.
 PICKLED = {
     "records": np.dtype((np.record, FIELDS)),
     "records within": np.dtype([("a", (np.record, FIELDS))]),
@@ -45,7 +45,7 @@ def same(back, array):
         and repr(back.dtype) == repr(array.dtype)
         and back.dtype.metadata == array.dtype.metadata
         and back.shape == array.shape
-        and repr(back.tolist()) == repr(array.tolist())  # bytes between fields are nobody's
+        and repr(back.tolist()) == repr(array.tolist())  # padding bytes are undefined
     )
 
 

@@ -21,7 +21,7 @@ from dsm_native._native.waiting import pidfd_open
 
 @pytest.fixture(params=["threading", "key"])
 def lock(request, region):
-    """What both locks promise is tested on both."""
+    """The guarantees that both locks share are tested on both."""
     return threading.Lock() if request.param == "threading" else region.lock("a")
 
 
@@ -336,7 +336,7 @@ def test_a_task_that_is_cancelled_as_the_lock_becomes_free_ends(region, monkeypa
         async with region.lock("till"):
             waiting = asyncio.create_task(region.lock("till").acquire_async())
             await asyncio.sleep(0)
-        shielded[-1].set_result(1)  # as the change is told
+        shielded[-1].set_result(1)  # as if the change were reported
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting

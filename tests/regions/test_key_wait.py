@@ -179,7 +179,10 @@ while True:
 
 
 def test_change_completed_by_another_process_wakes_waiters(cluster):
-    """Killed within its put, most likely: whoever repairs the stripe rings for it."""
+    """The writer is most likely killed within its put.
+
+    The repair of the stripe then wakes the waiter.
+    """
     with started(KILLED, cluster.name) as writer:
         said(writer, "ready")
         eventually(lambda: version_of(cluster.default, "held"), "the first put")

@@ -101,7 +101,10 @@ except dsm.ClosedError:
 
 def test_program_can_restart_after_all_processes_are_killed(name, tmp_path):
     def massacre():
-        """What it leaves: nothing if another test's cluster has just begun, and has swept."""
+        """Return the leftover segments.
+
+        There are none if another test's cluster has just swept them.
+        """
         with started(OWNER, name, str(tmp_path)) as owner:
             said(owner, "ready")
             with started(CLIENT, name) as client:
@@ -109,7 +112,7 @@ def test_program_can_restart_after_all_processes_are_killed(name, tmp_path):
                 # The owner is last, because the kernel ends the stopped children of a dead process.
                 victims = [*node_pids(name), client.pid, owner.pid]
                 assert len(victims) == 5
-                stop(*victims)  # first, so that nobody lives to clean up after the others
+                stop(*victims)  # first, so that none survives to clean up
                 for pid in victims:
                     os.kill(pid, signal.SIGKILL)
         eventually(lambda: not node_pids(name), "the killed are gone")

@@ -95,7 +95,7 @@ def traced(region):
 
 
 def one_run(name: str, folder: Path, level: str, draw: random.Random) -> int:
-    """How many operations were judged."""
+    """Return the number of operations that were checked."""
     with dsm.Cluster(nodes=3, name=name, stripes=64, faults=True) as cluster:
         region = open_level(cluster, level)
         faults = {injuries.links: 80, injuries.kill: 12, stop: 4, injuries.remove: 2}

@@ -298,7 +298,7 @@ def test_a_region_is_equal_by_contents_and_not_hashable(region):
 
 
 def test_a_large_put_costs_the_same_wherever_its_source_begins(region):
-    """Some processors copy ten times slower for a few distances between source and target."""
+    """Some CPUs copy ten times slower for a few distances between source and target."""
     megabyte = 1 << 20
     room = np.ones(megabyte + 4096, dtype=np.uint8)
 
@@ -314,7 +314,7 @@ def test_a_large_put_costs_the_same_wherever_its_source_begins(region):
     first = {start: quickest(start) for start in range(0, 4096, 16)}
     slow, usual = list(first), statistics.median(first.values())
 
-    def none_stays_slow():  # what others on this machine cause passes
+    def none_stays_slow():  # a slowdown by other processes is temporary
         slow[:] = [start for start in slow if quickest(start) > 4 * usual]
         return not slow
 

@@ -52,7 +52,7 @@ def count_lost(cluster: dsm.Cluster) -> int:
 
 
 def test_miss_in_an_unrepairable_stripe_is_not_trusted():
-    """One copy, whose memory is not known any more: what is gone is lost, and never absent."""
+    """The only replica's memory is unaccounted for, so a missing key is lost and never absent."""
     with filled(3, 1, recovery="none", scrub_bytes_per_s=0) as cluster:
         segment = Segment(cluster.name, 1)
         pages = used_pages(segment)
@@ -94,8 +94,10 @@ def test_with_recovery_none_repair_reports_unrepairable_corruption():
 @pytest.mark.parametrize("bit", [18, 27])
 @pytest.mark.parametrize("use", ["get", "put", "add", "transaction", "checkpoint", "check"])
 def test_corrupt_length_is_not_followed(use, bit, tmp_path):
-    """One flipped bit says that a few bytes are gigabytes. Whoever hashed them would hold the lock
-    for seconds, and fill the segment's memory."""
+    """One flipped bit turns a few bytes into gigabytes.
+
+    Hashing them would hold the lock for seconds and fill the segment's memory.
+    """
     with dsm.Cluster(
         2, 2, stripes=32, segment_bytes=512 << 20, scrub_bytes_per_s=0, faults=True
     ) as cluster:

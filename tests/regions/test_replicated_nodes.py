@@ -112,7 +112,7 @@ def test_a_writer_applies_the_backlog_before_it_calls_the_store_full():
 
 
 def fill(region):
-    """Leaves no room for anything."""
+    """Fill the store completely."""
     for size in (100_000, 3000, 100, 0):
         for number in range(500):
             with contextlib.suppress(dsm.StoreFullError):

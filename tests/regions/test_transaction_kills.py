@@ -26,7 +26,7 @@ CLIENTS = Path(__file__).with_name("transaction_clients.py")
 
 
 def lines_of(folder):
-    """What the clients noted; the last line of a killed one may be torn."""
+    """Return the lines that the clients logged. The last line of a killed client may be torn."""
     for path in sorted(Path(folder).glob("*.jsonl")):
         for line in path.read_text().splitlines():
             try:

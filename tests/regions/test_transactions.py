@@ -363,7 +363,7 @@ def test_transactions_match_a_dict_that_is_replaced_atomically(region, data):
 
 
 def test_many_keys_come_and_go_in_one_stripe(name):
-    """Insertions take the places of deleted keys, of which a table made anew has none."""
+    """Insertions reuse the slots of deleted keys. A rebuilt table has no such slots."""
     draw = random.Random(1)
     with dsm.Cluster(nodes=1, name=name, stripes=1) as cluster:
         region = cluster.region("churn")

@@ -149,7 +149,7 @@ def test_churn_with_pins_held_runs_at_steady_memory(cluster):
 
 
 def test_memory_around_long_lived_views_is_freed(cluster):
-    """A replaced value waits for its views; what was replaced before it does not wait with it."""
+    """A replaced value is retained for its views. Values that were replaced earlier are freed."""
     region = cluster.region("replaced", replication_factor=1)
 
     def waiting():

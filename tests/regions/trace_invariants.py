@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 
 class Facts(dict):
     def one(self, rule, *about, is_):
-        """There is one answer to that, whoever gives it."""
+        """Assert that all members give the same answer."""
         known = self.setdefault((rule, *about), is_)
         assert known == is_, f"{rule} {about}: {known}, and {is_}"
 

@@ -32,7 +32,7 @@ def filled(**options) -> dsm.Cluster:
 
 
 def flip(cluster: dsm.Cluster, indices) -> list[str]:
-    """Damages the values of these keys, wherever they lie, and has the loss found."""
+    """Corrupt the values of these keys on every node, and trigger the detection of the loss."""
     segments = [Segment(cluster.name, node) for node in (0, 1)]
     for index in indices:
         hits = [segment.flip(b"saved%06d" % index) for segment in segments]

@@ -253,7 +253,7 @@ def test_a_call_that_kills_its_node(pool, tmp_path):
 
 @pytest.mark.parametrize("retries", [0, 1])
 def test_a_host_is_killed(pool, hosts, tmp_path, retries):
-    """What ran there begins again on the other one, unless it must not."""
+    """Its calls restart on the other host, unless retries are disabled."""
 
     def work(number):
         with open(tmp_path / "begun", "a") as file:

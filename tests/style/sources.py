@@ -15,7 +15,7 @@ def relative(path: Path) -> str:
 
 
 def found(*patterns: str) -> list[Path]:
-    """Files that match, sorted; what builds and environments put there is left out."""
+    """Return the matching files in order, without build products and environments."""
     paths = {path for pattern in patterns for path in ROOT.glob(pattern)}
     return sorted(path for path in paths if not is_generated(path))
 

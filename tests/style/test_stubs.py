@@ -11,8 +11,8 @@ import pytest
 from sources import ROOT, skins
 
 MODULES = [f"dsm_native._native.{path.stem}" for path in skins() if path.suffix == ".pyx"]
-# What Cython adds to every module, and the names that the buffer protocol has from 3.12 on.
-# A constructor with keyword arguments alone is told as (*args, **kwargs).
+# Names that Cython adds to every module, and those of the buffer protocol from Python 3.12 on. A
+# constructor with only keyword arguments is reported as (*args, **kwargs).
 ADDED = [
     r".*\.Options\.__init__",
     r".*\.__test__",

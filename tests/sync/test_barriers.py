@@ -186,7 +186,7 @@ def come_late(barrier):
     assert not barrier.broken  # it has joined
     while not barrier.n_waiting:
         time.sleep(0.01)
-    time.sleep(0.2)  # who waits looks for the dead in slices of 50 ms
+    time.sleep(0.2)  # a waiter checks for dead parties every 50 ms
     barrier.wait()
 
 

@@ -90,7 +90,7 @@ class PlainModel(RuleBasedStateMachine):
 
 
 class AcknowledgedModel(RuleBasedStateMachine):
-    """A deque of what waits, a sorted list of what was given back, and what is open."""
+    """A deque of waiting items, a sorted list of requeued ones, and the open deliveries."""
 
     @initialize(maxsize=st.integers(1, 5))
     def begin(self, maxsize):

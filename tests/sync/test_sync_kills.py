@@ -145,7 +145,7 @@ def test_notification_is_not_lost_when_its_receiver_is_killed(shared):
             eventually(lambda: not condition.lock.locked(), "the second is behind it")
             with condition:
                 condition.notify()
-                # It has been notified, and cannot go on before we let the lock go.
+                # It has been notified, but cannot continue until the lock is released.
                 first.kill()
                 first.ends()
             assert second.hears() == "notified"
@@ -241,7 +241,7 @@ class Chaos:
 
 
 def test_a_lock_under_random_kills(shared):
-    """Two numbers that are equal whenever nobody is inside; a death inside is always told."""
+    """Two numbers are equal whenever the lock is free. The death of a holder is always reported."""
     lock = shared.lock("raced")
     numbers = shared.atomic("raced", "int64", 2)
 

@@ -17,7 +17,7 @@ serial = itertools.count()
 
 
 class Standard:
-    """What the standard library offers."""
+    """The primitives of the standard library."""
 
     lock = staticmethod(threading.Lock)
     rlock = staticmethod(threading.RLock)
@@ -29,7 +29,7 @@ class Standard:
 
 
 class Ours:
-    """The same by name."""
+    """The named primitives of a cluster."""
 
     def __init__(self, cluster):
         self.cluster = cluster

@@ -252,7 +252,7 @@ def test_threads_submit_and_wait_together(pool):
 
 
 def test_a_wait_for_a_long_task_makes_no_other_thread_wait(shared, tmp_path, monkeypatch):
-    # The thread that waits for the long task is the one that takes in what comes.
+    # The thread that waits for the long task receives the results for all threads.
     monkeypatch.setattr(result_pump, "SLICE_S", PATIENCE_S)  # so a missed wake-up is a hang
     monkeypatch.setattr(maps, "PROGRESS_INTERVAL_S", PATIENCE_S)
     flag = str(tmp_path / "go on")

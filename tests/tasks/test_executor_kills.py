@@ -29,7 +29,7 @@ def alive(cluster):
 
 
 def kill(node):
-    """SIGKILL, unless somebody else was faster."""
+    """Send SIGKILL, unless the process has already exited."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(node.pid, signal.SIGKILL)
 
@@ -118,7 +118,7 @@ def test_hung_task_is_killed_after_its_timeout(cluster, how):
 
 
 class Slow:
-    """What takes long to arrive, like an instance of a class of a large library."""
+    """An object that is slow to unpickle, like an instance of a class from a large library."""
 
     def __reduce__(self):
         return time.sleep, (1.2,)
@@ -164,7 +164,7 @@ def test_an_idle_worker_that_dies_is_replaced_too(cluster):
 
 
 def test_replacements_killed_during_startup(cluster):
-    """Whoever is seen starting is killed, some times; the tasks get done all the same."""
+    """Several replacements are killed while they start. The tasks complete anyway."""
     name = cluster.name
     deadline = time.monotonic() + 30
     wanted = [cluster.submit(tried, n, node=0, retries=5) for n in range(3)]

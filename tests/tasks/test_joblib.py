@@ -126,7 +126,7 @@ def test_numeric_libraries_use_as_many_threads_as_joblib_says(configured, monkey
     assert {(*counts, told) for counts, told in found} == {(*[3] * len(usual[0]), "3")}
     assert configured.submit(numeric_threads, node=0).result() == usual
     (_, told), *_ = Parallel(n_jobs=2)(delayed(numeric_threads)() for _ in range(2))
-    assert told == str(max(joblib.cpu_count() // 2, 1))  # n_jobs share the processors
+    assert told == str(max(joblib.cpu_count() // 2, 1))  # the jobs share the CPUs
 
 
 def test_more_jobs_than_nodes_run_at_once(cluster):

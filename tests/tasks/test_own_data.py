@@ -52,7 +52,7 @@ def made(kind, length):
 
 
 def change(value):
-    """Changes what it was given, as a program does; what it then holds."""
+    """Modify the argument, as a program would, and return its contents."""
     match value:
         case [array, {"again": again}]:
             assert array is again

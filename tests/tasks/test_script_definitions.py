@@ -73,7 +73,7 @@ def main():
 
 
 def run_script(source, *arguments, how="file", folder=None, status=0):
-    """What the script prints, run as a file, by `python -c`, or from standard input."""
+    """Return the script's output when run as a file, by `python -c`, or from standard input."""
     command, options = [sys.executable], {}
     if how == "file":
         (folder / "script.py").write_text(source)

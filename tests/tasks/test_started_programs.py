@@ -65,7 +65,7 @@ def closed(cluster, where):
         (dsm.Cluster, timed_out),
         (dsm.Cluster, abandoned),
         (dsm.Cluster, closed),
-        (dsm.open, timed_out),  # its nodes are nobody's children
+        (dsm.open, timed_out),  # its nodes have no parent among the clients
     ],
 )
 def test_a_program_ends_with_the_worker_of_its_task(name, tmp_path, make, end):

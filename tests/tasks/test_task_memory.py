@@ -24,7 +24,7 @@ from dsm_native._native.worker_channel import Task
 from dsm_native.tasks.payloads import Payloads
 
 
-class Told(Exception):  # noqa: N818 - it is told by a task
+class Told(Exception):  # noqa: N818 - a task raises it
     """An exception of a task."""
 
 
@@ -46,7 +46,7 @@ def let_go(reference, patience_s=20):
 
 @pytest.fixture
 def _uncollected() -> Iterator[None]:
-    """What is let go of is gone at once, not when the collector of cycles comes by."""
+    """Disable the cycle collector, so that a test sees whether objects are freed immediately."""
     gc.collect()
     gc.disable()
     yield

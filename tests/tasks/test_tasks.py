@@ -78,7 +78,7 @@ def test_large_values_arrive_whole(shared):
 
 
 def described(*args, **kwargs):
-    """What a task sees of its arguments: type, dtype, order, shape, bytes, and who is who."""
+    """Describe a task's arguments: type, dtype, order, shape, bytes and identity."""
     values = [*args, *kwargs.values()]
     seen = []
     for value in values:

@@ -27,7 +27,7 @@ def double(number):
 
 
 def answers(numbers):
-    """What came back for other numbers than it was asked for."""
+    """Return the results that do not match the submitted numbers."""
     asked = {number: dsm.current().submit(double, number) for number in numbers}
     return {n: future.result(20) for n, future in asked.items() if future.result(20) != 2 * n}
 
@@ -402,6 +402,6 @@ def test_futures_end_with_a_cluster_that_another_process_stops(name):
             waiting[0].add_done_callback(lambda _: called.set())
             owner.stdin.write("\n")
             owner.stdin.flush()
-            assert called.wait(20)  # nobody asks for a result
+            assert called.wait(20)  # no caller asks for a result
             assert not futures.wait(waiting, timeout=20).not_done
             assert {type(future.exception()) for future in waiting} == {dsm.ClosedError}

@@ -77,7 +77,7 @@ here: list[str] = []
 
 
 class Unpickles:
-    """What a task returns: calls and returns something where it is unpickled."""
+    """A task's result that calls a function when it is unpickled."""
 
     def __init__(self, call, *arguments):
         self.call, self.arguments = call, arguments
@@ -224,7 +224,7 @@ def test_traceback_starts_with_the_users_function_and_shows_its_lines(shared, wa
 
 
 def test_lines_of_a_cell_are_known_where_it_was_run(shared):
-    """The node has no file of a notebook's cell, nor has anybody."""
+    """A notebook's cell has no source file, on the node or anywhere else."""
     source = "def divide(n):\n    return 1 / n\n"
     cell = {"__name__": "__main__"}
     exec(compile(source, "<cell 7>", "exec"), cell)

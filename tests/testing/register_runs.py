@@ -81,7 +81,7 @@ class _Run:
     def take_effect(self, operation: Operation) -> Operation:
         kind, key = operation.kind, operation.key
         value, version = self.state.get(key, (None, 0))
-        # Versions are told from serial numbers at sight; what matters is that none repeats.
+        # Versions look different from serial numbers. The only requirement is that none repeats.
         written, fresh = operation.value, 1_000_000 + self.now
         if kind == "get":
             return operation._replace(value=value, result=None if value is None else version)

@@ -50,7 +50,7 @@ def test_the_separating_run_of_eventual_is_not_causal():
 
 
 def test_an_answer_without_its_question_is_refused():
-    """Who saw the answer must see the question, through another session and another key."""
+    """A reader of the answer must see the question, through another session and another key."""
     run = [
         op("P1", "put", "question", "?", 0, 1),
         op("P2", "get", "question", "?", 2, 3),
@@ -198,7 +198,7 @@ def run_causal_store(count: int, sessions: int, keys: int, seed: int) -> list[Op
     replicas = [{} for _ in range(sessions)]
     clocks = [0] * sessions
     seen = [[0] * sessions for _ in range(sessions)]
-    log = [[] for _ in range(sessions)]  # what each session wrote: key, value, stamp, dependencies
+    log = [[] for _ in range(sessions)]  # per session: key, value, timestamp, dependencies
     run = []
     for now in range(count):
         me = draw.randrange(sessions)

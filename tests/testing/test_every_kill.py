@@ -50,7 +50,7 @@ def test_exception_of_the_function_is_reported(bank):
 
 
 def test_locks_pass_on(bank, shared):
-    """A later run does not wait for who was killed."""
+    """A later run does not wait for the killed process."""
 
     def inside():
         with bank.lock("till"), shared.lock("till"):

@@ -96,7 +96,7 @@ GOOD = {
     ],
 }
 
-# What is wrong, the history, and how many operations it takes to see it.
+# Each case has the defect, the history, and the number of operations needed to see it.
 BAD = {
     "stale read": (
         [op("a", "put", 1, 0, 1), op("b", "put", 2, 2, 3), op("c", "get", 1, 4, 5)],
@@ -290,7 +290,8 @@ def test_leaving_out_is_sound(seed):
     assert is_linearizable(smaller) or not is_linearizable(run), f"seed {seed}"
 
 
-# What 2,000 operations on one hot key may cost: configurations, which do not depend on the machine.
+# The allowed cost of 2,000 operations on one hot key, in configurations, which do not depend on the
+# machine.
 HOT = [
     (5, ("get", "put"), 0.0, 60_000),
     (5, ("get", "put"), 0.05, 60_000),

@@ -127,7 +127,7 @@ def test_open_ones_happen_as_a_whole_or_not_at_all():
     assert check_strictly_serializable([first, cut, neither])
     assert check_strictly_serializable([first, cut, both])
     assert not check_strictly_serializable([first, cut, torn])
-    # Overwritten before anybody looked: then it may have happened.
+    # A write that was overwritten before any read may have happened.
     over = record("over", 3, 4, {}, {"y": 3})
     hidden = record("end", 9, 10, {"x": (2, "cut"), "y": (3, "over")})
     assert check_strictly_serializable([first, cut, over, hidden])
