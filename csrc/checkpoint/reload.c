@@ -3,6 +3,7 @@
 
 #include <stdlib.h>
 
+#include "../stripe/losses.h"
 #include "../stripe/stripe.h"
 #include "../object/stripe_lock.h"
 
@@ -98,4 +99,13 @@ dsm_status dsm_reload_gen(dsm_call *call, uint32_t stripe, uint64_t gen) {
   dsm_status status = log.count ? dsm_log_commit(&log) : log.status;
   dsm_stripe_drop(call, stripe, &route);
   return status;
+}
+
+dsm_status dsm_reload_losses(dsm_call *call, uint32_t stripe, uint64_t count) {
+  dsm_route route;
+  DSM_TRY(dsm_stripe_take(call, stripe, &route));
+  dsm_losses_set(call->space, stripe, count);
+  dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(call->space)->objects_lost, count ? count : 1);
+  dsm_stripe_drop(call, stripe, &route);
+  return DSM_OK;
 }

@@ -35,5 +35,8 @@ dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_recor
                              const uint8_t *key, const uint8_t *value);
 /* Ensures that the stripe never again issues a version up to `gen`. */
 dsm_status dsm_reload_gen(dsm_call *call, uint32_t stripe, uint64_t gen);
+/* Records that the stripe had lost `count` objects with their keys (stripe/losses.h), and counts
+ * the stripe as one with losses even if that is 0. */
+dsm_status dsm_reload_losses(dsm_call *call, uint32_t stripe, uint64_t count);
 
 #endif

@@ -182,7 +182,7 @@ dsm_status dsm_join_all(dsm_call *call, const dsm_group *group) {
     const dsm_replica *self = &group->replicas[replica];
     DSM_TRY(dsm_sync_take(call, &self->sync));
     /* Later writes causally follow all restored objects. */
-    for (unsigned log = 0; !dsm_group_uses_consensus(group) && log < group->log_count; log++)
+    for (unsigned log = 0; log < group->log_count; log++)
       dsm_store_release_u64(&self->state->applied[log].stamp, now | log);
     dsm_digest_discard(self);
     dsm_store_relaxed_u32(&self->state->counted, 1); /* restored objects may have sums */

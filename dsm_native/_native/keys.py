@@ -67,6 +67,16 @@ def _parsers() -> dict[str, Callable[[str], Any]]:
     }
 
 
+class EncodedKey:
+    """A stored key as its kind and bytes. It can be looked up without any of the key's classes."""
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+    def __repr__(self) -> str:
+        return f"<encoded key {self.data!r}>"
+
+
 def encoded(key: Any) -> tuple[int, Any]:
     """Return (kind, bytes), or (original type, the equal plain key). Raises KeyTypeError."""
     kind = type(key)
@@ -76,6 +86,8 @@ def encoded(key: Any) -> tuple[int, Any]:
         return _real(key)
     if key is None:
         return OTHER, b"None"
+    if kind is EncodedKey:
+        return key.data[0], key.data[1:]
     if isinstance(key, enum.Enum) and not isinstance(key, (*_PLAIN, float)):
         return OTHER, _member(key)
     numpy: Any = sys.modules.get("numpy")

@@ -29,6 +29,7 @@ cdef extern from "checkpoint/reload.h" nogil:
                                   uint64_t bytes) noexcept
     dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_record *record,
                                  const uint8_t *key, const uint8_t *value) noexcept
+    dsm_status dsm_reload_losses(dsm_call *call, uint32_t stripe, uint64_t count) noexcept
     dsm_status dsm_reload_gen(dsm_call *call, uint32_t stripe, uint64_t gen) noexcept
 
 
@@ -162,6 +163,14 @@ cdef class Reloader:
             PyBuffer_Release(&buffer)
             PyBuffer_Release(&bytes)
         self.finish(status, &call.raw, &reload)
+
+    def mark_losses(self, uint32_t stripe, uint64_t unnamed):
+        """Record that a stripe had losses, of which `unnamed` were lost with their keys."""
+        cdef Call call = Call(self.handle)
+        cdef dsm_status status
+        with nogil:
+            status = dsm_reload_losses(&call.raw, stripe, unnamed)
+        call.check(status, "restore")
 
     def raise_generations(self, generations):
         """Raise the stripes' generations, so that no key is given a version that it had before."""

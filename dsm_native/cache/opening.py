@@ -7,6 +7,7 @@ from typing import Any
 
 from dsm_native._base.validation import check_count
 from dsm_native._native.handle import Handle
+from dsm_native._native.members import watching
 from dsm_native._native.parsing import Duration, Size
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import BACKED, BOUNDS, ENTRIES, EXPIRING, FAILURES, lookup
@@ -19,6 +20,7 @@ from dsm_native.cache.settings import (
 )
 from dsm_native.cache.storage import Storage
 from dsm_native.exceptions import LimitError, StoreFullError, UsageError, VersionConflictError
+from dsm_native.health.detection import unpacked
 from dsm_native.health.log import log_setting
 from dsm_native.regions.hidden import cached_region
 from dsm_native.sync.locks import agree
@@ -92,10 +94,14 @@ def _describe(limit: SizeLimit) -> str:
 
 
 def _create_regions(handle: Handle, name: str, replicas: int | None, writes_back: bool) -> None:
-    """A cache that can lose an entry without losing data has one replica by default."""
+    """A cache that can lose an entry without losing data has one replica by default.
+
+    That needs segments that outlive their nodes, and a rebuild discards the dead node's segment.
+    """
     if replicas is not None:
         check_count("replication_factor", replicas, 1, handle.replicas)
-    durable = writes_back or lookup(handle, EXPIRING, name) is not None
+    rebuilds = unpacked(watching(handle))[1] == "rebuild"
+    durable = writes_back or rebuilds or lookup(handle, EXPIRING, name) is not None
     wanted = replicas or (handle.replicas if durable else 1)
     _index, existing, _pickles = handle.open_region(ENTRIES + name, wanted, True, False)
     agree("cache", name, replication_factor=(replicas, existing))

@@ -11,11 +11,13 @@ import math
 import pickle
 import struct
 import time
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import SAVED_REGIONS
 from dsm_native._native.cache import PRESENT, UNKNOWN
 from dsm_native._native.handle import Handle
+from dsm_native._native.keys import EncodedKey
 from dsm_native._native.region import RegionCore
 from dsm_native.cache.contents import (
     BACKED,
@@ -75,7 +77,7 @@ def _resume(handle: Handle, name: str, file_format: int) -> None:
     backed = lookup(handle, BACKED, name, False)
     writes_back = FAILURES + name in handle.region_numbers()
     marks = cached_region(handle, FAILURES + name) if writes_back else None
-    for key in list(entries._objects):
+    for key in _encoded_keys(entries._objects):
         if file_format == 1:  # its marks list every dirty key
             saved = _read_format_1(*entries._raw(key))
             saved = saved._replace(dirty=marks is not None and key in marks)
@@ -92,8 +94,14 @@ def _resume(handle: Handle, name: str, file_format: int) -> None:
         entries._trim()
 
 
+def _encoded_keys(region: RegionCore) -> Iterator[EncodedKey]:
+    """Decoding a key would import its enum, which the restoring process may not have."""
+    for stripe in range(region._handle.stripes):
+        yield from map(EncodedKey, region._stripe_keys(stripe, True))
+
+
 def _clear(region: RegionCore) -> None:
-    for key in list(region):
+    for key in _encoded_keys(region):
         del region[key]
 
 

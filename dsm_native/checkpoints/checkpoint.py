@@ -21,7 +21,6 @@ from typing import Any
 
 from dsm_native._base.aliases.names import public
 from dsm_native._native.anti_entropy import read_interval, read_totals, run_round
-from dsm_native._native.check import lost_stripes
 from dsm_native._native.checkpoint import Cut
 from dsm_native._native.groups import clock_now, open_group
 from dsm_native._native.handle import Handle
@@ -29,7 +28,8 @@ from dsm_native._native.nodes import get_virtual_nodes, node_table
 from dsm_native._native.replica import ReplicaCore
 from dsm_native.checkpoints.arrays import ArraysSaver, SavedArray
 from dsm_native.checkpoints.frames import BEGIN, END, FORMAT, GENS, REGIONS, FrameWriter
-from dsm_native.exceptions import LockTimeoutError
+from dsm_native.checkpoints.losses import describe_losses, find_losses
+from dsm_native.exceptions import LockTimeoutError, ReplicaBehindError
 from dsm_native.regions.agreed_transaction import DECISIONS, held
 
 
@@ -104,9 +104,19 @@ def catch_up(handle: Handle) -> list[ReplicaCore]:
             replica._join_group(number, 0)
             replica.catch_up()
             if not replica._is_ordered and read_totals(replica)["updates_dropped"]:
-                run_round(replica, False, handle.lock_timeout)  # catch_up cannot see such a gap
+                _repair_dropped_updates(replica)
             ordered += [replica] if replica._is_ordered else []
     return ordered
+
+
+def _repair_dropped_updates(replica: ReplicaCore) -> None:
+    """Run a round of anti-entropy, because a replica does not notice the updates that it drops."""
+    if run_round(replica, False, replica._handle.lock_timeout):
+        raise ReplicaBehindError(
+            f"checkpoint failed: replicas of region {replica.name!r} have dropped updates, and a "
+            "cut link prevents their repair; heal cluster.links and retry",
+            node=replica._member_nodes()[0],
+        )
 
 
 def set_point(handle: Handle, cut: Cut, before: Before | None, arrays_sum: int) -> bool:
@@ -137,7 +147,7 @@ def write_checkpoint(
         The file's identity, the offset of its state frames, and the report without `seconds`.
     """
     writer = FrameWriter(write, threaded)
-    lost = set(lost_stripes(handle))
+    lost = find_losses(handle)
     try:
         cluster, seed = cut.identity
         header = {
@@ -168,12 +178,11 @@ def write_checkpoint(
         writer.add_words(GENS, cut.generations)
         cut.check()
         objects, value_bytes, _ = cut.totals
-        lost.update(lost_stripes(handle))
         end = {
             "objects": objects,
             "value_bytes": value_bytes,
             "arrays": arrays.totals[0],
-            "lost": f"{sum(1 << stripe for stripe in lost):x}",
+            **describe_losses(lost, find_losses(handle)),
         }
         writer.add_text(END, end)
         writer.finish()

@@ -38,6 +38,7 @@ from dsm_native.checkpoints.frames import (
     begin_of,
     marked,
 )
+from dsm_native.checkpoints.losses import read_lost_stripes
 from dsm_native.exceptions import CorruptError, KeyNotFoundError, UsageError
 
 
@@ -80,15 +81,6 @@ def _read_regions(reader: FrameReader, frame: Frame) -> list[dict[str, Any]]:
     return table
 
 
-def _read_lost(reader: FrameReader, frame: Frame) -> int:
-    try:
-        return int(reader.text(frame).get("lost", "0"), 16)
-    except (AttributeError, TypeError, ValueError):
-        raise CorruptError(
-            f"{reader.name}: invalid last frame at offset {frame.offset:,}"
-        ) from None
-
-
 class _File:
     """One file of a chain, with the offsets of each stripe's frames."""
 
@@ -117,7 +109,7 @@ class _File:
             elif kind == REGIONS:
                 self.regions += _read_regions(reader, self.frame(offset))
             elif kind == END:
-                self.lost = _read_lost(reader, self.frame(offset))
+                self.lost = read_lost_stripes(reader, self.frame(offset))
                 return
             offset += frame_bytes_padded(size)
 
