@@ -12,7 +12,21 @@ from dsm_native._typing import TYPE_CHECKING, Any
 
 
 class DSMError(Exception):
-    """The base class of all exceptions of this package."""
+    """The base class of all exceptions of this package.
+
+    Attributes:
+        outcome: The effect of the write that raised this error. "unchanged" means that it has none
+            and never will, so a retry is safe. "committed" means that it takes effect in spite of
+            the error. "partial" means that a call on many keys has made some of its writes, or
+            all. "unknown" means that it may have taken effect, or may still do so.
+    """
+
+    outcome: str = "unchanged"
+
+    def _in_batch(self, earlier_writes: bool) -> None:
+        """Turn the outcome of one write into that of the call on many keys that it ended."""
+        if self.outcome == "committed" or (earlier_writes and self.outcome == "unchanged"):
+            self.outcome = "partial"
 
 
 class UsageError(DSMError, ValueError):
@@ -130,7 +144,7 @@ class LockTimeoutError(DSMError, TimeoutError):
 
 
 class ReplicaBehindError(DSMError, TimeoutError):
-    """A replica did not catch up in time. The message says whether a write is in the log.
+    """A replica did not catch up in time. `outcome` says whether a write still takes effect.
 
     Attributes:
         replica: The index of the replica.
@@ -166,6 +180,8 @@ class OutcomeUnknownError(DSMError, ConnectionError):
     Its reply was lost on the network, or because the store is full or corrupt. Read the key before
     retrying.
     """
+
+    outcome = "unknown"
 
 
 class ConflictError(DSMError):
@@ -284,6 +300,8 @@ def _define_executor_errors() -> None:
             pid: The last process that ran the task.
             ending: A description of how that process exited.
         """
+
+        outcome = "unknown"  # the task may have run in part
 
         def __init__(self, message: str = "", pid: int = 0, ending: str = "") -> None:
             super().__init__(message)

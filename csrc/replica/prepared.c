@@ -44,7 +44,7 @@ static dsm_status read_word(dsm_call *call, const dsm_key *key, uint64_t *word, 
   return status == DSM_OK ? DSM_LOCK_TIMEOUT : status;
 }
 
-static bool coordinator_lives(const dsm_space *space, const dsm_op *record) {
+bool dsm_op_writer_lives(const dsm_space *space, const dsm_op *record) {
   dsm_sync_party party = (dsm_sync_party)record->seen[DSM_PREPARED_COORDINATOR];
   uint32_t index = dsm_sync_party_participant(party);
   dsm_os_process process;
@@ -61,7 +61,7 @@ dsm_status dsm_prepared_poll(dsm_call *call, const dsm_op *record, dsm_verdict *
   dsm_status status = read_word(call, &key, &word, &version);
   bool blocking = record->seen[DSM_PREPARED_WORDS] & DSM_PREPARED_BLOCKING;
   if (status == DSM_OK && !word && !blocking &&
-      (age_ns > TIMEOUT_NS || !coordinator_lives(call->space, record))) {
+      (age_ns > TIMEOUT_NS || !dsm_op_writer_lives(call->space, record))) {
     status = dsm_delete(call, &key, only(call->space, &key, version), &version);
     if (status == DSM_OK) status = DSM_NOT_FOUND;
     if (status == DSM_VERSION_CONFLICT) status = read_word(call, &key, &word, &version);

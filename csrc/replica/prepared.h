@@ -22,7 +22,7 @@
 
 /* A transaction's record has its number in `argument`, and these fields in `seen`. */
 typedef enum dsm_prepared_field {
-  DSM_PREPARED_COORDINATOR = 1, /* a dsm_sync_party */
+  DSM_PREPARED_COORDINATOR = 1, /* a dsm_sync_party; every request names its writer here too */
   DSM_PREPARED_WORDS = 2,       /* hidden region | index of the log's region << 16 | BLOCKING */
 } dsm_prepared_field;
 
@@ -39,6 +39,9 @@ typedef enum dsm_verdict {
   DSM_VERDICT_COMMIT,
   DSM_VERDICT_ABORT,
 } dsm_verdict;
+
+/* Whether the process that wrote a transaction's record or a request is still attached. */
+bool dsm_op_writer_lives(const dsm_space *space, const dsm_op *record);
 
 /* Reads the current decision without blocking. *due_ns is the time to check again. */
 dsm_status dsm_prepared_poll(dsm_call *call, const dsm_op *record, dsm_verdict *verdict,

@@ -110,6 +110,7 @@ dsm_status dsm_request(dsm_call *call, const dsm_group *group, unsigned home, ds
   uint8_t flags = record->flags;
   record->home = (uint8_t)home;
   record->stamp = 0;
+  record->seen[DSM_PREPARED_COORDINATOR] = dsm_sync_party_self(call->space);
   DSM_TRY(dsm_sync_take(call, &group->replicas[home].sync));
   dsm_status status = append(call, group, home, record);
   dsm_lock_drop(&group->replicas[home].sync.record->lock);
@@ -307,9 +308,26 @@ dsm_status dsm_requests_advance(dsm_call *call, const dsm_group *group) {
   }
 }
 
+/* The home's lock keeps the slot from being reused. A mover reads the slot only after the decision,
+ * so it sees a mark that precedes the decision. A request that is decided meanwhile may be moved or
+ * not, but in either case precedes all later requests. */
+static dsm_status withdraw_undecided(dsm_call *call, const dsm_group *group, const dsm_op *record) {
+  uint64_t none = 0;
+  if (is_decided(call->space, group, record)) return DSM_LOCK_TIMEOUT;
+  DSM_TRY(dsm_sync_take(call, &group->replicas[record->home].sync));
+  if (!is_decided(call->space, group, record))
+    dsm_cas_acq_rel_u64(&dsm_oplog_slot(group, record->log, record->position)->outcome, &none,
+                        WITHDRAWN);
+  dsm_lock_drop(&group->replicas[record->home].sync.record->lock);
+  dsm_fence_seq_cst();
+  return is_decided(call->space, group, record) ? DSM_LOCK_TIMEOUT : DSM_OK;
+}
+
 dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const dsm_op *record) {
-  DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
-  dsm_status status = recount_all(call, group, record->home);
+  dsm_status status = dsm_sync_take(call, &group->logs[0].sync);
+  if (status != DSM_OK)
+    return status == DSM_LOCK_TIMEOUT ? withdraw_undecided(call, group, record) : status;
+  status = recount_all(call, group, record->home);
   if (status == DSM_OK) status = complete_last(call, group);
   if (status == DSM_OK && dsm_requests_ordered(call->space, group, record->home) > record->position)
     status = DSM_RETRY;
@@ -318,6 +336,46 @@ dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const ds
                           WITHDRAWN);
   dsm_lock_drop(&group->logs[0].sync.record->lock);
   return status;
+}
+
+/* Goes from the latest request backward. A writer that is seen alive once is skipped from then on,
+ * because withdrawing only its earlier requests would leave a gap. */
+static dsm_status withdraw_abandoned(dsm_call *call, const dsm_group *group, unsigned replica) {
+  uint64_t position, living[DSM_PARTICIPANTS_MAX] = {0};
+  unsigned log = DSM_REQUESTS(replica);
+  DSM_TRY(dsm_oplog_tail(call, &group->logs[log], &position));
+  uint64_t ordered = dsm_requests_ordered(call->space, group, replica);
+  if (ordered == DSM_REQUESTS_UNKNOWN)
+    ordered = position > OUTSTANDING_MAX ? position - OUTSTANDING_MAX : 0;
+  while (position-- > ordered) {
+    dsm_op request;
+    if (dsm_oplog_read(group, log, position, &request) != DSM_OK ||
+        dsm_load_acquire_u64(&dsm_oplog_slot(group, log, position)->outcome))
+      continue;
+    uint64_t writer = request.seen[DSM_PREPARED_COORDINATOR];
+    uint32_t index = dsm_sync_party_participant((dsm_sync_party)writer);
+    if (index >= DSM_PARTICIPANTS_MAX || living[index] == writer) continue;
+    if (dsm_op_writer_lives(call->space, &request)) {
+      living[index] = writer;
+      continue;
+    }
+    dsm_status status = dsm_request_withdraw(call, group, &request);
+    if (status != DSM_OK) return status == DSM_RETRY ? DSM_OK : status;
+  }
+  return DSM_OK;
+}
+
+/* One member that must wait does not keep the requests of the others from being withdrawn. */
+dsm_status dsm_requests_withdraw_abandoned(dsm_call *call, const dsm_group *group) {
+  dsm_status result = DSM_OK;
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    dsm_call own = dsm_call_make(call->space, call->wait_ms);
+    dsm_status status = withdraw_abandoned(&own, group, replica);
+    if (status == DSM_OK) continue;
+    result = status;
+    call->fault = own.fault;
+  }
+  return result;
 }
 
 /* The timestamp of the last of `records` ordered records, or of a later one if it was

@@ -12,7 +12,8 @@
  *   I  all members learn the same cuts in the same order, so any of them may publish a cut
  *   I  a request is moved once. Its record in the ordered log names its position, so the next
  *      holder of that log's lock knows what a killed process has moved
- *   I  a request is moved or withdrawn, never both. The ordered log's lock covers both
+ *   I  a request is moved or withdrawn, never both. The ordered log's lock covers both. While a
+ *      stopped process holds it, an undecided request is withdrawn under its home's lock instead
  *
  * operation             blocks                  killed
  * dsm_request           the home's lock         the request is there or not
@@ -44,6 +45,11 @@ dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *reco
 
 /* Ensures that the request never takes effect. DSM_RETRY: it was moved already. */
 dsm_status dsm_request_withdraw(dsm_call *call, const dsm_group *group, const dsm_op *record);
+
+/* Withdraws all requests of dead processes that are not moved yet, so that none of them takes
+ * effect under the next holder of a user's lock. It locks nothing if there are none. After a kill
+ * or a DSM_LOCK_TIMEOUT, the remaining requests of each process are a prefix of its requests. */
+dsm_status dsm_requests_withdraw_abandoned(dsm_call *call, const dsm_group *group);
 
 /* Publishes that a member's requests before `upto` are decided. All earlier cuts must be
  * published. */

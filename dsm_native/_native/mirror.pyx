@@ -217,6 +217,9 @@ cdef class MirrorReader(RegionReader):
             self.mark.catch_up(self.eventual, self.subject, self.handle.lock_timeout)
         return 0
 
+    cdef int await_next_read(self) except -1:
+        return self.ready()
+
     cdef object decode(self, uint8_t codec, object buffer):
         check_codec(codec, self.allow_pickle)
         return decode_object(codec, buffer)

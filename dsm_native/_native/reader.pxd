@@ -24,6 +24,7 @@ cdef class RegionReader:
     cdef object fetch(self, const dsm_key *encoded, object key, uint64_t *version)
     cdef object fetch_long(self, const dsm_key *encoded, object key, uint64_t *version)
     cdef int get_batch(self, list asked, list result, Py_ssize_t first, Py_ssize_t count) except -1
+    cdef int await_next_read(self) except -1
     cdef object fetch_large(self, dsm_call *call, dsm_read *found, dsm_status *outcome,
                             uint64_t *version)
     cdef object fetch_small(self, dsm_call *call, dsm_read *found, dsm_status *outcome,

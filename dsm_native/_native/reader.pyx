@@ -409,6 +409,8 @@ cdef class RegionReader:
             dsm_fast_read_slot(space, &encoded[i].key, &encoded[i].found)
         for i in range(count):
             value = MISSING
+            if self.stamp_bytes:
+                self.await_next_read()
             if self.handle.cluster == NULL:  # closed by another thread while the GIL was released
                 self.handle.refuse()
             if dsm_fast_read_object(space, &encoded[i].key, &encoded[i].found):
@@ -418,6 +420,10 @@ cdef class RegionReader:
                 value = self.fetch_long(&encoded[i].key, asked[first + i], &version)
             if value is not MISSING:
                 result[first + i] = value
+        return 0
+
+    cdef int await_next_read(self) except -1:
+        # Precedes each key of a call on many keys. A replica waits here while its state is torn.
         return 0
 
     cdef object view_of(self, uint8_t codec, object buffer):

@@ -25,7 +25,7 @@ from dsm_native._native.waiting cimport TimedCall
 from dsm_native._native import mapping_arguments
 from dsm_native._native.mapping_arguments import choose_amount, iterate_pairs, may_read_ahead
 from dsm_native._native.parsing import as_integer
-from dsm_native.exceptions import UsageError, ValueTypeError
+from dsm_native.exceptions import DSMError, UsageError, ValueTypeError
 
 include "durations.pxi"
 
@@ -243,6 +243,7 @@ cdef class RegionCore(RegionReader):
         cdef Py_ssize_t i
         cdef list keep = []
         cdef object failure = None
+        cdef bint stored = False
         handle_ready(self.handle)  # the iteration, or another thread, may have closed it
         space = self.handle.space
         for i in range(count):
@@ -262,18 +263,24 @@ cdef class RegionCore(RegionReader):
         for i in range(count):
             dsm_ahead_slabs(&encoded[i].ahead, space, HEADER_BYTES + encoded[i].key.length
                             + estimate_length(values[first + i]))
-        for i in range(count):
-            handle_ready(self.handle)
-            self.store_encoded(&encoded[i].key, keys[first + i], values[first + i],
-                               DSM_ANY_VERSION, timeout, True)
-        if failure is not None:
-            raise failure
+        try:
+            for i in range(count):
+                handle_ready(self.handle)
+                self.store_encoded(&encoded[i].key, keys[first + i], values[first + i],
+                                   DSM_ANY_VERSION, timeout, True)
+                stored = True
+            if failure is not None:
+                raise failure
+        except DSMError as error:
+            error._in_batch(stored)
+            raise
         return 0
 
     def put_many(self, items, *, timeout=None, consistency=None):
         """Store several values. Each write is atomic by itself.
 
-        If one fails, the earlier ones stay stored, and the error of `put` is raised.
+        If one fails, the earlier ones stay stored, and the error of `put` is raised. Its `outcome`
+        is then "partial".
 
         Args:
             items: A mapping, or an iterable of (key, value) pairs. A generator may reuse its value.
@@ -282,47 +289,55 @@ cdef class RegionCore(RegionReader):
         """
         cdef list keys, values
         cdef Py_ssize_t first
+        cdef bint stored = False
         if timeout is not None:
             seconds_of(timeout)
         if consistency is not None:
             level_of(consistency)
-        if type(items) is dict:  # a snapshot, because other threads may change the dict
-            keys = list(items)
-            values = list(items.values())
-            for first in range(0, len(keys), BATCH):
-                self.put_batch(keys, values, first, min(len(keys) - first, <Py_ssize_t>BATCH),
-                               timeout)
-            return
-        if type(items) is list:
-            pairs = iter(items)
-        else:
-            pairs = iter(iterate_pairs(items))
-            if not may_read_ahead(pairs):  # it may reuse a value, or read the earlier items
-                handle_ready(self.handle)
-                for key, value in pairs:
-                    self.store(key, value, DSM_ANY_VERSION, timeout)
+        try:
+            if type(items) is dict:  # a snapshot, because other threads may change the dict
+                keys = list(items)
+                values = list(items.values())
+                for first in range(0, len(keys), BATCH):
+                    self.put_batch(keys, values, first, min(len(keys) - first, <Py_ssize_t>BATCH),
+                                   timeout)
+                    stored = True
                 return
-        failure = None
-        first = 0
-        while failure is None:
-            first += BATCH
             if type(items) is list:
-                prefetch_pairs(items, first)
-            keys = []
-            values = []
-            try:
-                for key, value in pairs:
-                    keys.append(key)
-                    values.append(value)
-                    if len(keys) == BATCH:
-                        break
-            except BaseException as error:  # store the earlier items first
-                failure = error
-            self.put_batch(keys, values, 0, len(keys), timeout)
-            if len(keys) < BATCH:
-                break
-        if failure is not None:
-            raise failure
+                pairs = iter(items)
+            else:
+                pairs = iter(iterate_pairs(items))
+                if not may_read_ahead(pairs):  # it may reuse a value, or read the earlier items
+                    handle_ready(self.handle)
+                    for key, value in pairs:
+                        self.store(key, value, DSM_ANY_VERSION, timeout)
+                        stored = True
+                    return
+            failure = None
+            first = 0
+            while failure is None:
+                first += BATCH
+                if type(items) is list:
+                    prefetch_pairs(items, first)
+                keys = []
+                values = []
+                try:
+                    for key, value in pairs:
+                        keys.append(key)
+                        values.append(value)
+                        if len(keys) == BATCH:
+                            break
+                except BaseException as error:  # store the earlier items first
+                    failure = error
+                self.put_batch(keys, values, 0, len(keys), timeout)
+                stored |= len(keys) > 0
+                if len(keys) < BATCH:
+                    break
+            if failure is not None:
+                raise failure
+        except DSMError as error:
+            error._in_batch(stored)
+            raise
 
     def delete(self, key, *, if_version=None, timeout=None, consistency=None):
         """Remove a key.

@@ -18,4 +18,7 @@ cdef class ReplicaCore(ReplicaReader):
                             object timeout, object consistency) except? 0
     cdef object failure(self, dsm_status status, dsm_call *call, const dsm_op *record, object key,
                         double limit)
+    cdef object timeout_error(self, dsm_status status, dsm_call *call, const dsm_op *record,
+                              object key, double limit)
+    cdef object unfinished(self, object error, const dsm_op *record)
     cdef bint withdraw(self, const dsm_op *record)

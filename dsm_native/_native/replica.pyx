@@ -10,9 +10,9 @@ from dsm_native._native.codec cimport (
 )
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_KEY_KINDS, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_OS, DSM_RETRY,
-    DSM_STORE_FULL, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
-    dsm_key, dsm_os_monotonic_ns, dsm_os_pause, dsm_part, dsm_status, int64_t, uint32_t, uint64_t,
-    uint8_t,
+    DSM_NO_REPLICAS, DSM_STORE_FULL, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter,
+    dsm_cluster_exit, dsm_key, dsm_os_monotonic_ns, dsm_os_pause, dsm_part, dsm_status, int64_t,
+    uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.group cimport (
@@ -20,7 +20,7 @@ from dsm_native._native.group cimport (
     DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
     DSM_PREPARED_WORDS, DSM_UNREACHABLE, dsm_op, dsm_op_acceptable, dsm_outcome_forget,
     dsm_request_withdraw, dsm_replica_applied, dsm_replica_is_usable, dsm_submit, dsm_submit_done,
-    dsm_sync_party_self, dsm_write_shm,
+    dsm_group, dsm_sync_party_self, dsm_write_shm,
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport level_of
@@ -30,10 +30,14 @@ from libc.string cimport memcpy, memset
 
 from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import (
-    OutcomeUnknownError, ReplicaBehindError, UnreachableError, UsageError, ValueTypeError,
+    ClosedError, DSMError, OutcomeUnknownError, ReplicaBehindError, UnreachableError, UsageError,
+    ValueTypeError,
 )
 
 include "durations.pxi"
+
+cdef extern from "replica/oplog.h" nogil:
+    bint dsm_op_is_awaited(const dsm_group *group, const dsm_op *record) noexcept
 
 cdef enum:
     UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
@@ -63,7 +67,10 @@ cdef class ReplicaCore(ReplicaReader):
                              else timeout_seconds(timeout))
         cdef bint written = record.stamp != 0
         while True:
-            handle_ready(self.handle)
+            try:
+                handle_ready(self.handle)
+            except ClosedError as error:
+                raise self.unfinished(error, record)
             cluster = self.handle.cluster
             call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
             dsm_cluster_enter(cluster)
@@ -93,35 +100,51 @@ cdef class ReplicaCore(ReplicaReader):
                 raise
             if (dsm_os_monotonic_ns() - start) * 1e-9 < limit:
                 continue
-            stored = "Some items may be stored" if self.posts else "Nothing was changed"
-            if self.withdraw(record) or (status == DSM_RETRY and not written):
-                raise UnreachableError(
-                    f"cannot write {key!r}: no majority of the members of region {self.name!r} "
-                    f"agreed within {limit:.3g} s. {stored}; see cluster.links and region.status()"
-                )
-            if status == DSM_LOCK_TIMEOUT and not written and call.fault.process.pid:
-                raise fault_error(status, &call.fault, key, limit)
-            if not written and record.sent_ns > DSM_OP_ARRIVED:
-                raise self.failure(<dsm_status>DSM_UNREACHABLE, &call, record, key, limit)
-            outcome = "The change is in the log, and will be applied" if written else stored
-            raise self._behind_error(key, self.replica, limit, outcome)
+            raise self.timeout_error(status, &call, record, key, limit)
+
+    cdef object timeout_error(self, dsm_status status, dsm_call *call, const dsm_op *record,
+                              object key, double limit):
+        cdef bint written = record.stamp != 0
+        holder = call.fault.process.pid if status == DSM_LOCK_TIMEOUT else 0
+        stored = "Some items may be stored" if self.posts else "Nothing was changed"
+        if self.withdraw(record) or (status == DSM_RETRY and not written):
+            return UnreachableError(
+                f"cannot write {key!r}: no majority of the members of region {self.name!r} "
+                f"agreed within {limit:.3g} s. {stored}; see cluster.links and region.status()"
+                + self._describe_stopped()
+            )
+        if holder and not written:
+            return fault_error(status, &call.fault, key, limit)
+        if not written and record.sent_ns > DSM_OP_ARRIVED:
+            return self.failure(<dsm_status>DSM_UNREACHABLE, call, record, key, limit)
+        what = "The change is in the log, and will be applied" if written else stored
+        return self.unfinished(self._behind_error(key, self.replica, limit, what, holder), record)
+
+    cdef object unfinished(self, object error, const dsm_op *record):
+        # Sets the outcome of a write that was neither withdrawn nor applied at the home. An awaited
+        # record can still fail: it is an unordered request, or depends on the key's value.
+        if record.stamp:
+            error.outcome = "unknown" if dsm_op_is_awaited(&self.group, record) else "committed"
+        return error
 
     cdef bint withdraw(self, const dsm_op *record):
         # Withdraws a request that awaits a decision. Returns True if it can never be applied.
         if self.handle.cluster == NULL:  # closed by a signal handler
             return False
+        cdef bint written = record.stamp != 0  # `record` may be `self.last`
         dsm_outcome_forget(self.handle.space, &self.group, record)
         cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
-        cdef bint taken = (self.group.protocol and record.stamp != 0 and record.log != 0
+        cdef bint taken = (self.group.protocol and written and record.log != 0
                            and dsm_request_withdraw(&call, &self.group, record) == DSM_OK)
         dsm_outcome_forget(self.handle.space, &self.group, &self.last)
         self.last.stamp = 0
         # Withdraw from the latest backwards and stop at the first failure, so that the stored items
         # form a prefix.
-        while self.posted and self.last.log != 0 and (taken or record.stamp == 0):
-            self.last.position = self.posted.pop()
+        while self.posted and self.last.log != 0 and (taken or not written):
+            self.last.position = self.posted[len(self.posted) - 1]
             if dsm_request_withdraw(&call, &self.group, &self.last) != DSM_OK:
                 break
+            self.posted.pop()
         return taken
 
     cdef object failure(self, dsm_status status, dsm_call *call, const dsm_op *record, object key,
@@ -129,12 +152,14 @@ cdef class ReplicaCore(ReplicaReader):
         nodes = self._member_nodes()
         if (record.stamp and status in (DSM_STORE_FULL, DSM_OS, DSM_CORRUPT)
                 and not self.withdraw(record)):
-            return ReplicaBehindError(
+            return self.unfinished(ReplicaBehindError(
                 f"the write of {key!r} is in the log of region {self.name!r} and will be "
                 f"applied, but the replica at node {nodes[self.replica]} cannot apply it now: "
                 f"{fault_error(status, &call.fault, key, limit, True)}",
                 replica=self.replica, node=nodes[self.replica],
-                records=self._lags()[self.replica][0])
+                records=self._lags()[self.replica][0]), record)
+        if status == DSM_NO_REPLICAS and not self.withdraw(record):
+            return self.unfinished(fault_error(status, &call.fault, key, limit), record)
         if status != DSM_UNREACHABLE:
             return fault_error(status, &call.fault, key, limit)
         return UnreachableError(
@@ -167,6 +192,11 @@ cdef class ReplicaCore(ReplicaReader):
         if self.last.stamp:
             self.submit_patiently(&self.last, self.name, timeout)
 
+    @property
+    def _posted_count(self):
+        """The number of posted requests that were not withdrawn."""
+        return len(self.posted)
+
     def _start_posting(self, ReplicaReader other):
         """Post later changes as requests at the home of `other`, until `_await_posted`."""
         self._share_group(other, other.replica)
@@ -190,8 +220,12 @@ cdef class ReplicaCore(ReplicaReader):
         stamps = [record.stamp if log == record.log
                   else dsm_replica_applied(&self.group.replicas[self.replica], log)
                   for log in range(self.group.log_count)]
-        self._await_everywhere(stamps, key, "The change is in the log, and will be applied",
-                               timeout)
+        try:
+            self._await_everywhere(stamps, key, "The change is in the log, and will be applied",
+                                   timeout)
+        except DSMError as error:
+            error.outcome = "committed"
+            raise
         return result
 
     cdef int condition(self, dsm_op *record, object if_version) except -1:
@@ -248,8 +282,8 @@ cdef class ReplicaCore(ReplicaReader):
             LockTimeoutError: If a lock is not acquired in time. Nothing was changed.
             UnreachableError: If a required link is cut. Nothing was changed.
             StoreFullError: If there is not enough shared memory. Nothing was changed.
-            ReplicaBehindError: If a replica lags. The message says whether the write is in the log
-                and will be applied.
+            ReplicaBehindError: If a replica lags. Its `outcome` says whether the write will still
+                be applied.
             OutcomeUnknownError: If the write may or may not have been applied.
         """
         cdef Encoded plain
@@ -331,8 +365,14 @@ cdef class ReplicaCore(ReplicaReader):
             timeout: As for `put`.
             consistency: As for `put`.
         """
-        for key, value in list(items.items()) if hasattr(items, "items") else items:
-            self.put(key, value, timeout=timeout, consistency=consistency)
+        cdef bint stored = False
+        try:
+            for key, value in list(items.items()) if hasattr(items, "items") else items:
+                self.put(key, value, timeout=timeout, consistency=consistency)
+                stored = True
+        except DSMError as error:
+            error._in_batch(stored and not self.posts)  # a posted request may be withdrawn
+            raise
 
     # ---- transactions over ordered regions (replica/prepared.h) ----------------------------------
 
@@ -396,4 +436,8 @@ cdef class ReplicaCore(ReplicaReader):
         record.seen[DSM_PREPARED_WORDS] = words | <uint64_t>place << 16
         if blocking:
             record.seen[DSM_PREPARED_WORDS] |= DSM_PREPARED_BLOCKING
-        return self.submit(&record, "transaction", timeout)
+        try:
+            return self.submit(&record, "transaction", timeout)
+        except DSMError as error:
+            error.outcome = "unchanged"  # the record has no effect without a decision
+            raise

@@ -13,6 +13,7 @@ cdef class ReplicaReader(RegionReader):
     cdef bint must_catch_up               # whether the home replica may be behind `required_clock`
 
     cdef int sit(self, unsigned replica) except -1
+    cdef int await_next_read(self) except -1
     cdef int reach(self, unsigned replica, const uint64_t *stamps, object timeout, object subject,
                    str what) except -1
     cdef uint64_t ask(self, double limit) except? 0

@@ -3,12 +3,14 @@
 # A read is a strong read of the hidden region that holds the replica. It first checks two things:
 # whether the replica is closed for a repair, and whether this handle has seen or been handed writes
 # that the replica may lack. Only then does it wait. Reads of consensus regions are linearizable
-# unless the call asks for less, so they also wait for all earlier decisions.
+# unless the call asks for less, so they also wait for all earlier decisions. A call on many keys
+# repeats the checks before each key, because a repair may start during the call.
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
-    DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_RETRY, dsm_call, dsm_call_make,
-    dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_os_monotonic_ns, dsm_os_pause, dsm_status,
-    uint16_t, uint32_t, uint64_t,
+    DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_PARTICIPANTS_MAX, DSM_RETRY,
+    dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_os_monotonic_ns,
+    dsm_os_pause, dsm_os_process, dsm_os_process_state, dsm_space, dsm_status, uint16_t, uint32_t,
+    uint64_t,
 )
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.group cimport (
@@ -39,6 +41,12 @@ cdef extern from "replica/apply.h" nogil:
                              const uint64_t *stamps) noexcept
     void dsm_vector_clock_merge(uint64_t *out, const uint64_t *clock, const uint64_t *other,
                                 size_t count) noexcept
+
+cdef extern from "replica/request.h" nogil:
+    dsm_status dsm_requests_withdraw_abandoned(dsm_call *call, const dsm_group *group) noexcept
+
+cdef extern from "mem/space.h" nogil:
+    cbool dsm_space_living(const dsm_space *space, uint32_t index, dsm_os_process *out) noexcept
 
 
 cdef enum:
@@ -225,6 +233,28 @@ cdef class ReplicaReader(RegionReader):
         if memcmp(wanted, self.required_clock, sizeof(wanted)) == 0:
             self.must_catch_up = False
 
+    cdef int await_next_read(self) except -1:
+        # An earlier key of the call may have shown a part of a repair or of a transaction.
+        cdef uint64_t started
+        home_ready(self)
+        if self.group.level != DSM_LEVEL_SEQUENTIAL:
+            return 0
+        started = dsm_replica_started(&self.group.replicas[self.replica], 0)
+        if (started > dsm_replica_applied(&self.group.replicas[self.replica], 0)
+                and self._awaited_transaction() is not None):
+            self.reach(self.replica, &started, None, self.name, "Nothing was read")
+        return 0
+
+    def _withdraw_abandoned(self):
+        """Ensure that no request of a dead process enters the ordered log after this call."""
+        cdef TimedCall timed_call = TimedCall(self.handle)
+        cdef dsm_status status
+        while True:
+            with nogil:
+                status = dsm_requests_withdraw_abandoned(&timed_call.raw, &self.group)
+            if timed_call.done(status, self.name):
+                return
+
     def _await_everywhere(self, stamps, subject, str what, timeout=None):
         """Wait until every replica has reached the timestamps."""
         cdef uint64_t wanted[5]
@@ -268,12 +298,29 @@ cdef class ReplicaReader(RegionReader):
         state = ("it awaits a repair from a replica that is cut off or still sending" if lost else
                  f"{records:,} records are missing, the oldest for {seconds:.3g} s")
         if holder:
-            state = f"pid {holder} holds its lock, and may be stopped"
+            state = f"pid {holder} holds a lock that it needs"
         return ReplicaBehindError(
             f"cannot access {subject!r}: the replica of region {self.name!r} at node {node} "
             f"did not catch up within {limit:.3g} s: {state}. {what}; see cluster.links and "
-            "region.lag()",
+            f"region.lag(){self._describe_stopped()}",
             replica=replica, node=node, records=records)
+
+    def _describe_stopped(self):
+        """Return a sentence for each stopped process of the cluster, to end an error message.
+
+        The lock that a call waits for does not always identify the cause. Its holder may be waiting
+        for a stopped process too, and a stopped member or coordinator holds no lock.
+        """
+        cdef dsm_os_process process
+        cdef uint32_t index
+        handle_ready(self.handle)
+        pids = set()
+        for index in range(DSM_PARTICIPANTS_MAX):
+            if (dsm_space_living(self.handle.space, index, &process)
+                    and chr(dsm_os_process_state(&process)) in "Tt"):
+                pids.add(process.pid)
+        return "".join([f". The process with pid {pid} is stopped; continue it with "
+                        f"`kill -CONT {pid}`" for pid in sorted(pids)])
 
     def catch_up(self, timeout=None):
         """Wait until the home replica has all earlier writes, so that the next read is strong.
@@ -311,6 +358,7 @@ cdef class ReplicaReader(RegionReader):
                     f"cannot read region {self.name!r}: no majority of its members answered node "
                     f"{self._member_nodes()[self.replica]} within {limit:.3g} s; use "
                     "consistency=\"sequential\" to read that node's replica"
+                    + self._describe_stopped()
                 )
             PyErr_CheckSignals()
             handle_ready(self.handle)

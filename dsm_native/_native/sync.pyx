@@ -19,6 +19,7 @@ import weakref
 
 from dsm_native._native.fork_holds import ForkHolds
 from dsm_native._native.handle import on_fork
+from dsm_native._native.hooks import resolve
 from dsm_native.exceptions import UsageError
 
 include "durations.pxi"
@@ -90,7 +91,8 @@ def give_by(Handle handle, *by):
 
 def take_by(Handle handle, bint died, *by):
     """Merge the session that was published for the object that `by` names."""
-    if take is not None and has_stamps(handle):
+    if has_stamps(handle):
+        resolve("sessions")  # the caller may open its first replicated region under the lock
         take(handle, died, *by)
 
 
@@ -239,8 +241,9 @@ cdef class SyncCore:
         return 0
 
     cdef int takes_along(self, bint died) except -1:
-        if take is not None and has_stamps(self.handle):
-            take(self.handle, died, KINDS[self.sync.kind], self.name)
+        # Background threads take internal locks, and a fork must not find them importing.
+        if has_stamps(self.handle) and (take is not None or not self.name.startswith("\0")):
+            take_by(self.handle, died, KINDS[self.sync.kind], self.name)
         return 0
 
     cdef bint goes_on(self) except -1:

@@ -35,6 +35,7 @@ from dsm_native.cache.storage import NO_VALUE
 from dsm_native.cache.waiting import run_locked
 from dsm_native.cache.writes import until_unchanged
 from dsm_native.exceptions import (
+    DSMError,
     KeyNotFoundError,
     KeyTooLongError,
     LockTimeoutError,
@@ -230,8 +231,12 @@ def _write(
             with contextlib.suppress(StoreFullError):
                 batches[number, "values"] = record
         batches.add(number)
-        write()
-        _finish(batches, number)
+        try:
+            write()
+            _finish(batches, number)
+        except DSMError as error:
+            error.outcome = "unknown"  # the next holder completes the batch, or deletes its keys
+            raise
 
     if keys:
         _run_exclusively(cache, write_with_odd_sequence)

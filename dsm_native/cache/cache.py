@@ -27,12 +27,13 @@ from dsm_native.cache.settings import SizeLimit
 from dsm_native.cache.storage import NO_VALUE, beside, from_function, from_function_async
 from dsm_native.cache.writes import conflict, drop, forget, join, until_unchanged
 from dsm_native.exceptions import (
+    DSMError,
     KeyNotFoundError,
     UsageError,
     ValueTypeError,
     VersionConflictError,
 )
-from dsm_native.regions.region import _MISSING, Key, Region, Value
+from dsm_native.regions.region import _MISSING, Key, Region, Value, write_each
 from dsm_native.regions.transaction import pause
 
 if TYPE_CHECKING:
@@ -378,8 +379,14 @@ class Cache(CacheBase, Region[Key, Value]):
             consistency: Accepted as for `Region.put_many`.
         """
         check_level(consistency)
-        for key, value in iterate_pairs(items):
-            self.put(key, value, ttl=ttl, timeout=timeout)
+        stored = False
+        try:
+            for key, value in iterate_pairs(items):
+                self.put(key, value, ttl=ttl, timeout=timeout)
+                stored = True
+        except DSMError as error:
+            error._in_batch(stored)
+            raise
 
     async def put_async(
         self,
@@ -591,13 +598,11 @@ class Cache(CacheBase, Region[Key, Value]):
         Args:
             *keys: The keys to drop. Missing ones are ignored.
         """
-        for key in keys:
-            forget(self, key)
+        write_each(keys, partial(forget, self))
 
     def clear(self) -> None:
         """Invalidate every key that is present throughout the call."""
-        for key in self._stored_keys():
-            forget(self, key)
+        write_each(self._stored_keys(), partial(forget, self))
         self._prune_copies()
 
     @contextlib.contextmanager

@@ -20,7 +20,7 @@ from dsm_native.cache.settings import CacheSettings
 from dsm_native.cache.storage import Storage
 from dsm_native.cache.waiting import await_change
 from dsm_native.cache.writes import conflict, forget
-from dsm_native.exceptions import LockTimeoutError, StoreFullError, VersionConflictError
+from dsm_native.exceptions import DSMError, LockTimeoutError, StoreFullError, VersionConflictError
 from dsm_native.regions.holders import watch_holder
 from dsm_native.regions.region import Key, Value
 
@@ -41,10 +41,14 @@ class WriteThroughCache(Cache[Key, Value]):
         try:
             version, alone = self._hold(key, holder, if_version, timeout)
             self._storage.save({key: value})
-            if alone:  # otherwise it is unknown which change the backing store got last
-                with contextlib.suppress(VersionConflictError, StoreFullError):
-                    return self._store(key, value, times, version)
-            forget(self, key, holder)
+            try:
+                if alone:  # otherwise it is unknown which change the backing store got last
+                    with contextlib.suppress(VersionConflictError, StoreFullError):
+                        return self._store(key, value, times, version)
+                forget(self, key, holder)
+            except DSMError as error:
+                error.outcome = "committed"  # the backing store has the value
+                raise
             return version
         except BaseException:
             self._release(key, holder)

@@ -40,10 +40,12 @@ from dsm_native.checkpoints.frames import (
     ValueParts,
     begin_of,
 )
+from dsm_native.checkpoints.losses import read_losses
 from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 from dsm_native.health.detection import Detection
+from dsm_native.regions.agreed import warn_if_fragile
 from dsm_native.regions.kinds import seats_for
 
 _CLOCKS = ("taken_at", "monotonic")
@@ -62,6 +64,7 @@ class Loader:
         self._value = ValueParts()
         self._replica_counts: list[int] = []  # by region
         self._reloader: Reloader | None = None
+        self._losses: dict[int, int] = {}
 
     def fill(self, handle: Handle) -> None:
         """Load the complete checkpoint, or raise an exception."""
@@ -95,6 +98,8 @@ class Loader:
             field = self._readers[0].field
             taken_at, monotonic = (field(self.header, key, float) for key in _CLOCKS)
             resume_caches(handle, taken_at, monotonic, self.header["format"])
+        for stripe, unnamed in self._losses.items():  # or lost keys would appear to be absent
+            self._reloader.mark_losses(stripe, unnamed)
 
     def _load_frame(
         self, reader: FrameReader, frame: Frame, index: int, arrays: ArrayLoader
@@ -114,6 +119,8 @@ class Loader:
             self._create_regions(reader, frame)
         elif kind == GENS and index == 0:
             self._generations += frame.payload
+        elif kind == END and index == 0:
+            self._losses = read_losses(reader, frame, self.header["stripes"])
         elif kind == ARRAY:
             arrays.take_array(frame)
         elif kind == TILE:
@@ -181,6 +188,8 @@ class Loader:
         replica._join_group(group[0], 0)
         set_interval(replica, reader.field(entry, "anti_entropy_us", int, 0, 1 << 63) or None)
         remake_copies(self._handle, group[0], reader.field(entry, "clock", int, 0, 1 << 63))
+        if protocol:
+            warn_if_fragile(self._handle.name, name, copies[: len(copies) - learners])
         return group[0]
 
 

@@ -60,6 +60,10 @@ STALE_TOKEN = (
     "revision of auth store is old",
     "revision in header is old",
 )
+GATEWAY_REMEDY = (
+    "this server does not offer etcd's JSON gateway; check that the address is a client URL of "
+    "etcd 3.4 or later, and set `enable-grpc-gateway: true` in its configuration file"
+)
 FULL_REMEDY = "compact and defragment etcd, then run `etcdctl alarm disarm`"
 
 
@@ -347,6 +351,8 @@ class Gateway:
             has_common_name = "CommonName" in text
             if has_common_name:
                 text += " (with authentication, use a client certificate without a common name)"
+            if status == http.HTTPStatus.NOT_FOUND:
+                text += f" ({GATEWAY_REMEDY})"
             raise LostError(
                 f"{self._disconnect()}: HTTP {status} {text}", status >= 500, has_common_name
             )

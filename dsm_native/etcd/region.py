@@ -214,6 +214,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
             finally:
                 flush()
         except DSMError as error:
+            error._in_batch(stored > 0)
             if stored:
                 message, keys = str(error), f"first {stored} keys of put_many() were stored"
                 partial = message.replace(UNCHANGED, f"Only the {keys}")

@@ -9,15 +9,16 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
-from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._base.validation import SAVED_REGIONS
 from dsm_native._native.groups import open_group
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import Count, Duration, optional_timeout, parse_count, parse_seconds
 from dsm_native.exceptions import (
+    DSMError,
     KeyNotFoundError,
     LockTimeoutError,
     UsageError,
@@ -32,7 +33,7 @@ from dsm_native.regions.transaction import RETRIES, Result, transact
 PROTOCOLS = ("direct", "raft", "paxos", "two_phase_commit")
 PAUSE_S = 0.01  # between checks of the status
 CUSTOM = 4  # the number of every protocol that is written in Python
-PATHS = OWN_REGIONS + "protocols"  # region name -> the module path of its creator
+PATHS = SAVED_REGIONS + "protocols"  # region name -> the module path of its creator
 
 
 @public
@@ -108,9 +109,13 @@ class ConsensusRegion(ReplicatedRegion):
         )
         batch._start_posting(self)
         try:
-            ReplicatedRegion.put_many(batch, items, timeout=timeout, consistency=consistency)
-        finally:  # otherwise pending requests could be decided after later changes
-            batch._await_posted(timeout)
+            try:
+                ReplicatedRegion.put_many(batch, items, timeout=timeout, consistency=consistency)
+            finally:  # otherwise pending requests could be decided after later changes
+                batch._await_posted(timeout)
+        except DSMError as error:
+            error._in_batch(batch._posted_count > 0)
+            raise
 
     async def put_async(self, key: Any, value: Any, *, timeout: Duration | None = None) -> None:
         """Store an object from a coroutine. Concurrent calls are decided together.
@@ -264,7 +269,7 @@ class ConsensusRegion(ReplicatedRegion):
             if time.monotonic() > end:
                 raise LockTimeoutError(
                     f"{operation}() of region {self.name!r} timed out: {cause} within {limit} s; "
-                    f"check cluster.nodes and cluster.links ({status})"
+                    f"check cluster.nodes and cluster.links ({status}){self._describe_stopped()}"
                 )
             time.sleep(PAUSE_S)
 
@@ -303,6 +308,19 @@ def protocol_number(protocol: Any) -> int:
 def protocol_name(number: int, choice: str) -> str:
     """Return the protocol's name as the region's creator gave it."""
     return choice if number == CUSTOM else PROTOCOLS[number]
+
+
+def warn_if_fragile(cluster: str, region: str, voters: Sequence[int]) -> None:
+    """Log a warning if one stopped node leaves a new region without a majority of its voters."""
+    node = max(voters, key=voters.count)
+    if 2 * voters.count(node) >= len(voters):
+        import logging  # slow to import
+
+        logging.getLogger("dsm_native").warning(
+            "cluster %r: consensus region %r halts while node %d is stopped or cut off, because "
+            "that node runs %d of its %d voting members; use at least 3 nodes and 3 voters",
+            cluster, region, node, voters.count(node), len(voters),
+        )  # fmt: skip
 
 
 def note_path(handle: Handle, region: str) -> None:

@@ -127,7 +127,8 @@ class TwoPhaseCommit:
             except ReplicaBehindError as error:
                 late = f"region {view._target.name!r} was not ready within {self.timeout:.3g} s"
                 raise ReplicaBehindError(
-                    f"{late}. Nothing was changed; see cluster.links and region.lag()",
+                    f"{late}. Nothing was changed; see cluster.links and region.lag()"
+                    + view._target._describe_stopped(),
                     replica=error.replica,
                     node=error.node,
                     records=error.records,

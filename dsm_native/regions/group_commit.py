@@ -6,6 +6,8 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from dsm_native.exceptions import DSMError
+
 if TYPE_CHECKING:
     from dsm_native.regions.agreed import ConsensusRegion
 
@@ -31,6 +33,8 @@ def _store(place: Any, region: ConsensusRegion, timeout: float | None) -> None:
     items, _waiting[place] = _waiting[place], []
 
     def finish(error: BaseException | None) -> None:
+        if isinstance(error, DSMError) and error.outcome == "partial":
+            error.outcome = "unknown"  # each caller has written one item of the batch
         for *_, done in items:
             if done.cancelled():
                 continue

@@ -21,13 +21,14 @@ from collections.abc import (
 )
 
 from dsm_native._base.validation import check_level
+from dsm_native._native.mapping_arguments import iterate_pairs
 from dsm_native._native.nodes import locate_key
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.reader import adopt_native_methods
 from dsm_native._native.region import RegionCore
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.attached import reattach_region
-from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
+from dsm_native.exceptions import DSMError, KeyNotFoundError, VersionConflictError
 from dsm_native.regions.transaction import RETRIES, Result, Transaction, pause, transact
 
 if TYPE_CHECKING:
@@ -45,6 +46,18 @@ else:
 
 BATCH = 16  # objects that an iteration over items reads at once
 _MISSING = object()
+
+
+def write_each(items: Iterable[Any], write: Callable[[Any], object]) -> None:
+    """Call `write` with each item. An error gets the `outcome` of the whole sequence."""
+    written = False
+    try:
+        for item in items:
+            write(item)
+            written = True
+    except DSMError as error:
+        error._in_batch(written)
+        raise
 
 
 class _Items(ItemsView):  # type: ignore[type-arg]
@@ -387,15 +400,19 @@ class Region(MutableMapping[Key, Value]):
             other: A mapping, or an iterable of (key, value) pairs.
             **more: Further items with string keys.
         """
-        self.put_many(other)
         if more:
-            self.put_many(more)  # type: ignore[arg-type]  # keywords are string keys
+            pairs: Iterable[Any] = itertools.chain(iterate_pairs(other), more.items())
+            self.put_many(pairs)
+        else:
+            self.put_many(other)
 
     def clear(self) -> None:
         """Remove every key that is present throughout the call."""
-        for key in self:
-            with contextlib.suppress(KeyNotFoundError):
-                self.delete(key)
+        write_each(self, self._discard)
+
+    def _discard(self, key: Key) -> None:
+        with contextlib.suppress(KeyNotFoundError):
+            self.delete(key)
 
     def transaction(self, *, timeout: Duration | None = None) -> Transaction:
         """Start a strictly serializable transaction, which belongs to the calling thread.

@@ -149,6 +149,12 @@ class Seen:
                     row, "a handover", "The handover could not be recorded either"
                 )
 
+    def withdraw_abandoned(self) -> None:
+        """Withdraw the requests that dead processes have left in the open consensus regions."""
+        for region in list(self._regions.values()):
+            if isinstance(region, ConsensusRegion):
+                region._withdraw_abandoned()
+
     def take_all(self) -> None:
         """Treat every record in the logs as seen, unless it is behind a cut link."""
         self._needs_all_logs = True
@@ -349,7 +355,7 @@ def take(handle: Handle, died: bool, *by: Any) -> None:
     """Receive the clocks recorded for the lock or event that `by` names.
 
     `died` means that the previous holder was killed and recorded nothing. Every reachable record in
-    the logs then counts as seen.
+    the logs then counts as seen, and its requests that are not in a log yet never take effect.
     """
     try:
         found = cached_region(handle, REGION).get(by)
@@ -361,6 +367,7 @@ def take(handle: Handle, died: bool, *by: Any) -> None:
         seen_by(handle).take(_decode_token(handle, found))
     if died:
         seen_by(handle).open_all(handle)  # so that the inherited timestamps can be passed on
+        seen_by(handle).withdraw_abandoned()
         seen_by(handle).take_all()
 
 
