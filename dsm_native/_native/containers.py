@@ -226,7 +226,8 @@ def _to_arrow(frame: Any) -> Any:
     if frame.estimated_size() <= COPIED_BYTES_MAX or polars.Object in frame.dtypes:
         return None
     try:
-        table = frame.to_arrow(compat_level=polars.CompatLevel.newest())
+        # Like an unpickled frame, the stored one has a single chunk, which numpy can use in place.
+        table = frame.rechunk().to_arrow(compat_level=polars.CompatLevel.newest())
         return table if rebuild_frame(table.slice(0, 1)).schema == frame.schema else None
     except Exception:  # pyarrow is not installed, or lacks one of the types
         return None

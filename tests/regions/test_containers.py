@@ -130,6 +130,8 @@ def test_a_polars_frame_can_do_what_its_unpickled_twin_can(region):
         each.extend(each.head(3))
     assert found.equals(twin)
     assert region["frame"].equals(frame)
+    region["frame"] = pl.concat([frame, frame], rechunk=False)
+    assert len(region["frame"]["up"].to_numpy(allow_copy=False)) == 2 * ROWS
 
 
 def test_a_pandas_frame_can_do_what_its_unpickled_twin_can(region):
