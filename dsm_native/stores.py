@@ -13,10 +13,11 @@ import re
 import sqlite3
 import time
 import weakref
-from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
+from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
 from typing import Any
 
 from dsm_native._base.validation import check_lock_timeout
+from dsm_native._native.mapping_arguments import iterate_pairs
 from dsm_native._native.mirror import encoded_key
 from dsm_native._native.parsing import AnyPath, Duration, as_text, parse_path
 from dsm_native._native.reload import key_of
@@ -164,8 +165,8 @@ class SQLite(_Store):
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store all items in one transaction."""
-        pairs: Iterable[Any] = other.items() if isinstance(other, Mapping) else other
-        rows = [(_key(key), *_value(value)) for key, value in [*pairs, *more.items()]]
+        pairs = itertools.chain(iterate_pairs(other), more.items())
+        rows = [(_key(key), *_value(value)) for key, value in pairs]
         with self._connection() as connection:
             connection.execute("BEGIN IMMEDIATE")
             connection.executemany(_REPLACE.format(table=self._name), rows)
@@ -272,8 +273,9 @@ class Redis(_Store):
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store all items atomically, with one command."""
-        if items := dict(other, **more).items():
-            self._client.mset({self._name(key): pickle.dumps(value, 5) for key, value in items})
+        pairs = itertools.chain(iterate_pairs(other), more.items())
+        if items := {self._name(key): pickle.dumps(value, 5) for key, value in pairs}:
+            self._client.mset(items)
 
     def clear(self) -> None:
         """Delete all keys that start with the prefix."""

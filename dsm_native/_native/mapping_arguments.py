@@ -16,8 +16,7 @@ class _DefaultAmount(int):
 
 ONE: int = _DefaultAmount(1)
 _STORED_ITERATORS = frozenset(
-    type(iter(source))
-    for source in ([], (), range(0), dict[int, int](), {0: 0}.values(), {0: 0}.items())
+    type(iter(source)) for source in ([0], (0,), range(1), {0: 0}, {0: 0}.values(), {0: 0}.items())
 )
 
 

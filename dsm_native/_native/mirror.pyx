@@ -18,7 +18,10 @@ from dsm_native._native.reader cimport RegionReader
 from dsm_native._native.region cimport OP_DELETE, OP_PUT, Change, RegionCore
 from dsm_native._native.sync cimport DSM_SYNC_ATOMIC, SyncCore
 
+from dsm_native._native import pending_writes
 from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, ValueTypeError
+
+cdef dict pending = pending_writes.pending
 
 cdef extern from *:
     """
@@ -212,6 +215,8 @@ cdef class MirrorReader(RegionReader):
         self.stamp_bytes = 8
 
     cdef inline int ready(self) except -1:
+        if pending:
+            pending_writes.complete_pending(self._identity)
         handle_ready(self.handle)
         if self.mark.lags(self.eventual):
             self.mark.catch_up(self.eventual, self.subject, self.handle.lock_timeout)

@@ -28,6 +28,7 @@ from dsm_native._native.region cimport lay_parts
 from dsm_native._native.replica_reader cimport ReplicaReader, home_ready
 from libc.string cimport memcpy, memset
 
+from dsm_native._native.mapping_arguments import ONE, choose_amount, iterate_pairs
 from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import (
     ClosedError, DSMError, OutcomeUnknownError, ReplicaBehindError, UnreachableError, UsageError,
@@ -188,9 +189,12 @@ cdef class ReplicaCore(ReplicaReader):
         return record.stamp
 
     def _await_posted(self, timeout=None):
-        """Wait until the posted requests are decided and applied at the home replica. Call once."""
+        """Wait until the posted requests are decided and applied at the home replica."""
         if self.last.stamp:
-            self.submit_patiently(&self.last, self.name, timeout)
+            try:
+                self.submit_patiently(&self.last, self.name, timeout)
+            finally:  # the outcome of a request can be collected only once
+                memset(&self.last, 0, sizeof(self.last))
 
     @property
     def _posted_count(self):
@@ -325,7 +329,7 @@ cdef class ReplicaCore(ReplicaReader):
     def __delitem__(self, key):
         self.delete(key)
 
-    def add(self, key, difference=1, *, delta=None, timeout=None, consistency=None):
+    def add(self, key, difference=ONE, *, delta=None, timeout=None, consistency=None):
         """Add to a counter. No completed addition is lost.
 
         In a sequential region, the sum is exact. Otherwise, additions from other replicas count
@@ -342,7 +346,9 @@ cdef class ReplicaCore(ReplicaReader):
             The sum at the home replica.
         """
         if delta is not None:
-            difference = delta
+            difference = choose_amount(difference, delta)
+        elif difference is ONE:
+            difference = 1
         cdef dsm_op record
         cdef dsm_part parts[3]
         cdef unsigned char scratch[8]
@@ -367,7 +373,7 @@ cdef class ReplicaCore(ReplicaReader):
         """
         cdef bint stored = False
         try:
-            for key, value in list(items.items()) if hasattr(items, "items") else items:
+            for key, value in iterate_pairs(items):
                 self.put(key, value, timeout=timeout, consistency=consistency)
                 stored = True
         except DSMError as error:

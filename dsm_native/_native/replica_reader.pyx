@@ -28,6 +28,7 @@ from libcpp cimport bool as cbool
 
 from contextvars import ContextVar
 
+from dsm_native._native import pending_writes
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.vector_clock import from_stamps
 from dsm_native.exceptions import ReplicaBehindError, UnreachableError, UsageError
@@ -57,6 +58,7 @@ cdef enum:
 # When writes are merged, an older write that arrives late changes the value but not the version. So
 # that `wait` notices this, each thread or task records the values that it read last.
 shown = ContextVar("shown", default={})
+cdef dict pending = pending_writes.pending
 
 
 cpdef note_shown(RegionReader copy, key, version, parts):
@@ -80,6 +82,8 @@ cdef int load_clock(uint64_t *clock, stamps) except -1:
 
 cdef inline int ready_to_read(ReplicaReader self, object consistency) except -1:
     # A level stronger than the region's needs all records. None means the region's level.
+    if pending and self.group.protocol:
+        pending_writes.complete_pending((self.handle, self._number))
     home_ready(self)
     if consistency is None:
         if self.group.protocol:

@@ -6,6 +6,7 @@ from collections.abc import ItemsView, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._native.parsing import Duration
+from dsm_native._native.pending_writes import complete_pending
 from dsm_native._typing import defer_imports
 from dsm_native.etcd.expiry import read_unexpired, remove_overdue
 from dsm_native.etcd.gateway import CompactedError
@@ -72,6 +73,11 @@ class EtcdReader(Region[Key, Value]):
         """The consistency level of calls that do not pass one."""
         return "strong"
 
+    @property
+    def _identity(self) -> tuple[object, str]:
+        """Equal for this process's handles of the region at all levels."""
+        return self._application, self._region_name
+
     # ---- reading -------------------------------------------------------------------------------
 
     def _at_level(self, consistency: str) -> EtcdReader:
@@ -88,6 +94,7 @@ class EtcdReader(Region[Key, Value]):
     def _find(
         self, key: Any, timeout: Duration | None = None, keys_only: bool = False
     ) -> dict[str, str] | None:
+        complete_pending(self._identity)
         etcd_key = encode_key(self._prefix, key)
         body = metadata_range(etcd_key) if keys_only else {"key": etcd_key}
         reply = read_unexpired(self._application._gateway, "/v3/kv/range", body, timeout)
@@ -129,11 +136,6 @@ class EtcdReader(Region[Key, Value]):
     def __getitem__(self, key: Key) -> Value:
         return self.get_versioned(key)[0]
 
-    def _count(self, body: dict[str, Any]) -> int:
-        reply = self._application._gateway.read("/v3/kv/range", {**body, "count_only": True})
-        self._application._observe(revision_of(reply))
-        return int(reply.get("count", 0))
-
     def __contains__(self, key: Any) -> bool:
         try:
             return self._find(key, keys_only=True) is not None
@@ -144,10 +146,19 @@ class EtcdReader(Region[Key, Value]):
         return {"key": to_base64(self._prefix), "range_end": to_base64(prefix_end(self._prefix))}
 
     def __len__(self) -> int:
-        return self._count(self._key_range())
+        complete_pending(self._identity)
+        count = {"request_range": {**self._key_range(), "count_only": True}}
+        no_leases = {**self._key_range(), "target": "LEASE", "result": "EQUAL", "lease": "0"}
+        request = {"compare": [no_leases], "success": [count]}
+        reply = self._application._gateway.read("/v3/kv/txn", request)
+        if not reply.get("succeeded"):  # some values may be overdue
+            return sum(1 for _pair in self._range(KEYS_PER_PAGE, keys_only=True))
+        self._application._observe(revision_of(reply))
+        return int(reply["responses"][0]["response_range"].get("count", 0))
 
     def _range(self, limit: int, keys_only: bool = False) -> Iterator[dict[str, str]]:
         """Yield a snapshot of the region. If etcd compacts it, continue from a newer one."""
+        complete_pending(self._identity)
         body = {**self._key_range(), "limit": limit, "keys_only": keys_only}
         while True:
             try:
@@ -182,6 +193,7 @@ class EtcdReader(Region[Key, Value]):
         """Return the keys' values in order, or `default`. Each 128 keys are read at one instant."""
         if consistency is not None:
             return self._at_level(consistency).get_many(keys, default)
+        complete_pending(self._identity)
         ranges = [{"request_range": {"key": encode_key(self._prefix, key)}} for key in keys]
         result: list[Any] = []
         for start in range(0, len(ranges), OPERATIONS_MAX):

@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from dsm_native._base.validation import check_level, redact
-from dsm_native._native.mapping_arguments import ONE, choose_amount, iterate_pairs
+from dsm_native._native.mapping_arguments import ONE, choose_amount
 from dsm_native._native.parsing import Count, Duration
+from dsm_native._native.pending_writes import complete_pending, watch_reads
 from dsm_native.etcd.expiry import grant_lease, list_pairs, overdue_conditions, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, seconds_left
 from dsm_native.etcd.keyspace import (
@@ -80,6 +81,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
             VersionConflictError: If `if_version` does not match.
             NotOwnerError: If the lock `while_held` was lost.
         """
+        complete_pending(self._identity)
         etcd_key, gateway = encode_key(self._prefix, key), self._application._gateway
         conditions = []
         if if_version is not None:
@@ -156,6 +158,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
             OutcomeUnknownError: If the value may or may not have been stored.
         """
         check_level(consistency)
+        complete_pending(self._identity)
         deadline = self._application._gateway.deadline_after(timeout)
         etcd_key = encode_key(self._prefix, key)
         data = encode_value(key, value, self._allow_pickle)
@@ -184,7 +187,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
         """Store many values, in atomic batches of up to 128 keys and 1 MiB.
 
         After an error, earlier batches remain stored, and so do the items before an invalid one.
-        The error says how many keys were stored.
+        The error says how many keys were stored. A batch ends early if `items` uses this region.
 
         Args:
             items: A mapping, or an iterable of (key, value) pairs.
@@ -192,6 +195,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
             consistency: Validated only, because every write goes to etcd.
         """
         check_level(consistency)
+        complete_pending(self._identity)
         batch: dict[str, bytes] = {}
         size = stored = 0
 
@@ -203,7 +207,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
 
         try:
             try:
-                for key, value in iterate_pairs(items):
+                for key, value in watch_reads(items, self._identity, flush):
                     etcd_key = encode_key(self._prefix, key)
                     data = encode_value(key, value, self._allow_pickle)
                     item_size = len(etcd_key) + len(data)

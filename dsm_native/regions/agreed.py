@@ -10,6 +10,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
@@ -17,6 +18,7 @@ from dsm_native._base.validation import SAVED_REGIONS
 from dsm_native._native.groups import open_group
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import Count, Duration, optional_timeout, parse_count, parse_seconds
+from dsm_native._native.pending_writes import watch_reads
 from dsm_native.exceptions import (
     DSMError,
     KeyNotFoundError,
@@ -108,11 +110,13 @@ class ConsensusRegion(ReplicatedRegion):
             self._handle, self.name, self._number, self.replication_factor, self.allow_pickle
         )
         batch._start_posting(self)
+        complete = partial(batch._await_posted, timeout)
+        items = watch_reads(items, (self._handle, self._number), complete)
         try:
             try:
                 ReplicatedRegion.put_many(batch, items, timeout=timeout, consistency=consistency)
             finally:  # otherwise pending requests could be decided after later changes
-                batch._await_posted(timeout)
+                complete()
         except DSMError as error:
             error._in_batch(batch._posted_count > 0)
             raise
