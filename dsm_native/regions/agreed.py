@@ -316,11 +316,12 @@ def protocol_name(number: int, choice: str) -> str:
 
 def warn_if_fragile(cluster: str, region: str, voters: Sequence[int]) -> None:
     """Log a warning if one stopped node leaves a new region without a majority of its voters."""
-    node = max(voters, key=voters.count)
-    if 2 * voters.count(node) >= len(voters):
-        import logging  # slow to import
+    import logging  # slow to import
 
-        logging.getLogger("dsm_native").warning(
+    logger, node = logging.getLogger("dsm_native"), max(voters, key=voters.count)
+    # As with events, a program that has not configured logging prints nothing.
+    if 2 * voters.count(node) >= len(voters) and logger.hasHandlers():
+        logger.warning(
             "cluster %r: consensus region %r halts while node %d is stopped or cut off, because "
             "that node runs %d of its %d voting members; use at least 3 nodes and 3 voters",
             cluster, region, node, voters.count(node), len(voters),
