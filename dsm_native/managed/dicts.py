@@ -6,7 +6,8 @@
     (dict, "value", key)  the value, so that a read touches one object
 
 Chunk numbers increase along the ring, and an empty chunk is unlinked. Every change is one
-transaction over a constant number of objects, so a kill leaves the old state or the new one.
+transaction over a constant number of objects, or one conditional put of an existing key's value.
+A kill therefore leaves the old state or the new one.
 """
 
 from __future__ import annotations
@@ -20,7 +21,13 @@ from functools import partial
 from typing import Any
 
 from dsm_native._native.mirror import encoded_key
-from dsm_native.exceptions import CorruptError, KeyTypeError
+from dsm_native._native.waiting import version_of
+from dsm_native.exceptions import (
+    CorruptError,
+    KeyTypeError,
+    NoReplicasAvailableError,
+    VersionConflictError,
+)
 from dsm_native.managed.proxy import MISSING, Proxy, new_number
 from dsm_native.regions.region import DirectRegion
 from dsm_native.regions.transaction import Transaction, await_commit
@@ -177,6 +184,13 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
 
     def __setitem__(self, key: Any, value: Any) -> None:
         address = self._address(key)
+        place = (self._number, "value", address)
+        try:
+            if version := version_of(self._region, place):
+                self._region.put(place, value, if_version=version)
+                return
+        except (VersionConflictError, NoReplicasAvailableError, CorruptError):
+            pass  # the key may have been deleted, and a lost value can still be replaced
         self._transact(lambda transaction: self._set(transaction, key, address, value))
 
     def __delitem__(self, key: Any) -> None:

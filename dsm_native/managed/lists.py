@@ -209,14 +209,16 @@ class ListProxy(Proxy, MutableSequence[Any]):
     def __setitem__(self, index: Any, value: Any) -> None:
         if isinstance(index, slice):
             self._change(lambda now, new: _replace_slice(now, index, new), value)
+        elif _is_small(value):  # it needs no object of its own
+            self._release(self._tree.run(lambda now: _replace_one(now, index, value)))
         else:
-            self._change(lambda now, new: _replace_one(now, index, new), (value,))
+            self._change(lambda now, new: _replace_one(now, index, new[0]), (value,))
 
     def __delitem__(self, index: Any) -> None:
         if isinstance(index, slice):
             self._change(lambda now, _: _replace_slice(now, index, None))
         else:
-            self._change(lambda now, _: _replace_one(now, index, []))
+            self._change(lambda now, _: _remove_one(now, index, "list assignment"))
 
     def pop(self, index: int = -1) -> Any:
         """Remove and return an item. No other process receives the same item.
@@ -224,7 +226,7 @@ class ListProxy(Proxy, MutableSequence[Any]):
         Raises:
             IndexError: If the list is empty, or `index` is out of range.
         """
-        removed = self._tree.run(lambda now: _replace_one(now, index, [], "pop"))
+        removed = self._tree.run(lambda now: _remove_one(now, index, "pop"))
         try:
             return self._region[removed[0]] if _is_reference(removed[0]) else removed[0]
         finally:
@@ -297,11 +299,13 @@ def _span(indices: range) -> tuple[int, int]:
     return min(indices[0], indices[-1]), max(indices[0], indices[-1]) + 1
 
 
-def _replace_one(
-    snapshot: Snapshot, index: Any, new: list[Any], operation: str = "list assignment"
-) -> list[Any]:
+def _replace_one(snapshot: Snapshot, index: Any, entry: Any) -> list[Any]:
+    return [snapshot.replace(_position(snapshot, index, "list assignment"), entry)]
+
+
+def _remove_one(snapshot: Snapshot, index: Any, operation: str) -> list[Any]:
     position = _position(snapshot, index, operation)
-    return snapshot.splice(position, position + 1, new)
+    return snapshot.splice(position, position + 1, [])
 
 
 def _replace_slice(snapshot: Snapshot, selection: slice, new: list[Any] | None) -> list[Any]:

@@ -172,7 +172,7 @@ class Tree:
 
 
 class Snapshot:
-    """The list of one root. `splice` prepares a change, which `Tree.run` commits."""
+    """The list of one root. `replace` and `splice` prepare a change, and `Tree.run` commits it."""
 
     def __init__(self, tree: Tree, root: Root) -> None:
         self.tree = tree
@@ -206,6 +206,30 @@ class Snapshot:
             first, last, offset = _overlap(counts, start, stop)
             numbers, start, stop = numbers[first:last], start - offset, stop - offset
         return [*chain.from_iterable(self.tree.fetch(numbers))][start:stop] + tail
+
+    def replace(self, index: int, entry: Any) -> Any:
+        """Replace the entry at a valid, non-negative index, and return the old one.
+
+        No count changes, so this only copies the nodes on the path to the entry.
+        """
+        self.changed = True
+        if index >= self.size:
+            old, self.tail[index - self.size] = self.tail[index - self.size], entry
+            return old
+        path, number = [], self.top
+        for _ in range(self.height):
+            numbers, counts, ends = self.tree.inner_node(number)
+            child = bisect_right(ends, index)
+            path.append((numbers, counts, child))
+            self.retired.append(number)
+            index, number = index - ends[child] + counts[child], numbers[child]
+        (leaf,) = self.tree.fetch([number])
+        self.retired.append(number)
+        old, leaf[index] = leaf[index], entry
+        self.top = self._store(leaf)
+        for numbers, counts, child in reversed(path):
+            self.top = self._store(([*numbers[:child], self.top, *numbers[child + 1 :]], counts))
+        return old
 
     def splice(self, start: int, stop: int, new: list[Any]) -> list[Any]:
         """Replace the entries of a range with `new`, and return the old ones."""

@@ -169,6 +169,30 @@ def test_a_dict_lists_its_keys_while_a_commit_changes_its_chunks(manager, monkey
     assert some.keys() == ["a", "c"]
 
 
+def test_key_deleted_during_an_assignment_is_inserted_again(manager, monkeypatch):
+    some, version_of = manager.dict(a=1, b=2), dicts.version_of
+
+    def delete_after_reading(region, place):
+        version = version_of(region, place)
+        del some["a"]
+        return version
+
+    monkeypatch.setattr(dicts, "version_of", delete_after_reading)
+    some["a"] = 3
+    assert (some.items(), len(some)) == ([("b", 2), ("a", 3)], 2)
+
+
+def test_assigning_every_item_of_a_deep_list_leaks_no_node(manager, monkeypatch):
+    monkeypatch.setattr(tree, "LEAF_MAX", 4)
+    monkeypatch.setattr(tree, "CHILDREN_MAX", 4)
+    some = manager.list(range(150))
+    objects = len(manager._region)
+    for index in range(150):
+        some[index] = LARGE
+        some[index - 150] = -index
+    assert (some[:], len(manager._region)) == ([-index for index in range(150)], objects)
+
+
 KEYS = [0, 1, "a", b"a", (1, "a"), None, 2.5, frozenset({1})]
 DICT_CALLS = [
     lambda some, key, value: some.__setitem__(key, value),
