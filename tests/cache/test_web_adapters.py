@@ -537,7 +537,8 @@ def test_a_release_that_fails_to_start_leaves_the_linger_time(site, keeps_end, t
     )
     setup = "from contextlib import suppress; import dsm_native as dsm; import sys\n"
     setup += "from dsm_native.cluster import refusals; refusals.STARTUP_S = 1000\n"
-    run(f"{setup}sys.path.append({str(tmp_path)!r})\n{start}")
+    result = run(f"{setup}sys.path.append({str(tmp_path)!r})\n{start}")
+    assert ("UsageError" in result.stderr) if start == "import app" else (result.returncode == 0)
     assert keeps_end()
     with dsm.open(site) as cluster:
         assert cluster.stats()["linger_s"] == 7200

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
@@ -33,11 +33,12 @@ def text(path: Path) -> str:
     return path.read_text(encoding="utf-8")
 
 
-def each(paths: Iterable[Path]) -> Callable[[Callable[[Path], None]], Callable[[], None]]:
-    """Makes one test of a rule for single files, which names all that break it."""
+def each(paths: list[Path]) -> Callable[[Callable[[Path], None]], Callable[[], None]]:
+    """Turn a rule for one file into a test that names every file that breaks the rule."""
 
     def of(rule: Callable[[Path], None]) -> Callable[[], None]:
         def test() -> None:
+            assert paths, "the rule matches no file"
             broken = []
             for path in paths:
                 try:

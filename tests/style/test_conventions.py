@@ -73,7 +73,7 @@ def test_headers_guard_themselves_and_name_the_folder(path):
 
 
 @each([path for path in core() if path.suffix == ".h"])
-def test_structures_of_segments_hold_no_pointers_and_state_their_size(path):
+def test_structures_in_segments_have_no_pointers_and_only_fixed_width_integers(path):
     for body, name in re.findall(
         r"typedef struct \w+ \{([^}]*)\} (\w+_shm);", without_comments(path), re.S
     ):

@@ -6,6 +6,7 @@ import contextlib
 import importlib
 import itertools
 import os
+import signal
 import sys
 import time
 from unittest import mock
@@ -236,7 +237,8 @@ cluster.close()
 
 @pytest.mark.parametrize("how", ["killed", "closed"])
 def test_tasks_of_an_exited_process_are_ended(shared, how):
-    run(GOES, shared.name, how)
+    result = run(GOES, shared.name, how)
+    assert (result.stderr, result.returncode) == ("", -signal.SIGKILL if how == "killed" else 0)
     start = time.monotonic()
     assert shared.map(abs, range(-8, 0)) == list(range(8, 0, -1))
     assert time.monotonic() - start < QUICK_S
