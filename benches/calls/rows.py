@@ -85,6 +85,7 @@ CALLS = [
     "cache.put('a', 1, ttl=600)",
     "cache.put_if_absent('a', 1)",
     "cache.touch('a', 600)",
+    "cache.remaining('a')",
     "cache.increment('n')",
     "cache.get_or_load('a', int)",
     "cache.get_or_load('z', str); cache.invalidate('z')",
