@@ -10,6 +10,7 @@ import os
 import weakref
 
 from dsm_native._native.hooks import resolve
+from dsm_native._native.script_names import published
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.exceptions import UsageError
 
@@ -56,6 +57,7 @@ def add(cluster: ClusterLike) -> None:
     global opened
     _all.add(cluster)
     opened += 1
+    published.clear()
 
 
 def clusters() -> list[ClusterLike]:
@@ -109,6 +111,7 @@ def add_application(application: Any) -> None:
     global opened
     _applications.add(application)
     opened += 1
+    published.clear()
 
 
 def default_candidates() -> list[str]:

@@ -3,10 +3,10 @@
 #
 # Keys: a str is UTF-8, an int is little-endian two's complement, and a tuple is a sequence of
 # (kind, length, bytes) items. The kind is hashed with the bytes, so 1, "1" and b"1" are three keys.
-# keys.py handles all other types.
-# Values: exact built-in scalars and numpy arrays have their own codecs. Small containers of those
-# scalars are records (record_codec.pyx). All other values are pickled (pickles.pyx).
-from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE
+# keys.py handles all other types, and common_keys.pxi is its fast path.
+# Values: exact built-in scalars and numpy arrays have their own codecs. All other values are
+# pickles, which record_codec.pyx writes if it can, and pickles.pyx otherwise.
+from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.float cimport PyFloat_AS_DOUBLE
 from cpython.long cimport PyLong_AsLongLongAndOverflow, PyLong_FromLongLong
@@ -24,9 +24,7 @@ from dsm_native._native.group cimport (
 )
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.pickles cimport pickled_parts, unpickled, unpickled_in_place
-from dsm_native._native.record_codec cimport (
-    NESTING_MAX, RECORD_BYTES_MAX, decode_record, encode_record, is_record,
-)
+from dsm_native._native.record_codec cimport NESTING_MAX, decode_record, is_record, record_bytes
 from libc.string cimport memcpy
 
 import struct
@@ -65,6 +63,9 @@ cdef int load_numpy() except -1:
 
 
 # ---- keys -------------------------------------------------------------------------------------
+
+include "common_keys.pxi"
+
 
 cdef bytes integer_bytes(object value):
     return value.to_bytes(value.bit_length() // 8 + 1, "little", signed=True)
@@ -150,7 +151,7 @@ cdef int append_key(TupleWriter *writer, object item, int depth) except -1:
         length = <uint32_t>(writer.length - start)
         memcpy(writer.data + start - 4, &length, 4)
         return 0
-    tag, plain = encoded(item)
+    plain = encode_other_key(item, &tag)
     if tag & DSM_KEY_KINDS == 0:  # within a tuple, the original type of a number is not stored
         return append_key(writer, plain, depth)
     return append_bytes(writer, tag, plain)
@@ -175,6 +176,7 @@ cdef object lay_key(object key, unsigned char *scratch, dsm_key *out):
     cdef Py_ssize_t length
     cdef int overflow = 0
     cdef int64_t number
+    cdef uint8_t shown
     kind = type(key)
     if kind is str:
         out.kind = DSM_KEY_TEXT
@@ -206,13 +208,13 @@ cdef object lay_key(object key, unsigned char *scratch, dsm_key *out):
         out.bytes = PyBytes_AS_STRING(keep)
         length = PyBytes_GET_SIZE(keep)
     else:
-        shown, plain = encoded(key)
+        plain = encode_other_key(key, &shown)
         if shown & DSM_KEY_KINDS == 0:
             keep = lay_key(plain, scratch, out), plain
-            out.kind |= <uint8_t>shown
+            out.kind |= shown
             return keep
         keep = plain
-        out.kind = <uint8_t>shown
+        out.kind = shown
         out.bytes = PyBytes_AS_STRING(keep)
         length = PyBytes_GET_SIZE(keep)
     out.length = <uint32_t>length if length < 0xFFFFFFFF else <uint32_t>0xFFFFFFFF
@@ -401,11 +403,10 @@ cdef tuple encode_array(object array, bytes text):
 
 
 cdef tuple encode_object(object value, bint allow_pickle):
-    cdef unsigned char record[RECORD_BYTES_MAX]
-    cdef Py_ssize_t length = encode_record(value, record) if allow_pickle else 0
-    if length:
-        return [record[:length]], CODEC_PICKLE
-    if type(value).__module__ == "numpy" and "numpy" in sys.modules:
+    cdef bytes record = record_bytes(value) if allow_pickle else None
+    if record is not None:
+        return [record], CODEC_PICKLE
+    if strcmp(Py_TYPE(<PyObject *>value).tp_name, b"numpy.ndarray") == 0:
         load_numpy()
         text = dtype_text(value.dtype) if type(value) is numpy.ndarray else None
         if text is not None:
@@ -536,11 +537,14 @@ cdef object decode_array(object buffer):
 
 
 cdef object decode_pickle(object buffer):
-    cdef bytearray copy = buffer if type(buffer) is bytearray else bytearray(buffer)
-    cdef const unsigned char *text = <const unsigned char *>PyByteArray_AS_STRING(copy)
-    if is_record(text, PyByteArray_GET_SIZE(copy)):
-        return decode_record(text, PyByteArray_GET_SIZE(copy))
-    return unpickled(copy, ())
+    cdef Py_buffer view
+    PyObject_GetBuffer(buffer, &view, PyBUF_SIMPLE)
+    try:
+        if is_record(<const unsigned char *>view.buf, view.len):
+            return decode_record(<const unsigned char *>view.buf, view.len)
+    finally:
+        PyBuffer_Release(&view)
+    return unpickled(buffer, None)
 
 
 cdef object decode_object(uint8_t codec, object buffer):

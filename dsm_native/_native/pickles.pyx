@@ -9,20 +9,28 @@
 cimport cython
 from cpython.buffer cimport PyBuffer_FillInfo
 from cpython.memoryview cimport PyMemoryView_GET_BUFFER
+from cpython.ref cimport PyObject
 from dsm_native._native.core cimport uint32_t, uint64_t
-from libc.string cimport memcpy
+from dsm_native._native.cpython_api cimport (
+    Class, Py_TPFLAGS_IMMUTABLETYPE, Py_TYPE, PyDict_GetItemWithError, PyFunction_Check,
+    PyType_Check, PyUnicode_CheckExact, PyUnicode_DATA, PyUnicode_IS_COMPACT_ASCII,
+)
+from libc.string cimport memcpy, strcmp, strncmp
+from posix.unistd cimport getpid
 
 import copyreg
-import io
 import _pickle as pickle  # `pickle` exports the same objects, but is slow to import
 import struct
 import sys
 from functools import partial
 
+from dsm_native._native import script_names
 from dsm_native._native.containers import reducers as container_reducers
 from dsm_native._native.hooks import resolve
 
-cdef object pickled_by_name = None  # set once a value has used a class of `__main__`
+cdef dict published = script_names.published
+cdef object dispatch_table = copyreg.dispatch_table, pickle_loads = pickle.loads
+cdef list idle_picklers = []  # a call takes one for itself, so threads and nested calls share none
 
 
 cdef extern from "base/hash.h" nogil:
@@ -31,12 +39,17 @@ cdef extern from "base/hash.h" nogil:
 cdef extern from "string.h":
     void *memmem(const void *text, size_t length, const void *part, size_t part_length) noexcept
 
+cdef extern from "pthread.h":
+    int pthread_atfork(void (*before)() noexcept, void (*in_parent)() noexcept,
+                       void (*in_child)() noexcept)
+
 cdef extern from "Python.h":
     const Py_buffer *PyPickleBuffer_GetBuffer(object buffer) except NULL
+    int PyList_SetSlice(list items, Py_ssize_t low, Py_ssize_t high, PyObject *new) except -1
 
 cdef enum:
     ALIGNMENT = 64
-    COPIED_BYTES_MAX = 32768  # a shorter pickle is not worth redoing with the reducers
+    REUSED_BYTES_MAX = 1024  # after a longer pickle, a pickler has tables that are slow to clear
     LARGE_BYTES = 4096
     NUMPY_VOID = 20  # numpy itself passes the dtypes below this number out of band
 
@@ -129,15 +142,14 @@ cdef inline bint has(bytes pickled, bytes part) noexcept:
     return memmem(<char *>pickled, len(pickled), <char *>part, len(part)) != NULL
 
 
-cpdef bint needs_reducers(bytes pickled, bint large=False):
+cpdef bint needs_reducers(bytes pickled):
     """Return whether a plain pickle must be redone with the reducers.
 
-    That is so for Arrow and SciPy containers, big-endian arrays and, if `large`, all arrays.
+    That is so for Arrow and SciPy containers, and for big-endian arrays.
     """
     if has(pickled, b"pyarrow") or has(pickled, b"scipy.sparse"):
         return True
-    return (has(pickled, b"reconstruct") and "numpy" in sys.modules
-            and (large or has(pickled, b"\x8c\x01>")))
+    return has(pickled, b"reconstruct") and "numpy" in sys.modules and has(pickled, b"\x8c\x01>")
 
 
 cpdef bint plain_pickle_may_copy() except -1:
@@ -146,40 +158,139 @@ cpdef bint plain_pickle_may_copy() except -1:
     return "torch" in modules or "polars" in modules
 
 
-cdef bytes pickled_with(object value, list buffers, dict table):
-    global pickled_by_name
-    keep = buffers.append
-    if pickled_by_name is None:
-        if table is None:
-            pickled = pickle.dumps(value, 5, buffer_callback=keep)
-        else:
-            file = io.BytesIO()
-            pickler = pickle.Pickler(file, 5, buffer_callback=keep)
-            pickler.dispatch_table = table
-            pickler.dump(value)
-            pickled = file.getvalue()
-        if b"main__" not in pickled:
-            return pickled
-        # Nodes must learn the script's classes. From now on, every value is searched for them.
-        pickled_by_name = resolve("pickle_with_main")
-        buffers.clear()
-    return pickled_by_name(value, keep, table)
+cdef long own_pid = getpid()  # the system call would take longer than encoding a dataclass
+
+
+cdef void note_fork() noexcept:
+    global own_pid
+    own_pid = getpid()
+
+
+pthread_atfork(NULL, NULL, note_fork)
+
+
+cdef bint is_published(object name, PyObject *definition) except -1:
+    cdef tuple entry = published.get(name)
+    return entry is not None and <PyObject *>entry[1] == definition and <long>entry[0] == own_pid
+
+
+cdef bint may_have_reducer(Class *kind) noexcept:
+    # Whether the class derives from one of a library for which `reducers` has entries.
+    cdef const char *name
+    cdef PyObject *module
+    while kind != NULL:
+        name = kind.tp_name
+        if not kind.tp_flags & Py_TPFLAGS_IMMUTABLETYPE:
+            module = PyDict_GetItemWithError(kind.tp_dict, "__module__")
+            if module != NULL and PyUnicode_CheckExact(module):
+                if PyUnicode_IS_COMPACT_ASCII(module):
+                    name = <const char *>PyUnicode_DATA(module)
+        if (strcmp(name, b"numpy.ndarray") == 0 or strncmp(name, b"torch", 5) == 0
+                or strncmp(name, b"polars", 6) == 0 or strncmp(name, b"pyarrow", 7) == 0
+                or strncmp(name, b"scipy.sparse", 12) == 0):
+            return True
+        kind = kind.tp_base
+    return False
+
+
+cdef inline bint is_definition(PyObject *value) noexcept:
+    # Whether pickle stores the object as its name.
+    cdef const char *name = Py_TYPE(value).tp_name
+    return (PyType_Check(value) or PyFunction_Check(value) or strcmp(name, b"NewType") == 0
+            or strcmp(name, b"functools._lru_cache_wrapper") == 0)
+
+
+class OverridablePickler(pickle.Pickler):
+    """A standard pickler that accepts a native method as its `reducer_override`."""
+
+    __slots__ = ("reducer_override",)
+
+
+@cython.final
+@cython.internal
+cdef class ValuePickler:
+    """Pickles a value in one pass, with `reducers`, and publishes the script's classes in it."""
+
+    cdef object pickler, dump, clear_memo
+    cdef list chunks, buffers
+    cdef dict table  # the result of `reducers`, once this value has needed it
+    cdef set unpublished
+
+    def __cinit__(self):
+        self.chunks, self.buffers, self.unpublished = [], [], set()
+        self.pickler = OverridablePickler(self, 5, buffer_callback=self.buffers.append)
+        self.pickler.reducer_override = self.reduce
+        self.dump, self.clear_memo = self.pickler.dump, self.pickler.clear_memo
+
+    def write(self, chunk):
+        self.chunks.append(chunk if type(chunk) is bytes else bytes(chunk))
+
+    def reduce(self, value):
+        cdef Class *kind = Py_TYPE(<PyObject *>value)
+        if is_definition(<PyObject *>value):
+            if self.is_in_script(value):
+                self.note_script_name(getattr(value, "__qualname__", ""), value)
+        elif may_have_reducer(kind):
+            if strcmp(kind.tp_name, b"numpy.ndarray") == 0 and type(value) not in dispatch_table:
+                return reduce_array(value)
+            if self.table is None:
+                self.table = reducers()
+            reducer = self.table.get(type(value))
+            if reducer is not None:
+                return reducer(value)
+        return NotImplemented
+
+    cdef inline bint is_in_script(self, object definition) except -1:
+        module = getattr(definition, "__module__", None)
+        return type(module) is str and <str>module in ("__main__", "__mp_main__")
+
+    cdef int note_script_name(self, str name, object definition) except -1:
+        if "." in name:
+            name = name.partition(".")[0]
+            definition = getattr(sys.modules["__main__"], name, None)
+        if not is_published(name, <PyObject *>definition):
+            self.unpublished.add(name)
+        return 0
+
+    cdef bytes pickled(self, object value, list buffers):
+        try:
+            self.dump(value)
+            if self.unpublished:
+                resolve("publish_main_names")(self.unpublished)
+            if self.buffers:
+                buffers.extend(self.buffers)
+            return self.chunks[0] if len(self.chunks) == 1 else b"".join(self.chunks)
+        finally:  # the pickler must keep no part of the value alive
+            self.clear_memo()
+            PyList_SetSlice(self.chunks, 0, len(self.chunks), NULL)
+            if self.buffers or self.unpublished:
+                self.buffers.clear()
+                self.unpublished.clear()
+            self.table = None
+
+    cdef void discard(self) noexcept:
+        self.pickler = self.dump = self.clear_memo = None  # breaks the reference cycle
 
 
 cdef bytes pickled_object(object value, list buffers):
-    if not (str(type(value).__module__).startswith(("pandas", "numpy."))
-            or plain_pickle_may_copy()):
-        pickled = pickled_with(value, buffers, None)
-        if not (needs_reducers(pickled, len(pickled) >= COPIED_BYTES_MAX)
-                or any([is_read_only(buffer) for buffer in buffers])):
-            return pickled
-        pickled = None
-        buffers.clear()
-    return pickled_with(value, buffers, reducers())
+    cdef ValuePickler pickler
+    cdef bytes pickled = None
+    try:
+        pickler = idle_picklers.pop()
+    except IndexError:
+        pickler = ValuePickler()
+    try:
+        pickled = pickler.pickled(value, buffers)
+    finally:
+        if pickled is not None and len(pickled) <= REUSED_BYTES_MAX:
+            idle_picklers.append(pickler)
+        else:
+            pickler.discard()
+    return pickled
 
 
 cdef list pickled_parts(object value):
-    buffers = []
+    cdef list buffers = []
     pickled = pickled_object(value, buffers)
     if not buffers:
         return [pickled]
@@ -195,7 +306,7 @@ cdef list pickled_parts(object value):
 
 cdef object unpickled(object data, object buffers):
     try:
-        return pickle.loads(data, buffers=buffers)
+        return pickle_loads(data) if buffers is None else pickle_loads(data, buffers=buffers)
     except AttributeError as error:
         if b"__main__" in bytes(data):
             error.add_note(

@@ -1,17 +1,32 @@
 # The limits and the entry points of record_codec.pyx.
+from cpython.ref cimport PyObject
 from dsm_native._native.core cimport uint64_t
 
 cdef enum:
-    RECORD_BYTES_MAX = 4096
+    RECORD_BYTES_MAX = 4096  # of a record in a caller's buffer
     NESTING_MAX = 1000  # levels of containers in a record, and of tuples in a key
 
 # Writes the value into a buffer of RECORD_BYTES_MAX and returns its length; the codec is
-# CODEC_PICKLE. No Python code has run then. Returns 0 if the value is no record and needs pickle.
+# CODEC_PICKLE. No Python code has run then. Returns 0 if the value is longer or needs pickle.
 cdef Py_ssize_t encode_record(object value, unsigned char *buffer) except -1
+# The value as a record of any length, or None if it needs pickle.
+cdef bytes record_bytes(object value)
 
-# Whether bytes of CODEC_PICKLE come from encode_record. All other pickles have protocol 5.
+# Whether bytes of CODEC_PICKLE are a record. The pickle module never writes either header.
 cdef inline bint is_record(const unsigned char *data, uint64_t length) noexcept:
-    return 2 < length <= RECORD_BYTES_MAX and data[0] == 0x80 and data[1] == 4 and data[2] != 0x95
+    if length < 4 or data[0] != 0x80:
+        return False
+    return data[2] == 0x80 if data[1] == 5 else data[1] == 4 and data[2] != 0x95
 
-# The value of a record, from private memory. Raises CorruptError for any other bytes.
+# The value of a record, from private memory. Like unpickling, this may run Python code. Raises
+# CorruptError for any other bytes.
 cdef object decode_record(const unsigned char *data, uint64_t length)
+
+# The name by which other processes find a class. Both parts are ASCII and borrowed from the class.
+cdef struct ClassName:
+    const char *module
+    const char *qualname
+    size_t module_length, qualname_length
+
+# Sets the name. False if the name does not lead to the class, or if nodes cannot resolve it yet.
+cdef bint name_class(PyObject *kind, ClassName *name) except -1

@@ -24,6 +24,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from dsm_native import attached
 from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
+from dsm_native._native.script_names import published
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError, VersionConflictError
 from dsm_native.regions.hidden import hidden_region, versioned
 from dsm_native.shipping import pickling, script
@@ -113,24 +114,22 @@ def pickled(
         return file.getvalue()
 
 
-_published: dict[str, Any] = {}  # already published to all clusters that are open in this process
-_published_for = (0, 0)
-
-
 def publish(names: set[str]) -> None:
     """Publish these names of `__main__` to the nodes of all open clusters."""
-    global _published_for
-    main, now = sys.modules["__main__"], (attached.opened, os.getpid())
-    if now != _published_for:
-        _published.clear()
-        _published_for = now
-    current = {name: getattr(main, name, None) for name in names}
-    if all(_published.get(name) is value for name, value in current.items()):
+    main, opened, process = sys.modules["__main__"], attached.opened, os.getpid()
+    current = {name: (process, getattr(main, name, None)) for name in names}
+    if all(_is_same(published.get(name), entry) for name, entry in current.items()):
         return
     with contextlib.suppress(DSMError):  # a full cluster will also reject the value
         for cluster in attached.clusters():
             _share(_shared(cluster), names)
-        _published.update(current)
+        published.update(current)
+        if attached.opened != opened:  # another thread has opened a cluster meanwhile
+            published.clear()
+
+
+def _is_same(known: tuple[int, object] | None, entry: tuple[int, object]) -> bool:
+    return known is not None and known[0] == entry[0] and known[1] is entry[1]
 
 
 def _share(shared: _Shared, names: set[str]) -> None:

@@ -5,8 +5,12 @@ Each target takes any bytes. It returns, or raises a DSMError. Any other outcome
 
 from __future__ import annotations
 
+import collections
 import contextlib
+import dataclasses
 import datetime
+import decimal
+import enum
 import io
 import os
 import pickle
@@ -34,15 +38,62 @@ KEYS = ["é", b"\0", -(1 << 70), 0.5, None, (1, ("a", 2.0)), uuid.UUID(int=7), d
 RECORDS = [{"a": [1, 2.5, None], "b": (b"x", True)}, ["é" * 300, 1 << 40, {}], ((), [()])]
 
 
+@dataclasses.dataclass
+class Row:
+    a: object
+
+
+@dataclasses.dataclass(slots=True)
+class Slotted:
+    a: object
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Frozen:
+    a: object
+
+
+class Color(enum.Enum):
+    RED = 1
+
+
+Point = collections.namedtuple("Point", "x y")
+OBJECTS = [Row(1), Slotted("é"), Frozen([]), Color.RED, Point(1, 2), uuid.UUID(int=7 << 99)]
+OBJECTS += [datetime.date.max, decimal.Decimal("1.5"), datetime.timedelta(1)]
+CLASSES = {(type(each).__module__, type(each).__name__): type(each) for each in OBJECTS}
+
+
+def sample_records():
+    pickle.dumps(OBJECTS)  # the codec learns their slots from pickle
+    cycle = [{1, frozenset([2])}, bytearray(b"x"), 1 << 90, *RECORDS, *RECORDS]
+    cycle.append(cycle)
+    return [dumps(value) for value in [*RECORDS, *OBJECTS, OBJECTS * 2, cycle]]
+
+
 def read_key(data):
     key = key_of(data[0], data[1:]) if data else None
     hash(key)
 
 
 def read_record(data):
-    value = loads(data)
-    with contextlib.suppress(RecursionError):  # records may nest deeper than repr can
-        assert repr(value) == repr(pickle.loads(data))
+    named = []
+
+    def find_class(module, name):
+        if (module, name) not in CLASSES:  # other names could run any code
+            raise dsm.CorruptError(f"unknown class {module}.{name}")
+        named.append(name)
+        return CLASSES[module, name]
+
+    try:
+        value = loads(data, find_class)
+    except (AttributeError, TypeError, ValueError, LookupError, ArithmeticError, RecursionError):
+        if named:  # a class has refused its arguments or its state
+            return
+        raise
+    # Records may nest deeper than repr can. Sets and instances may show their addresses.
+    with contextlib.suppress(RecursionError):
+        if not named and b"\x8f" not in data and b"\x91" not in data:
+            assert repr(value) == repr(pickle.loads(data))
 
 
 def read_checkpoint(data):
@@ -119,6 +170,6 @@ def _frames_of(cluster):
 
 TARGETS = {  # name: (reader, a function that returns valid inputs)
     "key": (read_key, lambda: [encoded_key(key) for key in [*KEYS, tuple(KEYS)]]),
-    "record": (read_record, lambda: [dumps(record) for record in RECORDS]),
+    "record": (read_record, sample_records),
     "checkpoint": (read_checkpoint, sample_checkpoints),
 }

@@ -95,6 +95,10 @@ def mutate(draw, data):
     return bytes(data)
 
 
+def refuse_class(module, name):
+    raise dsm.CorruptError(f"random bytes name {module}.{name}")
+
+
 def nest(levels, kind):
     value = kind([0])
     for _ in range(levels - 1):
@@ -124,12 +128,12 @@ def test_records_come_back_equal_from_both_readers(draw, region):
 def test_records_of_every_length_near_the_limit(region):
     for length in range(4060, 4110):
         for value in ({"k": "x" * length, "n": 1 << 40}, [b"x" * length, 0.5, (None,)]):
-            assert len(dumps(value) or b"") <= 4096
+            assert loads(dumps(value)) == value
             region["value"] = value
             assert region["value"] == value
 
 
-@pytest.mark.parametrize("item", [1 << 64, "\ud800", {1}, Point(1, 2), http.HTTPStatus.OK])
+@pytest.mark.parametrize("item", [1 << 3000, "\ud800", 1j, collections.deque([1]), len])
 def test_other_types_are_left_to_pickle(region, item):
     assert dumps([item]) is None
     region["value"] = [item]
@@ -156,7 +160,7 @@ def test_any_bytes_give_a_record_or_a_typed_error(draw):
     for _ in range(ROUNDS * 3):
         data = mutate(draw, dumps(random_record(draw)) or b"")
         try:
-            value = loads(data)
+            value = loads(data, refuse_class)
         except dsm.CorruptError:
             outcomes["refused"] += 1
         else:

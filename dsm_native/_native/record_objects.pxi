@@ -1,0 +1,291 @@
+# Part of record_codec.pyx: writes classes and their instances as pickle's reduce protocol would.
+#
+# A class qualifies if each method that pickle would call is `object`'s, or one of the standard
+# library's that this file reproduces. Each call checks that again, so a changed class or a new
+# entry of `copyreg` takes effect at once.
+
+cdef dict dispatch_table = copyreg.dispatch_table
+cdef bytes GETATTR = b"cbuiltins\ngetattr\n"
+
+
+cdef inline bint is_unregistered(Class *kind) noexcept:
+    # Whether `copyreg` has no reducer for the class. A metaclass could hash it in Python.
+    return (Py_TYPE(<PyObject *>kind).tp_hash == PyType_Type.tp_hash
+            and PyDict_GetItemWithError(<PyObject *>dispatch_table, <object><PyObject *>kind)
+            == NULL)
+
+
+cdef inline bint inherits_default(Class *kind, str name) noexcept:
+    return class_attribute(kind, name) == class_attribute(&PyBaseObject_Type, name)
+
+
+cdef inline bint is_slot(Class *kind, PyObject *name) noexcept:
+    if not PyUnicode_CheckExact(name):
+        return False
+    cdef PyObject *descriptor = class_attribute(kind, <object>name)
+    return descriptor != NULL and Py_TYPE(descriptor) == &PyMemberDescr_Type
+
+
+cdef bint next_field(PyObject *fields, Py_ssize_t *at, PyObject **name, PyObject *method) except -1:
+    # Iterates as `dataclasses.fields`, which omits class variables. `method` is from that module.
+    cdef PyObject *real = PyDict_GetItemWithError(PyFunction_GET_GLOBALS(method), "_FIELD")
+    cdef PyObject *field
+    while PyDict_Next(fields, at, name, &field):
+        field_type = (<object>field)._field_type
+        if <PyObject *>field_type == real:
+            return True
+    return False
+
+
+cdef PyObject *dataclass_fields(Class *kind, PyObject *method) noexcept:
+    # The fields of a dataclass, if they are ordinary `Field` objects. Else NULL.
+    cdef PyObject *fields = class_attribute(kind, "__dataclass_fields__")
+    cdef PyObject *ordinary = PyDict_GetItemWithError(PyFunction_GET_GLOBALS(method), "Field")
+    cdef PyObject *field
+    cdef Py_ssize_t at = 0
+    if fields == NULL or not PyDict_CheckExact(fields):
+        return NULL
+    while PyDict_Next(fields, &at, NULL, &field):
+        if <PyObject *>Py_TYPE(field) != ordinary:
+            return NULL
+    return fields
+
+
+# ---- plans ------------------------------------------------------------------------------------
+
+cdef Form form_of_c_type(const char *name) noexcept:
+    if strcmp(name, b"datetime.datetime") == 0 or strcmp(name, b"datetime.time") == 0:
+        return REDUCED_WITH_FOLD
+    if (strcmp(name, b"decimal.Decimal") == 0 or strcmp(name, b"datetime.date") == 0
+            or strcmp(name, b"datetime.timedelta") == 0 or strcmp(name, b"range") == 0):
+        return REDUCED
+    if strcmp(name, b"datetime.timezone") == 0:
+        return TIMEZONE
+    return ZONE_INFO if strcmp(name, b"zoneinfo.ZoneInfo") == 0 else UNSUPPORTED
+
+
+cdef Form form_with_getstate(Class *kind, PyObject *getstate, PyObject **names) noexcept:
+    if kind.tp_dictoffset:  # an instance could override the method
+        return UNSUPPORTED
+    if is_function(getstate, b"uuid", b"UUID.__getstate__"):
+        return UUID if is_slot(kind, <PyObject *>"int") and is_slot(
+            kind, <PyObject *>"is_safe") else UNSUPPORTED
+    if is_function(getstate, b"dataclasses", b"_dataclass_getstate"):
+        names[0] = dataclass_fields(kind, getstate)
+        return UNSUPPORTED if names[0] == NULL else FROZEN_SLOTS
+    return UNSUPPORTED
+
+
+cdef Form form_of(Class *kind, PyObject **names) noexcept:
+    cdef PyObject *method
+    cdef Py_ssize_t i, words
+    if not is_unregistered(kind):
+        return UNSUPPORTED
+    if kind.tp_flags & Py_TPFLAGS_IMMUTABLETYPE:
+        return form_of_c_type(kind.tp_name)
+    if kind.tp_getattro != PyBaseObject_Type.tp_getattro or not inherits_default(kind, "__class__"):
+        return UNSUPPORTED
+    if not inherits_default(kind, "__reduce_ex__"):
+        method = class_attribute(kind, "__reduce_ex__")
+        return ENUM_MEMBER if (is_function(method, b"enum", b"Enum.__reduce_ex__")
+                               and class_attribute(kind, "_value_") == NULL) else UNSUPPORTED
+    if (not inherits_default(kind, "__reduce__") or kind.tp_new == NULL
+            or kind.tp_flags & (Py_TPFLAGS_LIST_SUBCLASS | Py_TPFLAGS_DICT_SUBCLASS)
+            or class_attribute(kind, "__getnewargs_ex__") != NULL):
+        return UNSUPPORTED
+    method = class_attribute(kind, "__getnewargs__")
+    if not inherits_default(kind, "__getstate__"):
+        return UNSUPPORTED if method != NULL else form_with_getstate(
+            kind, class_attribute(kind, "__getstate__"), names)
+    # `copyreg` stores this list when pickle handles the first instance.
+    names[0] = PyDict_GetItemWithError(kind.tp_dict, "__slotnames__")
+    if names[0] == NULL or not PyList_CheckExact(names[0]):
+        return UNSUPPORTED
+    for i in range(Py_SIZE(names[0])):
+        if not is_slot(kind, PySequence_Fast_ITEMS(names[0])[i]):
+            return UNSUPPORTED
+    if method != NULL:
+        return NAMED_TUPLE if (
+            kind.tp_flags & Py_TPFLAGS_TUPLE_SUBCLASS and kind.tp_iter == PyTuple_Type.tp_iter
+            and is_function(method, b"collections", b"namedtuple.<locals>.__getnewargs__")
+        ) else UNSUPPORTED
+    # Any further bytes of an instance are the state of a base class in C, which pickle refuses.
+    words = Py_SIZE(names[0]) + (kind.tp_dictoffset > 0) + (kind.tp_weaklistoffset > 0)
+    if kind.tp_itemsize or kind.tp_basicsize > PyBaseObject_Type.tp_basicsize + 8 * words:
+        return UNSUPPORTED
+    return ATTRIBUTES
+
+
+cdef inline Plan plan_of(Writer *writer, Class *kind) noexcept:
+    cdef size_t i
+    for i in range(min(writer.plan_count, <size_t>PLANS)):
+        if writer.plans[i].kind == kind:
+            return writer.plans[i]
+    cdef Plan *plan = &writer.plans[writer.plan_count % PLANS]
+    writer.plan_count += 1
+    plan.kind = kind
+    plan.names = NULL
+    plan.form = form_of(kind, &plan.names)
+    return plan[0]
+
+
+cdef inline bint is_unsupported_instance(Writer *writer, PyObject *value) noexcept:
+    # Spares a value that obviously needs pickle the setup of a memo.
+    return (Py_TYPE(value).tp_flags & Py_TPFLAGS_HEAPTYPE and not PyType_Check(value)
+            and plan_of(writer, Py_TYPE(value)).form == UNSUPPORTED)
+
+
+# ---- writing ----------------------------------------------------------------------------------
+
+cdef inline bint write_line(Writer *writer, const char *text, size_t length) except -1:
+    return (memchr(text, c'\n', length) == NULL and write_raw(writer, text, length)
+            and write_opcode(writer, c'\n'))
+
+
+cdef bint write_class(Writer *writer, PyObject *kind) except -1:
+    cdef ClassName name
+    return ((Py_TYPE(kind) == &PyType_Type or is_unregistered(Py_TYPE(kind)))
+            and name_class(kind, &name) and write_opcode(writer, GLOBAL)
+            and write_line(writer, name.module, name.module_length)
+            and write_line(writer, name.qualname, name.qualname_length)
+            and write_memoize(writer, memo_entry(writer, kind)))
+
+
+cdef PyObject *stored_attribute(PyObject *instance, object name) except? NULL:
+    # A borrowed value of a slot or of the instance's dict, or NULL if it is not set.
+    try:
+        value = PyObject_GenericGetAttr(<object>instance, name)
+    except AttributeError:
+        return NULL
+    return <PyObject *>value
+
+
+cdef bint may_override_methods(PyObject *attributes) noexcept:
+    # pickle looks up `__reduce_ex__`, `__reduce__` and `__getstate__` in the instance first.
+    cdef Py_ssize_t at = 0
+    cdef PyObject *name
+    if not PyDict_CheckExact(attributes):
+        return True
+    while PyDict_Next(attributes, &at, &name, NULL):
+        if not PyUnicode_CheckExact(name) or (
+                PyUnicode_GET_LENGTH(name) >= 10 and memcmp(PyUnicode_DATA(name), b"__", 2) == 0):
+            return True
+    return False
+
+
+cdef bint write_slots(Writer *writer, PyObject *instance, PyObject *names, int depth) except -1:
+    cdef PyObject *name
+    cdef PyObject *value
+    cdef Py_ssize_t i
+    if not write_number(writer, EMPTY_DICT, MARK, 1):
+        return False
+    for i in range(Py_SIZE(names)):
+        name = PySequence_Fast_ITEMS(names)[i]
+        value = stored_attribute(instance, <object>name)
+        if value != NULL and not (write_value(writer, name, depth)
+                                  and write_value(writer, value, depth)):
+            return False
+    return write_opcode(writer, SETITEMS)
+
+
+cdef bint write_state(Writer *writer, PyObject *instance, PyObject *names, int depth) except -1:
+    # As `object.__getstate__`: nothing, the dict, or a pair of the dict and the slots.
+    cdef PyObject *state = Py_None
+    cdef Py_ssize_t i
+    if Py_TYPE(instance).tp_dictoffset:
+        attributes = PyObject_GenericGetDict(<object>instance, NULL)
+        if may_override_methods(<PyObject *>attributes):
+            return False
+        if PyDict_GET_SIZE(<PyObject *>attributes):
+            state = <PyObject *>attributes
+        attributes = None
+    for i in range(Py_SIZE(names)):
+        if stored_attribute(instance, <object>PySequence_Fast_ITEMS(names)[i]) != NULL:
+            return (write_opcode(writer, MARK) and write_value(writer, state, depth)
+                    and write_slots(writer, instance, names, depth)
+                    and write_number(writer, TUPLE, BUILD, 1))
+    return state == Py_None or write_value(writer, state, depth) and write_opcode(writer, BUILD)
+
+
+cdef bint write_fields(Writer *writer, PyObject *instance, PyObject *fields, int depth) except -1:
+    # The state of a frozen dataclass with slots is the list of its fields' values.
+    cdef PyObject *getstate = class_attribute(Py_TYPE(instance), "__getstate__")
+    cdef PyObject *name
+    cdef PyObject *value
+    cdef Py_ssize_t at = 0
+    if not write_opcode(writer, MARK):
+        return False
+    while next_field(fields, &at, &name, getstate):
+        if not is_slot(Py_TYPE(instance), name):
+            return False
+        value = stored_attribute(instance, <object>name)
+        if value == NULL or not write_value(writer, value, depth):
+            return False
+    return write_number(writer, LIST, BUILD, 1)
+
+
+cdef PyObject *unknown_safety(PyObject *method) noexcept:
+    # `SafeUUID.unknown`, found through a method of `UUID`. Borrowed, or NULL.
+    cdef PyObject *found = PyDict_GetItemWithError(PyFunction_GET_GLOBALS(method), "SafeUUID")
+    if found == NULL or not PyType_Check(found):
+        return NULL
+    found = class_attribute(<Class *>found, "_member_map_")
+    return NULL if found == NULL else PyDict_GetItemWithError(found, "unknown")
+
+
+cdef bint write_uuid_state(Writer *writer, PyObject *instance, int depth) except -1:
+    cdef PyObject *number = stored_attribute(instance, "int")
+    cdef PyObject *safety = stored_attribute(instance, "is_safe")
+    return (number != NULL and safety != NULL
+            and safety == unknown_safety(class_attribute(Py_TYPE(instance), "__getstate__"))
+            and write_number(writer, EMPTY_DICT, MARK, 1)
+            and write_text(writer, <PyObject *>"int") and write_value(writer, number, depth)
+            and write_number(writer, SETITEMS, BUILD, 1))
+
+
+cdef bint write_call(Writer *writer, object value, Form form, PyObject *shared,
+                     int depth) except -1:
+    # For types in C whose reduction is a call. Each argument is new, or is owned by the value.
+    cdef PyObject *kind = <PyObject *>Py_TYPE(<PyObject *>value)
+    if form == ZONE_INFO:
+        try:
+            arguments = value.__reduce__()[1]
+        except Exception:  # it was read from a file; pickle reports that
+            return False
+        if not (write_raw(writer, <char *>GETATTR, len(GETATTR)) and write_opcode(writer, MARK)
+                and write_value(writer, kind, depth) and write_text(writer, <PyObject *>"_unpickle")
+                and write_number(writer, TUPLE, REDUCE, 1)):
+            return False
+    else:
+        if form == TIMEZONE:
+            arguments = value.__getinitargs__()
+        else:
+            arguments = (value.__reduce__() if form == REDUCED else value.__reduce_ex__(5))[1]
+        if not write_value(writer, kind, depth):
+            return False
+    return (write_tuple(writer, <PyObject *>arguments, NULL, depth)
+            and write_created(writer, REDUCE, shared))
+
+
+cdef bint write_instance(Writer *writer, PyObject *value, PyObject *shared, int depth) except -1:
+    cdef Plan plan = plan_of(writer, Py_TYPE(value))
+    cdef PyObject *member_value
+    if plan.form == UNSUPPORTED:
+        return False
+    if plan.form >= REDUCED:
+        return write_call(writer, <object>value, plan.form, shared, depth)
+    if not write_value(writer, <PyObject *>plan.kind, depth):
+        return False
+    if plan.form == ENUM_MEMBER:
+        member_value = stored_attribute(value, "_value_")
+        return (member_value != NULL and write_opcode(writer, MARK)
+                and write_value(writer, member_value, depth) and write_opcode(writer, TUPLE)
+                and write_created(writer, REDUCE, shared))
+    if not (write_tuple(writer, value, NULL, depth) if plan.form == NAMED_TUPLE
+            else write_opcode(writer, EMPTY_TUPLE)) or not write_created(writer, NEWOBJ, shared):
+        return False
+    if plan.form == UUID:
+        return write_uuid_state(writer, value, depth)
+    if plan.form == FROZEN_SLOTS:
+        return write_fields(writer, value, plan.names, depth)
+    return write_state(writer, value, plan.names, depth)

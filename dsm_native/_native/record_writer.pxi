@@ -1,0 +1,353 @@
+# Part of record_codec.pyx: writes built-in types, and preserves shared references and cycles.
+#
+# Each `write_` function returns False if the value needs pickle, or does not fit a fixed buffer.
+# The writer holds borrowed references, which is safe because it runs no Python code. For the same
+# reason, an object with one reference cannot occur twice and needs no entry in the memo.
+
+cdef enum:
+    MEMO_STACK_ENTRIES = 64
+    PLANS = 4  # classes whose plans a writer remembers
+    BATCH_ITEMS = 1000  # a container is filled in steps of this size, as by pickle
+    UNSEEN = 0  # states of a memo entry; a larger state is MEMOIZED plus the object's index
+    UNFINISHED = 1  # the object does not exist yet at this point of the record
+    MEMOIZED = 2
+
+cdef struct MemoEntry:
+    PyObject *value
+    size_t state
+
+cdef enum Form:  # how the instances of a class are written
+    UNSUPPORTED
+    ATTRIBUTES
+    NAMED_TUPLE
+    FROZEN_SLOTS
+    ENUM_MEMBER
+    UUID
+    REDUCED
+    REDUCED_WITH_FOLD
+    TIMEZONE
+    ZONE_INFO
+
+cdef struct Plan:
+    Class *kind
+    Form form
+    PyObject *names  # the list of slot names, or the dict of a dataclass's fields
+
+cdef struct Writer:
+    unsigned char *start
+    unsigned char *at
+    unsigned char *end
+    PyObject *grown  # the bytes object that has replaced the caller's buffer, or NULL
+    bint can_grow
+    bint is_plain  # only scalars, dicts, lists and tuples so far
+    bint paused_collector
+    MemoEntry *memo  # open addressing; NULL until it is needed
+    size_t memo_mask, memo_used, memoized_count, plan_count
+    Plan plans[PLANS]
+    MemoEntry memo_stack[MEMO_STACK_ENTRIES]
+
+
+cdef inline void start_writer(Writer *writer, unsigned char *buffer, bint can_grow) noexcept:
+    memcpy(buffer, PyBytes_AS_STRING(<PyObject *>HEADER), 4)
+    writer.start = buffer
+    writer.at = buffer + 4
+    writer.end = buffer + RECORD_BYTES_MAX
+    writer.grown = NULL
+    writer.can_grow = can_grow
+    writer.is_plain = True
+    writer.paused_collector = False
+    writer.memo = NULL
+    writer.memo_mask = writer.memo_used = writer.memoized_count = writer.plan_count = 0
+
+
+cdef inline void finish_writer(Writer *writer) noexcept:
+    if writer.memo_mask >= MEMO_STACK_ENTRIES:
+        PyMem_Free(writer.memo)
+    if writer.paused_collector:
+        PyGC_Enable()
+
+
+cdef inline void allow_allocations(Writer *writer) noexcept:
+    # Sets and instances need temporary objects. A collection would run finalizers.
+    if writer.is_plain:
+        writer.is_plain = False
+        writer.paused_collector = ALLOCATION_COLLECTS and PyGC_Disable()
+
+
+# ---- bytes ------------------------------------------------------------------------------------
+
+cdef bint grow_buffer(Writer *writer, size_t length) except -1:
+    cdef size_t used = writer.at - writer.start
+    cdef size_t capacity = 2 * used + length + 4 * RECORD_BYTES_MAX
+    if not writer.can_grow:
+        return False
+    if writer.grown == NULL:
+        writer.grown = PyBytes_FromStringAndSize(NULL, capacity)
+        memcpy(PyBytes_AS_STRING(writer.grown), writer.start, used)
+    else:
+        resize_bytes(&writer.grown, capacity)
+    writer.start = <unsigned char *>PyBytes_AS_STRING(writer.grown)
+    writer.at = writer.start + used
+    writer.end = writer.start + capacity
+    return True
+
+
+cdef inline bint reserve(Writer *writer, size_t length) except -1:
+    return <size_t>(writer.end - writer.at) >= length or grow_buffer(writer, length)
+
+
+cdef inline bint write_number(Writer *writer, unsigned char opcode, uint64_t word,
+                              size_t length) except -1:
+    if not reserve(writer, 1 + length):
+        return False
+    cdef unsigned char *at = writer.at
+    at[0] = opcode
+    memcpy(at + 1, &word, length)
+    writer.at = at + 1 + length
+    return True
+
+
+cdef inline bint write_opcode(Writer *writer, unsigned char opcode) except -1:
+    return write_number(writer, opcode, 0, 0)
+
+
+cdef inline bint write_raw(Writer *writer, const void *data, size_t length) except -1:
+    if not reserve(writer, length):
+        return False
+    copy_bytes(writer.at, <const unsigned char *>data, length)
+    writer.at += length
+    return True
+
+
+cdef inline bint write_sized(Writer *writer, unsigned char short_opcode, unsigned char opcode,
+                             const void *data, size_t length) except -1:
+    if length < 256:
+        return write_number(writer, short_opcode, length, 1) and write_raw(writer, data, length)
+    return (length >> 32 == 0 and write_number(writer, opcode, length, 4)
+            and write_raw(writer, data, length))
+
+
+# ---- the memo ---------------------------------------------------------------------------------
+
+cdef inline MemoEntry *probe(MemoEntry *memo, size_t mask, PyObject *value) noexcept:
+    cdef size_t at = <uintptr_t>value * <uint64_t>0x9E3779B97F4A7C15ULL >> 32
+    while memo[at & mask].value != value and memo[at & mask].value != NULL:
+        at += 1
+    return &memo[at & mask]
+
+
+cdef int grow_memo(Writer *writer) except -1:
+    cdef size_t mask = 4 * writer.memo_mask + 3, i
+    if writer.memo == NULL:
+        memset(writer.memo_stack, 0, sizeof(writer.memo_stack))
+        writer.memo, writer.memo_mask = writer.memo_stack, MEMO_STACK_ENTRIES - 1
+        return 0
+    cdef MemoEntry *larger = <MemoEntry *>PyMem_Calloc(mask + 1, sizeof(MemoEntry))
+    if larger == NULL:
+        raise MemoryError()
+    for i in range(writer.memo_mask + 1):
+        if writer.memo[i].value != NULL:
+            probe(larger, mask, writer.memo[i].value)[0] = writer.memo[i]
+    if writer.memo != writer.memo_stack:
+        PyMem_Free(writer.memo)
+    writer.memo, writer.memo_mask = larger, mask
+    return 0
+
+
+cdef inline MemoEntry *memo_entry(Writer *writer, PyObject *value) except NULL:
+    # Finds or adds the object's entry, which is valid until the next call.
+    if 3 * writer.memo_used >= 2 * writer.memo_mask:
+        grow_memo(writer)
+    cdef MemoEntry *entry = probe(writer.memo, writer.memo_mask, value)
+    if entry.value == NULL:
+        entry.value = value
+        writer.memo_used += 1
+    return entry
+
+
+cdef inline bint write_memoize(Writer *writer, MemoEntry *entry) except -1:
+    entry.state = MEMOIZED + writer.memoized_count
+    writer.memoized_count += 1
+    return write_opcode(writer, MEMOIZE)
+
+
+cdef inline bint write_created(Writer *writer, unsigned char opcode, PyObject *shared) except -1:
+    # Writes the opcode that creates an object. `shared` is the object if it may recur, else NULL.
+    return write_opcode(writer, opcode) and (
+        shared == NULL or write_memoize(writer, memo_entry(writer, shared)))
+
+
+cdef inline bint write_reference(Writer *writer, size_t state) except -1:
+    if state == UNFINISHED:  # such as a tuple that contains itself
+        return False
+    state -= MEMOIZED
+    if state < 256:
+        return write_number(writer, BINGET, state, 1)
+    return state >> 32 == 0 and write_number(writer, LONG_BINGET, state, 4)
+
+
+# ---- values -----------------------------------------------------------------------------------
+
+cdef inline bint write_text(Writer *writer, PyObject *text) except -1:
+    cdef Py_ssize_t length = PyUnicode_GET_LENGTH(text)
+    cdef const void *data
+    if PyUnicode_IS_COMPACT_ASCII(text):
+        data = PyUnicode_DATA(text)
+    else:
+        data = PyUnicode_AsUTF8AndSize(text, &length)
+        if data == NULL:  # a lone surrogate
+            PyErr_Clear()
+            return False
+    return write_sized(writer, SHORT_BINUNICODE, BINUNICODE, data, length)
+
+
+cdef bint write_long(Writer *writer, PyObject *value) except -1:
+    cdef size_t length = count_bits(value) // 8 + 1
+    if length > 255 or not write_number(writer, LONG1, length, 1) or not reserve(writer, length):
+        return False
+    long_to_bytes(value, writer.at, length)
+    writer.at += length
+    return True
+
+
+cdef inline bint write_integer(Writer *writer, PyObject *value) except -1:
+    cdef int overflow = 0
+    cdef int64_t number = PyLong_AsLongLongAndOverflow(value, &overflow)
+    if overflow:
+        return write_long(writer, value)
+    if 0 <= number < 256:
+        return write_number(writer, BININT1, <uint64_t>number, 1)
+    if 0 <= number < 65536:
+        return write_number(writer, BININT2, <uint64_t>number, 2)
+    if number == <int32_t>number:
+        return write_number(writer, BININT, <uint64_t>number, 4)
+    return write_opcode(writer, LONG1) and write_number(writer, 8, <uint64_t>number, 8)
+
+
+cdef bint write_value(Writer *writer, PyObject *value, int depth) except -1:
+    cdef MemoEntry *entry
+    cdef double real
+    cdef uint64_t word
+    if PyLong_CheckExact(value):
+        return write_integer(writer, value)
+    if PyFloat_CheckExact(value):
+        real = PyFloat_AS_DOUBLE(value)
+        memcpy(&word, &real, 8)
+        return write_number(writer, BINFLOAT, swap_bytes(word), 8)
+    if value == Py_None:
+        return write_opcode(writer, NONE)
+    if value == Py_True or value == Py_False:
+        return write_opcode(writer, NEWTRUE if value == Py_True else NEWFALSE)
+    if Py_REFCNT(value) == 1:
+        if PyUnicode_CheckExact(value):
+            return write_text(writer, value)
+        return write_compound(writer, value, NULL, depth + 1)
+    entry = memo_entry(writer, value)
+    if entry.state != UNSEEN:
+        return write_reference(writer, entry.state)
+    if PyUnicode_CheckExact(value):
+        return write_text(writer, value) and write_memoize(writer, entry)
+    entry.state = UNFINISHED
+    return write_compound(writer, value, value, depth + 1)
+
+
+cdef inline bint write_owned(Writer *writer, PyObject *value, int depth) except -1:
+    # Releases a new reference to an object that has another owner, and then writes the object.
+    Py_DECREF(value)
+    return write_value(writer, value, depth)
+
+
+cdef bint write_items(Writer *writer, PyObject *sequence, Py_ssize_t first, Py_ssize_t end,
+                      int depth) except -1:
+    cdef PyObject **items = PySequence_Fast_ITEMS(sequence)
+    cdef Py_ssize_t i
+    if not reserve(writer, 1 + end - first) or not write_opcode(writer, MARK):
+        return False
+    for i in range(first, end):
+        if not write_value(writer, items[i], depth):
+            return False
+    return True
+
+
+cdef inline bint write_tuple(Writer *writer, PyObject *items, PyObject *shared,
+                             int depth) except -1:
+    if Py_SIZE(items) == 0:
+        return write_created(writer, EMPTY_TUPLE, shared)
+    return (write_items(writer, items, 0, Py_SIZE(items), depth)
+            and write_created(writer, TUPLE, shared))
+
+
+cdef inline bint write_list(Writer *writer, PyObject *items, PyObject *shared, int depth) except -1:
+    cdef Py_ssize_t first = 0, end, count = Py_SIZE(items)
+    if shared == NULL:
+        return write_items(writer, items, 0, count, depth) and write_opcode(writer, LIST)
+    if not write_created(writer, EMPTY_LIST, shared):
+        return False
+    while first < count:
+        end = min(count, first + <Py_ssize_t>BATCH_ITEMS)
+        if not (write_items(writer, items, first, end, depth) and write_opcode(writer, APPENDS)):
+            return False
+        first = end
+    return True
+
+
+cdef inline bint write_dict(Writer *writer, PyObject *mapping, PyObject *shared,
+                            int depth) except -1:
+    cdef Py_ssize_t at = 0, left = PyDict_GET_SIZE(mapping), batch
+    cdef PyObject *key
+    cdef PyObject *item
+    if not write_created(writer, EMPTY_DICT, shared):
+        return False
+    while left:
+        batch = min(left, <Py_ssize_t>BATCH_ITEMS)
+        left -= batch
+        if not write_opcode(writer, MARK):
+            return False
+        while batch and PyDict_Next(mapping, &at, &key, &item):
+            batch -= 1
+            if not (write_value(writer, key, depth) and write_value(writer, item, depth)):
+                return False
+        if not write_opcode(writer, SETITEMS):
+            return False
+    return True
+
+
+cdef bint write_set(Writer *writer, PyObject *items, PyObject *shared, int depth) except -1:
+    cdef bint is_frozen = PyFrozenSet_CheckExact(items)
+    cdef PyObject *item
+    if not ((is_frozen or write_created(writer, EMPTY_SET, shared)) and write_opcode(writer, MARK)):
+        return False
+    for element in <object>items:
+        item = Py_NewRef(<PyObject *>element)
+        element = None
+        if not write_owned(writer, item, depth):
+            return False
+    return write_created(writer, FROZENSET, shared) if is_frozen else write_opcode(writer, ADDITEMS)
+
+
+cdef bint write_compound(Writer *writer, PyObject *value, PyObject *shared, int depth) except -1:
+    if PyBytes_CheckExact(value):
+        return (write_sized(writer, SHORT_BINBYTES, BINBYTES, PyBytes_AS_STRING(value),
+                            Py_SIZE(value))
+                and (shared == NULL or write_memoize(writer, memo_entry(writer, shared))))
+    if depth > NESTING_MAX:
+        # For any other value, Python's recursion limit decides, which the program may have raised.
+        if writer.is_plain and writer.grown == NULL:
+            raise NestingTooDeepError()
+        return False
+    if PyDict_CheckExact(value):
+        return write_dict(writer, value, shared, depth)
+    if PyList_CheckExact(value):
+        return write_list(writer, value, shared, depth)
+    if PyTuple_CheckExact(value):
+        return write_tuple(writer, value, shared, depth)
+    allow_allocations(writer)
+    if PySet_CheckExact(value) or PyFrozenSet_CheckExact(value):
+        return write_set(writer, value, shared, depth)
+    if PyByteArray_CheckExact(value):
+        return (write_number(writer, BYTEARRAY8, Py_SIZE(value), 8)
+                and write_raw(writer, PyByteArray_AS_STRING(value), Py_SIZE(value))
+                and (shared == NULL or write_memoize(writer, memo_entry(writer, shared))))
+    if PyType_Check(value):
+        return write_class(writer, value)
+    return write_instance(writer, value, shared, depth)
