@@ -19,7 +19,7 @@ PATIENCE_S = 20.0
 
 
 class Child:
-    """A forked process that runs `work(say)`; as a context manager, killed at the end."""
+    """A forked process that runs `work(say)`. It is killed when its `with` block ends."""
 
     def __init__(self, work: Callable[[Callable[[Any], None]], None]) -> None:
         self._ear, mouth = multiprocessing.Pipe(False)
@@ -46,7 +46,7 @@ class Child:
         return said
 
     def silent(self, seconds: float) -> bool:
-        """Whether it says nothing for so long."""
+        """Return whether the child sends nothing for that long."""
         return not self._ear.poll(seconds)
 
     def signal(self, number: int) -> None:

@@ -24,7 +24,7 @@ settings.load_profile("loaded")
 
 
 def pytest_configure() -> None:
-    """A shell's background job ignores SIGINT from the start; tests of Ctrl-C want it as usual."""
+    """Restore SIGINT for the tests of Ctrl-C, because a shell's background job ignores it."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -59,7 +59,7 @@ def _no_child_left() -> Iterator[None]:
 
 @pytest.fixture
 def name() -> Iterator[str]:
-    """A fresh cluster name; nothing of that name may be left when the test is over."""
+    """A new cluster name. No segment or node of that name may remain after the test."""
     fresh = fresh_name()
     yield fresh
     gone(fresh)
@@ -67,7 +67,7 @@ def name() -> Iterator[str]:
 
 @pytest.fixture
 def cluster(name: str) -> Iterator[dsm.Cluster]:
-    """A cluster of its own for one test: three nodes, two replicas, few stripes."""
+    """A cluster for one test, with three nodes, two replicas and few stripes."""
     with dsm.Cluster(nodes=3, replication_factor=2, name=name, stripes=64) as opened:
         yield opened
 
@@ -85,7 +85,7 @@ def shared() -> Iterator[dsm.Cluster]:
 
 @pytest.fixture
 def region(shared: dsm.Cluster, request: pytest.FixtureRequest) -> Iterator[dsm.Region]:
-    """A region of its own in the module's cluster, emptied afterwards."""
+    """A region for one test in the module's cluster. It is cleared afterward."""
     opened = shared.region(f"{request.node.name[:40]}.{abs(hash(request.node.name)) % 10**9}")
     yield opened
     opened.clear()
@@ -93,7 +93,7 @@ def region(shared: dsm.Cluster, request: pytest.FixtureRequest) -> Iterator[dsm.
 
 @pytest.fixture(scope="module")
 def triple() -> Iterator[dsm.Cluster]:
-    """One cluster for the tests of a module that only use an array of their own: three copies."""
+    """A cluster with three replicas, shared by a module's tests that use separate arrays."""
     with dsm.Cluster(nodes=3, replication_factor=3, name=fresh_name(), stripes=64) as opened:
         yield opened
         assert opened.arrays == []
@@ -102,7 +102,7 @@ def triple() -> Iterator[dsm.Cluster]:
 
 @pytest.fixture
 def copied(name: str) -> Iterator[dsm.Cluster]:
-    """A cluster of its own with three copies."""
+    """A cluster for one test, with three replicas."""
     with dsm.Cluster(nodes=3, replication_factor=3, name=name, stripes=64) as opened:
         yield opened
 

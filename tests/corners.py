@@ -9,7 +9,7 @@ serial = itertools.count()
 
 
 class Corner:
-    """A cluster of which a test has names of its own."""
+    """A view of a shared cluster in which one test has private names."""
 
     def __init__(self, cluster):
         self.cluster, self.prefix = cluster, f"corner {next(serial)}"

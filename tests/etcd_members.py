@@ -23,7 +23,7 @@ def free_ports(count: int) -> list[int]:
 
 
 class Members:
-    """Three members; `address` is what `dsm.open` wants before the application's name."""
+    """Three members. `address` is the part of the URL before the application's name."""
 
     def __init__(self, folder: Path, count: int = 3) -> None:
         ports = free_ports(2 * count)

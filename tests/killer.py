@@ -14,7 +14,7 @@ from collections.abc import Callable
 CLIENTS = 3
 KILLS_PER_S = 4  # at least
 LAST_S = 0.1
-PATIENCE_S = 60  # after which a client ends whose killer has gone
+PATIENCE_S = 60  # a client whose killer has died exits after this time
 
 
 def kill_in_turn(
@@ -23,7 +23,7 @@ def kill_in_turn(
     seed: int,
     has_worked: Callable[[int], bool] = lambda kills: True,
 ) -> int:
-    """Runs `work(seed of its own, end)` in three processes at a time; how many were killed.
+    """Run `work(seed, end)` in three processes at a time, and return how many were killed.
 
     A slow machine takes longer for `KILLS_PER_S`. Only the last three reach their end. Each kill
     waits for `has_worked(kills)`, where `kills` is the result if that kill is the last one.

@@ -12,17 +12,17 @@ KEYS = 200
 
 
 def needle(index: int) -> bytes:
-    """How the value of that number begins."""
+    """Return the first bytes of the value with that number."""
     return b"value%06d" % index
 
 
 def value_of(index: int) -> bytes:
-    """The value of `key INDEX`; every tenth is large."""
+    """Return the value of `key INDEX`. Every tenth one is large."""
     return needle(index) * (1 if index % 10 else 9000)
 
 
 def filled(nodes: int, copies: int, **options: object) -> dsm.Cluster:
-    """A cluster with `KEYS` such values in it, all of whose checksums are there."""
+    """Return a cluster with `KEYS` such values, all of which have their checksums."""
     options = {"stripes": 32, "segment_bytes": SMALL} | options
     cluster = dsm.Cluster(nodes, copies, **options)  # type: ignore[arg-type]
     cluster.default.put_many({f"key {index}": value_of(index) for index in range(KEYS)})
@@ -31,7 +31,7 @@ def filled(nodes: int, copies: int, **options: object) -> dsm.Cluster:
 
 
 def is_whole(cluster: dsm.Cluster) -> bool:
-    """Whether every value is what it was."""
+    """Return whether every value is intact."""
     return all(cluster[f"key {index}"] == value_of(index) for index in range(KEYS))
 
 

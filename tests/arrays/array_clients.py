@@ -33,7 +33,7 @@ def fail(text: str) -> None:
 
 
 def check_rows(rows: np.ndarray, what: str) -> None:
-    """Rows are uniform, and the rows of a block are equal: each block is there as a whole."""
+    """Check that every block is complete: each row is uniform, and a block's rows are equal."""
     if (rows != rows[:, :1]).any():
         fail(f"{what}: a torn row")
     firsts = rows[:, 0].reshape(-1, GROUP)

@@ -17,8 +17,10 @@ import dsm_native as dsm
 
 @contextmanager
 def relay(array, block_s):
-    """Writers of the first and the last row; each ends its block when the other has begun, or was
-    refused. Left to themselves, they never leave both tiles free."""
+    """Run writers of the first and the last row, so that both tiles are never free at once.
+
+    Each ends its block when the other has started or was refused.
+    """
     over = threading.Event()
 
     def write():

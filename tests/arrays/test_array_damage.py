@@ -14,7 +14,7 @@ SHAPE = (64, 4096)
 
 
 def segments_of_array(name: str) -> list[str]:
-    """Paths of the copies of the cluster's one array, the primary first."""
+    """Return the paths of the replicas of the cluster's only array, the primary first."""
     found = [entry for entry in os.listdir(FOLDER) if f"-{name}-a" in entry]
     return [os.path.join(FOLDER, entry) for entry in sorted(found)]
 

@@ -186,7 +186,7 @@ def test_check_finds_and_repairs_differing_replicas(copied, copy, replicas):
 
 @pytest.fixture
 def unattended(name):
-    """Three copies, whose damage no coordinator repairs before the test has seen it."""
+    """Three replicas. No coordinator repairs their corruption before the test has seen it."""
     with dsm.Cluster(3, 3, name=name, stripes=64, recovery="none") as opened:
         yield opened
 
@@ -250,7 +250,7 @@ def test_interrupted_block_is_released_with_its_object(triple, label):
 
 
 def test_locking_snapshot_succeeds_while_writers_queue(copied):
-    """A writer takes its tiles before it waits for readers; that alone changes no element."""
+    """A writer locks its tiles before it waits for readers, which changes no element."""
     array = copied.array("busy", (512, 4096), "i8")
     over = threading.Event()
 

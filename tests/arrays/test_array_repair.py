@@ -54,7 +54,7 @@ def filled(cluster: dsm.Cluster, copies: int) -> np.ndarray:
 
 
 def whole(cluster: dsm.Cluster, expected: np.ndarray, copies: int) -> None:
-    """The array can be read and written, has all its copies, and nothing is found wrong."""
+    """Check that the array is readable, writable, fully replicated and free of corruption."""
     grid = cluster.array("grid")
     assert np.array_equal(grid.snapshot(), expected)
     with grid.writing(slice(3, 40)) as block:
@@ -133,7 +133,7 @@ def test_recovery_after_the_holder_of_a_lost_file_is_killed(name, copy):
         eventually(lambda: whole_files(name), "the coordinator makes the file anew")
         grid = cluster.array("grid")
         if copy == 0:
-            whole(cluster, expected, 2)  # the backup had it as it was before the block
+            whole(cluster, expected, 2)  # the backup had the state before the block
             return
         # The undo image survives only if a repair had the file open at the kill. The block is then
         # rolled back. Otherwise it is reported as torn, and is never read as if it were complete.

@@ -41,7 +41,7 @@ def test_writers_wait_for_readers_and_a_timeout_names_them(triple, label):
 
 
 def test_all_readers_continue_when_the_writer_finishes(triple, label):
-    """A release wakes one sleeper; the others would look again only after 50 ms."""
+    """A release wakes one sleeper. The others would check again only after 50 ms."""
     array = triple.array(label, (16, 16))
 
     def quick():

@@ -214,7 +214,7 @@ def test_a_block_is_left_as_it_was_on_any_exception(triple, label):
     for replicas in (1, 2):
         array = triple.array(label, (100, 1000), replication_factor=replicas, tile_rows=10)
         array.fill(4)
-        np.asarray(array)[50] = 5  # raw, and yet it is what the block began with
+        np.asarray(array)[50] = 5  # a raw write, which the block still starts from
         before = array.versions()
         with contextlib.suppress(KeyboardInterrupt), array.writing(slice(45, 55)) as block:
             block[:] = 9

@@ -10,7 +10,7 @@ import dsm_native as dsm
 
 
 class Slow(MutableMapping[Any, Any]):
-    """A region as a storage; `trouble` says by key what is to go wrong: a text, or seconds."""
+    """A region as a backing store. `trouble` maps a key to an error message or a delay."""
 
     def __init__(self, cluster: dsm.Cluster, label: str) -> None:
         self.kept = cluster.region(f"{label} kept")

@@ -17,7 +17,7 @@ ASKING = 8
 
 
 def together(name, ask):
-    """Answers of processes that ask at once, each with handles of its own."""
+    """Return the answers of concurrent processes, each with its own handles."""
     with dsm.open(name) as cluster:
         children = [Child(lambda say: say(ask())) for _ in range(ASKING)]
         for child in children:

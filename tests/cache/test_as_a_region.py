@@ -13,7 +13,7 @@ import dsm_native as dsm
 
 
 class Unreadable:
-    """As an object whose class the last release has renamed."""
+    """Behaves like an object whose class the latest release has renamed."""
 
     def __reduce__(self):
         return int, ("no number",)

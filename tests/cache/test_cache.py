@@ -216,7 +216,7 @@ def test_key_is_not_cached_while_the_backing_store_changes(shared, label):
     other = shared.cache(label, load=lambda key: f"{storage[key]}, read meanwhile")
     with cache.changing(1, 2):
         assert other[1] == "old, read meanwhile"
-        assert other[1] == "old, read meanwhile"  # not kept: read before the change
+        assert other[1] == "old, read meanwhile"  # not stored: read before the change
         with other.changing(1):
             storage[1] = "new"
         assert list(cache._stored_keys()) in ([1, 2], [2, 1])

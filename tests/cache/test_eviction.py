@@ -251,7 +251,7 @@ def test_a_full_store_evicts_from_the_largest_cache(small, size):
     assert (0 in other, len(large)) == (False, kept)
 
 
-def test_a_full_store_saves_dirty_entries_to_make_room(small):
+def test_full_store_saves_dirty_entries_to_free_space(small):
     rows = {}
     cache = small.cache("back", store=rows, write="back", flush_delay=600)
     cache.put_many(dict.fromkeys(range(300), bytes(30_000)))

@@ -14,11 +14,11 @@ from killer import kill_in_turn
 from storages import Slow
 
 SEED = choose_seed()
-KEYS = 100  # few changes of each, so that no later one hides what went wrong
+KEYS = 100  # few changes per key, so that no later change hides an error
 
 
 def by_other_means(cache, storage, key, value):
-    """As an application does that writes its database itself."""
+    """Write to the database directly, bypassing the cache."""
     with cache.changing(key):
         if value is None:
             with contextlib.suppress(KeyError):
@@ -65,7 +65,7 @@ def test_interrupt_releases_the_key_and_its_lock(shared, label):
         for _ in range(500):
             with contextlib.suppress(KeyboardInterrupt):
                 signal.setitimer(signal.ITIMER_REAL, chance.uniform(1e-5, 1e-3))
-                for _ in range(100):  # not for ever: a finalizer may swallow it
+                for _ in range(100):  # bounded, because a finalizer may swallow it
                     with cache.changing(1):
                         cache.get(2)
                     cache.put(2, cache.get(1), timeout=20)

@@ -218,7 +218,7 @@ def test_write_back_survives_random_writes_and_kills_of_all_writers(shared, labe
             tally.add("begun")
             cache.add(f"sum {draw.randrange(4)}")
             tally.add("acknowledged")
-            cache.invalidate(f"sum {draw.randrange(4)}")  # if saved, the next begins from there
+            cache.invalidate(f"sum {draw.randrange(4)}")  # if saved, the next one starts from it
             key = draw.randrange(40)
             if draw.random() < 0.1:
                 cache.pop(key, None)

@@ -246,7 +246,7 @@ def test_failed_checkpoint_frees_its_memory(name, killed):
 
 
 class Taker:
-    """A stream that keeps what it is given, as long as `answer` says that it took it."""
+    """A stream that retains its buffers. `answer` decides how much of each it accepts."""
 
     def __init__(self, answer):
         self.kept, self._answer = [], answer

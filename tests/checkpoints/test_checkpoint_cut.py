@@ -127,7 +127,7 @@ def test_snapshot_is_consistent_while_writers_are_killed(name):
 
 
 def test_checkpoint_has_earlier_writes_and_no_later_ones(writers):
-    """Real time: a thread says what it has put, at the call and at the return."""
+    """A thread reports its latest put when the checkpoint is called and when it returns."""
     region = writers.region("times")
     said = [0]
     ended = threading.Event()
@@ -196,7 +196,7 @@ def test_arrays_belong_to_the_same_snapshot(name, tmp_path):
 
 
 def test_raw_writes_are_written_again(tmp_path):
-    """np.asarray changes no version, so that array is written as a whole each time."""
+    """np.asarray changes no version, so every checkpoint writes that array completely."""
     with dsm.Cluster(nodes=1, stripes=4) as cluster:
         grid = cluster.array("grid", 100_000, "f8")
         raw = np.asarray(grid)
@@ -239,7 +239,7 @@ def test_open_block_of_the_calling_thread_is_reported(tmp_path):
 
 
 def test_nodes_are_added_and_removed_during_checkpoints(writers, tmp_path):
-    """Stripes move, and segments appear and go, under the scan and under what writers keep."""
+    """Stripes move and segments come and go while the scan runs and writers preserve values."""
     ended = threading.Event()
     failures = []
 

@@ -20,7 +20,7 @@ SEED = 20261
 
 @pytest.fixture(scope="module")
 def saved(tmp_path_factory):
-    """A small directory: a whole file and a delta; and what they hold."""
+    """A small directory with a full file and a delta, and their contents."""
     path = tmp_path_factory.mktemp("saved") / "checkpoints"
     with dsm.Cluster(nodes=1, stripes=2) as cluster:
         cluster["text"] = "é" * 40

@@ -77,8 +77,8 @@ def test_killed_at_every_step_of_writing_a_directory(tmp_path, full, late):
             found = numbers(path)["number"]
             assert found in (before, before + 1), f"step {step}"
             assert killed or found == before + 1
-            # The next one succeeds, whatever was left, and leaves two generations, and one of
-            # another chain if they share theirs.
+            # The next checkpoint succeeds despite any leftovers. It leaves two generations, plus
+            # one of another chain if both are in the same chain.
             assert cluster.checkpoint(path, full=full).objects <= 1
             names = os.listdir(path)
             assert sum(name.endswith(".json") for name in names) in ((2,) if full else (2, 3))

@@ -38,7 +38,7 @@ def test_lost_values_are_restored(tmp_path):
         taken = cluster.checkpoint(tmp_path)
         cluster["later"] = "never saved"
         lost = flip(cluster, range(0, KEYS, 5))
-        assert outcomes(cluster).count("lost") == len(lost)  # reading finds the damage
+        assert outcomes(cluster).count("lost") == len(lost)  # reading finds the corruption
         assert cluster.recover_from(tmp_path).objects == len(lost)
         assert outcomes(cluster) == [value_of(index) for index in range(KEYS)]
         assert cluster["later"] == "never saved"
@@ -76,7 +76,7 @@ def test_a_value_that_cannot_be_unpickled_here_is_no_loss():
 def test_subscriber_can_restore_values_when_a_loss_is_found(tmp_path):
     with filled(2, 1, scrub_bytes_per_s=0) as cluster:
         cluster.checkpoint(tmp_path)
-        seen_lost = threading.Event()  # or the read that finds the damage may get the filled value
+        seen_lost = threading.Event()  # otherwise that read may get the filled value
 
         def fill(event):
             if event.kind == "damage_found" and seen_lost.wait(20):

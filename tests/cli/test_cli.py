@@ -298,7 +298,7 @@ def test_json_for_programs_and_several_names(cluster, name):
     assert [(lock["name"], lock["holder"]) for lock in stat["locks"]] == [("printer", os.getpid())]
     assert told("metrics", cluster.name)[0]['dsm_queue_items{queue="jobs"}'] == 1
     assert told("top", "--once", cluster.name)[0]["name"] == cluster.name
-    both = dsm_command("check", "nowhere", cluster.name)  # one that fails keeps no other back
+    both = dsm_command("check", "nowhere", cluster.name)  # one failure does not stop the others
     assert both.returncode == 1
     assert "no cluster named 'nowhere'" in both.stderr
     assert "0 problems" in both.stdout

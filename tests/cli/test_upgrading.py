@@ -17,7 +17,7 @@ from dsm_native._native.frames import hash64
 from dsm_native.checkpoints import checkpoint, directory, frames
 from dsm_native.cli import service
 
-# Stands in for a node of another release: it knows only what all layouts have in common.
+# Stands in for a node of another release. It uses only the parts that all layouts share.
 OTHER_NODE = """
 import fcntl, mmap, sys, time
 file = open(sys.argv[1], "r+b")

@@ -151,7 +151,7 @@ def test_attached_process_continues_when_a_node_id_is_reused(cluster):
             node = cluster.add_node()
             assert node == 3
             cluster.rebalance(timeout=60)
-            if turn % 2:  # it learns of this build only after it is gone
+            if turn % 2:  # it learns of this segment after its removal
                 ask(client, "get 5", "got 1")
             region[turn] = turn * 100
             cluster.remove_node(0 if turn == 2 else 3)
@@ -180,7 +180,7 @@ def test_stripe_locked_by_a_stopped_process_is_reported_and_moved_later(name, re
         cluster.default.update({number: number for number in range(200)})
         with stopped_holder(cluster) as holder:
             cluster.add_node()
-            # A node that has nothing of the stripe waits for its lock, too, before it goes.
+            # A node without a replica of the stripe also waits for its lock before it is removed.
             home = next(n for n in (0, 1) if _holds_key(cluster, n) == (removed == "home"))
             with pytest.raises(dsm.WaitTimeoutError) as caught:
                 cluster.remove_node(home, timeout=2)
@@ -191,7 +191,7 @@ def test_stripe_locked_by_a_stopped_process_is_reported_and_moved_later(name, re
             # have moved, and reads continue.
             assert cluster.rebalancing.blocked >= 1
             assert [cluster[number] for number in range(200)] == list(range(200))
-            print(file=holder.stdin, flush=True)  # else it leaves the lock free only for instants
+            print(file=holder.stdin, flush=True)  # otherwise the lock is rarely free
             os.kill(holder.pid, signal.SIGCONT)
             eventually(lambda: home not in ids(cluster), "the removal goes on by itself")
         assert [cluster[number] for number in range(200)] == list(range(200))

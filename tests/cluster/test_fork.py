@@ -105,7 +105,7 @@ def test_tasks_submitted_before_a_fork_belong_to_the_parent(cluster):
     def work():
         with pytest.raises(dsm.ForkedError, match="before the fork"):
             asked.result()
-        with pool:  # with --preload, a web server forks what its module has made
+        with pool:  # with --preload, a web server forks after the module has created it
             assert pool.submit(abs, -1).result(10) == 1
         assert issubclass(dsm.ForkedError, dsm.UsageError)
         assert cluster.map(str, [1]) == ["1"]
@@ -240,7 +240,7 @@ def test_fork_in_a_thread_while_the_parent_closes(name):
 
 
 def test_a_fork_leaves_a_file_alone_that_got_the_number_of_a_closed_segment(name, tmp_path):
-    """A program that makes itself a daemon closes all descriptors, opens its log, and forks."""
+    """A daemonizing program closes all descriptors, opens its log, and forks."""
 
     def become_a_daemon():
         log = os.open(tmp_path / "log", os.O_WRONLY | os.O_CREAT)

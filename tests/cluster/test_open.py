@@ -30,7 +30,7 @@ def small(name, **settings):
 
 
 def at_once(works):
-    """Children that all begin within the same instant: when the test lets go of a pipe."""
+    """Start children that all continue at once, when the test closes a pipe."""
     reader, writer = os.pipe()
 
     def waiting(work):
@@ -244,7 +244,7 @@ def test_abandoned_cluster_is_removed_completely(name, monkeypatch):
 
 
 def test_non_blocking_acquire_gets_the_lock_of_a_killed_process(name):
-    """Also where no node and no owner sees to that."""
+    """This also holds if no node and no owner releases the lock."""
 
     def work(say):
         cluster = small(name)
@@ -340,7 +340,7 @@ def test_start_in_the_foreground_is_ready_and_ends_in_order(name):
 
 
 def test_regions_and_caches_belong_to_the_current_cluster(name):
-    """Also when they are asked for first, and through the adapter of a framework."""
+    """This also holds if they are requested first, or through a framework's adapter."""
     from dsm_native.cachelib import Cache
 
     with small(name) as cluster:

@@ -50,7 +50,7 @@ def ask(page, path="/?token={token}", host=None, method="GET", **headers):
         ({"path": "/?token=x"}, 403),
         ({"path": "/events?token="}, 403),
         ({"path": "/metrics"}, 403),
-        ({"host": "evil.example"}, 421),  # a name that its owner has made to mean 127.0.0.1
+        ({"host": "evil.example"}, 421),  # a foreign name that resolves to 127.0.0.1
         ({"host": "127.0.0.1.evil.example:80"}, 421),
         ({"host": ""}, 421),
         ({"path": f"/{WICKED}?token={{token}}".replace(" ", "")}, 404),
@@ -168,7 +168,7 @@ def test_the_page_shows_hit_ratios_of_all_processes_and_the_memory_limit(cluster
 
 
 def test_bars_distinguish_waiting_from_working():
-    """A long task has its own bar, paler as far as it waited; short ones are summed up."""
+    """A long task has its own bar, with a paler part for waiting. Short tasks are summed."""
     lane = Lane(loads=[Load(92.0, 94.0, 0.5)])
     lane.bars += [Bar("busy", 80.0, 85.0, 0.0), Bar("idle", 86.0, 90.0, 0.9, failed=True)]
     drawn = Stream().draw({3: lane}, 100.0, [(3, 95.0, 96.0, "process 7 died")])
@@ -224,7 +224,7 @@ def test_browser_shows_and_refreshes_the_page(cluster):
     assert "Uncaught" not in complaints
     assert "has ended" in shown
     points = re.search(r'class="memory".*?points="([^"]*)"', shown)[1]
-    assert len(points.split()) > 2  # the page as it was first sent has one
+    assert len(points.split()) > 2  # the initial page has one
 
 
 def test_server_pauses_without_descriptors_and_then_continues(shared, monkeypatch):

@@ -13,7 +13,7 @@ from processes import fresh_name
 
 import dsm_native as dsm
 
-# The behaviour of regions is tested there; here the same tests run over etcd.
+# Those modules test the behavior of regions. The same tests run here over etcd.
 sys.path.append(str(Path(__file__).parent.parent / "regions"))
 pytest.register_assert_rewrite("test_region", "test_key_wait", "test_transactions", "test_codecs")
 

@@ -209,7 +209,7 @@ def test_locks(application, other, monkeypatch):
 
 
 def test_lock_is_lost_when_its_lease_expires(application, monkeypatch):
-    """As to a process that was stopped: its lease is kept no longer."""
+    """The lease is no longer renewed, as if the process had been stopped."""
     monkeypatch.setattr(lock, "LEASE_S", 1)
     monkeypatch.setattr(leases.Leases, "keep_alive", lambda *_: None)
     region = application.region("lost locks")

@@ -60,7 +60,7 @@ def test_changes_with_slow_notifications(shop, monkeypatch):
 
 
 def test_oversized_page_is_requested_in_parts(shop, monkeypatch):
-    """As where large values follow many small ones."""
+    """This happens when large values follow many small ones."""
     near, read = shop.region("pages", consistency="causal"), shop._gateway.read
 
     def slow(path, body, timeout=None):

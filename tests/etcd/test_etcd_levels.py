@@ -64,7 +64,7 @@ def test_histories_while_the_leader_is_killed(tmp_path):
 
 
 def work(folder):
-    """Waits until the clients have made so many calls more."""
+    """Wait until the clients have made that many more calls."""
 
     def calls():
         return sum(path.read_bytes().count(b"returned") for path in folder.glob("*/*/*"))

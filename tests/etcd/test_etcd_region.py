@@ -36,7 +36,7 @@ test_a_value_read_is_a_private_copy = test_region.test_a_value_read_is_a_private
 test_calls_take_a_level = test_replicated_calls.test_calls_take_a_level
 
 test_a_change_wakes = test_key_wait.test_a_change_wakes
-test_creation_and_deletion = test_key_wait.test_creation_deletion_and_what_is_there_already
+test_creation_and_deletion = test_key_wait.test_wait_sees_creation_deletion_and_an_earlier_change
 test_the_next_change = test_key_wait.test_without_a_version_the_next_change_is_waited_for
 test_await = test_key_wait.test_await
 test_apply = test_key_wait.test_apply

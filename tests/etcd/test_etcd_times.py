@@ -38,7 +38,7 @@ def test_a_renewal_that_has_failed_is_tried_again_at_once():
 
 
 def test_a_lease_that_ends_before_the_lock_is_taken(application, monkeypatch):
-    """As to a process that was stopped just then."""
+    """This happens to a process that is stopped at that moment."""
 
     def ended(*settings):
         monkeypatch.undo()
@@ -99,7 +99,7 @@ def test_timeout_from_a_signal_handler_reaches_the_caller():
             asked.recv(1)
             os.kill(os.getpid(), signal.SIGALRM)
             asked.recv(1 << 20)
-            asked.recv(1)  # until it is given up
+            asked.recv(1)  # until the client gives up
 
     before = signal.signal(signal.SIGALRM, late)
     with socket.create_server(("127.0.0.1", 0)) as server:

@@ -96,7 +96,7 @@ def test_bits_are_flipped_at_the_reported_positions(faulty):
 
 @pytest.mark.parametrize("area", ["stripe_copies", "pages", "data"])
 def test_injected_corruption_is_detected_and_repaired(faulty, area):
-    """Never a wrong value: the right one, or CorruptError; afterwards a copy repairs it."""
+    """A read returns the right value or raises CorruptError. A replica then repairs it."""
     for seed in range(6):
         faulty.faults.corrupt(0, area=area, flips=3, seed=seed)
         for number in range(200):

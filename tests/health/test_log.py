@@ -14,7 +14,7 @@ import dsm_native as dsm
 
 
 class Told(logging.Handler):
-    """Passes on what is logged."""
+    """Forwards log records."""
 
     def __init__(self, say):
         super().__init__()

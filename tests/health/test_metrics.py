@@ -123,7 +123,7 @@ with dsm.open(f"etcd://127.0.0.1:1/{sys.argv[1]}") as shops:
 
 
 def test_metrics_use_the_cluster_that_the_program_has_opened(name):
-    """Not those of its managers and pools; of an application in etcd, that of its host."""
+    """Clusters of managers and pools do not count. An etcd application uses its host's."""
     ran = run(PROGRAM, name)
     assert ran.stdout.splitlines() == [
         'orders_total{country="fr"} 3.0 1',

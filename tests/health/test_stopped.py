@@ -47,7 +47,7 @@ def test_stopped_holder_is_named_and_other_processes_continue(opened):
             assert f"kill -CONT {holder.pid}" in message
             assert isinstance(caught.value, TimeoutError)
 
-        # Readers wait for no writer, dead or alive; the old value or the new one, whole.
+        # Readers wait for no writer, dead or alive. They get the complete old or new value.
         value = opened["held"]
         assert value in (b"first", b"probe") or value == bytes(32 << 20)
         assert "held" in opened

@@ -152,7 +152,7 @@ def test_since_replays_earlier_events(watched):
 
 
 def test_a_slow_subscriber_learns_that_it_missed_some(watched):
-    """The ring holds 1,023 events; the second thread is kept busy while it is overwritten."""
+    """The ring holds 1,023 events. The second thread is kept busy while it is overwritten."""
     heard, go = [], threading.Event()
 
     def slow(event):

@@ -82,7 +82,7 @@ class Model:
     # ---- one record, one copy ----
 
     def merged(self, copy: Copy, record: Record) -> Copy:
-        """The copy after the record; the same one if it has the effect already."""
+        """Return the replica after the record. It is unchanged if it has applied the record."""
         objects = {key: (value, stamp) for key, value, stamp in copy.objects}
         value, stamp = objects.get(record.key, (None, 0))
         if record.kind == "add":  # of one log, so records come in order, or again
@@ -124,7 +124,7 @@ class Model:
 
     @staticmethod
     def _killed(world: World, index: int, process: Process) -> World:
-        """A writer is gone; an applier has a successor. The lock that it held is free."""
+        """Remove a killed writer, or replace a killed applier. Its lock is released."""
         locks = tuple(None if holder == index else holder for holder in world.locks)
         writes = index < len(world.processes) - len(world.copies)
         after = process._replace(step="take", record=None, dead=writes)

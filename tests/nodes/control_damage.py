@@ -65,7 +65,7 @@ def between(names: list[str], begins: dict[str, int]) -> dict[str, tuple[int, in
 
 
 def pages(path: str, begin: int, end: int) -> list[int]:
-    """Those of the range that have memory."""
+    """Return the pages of the range that are backed by memory."""
     found, at = [], begin
     with open(path, "rb") as file:
         while at < end:

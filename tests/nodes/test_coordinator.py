@@ -113,7 +113,7 @@ def test_a_hung_coordinator_is_fenced_by_the_next(ownerless):
 
 
 def test_a_busy_coordinator_replaces_all_the_same(name):
-    """Its Python computes with the interpreter held; the service thread starts the successor."""
+    """The coordinator computes while holding the GIL. Its service thread starts the successor."""
     source = DETACHED.replace(
         'print("ready"',
         """

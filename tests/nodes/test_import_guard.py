@@ -9,7 +9,7 @@ import urllib.request
 import pytest
 from processes import environment, eventually, run
 
-# A node that starts it once more ends with this; the machine stays alive.
+# A node that starts the cluster again exits here, which prevents endless recursion.
 BOUNDED = """
 import os
 import dsm_native as dsm

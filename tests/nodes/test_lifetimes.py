@@ -23,7 +23,7 @@ cluster["k"] = "still there"
 
 @pytest.fixture
 def nodeless(name):
-    """A detached cluster whose owner has gone and whose nodes were killed; we are attached."""
+    """A detached cluster without its owner and nodes, to which this process is attached."""
     assert run(DETACHED, name).returncode == 0
     cluster = dsm.attach(name)
     kill_nodes(name)

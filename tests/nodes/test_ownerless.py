@@ -24,7 +24,7 @@ sys.stdin.readline()
 
 @pytest.fixture
 def ownerless(name: str) -> Iterator[dsm.Cluster]:
-    """A detached cluster whose owner was killed; this process is attached."""
+    """A detached cluster whose owner was killed, to which this process is attached."""
     with started(OWNER, name) as owner:
         said(owner, "ready")
         cluster = dsm.attach(name)
@@ -56,7 +56,7 @@ def test_nodes_are_suspected_when_no_coordinator_is_left(name, ownerless):
 def test_the_lowest_node_is_cleared_by_others_when_it_is_coordinator_again(name, ownerless):
     pid = node_of(ownerless, 0).pid
     os.kill(pid, signal.SIGSTOP)
-    # The state alone also says "suspected" while the other node is late, before it has checked.
+    # The state is also "suspected" while the other node is late and has not checked yet.
     eventually(lambda: kinds(ownerless.events(), 0)[-1] == "suspected", "the other node reports it")
     eventually(lambda: node_of(ownerless, 0).state == "suspected", "it is suspected")
     os.kill(pid, signal.SIGCONT)

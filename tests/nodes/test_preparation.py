@@ -13,7 +13,7 @@ from processes import environment, run
 import dsm_native as dsm
 from dsm_native._base import cgroups, validation
 
-# Each line is what a spawned child and a node have; they must be the same.
+# Each line shows the state of a spawned child and of a node, which must be equal.
 LOOKING = """
 import multiprocessing, os, sys
 import dsm_native as dsm

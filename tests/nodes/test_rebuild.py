@@ -93,7 +93,7 @@ def test_lost_segment_is_replaced_while_clients_continue(how, copies):
         assert {one.exitcode for one in cluster.events() if one.kind == "segment_lost"} == {None}
 
 
-def test_an_unlinked_segment_loses_nothing_with_one_copy():
+def test_unlinked_segment_loses_nothing_with_one_replica():
     with filled(2, 1) as cluster:
         lose(cluster, 0, "unlink")
         await_rebuilds(cluster, [0])

@@ -25,7 +25,7 @@ def look():
 
 
 def count(*pauses_s):
-    """Each that begins pauses as long as the next of these says, or the last."""
+    """Count the starts. Each start pauses for the next of these durations, or for the last one."""
     time.sleep(pauses_s[min(dsm.current().default.add("begun"), len(pauses_s)) - 1])
     return dsm.current().default.add("ended")
 

@@ -16,7 +16,7 @@ from segments import KEYS, Segment, filled, is_whole, needle, value_of
 import dsm_native as dsm
 from dsm_native._native.members import areas
 
-# Nothing is scrubbed but what is taken over.
+# Only the segment that is taken over is scrubbed.
 OPTIONS = {"stripes": 64, "scrub_bytes_per_s": 0, "faults": True}
 
 

@@ -42,7 +42,7 @@ def _nothing_kept() -> Iterator[None]:
 
 
 def _about_us(item: pytest.Item) -> bool:
-    """Whether a test of joblib is given no backend but ours, if any."""
+    """Return whether a test of joblib uses no backend other than ours."""
     given = getattr(item, "callspec", None)
     named = [value for name, value in given.params.items() if "backend" in name] if given else []
     return all(value == "dsm_native" for value in named)

@@ -101,5 +101,8 @@ def queue(maxsize: int = 0) -> dsm.Queue:
 
 
 def executor(max_workers: int = NODES, mp_context: Any = None, **settings: Any) -> Any:
-    """Its workers are the cluster's nodes, however many are asked for; theirs repeat no task."""
+    """Return an executor on all of the cluster's nodes.
+
+    Like the standard one, it does not retry.
+    """
     return cluster.executor(retries=0, **settings)

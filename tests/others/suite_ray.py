@@ -30,7 +30,7 @@ from test_hosts import *  # noqa: E402, F403
 
 
 class Hosts:
-    """As that of dask_hosts.py."""
+    """The counterpart of the class in dask_hosts.py."""
 
     client = ray
 

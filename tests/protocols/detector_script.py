@@ -101,7 +101,7 @@ class MembershipScript(NodeScript):
         self.ask(node, "leave")
 
     def do_meet(self, rounds: str) -> None:
-        """Some intervals in which every message arrives; prints only what changed."""
+        """Run some intervals in which every message arrives, and print only the changes."""
         for _ in range(int(rounds)):
             self.do_wait("100")
             self.do_deliver()

@@ -81,7 +81,7 @@ class NonBlocking(Invariant):
 
 
 class TransactionClient:
-    """Begins one transaction at each planned moment, at a random node with random participants."""
+    """Starts a transaction at each planned time, at a random node with random participants."""
 
     def __init__(
         self, seed: int, nodes: Sequence[int], moments: Sequence[int], atomicity: Atomicity
@@ -103,7 +103,7 @@ class TransactionClient:
         return NOTHING
 
     def tick(self, now: int) -> Outputs:
-        """Begins what is due."""
+        """Start the transactions that are due."""
         due = []
         while self._due and self._due[-1][0] <= now:
             due.append(self._due.pop()[1])

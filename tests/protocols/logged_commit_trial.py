@@ -35,7 +35,7 @@ BOUND_US = 80_000
 
 
 class TwoPhaseTrial(Trial):
-    """The trial of a seed, in one of the two modes; `atomicity` holds the outcomes afterwards."""
+    """The trial of one seed, in one of two modes. `atomicity` holds the outcomes afterward."""
 
     def __init__(self, seed: int, *, non_blocking: bool = False) -> None:
         self.seed = seed

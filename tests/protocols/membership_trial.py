@@ -101,7 +101,7 @@ def cluster(
 
 
 def states(simulation: Simulation) -> dict[int, dict[int, str]]:
-    """How every living node sees every member it knows."""
+    """Return each live node's view of the members that it knows."""
     return {
         node: {member: state for member, (state, _) in protocol.view().items()}
         for node, protocol in simulation.protocols().items()
@@ -109,7 +109,7 @@ def states(simulation: Simulation) -> dict[int, dict[int, str]]:
 
 
 class MembershipTrial(Trial):
-    """The trial of a seed; `refuted` counts suspicions and deaths that were taken back."""
+    """The trial of one seed. `refuted` counts the suspicions and deaths that were refuted."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed

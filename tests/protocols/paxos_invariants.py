@@ -62,7 +62,7 @@ class _Operation:
 
 
 class LinearizableLists(Invariant):
-    """Each answer extends what was answered before its operation began; see the file's head.
+    """Each answer extends all answers given before its operation started; see the header.
 
     `begin` is called when a client sends an operation, `ended` when a node answers it.
     """
@@ -156,7 +156,7 @@ class RegisterClient:
         return NOTHING
 
     def tick(self, now: int) -> Outputs:
-        """Sends what is due."""
+        """Send the operations that are due."""
         while self._due and self._due[-1][0] <= now:
             _, request, node, name, key = self._due.pop()
             self._lists.begin(request, name, key, request)
@@ -166,7 +166,7 @@ class RegisterClient:
 
 
 def append(value: bytes | None, mark: int) -> bytes:
-    """The change function of "append"; a full list starts to forget nothing, it raises."""
+    """The change function of "append". It raises if the list is full."""
     grown = (value or b"") + bytes([mark])
     if len(grown) > 120:
         raise ValueError("a list of 120 marks is full")

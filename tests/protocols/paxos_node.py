@@ -107,7 +107,7 @@ class RegisterNode:
         return outputs._replace(persist=owed + outputs.persist)
 
     def _pull(self, key: int, now: int) -> Outputs:
-        """Begin the next queued change of a key, unless one is running."""
+        """Start the next queued change of a key, unless one is running."""
         queue = self.queues.get(key)
         if not queue or key in self.running:
             return NOTHING

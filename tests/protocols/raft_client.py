@@ -79,7 +79,7 @@ class RaftClient:
         self._sessions = [_Session(i, node=self._any_node()) for i in range(sessions)]
 
     def tick(self, now: int) -> Outputs:
-        """Starts operations, and repeats what was not answered in time, elsewhere."""
+        """Start operations, and resend those that timed out to another node."""
         sends: list[Message] = []
         if self.operate_every_us and now >= self._operate_at:
             self._operate_at = now + self._stream.randrange(2 * self.operate_every_us)
@@ -105,7 +105,7 @@ class RaftClient:
         if outcome == "retry":
             session.hinted = value is not None
             session.node = value if session.hinted else session.node
-            # Not at once: a hint may be as old as the one it comes from.
+            # Wait first, because a hint may be as outdated as the node that gave it.
             session.again_at = now + self._pause_us
             return Outputs()
         session.waiting = False

@@ -34,7 +34,7 @@ class ElectionSafety(Invariant):
         self.leaders: dict[int, int] = {}
 
     def stepped(self, node: int, protocol: Any, outputs: Outputs, now: int) -> None:
-        # A node that comes to lead writes its first entry.
+        # A new leader writes its first entry.
         core = _core(protocol)
         if core.role == "leader":
             first = self.leaders.setdefault(core.term, node)

@@ -75,7 +75,7 @@ class RaftNode:
         return self._carry(self.raft.tick(now), now)
 
     def _carry(self, outputs: RaftOutputs, now: int) -> Outputs:
-        """Applies what is committed, and adds answers and snapshots to the core's outputs."""
+        """Apply the committed entries, and add answers and snapshots to the core's outputs."""
         if not outputs.apply and self._unsent is None:
             # Most inputs: there is nothing to add, and both tuples have the same fields.
             return cast(Outputs, outputs)

@@ -66,8 +66,8 @@ SHAPES = (
         snapshot_every=8,
         settings={"log_capacity": 64, "inflight_max": 2, "entries_per_message_max": 2},
     ),
-    # Time-outs of a few messages' delay and short crashes: elections all the time, and nodes that
-    # come back into the term in which they voted.
+    # Timeouts of a few message delays and short crashes cause constant elections. Nodes then
+    # restart within the term in which they voted.
     Shape(
         "restless",
         fault_gap_us=4_000,
@@ -85,7 +85,7 @@ SHAPES = (
 
 
 class Trial(SeededTrial):
-    """The trial of a seed. `run` raises what went wrong; a shrunken plan may be given to it."""
+    """The trial of one seed. `run` raises on a violation, and accepts a shrunken plan."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed
@@ -137,7 +137,7 @@ class Trial(SeededTrial):
             f" fault, {before} were before",
         )
         judged = Finally("linearizable")
-        # An operation that was never answered may yet happen, so each is a session of its own.
+        # An unanswered operation may still happen, so each one is a separate session.
         verdict = check_linearizable(
             History(number, done.kind, done.key, done.value, done.invoked, done.returned)
             for number, done in enumerate(client.history)
@@ -151,7 +151,7 @@ class Trial(SeededTrial):
     def _require_convergence(
         self, simulation: Simulation, reached: int, convergence: Finally
     ) -> None:
-        """All nodes have caught up with what was committed a while ago."""
+        """Require that all nodes have caught up with the entries committed a while ago."""
         for node, protocol in simulation.protocols().items():
             convergence.require(
                 protocol.raft.commit >= reached,

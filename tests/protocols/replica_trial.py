@@ -52,7 +52,7 @@ class WritingClient:
 
 
 class NothingFromThinAir(Invariant):
-    """A replica holds only what was written."""
+    """A replica holds only values that were written."""
 
     name = "nothing from thin air"
 
@@ -66,7 +66,7 @@ class NothingFromThinAir(Invariant):
 
 
 class NeverBackwards(Invariant):
-    """A replica's version of a key only grows, also over a restart from what was durable."""
+    """A replica's version of a key only grows, even across a restart from its durable state."""
 
     name = "never backwards"
 
@@ -94,7 +94,7 @@ class NeverBackwards(Invariant):
 
 
 class DigestsTell(Invariant):
-    """The digests kept up to date equal those of a tree made afresh from all items."""
+    """The incrementally updated digests equal those of a tree that is rebuilt from all items."""
 
     name = "digests are sums"
 

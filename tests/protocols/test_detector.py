@@ -89,7 +89,7 @@ def test_window_never_drifts_from_its_naive_twin(capacity, intervals):
     kept = intervals[-capacity:]
     assert len(window) == len(kept)
     assert window.mean == pytest.approx(sum(kept) / len(kept), rel=1e-12)
-    # Whole numbers, so that the twin is exact: n * sum of squares - square of the sum.
+    # Integers keep the twin exact: n * sum of squares - square of the sum.
     spread = len(kept) * sum(x * x for x in kept) - sum(kept) ** 2
     assert window.variance == pytest.approx(spread / len(kept) ** 2, rel=1e-9)
 

@@ -24,7 +24,7 @@ def news_strategy(nodes):
 
 @given(st.lists(news_strategy([1, 2, 3])), st.randoms())
 def test_updates_converge_in_any_order(news, shuffler):
-    """The table is the greatest (incarnation, state) heard: the naive twin is `max`."""
+    """The table holds the greatest (incarnation, state) received, so its naive twin is `max`."""
     twin = {}
     for item in news:
         pair = (item.incarnation, RANK[item.state])

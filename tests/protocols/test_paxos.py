@@ -51,7 +51,7 @@ def test_an_acceptor_like_its_naive_twin(inputs):
             assert answer.accepted == expected[1]
             assert sent_now
         else:
-            # Whatever promises something waits for the disk.
+            # Every reply that makes a promise waits for the disk.
             assert sent_later
         if answer.kind == "promise":
             assert (answer.accepted, answer.value) == expected[1:]
@@ -61,7 +61,7 @@ def test_an_acceptor_like_its_naive_twin(inputs):
         durable = acceptor.durable
         state = (twin.promised, twin.accepted, twin.value)
         assert durable == (None if state == (NONE, NONE, None) else state)
-        acceptor = Acceptor(0, durable)  # a restart from what is durable changes nothing
+        acceptor = Acceptor(0, durable)  # a restart from durable state changes nothing
 
 
 class Rig:
@@ -138,7 +138,7 @@ def test_a_rival_ends_the_one_round_path_and_no_change_is_lost():
     rival.answer(rival.register.change(add_one(rival.register.value), 0))
     assert rival.outcome == "done"
     assert rival.register.value == b"2"
-    # The first one's carried promise is void now: its ACCEPT is refused by all.
+    # The first proposer's retained promise is now void, so all refuse its ACCEPT.
     rig.answer(rig.register.begin(0, 10_000_000))
     rig.answer(rig.register.change(add_one(rig.register.value), 0))
     assert rig.register.busy
@@ -158,7 +158,7 @@ def test_a_value_that_a_minority_took_is_found_by_every_other_majority():
     rig.answer(rig.register.change(b"x", 0), up=(2,))
     rival.kinds = []
     rival.answer(rival.register.begin(0, 1_000_000), up=(0, 1))
-    assert rival.register.value is None  # these two never heard of it
+    assert rival.register.value is None  # these two never received it
     rival.register = Register(7, range(3), rival.identity, Options())
     rival.answer(rival.register.begin(0, 1_000_000), up=(1, 2))
     assert rival.register.value == b"x"

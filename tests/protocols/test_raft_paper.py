@@ -122,7 +122,7 @@ def test_5_2_a_candidate_yields_to_a_leader_of_its_term_or_a_newer_one(term):
 
 
 @pytest.mark.parametrize("role", ["follower", "candidate"])
-def test_5_2_time_outs_are_spread_over_the_whole_interval(role):
+def test_5_2_timeouts_are_spread_over_the_whole_interval(role):
     node = Stepper(seed=3)
     seen = set()
     for _ in range(50 * ELECTION):
@@ -184,7 +184,7 @@ def leader_with_a_proposal(size=3):
     return node, last, node.take_sent()
 
 
-def test_5_3_what_a_majority_has_is_committed_applied_and_told():
+def test_5_3_entry_on_a_majority_is_committed_applied_and_announced():
     node, last, appends = leader_with_a_proposal()
     for message in appends:
         node.receive(accept(message))
@@ -270,7 +270,7 @@ def test_5_3_the_consistency_check_of_an_append(log_term, index, answered, refus
         (0, 0, (3,), (3,), (3,)),
     ],
 )
-def test_5_3_conflicts_are_deleted_and_only_they(index, log_term, sent, log, written):
+def test_5_3_only_conflicting_entries_are_deleted(index, log_term, sent, log, written):
     node = Stepper(entries=log_of(1, 2))
     node.follow(1, 4)
     entries = log_of(*sent, first=index + 1)
@@ -303,7 +303,7 @@ def test_5_3_figure_7_a_leader_brings_every_log_into_line(name):
 
 
 @pytest.mark.parametrize(("terms", "term"), [((1,), 2), ((1, 2), 3)])
-def test_5_4_1_a_vote_request_tells_of_the_candidates_log(terms, term):
+def test_5_4_1_vote_request_describes_the_candidates_log(terms, term):
     node = Stepper()
     node.step("append", 1, term - 1, entries=log_of(*terms))
     node.take_sent()

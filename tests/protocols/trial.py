@@ -31,7 +31,7 @@ class Outcome:
 
 
 class Trial(ABC):
-    """The trial of a seed; `plan` is its list of faults."""
+    """The trial of one seed. `plan` is its list of faults."""
 
     seed: int
     plan: Sequence[Fault]
@@ -47,7 +47,7 @@ def outcome_of(
     answers: int,
     more: Iterable[tuple[str, int]] = (),
 ) -> Outcome:
-    """The outcome of a finished simulation; `more` are relations checked outside invariants."""
+    """Return the outcome of a finished simulation. `more` are checks outside the invariants."""
     checks = {invariant.name: invariant.checks for invariant in simulation.invariants}
     for name, count in more:
         checks[name] = checks.get(name, 0) + count

@@ -15,7 +15,7 @@ from dsm_native.testing.protocol import CLIENT, NOTHING, Outputs
 
 
 class TwoPhaseNode:
-    """One node: coordinator of what clients begin here, participant of what others begin.
+    """A node that coordinates its clients' transactions and participates in the others.
 
     A client's message has kind "begin" and body (transaction, participants). The answer is
     "committed" or "aborted". `vote(transaction)` returns the application's vote: "yes", "no", or

@@ -16,7 +16,7 @@ from dsm_native.testing.node_script import NodeScript
 
 
 class TwoPhaseScript(NodeScript):
-    """Time-outs: votes 100 us, resend 30 us; a participant waits for 50 us."""
+    """Timeouts are 100 us for votes, 30 us for resending, and 50 us for a participant."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -30,7 +30,7 @@ BOUND_US = 80_000
 
 
 class TwoPhaseTrial(Trial):
-    """The trial of a seed; `atomicity` holds the outcomes afterwards."""
+    """The trial of one seed. `atomicity` holds the outcomes afterward."""
 
     def __init__(self, seed: int) -> None:
         self.seed = seed

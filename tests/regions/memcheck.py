@@ -57,7 +57,7 @@ def use(cluster: dsm.Cluster) -> None:
 
 
 def ours(error: ElementTree.Element) -> list[str]:
-    """Our functions in which it was met or has its origin; CPython has errors of its own."""
+    """Return our functions in the error's stack or origin. CPython has errors of its own."""
     frames = (
         next((frame for frame in stack if "vgpreload" not in frame.findtext("obj", "")), stack)
         for stack in error.iter("stack")

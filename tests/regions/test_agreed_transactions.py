@@ -54,7 +54,7 @@ def move(amount, first, second):
 
 
 def sum_of(regions):
-    """As one transaction sees it."""
+    """Return the sum as one transaction sees it."""
     return regions[0].transact(
         lambda change: sum(change.region(region).get("all", 0) for region in regions)
     )

@@ -19,7 +19,7 @@ from dsm_native._native.reload import key_of, place_of
 
 
 class Text(str):
-    """A subclass, which must come back as what it is."""
+    """A subclass whose type must be preserved."""
 
 
 class Number(int):
@@ -46,7 +46,7 @@ VALUES = [
 
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value)[:30])
-def test_values_come_back_equal_and_of_the_same_type(region, value):
+def test_values_round_trip_equal_and_with_their_type(region, value):
     region["k"] = value
     back = region["k"]
     assert type(back) is type(value)
@@ -57,7 +57,7 @@ def test_values_come_back_equal_and_of_the_same_type(region, value):
     assert region.get_versioned("k")[0] == value
 
 
-def test_nan_comes_back(region):
+def test_nan_round_trips(region):
     region["k"] = math.nan
     assert math.isnan(region["k"])
 
@@ -105,7 +105,7 @@ ARRAYS = {
 
 
 @pytest.mark.parametrize("label", ARRAYS)
-def test_arrays_come_back_with_type_shape_and_order(region, label):
+def test_arrays_round_trip_with_type_shape_and_order(region, label):
     array = ARRAYS[label]
     region["k"] = array
     back = region["k"]
@@ -141,7 +141,7 @@ def test_pickles_with_large_buffers(region):
     assert region["k"]["a"][0] == 0
 
 
-def test_scalars_of_numpy_come_back(region):
+def test_numpy_scalars_round_trip(region):
     for value in (np.float32(1.5), np.int64(3), np.str_("a"), np.bool_(True)):
         region["k"] = value
         assert type(region["k"]) is type(value)

@@ -77,7 +77,7 @@ def test_without_a_replica_the_key_is_named_and_others_are_unaffected():
             else:
                 assert cluster[key] == value_of(index)
         assert cluster.default.get("never put") is None
-        for key in damaged:  # a put makes it whole again
+        for key in damaged:  # a put repairs it
             cluster[key] = key
             assert cluster[key] == key
         cluster.check(repair=True)

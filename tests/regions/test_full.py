@@ -33,7 +33,7 @@ def namespaces_refusal() -> str:
 def in_full_house(source: str, size: int = 64 * MIB, prelude: str = "") -> str:
     """Runs the script with a small /dev/shm; its output. It must end well and leave nothing.
 
-    `prelude`: commands of the shell that end in `&&`, for more of what only this script shall see.
+    `prelude` has shell commands, ending in `&&`, that set up this script's private environment.
     """
     refusal = namespaces_refusal()
     if refusal:
@@ -228,7 +228,7 @@ print("done")
 
 
 def test_a_segment_that_is_full_by_itself(name):
-    """The segment's reserved size is a limit as well, whatever /dev/shm has left."""
+    """The segment's reserved size is also a limit, however much space /dev/shm has."""
     with dsm.Cluster(nodes=1, name=name, stripes=64, segment_bytes=8 * MIB) as small:
         with pytest.raises(dsm.StoreFullError, match="node 0"):
             small.default.put_many((number, bytes(100_000)) for number in range(100))

@@ -35,7 +35,7 @@ def feed(cluster, request):
 
 
 def take(cluster, kind, channel):
-    """Goes on once the other side lets us."""
+    """Continue once the other side has released it."""
     if kind == "lock":
         cluster.lock(kind).acquire()
         cluster.lock(kind).release()
@@ -198,7 +198,7 @@ def test_a_forked_child_sees_what_its_parent_saw(cluster, feed):
 
 
 def written_elsewhere(cluster, feed):
-    """The token of a write that has not come to this process's home yet."""
+    """Return the token of a write that has not reached this process's home replica yet."""
     session = cluster.session(home=next(node for node in feed.members if node != feed.home))
     session.region(feed.name)["x"] = 1
     return session.token()

@@ -67,7 +67,7 @@ def test_every_key_that_is_present_throughout_appears_exactly_once(cluster):
             rounds += 1
         transient = [key for key in region if key[0] == "transient"]
         assert transient, "the churn had no effect"
-    # The churning processes are killed in the middle of what they do; nothing is lost by it.
+    # The churning processes are killed in the middle of their calls, which loses nothing.
     assert permanent <= set(region)
     assert len(region) == len(list(region))
     assert cluster.check().clean

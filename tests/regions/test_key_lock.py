@@ -180,8 +180,8 @@ def taken_from_the_dead(cluster, how):
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM])
 def test_dead_holder_loses_the_lock(cluster, how):
-    # Told by the death, some hundred microseconds after it, not by the end of a slice. The best of
-    # several counts, since the machine may be busy.
+    # The death wakes the waiter within some hundred microseconds, before its time slice ends. The
+    # best of several tries counts, because the machine may be busy.
     assert any(taken_from_the_dead(cluster, how) < 0.02 for _ in range(10))
     lock = cluster.default.lock("till")
     with lock:

@@ -40,7 +40,7 @@ def test_a_change_wakes(region, kind):
     assert (value, seen > version) == ("new", True)
 
 
-def test_creation_deletion_and_what_is_there_already(region):
+def test_wait_sees_creation_deletion_and_an_earlier_change(region):
     thread = later(lambda: region.put("a", 1))
     value, version = region.wait("a", newer_than=0, timeout=10)
     thread.join()

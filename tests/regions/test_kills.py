@@ -155,7 +155,7 @@ while sys.stdin.readline() == "\\n":
 
 @pytest.mark.parametrize("end", ["killed", "by exit"])
 def test_owner_that_exits_without_closing_leaves_the_cluster_to_attached_processes(name, end):
-    """Workers of a server, of which the first to come made the cluster: any may be restarted."""
+    """The first worker of a server created the cluster, and any worker may be restarted."""
 
     def leave(worker):
         worker.stdin.write("end\n")
@@ -197,7 +197,7 @@ while True:
 
 
 def on_terminal(*arguments: str) -> tuple[subprocess.Popen[bytes], int]:
-    """Starts a script in the foreground of a terminal of its own: (process, our end)."""
+    """Start a script in the foreground of a new terminal. Return the process and our end."""
     ours, theirs = os.openpty()
     process = subprocess.Popen(
         [sys.executable, "-c", REPEAT_DROPPED_INTERRUPTS + CTRL_C, *arguments],

@@ -24,7 +24,7 @@ def test_learners_follow_and_make_no_majority(cluster):
         region.at(1).put("x", "learners", timeout=1)
     assert region.at(2).get("x", consistency="sequential") == "before"
     cluster.links.heal()
-    cluster.links.cut(1, 2)  # while any is, copies know only what their members were sent
+    cluster.links.cut(1, 2)  # with a cut link, replicas know only their members' messages
     region.at(1)["y"] = 1
     assert region.at(2).get_many("xy") == ["alone", 1]
     cluster.links.heal()

@@ -52,7 +52,7 @@ def stop(victim: injuries.Victim) -> None:
 
 @contextlib.contextmanager
 def clients(*words):
-    """At work meanwhile; yields what kills one and starts another."""
+    """Run clients during the block. Yield a function that kills one and starts another."""
 
     def start(seed):
         command = [sys.executable, CLIENTS, *words, str(seed)]

@@ -67,7 +67,7 @@ def test_miss_in_an_unrepairable_stripe_is_not_trusted():
 @pytest.mark.parametrize("copies", [1, 2])
 @pytest.mark.parametrize("how", ["zeroed", "header", "pages", "flips"])
 def test_repair_leaves_nothing_to_be_repaired(how, copies):
-    """Nor a segment that is beyond repair: it is replaced before the call returns."""
+    """A segment that is beyond repair is replaced before the call returns."""
     with filled(3, copies, scrub_bytes_per_s=0) as cluster:
 
         def repaired_by_the_check():

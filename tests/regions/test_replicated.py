@@ -35,7 +35,7 @@ def region(request, cluster):
 
 
 def caught_up(region):
-    """Once all copies have everything."""
+    """Wait until all replicas have applied every write."""
     for node in region.members:
         region.at(node).catch_up()
     return region
@@ -119,7 +119,7 @@ def test_refusals_list_the_valid_choices(cluster):
 
 
 def test_resynchronized_replica_shows_no_state_that_never_existed(region, cluster):
-    """However fast others write meanwhile."""
+    """This holds however fast other processes write meanwhile."""
     here, there = region.at(0), region.at(2)
     for number in range(5000):
         here[number] = 0

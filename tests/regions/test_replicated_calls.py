@@ -37,14 +37,14 @@ def region(cluster, level, label):
 
 
 def apart(cluster, region):
-    """The copies at nodes 0 and 2. The second hears of nothing; it is still heard."""
+    """The replicas at nodes 0 and 2. The second one receives nothing, but can still send."""
     for node in (0, 1):
         cluster.links.cut(node, 2, one_way=True)
     return region.at(0), region.at(2)
 
 
 def at_rest(cluster, region, key):
-    """The value that all copies have in the end."""
+    """Return the value on which all replicas converge."""
     cluster.links.heal()
     (value,) = {region.at(node).get(key, consistency="strong") for node in region.members}
     return value

@@ -32,7 +32,7 @@ def region(cluster, request):
 
 
 def hold(region, writes=b""):
-    """No copy goes beyond this transaction; returns what commits it."""
+    """Block all replicas at an undecided transaction, and return a function that commits it."""
     words = decisions(region._handle)
     words.put(1, 0)
     region._prepare_commit(writes, 1, words._number, 0, True, None)
@@ -71,7 +71,7 @@ def test_value_lost_before_any_replica_has_applied_it(cluster, region, tmp_path)
         go_on()
         put.result()
     assert_lost(cluster, region, "report")
-    cluster.recover_from(tmp_path)  # past the log, so copies would differ
+    cluster.recover_from(tmp_path)  # bypasses the log, so replicas would differ
     assert_lost(cluster, region, "report")
     region["report"] = "new"
     assert everywhere(region, "report") == {"new"}
@@ -91,7 +91,10 @@ def test_the_writes_of_a_transaction_are_lost(cluster, region):
 
 @contextlib.contextmanager
 def overtaken(region, then=lambda: None):
-    """The block's change waits; its writer is in a signal's handler while the logs go round."""
+    """Make the block's change wait.
+
+    Its writer is in a signal handler while the logs wrap around.
+    """
     go_on = hold(region)
     before = region._log_progress()[0]
 
@@ -114,7 +117,7 @@ def overtaken(region, then=lambda: None):
 
 
 def set_aside(region):
-    """The region of payloads, and its keys but for what members keep there."""
+    """Return the region of payloads, and its keys without the members' saved state."""
     hidden = RegionCore(region._handle, region.name, region._number + 1, 2, True)
     keys = [key for stripe in range(16) for key in hidden._keys_in_stripe(stripe)]
     return hidden, [key for key in keys if not key.startswith(b"kept")]

@@ -23,7 +23,7 @@ def test_killed_nodes_affect_no_client():
     with dsm.Cluster(nodes=3, stripes=64, faults=True) as cluster:
         regions = [cluster.region(level, consistency=level) for level in ("sequential", "causal")]
         for turn in range(12):
-            with contextlib.suppress(dsm.NodeLostError):  # its successor has not begun yet
+            with contextlib.suppress(dsm.NodeLostError):  # its successor has not started yet
                 cluster.faults.kill(turn % 3)
             for region in regions:
                 region.at(turn % 3).add("n")

@@ -22,7 +22,7 @@ def used_bytes(cluster):
 
 
 def pins(cluster):
-    """Pins of processes that may hold views; a node's service thread pins what it is hashing."""
+    """Count the pins of processes that may hold views. A node also pins what it is hashing."""
     participants = cluster.stats()["participants"]
     return sum(entry["pins"] for entry in participants if entry["kind"] != "node")
 
@@ -255,7 +255,7 @@ def test_other_buffers_over_a_view(region):
 
 
 def test_child_does_not_release_the_view_of_its_parent(cluster):
-    """Nor when the cluster's handle was closed before the fork."""
+    """This also holds if the cluster's handle was closed before the fork."""
     region = cluster.region("r")
     region["key"] = bytes(100_000)
     handle = dsm.attach(cluster.name)

@@ -18,7 +18,7 @@ ROWS = 20_000
 
 
 class Model:
-    """As a fitted one is: settings, and arrays in places of its own."""
+    """Resembles a fitted model, with settings and nested arrays."""
 
     def __init__(self):
         self.weights = [np.arange(ROWS * 1.0), np.ones((300, 200), "f4", order="F")]

@@ -27,7 +27,7 @@ def raft(messages):
             commits[term] = max(commits[term], said["commit"])
         if kind == "vote" or (kind == "vote_reply" and not said["no"]):
             facts.one("one vote", seat, term, is_=seat if kind == "vote" else said["to_seat"])
-        if kind in ("vote", "vote_reply", "append_reply"):  # said once the term is kept
+        if kind in ("vote", "vote_reply", "append_reply"):  # sent once the term is saved
             assert term >= terms[seat], f"terms of seat {seat}: {terms[seat]}, then {term}"
             terms[seat] = term
         if kind == "append":

@@ -56,7 +56,7 @@ class Client:
             with tx:
                 seen = self.read(tx, numbers)
                 if audit:
-                    # Even a transaction that will fail sees only what was there at one instant.
+                    # Even a transaction that will abort sees only a consistent state.
                     total = sum(amount_of(value) for value in seen.values())
                     assert total == EACH * self.accounts, f"sum {total} within a transaction"
                 else:

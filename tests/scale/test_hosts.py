@@ -29,7 +29,7 @@ def host(_=None):
     return dsm.current().name
 
 
-def test_an_executor_like_others(pool, tmp_path):
+def test_hosts_executor_behaves_like_other_executors(pool, tmp_path):
     assert pool.submit(divmod, 7, 2).result() == (3, 1)
     assert pool.submit(sorted, [1, 3, 2], reverse=True).result() == [3, 2, 1]
     assert list(pool.map(pow, range(5), [2] * 5)) == [0, 1, 4, 9, 16]
@@ -46,7 +46,7 @@ def test_an_executor_like_others(pool, tmp_path):
 
 
 class Idle:
-    """An engine that does what the test does with the one chunk that it gives."""
+    """An engine whose only chunk is controlled by the test."""
 
     def __init__(self):
         self.chunk = futures.Future()
@@ -68,7 +68,7 @@ def idle(monkeypatch):
     return engine
 
 
-def test_who_has_shut_down_has_all_results(idle):
+def test_all_results_are_available_after_shutdown(idle):
     """Though engines tell of an end after their futures are done."""
     over = threading.Event()
     idle.chunk.add_done_callback(lambda _: over.wait(0.5))  # until `shutdown` returns, if it does
@@ -76,26 +76,26 @@ def test_who_has_shut_down_has_all_results(idle):
         future = pool.submit(abs, 1)
         threading.Thread(target=idle.chunk.set_result, args=(b"",)).start()
     over.set()
-    with pytest.raises(EOFError):  # as unpickling b"" has it
+    with pytest.raises(EOFError):  # as from unpickling b""
         future.result(20)
     with pytest.raises(RuntimeError, match="after shutdown"):
         pool.submit(abs, 1)
 
 
-def test_what_has_not_begun_can_be_cancelled(idle):
+def test_call_that_has_not_started_can_be_cancelled(idle):
     pool = HostsExecutor(None)
     future = pool.submit(abs, 1)
     pool.shutdown(cancel_futures=True)
     assert future.cancelled()
 
 
-def test_a_shutdown_ends_when_what_it_waits_for_is_abandoned(idle):
+def test_shutdown_returns_when_its_calls_are_abandoned(idle):
     idle.share = bytes
     pool = HostsExecutor(None)
     pool.map(abs, [1], chunksize=1)
     ending = threading.Thread(target=pool.shutdown, daemon=True)
     ending.start()
-    ending.join(0.1)  # until it waits, as a rule
+    ending.join(0.1)  # usually enough for it to start waiting
     assert ending.is_alive()
     pool.abandon()
     ending.join(20)
@@ -109,8 +109,8 @@ def test_ctrl_c_ends_the_block(idle):
     assert future.cancelled()
 
 
-def test_a_call_that_runs_long_is_known_to_have_begun(monkeypatch):
-    """However many others have come and gone."""
+def test_long_call_is_reported_as_running(monkeypatch):
+    """This holds however many other calls have finished meanwhile."""
     monkeypatch.setattr(engines, "COUNTS_MAX", 2)
     scheduler = SimpleNamespace(handlers={}, tasks={"long": "runs"})
     engines._install_start_counter(scheduler)
@@ -153,7 +153,7 @@ def test_calls_find_their_hosts(pool, hosts):
             pool.at(host=pool.hosts[0], **dropped)
 
 
-def test_initializers_and_time_outs(pool):
+def test_initializers_and_timeouts(pool):
     def prepare(word):
         os.environ["PREPARED"] = word
 
@@ -175,7 +175,7 @@ def test_each_executor_runs_its_initializer(hosts):
             assert {at.submit(os.getenv, "PREPARED").result() for _ in range(3)} == {word}
 
 
-def test_calls_and_results_carry_what_was_seen_in_etcd(pool):
+def test_calls_and_results_carry_the_etcd_session(pool):
     with etcd(1) as members, dsm.open(f"{members.address}/seen", host="unused") as shop:
 
         def change(url):
@@ -189,7 +189,7 @@ def test_calls_and_results_carry_what_was_seen_in_etcd(pool):
         assert pool.submit(change, shop.url).result() == (before, shop.session().token())
 
 
-def test_a_call_that_exits_takes_no_other_along(pool):
+def test_call_that_exits_affects_no_other(pool):
     results = pool.map(lambda code: code and sys.exit(code), [0, 3], chunksize=2, timeout=60)
     assert next(results) == 0
     with pytest.raises(SystemExit):
@@ -207,7 +207,7 @@ def test_an_initializer_that_failed_breaks_no_later_executor(pool, tmp_path):
     assert call() == 1
 
 
-def test_what_runs_is_not_said_to_be_cancelled(pool, tmp_path):
+def test_running_call_is_not_reported_as_cancelled(pool, tmp_path):
     def work():
         (tmp_path / "begun").touch()
         eventually((tmp_path / "go on").exists, "the test goes on", patience_s=60)
@@ -221,7 +221,7 @@ def test_what_runs_is_not_said_to_be_cancelled(pool, tmp_path):
     assert future.result() is None
 
 
-def test_what_is_said_to_be_cancelled_never_runs(pool, tmp_path):
+def test_cancelled_call_never_runs(pool, tmp_path):
     def work(number):
         (tmp_path / str(number)).touch()
         eventually((tmp_path / "go on").exists, "the test goes on", patience_s=60)
@@ -233,7 +233,7 @@ def test_what_is_said_to_be_cancelled_never_runs(pool, tmp_path):
     assert cancelled == [not (tmp_path / str(number)).exists() for number in range(len(sent))]
 
 
-def test_the_items_of_a_generator_travel_together(pool):
+def test_items_of_a_generator_are_sent_together(pool):
     chunks = []
     assert sum(pool.map(abs, (1 for _ in range(200)), progress=chunks.append)) == 200
     assert len(chunks) < 50

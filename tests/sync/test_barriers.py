@@ -20,7 +20,7 @@ serial = itertools.count()
 
 @pytest.fixture(params=["threading", "dsm_native"])
 def make(request, shared):
-    """Makes a barrier of either kind."""
+    """A function that creates a barrier of either kind."""
     if request.param == "threading":
         return threading.Barrier
     return lambda *settings: shared.barrier(f"barrier {next(serial)}", *settings)

@@ -197,7 +197,7 @@ def test_item_refused_by_a_full_queue_leaks_nothing(shared):
 
 
 class Bomb:
-    """Goes off when it is unpickled."""
+    """Raises when it is unpickled."""
 
     def __init__(self, ballast):
         self.ballast = ballast

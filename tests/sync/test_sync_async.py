@@ -194,7 +194,7 @@ def test_a_close_ends_the_waits_of_its_own_attachment_only(cluster):
     async def main(other):
         first = asyncio.create_task(other.event("e").wait_async())
         second = asyncio.create_task(cluster.event("e").wait_async())
-        await asyncio.sleep(0)  # both have begun to wait, for the same change
+        await asyncio.sleep(0)  # both now wait for the same change
         other.close()
         with pytest.raises(dsm.ClosedError):
             await first

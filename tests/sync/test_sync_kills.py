@@ -63,7 +63,7 @@ def test_the_next_owner_has_the_lock_at_once_and_sees_why(shared):
 
 
 def test_waiter_detects_the_death_without_a_service_thread(name):
-    """All nodes and the owner are gone: waiters look for themselves."""
+    """The nodes and the owner are dead, so the waiters check for the death themselves."""
 
     def own(say):
         with dsm.Cluster(nodes=1, name=name, stripes=64, detach=True) as cluster:

@@ -66,7 +66,7 @@ def kit(request, shared):
 
 
 def in_thread(work):
-    """Runs it; returns (thread, list that receives what it returned or raised)."""
+    """Run it in a thread. Return the thread, and a list that receives the result or exception."""
     told = []
 
     def run():

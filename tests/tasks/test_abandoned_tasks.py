@@ -72,7 +72,7 @@ with dsm.Cluster(nodes=1) as cluster:
 """
 
 
-def test_ctrl_c_ends_the_tasks_of_the_call_and_the_next_one_begins(tmp_path):
+def test_ctrl_c_ends_the_tasks_of_the_call_and_the_next_call_starts(tmp_path):
     result = run(INTERRUPTED, str(tmp_path))
     assert (result.stderr, result.returncode) == ("", 0)
     assert result.stdout == "True " * 6  # started tasks were interrupted, and most never started

@@ -67,7 +67,7 @@ def shared(shared):
 
 @pytest.fixture(params=["ours", "standard library"])
 def make(request, shared):
-    """Makes an executor of either kind."""
+    """A function that creates an executor of either kind."""
     if request.param == "ours":
         return shared.executor
     return partial(futures.ProcessPoolExecutor, max_workers=2, mp_context=CLEAN)
@@ -281,7 +281,7 @@ def test_a_module_path_that_changes_later_reaches_the_nodes(shared, tmp_path, mo
 
 
 def test_a_forked_child_neither_takes_results_nor_waits_for_them(shared, tmp_path):
-    """A child that took its parent's results in would leave the parent waiting for ever."""
+    """If a child received its parent's results, the parent would wait forever."""
     flag = tmp_path / "go"
     pool = shared.executor()
     future = pool.submit(first_after, str(flag), "for the parent")

@@ -14,7 +14,8 @@ from processes import eventually
 
 import dsm_native as dsm
 
-# In the record; in shared memory, and copied; mapped, and copied by the page as it is written to.
+# The sizes select the three paths: inside the record, copied from shared memory, and mapped with
+# copy-on-write.
 LENGTHS = [10, 5_000, 600_000]
 RECORD = np.dtype([("a", "f8"), ("b", "i4")])
 
@@ -28,7 +29,7 @@ def doubled(array):
 def test_each_task_changes_an_array_of_its_own(shared, length):
     array = np.arange(length * 1.0)
     futures = [shared.submit(doubled, array) for _ in range(4)]
-    array[:] = -1  # each got what was there when it was submitted
+    array[:] = -1  # each task got the contents at its submission
     results = [future.result() for future in futures]
     for result in results:
         assert np.array_equal(result, np.arange(length) * 2)
@@ -138,7 +139,7 @@ def test_changes_of_a_task_to_its_callable_are_private(shared):
 
 
 class Tensor(list):
-    """As PyTorch's: it has `multiprocessing` send it in another way than it is pickled."""
+    """Like PyTorch's tensor, it has a `multiprocessing` reducer that differs from its pickle."""
 
     __module__ = "torch_like"
 

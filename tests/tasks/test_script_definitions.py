@@ -140,7 +140,7 @@ cluster.close()
 
 
 def test_tasks_see_the_script_as_it_is_now(tmp_path, name):
-    """Not as it was when an older run of it stored the object."""
+    """They do not see the older run of the script that stored the object."""
     for total in (1, 2):
         assert run_script(SHOP.format(total=total), name, folder=tmp_path) == str(total)
     other = run_script(

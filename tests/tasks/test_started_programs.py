@@ -30,7 +30,7 @@ def run_programs(where):
 
 
 def lives(path):
-    """Whether the process runs whose number is in the file."""
+    """Return whether the process whose pid is in the file is running."""
     try:
         return psutil.Process(int(path.read_text())).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

@@ -37,7 +37,10 @@ def make(number):
 
 
 def let_go(reference, patience_s=20):
-    """Whether what it refers to goes; a thread that has just handed it out may still have it."""
+    """Return whether the referent is freed soon.
+
+    A thread that just delivered it may still hold it.
+    """
     deadline = time.monotonic() + patience_s
     while reference() is not None and time.monotonic() < deadline:
         time.sleep(0.001)
@@ -132,7 +135,7 @@ def used(cluster):
 
 
 def comes_to(cluster, limit):
-    """Whether no more than that is stored, now or soon."""
+    """Return whether the stored data falls to that limit, now or soon."""
     deadline = time.monotonic() + PATIENCE_S
     while used(cluster) > limit and time.monotonic() < deadline:
         time.sleep(0.005)
@@ -377,7 +380,7 @@ def weigh(weight):
 
 
 def alive(size):
-    """How many of that size a process has."""
+    """Return how many objects of that size a process has."""
     return sum(type(one) is Weight and len(one.data) == size for one in gc.get_objects())
 
 

@@ -216,7 +216,7 @@ def test_a_task_that_waits_keeps_its_locks_to_itself(name, work):
 
 
 def test_task_that_another_task_waits_for_is_started(name):
-    """The first waits for nothing that we know of, but for what a task of it does."""
+    """The first task does not wait for a future, but for a side effect of its subtask."""
 
     def wait_for_it():
         queue = dsm.current().queue("news")

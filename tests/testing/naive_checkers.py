@@ -113,7 +113,7 @@ def is_sequential(operations: list[Operation], initial: dict[object, object] | N
 
 
 def choices_of_open(operations: list[Operation]) -> Iterator[list[Operation]]:
-    """The history with each choice of its open writes; open gets never matter."""
+    """Yield the history for each subset of its open writes. Open gets never matter."""
     opened = [item for item in operations if item.is_open and item.kind != "get"]
     for chosen in product([True, False], repeat=len(opened)):
         left_out = {id(item) for item, happened in zip(opened, chosen, strict=True) if not happened}

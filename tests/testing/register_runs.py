@@ -71,7 +71,7 @@ class _Run:
         value = {"get": None, "delete": None, "add": 1}.get(kind, self.serial)
         expected = None
         if kind in ("cas", "put_if_version"):
-            # Mostly what a reader would have seen a moment ago, sometimes something stale.
+            # A read mostly returns a recent value, and sometimes a stale one.
             seen, version = self.state.get(key, (None, 0))
             expected = seen if kind == "cas" else (version if seen is not None else 0)
             if self.draw.random() < 0.2:

@@ -192,7 +192,7 @@ def test_causal_implies_eventual(seed):
 def run_causal_store(count: int, sessions: int, keys: int, seed: int) -> list[Operation]:
     """A store of replicas that deliver writes late, but in causal order, the last writer winning.
 
-    Each session has its own replica and a queue of what the others wrote; timestamps are Lamport's.
+    Each session has its own replica and a queue of remote writes, with Lamport timestamps.
     """
     draw = random.Random(seed)
     replicas = [{} for _ in range(sessions)]

@@ -96,7 +96,7 @@ def test_malformed_history_is_refused(operations, message):
         history(operations)
 
 
-def test_recorded_operations_come_back(tmp_path):
+def test_recorded_operations_are_read_back(tmp_path):
     with Recorder(tmp_path, "p1") as recorder:
         with recorder.recording("put", "x", 3) as outcome:
             outcome.result = 11
@@ -205,7 +205,7 @@ def test_corruption_before_the_last_line_is_an_error(tmp_path):
         merge(tmp_path)
 
 
-# A store in a file, correct because it is locked; its clients are real processes.
+# A store in a file, which a lock makes correct. Its clients are real processes.
 CLIENT = """
 import fcntl, os, random, sys
 from dsm_native.testing import Recorder

@@ -57,7 +57,7 @@ def histories(draw):
         else:
             victim[1] += draw(st.integers(-30, 30))
             victim[2] = victim[1] + draw(st.integers(1, 30))
-    # One that reads what it wrote itself has not read before it wrote.
+    # Reading the transaction's own write does not count as a read before the write.
     for item in found:
         item[3] = {key: seen for key, seen in item[3].items() if seen[1] != item[0]}
     return [record(*item) for item in found]

@@ -15,8 +15,9 @@ STILL = Conditions(delay_us_min=100, delay_us_max=100)
 
 
 class Scribe:
-    """Node 0 answers `go` with two messages at once, three writes, two messages after them (one to
-    itself) and one application; every node remembers what it heard."""
+    """Node 0 answers `go` with two immediate messages, three writes, two later messages (one to
+    itself) and one application. Every node records the messages that it receives.
+    """
 
     def __init__(self, node, durable, seed, now):
         self.node, self.durable, self.seed = node, dict(durable), seed
