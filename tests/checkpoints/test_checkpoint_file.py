@@ -88,7 +88,7 @@ def test_partial_block_of_a_buffer_is_written_with_the_next_data():
 
 
 @pytest.mark.parametrize("fault", ["open", "blocks"])
-def test_a_checkpoint_where_it_is_refused(tmp_path, monkeypatch, fault):
+def test_checkpoint_is_intact_despite_refused_and_short_writes(tmp_path, monkeypatch, fault):
     for name, function in FAULTS[fault].items():
         monkeypatch.setattr(os, name, function)
     value = os.urandom(9_000_001)
