@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from dsm_native._base.validation import check_level, redact
+from dsm_native._base.validation import check_level, check_lock_timeout, redact
 from dsm_native._native.mapping_arguments import ONE, choose_amount
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.pending_writes import complete_pending, watch_reads
@@ -424,6 +424,8 @@ class EtcdRegion(EtcdReader[Key, Value]):
             with contextlib.suppress(UnreachableError):  # the host's replica can still answer
                 self._find(key, 0, keys_only=True)  # removes an overdue value
             return newer_than
+        if timeout is not None:  # a short wait must not report a healthy etcd as unreachable
+            timeout = max(check_lock_timeout(timeout, "timeout"), REQUEST_S)
         found = self._find(key, timeout)
         return 0 if found is None else int(found["mod_revision"])
 
