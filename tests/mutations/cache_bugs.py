@@ -16,8 +16,8 @@ BUGS = (
         "a conditional put matches an absent key",
         "cache",
         "cache/write.c",
-        "if (!self->access.is_entry) return wanted == 0;",
-        "if (!self->access.is_entry) return true;",
+        "return wanted == 0;",
+        "return true;",
     ),
     Bug(
         "put_if_absent replaces a value",
