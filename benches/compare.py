@@ -42,6 +42,7 @@ from ring import rings
 from rounds import Findings
 from scale_out import scale_out
 from scaling import scaling
+from stored_objects import stored_objects
 from sync import synchronisation
 from transactions import transactions
 from vector_clocks import vector_clocks
@@ -73,6 +74,7 @@ PARTS = (
         "ring",
         "checkpoint",
         "records",
+        "values",
         "everyday",
         "memory",
         "latency",
@@ -247,6 +249,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "lifetime": lambda effort: lifetimes(effort.lifetimes),
         "everyday": lambda effort: everyday_calls(effort.sync_rounds, effort.queue_items),
         "records": lambda effort: records(effort.keys, effort.rounds, effort.objects),
+        "values": lambda effort: stored_objects(effort.rounds),
         "memory": a_million_objects,
         "arrays": shared_arrays,
         "frames": lambda effort: frames(*effort.frames),
