@@ -1,15 +1,16 @@
 # Reads the objects of one region. region.pyx adds the calls that change them.
 #
 # The inlined fast read finds most small values, and the general read handles all other cases
-# (csrc/object/fast_read.h, read.h). Values up to a page are copied under the GIL. Longer values
-# are pinned and copied without it. A lookup takes no lock and never waits for a writer.
+# (csrc/object/fast_read.h, read.h). Values up to a page are copied and then validated. Longer
+# values are pinned for the copy. A lookup takes no lock and never waits for a writer.
 cimport cython
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_FromStringAndSize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.mem cimport PyMem_Free, PyMem_Realloc
 from cpython.object cimport PyTypeObject
 from dsm_native._native.codec cimport (
-    CODEC_BYTES, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, decode_key, decode_object, decode_plain,
-    encode_ascii_key, encode_sought_key, has_view, strip_stamp,
+    CODEC_BYTES, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, CODEC_TEXT, PyUnicode_DATA, decode_key,
+    decode_object, decode_plain, encode_ascii_key, encode_sought_key, has_view, strip_stamp,
 )
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_NOT_FOUND, DSM_OBJECT_ALIGNED, DSM_OK, DSM_RETRY, DSM_TOO_MANY, dsm_call,
@@ -21,9 +22,10 @@ from dsm_native._native.core cimport (
     uint8_t,
 )
 from dsm_native._native.faults cimport fault_error, raise_for
+from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.group cimport DSM_CODEC_ABSENT
-from dsm_native._native.pickles cimport pickle_holds
+from dsm_native._native.pickles cimport pickle_holds, unpickled
 from dsm_native._native.record_codec cimport decode_record, is_record
 from dsm_native._native.view cimport PinnedBuffer
 from dsm_native._native.waiting cimport TimedCall
@@ -38,13 +40,14 @@ from dsm_native.exceptions import KeyTypeError
 
 cdef extern from "Python.h":
     void Py_SET_SIZE(object sized, Py_ssize_t size) noexcept
+    object PyUnicode_New(Py_ssize_t length, Py_UCS4 largest)
     ctypedef struct PyMethodDef
     ctypedef struct PyMethodDescrObject:
         PyMethodDef *d_method
     object PyDescr_NewMethod(PyTypeObject *owner, PyMethodDef *method)
 
 cdef enum:
-    SMALL_BYTES = 4096   # copied under the GIL and validated; above, pinned
+    SMALL_BYTES = 4096   # copied and validated; above, pinned
     LISTING_BYTES = 65536  # the initial buffer for the keys of a stripe
 
 
@@ -103,11 +106,36 @@ cdef inline void cut_stamp(object fresh, uint64_t length, uint64_t *version) noe
 
 cdef inline object decode_builtin(uint8_t codec, const unsigned char *text, uint64_t length,
                                   uint32_t stamp_bytes):
-    # A scalar or a record; NotImplemented if the value needs `RegionReader.decode`. A replica's
-    # records go that way too, because its `decode` may refuse pickles.
-    if codec == CODEC_PICKLE and stamp_bytes == 0 and is_record(text, length):
-        return decode_record(text, length)
+    # A scalar or a pickle; NotImplemented if the value needs `RegionReader.decode`. A replica's
+    # pickles go that way too, because its `decode` may refuse them.
+    if codec == CODEC_PICKLE and stamp_bytes == 0:
+        if is_record(text, length):
+            return decode_record(text, length)
+        return unpickled(text[:length], None)
     return decode_plain(codec, text, length)
+
+
+cdef inline bint is_ascii(const unsigned char *text, uint64_t length) noexcept:
+    cdef unsigned char bits = 0
+    cdef uint64_t i
+    for i in range(length):  # the compiler vectorizes this
+        bits |= text[i]
+    return bits < 128
+
+
+cdef inline object create_target(uint8_t codec, Py_ssize_t length, uint32_t stamp_bytes,
+                                 void **target):
+    # An object to copy a long value into. Bytes and ASCII text need no second copy.
+    if codec == CODEC_BYTES:
+        result = PyBytes_FromStringAndSize(NULL, length)
+        target[0] = PyBytes_AS_STRING(result)
+    elif codec == CODEC_TEXT and stamp_bytes == 0:
+        result = PyUnicode_New(length, 127)
+        target[0] = PyUnicode_DATA(result)
+    else:
+        result = PyByteArray_FromStringAndSize(NULL, length)
+        target[0] = PyByteArray_AS_STRING(result)
+    return result
 
 
 cdef object decode_fast_read(const dsm_space *space, const dsm_key *encoded,
@@ -174,33 +202,40 @@ cdef class RegionReader:
 
     cdef object fetch_large(self, dsm_call *call, dsm_read *found, dsm_status *outcome,
                             uint64_t *version):
-        # Pinned, copied without the GIL; MISSING and the status if there is no value.
+        # Pinned and copied; MISSING and the status if there is no value.
         cdef dsm_cluster *cluster = self.handle.cluster
-        cdef dsm_status status = dsm_read_pin(call, found)
+        cdef uint64_t length = found.header.value_bytes
         cdef void *target
-        cdef object result
+        cdef dsm_status status = dsm_read_pin(call, found)
         outcome[0] = status
         if status == DSM_RETRY or status == DSM_CORRUPT:
             return MISSING
         # A full pin table is no error here: the copy is then validated as a small one is.
-        if found.header.codec == CODEC_BYTES:
-            result = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>found.header.value_bytes)
-            target = PyBytes_AS_STRING(result)
+        try:
+            result = create_target(found.header.codec, length, self.stamp_bytes, &target)
+        except MemoryError:
+            dsm_read_unpin(&cluster.space, found)
+            raise
+        if is_long_work(length):
+            dsm_cluster_enter(cluster)
+            with nogil:
+                status = dsm_read_copy(call, found, target)
+                dsm_read_unpin(&cluster.space, found)
+                dsm_cluster_exit(cluster)
         else:
-            result = bytearray(found.header.value_bytes)
-            target = <char *>(<bytearray>result)
-        dsm_cluster_enter(cluster)
-        with nogil:
             status = dsm_read_copy(call, found, target)
             dsm_read_unpin(&cluster.space, found)
-            dsm_cluster_exit(cluster)
         outcome[0] = status
         if status != DSM_OK:
             return MISSING
         if type(result) is bytes:
             if self.stamp_bytes:
-                cut_stamp(result, found.header.value_bytes - self.stamp_bytes, version)
+                cut_stamp(result, length - self.stamp_bytes, version)
             return result
+        if type(result) is str:
+            if is_ascii(<unsigned char *>target, length):
+                return result
+            return decode_plain(CODEC_TEXT, <unsigned char *>target, length)
         return self.decode_copy(found, result, version)
 
     cdef object decode_copy(self, dsm_read *found, bytearray copy, uint64_t *version):
@@ -227,7 +262,7 @@ cdef class RegionReader:
 
     cdef object fetch_small(self, dsm_call *call, dsm_read *found, dsm_status *outcome,
                             uint64_t *version):
-        # Copied under the GIL; MISSING and the status if there is no value.
+        # Copied and validated; MISSING and the status if there is no value.
         cdef unsigned char buffer[SMALL_BYTES]
         cdef object result
         cdef uint8_t codec = found.header.codec

@@ -5,7 +5,7 @@
 # entry of `copyreg` takes effect at once.
 
 cdef dict dispatch_table = copyreg.dispatch_table
-cdef bytes GETATTR = b"cbuiltins\ngetattr\n"
+cdef bytes GETATTR = b"cbuiltins\ngetattr\n", UTC = b"cdatetime\ntimezone.utc\n"
 
 
 cdef inline bint is_unregistered(Class *kind) noexcept:
@@ -247,6 +247,11 @@ cdef bint write_call(Writer *writer, object value, Form form, PyObject *shared,
                      int depth) except -1:
     # For types in C whose reduction is a call. Each argument is new, or is owned by the value.
     cdef PyObject *kind = <PyObject *>Py_TYPE(<PyObject *>value)
+    cdef ClassName name
+    if form == TIMEZONE and <PyObject *>value == class_attribute(<Class *>kind, "utc"):
+        # Its reduction returns this singleton too, but takes two calls.
+        return (name_class(kind, &name) and write_raw(writer, <char *>UTC, len(UTC))
+                and write_memoize(writer, memo_entry(writer, <PyObject *>value)))
     if form == ZONE_INFO:
         try:
             arguments = value.__reduce__()[1]

@@ -20,6 +20,7 @@ from dsm_native._native.core cimport (
     dsm_read_unpin, dsm_status, dsm_stripe_repair, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
+from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.transaction cimport (
     DSM_ACCESS_DELETE, DSM_ACCESS_PUT, DSM_ACCESS_READ, dsm_access, dsm_sight,
@@ -36,7 +37,6 @@ include "durations.pxi"
 
 cdef enum:
     UNPINNED_BYTES = 4096  # smaller values are copied and then validated
-    UNLOCKED_GIL_BYTES = 65536  # commits and copies of this size run without the GIL
     FEW_READS = 256  # revalidated one by one; further reads are revalidated by stripe
 
 MISSING = object()  # the result of a lookup of an absent key
@@ -239,7 +239,7 @@ cdef class TransactionCore:
             dsm_read_unpin(&cluster.space, &access.sight.read)
             raise
         cdef char *target = PyBytes_AS_STRING(copy)
-        if length < UNLOCKED_GIL_BYTES:
+        if not is_long_work(length):
             status = dsm_read_copy(call, &access.sight.read, target)
             dsm_read_unpin(&cluster.space, &access.sight.read)
         else:
@@ -325,7 +325,7 @@ cdef class TransactionCore:
         cdef dsm_access *culprit = NULL
         cdef dsm_status status = DSM_LOCK_TIMEOUT
         cdef Access access
-        if bytes < UNLOCKED_GIL_BYTES:
+        if not is_long_work(bytes):
             status = dsm_transaction_commit(&call, raw, count, &culprit)
         if status == DSM_LOCK_TIMEOUT:
             status = self.commit_patiently(&call, raw, count, &culprit)
