@@ -3,6 +3,7 @@ from typing import Any
 from typing_extensions import disjoint_base
 
 from dsm_native._native.handle import Handle
+from dsm_native._native.parsing import Count
 from dsm_native._native.sync import SyncCore
 
 ORDERS: tuple[str, ...]
@@ -11,9 +12,9 @@ NDIM_MAX: int
 
 class CounterCore(SyncCore):
     def __init__(self, handle: Handle, name: str) -> None: ...
-    def add(self, difference: int = 1, *, delta: int | None = None) -> int: ...
+    def add(self, difference: Count = 1, *, delta: Count | None = None) -> int: ...
     def get(self) -> int: ...
-    def reset(self, value: int = 0) -> int: ...
+    def reset(self, value: Count = 0) -> int: ...
 
 @disjoint_base
 class AtomicCore(SyncCore):

@@ -91,6 +91,8 @@ cdef class CounterCore(SyncCore):
             difference = choose_amount(difference, delta)
         elif difference is ONE:
             difference = 1
+        elif type(difference) is not int:
+            difference = choose_amount(difference, None)
         cdef int64_t result = 0
         if not isinstance(difference, int) or not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(
@@ -120,6 +122,7 @@ cdef class CounterCore(SyncCore):
         Raises:
             UsageError: If `value` is not a signed 64-bit int.
         """
+        value = mapping_arguments.plain_amount(value)
         if not isinstance(value, int) or not -(1 << 63) <= value < 1 << 63:
             raise UsageError(
                 f"cannot reset counter {self.name!r} to {value!r}: the value must be a signed "

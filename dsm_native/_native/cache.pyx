@@ -847,6 +847,8 @@ cdef class CacheCore:
         prepare(&request,
                 DSM_CACHE_ADD if create and self._loader is None else DSM_CACHE_ADD_IF_PRESENT,
                 DSM_ANY_VERSION, NULL)
+        if type(delta) is not int:
+            delta = mapping_arguments.plain_amount(delta)
         if type(delta) is int and not self._writes_through:
             request.delta = as_int64(delta, &overflow)
             if not overflow:

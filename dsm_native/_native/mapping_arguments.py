@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from dsm_native._native.parsing import as_integer
 from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 
@@ -20,10 +21,17 @@ _STORED_ITERATORS = frozenset(
 )
 
 
+def plain_amount(amount: Any) -> Any:
+    """Return the int for an integer of any type, such as NumPy's, and anything else unchanged."""
+    number = as_integer(amount)
+    return amount if number is None else number
+
+
 def choose_amount(difference: Any, delta: Any) -> Any:
     """Return the amount of an `add`, which has two names. Raises UsageError if they disagree."""
     if type(difference) is _DefaultAmount:
-        return 1 if delta is None else delta
+        return 1 if delta is None else plain_amount(delta)
+    difference, delta = plain_amount(difference), plain_amount(delta)
     if delta is not None and (type(delta) is not type(difference) or delta != difference):
         raise UsageError(
             f"cannot add both {difference!r} and delta={delta!r}: add() takes one amount, by "

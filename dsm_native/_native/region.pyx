@@ -398,6 +398,8 @@ cdef class RegionCore(RegionReader):
             difference = choose_amount(difference, delta)
         elif difference is ONE:
             difference = 1
+        elif type(difference) is not int:
+            difference = choose_amount(difference, None)
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef Change change

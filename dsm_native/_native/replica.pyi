@@ -39,9 +39,9 @@ class ReplicaCore(ReplicaReader):
     def add(
         self,
         key: Any,
-        difference: int = 1,
+        difference: Count = 1,
         *,
-        delta: int | None = None,
+        delta: Count | None = None,
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int: ...

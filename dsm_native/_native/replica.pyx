@@ -353,7 +353,9 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_part parts[3]
         cdef unsigned char scratch[8]
         if type(difference) is not int:
-            raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
+            if (amount := as_integer(difference)) is None:
+                raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
+            difference = amount
         if not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(f"cannot add {difference}: it does not fit a signed 64-bit counter")
         handle_ready(self.handle)

@@ -269,9 +269,9 @@ class EtcdRegion(EtcdReader[Key, Value]):
     def add(
         self,
         key: Any,
-        difference: int = ONE,
+        difference: Count = ONE,
         *,
-        delta: int | None = None,
+        delta: Count | None = None,
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:

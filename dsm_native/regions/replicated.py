@@ -450,9 +450,9 @@ class ResolvingRegion(ReplicatedRegion):
     def add(
         self,
         key: Any,
-        difference: int = 1,
+        difference: Count = 1,
         *,
-        delta: int | None = None,
+        delta: Count | None = None,
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:

@@ -44,7 +44,7 @@ class TransactionSteps:
     put: Callable[[Any, Any], None]
     delete: Callable[[Any], None]
 
-    def add(self, key: Any, difference: int = ONE, *, delta: int | None = None) -> int:
+    def add(self, key: Any, difference: Count = ONE, *, delta: Count | None = None) -> int:
         """Add to a counter. An absent key counts as 0.
 
         Args:

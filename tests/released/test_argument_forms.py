@@ -38,6 +38,33 @@ def test_other_forms_of_retries_and_chunksize_are_refused(shared, form):
         executor.map(abs, [-1], chunksize=form)
 
 
+KINDS = {
+    "strong": lambda cluster: cluster.region("strong"),
+    "sequential": lambda cluster: cluster.region("sequential", consistency="sequential"),
+    "causal": lambda cluster: cluster.region("causal", consistency="causal"),
+    "raft": lambda cluster: cluster.region("raft", protocol="raft"),
+    "cache": lambda cluster: cluster.cache("cache"),
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_add_takes_numpy_integers(shared, kind):
+    region = KINDS[kind](shared)
+    totals = [region.add("n", np.int64(2)), region.add("n", delta=np.uint8(255)), region["n"]]
+    assert repr(totals) == "[2, 257, 257]"
+    for form in (2.0, True, np.timedelta64(2, "ns")):
+        with pytest.raises(dsm.ValueTypeError):
+            region.add("n", form)
+
+
+def test_other_counters_take_numpy_integers(shared):
+    two, cache, counter = np.int8(2), shared.cache("counters"), shared.counter("counter")
+    cache["n"] = 126
+    assert repr(cache.increment("n", two)) == "128"
+    assert repr(shared.transact(lambda transaction: transaction.add("n", two))) == "2"
+    assert repr([counter.add(two), counter.reset(two), counter.add(delta=two)]) == "[2, 2, 4]"
+
+
 def seconds_left(cache, key):
     return cache._current(key)[2][1] - cache._now()
 
