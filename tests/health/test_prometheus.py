@@ -237,7 +237,8 @@ def test_pickled_metrics_continue_the_same_series(cluster):
     ):
         series.observe(0.5)
     assert value_of(cluster, "old_bucket", path="/", le="1.0") == 3
-    assert b"dsm_native.prometheus.metrics" not in pickle.dumps(new)
+    # tests/released/pickled.txt keeps this path permanent.
+    assert b"cdsm_native.prometheus.metrics\nHistogram\n" in pickle.dumps(new, 0)
 
 
 def test_custom_collectors_and_every_way_to_serve(cluster, tmp_path):
