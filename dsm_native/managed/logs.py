@@ -23,6 +23,7 @@ from dsm_native._base.threads import guarded
 from dsm_native.shipping.pickling import pickled
 
 _STREAMS = ("stdout", "stderr")
+_replaced: list[Any] = []  # freeing a worker's inherited handlers would write their buffers again
 _CREDENTIALS = struct.Struct("3i")  # process, user, group
 
 
@@ -161,20 +162,24 @@ class LogSettings:
             levels = [tuple(level) for level in core.levels.values()]
             self._loguru = server.add(None), core.min_level, levels, core.activation_list
 
-    def apply(self) -> None:
-        """Configure this worker's loggers."""
+    def apply(self, is_fork: bool) -> None:
+        """Configure this worker's loggers. A fork retains the files and streams that it has."""
         client = _Client(self._address)
         logging.disable(self._disabled)
         for name, (level, propagate, disabled, filters, handlers) in self._loggers.items():
             # A guarded script's own logger has another name in a worker.
-            for alias in (name, "__mp_main__") if name == "__main__" else (name,):
+            for alias in (name, "__mp_main__") if name == "__main__" and not is_fork else (name,):
                 logger = logging.getLogger(alias)
                 logger.setLevel(level)
                 logger.propagate, logger.disabled = propagate, disabled
                 logger.filters = logger.filters or (pickle.loads(filters) if filters else [])
-                logger.handlers = [_rebuild(logger, client, *one) for one in handlers]
+                _replaced.extend(logger.handlers)
+                own = {_identify(one): one for one in reversed(logger.handlers) if is_fork}
+                logger.handlers = [
+                    _rebuild(logger, client, own.pop(one[0], None), *one) for one in handlers
+                ]
         if self._loguru is not None:
-            _forward_loguru(client, *self._loguru)
+            _forward_loguru(client, is_fork, *self._loguru)
 
 
 def _is_configured(logger: logging.Logger) -> bool:
@@ -202,13 +207,20 @@ def _describe(handler: logging.Handler, server: LogServer) -> tuple[Any, ...]:
 
 
 def _rebuild(
-    logger: logging.Logger, client: _Client, identity: Any, level: int, how: bytes | int | None
+    logger: logging.Logger,
+    client: _Client,
+    inherited: logging.Handler | None,
+    identity: Any,
+    level: int,
+    how: bytes | int | None,
 ) -> logging.Handler:
     handler: logging.Handler
     if how is None:
         return logging.NullHandler()
     if isinstance(how, int):
         handler = _Forwarder(client, how)
+    elif inherited is not None:
+        handler = inherited
     else:
         (encoding, errors), formatter, filters = pickle.loads(how)
         if identity[0] == "StreamHandler":
@@ -229,7 +241,12 @@ def _rebuild(
 
 
 def _forward_loguru(
-    client: _Client, index: int, lowest: float, levels: list[Any], activation: list[Any]
+    client: _Client,
+    is_fork: bool,
+    index: int,
+    lowest: float,
+    levels: list[Any],
+    activation: list[Any],
 ) -> None:
     from loguru import logger
 
@@ -240,6 +257,10 @@ def _forward_loguru(
             record["name"] = "__main__"
         client.send(index, record)
 
+    if is_fork:  # stopping an inherited sink would compress or delete the parent's file
+        core: Any = logger._core  # type: ignore[attr-defined]
+        _replaced.append(core.handlers)
+        core.handlers = {}
     logger.remove()
     for name, number, color, icon in levels:
         with contextlib.suppress(TypeError, ValueError):  # it exists already

@@ -5,25 +5,38 @@ Unless it is given a cluster, a pool starts a private one with one node per proc
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import warnings
 import weakref
 from collections.abc import Callable, Iterable
 from functools import partial
+from multiprocessing.context import BaseContext
 from typing import Any, cast
 
 from dsm_native._base.validation import NODES_MAX, check_count, check_name, processors
 from dsm_native._native.parsing import Count, parse_count
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
+from dsm_native.exceptions import UsageError
+from dsm_native.managed import forking
 from dsm_native.managed.logs import LogServer, LogSettings
 from dsm_native.managed.mapping import PoolCalls
 from dsm_native.managed.results import ResultIterator
-from dsm_native.managed.workers import Preparation, is_measuring_coverage, start_worker
+from dsm_native.managed.workers import (
+    Preparation,
+    is_measuring_coverage,
+    refuse_lost_initializer,
+    start_worker,
+)
 from dsm_native.shipping.libraries import reduce_for_pool
-from dsm_native.shipping.script_globals import WithGlobals
-from dsm_native.shipping.top_level import GuardedScript, find_guarded_script
+from dsm_native.shipping.script_globals import Known, WithGlobals
+from dsm_native.shipping.top_level import (
+    GuardedScript,
+    find_guarded_script,
+    find_unrecognized_guard,
+)
 from dsm_native.tasks.executor import ClusterExecutor
 
 STRIPES = 64  # a pool's cluster stores little
@@ -33,8 +46,9 @@ class Pool(PoolCalls):
     """A pool of worker processes with the methods, results and errors of `multiprocessing.Pool`.
 
     Functions may be lambdas. A killed worker is replaced, and its task runs once more before it
-    raises `WorkerLostError`. The program's exit does not wait for outstanding calls. Workers run
-    the top level of a script that creates the pool under its main guard.
+    raises `WorkerLostError`. The program's exit does not wait for outstanding calls. Workers are
+    forked if that is safe. Otherwise they are new interpreters, and run the top level of a script
+    that creates the pool under its main guard.
 
     Args:
         processes: The number of workers, at most 63. Defaults to the number of CPUs.
@@ -42,10 +56,14 @@ class Pool(PoolCalls):
         initargs: The arguments of `initializer`.
         maxtasksperchild: The number of tasks after which a worker is replaced.
         cluster: A cluster, or its name, whose nodes are the workers. Defaults to a private one.
+        start_method: "fork", or "spawn" or "forkserver" for new interpreters. Defaults to the
+            method that `set_start_method` has set, or else to a fork if that is safe.
+        context: A context of `multiprocessing`, as another way to give the start method.
 
     Raises:
         ValueError: If `processes` or `maxtasksperchild` is less than 1.
         TypeError: If `initializer` is not callable.
+        UsageError: If the start method is unknown, or is given together with `cluster`.
     """
 
     def __init__(
@@ -56,6 +74,8 @@ class Pool(PoolCalls):
         maxtasksperchild: Count | None = None,
         *,
         cluster: Cluster | str | None = None,
+        start_method: str | None = None,
+        context: BaseContext | None = None,
     ) -> None:
         if maxtasksperchild is not None:
             maxtasksperchild = check_count("maxtasksperchild", maxtasksperchild, 1, 1 << 62)
@@ -64,6 +84,7 @@ class Pool(PoolCalls):
             raise ValueError("Number of processes must be at least 1")
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
+        start_method = _check_start_method(start_method, context, cluster)
         if isinstance(cluster, str):
             cluster = cast(Cluster, reattach(check_name(cluster)))
         self._own = None
@@ -71,14 +92,8 @@ class Pool(PoolCalls):
         self._logs = LogServer()
         if cluster is None:
             count = min(processes or processors(), NODES_MAX)
-            cluster = self._own = Cluster(count, 1, stripes=STRIPES, _private=True)
-            try:
-                guarded = _run_top_level(cluster)
-                first = Preparation(initializer, guarded, LogSettings(self._logs), cluster.name)
-            except BaseException:
-                self._logs.close()
-                cluster.close()
-                raise
+            cluster, first, arguments = self._start(count, start_method, initializer, arguments)
+            self._own = cluster
         self._processes = processes or cluster.node_count
         self._executor = ClusterExecutor(
             cluster._get_scheduler(),
@@ -98,6 +113,31 @@ class Pool(PoolCalls):
                 nothing = self._executor._prepare(int, counted=False)
                 for node in range(count):
                     self._executor._submit_to(node, nothing, (), {})
+
+    def _start(
+        self,
+        count: int,
+        method: str | None,
+        initializer: Callable[..., object] | None,
+        arguments: tuple[Any, ...],
+    ) -> tuple[Cluster, Preparation, tuple[Any, ...]]:
+        """Start a private cluster. Return it, its workers' first call and that call's arguments."""
+        guarded, method = find_guarded_script(), method or forking.find_start_method()
+        call = None if initializer is None else partial(initializer, *arguments)
+        fork = forking.fork_if_safe(method, guarded, count, call)
+        with contextlib.ExitStack() as on_failure:
+            template = fork and on_failure.enter_context(contextlib.closing(fork.template))
+            cluster = Cluster(count, 1, stripes=STRIPES, _private=True, _template=template)
+            on_failure.callback(cluster.close)
+            on_failure.callback(self._logs.close)
+            if fork is None:
+                guarded = _run_top_level(cluster, guarded, reseeds=method in (None, "fork"))
+            else:
+                cluster._get_scheduler().payloads.extension = partial(WithGlobals, fork.snapshot)
+                guarded, initializer, arguments = None, call and refuse_lost_initializer, ()
+            first = Preparation(initializer, guarded, LogSettings(self._logs), cluster.name)
+            on_failure.pop_all()
+        return cluster, first, arguments
 
     def close(self) -> None:
         """Accept no more calls. Outstanding calls continue."""
@@ -137,23 +177,52 @@ class Pool(PoolCalls):
         return _same_pool, (self._executor, self._processes)
 
 
-def _run_top_level(cluster: Cluster) -> GuardedScript | None:
+def _check_start_method(method: Any, context: BaseContext | None, cluster: object) -> str | None:
+    if context is not None:
+        if method not in (None, context.get_start_method()):
+            raise UsageError(f"cannot create a Pool: start_method={method!r} contradicts context")
+        method = context.get_start_method()
+    if method is not None and method not in forking.START_METHODS:
+        raise UsageError(
+            f"cannot create a Pool with start_method={method!r}: pass 'fork', 'spawn', "
+            "'forkserver' or None"
+        )
+    if method is not None and cluster is not None:
+        raise UsageError(
+            "cannot choose a start method for a Pool on an existing cluster, whose nodes are "
+            "already running; pass only one of the two"
+        )
+    return cast(str | None, method)
+
+
+def _run_top_level(
+    cluster: Cluster, guarded: GuardedScript | None, reseeds: bool
+) -> GuardedScript | None:
     """Run a guarded script's top level in all workers, and choose how tasks are pickled.
 
     Returns:
         The script, or None if there is none or its top level failed.
     """
-    scheduler, guarded = cluster._get_scheduler(), find_guarded_script()
+    scheduler = cluster._get_scheduler()
     scheduler.payloads.extension = lambda: reduce_for_pool
     if guarded is None:
+        if place := find_unrecognized_guard():
+            warnings.warn(
+                f"the main guard at {place} is not recognized, so the pool's workers do not run "
+                "the script's top level and get only the globals that their functions use; create "
+                'the pool under `if __name__ == "__main__":`',
+                RuntimeWarning,
+                stacklevel=4,
+            )
         return None
+    guarded.reseeds = reseeds
     executor = ClusterExecutor(scheduler, 0, at_exit=False)
     arguments = guarded, is_measuring_coverage()
     nodes = range(cluster.node_count)
     starts = [executor._submit_to(node, start_worker, arguments, {}) for node in nodes]
     errors = [error for start in starts if (error := start.exception()) is not None]
     if not errors:
-        scheduler.payloads.extension = partial(WithGlobals, guarded.names)
+        scheduler.payloads.extension = partial(WithGlobals, Known(guarded.names))
         return guarded
     if len(errors) < len(starts):
         cluster.restart_nodes()  # all workers must treat the script's definitions alike
@@ -161,7 +230,7 @@ def _run_top_level(cluster: Cluster) -> GuardedScript | None:
         f"the top level of {guarded.file} raised {errors[0]!r} in a pool worker, so workers get "
         f"only the globals that their functions use; move that statement under the main guard",
         RuntimeWarning,
-        stacklevel=3,
+        stacklevel=4,
     )
     return None
 

@@ -9,16 +9,24 @@ import contextlib
 import multiprocessing
 import os
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.attached import current, own
+from dsm_native.exceptions import UsageError
 from dsm_native.managed.logs import LogSettings
-from dsm_native.shipping import script, script_globals
+from dsm_native.shipping import libraries, script, script_globals
 from dsm_native.shipping.top_level import GuardedScript
 
 _started = False
+# In a forked worker: the pid of the pool's owner, and the initializer with its arguments.
+_inherited: tuple[int, Callable[[], object] | None] | None = None
+
+
+def inherit(owner: int, initializer: Callable[[], object] | None) -> None:
+    """Record that this process is a forked worker."""
+    global _inherited, _started
+    _inherited, _started = (owner, initializer), False
 
 
 def is_measuring_coverage() -> bool:
@@ -37,15 +45,17 @@ def start_worker(guarded: GuardedScript | None, measure_coverage: bool) -> None:
         _set_parent_process()
         if measure_coverage:
             _start_coverage()
-    if guarded is not None:
+    if guarded is not None and script.top_level is None:
         guarded.run()
-        script.result_extension = partial(script_globals.ByName, guarded.names)
+        script_globals.serve(script_globals.Known(guarded.names))
+        if guarded.reseeds:
+            libraries.reseed_global_generators()
 
 
 def _set_parent_process() -> None:
     """Make `multiprocessing.parent_process()` return the pool's owner, as in a standard worker."""
     module: Any = multiprocessing.process
-    pid = os.getppid()
+    pid = os.getppid() if _inherited is None else _inherited[0]
     try:
         sentinel = pidfd_open(pid)  # readable once that process has exited
     except OSError:  # an old kernel; a worker never outlives its owner for long
@@ -80,11 +90,23 @@ class Preparation:
         return _start_preparation, self._start, vars(self)
 
     def __call__(self, /, *arguments: Any) -> None:
-        self._logs.apply()
-        if self.function is not None:
+        self._logs.apply(is_fork=_inherited is not None)
+        if _inherited is not None:
+            if (initializer := _inherited[1]) is not None:
+                with script_globals.initializing(initializer):
+                    initializer()
+        elif self.function is not None:
             by_name = script.top_level is not None
             with script_globals.initializing() if by_name else contextlib.nullcontext():
                 self.function(*arguments)
+
+
+def refuse_lost_initializer() -> None:
+    """Stand in for the initializer that only forked workers have."""
+    raise UsageError(
+        "cannot run the pool's initializer: the process that created the pool has exited, and this "
+        "worker is not a fork of it; create a new pool"
+    )
 
 
 def _start_preparation(

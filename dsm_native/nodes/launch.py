@@ -25,6 +25,24 @@ THREADS = (
     "OPENCV_FOR_THREADS_NUM",
 )
 NUMBA = "NUMBA_NUM_THREADS"  # Numba raises if this changes after its import
+# The start of a library's file name, its variable, and the functions that get and set its threads.
+_THREAD_CONTROLS = (
+    (
+        ("libopenblas", "libscipy_openblas"),
+        "OPENBLAS_NUM_THREADS",
+        [
+            (f"{start}openblas_get_num_threads{end}", f"{start}openblas_set_num_threads{end}")
+            for start in ("", "scipy_")
+            for end in ("", "64_")
+        ],
+    ),
+    (
+        ("libgomp", "libomp", "libiomp"),
+        "OMP_NUM_THREADS",
+        [("omp_get_max_threads", "omp_set_num_threads")],
+    ),
+    (("libmkl_rt",), "MKL_NUM_THREADS", [("MKL_Get_Max_Threads", "MKL_Set_Num_Threads")]),
+)
 PACKAGE_PARENT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 
@@ -56,14 +74,42 @@ def environment(cluster: str, nodes: int, threads: int | None = None) -> dict[st
 
     Numeric libraries use `threads`, or else their own variables, or else their share of the CPUs.
     """
-    share = max(1, processors() // max(1, nodes))
     return {
-        **dict.fromkeys([*THREADS, NUMBA], str(share)),
+        **dict.fromkeys([*THREADS, NUMBA], str(_share_of(nodes))),
         **os.environ,
         **({} if threads is None else dict.fromkeys([*THREADS, NUMBA], str(threads))),
         "PYTHONPATH": python_path(module_path()),
         import_guard.WITHIN: ":".join([*import_guard.enclosing(), cluster]),
     }
+
+
+def _share_of(nodes: int) -> int:
+    return max(1, processors() // max(1, nodes))
+
+
+def limit_loaded_threads(nodes: int) -> None:
+    """In a fork, apply the limits of `environment`, also to libraries that are already loaded."""
+    share = _share_of(nodes)
+    unset = {*THREADS, *(() if "numba" in sys.modules else (NUMBA,))} - {*os.environ}
+    os.environ.update(dict.fromkeys(unset, str(share)))
+    with open("/proc/self/maps", "rb") as mappings:
+        lines = [line for line in mappings if b" r-xp " in line and b"/lib" in line]
+    for file in {os.fsdecode(line.split(maxsplit=5)[5].strip()) for line in lines}:
+        for marks, variable, functions in _THREAD_CONTROLS:
+            if variable in unset and os.path.basename(file).startswith(marks):
+                _lower_threads(file, functions, share)
+
+
+def _lower_threads(file: str, functions: list[tuple[str, str]], count: int) -> None:
+    try:
+        import ctypes
+
+        library = ctypes.CDLL(file, os.RTLD_NOLOAD)
+    except (ImportError, OSError):
+        return
+    for getter, setter in functions:
+        if hasattr(library, getter) and library[getter]() > count:
+            library[setter](count)
 
 
 def python_path(path: list[str]) -> str:

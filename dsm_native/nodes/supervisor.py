@@ -17,6 +17,7 @@ from dsm_native._native.members import report_exit, report_kill
 from dsm_native._native.nodes import node_state, node_table
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.ended import NOT_REPLACED, Ended
+from dsm_native.nodes.lifetimes import TEMPLATE
 from dsm_native.nodes.workers import END_TIMEOUT_S, Worker
 
 ENDED_KEPT = 64
@@ -54,6 +55,8 @@ class Supervisor:
                 worker.end(deadline)
             else:
                 worker.let_go()
+        if (template := self._handle.kept.pop(TEMPLATE, None)) is not None:
+            template.close()
 
     # ---- for the scheduler -----------------------------------------------------------------------
 

@@ -1,9 +1,9 @@
 """One node's process: starting it, detecting its exit and starting it again.
 
 A node runs dsm_native's own module, so scripts without a main guard, notebooks and standard input
-work. Its socket tells it when the owner has gone. Tasks pass through shared memory. Apart from
-start and end, only the collector thread calls these methods (supervisor.py), so Ctrl-C cannot leave
-a replacement half done.
+work. A pool's node may be a fork instead (template.py). Its socket tells it when the owner has
+gone. Tasks pass through shared memory. Apart from start and end, only the collector thread calls
+these methods (supervisor.py), so Ctrl-C cannot leave a replacement half done.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native.handle import Handle
 from dsm_native.health.failures import signal_name
 from dsm_native.nodes.launch import command
-from dsm_native.nodes.lifetimes import environment_of
+from dsm_native.nodes.lifetimes import TEMPLATE, environment_of
 
 END_TIMEOUT_S = 5.0
 ATTEMPTS_MAX = 8  # consecutive starts in which the process never became ready
@@ -74,6 +74,10 @@ class Worker:
         self.ready = False
         self.started_at = time.monotonic()
         self.attempts += 1
+        if (template := self._handle.kept.get(TEMPLATE)) is not None:
+            child, self.socket = template.start([self._handle.name, str(self.node)])
+            self.process, self.pid = child, child.pid
+            return
         ours, theirs = _socket.socketpair()
         try:
             self.process = _processes(green()).Popen(

@@ -17,7 +17,7 @@ import pickle
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -252,7 +252,8 @@ def arrive(name: str, definition: Any, number: int) -> None:
     if number >= least:
         _arrived_at[definition] = script.renewed
         _arrived[served(), name] = definition
-        _main().forget(name)
+        if isinstance(main := sys.modules["__main__"], MainModule):
+            main.forget(name)
 
 
 def _load(data: bytes | str, name: str) -> Any:
@@ -292,14 +293,16 @@ def _find(name: str) -> Any:
     return current
 
 
-def _main() -> MainModule:
-    main = sys.modules["__main__"]
-    assert isinstance(main, MainModule)
-    return main
-
-
 def install_on_node() -> None:
-    """Replace a node's `__main__` with a module that resolves the submitter's definitions."""
-    main = MainModule(sys.modules["__main__"], _find)
-    sys.modules.update(dict.fromkeys(pickling.MAIN, main))
+    """Make a node's `__main__` resolve the submitter's definitions."""
+    if script.top_level is None:
+        sys.modules.update(dict.fromkeys(pickling.MAIN, MainModule(sys.modules["__main__"], _find)))
+    else:
+        script.resolve_missing_names(_find)
     pickling.serve(arrive)
+
+
+def adopt_top_level(module: ModuleType) -> None:
+    """On a running node, replace `__main__` with the module in which the script is about to run."""
+    script.adopt(module)
+    script.resolve_missing_names(_find)

@@ -56,13 +56,41 @@ _GENERATORS = {
 }
 
 
-def is_random_generator(value: Any) -> bool:
-    """Return whether the value is a random generator of the standard library, numpy or PyTorch."""
-    return any(
-        issubclass(type(value), getattr(sys.modules.get(module), name, ()))
+def list_generator_classes() -> tuple[type, ...]:
+    """Return the classes of random generators in the imported libraries."""
+    found = (
+        getattr(sys.modules.get(module), name, None)
         for module, names in _GENERATORS.items()
         for name in names
     )
+    return tuple(kind for kind in found if kind is not None)
+
+
+def is_random_generator(value: Any) -> bool:
+    """Return whether the value is a random generator of the standard library, numpy or PyTorch."""
+    return issubclass(type(value), list_generator_classes())
+
+
+def is_private_generator(generator: Any) -> bool:
+    """Return whether all forks would draw the same numbers from a generator."""
+    reseeded = (
+        getattr(getattr(sys.modules.get(module), "random", None), "__self__", None)
+        for module in ("random", "numpy.random")
+    )
+    return not (
+        isinstance(generator, getattr(sys.modules.get("random"), "SystemRandom", ()))
+        or generator is getattr(sys.modules.get("torch"), "default_generator", None)
+        or any(generator is one for one in reseeded)
+    )
+
+
+def reseed_global_generators() -> None:
+    """Give the global generators of `random`, numpy and PyTorch seeds from the operating system."""
+    for module in ("random", "numpy.random"):
+        if module in sys.modules:
+            sys.modules[module].seed()
+    if hasattr(sys.modules.get("torch"), "default_generator"):
+        sys.modules["torch"].default_generator.seed()
 
 
 def reduce_random_function(method: Any) -> Any:

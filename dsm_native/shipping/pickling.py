@@ -34,7 +34,7 @@ from dsm_native._native.pickles import (
     reducers,
 )
 from dsm_native.exceptions import UsageError
-from dsm_native.shipping import inheritance, libraries, namespaces, tensors
+from dsm_native.shipping import inheritance, libraries, namespaces, script, tensors
 from dsm_native.shipping.import_guard import being_imported
 
 # Called with each object and with cloudpickle's reducer. Returns a reduction, or None to decline.
@@ -426,6 +426,8 @@ def _patch_reduction(reduction: Any) -> None:
 
 def _reduce_for_children(_pickler: Any, value: Any) -> Any:
     if isinstance(value, (type, FunctionType, *WRAPPER_REDUCERS)) and value.__module__ == MAIN[0]:
+        if script.is_inherited(value):  # the pool's owner may be the receiver
+            return NotImplemented
         return _arrive_in_child, (pickled(value), id(value), number_of(value))
     return NotImplemented
 
@@ -465,3 +467,5 @@ def serve(arrive: Callable[[str, Any, int], None]) -> None:
     global _on_node, _arrive
     _on_node, _arrive = True, arrive
     sys.meta_path.insert(0, _Finder)
+    for name in _PATCHES.keys() & sys.modules.keys():  # a fork has inherited them
+        _PATCHES[name](sys.modules[name])

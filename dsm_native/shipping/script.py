@@ -18,11 +18,11 @@ class Script(NamedTuple):
 
 renewed = 0  # counts the definitions that this process has published to the nodes
 _served: Script | None = None
-# On a pool's worker that has run the script (top_level.py): its globals, and the names among them
-# that mean the same definition in the parent.
+# On a pool's worker that is a fork or has run the script: the script's globals, a test for the
+# definitions that the parent has too, and the factory of the pickler extension for results.
 top_level: dict[str, Any] | None = None
-top_level_names: frozenset[str] = frozenset()
-result_extension: Callable[[], Any] | None = None  # creates the pickler extension for results
+is_inherited: Callable[[Any], bool] = lambda _definition: False  # noqa: E731
+result_extension: Callable[[], Any] | None = None
 
 
 def served() -> Script:
@@ -46,6 +46,25 @@ def serve(script: Script, changes: int) -> None:
             main.__file__ = script.file
 
 
+def adopt(module: ModuleType) -> None:
+    """Make a module that holds the script's top level this worker's `__main__`."""
+    global top_level
+    top_level = vars(module)
+    sys.modules.update(__main__=module, __mp_main__=module)
+
+
+def resolve_missing_names(find: Callable[[str], Any]) -> None:
+    """Have an adopted `__main__` pass the names that it lacks to `find`."""
+    module = sys.modules["__main__"]
+
+    def find_attribute(_module: ModuleType, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return find(name)
+
+    module.__class__ = type("module", (type(module),), {"__getattr__": find_attribute})
+
+
 class MainModule(ModuleType):
     """A node's `__main__`. It starts empty, and `find(name)` loads the submitter's definitions."""
 
@@ -57,8 +76,6 @@ class MainModule(ModuleType):
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
             raise AttributeError(name)
-        if top_level is not None and name in top_level:
-            return top_level[name]
         found = self.__find__(name)
         if isinstance(found, type):  # functions are not cached, because they can retain much data
             self.__dict__[name] = found

@@ -1,7 +1,8 @@
-"""Pickling for pools whose workers have run the script's top level (shipping/top_level.py).
+"""Pickling for pools whose workers have the script's top level.
 
-Both sides have the script's top-level functions and classes, so those are pickled by name. Every
-other function of the script is pickled by value and uses the receiver's globals.
+Such a worker is a fork (snapshot.py) or has run the script (top_level.py). Both sides have the
+script's top-level functions and classes, so those are pickled by reference. Every other function of
+the script is pickled by value and uses the receiver's globals.
 
 A function or class is sent with the globals that it uses, each with a digest of its pickle. So a
 worker also sees values that the script set under its guard, as a forked worker does. The worker
@@ -9,8 +10,8 @@ keeps its own object in these cases:
 
 - The value cannot be pickled.
 - Its own object has the same digest. Sentinels and registries then keep their identity.
-  The digest of a global that only the top level binds omits the state of random generators. Each
-  worker therefore draws from its own, as a spawned worker does.
+  If the worker has run the script, the digest of a global that only the top level binds omits the
+  state of random generators. Each worker therefore draws from its own, as a spawned worker does.
 - The digest has not changed since the last task. Caches and counters then persist.
 - The initializer uses or sets the global.
 
@@ -26,8 +27,8 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 from functools import cached_property, partial, partialmethod, singledispatchmethod
-from types import CodeType, FunctionType, ModuleType
-from typing import Any, cast
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
 
 from cloudpickle.cloudpickle import _find_imported_submodules  # type: ignore[import-untyped]
 
@@ -36,7 +37,7 @@ from dsm_native.exceptions import UsageError
 from dsm_native.shipping import inheritance, libraries, namespaces, script
 from dsm_native.shipping.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled
 
-_DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
+DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
 _ABSENT = object()
 _GENERATOR_MARK = re.compile(rb"[Rr]andom|Generator|main__")  # a pickle without it has no generator
 # Attributes through which a decorator or descriptor refers to a function.
@@ -49,13 +50,15 @@ _WRAPPERS: dict[type, tuple[str, ...]] = {
     singledispatchmethod: ("dispatcher",),
 }
 
-# Owner (None for a global, or a class), name, digest, value. Without a digest, the value is a
-# string that says why it could not be pickled.
+Key = tuple[type | None, str]  # the owner (None for a global, or a class) and the name
+# Owner, name, digest, value. Without a digest, the value is a string that says why it could not be
+# pickled.
 _Binding = tuple[type | None, str, int | None, Any]
 
 # On a worker, by owner and name:
-_digests: dict[tuple[type | None, str], int] = {}  # of the value that arrived last
-_owned: set[tuple[type | None, str]] = set()  # used or set by the initializer
+_digests: dict[Key, int] = {}  # of the value that arrived last
+_owned: set[Key] = set()  # used or set by the initializer
+_originals: dict[Key, Any] = {}  # the worker's own objects that arrived values have replaced
 _unpicklable: dict[str, str] = {}  # the reason, by the name of the global
 
 
@@ -63,7 +66,8 @@ def _script_namespace() -> dict[str, Any]:
     return vars(sys.modules["__main__"]) if script.top_level is None else script.top_level
 
 
-def _look_up(qualname: str) -> Any:
+def look_up(qualname: str) -> Any:
+    """Return the script's definition of that name."""
     first, *rest = qualname.split(".")
     found = _script_namespace().get(first, _ABSENT)
     if found is _ABSENT:
@@ -77,22 +81,73 @@ def _make_function(make: Any, code: CodeType, _globals: Any, *more: Any) -> Any:
     return make(code, _script_namespace(), *more)
 
 
-class ByName:
-    """A pickler extension that sends the script's definitions without their globals.
+class Known:
+    """The parts of the script that a worker has because it has run the top level.
 
     Args:
         names: The globals that mean the same definition in the script and in its workers.
     """
 
+    restores_originals = False  # whether `has_object` or `has_value` can be true
+
     def __init__(self, names: frozenset[str]) -> None:
         self.names = names
 
+    def has(self, definition: Any) -> bool:
+        """Return whether both sides have the function or class."""
+        qualname = getattr(definition, "__qualname__", "")
+        is_of_script = getattr(definition, "__module__", "") in MAIN
+        if is_of_script and qualname.partition(".")[0] in self.names:
+            with contextlib.suppress(AttributeError):
+                return look_up(qualname) is definition
+        return False
+
+    def reduce(self, definition: Any) -> Any:
+        """Return the reduction of a definition that both sides have."""
+        return look_up, (definition.__qualname__,)
+
+    def list_new_methods(self, kind: type) -> list[str]:
+        """Return the methods that the script is known to have set since the workers started."""
+        return []
+
+    def has_own_generators(self, key: Key) -> bool:
+        """Return whether a worker has created the random generators in this global itself."""
+        return key[0] is not None or key[1] in self.names
+
+    def has_object(self, key: Key, value: Any) -> bool:
+        """Return whether a worker's own object stands for this one, whatever its contents are."""
+        return False
+
+    def has_value(self, key: Key, digest: int, size: int) -> bool:
+        """Return whether a worker is known to have started with a value of this digest."""
+        return False
+
+
+class _Original:
+    """Stands for the value that a worker has started with.
+
+    Args:
+        definitions: The script's functions and classes within the value, which bring their globals.
+    """
+
+    def __init__(self, definitions: list[Any]) -> None:
+        self.definitions = definitions
+
+
+class ByName:
+    """A pickler extension that sends the script's definitions without their globals."""
+
+    def __init__(self, known: Known) -> None:
+        self.known = known
+        self.definitions: list[Any] = []  # those that it has reduced
+
     def __call__(self, value: Any, by_value: Any) -> Any:
         """Return the value's reduction or None. `by_value(value)` returns cloudpickle's."""
-        if not isinstance(value, _DEFINITIONS):
+        if not isinstance(value, DEFINITIONS):
             return libraries.reduce_for_pool(value)
-        if self._has_name(value):
-            return _look_up, (cast(Any, value).__qualname__,)
+        if self.known.has(value):
+            self.definitions.append(value)
+            return self.known.reduce(value)
         if type(value) is not FunctionType or value.__globals__ is not _script_namespace():
             return None
         reduction = by_value(value)
@@ -100,14 +155,8 @@ class ByName:
             return None
         make, arguments, state, *rest = reduction
         state[1]["__globals__"] = {}
+        self.definitions.append(value)
         return _make_function, (make, arguments[0], None, *arguments[2:]), state, *rest
-
-    def _has_name(self, value: Any) -> bool:
-        qualname = getattr(value, "__qualname__", "")
-        if getattr(value, "__module__", "") in MAIN and qualname.partition(".")[0] in self.names:
-            with contextlib.suppress(AttributeError):
-                return _look_up(qualname) is value
-        return False
 
 
 class _WithoutGenerators(ByName):
@@ -122,13 +171,13 @@ class _WithoutGenerators(ByName):
 class WithGlobals(ByName):
     """A pickler extension for one pickle of tasks. It adds the globals that definitions use."""
 
-    def __init__(self, names: frozenset[str]) -> None:
-        super().__init__(names)
-        self._bindings: dict[tuple[type | None, str], _Binding] = {}
+    def __init__(self, known: Known) -> None:
+        super().__init__(known)
+        self._bindings: dict[Key, _Binding] = {}
 
     def __call__(self, value: Any, by_value: Any) -> Any:
         reduction = super().__call__(value, by_value)
-        if reduction is None or not isinstance(value, _DEFINITIONS):
+        if reduction is None or not isinstance(value, DEFINITIONS):
             return reduction
         namespace = _script_namespace()
         codes: list[CodeType] = []
@@ -157,7 +206,7 @@ class WithGlobals(ByName):
         """Find the script's code and class attributes within one definition."""
         if id(value) in seen:
             return
-        if seen and isinstance(value, _DEFINITIONS) and self._has_name(value):
+        if seen and isinstance(value, DEFINITIONS) and self.known.has(value):
             related.append(value)  # it is pickled with its own globals
             return
         seen.add(id(value))
@@ -165,8 +214,9 @@ class WithGlobals(ByName):
         if isinstance(value, type):
             if value.__module__ in MAIN:
                 parts = [*value.__bases__, type(value), *vars(value).values()]
-                if self._has_name(value):
-                    attributes += [(value, name) for name in _data_attributes(value)]
+                if self.known.has(value):
+                    names = [*_data_attributes(value), *self.known.list_new_methods(value)]
+                    attributes += [(value, name) for name in names]
         elif type(value) is FunctionType:
             if value.__globals__ is _script_namespace():
                 codes.append(value.__code__)
@@ -186,7 +236,7 @@ class WithGlobals(ByName):
         binding = self._bindings.get((owner, name))
         if binding is None:
             try:
-                binding = owner, name, *_digest(owner, name, value, self.names)
+                binding = owner, name, *self._pack((owner, name), value)
             except Exception as error:
                 # A lock or queue that each worker created for itself would silently not work.
                 module = str(type(value).__module__)
@@ -195,6 +245,40 @@ class WithGlobals(ByName):
                 binding = owner, name, None, f"{type(error).__name__}: {error}"
             self._bindings[owner, name] = binding
         return binding
+
+    def _pack(self, key: Key, value: Any) -> tuple[int, Any]:
+        """Return the value's digest, and the object to pickle in its place."""
+        if self.known.has_object(key, value):
+            return 0, _Original([])
+        extension = ByName(self.known)
+        digest, parts, is_spawned = _digest(key, value, extension)
+        if is_spawned:  # locks, queues and shared values can be pickled only during a spawn
+            return digest, Pickled(*parts)
+        if self.known.has_value(key, digest, sum(memoryview(part).nbytes for part in parts)):
+            return digest, _Original(extension.definitions)
+        return digest, value
+
+    def list_used(self, function: Any) -> set[Key]:
+        """Return the globals and class attributes that a callable may use, also indirectly."""
+        namespace, waiting, seen, used = _script_namespace(), [function], set(), set()
+        while waiting:
+            if id(value := waiting.pop()) in seen:
+                continue
+            seen.add(id(value))
+            if type(value) is partial:
+                waiting += [value.func, *value.args, *value.keywords.values()]
+            elif type(value) is MethodType:
+                waiting += [value.__func__, value.__self__]
+            elif not isinstance(value, DEFINITIONS):
+                waiting.append(type(value))
+            else:
+                codes: list[CodeType] = []
+                attributes: list[tuple[type, str]] = []
+                self._collect(value, codes, waiting, attributes, set())
+                names = {name for code in codes for name in namespaces.globals_of(code)}
+                used |= {*attributes, *((None, name) for name in names if name in namespace)}
+                waiting += [namespace[name] for name in names if name in namespace]
+        return used
 
 
 def _data_attributes(kind: type) -> list[str]:
@@ -208,15 +292,15 @@ def _data_attributes(kind: type) -> list[str]:
     ]
 
 
-def _digest(owner: type | None, name: str, value: Any, names: frozenset[str]) -> tuple[int, Any]:
-    """Return a checksum of the value's pickle, and the object to pickle in its place."""
+def _digest(key: Key, value: Any, extension: ByName) -> tuple[int, list[Any], bool]:
+    """Return a checksum of the value's pickle, its parts, and whether it needs a spawn."""
+    known = extension.known
     with inheritance.spawning() as inherited:
-        data, *buffers = compared = _pickle(value, ByName(names))
-        if (owner is not None or name in names) and _GENERATOR_MARK.search(data):
-            compared = _pickle(value, _WithoutGenerators(names), always=True)
+        compared = parts = _pickle(value, extension)
+        if known.has_own_generators(key) and _GENERATOR_MARK.search(parts[0]):
+            compared = _pickle(value, _WithoutGenerators(known), always=True)
     digest = hash((checksum(compared[0]), *(checksum(buffer.raw()) for buffer in compared[1:])))
-    # Locks, queues and shared values can be pickled only while a child is being spawned.
-    return digest, Pickled(data, *buffers) if inherited else value
+    return digest, parts, bool(inherited)
 
 
 def _pickle(value: Any, extension: ByName, always: bool = False) -> list[Any]:
@@ -246,9 +330,12 @@ def _apply(bindings: list[_Binding]) -> None:
         if digest is None:
             _unpicklable[name] = value
         elif _digests.get(key) != digest and key not in _owned:
-            holder: Mapping[str, Any] = _script_namespace() if owner is None else vars(owner)
-            own = holder.get(name, _ABSENT)
-            if own is not value and (key in _digests or not _has_digest(key, own, digest)):
+            own = _find_own(key)
+            if type(value) is _Original:
+                value = _originals.get(key, own)
+            if own is not value and (key in _digests or find_own_digest(key, _known) != digest):
+                if _known.restores_originals:
+                    _originals.setdefault(key, own)
                 if owner is None:
                     _script_namespace()[name] = value
                 else:
@@ -256,17 +343,39 @@ def _apply(bindings: list[_Binding]) -> None:
             _digests[key] = digest
 
 
-def _has_digest(key: tuple[type | None, str], value: Any, digest: int) -> bool:
+def _find_own(key: Key) -> Any:
+    holder: Mapping[str, Any] = _script_namespace() if key[0] is None else vars(key[0])
+    return holder.get(key[1], _ABSENT)
+
+
+def find_own_digest(key: Key, known: Known) -> int | None:
+    """Return the digest of this process's value, or None if it has none or cannot pickle it."""
     try:
-        return value is not _ABSENT and _digest(*key, value, script.top_level_names)[0] == digest
+        value = _find_own(key)
+        return None if value is _ABSENT else _digest(key, value, ByName(known))[0]
     except Exception:
-        return False
+        return None
+
+
+_known = Known(frozenset())
+
+
+def serve(known: Known) -> None:
+    """Record what this worker has of the script, whose module it has adopted."""
+    global _known
+    _known, script.result_extension = known, partial(ByName, known)
+    script.is_inherited = known.has
 
 
 @contextlib.contextmanager
-def initializing() -> Iterator[None]:
-    """Give the worker the globals that the initializer, which runs in the block, uses or sets."""
+def initializing(inherited: Any = None) -> Iterator[None]:
+    """Give the worker the globals that the initializer, which runs in the block, uses or sets.
+
+    Args:
+        inherited: The initializer, if it was not unpickled together with its globals.
+    """
     before = dict(_script_namespace())
+    _owned.update(WithGlobals(_known).list_used(inherited))
     yield
     _owned.update(_digests)
     for name, value in [*_script_namespace().items()]:

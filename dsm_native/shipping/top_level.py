@@ -1,4 +1,4 @@
-"""The top level of a guarded script, which each worker of a `Pool` runs once.
+"""The top level of a guarded script, which each worker of a `Pool` runs once unless it is a fork.
 
 A script is guarded if it creates its pools while an `if __name__ == "__main__":` block is running.
 A worker runs such a script as `__mp_main__`, as a spawned child of `multiprocessing` does. Nodes of
@@ -20,12 +20,13 @@ import threading
 import tokenize
 from collections.abc import Iterator
 from functools import lru_cache
+from importlib.util import spec_from_file_location
 from types import FrameType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from dsm_native import attached
 from dsm_native.regions.region import Region
-from dsm_native.shipping import script
+from dsm_native.shipping import definitions, script
 
 _Spans = list[range]  # line numbers
 _Files = set[tuple[int, int]]  # device and inode
@@ -36,9 +37,15 @@ _unguarded = False  # whether the script has created a pool outside a guard
 class GuardedScript:
     """The source of the running script, and the definitions that a worker gets by running it."""
 
-    def __init__(self, file: str, package: str | None, source: str, names: frozenset[str]) -> None:
-        self.file, self.package, self.source, self.names = file, package, source, names
+    def __init__(self, file: str, main: ModuleType, source: str, names: frozenset[str]) -> None:
+        self.file, self.package, self.source, self.names = file, main.__package__, source, names
+        self.module = getattr(vars(main).get("__spec__"), "name", None)  # after `python -m`
         self.output_files = _find_output_files()
+        self.reseeds = False  # whether a worker undoes a seed that the top level sets
+
+    def list_used_names(self) -> frozenset[str]:
+        """Return the names that occur in the script's functions, methods and lambdas."""
+        return _analyze(self.file).used
 
     def run(self) -> None:
         """Run the top level in this worker, unless it has run already."""
@@ -46,15 +53,17 @@ class GuardedScript:
             return
         module, main = ModuleType("__mp_main__"), sys.modules["__main__"]
         module.__file__, module.__package__ = self.file, self.package
+        if self.module is not None:
+            module.__spec__ = spec_from_file_location(self.module, self.file)
         method = multiprocessing.get_start_method(allow_none=True)
         multiprocessing.set_start_method(None, force=True)  # the script may set it again
-        sys.modules["__mp_main__"], script.top_level = module, vars(module)
-        script.top_level_names = self.names
+        definitions.adopt_top_level(module)
         try:
             with _restoring_directory(), _not_truncating(self.output_files):
                 exec(compile(self.source, self.file, "exec", dont_inherit=True), vars(module))
         except BaseException:
-            sys.modules["__mp_main__"], script.top_level = main, None
+            sys.modules.update(__main__=main, __mp_main__=main)
+            script.top_level = None
             raise
         finally:
             if method is not None:
@@ -133,7 +142,7 @@ def find_guarded_script() -> GuardedScript | None:
     if _unguarded or not file or frame is None or (spec and spec.name.endswith("__main__")):
         return None
     try:
-        source, guards, names = _analyze(frame.f_code.co_filename)
+        source, guards, names, _, _ = _analyze(frame.f_code.co_filename)
     except (OSError, SyntaxError, ValueError):  # standard input, an archive or a deleted file
         return None
     if not any(frame.f_lineno in lines for lines in guards):
@@ -141,13 +150,27 @@ def find_guarded_script() -> GuardedScript | None:
         return None
     if any(_is_shared_data(vars(main).get(name)) for name in names):
         return None  # repeating the top level could overwrite live data
-    return GuardedScript(frame.f_code.co_filename, main.__package__, source, names)
+    return GuardedScript(frame.f_code.co_filename, main, source, names)
+
+
+def find_unrecognized_guard() -> str:
+    """Return the file and line of a test for `__main__` that is not a known guard, or ""."""
+    frame = _find_top_frame(sys.modules["__main__"])
+    if frame is not None and _unguarded:
+        with contextlib.suppress(OSError, SyntaxError, ValueError):
+            if line := _analyze(frame.f_code.co_filename).unrecognized:
+                return f"{frame.f_code.co_filename}:{line}"
+    return ""
 
 
 def _is_shared_data(value: object) -> bool:
-    """Return whether the value is a cluster, or a region, cache or array of one."""
+    """Return whether the value is a cluster, or a region, cache, array or queue of one."""
     if any(value is cluster for cluster in attached.clusters()):
         return True
+    queues = sys.modules.get("dsm_native.sync.queues")
+    if queues and issubclass(type(value), queues.Queue):
+        # Each process that runs `Manager()` gets a private cluster of its own.
+        return not value.__reduce__()[1][0].endswith(attached.PRIVATE)
     arrays = sys.modules.get("dsm_native.arrays.array")
     return issubclass(type(value), (Region, arrays.Array) if arrays else Region)
 
@@ -161,9 +184,16 @@ def _find_top_frame(main: ModuleType) -> FrameType | None:
     return found
 
 
+class _Analysis(NamedTuple):
+    source: str
+    guards: _Spans
+    names: frozenset[str]  # those that only the top level binds
+    used: frozenset[str]  # those that occur in functions
+    unrecognized: int  # the line of another test for `__main__`, or 0
+
+
 @lru_cache(maxsize=1)
-def _analyze(file: str) -> tuple[str, _Spans, frozenset[str]]:
-    """Return the source, the guarded lines, and the names that only the top level binds."""
+def _analyze(file: str) -> _Analysis:
     with tokenize.open(file) as stream:
         source = stream.read()
     tree = ast.parse(source, file)
@@ -171,7 +201,8 @@ def _analyze(file: str) -> tuple[str, _Spans, frozenset[str]]:
     blocks = [block for node in statements if (block := _guarded_block(node))]
     guards = [range(block[0].lineno, (block[-1].end_lineno or 0) + 1) for block in blocks]
     outside: set[str] = set()
-    rebound = {name for node in ast.walk(tree) if type(node) is ast.Global for name in node.names}
+    nodes = list(ast.walk(tree))
+    rebound = {name for node in nodes if type(node) is ast.Global for name in node.names}
     for node in statements:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             name = node.name
@@ -184,7 +215,18 @@ def _analyze(file: str) -> tuple[str, _Spans, frozenset[str]]:
         # A worker also runs the lines after the guard, which the script itself has yet to reach.
         is_early = bool(guards) and not any(node.lineno in lines for lines in guards)
         (outside if is_early and node.lineno < guards[-1].start else rebound).add(name)
-    return source, guards, frozenset(outside - rebound)
+    functions = [node for node in nodes if isinstance(node, _FUNCTIONS)]
+    used = {part.id for node in functions for part in ast.walk(node) if type(part) is ast.Name}
+    tests = [node.test for node in statements if type(node) is ast.If and _guarded_block(node)]
+    known = {part for test in tests for part in ast.walk(test)}
+    others = [
+        node.lineno
+        for node in nodes
+        if type(node) is ast.Constant and node.value in _GUARD_WORDS and node not in known
+    ]
+    return _Analysis(
+        source, guards, frozenset(outside - rebound), frozenset(used), min(others or [0])
+    )
 
 
 def _walk_scope(node: ast.AST) -> Iterator[ast.AST]:
@@ -210,6 +252,8 @@ def _guarded_block(node: ast.AST) -> list[ast.stmt]:
     return []
 
 
+_FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
+_GUARD_WORDS = ("__main__", "__mp_main__", "MainProcess")
 _IS_MAIN = {
     "__name__ == '__main__'",
     "'__main__' == __name__",

@@ -2,37 +2,22 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from importlib.util import find_spec
 
 import pytest
-from processes import environment
+from pool_scripts import run
 
 STANDARD = "import multiprocessing\nPool = multiprocessing.get_context({!r}).Pool\n"
 OURS = "from dsm_native.multiprocessing import Pool\n"
+SPAWNING = OURS + "import functools\nPool = functools.partial(Pool, start_method='spawn')\n"
 
 
-def run(folder, source, *command):
-    folder.mkdir(exist_ok=True)
-    (folder / "script.py").write_text(source)
-    done = subprocess.run(
-        [sys.executable, *(command or ["script.py"])],
-        cwd=folder,
-        env=environment(),
-        capture_output=True,
-        text=True,
-        timeout=100,
-    )
-    assert done.returncode == 0, done.stderr
-    return done
-
-
-def compare(tmp_path, source, method):
+def compare(tmp_path, source, method, starts=(SPAWNING,)):
     expected = run(tmp_path / "standard", STANDARD.format(method) + source).stdout
-    found = run(tmp_path / "ours", OURS + source)
     assert expected
-    assert (found.stdout, found.stderr) == (expected, "")
+    for number, start in enumerate(starts):
+        found = run(tmp_path / f"ours{number}", start + source)
+        assert (found.stdout, found.stderr) == (expected, "")
 
 
 TOP_LEVEL = """
@@ -282,7 +267,7 @@ def needs(module, *values, marks=()):
     ],
 )
 def test_a_script_prints_the_same(tmp_path, source, method):
-    compare(tmp_path, source, method)
+    compare(tmp_path, source, method, (OURS, SPAWNING) if method == "fork" else (OURS,))
 
 
 CHANGES = """
@@ -306,7 +291,7 @@ if __name__ == "__main__":
 
 
 def test_workers_follow_changes_of_globals(tmp_path):
-    assert run(tmp_path, OURS + CHANGES).stdout.split() == [
+    assert run(tmp_path, SPAWNING + CHANGES).stdout.split() == [
         "2",
         "20",
         "3",
@@ -377,7 +362,7 @@ if {}:
 
 @pytest.mark.parametrize("guard", ["__name__ == '__main__'", "True"])
 def test_a_top_level_that_cannot_run_twice_still_works(tmp_path, guard):
-    done = run(tmp_path, OURS + ONCE.format(guard))
+    done = run(tmp_path, SPAWNING + ONCE.format(guard))
     assert done.stdout == "[2]\n"
     assert ("FileExistsError" in done.stderr) == (guard != "True")
 
@@ -430,7 +415,7 @@ def work(_):
     counts.add("n")
 if __name__ == "__main__":
     counts.add("n", 100)
-    with dsm.Pool(2) as pool:
+    with dsm.Pool(2, start_method="spawn") as pool:
         pool.map(work, range(4))
     print(counts["n"])
 """
@@ -438,6 +423,35 @@ if __name__ == "__main__":
 
 def test_workers_do_not_repeat_top_level_writes_to_a_cluster(tmp_path, name):
     assert run(tmp_path, SHARED, "script.py", name).stdout == "104\n"
+
+
+QUEUE = """
+import sys, dsm_native as dsm
+jobs = dsm.open(sys.argv[1]).queue("jobs")
+jobs.put(1)
+if __name__ == "__main__":
+    dsm.Pool(1, start_method="spawn").terminate()
+    print(jobs.qsize())
+"""
+
+
+def test_workers_do_not_fill_a_queue_again(tmp_path, name):
+    assert run(tmp_path, QUEUE, "script.py", name).stdout == "1\n"
+
+
+MAIN_MODULE = """
+def work():
+    import __main__
+    return __name__, vars(__main__) is globals(), __spec__.name
+if __name__ == "__main__":
+    with Pool(1) as pool:
+        print(pool.apply(work))
+"""
+
+
+def test_the_top_level_runs_in_the_main_module_of_a_worker(tmp_path):
+    printed = run(tmp_path, SPAWNING + MAIN_MODULE, "-m", "script").stdout
+    assert printed == "('__mp_main__', True, 'script')\n"
 
 
 def test_coverage_counts_the_lines_that_workers_run(tmp_path):

@@ -115,14 +115,15 @@ def test_workers_write_to_the_log_of_the_script(tmp_path):
 
 
 OPENS_MEMORY = """
-from dsm_native.multiprocessing import Pool, shared_memory
+from dsm_native.multiprocessing import Pool, resource_tracker, shared_memory
 def work(name):
     from multiprocessing import resource_tracker
     memory = shared_memory.SharedMemory(name)
     memory.buf[0] = 7
     memory.close()
-    return resource_tracker._resource_tracker._pid
+    return resource_tracker._resource_tracker._pid in (None, parents)
 memory = shared_memory.SharedMemory(create=True, size=1)
+parents = resource_tracker._resource_tracker._pid
 with Pool(1) as pool:
     print(pool.apply(work, (memory.name,)), memory.buf[0])
 memory.close()
@@ -131,7 +132,7 @@ memory.unlink()
 
 
 def test_no_tracker_of_a_worker_deletes_shared_memory_that_it_has_opened(tmp_path):
-    assert printed(tmp_path, OPENS_MEMORY) == ["None 7"]
+    assert printed(tmp_path, OPENS_MEMORY) == ["True 7"]
 
 
 @pytest.mark.parametrize("method", ["map", "imap", "imap_unordered"])

@@ -48,7 +48,7 @@ PURE_HEADERS = C_HEADERS - {"stdio.h", "stdlib.h", "stdatomic.h"}
 PYTHON_ORDER = [
     "_checkout", "_typing", "exceptions", "_native", "_base", "testing", "attached",
     "regions", "arrays", "sync", "checkpoints", "health", "shipping", "nodes", "tasks", "stores",
-    "cache", "etcd", "prometheus", "dashboard", "cluster", "managed", "node", "scale",
+    "cache", "etcd", "prometheus", "dashboard", "cluster", "node", "managed", "scale",
     "joblib_backend", "multiprocessing", "django", "cachelib", "flask", "dogpile", "limits",
     "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip

@@ -1,0 +1,91 @@
+"""A replacement for `multiprocessing` that exports all of its names.
+
+`Manager` and `Pool` come from dsm_native. Locks, values, arrays, queues and events are the standard
+library's, created so that pool workers can receive them through `initargs` or as script globals.
+All other names are unchanged, and so are all submodules but `pool`.
+"""
+
+from __future__ import annotations
+
+import importlib
+import multiprocessing
+import sys
+from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+from dsm_native.managed import forking
+from dsm_native.managed.pool import Pool as Pool
+
+if TYPE_CHECKING:
+    from dsm_native.managed.manager import Manager as Manager
+
+__all__ = list(multiprocessing.__all__)
+
+# Objects of this start method have named semaphores, and work with all start methods.
+_SPAWN = multiprocessing.get_context("spawn")
+_WITH_SEMAPHORES = {
+    "Lock",
+    "RLock",
+    "Semaphore",
+    "BoundedSemaphore",
+    "Condition",
+    "Event",
+    "Barrier",
+    "Queue",
+    "JoinableQueue",
+    "SimpleQueue",
+    "Value",
+    "Array",
+}
+
+
+def set_start_method(method: str | None, force: bool = False) -> None:
+    """Set the start method of processes and of `Pool`.
+
+    Args:
+        method: "fork", "spawn" or "forkserver". With `force`, None restores the default.
+        force: Whether to replace a method that is already set.
+
+    Raises:
+        RuntimeError: If a method is already set.
+        ValueError: If the method is unknown.
+    """
+    multiprocessing.set_start_method(method, force)
+    forking.chosen_method = method
+
+
+def __getattr__(name: str) -> Any:
+    if name.startswith("_"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name == "Manager":  # a script that needs only a pool starts sooner without it
+        return importlib.import_module("dsm_native.managed.manager").Manager
+    if not hasattr(multiprocessing, name) and find_spec(f"multiprocessing.{name}"):
+        return importlib.import_module(f"multiprocessing.{name}")
+    return getattr(_SPAWN if name in _WITH_SEMAPHORES else multiprocessing, name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+class _Submodules:
+    """Imports each submodule as the standard one itself, so that its state exists only once."""
+
+    @classmethod
+    def find_spec(cls, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
+        if not name.startswith(f"{__name__}.") or name == f"{__name__}.pool":
+            return None
+        return find_spec(name.partition(".")[2]) and ModuleSpec(name, cls)  # type: ignore[arg-type]
+
+    @staticmethod
+    def create_module(_spec: ModuleSpec) -> None:
+        return None
+
+    @staticmethod
+    def exec_module(module: ModuleType) -> None:
+        sys.modules[module.__name__] = importlib.import_module(module.__name__.partition(".")[2])
+
+
+sys.meta_path.insert(0, _Submodules)
