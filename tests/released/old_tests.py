@@ -31,6 +31,16 @@ EXCLUDED = {
     "reference": "it tests the release's own C sources",
     "released": "this checkout checks the same fixtures",
     "style": "it tests the release's source files",
+    "managed/test_like_spawn.py::test_workers_follow_changes_of_globals": (
+        "it expects a NameError for a global that a forked worker has"
+    ),
+    "managed/test_like_spawn.py::test_a_top_level_that_cannot_run_twice_still_works": (
+        "it expects a warning about a top level that a forked worker does not run"
+    ),
+    "managed/test_one_import.py::"
+    "test_no_tracker_of_a_worker_deletes_shared_memory_that_it_has_opened": (
+        "it reads a private field, which a forked worker inherits"
+    ),
     "test_benches.py": "it tests the release's benchmarks, which also start Dask and Ray",
     "test_checkout.py": "it tests the release's source tree",
     "test_conformance.py": "it tests the release's list of tests",
