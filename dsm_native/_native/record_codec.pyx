@@ -27,6 +27,11 @@ from dsm_native.exceptions import CorruptError, NestingTooDeepError
 
 
 cdef extern from *:
+    """
+    /* gcc exhausts its inlining budget before it reaches the steps that run for each item. */
+    #undef CYTHON_INLINE
+    #define CYTHON_INLINE inline __attribute__((always_inline))
+    """
     uint64_t swap_bytes "__builtin_bswap64"(uint64_t word)
     int PySys_Audit(const char *event, const char *format, ...) except -1
 
