@@ -12,6 +12,8 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.dict cimport PyDict_GetItemWithError
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from cpython.ref cimport PyObject
+from cpython.ref cimport Py_INCREF
+from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
 from dsm_native._native.codec cimport (
     CODEC_BYTES, CODEC_NONE, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, Encoded, PyUnicode_DATA,
     PyUnicode_GET_LENGTH, PyUnicode_IS_COMPACT_ASCII, decode_key, decode_object, decode_plain,
@@ -27,6 +29,7 @@ from dsm_native._native.core cimport (
     dsm_repair_request,
 )
 from dsm_native._native.faults cimport fault_error
+from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.pickles cimport pickle_holds
 from dsm_native._native.reader cimport level_of
@@ -64,7 +67,6 @@ cdef extern from "Python.h":
 cdef enum:
     SMALL_BYTES = 4096  # larger values are pinned and copied without the GIL
     CALL_COPIES_MAX = 4096  # of one memoized function
-    UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
     REPLACING_S = 2  # how long a change waits for a segment that is being replaced
     RECENT_NS = 10_000_000  # how far dsm_os_recent_ns may lag
     COPY_BYTES = 256  # about what a process-local copy takes beside its value
@@ -401,7 +403,7 @@ cdef class CacheCore:
             except MemoryError:
                 dsm_read_unpin(&cluster.space, &found)
                 raise
-            if length > SMALL_BYTES:
+            if is_long_work(length):
                 dsm_cluster_enter(cluster)
                 with nogil:
                     status = dsm_read_copy(&call, &found, target)
@@ -409,6 +411,8 @@ cdef class CacheCore:
                     dsm_cluster_exit(cluster)
             else:
                 status = dsm_read_copy(&call, &found, target)
+                if length > SMALL_BYTES:
+                    dsm_read_unpin(&cluster.space, &found)
             if status == DSM_OK:
                 break
             if status != DSM_RETRY and status != DSM_CORRUPT:
@@ -700,7 +704,7 @@ cdef class CacheCore:
         # The first attempt keeps the GIL, which suffices unless another process holds a lock.
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_status status = DSM_LOCK_TIMEOUT
-        if request.length < UNLOCKED_GIL_BYTES:
+        if not is_long_work(request.length):
             status = dsm_cache_write(&call, &self.cache, encoded, request)
         if status == DSM_LOCK_TIMEOUT or status == DSM_CORRUPT:
             status = self.write_patiently(encoded, request, key, timeout, &call)
@@ -1208,8 +1212,15 @@ cdef class CacheCore:
 
 # ---- memoize ----------------------------------------------------------------------------------
 
+cdef inline Py_ssize_t append_text(char *text, Py_ssize_t at, const char *part,
+                                   size_t length) noexcept:
+    memcpy(text + at, part, length)
+    return at + length
+
+
 cdef inline Py_ssize_t append_repr(char *text, Py_ssize_t at, object argument) noexcept:
-    # Appends repr(argument) for a 64-bit int, None or a simple ASCII str. Returns the end, or -1.
+    # Appends repr(argument) for a 64-bit int, a bool, None or a simple ASCII str. Returns the end,
+    # or -1.
     cdef char digits[20]
     cdef int overflow = 0, count = 0
     cdef int64_t number
@@ -1232,8 +1243,11 @@ cdef inline Py_ssize_t append_repr(char *text, Py_ssize_t at, object argument) n
             text[at + i] = digits[count - 1 - i]
         return at + count
     if argument is None:
-        memcpy(text + at, b"None", 4)
-        return at + 4
+        return append_text(text, at, b"None", 4)
+    if argument is True:
+        return append_text(text, at, b"True", 4)
+    if argument is False:
+        return append_text(text, at, b"False", 5)
     if type(argument) is not str or not PyUnicode_IS_COMPACT_ASCII(argument):
         return -1
     length, characters = PyUnicode_GET_LENGTH(argument), <const char *>PyUnicode_DATA(argument)
@@ -1247,8 +1261,29 @@ cdef inline Py_ssize_t append_repr(char *text, Py_ssize_t at, object argument) n
     return at + length + 2
 
 
-cpdef object call_key(str prefix, tuple arguments):
-    """Return f"{prefix}{arguments}" for the commonest arguments, else None."""
+cdef Py_ssize_t append_keywords(char *text, Py_ssize_t at, dict named) except -2:
+    # Appends str(sorted(named.items())). Returns the end, or -1.
+    cdef list names = list(named)
+    for name in names:
+        if type(name) is not str:
+            return -1
+    names.sort()
+    for name in names:
+        if name is names[0]:
+            at = append_text(text, at, b"[(", 2)
+        else:
+            at = append_text(text, at, b"), (", 4)
+        at = append_repr(text, at, name)
+        if not 0 <= at < CALL_KEY_MAX:
+            return -1
+        at = append_repr(text, append_text(text, at, b", ", 2), named[name])
+        if not 0 <= at < CALL_KEY_MAX:
+            return -1
+    return append_text(text, at, b")]", 2)
+
+
+cpdef object call_key(str prefix, tuple arguments, dict named=None):
+    """Return the text of a call as memoize.py defines it, or None for an unusual argument."""
     cdef char text[CALL_KEY_MAX + 32]
     cdef Py_ssize_t at = PyUnicode_GET_LENGTH(prefix), count = len(arguments), i
     if not PyUnicode_IS_COMPACT_ASCII(prefix) or at > CALL_KEY_MAX:
@@ -1266,19 +1301,56 @@ cpdef object call_key(str prefix, tuple arguments):
     if count == 1:
         text[at] = b","
         at += 1
-    text[at] = b")"
-    if at >= CALL_KEY_MAX:
+    at = append_text(text, at, b")", 1)
+    if named:
+        at = append_keywords(text, at, named)
+    if not 0 <= at <= CALL_KEY_MAX:
         return None
-    key = PyUnicode_New(at + 1, 127)
-    memcpy(PyUnicode_DATA(key), text, at + 1)
+    key = PyUnicode_New(at, 127)
+    memcpy(PyUnicode_DATA(key), text, at)
     return key
 
 
-cdef inline object call_id(tuple arguments):
-    # A dictionary key for the call, or MISSING. Among other types, 1 == True == 1.0.
+# Parts of a call's id that equal no argument.
+cdef object TRUE_ID = object(), FALSE_ID = object(), KEYWORDS_ID = object()
+
+
+cdef inline object argument_id(object argument):
+    # Among other types, 1 == True == 1.0.
+    if type(argument) is int or type(argument) is str or argument is None:
+        return argument
+    return TRUE_ID if argument is True else FALSE_ID if argument is False else MISSING
+
+
+cdef inline bint set_id(tuple call, Py_ssize_t at, object part) noexcept:
+    Py_INCREF(part)
+    PyTuple_SET_ITEM(call, at, part)
+    return part is not MISSING
+
+
+cdef object general_call_id(tuple arguments, dict named):
+    cdef tuple call = PyTuple_New(len(arguments) + 1 + 2 * len(named))
+    cdef Py_ssize_t at = 0
+    for argument in arguments:
+        if not set_id(call, at, argument_id(argument)):
+            return MISSING
+        at += 1
+    set_id(call, at, KEYWORDS_ID)
+    for name, argument in named.items():
+        if not (set_id(call, at + 1, argument_id(name))
+                and set_id(call, at + 2, argument_id(argument))):
+            return MISSING
+        at += 2
+    return call
+
+
+cdef inline object call_id(tuple arguments, dict named):
+    # A dictionary key for the call, or MISSING.
+    if named:
+        return general_call_id(arguments, named)
     for argument in arguments:
         if type(argument) is not int and type(argument) is not str and argument is not None:
-            return MISSING
+            return general_call_id(arguments, named)
     return arguments[0] if len(arguments) == 1 else arguments
 
 
@@ -1290,7 +1362,7 @@ cdef inline bint is_small_and_immutable(object value) noexcept:
 
 
 cdef class Calls:
-    """The fast path of one memoized function, for positional ints, strings and None.
+    """The fast path of one memoized function, for ints, strings, bools and None as arguments.
 
     It keeps process-local copies of a few small immutable results, as `live=True` does for all.
     """
@@ -1310,13 +1382,13 @@ cdef class Calls:
             self.prefix, self.function, self.ttl, self.fresh = prefix, function, ttl, fresh
             self.copies, self.cache = {}, cache
 
-    def call(self, tuple arguments not None, /):
+    def call(self, tuple arguments not None, dict named not None, /):
         """Return the result, or the missing marker if the call needs the general path."""
         cdef CacheCore cache = self.cache
         cdef dict copies = self.copies  # both stay valid while another thread binds again
         cdef PyObject *there
         cdef Verdict verdict
-        call = call_id(arguments)
+        call = call_id(arguments, named)
         if (call is MISSING or cache is None or cache.handle.cluster == NULL
                 or not dsm_cluster_running(cache.handle.cluster)):
             return MISSING
@@ -1327,12 +1399,12 @@ cdef class Calls:
                 cache.count_hit((<Copy>there).trailer.ticket)
                 return (<Copy>there).value
             del copies[call]
-        key = call_key(self.prefix, arguments)
+        key = call_key(self.prefix, arguments, named)
         if key is None:
             return MISSING
         value = cache.look_up(key, &verdict)
         if verdict > KNOWN_ABSENT:
-            return cache.load(key, verdict, self.function, arguments, None, self.ttl, self.fresh)
+            return cache.load(key, verdict, self.function, arguments, named, self.ttl, self.fresh)
         if is_small_and_immutable(value):
             self.keep(cache, copies, call, key)
         return value

@@ -49,7 +49,8 @@ cdef extern from "Python.h":
 
 cdef enum:
     ALIGNMENT = 64
-    REUSED_BYTES_MAX = 1024  # after a longer pickle, a pickler has tables that are slow to clear
+    REUSED_BYTES_MAX = 2048
+    SHORTER_PICKLES_MAX = 32
     LARGE_BYTES = 4096
     NUMPY_VOID = 20  # numpy itself passes the dtypes below this number out of band
 
@@ -215,6 +216,7 @@ cdef class ValuePickler:
     cdef list chunks, buffers
     cdef dict table  # the result of `reducers`, once this value has needed it
     cdef set unpublished
+    cdef Py_ssize_t longest, shorter_count
 
     def __cinit__(self):
         self.chunks, self.buffers, self.unpublished = [], [], set()
@@ -268,6 +270,12 @@ cdef class ValuePickler:
                 self.unpublished.clear()
             self.table = None
 
+    cdef bint is_reusable(self, Py_ssize_t length) noexcept:
+        # The memo keeps its size, and clearing a large one would slow down short pickles for good.
+        self.longest = max(self.longest, length)
+        self.shorter_count = self.shorter_count + 1 if 2 * length < self.longest else 0
+        return length <= REUSED_BYTES_MAX and self.shorter_count < SHORTER_PICKLES_MAX
+
     cdef void discard(self) noexcept:
         self.pickler = self.dump = self.clear_memo = None  # breaks the reference cycle
 
@@ -282,7 +290,7 @@ cdef bytes pickled_object(object value, list buffers):
     try:
         pickled = pickler.pickled(value, buffers)
     finally:
-        if pickled is not None and len(pickled) <= REUSED_BYTES_MAX:
+        if pickled is not None and pickler.is_reusable(len(pickled)):
             idle_picklers.append(pickler)
         else:
             pickler.discard()

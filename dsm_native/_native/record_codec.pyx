@@ -19,7 +19,7 @@ from dsm_native._native.core cimport int64_t, uint32_t, uint64_t
 from dsm_native._native.cpython_api cimport *
 from dsm_native._native.pickles cimport is_published, unpickled
 from libc.stdint cimport int32_t, uintptr_t
-from libc.string cimport memchr, memcmp, memcpy, memset, strcmp, strlen, strrchr
+from libc.string cimport memchr, memcmp, memcpy, memset, strchr, strcmp, strlen, strrchr
 
 import copyreg
 

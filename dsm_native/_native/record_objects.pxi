@@ -130,9 +130,12 @@ cdef inline Plan plan_of(Writer *writer, Class *kind) noexcept:
 
 
 cdef inline bint is_unsupported_instance(Writer *writer, PyObject *value) noexcept:
-    # Spares a value that obviously needs pickle the setup of a memo.
-    return (Py_TYPE(value).tp_flags & Py_TPFLAGS_HEAPTYPE and not PyType_Check(value)
-            and plan_of(writer, Py_TYPE(value)).form == UNSUPPORTED)
+    # Spares a value that obviously needs pickle the setup of a memo. Built-in types have no dot.
+    if PyDict_CheckExact(value) or PyType_Check(value):
+        return False
+    return (strchr(Py_TYPE(value).tp_name, c'.') != NULL
+            or Py_TYPE(value).tp_flags & Py_TPFLAGS_HEAPTYPE
+            ) and plan_of(writer, Py_TYPE(value)).form == UNSUPPORTED
 
 
 # ---- writing ----------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from dsm_native._native.core cimport (
     dsm_value, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_error
+from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport BATCH, RegionReader, level_of
 from dsm_native._native.record_codec cimport RECORD_BYTES_MAX, encode_record
@@ -44,7 +45,6 @@ cdef extern from *:
 cdef enum:
     USUAL_RECORD_BYTES = 300
     HEADER_BYTES = 24  # of an object (csrc/stripe/object.h)
-    UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
     REPLACING_S = 2  # how long a change waits for a segment that is being replaced
 
 cdef object ONE = mapping_arguments.ONE
@@ -135,7 +135,7 @@ cdef class RegionCore(RegionReader):
     cdef int change(self, Change *change, object key, object timeout) except -1:
         cdef dsm_call call
         cdef dsm_status status = DSM_LOCK_TIMEOUT
-        if change.kind != OP_PUT or change.value.length < UNLOCKED_GIL_BYTES:
+        if change.kind != OP_PUT or not is_long_work(change.value.length):
             call = dsm_call_make(self.handle.space, 0)
             call.prefetched = change.prefetched
             status = carry_out(&call, change)

@@ -15,6 +15,7 @@ from dsm_native._native.core cimport (
     uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_error, raise_for
+from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.group cimport (
     DSM_BEHIND, DSM_LEVEL_SEQUENTIAL, DSM_MERGE_PARTS, DSM_OP_ADD, DSM_OP_ARRIVED, DSM_OP_CONDITION,
     DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
@@ -41,7 +42,6 @@ cdef extern from "replica/oplog.h" nogil:
     bint dsm_op_is_awaited(const dsm_group *group, const dsm_op *record) noexcept
 
 cdef enum:
-    UNLOCKED_GIL_BYTES = 65536  # puts of this size copy without the GIL
     PAUSE_US = 200
     REPAIR_NS = 2000000000  # how long a write waits for a segment that is being replaced
 
@@ -174,7 +174,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_status status = DSM_LOCK_TIMEOUT
         cdef uint64_t result = 0
         record.stamp = record.sent_ns = 0
-        if record.value.length < UNLOCKED_GIL_BYTES or self.posts:
+        if not is_long_work(record.value.length) or self.posts:
             call = dsm_call_make(self.handle.space, 0)
             status = dsm_submit(&call, &self.group, self.replica, record, &result)
             if status == DSM_OK:

@@ -117,7 +117,7 @@ def _digest(value: Any, by: type[_ByValue] = _ByValue, fast: bool = True) -> str
 
 def _key(prefix: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> str:
     """Return the call as one would write it, with a digest for unusual or long arguments."""
-    if not named and (simple := call_key(prefix, arguments)):
+    if simple := call_key(prefix, arguments, named):
         return simple
     for one in (*arguments, *named.values()) if named else arguments:
         if type(one) not in _PLAIN:
@@ -278,7 +278,7 @@ def _memoized(
         return _key(prefix(), arguments, named)
 
     def called(*arguments: Any, **named: Any) -> Any:
-        if not named and (found := call_natively(arguments)) is not _MISSING:
+        if (found := call_natively(arguments, named)) is not _MISSING:
             return found
         cache, key = place.open(), key_of(arguments, named)
         if key_function is None:

@@ -272,6 +272,37 @@ def test_native_keys_are_the_calls_as_written(arguments):
     assert call_key("f", (-(1 << 63), "a b", None)) == f"f({-(1 << 63)}, 'a b', None)"
 
 
+SIMPLE = st.integers() | st.none() | st.booleans() | st.text("ab' é", max_size=4)
+
+
+@hypothesis.given(st.lists(SIMPLE, max_size=2), st.dictionaries(st.text("abé", max_size=3), SIMPLE))
+def test_native_keys_with_keywords_are_the_calls_as_written(arguments, named):
+    for prefix in ("f@1", "f" * 220):
+        written = f"{prefix}{tuple(arguments)}{sorted(named.items()) if named else ''}"
+        key = call_key(prefix, tuple(arguments), named)
+        assert key is None or (key == written and len(key) <= 240)
+    assert call_key("f", (), {"b": True, "a": "x"}) == "f()[('a', 'x'), ('b', True)]"
+
+
+def test_calls_that_differ_only_in_keywords_or_types_have_their_own_results(cluster):
+    runs = []
+
+    @dsm.memoize("keywords", cluster=cluster)
+    def show(*arguments, **named):
+        runs.append(1)
+        return repr((arguments, sorted(named.items())))
+
+    calls = [((1,), {}), ((True,), {}), ((1.0,), {}), (("a", 1), {}), ((), {"a": 1})]
+    calls += [((), {"a": True}), ((), {"b": 1}), ((1,), {"a": 1}), ((), {"a": 1, "b": 2})]
+    for arguments, named in calls * 4:
+        assert show(*arguments, **named) == repr((arguments, sorted(named.items())))
+    assert show(b=2, a=1) == show(a=1, b=2)
+    assert len(runs) == len(calls)
+    show.cache_invalidate(b=2, a=1)
+    show(a=1, b=2)
+    assert len(runs) == len(calls) + 1
+
+
 def test_a_process_local_result_expires():
     @dsm.memoize("results", ttl=0.05)
     def number(_key):
