@@ -45,6 +45,38 @@ static void requests_are_ordered_as_decided(void) {
   destroy_cluster(&owner);
 }
 
+/* While a stopped process holds the ordered log's lock, only an undecided request is withdrawn. */
+static void undecided_request_is_withdrawn_without_the_ordered_log(void) {
+  fixture owner = create_cluster();
+  dsm_group group = replica_open_consensus(&owner).group;
+  dsm_op decided = {.operation = DSM_OP_ADD, .argument = 1, .key = {"n", 1, DSM_KEY_BYTES, 0, 0}};
+  dsm_op undecided = decided, moved;
+  CHECK_EQUAL(dsm_request(&owner.call, &group, 1, &decided), DSM_OK);
+  CHECK_EQUAL(dsm_request(&owner.call, &group, 1, &undecided), DSM_OK);
+  dsm_requests_decide(owner.call.space, &group, 1, 1);
+
+  uint32_t writer = dsm_sim_process_pid(), stopped = dsm_sim_process_new();
+  dsm_sim_process_run(stopped);
+  fixture holder = fixture_attach("ctest-consensus");
+  dsm_group held = replica_open_consensus(&holder).group;
+  CHECK_EQUAL(dsm_sync_take(&holder.call, &held.logs[0].sync), DSM_OK);
+  dsm_sim_process_run(writer);
+  CHECK_EQUAL(dsm_request_withdraw(&owner.call, &group, &undecided), DSM_OK);
+  CHECK_EQUAL(dsm_request_withdraw(&owner.call, &group, &decided), DSM_LOCK_TIMEOUT);
+  dsm_sim_process_run(stopped);
+  dsm_lock_drop(&held.logs[0].sync.record->lock);
+  fixture_close(&holder, false);
+  dsm_sim_process_run(writer);
+
+  dsm_requests_decide(owner.call.space, &group, 1, 2);
+  CHECK_EQUAL(dsm_requests_advance(&owner.call, &group), DSM_OK);
+  CHECK_EQUAL(dsm_oplog_read(&group, 0, 0, &moved), DSM_OK);
+  CHECK_EQUAL(moved.operation, DSM_OP_ADD);
+  CHECK_EQUAL(dsm_oplog_read(&group, 0, 1, &moved), DSM_OK);
+  CHECK_EQUAL(moved.operation, DSM_OP_NONE);
+  destroy_cluster(&owner);
+}
+
 static void a_decision_posts_only_its_waiters(void) {
   fixture owner = create_cluster();
   dsm_group group = replica_open_consensus(&owner).group;
@@ -100,6 +132,7 @@ static void the_journal_keeps_the_latest_values(uint32_t value_bytes, bool spill
 
 int main(void) {
   requests_are_ordered_as_decided();
+  undecided_request_is_withdrawn_without_the_ordered_log();
   a_decision_posts_only_its_waiters();
   the_journal_keeps_the_latest_values(40, false);
   the_journal_keeps_the_latest_values(1024, true);
