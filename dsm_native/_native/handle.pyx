@@ -126,9 +126,13 @@ def find_user(str name):
 cdef int wait_for_maker(str name, double began) except -1:
     # Another process is creating or stopping a cluster of that name, which takes milliseconds.
     if time.monotonic() - began > TIMEOUT_S:
+        from dsm_native._native.file_holders import describe_holders
+
+        control = f"/dev/shm/dsm-{find_user(name)}-{name.replace('-', '+')}"
         raise LockTimeoutError(
             f"cannot open cluster {name!r}: it has been starting or stopping for {TIMEOUT_S:g} "
             "s; if the process that does this is stopped, continue or kill it"
+            + describe_holders(control)
         )
     time.sleep(POLL_S)
     return 0

@@ -25,6 +25,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from dsm_native._native.checkpoint import Cut
+from dsm_native._native.file_holders import describe_holders
 from dsm_native._native.frames import hash64
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import is_path, parse_path
@@ -167,6 +168,7 @@ def locked(path: str, deadline: float) -> Iterator[None]:
                     raise LockTimeoutError(
                         f"checkpoint timed out: another checkpoint is being written to {path}; "
                         "retry later, or pass a longer timeout"
+                        + describe_holders(os.path.join(path, "lock"))
                     ) from None
             time.sleep(LOCK_POLL_S)
         yield
