@@ -69,6 +69,7 @@ class Before:
 
 
 REGIONS_PER_FRAME = 300  # fits even with the longest names
+POINT_TRIES = 20  # snapshot points that may coincide with a repair
 
 
 def region_table(handle: Handle) -> list[dict[str, Any]]:
@@ -95,8 +96,8 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
 
 
 def catch_up(handle: Handle) -> list[ReplicaCore]:
-    """Apply pending changes to the replicas that are saved. Return those that are ordered."""
-    ordered = []
+    """Apply pending changes to the replicas that are saved. Return all but eventual ones."""
+    found = []
     for number, name in enumerate(handle.region_names()):
         _, replicas, pickles, level, *_ = open_group(handle, name, 1, True, 0, (), 0, "")
         if level:
@@ -105,8 +106,8 @@ def catch_up(handle: Handle) -> list[ReplicaCore]:
             replica.catch_up()
             if not replica._is_ordered and read_totals(replica)["updates_dropped"]:
                 _repair_dropped_updates(replica)
-            ordered += [replica] if replica._is_ordered else []
-    return ordered
+            found += [replica] if replica.consistency != "eventual" else []
+    return found
 
 
 def _repair_dropped_updates(replica: ReplicaCore) -> None:
@@ -120,8 +121,37 @@ def _repair_dropped_updates(replica: ReplicaCore) -> None:
 
 
 def set_point(handle: Handle, cut: Cut, before: Before | None, arrays_sum: int) -> bool:
+    """Set the snapshot point at an instant when no saved replica is being repaired.
+
+    During a repair, a causal or sequential replica holds a state that never existed. The point is
+    then discarded and set again. Returns the result of `Cut.open`.
+    """
+    for _ in range(POINT_TRIES):
+        replicas = catch_up(handle)
+        rounds = [read_totals(replica)["rounds"] for replica in replicas]
+        ordered = [replica for replica in replicas if replica._is_ordered]
+        if not _open_between_transactions(handle, cut, before, arrays_sum, ordered):
+            return False
+        repaired = [
+            replica
+            for replica, count in zip(replicas, rounds, strict=True)
+            if replica._lags()[0][2] or read_totals(replica)["rounds"] != count  # in this order
+        ]
+        if not repaired:
+            return True
+        cut.end()
+        cut.begin(None)
+    raise ReplicaBehindError(
+        f"checkpoint failed: region {repaired[0].name!r} was being repaired at each of "
+        f"{POINT_TRIES} attempts; check cluster.links and retry",
+        node=repaired[0]._member_nodes()[0],
+    )
+
+
+def _open_between_transactions(
+    handle: Handle, cut: Cut, before: Before | None, arrays_sum: int, ordered: list[ReplicaCore]
+) -> bool:
     """Call `Cut.open` while ordered regions are paused, so that no transaction is split."""
-    ordered = catch_up(handle)
     used = DECISIONS in handle.region_numbers()
     with held(handle, ordered) if used else nullcontext():
         opened = cut.open(arrays_sum, before.generations if before else None)

@@ -7,6 +7,7 @@ import io
 import os
 import signal
 import sys
+import time
 import types
 
 import pytest
@@ -14,6 +15,7 @@ from processes import PATIENCE_S, ROOT, eventually, run
 from segments import KEYS, Segment, filled, needle, value_of
 
 import dsm_native as dsm
+from dsm_native.checkpoints import checkpoint
 
 KINDS = {
     "sequential": {"consistency": "sequential"},
@@ -67,6 +69,31 @@ def test_checkpoint_fails_if_a_cut_link_hides_dropped_updates():
         stream = saved(cluster)
     with dsm.restore(stream) as cluster:
         assert cluster.region("likes")["key"] == "acknowledged"
+
+
+def test_checkpoint_does_not_save_a_partly_repaired_replica(monkeypatch):
+    count = 30_000  # far more than a log holds
+    set_point = checkpoint._open_between_transactions
+    never = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
+    with dsm.Cluster(nodes=3, faults=True, detection=never) as cluster:
+        feed = cluster.region("feed", consistency="causal")
+        feed.at(0)["start"] = True
+        first, *others = feed.members
+
+        def set_point_during_repair(*arguments):
+            monkeypatch.undo()
+            cluster.links.partition([first], others)
+            feed.at(others[0]).put_many((number, True) for number in range(count))
+            cluster.links.heal()
+            copy, deadline = feed._replica_regions()[0], time.monotonic() + PATIENCE_S
+            while len(copy) < 2:  # a sleep could miss the repair
+                assert time.monotonic() < deadline
+            return set_point(*arguments)
+
+        monkeypatch.setattr(checkpoint, "_open_between_transactions", set_point_during_repair)
+        stream = saved(cluster)
+    with dsm.restore(stream) as cluster:
+        assert len(cluster.region("feed")) == count + 1
 
 
 def read_all(cluster):
