@@ -56,6 +56,13 @@ cdef inline void describe(dsm_op *record, uint8_t operation, dsm_part *parts, ui
     record.value.length = length
 
 
+cdef class _EncodedValue:
+    """A copy of a value in its stored form, which `put` accepts in place of the value."""
+
+    cdef bytes data
+    cdef int codec
+
+
 cdef class ReplicaCore(ReplicaReader):
     """Reads and writes of a replicated region at one replica. See `ReplicatedRegion`."""
 
@@ -296,7 +303,10 @@ cdef class ReplicaCore(ReplicaReader):
         cdef unsigned char scratch[8]
         keep_value = encode_plain(value, &plain)
         if keep_value is NotImplemented:
-            buffers, codec = encode_object(value, self.allow_pickle)
+            if type(value) is _EncodedValue:
+                buffers, codec = [(<_EncodedValue>value).data], (<_EncodedValue>value).codec
+            else:
+                buffers, codec = encode_object(value, self.allow_pickle)
             return self.put_parts(key, buffers, codec, if_version, timeout, consistency)
         handle_ready(self.handle)
         _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
@@ -383,6 +393,15 @@ cdef class ReplicaCore(ReplicaReader):
             raise
 
     # ---- transactions over ordered regions (replica/prepared.h) ----------------------------------
+
+    def _encode_for_put(self, key, value):
+        """Check an item, and return the current state of its value for a later `put`."""
+        cdef bytes write = self._encode_write(key, value)
+        cdef dsm_write_shm head
+        cdef _EncodedValue encoded = _EncodedValue()
+        memcpy(&head, <const char *>write, sizeof(head))
+        encoded.data, encoded.codec = write[len(write) - <Py_ssize_t>head.value_bytes:], head.codec
+        return encoded
 
     def _encode_write(self, key, value, bint removes=False):
         """Encode one write for a transaction's log record."""

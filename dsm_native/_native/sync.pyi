@@ -21,6 +21,7 @@ class SyncCore:
     def _forward_wakeup(self, which: int) -> None: ...
 
 KINDS: tuple[str, ...]
+BINARY_SEMAPHORE: str
 
 def check_named(handle: Handle, repair: bool) -> tuple[list[str], list[str]]: ...
 def on_handover(

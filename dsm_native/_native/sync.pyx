@@ -61,6 +61,7 @@ cdef double seconds_of(object timeout) except? -1:
 
 KINDS = ("", "lock", "semaphore", "barrier", "event", "condition", "queue", "counter", "atomic",
          "seat")
+BINARY_SEMAPHORE = "binary semaphore"  # the kind in the handovers of a semaphore with one permit
 
 cdef object give = None  # of dsm_native.regions.sessions, once it is imported
 cdef object take = None
@@ -70,6 +71,12 @@ cdef object handed = None
 cdef inline bint has_stamps(Handle handle) noexcept:
     # Whether there can be a session to hand over. The operation itself reports a closed handle.
     return handle.cluster != NULL and dsm__has_stamps(handle.space)
+
+
+cdef inline object handover_kind(const dsm_sync *sync):
+    if sync.kind == DSM_SYNC_SEMAPHORE and sync.settings[0] == 1:
+        return BINARY_SEMAPHORE
+    return KINDS[sync.kind]
 
 
 def on_handover(giving, taking, handing):
@@ -237,13 +244,13 @@ cdef class SyncCore:
         # A thread that this operation unblocks sees all that the caller has seen of replicated
         # regions.
         if give is not None and has_stamps(self.handle):
-            give(self.handle, KINDS[self.sync.kind], self.name)
+            give(self.handle, handover_kind(&self.sync), self.name)
         return 0
 
     cdef int takes_along(self, bint died) except -1:
         # Background threads take internal locks, and a fork must not find them importing.
         if has_stamps(self.handle) and (take is not None or not self.name.startswith("\0")):
-            take_by(self.handle, died, KINDS[self.sync.kind], self.name)
+            take_by(self.handle, died, handover_kind(&self.sync), self.name)
         return 0
 
     cdef bint goes_on(self) except -1:

@@ -17,7 +17,8 @@ _waiting: dict[Any, list[tuple[Any, Any, asyncio.Future[None]]]] = {}
 
 async def put_grouped(region: ConsensusRegion, key: Any, value: Any, timeout: float | None) -> None:
     """Store the value in one batch with the concurrent puts of this event loop."""
-    region._encode_write(key, value)  # an invalid item must not fail the whole batch
+    # An invalid item must not fail the whole batch, and other coroutines may reuse the value.
+    value = region._encode_for_put(key, value)
     loop = asyncio.get_running_loop()
     place = loop, region._handle, region._number, region.home, timeout
     done = loop.create_future()

@@ -24,7 +24,7 @@ from dsm_native._native.mailbox import SEEN
 from dsm_native._native.members import sizes
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.reader import LEVELS
-from dsm_native._native.sync import on_handover
+from dsm_native._native.sync import BINARY_SEMAPHORE, on_handover
 from dsm_native._native.vector_clock import merge_stamps
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import (
@@ -53,6 +53,8 @@ Stamps = dict[int, tuple[int, ...]]  # by the number of the region
 
 REGION = OWN_REGIONS + "handovers"
 SWEEP_EVERY = 8  # new handover records per sweep; about this many old ones stay in a stripe
+# In a handover record, this region number marks that the next holder must act as after a death.
+_UNRELEASED = 0xFFFF
 _ENTRY = struct.Struct("<HB")  # number of the region, count of stamps
 _SIGNATURE_BYTES = 8
 
@@ -313,14 +315,22 @@ def give(handle: Handle, *by: Any) -> None:
     """Record the clocks of this process before it releases the lock or event that `by` names."""
     seen: Seen | None = handle.kept.get(SEEN)
     own_stamps = seen.stamps(eventual=False) if seen is not None else None
-    if own_stamps:
+    is_binary = by[0] == BINARY_SEMAPHORE
+    if own_stamps or is_binary:
         try:
-            _record_handover(handle, by, own_stamps)
+            _record_handover(handle, by, own_stamps or {}, False if is_binary else None)
         except (StoreFullError, LimitError, NoReplicasAvailableError):
-            seen_by(handle).spread(handle, own_stamps)  # then no record is needed
+            if own_stamps:
+                seen_by(handle).spread(handle, own_stamps)  # then no record is needed
 
 
-def _record_handover(handle: Handle, by: Any, own_stamps: Stamps) -> None:
+def _mark_unreleased(handle: Handle, by: Any, unreleased: bool) -> None:
+    with contextlib.suppress(StoreFullError, LimitError, NoReplicasAvailableError):
+        _record_handover(handle, by, {}, unreleased)
+
+
+def _record_handover(handle: Handle, by: Any, own_stamps: Stamps, unreleased: bool | None) -> None:
+    """Merge clocks into a handover record. Unless `unreleased` is None, set or clear that mark."""
     region = cached_region(handle, REGION)
     while True:
         stamps, found, version = dict(own_stamps), None, 0
@@ -328,6 +338,10 @@ def _record_handover(handle: Handle, by: Any, own_stamps: Stamps) -> None:
             found, version = region.get_versioned(by)
             for number, row in _decode_token(handle, found).items():
                 stamps[number] = merge_stamps(stamps.get(number, ()), row)
+        if unreleased:
+            stamps[_UNRELEASED] = ()
+        elif unreleased is not None:
+            stamps.pop(_UNRELEASED, None)
         packed = _encode_token(handle, stamps)
         if packed == found:
             return
@@ -347,7 +361,8 @@ def _sweep(handle: Handle) -> None:
     for by in region._keys_in_stripe(chance.randrange(handle.stripes)):
         with contextlib.suppress(KeyNotFoundError, VersionConflictError):
             found, version = region.get_versioned(by)
-            if seen_by(handle).is_everywhere(handle, _decode_token(handle, found)):
+            stamps = _decode_token(handle, found)
+            if _UNRELEASED not in stamps and seen_by(handle).is_everywhere(handle, stamps):
                 region.delete(by, if_version=version)
 
 
@@ -356,6 +371,9 @@ def take(handle: Handle, died: bool, *by: Any) -> None:
 
     `died` means that the previous holder was killed and recorded nothing. Every reachable record in
     the logs then counts as seen, and its requests that are not in a log yet never take effect.
+
+    A lock reports a death only once, so a takeover that fails marks the record for the next holder.
+    A semaphore reports none, so the record of one with a single permit is marked while it is held.
     """
     try:
         found = cached_region(handle, REGION).get(by)
@@ -363,12 +381,22 @@ def take(handle: Handle, died: bool, *by: Any) -> None:
         found = None
     except NoReplicasAvailableError:
         found, died = None, True
+    is_marked = False
     if found is not None:
-        seen_by(handle).take(_decode_token(handle, found))
-    if died:
-        seen_by(handle).open_all(handle)  # so that the inherited timestamps can be passed on
-        seen_by(handle).withdraw_abandoned()
-        seen_by(handle).take_all()
+        stamps = _decode_token(handle, found)
+        is_marked = stamps.pop(_UNRELEASED, None) is not None
+        seen_by(handle).take(stamps)
+    if died or is_marked:
+        try:
+            seen_by(handle).open_all(handle)  # so that the inherited timestamps can be passed on
+            seen_by(handle).withdraw_abandoned()
+            seen_by(handle).take_all()
+        except BaseException:
+            if died:
+                _mark_unreleased(handle, by, True)
+            raise
+    if is_marked != (by[0] == BINARY_SEMAPHORE):
+        _mark_unreleased(handle, by, not is_marked)
 
 
 on_handover(give, take, handed)

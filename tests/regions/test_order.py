@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import time
 
+import numpy as np
 import pytest
 from processes import PATIENCE_S, ROOT, eventually, fresh_name, run, said, started, stop
 
 import dsm_native as dsm
+from dsm_native.regions.sessions import Seen
 
 PROTOCOLS = ("raft", "paxos", "two_phase_commit", "custom_protocol:Synod")
 KEYS = 30_000  # far more than a log holds
@@ -78,10 +81,31 @@ def test_get_many_never_goes_back_before_a_transaction_that_it_has_seen(linked, 
             seen = found[-1]
 
 
+def test_put_async_stores_the_state_at_the_call_of_a_reused_value(linked, label):
+    region = linked.region(label, protocol="raft")
+    values = {"array": np.zeros(50_000), "list": [0], "bytearray": bytearray(1)}
+    plain = {"int": 5, "none": None, "empty": b"", "text": "text", "large": 1 << 70}
+
+    async def fill_and_put(kind, number):
+        values[kind][0] = number
+        await region.put_async((kind, number), values[kind])
+
+    async def put_all():
+        await asyncio.gather(*(fill_and_put(kind, n) for kind in values for n in range(3)))
+        await asyncio.gather(*(region.put_async(*item) for item in plain.items()))
+
+    asyncio.run(put_all())
+    for kind in values:
+        assert [region[kind, number][0] for number in range(3)] == [0, 1, 2]
+    assert region.get_many(plain) == list(plain.values())
+    assert region.add("int", 2) == 7
+
+
 HOLDER = """import sys, dsm_native as dsm
 cluster = dsm.attach(sys.argv[1])
 region = cluster.region(sys.argv[2]).at(0)
-with region.lock("owner") if sys.argv[3] == "key" else cluster.lock(sys.argv[2]):
+kind = sys.argv[3]
+with region.lock("owner") if kind == "key" else getattr(cluster, kind)(sys.argv[2]):
     print("holding", flush=True)
     region.put_many({"first": "killed", "owner": "killed", "large": bytes(999)}, timeout=60)"""
 
@@ -101,21 +125,48 @@ def decide_all(cluster, region):
     region.at(0).put("flush", 1, timeout=PATIENCE_S)  # follows all requests of that member
 
 
+def open_lock(cluster, region, kind):
+    return region.lock("owner") if kind == "key" else getattr(cluster, kind)(region.name)
+
+
 @pytest.mark.parametrize(
-    ("protocol", "kind"), [*((protocol, "key") for protocol in PROTOCOLS), ("paxos", "named")]
+    ("protocol", "kind"),
+    [*((protocol, "key") for protocol in PROTOCOLS), ("paxos", "lock"), ("paxos", "semaphore")],
 )
 def test_killed_holders_requests_do_not_overwrite_the_next_holder(linked, label, protocol, kind):
     region = linked.region(label, protocol=protocol).at(1)
     kill_holder_with_undecided_requests(linked, region, kind)
-    with region.lock("owner") if kind == "key" else linked.lock(label):
+    with open_lock(linked, region, kind):
         region.put("owner", "next", timeout=PATIENCE_S)
     decide_all(linked, region)
     assert dict(region) == {"owner": "next", "flush": 1}
 
 
+@pytest.mark.parametrize("kind", ["key", "lock", "semaphore"])
+def test_next_holder_completes_an_interrupted_takeover(linked, label, monkeypatch, kind):
+    region = linked.region(label, protocol="paxos").at(1)
+    kill_holder_with_undecided_requests(linked, region, kind)
+    lock = open_lock(linked, region, kind)
+
+    def interrupt(_seen):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Seen, "withdraw_abandoned", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        lock.acquire()
+    monkeypatch.undo()
+    with lock:
+        region.put("owner", "next", timeout=PATIENCE_S)
+    decide_all(linked, region)
+    assert dict(region) == {"owner": "next", "flush": 1}
+    monkeypatch.setattr(Seen, "withdraw_abandoned", lambda _seen: pytest.fail("no holder died"))
+    with lock:
+        pass
+
+
 def test_takeover_by_a_process_that_has_opened_no_region_withdraws_the_requests(linked, label):
     region = linked.region(label, protocol="paxos").at(1)
-    kill_holder_with_undecided_requests(linked, region, "named")
+    kill_holder_with_undecided_requests(linked, region, "lock")
     passerby = "import sys, dsm_native as dsm\nwith dsm.attach(sys.argv[1]).lock(sys.argv[2]): pass"
     assert run(passerby, linked.name, label).returncode == 0
     decide_all(linked, region)
