@@ -29,6 +29,7 @@ from executor import tasks
 from frames import frames
 from latency import latencies
 from lifetime import lifetimes
+from maps import maps
 from membership import membership
 from memory import memory_per_object
 from peers import OURS, PeerAbsentError, open_peer
@@ -63,6 +64,7 @@ PARTS = (
     "caches",
     "tasks",
     "compute",
+    "maps",
     *(
         "arrays",
         "frames",
@@ -113,6 +115,7 @@ class Effort:
     array_bytes: int = 256 << 20
     task_rounds: int = 4
     compute: tuple[int, float] = (5, 1.0)
+    maps: tuple[int, float] = (5, 1.0)
     rebuild: tuple[int, int, int, int] = (1 << 30, 5, 200_000, 100_000)
     rebalance: tuple[int, ...] = (20_000, 3, 100_000, 50_000, 9)
     checkpoint_bytes: int = 1 << 30
@@ -146,6 +149,7 @@ QUICK = Effort(
     array_bytes=4 << 20,
     task_rounds=2,
     compute=(2, 0.02),
+    maps=(2, 0.01),
     membership=(3, 3, 2, 0.5),
     rebuild=(4 << 20, 2, 500, 500),
     rebalance=(500, 1, 500, 500, 2, 1 << 20),
@@ -256,6 +260,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "data_set": lambda effort: data_set(*effort.data_set),
         "tasks": many_tasks,
         "compute": lambda effort: compute(*effort.compute),
+        "maps": lambda effort: maps(*effort.maps),
         "membership": lambda effort: membership(*effort.membership),
         "checkpoint": saved_clusters,
     }

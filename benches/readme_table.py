@@ -31,6 +31,7 @@ TOPICS = {
     "Reads and writes": r"get|put|view|items|record|memory|transact|scale_(read|write|zipf)|same",
     "Caches": r"cache|memoize|loader|hit_ratio",
     "Tasks": r"task",
+    "Maps": r"map_",
     "Arrays and data frames": r"page_diff|scale_(heat|kmeans)|heat|frame|data_set",
     "Locks, queues and metrics": r"lock|queue|managed|histogram|metric",
     "Consistency levels": r"replica|anti_entropy|vector_clock",
@@ -78,8 +79,9 @@ def format_headlines(result: dict, _: dict) -> str:
         ("`get` / `put` of 64 bytes with two replicas, median", medians),
         ("Opening a 480 MB data frame with `view`", format_measurement(result, "frame_view")),
         (
-            "Tiny tasks per second, relative to `ProcessPoolExecutor` without chunks",
-            format_measurement(result, "tasks_pool"),
+            "Time of `Pool.map` over a million integers, relative to the faster of "
+            "`multiprocessing.Pool` and mpire with their default chunks",
+            format_measurement(result, "map_best_peer"),
         ),
     ]
     host = result["machine"]

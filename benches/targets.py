@@ -308,6 +308,15 @@ TARGETS = (
     Target(
         "task_array_ray", "task with a 1 MiB array: Ray / dsm_native", None, None, at_least=True
     ),
+    Target("map_cluster_integers", "1,000,000 integers: `cluster.map` / forked Pool", 1.0, 0.5),
+    Target("map_integers", "1,000,000 integers: `Pool.map` / forked Pool", 1.0, 0.5),
+    Target("map_best_peer", "the same / the faster of forked Pool and mpire", 1.0, 0.5),
+    Target("map_words", "300,000 lines split into words: `Pool.map` / forked Pool", 1.0, 0.6),
+    Target("map_script", "a script with pandas, 16 items on `Pool(4)` / forked Pool", 1.3, 1.05),
+    Target("map_short_tasks", "2,000 tasks of 0.5 ms: `Pool.map` / forked Pool", 1.05, 1.0),
+    Target("map_frame_groups", "200 groups with a text column: `Pool.map` / forked Pool", 0.6, 0.3),
+    Target("map_large_results", "results of 16 MB: `Pool.map` / forked Pool", 0.16, None),
+    Target("map_array_blocks", "16 blocks of an array: `Pool.map` / forked Pool", 0.15, None),
     Target("task_grid_search", "GridSearchCV, 120 fits on 40 MB: dsm_native / loky", 1.0, 0.85),
     Target("task_frame_groups", "200 groups of 2,000,000 rows: dsm_native / forked Pool", 0.6, 0.3),
     Target(

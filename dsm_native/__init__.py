@@ -95,6 +95,7 @@ if TYPE_CHECKING:
         InitializerError,
         QueueEmptyError,
         QueueFullError,
+        TaskTimeoutError,
         WorkerLostError,
     )
     from dsm_native.health.detection import Detection
@@ -210,6 +211,7 @@ __all__ = [
     "StoreFullError",
     "Subscription",
     "SystemCallError",
+    "TaskTimeoutError",
     "Tile",
     "TornWriteError",
     "TracedMessage",
@@ -282,6 +284,7 @@ _LATE = {
     "TracedMessage": "regions.trace",
     "VectorClock": "_native.vector_clock",
     "VerifyReport": "cluster.restore",
+    "TaskTimeoutError": "exceptions",
     "WorkerLostError": "exceptions",
     "memoize": "cache.memoize",
     "restore": "cluster.restore",

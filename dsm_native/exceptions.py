@@ -308,10 +308,13 @@ def _define_executor_errors() -> None:
             self.pid = pid
             self.ending = ending
 
+    class TaskTimeoutError(WorkerLostError, TimeoutError):
+        """A task ran for longer than `task_timeout` on its last attempt. Its worker was killed."""
+
     class InitializerError(DSMError, BrokenExecutor):
         """An executor's initializer failed on a node. The executor accepts no more tasks."""
 
-    _publish(WorkerLostError, InitializerError)
+    _publish(WorkerLostError, TaskTimeoutError, InitializerError)
 
 
 def _define_queue_errors() -> None:
@@ -337,6 +340,7 @@ _LATE = {
     "InitializerError": _define_executor_errors,
     "QueueEmptyError": _define_queue_errors,
     "QueueFullError": _define_queue_errors,
+    "TaskTimeoutError": _define_executor_errors,
     "WorkerLostError": _define_executor_errors,
 }
 
@@ -350,6 +354,8 @@ if TYPE_CHECKING:
         ending: str
 
         def __init__(self, message: str = "", pid: int = 0, ending: str = "") -> None: ...
+
+    class TaskTimeoutError(WorkerLostError, TimeoutError): ...  # noqa: D101
 
     class InitializerError(DSMError, BrokenExecutor): ...  # noqa: D101
 

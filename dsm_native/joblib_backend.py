@@ -28,6 +28,7 @@ from joblib._memmapping_reducer import (
 )
 from joblib.parallel import (
     AutoBatchingMixin,
+    BatchedCalls,
     FallbackToBackend,
     ParallelBackendBase,
     SequentialBackend,
@@ -36,13 +37,16 @@ from joblib.parallel import (
 
 from dsm_native._base.validation import NODES_MAX, check_name
 from dsm_native._native.payload import address
+from dsm_native._native.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults, Supply
+from dsm_native._native.worker_endpoint import BatchRun
 from dsm_native.attached import only, own, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.launch import THREADS
+from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import Pickled, pickled
 from dsm_native.tasks.executor import ClusterExecutor
-from dsm_native.tasks.read_ahead import AHEAD_BYTES
+from dsm_native.tasks.maps import MapFuture
 
 BLAS = "OPENBLAS_NUM_THREADS"
 DEFAULT_MEMMAPPING = (1 << 20, "r")  # joblib's default max_nbytes and mmap_mode
@@ -55,6 +59,18 @@ def _call(threads: dict[str, str], function: Callable[[], Any]) -> Any:
         return function()  # the usual case: the limits equal the node's share of the CPUs
     with _threads(threads):
         return function()
+
+
+def _call_each(run: BatchRun) -> None:
+    """Run a range of the calls of one of joblib's batches, each with its own outcome."""
+    threads, batch = run.items
+    # joblib's own method sets the backend for nested calls.
+    batch.items = [(run.call_each, (_apply, batch.items), {})]
+    _call(threads, batch)
+
+
+def _apply(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    return function(*args, **kwargs)
 
 
 @contextlib.contextmanager
@@ -135,10 +151,12 @@ class CallSizes:
 
 
 class Throttle:
-    """Submits at most `limit` tasks at a time, and queues the others."""
+    """Submits at most `limit` tasks at a time, and queues the others. `sizes` sees the results."""
 
-    def __init__(self, submit: Callable[[Any], Future[Any]], limit: int) -> None:
-        self._submit = submit
+    def __init__(
+        self, submit: Callable[[Any], Any], limit: int, sizes: CallSizes | None = None
+    ) -> None:
+        self._submit, self._sizes = submit, sizes
         self._free = limit
         self._waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._lock = threading.Lock()
@@ -169,9 +187,11 @@ class Throttle:
             future.set_exception(error)
             self._submit_next(1)
         else:
-            task.add_done_callback(partial(self._finish, future))
+            task.add_done_callback(partial(self._finish, future, max(1, length_hint(function))))
 
-    def _finish(self, future: Future[Any], task: Future[Any]) -> None:
+    def _finish(self, future: Future[Any], calls: int, task: Any) -> None:
+        if self._sizes is not None:
+            self._sizes.add_results(calls, task)
         self._submit_next(1)
         try:
             future.set_result(task.result())
@@ -179,15 +199,51 @@ class Throttle:
             future.set_exception(error)
 
 
-def _send_batch(
-    submit: Callable[[Any], Future[Any]], memmaps: Memmaps, sizes: CallSizes, batch: Any
-) -> Future[Any]:
-    data, buffers = memmaps.pickle_batch(batch)
-    calls = max(1, length_hint(batch))
-    sizes.add_arguments(calls, data, buffers)
-    task = submit(Pickled(data, *buffers))
-    task.add_done_callback(partial(sizes.add_results, calls))
-    return task
+class BatchSender:
+    """Submits each of joblib's batches as a map, so that retries and timeouts apply to one call.
+
+    With `is_limited`, a batch stays on one node, because the number of batches limits the jobs.
+    """
+
+    def __init__(
+        self,
+        executor: ClusterExecutor,
+        threads: dict[str, str],
+        memmaps: Memmaps,
+        sizes: CallSizes,
+        is_limited: bool,
+    ) -> None:
+        self._executor, self._threads, self._memmaps = executor, threads, memmaps
+        self._sizes, self._is_limited = sizes, is_limited
+        self._sent = 0  # calls, which error messages count
+
+    def send(self, batch: Any) -> Future[Any] | MapFuture:
+        """Submit a batch, and return the future of its list of results."""
+        data, buffers = self._memmaps.pickle_batch(batch)
+        calls, executor = max(1, length_hint(batch)), self._executor
+        self._sizes.add_arguments(calls, data, buffers)
+        if type(batch) is not BatchedCalls or not 0 < len(batch) <= GROUP_MAX:
+            return executor.submit(_call, self._threads, cast(Any, Pickled(data, *buffers)))
+        results = MapResults(
+            executor,
+            executor._max_workers,
+            star=True,
+            wrapped=True,
+            stop_within=ALL,
+            sliced=False,
+            whole=self._is_limited,
+            first=self._sent,
+        )
+        results.name, self._sent = name_of(batch.items[0][0]), self._sent + calls
+        supply = Supply(executor._prepare(_call_each), results, (), executor._payloads)
+        try:
+            task = supply.group((self._threads, Pickled(data, *buffers)), calls)
+            executor._scheduler.submit((task,))
+        except BaseException:
+            executor._scheduler.abandon(results)
+            executor._unfinished_maps.discard(results)  # the task may not have been queued
+            raise
+        return MapFuture(executor, results, fails_fast=True)
 
 
 class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -252,17 +308,16 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         executor = self._executor = self.cluster.executor(**self._settings | overrides)
         variables = self._prepare_worker_env(jobs)
         threads = {name: variables[name] for name in THREADS if name in variables}
-        submit: Callable[..., Any] = partial(cast(Any, executor.submit), _call, threads)
         if isinstance(self.cluster, Cluster):
             self._resources.enter_context(self.cluster._at_least(jobs))
             memmaps = self._resources.enter_context(contextlib.closing(Memmaps(settings)))
             # If every node is used, the nodes enforce the limit, and each can have a batch in
             # reserve. That does not hold for subtasks, which run in threads.
             is_limited = jobs < self.cluster.node_count or own() is not None
-            send = partial(_send_batch, submit, memmaps, self._sizes)
-            self._throttle = Throttle(send, jobs if is_limited else 2 * jobs)
+            send = BatchSender(executor, threads, memmaps, self._sizes, is_limited).send
+            self._throttle = Throttle(send, jobs if is_limited else 2 * jobs, self._sizes)
         else:  # other hosts cannot read this host's files
-            self._throttle = Throttle(submit, jobs)
+            self._throttle = Throttle(partial(cast(Any, executor.submit), _call, threads), jobs)
         return jobs
 
     def start_call(self) -> None:

@@ -28,6 +28,7 @@ from typing import Any
 from dsm_native._base.threads import Thread
 from dsm_native._native.custom import drive_custom
 from dsm_native._native.handle import Handle
+from dsm_native._native.item_pickles import ItemPickler
 from dsm_native._native.mailbox import ERROR, PICKLE, REFUSED, RESULT
 from dsm_native._native.members import Reader, report_restart, watching
 from dsm_native._native.nodes import node_state
@@ -64,6 +65,7 @@ SEND_RETRY_S = 0.01  # between attempts to send answers to a sender that was sto
 
 
 Origin = tuple[int, int, int, int]  # identifies a task in the endpoint's answers
+Reply = tuple[int, int, bytes]  # the kind of record, the codec and the payload
 
 
 class TaskRunner:
@@ -136,15 +138,13 @@ class TaskRunner:
     def run(self, origin: Origin, codec: int, key: int, value: Any) -> None:
         """Run a task whose function is new or whose arguments are not one small value."""
         try:
-            payloads = self._payloads_of(origin)
-            refused = self._load(key, payloads)
+            refused = self.load(origin, key)
             if refused:
                 self.endpoint.answer(origin, REFUSED, PICKLE, pickle.dumps(refused))
                 return
             call = self.endpoint.functions[key]
             if codec >= PICKLE:
-                decode, shared = payloads.decode, self._namespaces(key)
-                value = shared.load(decode, codec, value) if shared else decode(codec, value)
+                value = self.decode(origin, key, codec, value)
             self.endpoint.function_begins(origin[0], origin[2])
             if codec in CALLS:
                 args, kwargs = value
@@ -162,10 +162,16 @@ class TaskRunner:
             if not self.endpoint.answer_plain(origin, result):
                 self.answer(origin, result)
 
-    def _load(self, key: int, payloads: Payloads) -> str:
+    def decode(self, origin: Origin, key: int, codec: int, payload: bytes) -> Any:
+        """Decode the arguments of the function with this key."""
+        decode, shared = self._payloads_of(origin).decode, self._namespaces(key)
+        return shared.load(decode, codec, payload) if shared else decode(codec, payload)
+
+    def load(self, origin: Origin, key: int) -> str:
         """Load the function. Return the initializer's traceback if that failed, or else ''."""
         if key in self.endpoint.functions:
             return ""
+        payloads = self._payloads_of(origin)
         codec, payload, setup = self.endpoint.defined[key]
         if setup and setup not in self.endpoint.set_up:
             with self._setting_up.setdefault(setup, threading.RLock()):
@@ -213,16 +219,26 @@ class TaskRunner:
 
     def answer(self, origin: Origin, result: Any) -> None:
         """Send a result that is not a small plain value."""
-        try:
-            payload, codec, keys = self._payloads_of(origin).encode(result)
-        except BaseException as error:
-            self.fail(origin, error)
-            return
-        if not self.endpoint.answer(origin, RESULT, codec, payload):
-            self.payloads.drop(keys)
+        self._send(origin, *self.encode_result(origin, result))
 
     def fail(self, origin: Origin, error: BaseException) -> None:
         """Send a task's exception."""
+        self._send(origin, *self.encode_failure(origin, error))
+
+    def _send(self, origin: Origin, kind: int, codec: int, payload: bytes) -> None:
+        if not self.endpoint.answer(origin, kind, codec, payload):
+            self.discard(codec, payload)
+
+    def encode_result(self, origin: Origin, result: Any) -> Reply:
+        """Return the reply for a result, or for the error that prevents sending it."""
+        try:
+            payload, codec, _ = self._payloads_of(origin).encode(result)
+        except BaseException as error:
+            return self.encode_failure(origin, error)
+        return RESULT, codec, payload
+
+    def encode_failure(self, origin: Origin, error: BaseException) -> Reply:
+        """Return the reply for a task's exception."""
         if isinstance(error, ClosedError) and self.endpoint.handle.closed:
             raise error
         payloads, extension = self._payloads_of(origin), None
@@ -231,9 +247,16 @@ class TaskRunner:
 
             explain(error)
             extension = payloads.extension()
-        payload, codec, keys = payloads.encode(failure(error, extension))
-        if not self.endpoint.answer(origin, ERROR, codec, payload):
-            self.payloads.drop(keys)
+        payload, codec, _ = payloads.encode(failure(error, extension))
+        return ERROR, codec, payload
+
+    def discard(self, codec: int, payload: bytes) -> None:
+        """Delete the stored buffers of a reply that has no receiver."""
+        self.payloads.drop(Payloads.keys_of(codec, payload))
+
+    def item_pickler(self, origin: Origin) -> ItemPickler:
+        """Return a pickler for the small results of a batch."""
+        return self._payloads_of(origin).item_pickler()
 
     def answer_later(self, *answer: Any) -> None:
         """Queue an answer until the mailbox has space, without blocking."""
@@ -256,7 +279,7 @@ class TaskRunner:
         except CorruptError:  # the reader detects it too, and has this process replaced
             return True
         if status is False:
-            self.payloads.drop(Payloads.keys_of(codec, payload))
+            self.discard(codec, payload)
         return status is not None
 
     def check_processes(self) -> None:

@@ -31,6 +31,7 @@ ABOVE_THE_CORE = {
     "InitializerError",
     "KeyTypeError",
     "NodeLostError",
+    "TaskTimeoutError",
     "WorkerLostError",
     "ConflictError",
     "QueueEmptyError",

@@ -15,11 +15,24 @@
 #define STAY_NS 500000u
 #define STAY_CROWDED_NS 200000000u
 #define KIND_PADDING 0u
+#define PREFETCH_BYTES 512u /* the other process has these lines, and a batch soon needs them */
 
-static uint32_t check_of(const dsm_record_shm *record, const void *payload, uint64_t at) {
-  dsm_record_shm copy = *record;
-  copy.check = 0;
-  uint64_t salt = dsm_hash64(&copy, sizeof copy, at);
+/* A record's header as words, with a check of 0. Building them in registers avoids wide loads from
+ * the narrow stores that filled the header, each of which would stall the CPU. */
+static inline void header_words(const dsm_record_shm *record, uint64_t words[3]) {
+  const volatile dsm_record_shm *fields = record;
+  words[0] = fields->bytes;
+  words[1] = fields->kind | (uint64_t)fields->codec << 8 | (uint64_t)fields->slot << 16 |
+             (uint64_t)fields->depth << 24 | (uint64_t)fields->function << 32;
+  words[2] = fields->serial;
+}
+_Static_assert(__BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__, "the words have the header's bytes");
+
+static inline __attribute__((always_inline)) uint32_t check_of(const dsm_record_shm *record,
+                                                               const void *payload, uint64_t at) {
+  uint64_t words[3];
+  header_words(record, words);
+  uint64_t salt = dsm_hash64(words, sizeof words, at);
   return (uint32_t)dsm_hash64(payload, record->bytes, salt);
 }
 
@@ -29,11 +42,17 @@ static uint64_t padded_bytes(uint32_t payload_bytes) {
 
 static void write_record(dsm_ring_shm *ring, uint64_t at, const dsm_record_shm *record,
                          const void *payload) {
-  dsm_record_shm copy = *record;
+  uint64_t words[3];
   uint8_t *place = ring->bytes + at % DSM_MAILBOX_RING_BYTES;
-  copy.check = check_of(record, payload, at);
-  if (record->bytes) memcpy(place + sizeof copy, payload, record->bytes);
-  memcpy(place, &copy, sizeof copy);
+  __builtin_prefetch(ring->bytes + (at + PREFETCH_BYTES) % DSM_MAILBOX_RING_BYTES, 1);
+  header_words(record, words);
+  words[0] |= (uint64_t)check_of(record, payload, at) << 32;
+  if (record->bytes == sizeof(uint64_t)) {
+    memcpy(place + sizeof words, payload, sizeof(uint64_t));
+  } else if (record->bytes) {
+    memcpy(place + sizeof words, payload, record->bytes);
+  }
+  for (unsigned i = 0; i < 3; i++) memcpy(place + i * sizeof *words, &words[i], sizeof *words);
 }
 
 dsm_status dsm_ring_append(dsm_ring_shm *ring, uint64_t *at, const dsm_record_shm *record,

@@ -129,6 +129,7 @@ cdef enum:
     RECORD_FORGET = 6    # sender to node: the function is no longer used
     RECORD_SETTING = 7   # sender to node: module path
     RECORD_HELLO = 8     # as RECORD_SETTING, but starts a session and voids earlier functions
+    RECORD_DEFINITIONS = 9  # node to sender: the classes of a batch's next pickled results
     RECORD_ENDED = 255   # never sent: marks a task that failed with an engine error
 
 # How the payload of a record is encoded; 1 to 7 are the plain codecs of codec.pxd.
@@ -140,6 +141,9 @@ cdef enum:
     PAYLOAD_SPLIT_CALL = 34
     PAYLOAD_ARRAY = 35   # an array that is stored in a region, without a pickle
     PAYLOAD_CALL_ARRAYS = 36  # arrays in a region, and a pickle of the rest of the call
+    PAYLOAD_RECORD = 37  # an item of built-in types (record_codec.pyx)
+    PAYLOAD_ITEM_PICKLE = 38  # an item whose classes are sent separately (item_pickles.pyx)
+    PAYLOAD_BATCH = 39   # several items of a map (batch_format.pxi)
     PLAIN_BYTES_MAX = 16384
 
 cdef bint is_plain(Handle handle, object value)

@@ -16,6 +16,7 @@ REFUSED: int
 ENDED: int
 PLAIN: int
 PICKLE: int
+ITEM_PICKLE: int
 CALL: int
 SPLIT_PICKLE: int
 SPLIT_CALL: int

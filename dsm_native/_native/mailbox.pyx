@@ -171,7 +171,7 @@ cdef class Mailbox:
                 word = dsm_load_relaxed_u64(&all.boxes[sender][self.node].claims[slot])
                 if word & DSM_CLAIM_STARTED:
                     started += 1
-                elif word:
+                elif word and not word & DSM_CLAIM_UNWANTED:  # not a batch's progress word
                     queued += 1
         return (dsm_load_relaxed_u64(&worker.done), dsm_load_relaxed_u64(&worker.busy_ns) * 1e-9,
                 queued, started)
@@ -224,6 +224,7 @@ SEEN = "seen"  # the key in `Handle.kept` that is set once a replicated region w
 RECORD_BYTES_MAX = DSM_MAILBOX_RECORD_BYTES_MAX - 64
 HELLO, SETTING, DEFINE, FORGET = RECORD_HELLO, RECORD_SETTING, RECORD_DEFINE, RECORD_FORGET
 RESULT, ERROR, REFUSED, ENDED = RECORD_RESULT, RECORD_ERROR, RECORD_REFUSED, RECORD_ENDED
+ITEM_PICKLE = PAYLOAD_ITEM_PICKLE
 PLAIN, PICKLE, CALL, SPLIT_PICKLE, SPLIT_CALL, ARRAY, CALL_ARRAYS = (
     0, PAYLOAD_PICKLE, PAYLOAD_CALL, PAYLOAD_SPLIT_PICKLE, PAYLOAD_SPLIT_CALL, PAYLOAD_ARRAY,
     PAYLOAD_CALL_ARRAYS)

@@ -3,7 +3,11 @@
 # A Task is in exactly one place: a scheduler queue, a channel slot, or finished. Each move is one
 # call without a thread switch, so it is atomic with respect to other threads and Ctrl-C. Tasks,
 # channels and map results share this module so that the hot path can call between them in C.
-from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.list cimport PyList_SetItem
+from cpython.mem cimport PyMem_Free, PyMem_Realloc
+from cpython.ref cimport Py_INCREF
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster,
     dsm_cluster_unref, dsm_cluster_ref, dsm_cluster_running, dsm_os_monotonic_ns,
@@ -12,15 +16,15 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.mailbox cimport (
-    decoded, dsm_wakeup_calls, dsm_wakeup_lead, dsm_wakeup_leave, dsm_wakeup_pass,
+    dsm_wakeup_calls, dsm_wakeup_lead, dsm_wakeup_leave, dsm_wakeup_pass,
     dsm_wakeup_signal, dsm_wakeup_signal_second, DSM_CLAIM_STARTED, DSM_LISTENER_FIRST,
     DSM_LISTENER_SECOND, dsm_load_acquire_u32, dsm_load_acquire_u64, dsm_load_relaxed_u64,
     dsm_mailbox_disown, dsm_mailbox_end, dsm_mailbox_revoke, dsm_mailbox_shm, DSM_MAILBOX_SLOTS,
     dsm_mailbox_wait, dsm_mailboxes_shm, dsm_record_shm, dsm_ring_consume, dsm_ring_head,
     dsm_ring_has_input, dsm_ring_next, dsm_ring_publish, dsm_ring_tail, DSM_SENDER_WORDS,
     dsm_sender_back, dsm_sender_valid, dsm_sender_open, dsm_sender_serving, dsm_space_mailboxes,
-    dsm_store_relaxed_u64, dsm_store_release_u64, is_plain, listen, Mailbox, PAYLOAD_PICKLE,
-    PAYLOAD_PLAIN_MAX, RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO, RECORD_REFUSED,
+    dsm_store_relaxed_u64, dsm_store_release_u64, listen, Mailbox, PAYLOAD_PICKLE,
+    RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO, RECORD_REFUSED,
     RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm, dsm_fetch_add_relaxed_u32,
 )
 from dsm_native._native.payload cimport Noted
@@ -28,24 +32,35 @@ from dsm_native._native.waiting cimport Call
 
 import os
 import weakref
+from collections import deque
+from itertools import islice
+from pickle import loads
 
+from dsm_native._native.item_pickles import ItemUnpickler
 from dsm_native.exceptions import CorruptError
+
+include "batch_format.pxi"
 
 
 cdef extern from "mem/space.h" nogil:
     bint dsm_mailbox_has_input(const dsm_mailbox_end *end) noexcept
+    ctypedef struct Listeners "dsm_wakeup_shm":
+        dsm_atomic_u32 asleep
+        dsm_atomic_u32 rung[2]
+
+cdef extern from "Python.h":
+    int PyGC_Disable() noexcept
+    int PyGC_Enable() noexcept
 
 # Serials do not start at 0, so that a slot's next participant cannot match its predecessor's
 # replies.
 cdef uint64_t first_serial = dsm_os_monotonic_ns()
 cdef uint64_t serials = first_serial
 cdef uint64_t NEVER = <uint64_t>-1
+cdef Py_ssize_t ALL_ITEMS = <Py_ssize_t>1 << 60
 DISOWNED = -1  # the `retries` of an abandoned task
 cdef enum:
     WINDOW_MAX = 192  # the other slots are reserved for subtasks, which the window never blocks
-    ROUND_MAX = 256   # tasks of a map that are created in one round
-    ROUND_NS = 1000000
-    AHEAD_BYTES = 1 << 25  # of arguments, in a map's unfinished tasks
 
 
 cdef class Function(Noted):
@@ -79,6 +94,7 @@ cdef class Outcome:
     cdef public uint8_t outcome_codec
     cdef public int channel          # of the node that last received the task
     cdef public object outcome    # as received; no user code has run on it
+    cdef readonly object unpickler_of_item  # for PAYLOAD_ITEM_PICKLE
 
 
 cdef class Task(Outcome):
@@ -102,6 +118,10 @@ cdef class Task(Outcome):
     cdef public object payloads    # objects that must live as long as the task may run
     cdef int slot
     cdef Py_ssize_t weight        # bytes stored for the task, if it belongs to a map
+    cdef readonly Py_ssize_t count  # of items; more than 1 only in a batch
+    cdef Py_ssize_t answered      # items of a batch in flight that have a reply
+    cdef bint is_settled          # whether its map has the outcomes of all its items
+    cdef public object siblings   # a deque to which the pieces of a batch are appended, or None
 
     def __cinit__(self, Function function, object receiver, Py_ssize_t index, object body,
                   uint8_t codec, int retries, int node, double timeout):
@@ -117,6 +137,7 @@ cdef class Task(Outcome):
         self.node = node
         self.timeout = timeout
         self.slot = -1
+        self.count = 1
 
     cdef bint is_deferred(self) noexcept:
         # Whether its buffers are not stored yet. The body then starts with an empty list of keys.
@@ -132,7 +153,7 @@ cdef class Task(Outcome):
 
     def completed(self):
         """Mark the task as no longer wanted and release its inputs, wherever it is."""
-        self.receiver = self.function = self.body = self.payloads = None
+        self.receiver = self.function = self.body = self.payloads = self.siblings = None
 
     def end(self, error):
         """Complete the task with an error that the pool itself raises."""
@@ -149,6 +170,7 @@ cdef class WorkerChannel(Mailbox):
     cdef set known                # numbers of functions that the node has
     cdef list surplus             # numbers of functions that the node must still drop
     cdef readonly int in_flight
+    cdef readonly list batches    # the tasks in flight that are batches
     cdef readonly uint32_t incarnation  # of the node's process, or 0 if there is none
     cdef readonly uint32_t pid          # of the node's process
     cdef int sender
@@ -202,6 +224,9 @@ cdef class WorkerChannel(Mailbox):
         """Whether the node's process still reads this channel. False after corruption."""
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        for batch in self.batches:
+            if not belongs_to(dsm_load_acquire_u64(self.progress_of(batch)), (<Batch>batch).serial):
+                return False
         return bool(dsm_sender_valid(&call, self.node, self.incarnation))
 
     cpdef bint idle(self) except -1:
@@ -219,6 +244,7 @@ cdef class WorkerChannel(Mailbox):
         self.tasks = [None] * DSM_MAILBOX_SLOTS
         self.known = set()
         self.surplus = []
+        self.batches = []
         self.in_flight = self.timed = 0
         self.done_then = NEVER
         self.window = 2
@@ -227,6 +253,11 @@ cdef class WorkerChannel(Mailbox):
             self.free[slot] = <uint8_t>(DSM_MAILBOX_SLOTS - 1 - slot)
 
     cdef void release(self, Task task):
+        if type(task) is Batch:
+            dsm_store_relaxed_u64(self.progress_of(<Batch>task), 0)
+            self.free[self.free_count] = <uint8_t>(<Batch>task).progress_slot
+            self.free_count += 1
+            self.batches.remove(task)
         self.tasks[task.slot] = None
         self.free[self.free_count] = <uint8_t>task.slot
         self.free_count += 1
@@ -256,6 +287,8 @@ cdef class WorkerChannel(Mailbox):
         cdef dsm_status status
         cdef Function function = task.function
         cdef int slot
+        cdef Batch batch = task if type(task) is Batch else None
+        global serials
         if function.number not in self.known:
             status = self.define(box, at, function)
             if status != DSM_OK:
@@ -266,9 +299,21 @@ cdef class WorkerChannel(Mailbox):
         record.slot = <uint8_t>slot
         record.depth = task.depth
         record.function = function.number
+        body = task.body
+        if batch is not None:
+            serials += 1  # the record of an earlier attempt may hold other items
+            batch.serial, batch.progress_slot = serials, self.free[self.free_count - 2]
+            record.codec, body = PAYLOAD_BATCH, batch.record()
         record.serial = task.serial
-        status = self.put(&box.to_node, at, &record, task.body)
+        status = self.put(&box.to_node, at, &record, body)
         if status == DSM_OK:
+            if batch is not None:
+                dsm_store_relaxed_u64(&box.started_ns[batch.progress_slot], 0)
+                dsm_store_relaxed_u64(self.progress_of(batch),
+                                      progress_word(batch.serial, 0, batch.count))
+                batch.is_open, batch.late = False, 0
+                self.free_count -= 1
+                self.batches.append(batch)
             dsm_store_release_u64(&box.claims[slot], task.serial)
             self.free_count -= 1
             self.tasks[slot] = task
@@ -304,22 +349,33 @@ cdef class WorkerChannel(Mailbox):
 
     cdef Task send_from(self, object queue, int limit):
         cdef dsm_status status = DSM_OK
-        cdef Task task, deferred = None
+        cdef Task task, front, deferred = None
         cdef uint64_t at, first
         handle_ready(self.handle)
         if not self.incarnation:  # its process has exited since the caller checked
             return None
         cdef dsm_mailbox_shm *box = self.box()
         first = at = dsm_ring_tail(&box.to_node)
-        while queue and self.in_flight < limit and self.free_count:
-            task = queue[0]
+        while queue and self.in_flight < limit and self.free_count > 1:
+            front = task = queue[0]
+            if type(task) is Batch and task.receiver is not None:
+                if not (<Batch>task).skip_unwanted() and not task.depth and (
+                        len(self.batches) >= BATCHES_MAX):
+                    break
             if task.receiver is not None:
                 if task.is_deferred():
                     deferred = task
                     break
-                status = self.send_task(box, &at, task)
+                if type(task) is Batch:
+                    front = cut_front(<Batch>task)
+                status = self.send_task(box, &at, front)
                 if status != DSM_OK:
+                    if front is not task:
+                        front.completed()
                     break
+                if front is not task:
+                    commit_front(<Batch>task, <Batch>front)
+                    continue
             queue.popleft()
         if at != first:
             dsm_ring_publish(&box.to_node, at)
@@ -350,42 +406,124 @@ cdef class WorkerChannel(Mailbox):
         return True
 
     def take(self, arrived):
-        """Append answered tasks to the deque, and (codec, payload) for unwanted replies."""
-        cdef dsm_record_shm record
-        cdef const uint8_t *payload = NULL
-        cdef dsm_status status
-        cdef Task task
-        cdef int count = 0
+        """Append answered tasks to the deque, and (codec, payload) for unwanted replies.
+
+        The small results of a batch go to its map at once. Return the number of replies.
+        """
         handle_ready(self.handle)
         cdef dsm_mailbox_shm *box = self.box()
         if not dsm_ring_has_input(&box.to_sender):
             return 0
-        cdef uint64_t at
-        while True:
-            at = dsm_ring_head(&box.to_sender)
-            status = dsm_ring_next(&box.to_sender, &at, &record, &payload)
-            if status != DSM_OK:
-                break
-            value = decoded(record.codec, payload, record.bytes)
-            # Consume it at once. The code below can trigger a garbage collection, in which a
-            # finalizer may wait for a task and read the next record.
-            dsm_ring_consume(&box.to_sender, at)
-            if RECORD_RESULT <= record.kind <= RECORD_REFUSED:
-                task = self.tasks[record.slot % DSM_MAILBOX_SLOTS]
-                if task is not None and task.serial == record.serial:
+        cdef uint64_t first = dsm_ring_head(&box.to_sender)
+        # A finalizer must not run here, because it may wait for a task and read the next record.
+        cdef int collects = PyGC_Disable()
+        try:
+            return self.read_replies(box, arrived)
+        finally:
+            if self.batches:
+                if dsm_ring_head(&box.to_sender) - first >= DSM_MAILBOX_RING_BYTES // 4:
+                    dsm_os_word_wake(<dsm_atomic_u32 *>&box.to_sender, 1)  # it may wait for space
+                for batch in self.batches[:]:
+                    self.settle(batch)
+            if collects:
+                PyGC_Enable()
+
+    cdef int read_replies(self, dsm_mailbox_shm *box, object arrived) except -1:
+        cdef dsm_record_shm record
+        cdef const uint8_t *payload = NULL
+        cdef dsm_status status = DSM_OK
+        cdef Task task
+        cdef int count = 0
+        cdef uint64_t first = dsm_ring_head(&box.to_sender)
+        cdef uint64_t at = first, read = first
+        try:
+            while read - first < DSM_MAILBOX_RING_BYTES:
+                status = dsm_ring_next(&box.to_sender, &at, &record, &payload)
+                if status != DSM_OK:
+                    break
+                value = decode_item(record.codec, payload, record.bytes)
+                read = at
+                count += 1
+                task = <Task>self.tasks[record.slot % DSM_MAILBOX_SLOTS]
+                if task is None or task.serial != record.serial:
+                    # A reply to the slot's previous sender, or to an abandoned task.
+                    arrived.append((record.codec, value))
+                elif type(task) is Batch:
+                    (<Batch>task).receive(&record, value, arrived)
+                elif RECORD_RESULT <= record.kind <= RECORD_REFUSED:
                     dsm_store_relaxed_u64(&box.claims[task.slot], 0)
                     self.release(task)
                     task.kind = record.kind
                     task.outcome_codec = record.codec
                     task.outcome = value
                     arrived.append(task)
-                else:  # a reply to the slot's previous sender, or to an abandoned task
-                    arrived.append((record.codec, value))
-            count += 1
-        if status != DSM_NOT_FOUND:
+        finally:
+            dsm_ring_consume(&box.to_sender, read)
+        if status != DSM_OK and status != DSM_NOT_FOUND:
             raise CorruptError(
                 f"cannot receive results from node {self.node}: its mailbox is corrupt")
         return count
+
+    cdef inline dsm_atomic_u64 *progress_of(self, Batch batch) noexcept:
+        return &self.box().claims[batch.progress_slot]
+
+    cdef int settle(self, Batch batch) except -1:
+        # Requeues the items that were cut off, and finishes the batch if all others have a reply.
+        cdef dsm_mailbox_shm *box = self.box()
+        cdef uint64_t word = dsm_load_acquire_u64(self.progress_of(batch))
+        if belongs_to(word, batch.serial):
+            batch.requeue_from(max(end_of(word), batch.answered, 1))
+        if batch.answered and batch.receiver is not None:
+            batch.map.each_ns = dsm_load_relaxed_u64(&box.started_ns[batch.progress_slot])
+        if batch.answered >= batch.count:
+            dsm_store_relaxed_u64(&box.claims[batch.slot], 0)
+            self.release(batch)
+            if batch.receiver is not None and not batch.is_settled:
+                batch.map.ahead_bytes -= batch.weight
+            batch.is_settled = True
+            batch.completed()
+        return 0
+
+    def cut_short(self, Task task):
+        """Take back the unstarted items of a task, if it is a batch that this node has started."""
+        if type(task) is Batch and task in self.batches and self.has_started(task):
+            lower_end(self.progress_of(<Batch>task), task.serial, 0)
+            self.settle(<Batch>task)
+
+    def share(self, int rank):
+        """Requeue half of a running batch's unstarted items, if that saves time.
+
+        Args:
+            rank: The position of the first idle node among those that serve.
+
+        Returns:
+            Whether items were requeued.
+        """
+        cdef Batch batch
+        cdef uint64_t word, since, work_ns, now = dsm_os_monotonic_ns()
+        cdef uint32_t unstarted
+        handle_ready(self.handle)
+        cdef dsm_mailbox_shm *box = self.box()
+        for batch in self.batches:
+            if batch.receiver is None or batch.map.flags & FLAG_WHOLE:
+                continue
+            if batch.map.lane is not None and (
+                    batch.map.lane.waiting or rank >= batch.map.lane.width):
+                continue
+            word = dsm_load_acquire_u64(self.progress_of(batch))
+            since = dsm_load_relaxed_u64(&box.started_ns[batch.slot])
+            unstarted = end_of(word) - min(end_of(word), max(started_of(word), <uint32_t>1))
+            if not unstarted or since == NEVER or not self.has_started(batch):
+                continue
+            work_ns = now - min(now, since & ~DSM_STARTED_PREPARES) + unstarted * (
+                dsm_load_relaxed_u64(&box.started_ns[batch.progress_slot]))
+            if work_ns > 2 * (BATCH_NS_MIN + batch.cost_ns):
+                lower_end(self.progress_of(batch), batch.serial,
+                          end_of(word) - (unstarted + 1) // 2)
+                self.done_then = dsm_load_relaxed_u64(&self.worker().done)
+                self.settle(batch)
+                return True
+        return False
 
     def adapt(self, double target_s):
         """Size the window to keep the node busy for `target_s` seconds at its recent rate."""
@@ -475,16 +613,36 @@ cdef class WorkerChannel(Mailbox):
         running, queued = [], []
         for task in sorted((entry for entry in self.tasks if entry is not None), key=serial_of):
             started = dsm_load_acquire_u64(&box.claims[task.slot]) & DSM_CLAIM_STARTED
+            if started and type(task) is Batch:
+                started = self.reduce_to_running(<Batch>task)
             (running if started else queued).append(task)
             task.slot = -1
         self.incarnation = 0
         self.forget_all()
         return running, queued
 
+    cdef bint reduce_to_running(self, Batch batch) except -1:
+        # Removes the answered items of a dead node's batch. If an item is to blame for the exit,
+        # the batch is reduced to that item and the result is True. The first item answers for the
+        # time before it, as a single task does for its imports.
+        cdef uint64_t word = dsm_load_acquire_u64(self.progress_of(batch))
+        cdef bint is_running = not batch.answered or not belongs_to(word, batch.serial) or (
+            started_of(word) > batch.answered)
+        if batch.receiver is None:
+            return False
+        if batch.late and batch.late != batch.answered + 1:
+            is_running = False  # the overdue item finished just before the kill
+        batch.drop_front(batch.answered)
+        batch.answered = 0
+        if is_running:
+            batch.requeue_from(1)
+        return is_running
+
     def overdue(self):
         """Return a task that has exceeded its timeout, or None."""
         cdef Task task
         cdef uint64_t now = dsm_os_monotonic_ns(), since
+        cdef uint32_t item = 0
         if not self.timed:
             return None
         cdef dsm_mailbox_shm *box = self.box()
@@ -492,11 +650,15 @@ cdef class WorkerChannel(Mailbox):
             if task is None or not (task.timeout > 0 or task.ends_ns) or not (
                     dsm_load_acquire_u64(&box.claims[task.slot]) & DSM_CLAIM_STARTED):
                 continue
+            if type(task) is Batch:  # read first, so that a later item is never blamed
+                item = started_of(dsm_load_acquire_u64(self.progress_of(<Batch>task)))
             since = dsm_load_relaxed_u64(&box.started_ns[task.slot])
             if since != NEVER and 0 < task.ends_ns < now:
                 return task
             # The start time of a task that is still being prepared lies in the future.
             if task.timeout > 0 and now > since and (now - since) * 1e-9 > task.timeout:
+                if type(task) is Batch:
+                    (<Batch>task).late = item
                 return task
         return None
 
@@ -597,10 +759,21 @@ cdef class Wakeup:
             end = self.end(changes)
             dsm_wakeup_leave(&end)
 
-    def listen_first(self, Handle handle, uint32_t changes, uint32_t slices):
-        """Wait for input from any node, for at most `slices` times 50 ms."""
+    def listen_first(self, Handle handle, uint32_t changes, uint32_t slices, list channels):
+        """Wait for input from any node, for at most `slices` times 50 ms.
+
+        A steady flow of replies would keep the caller in small rounds, on a CPU that a node needs.
+        It therefore first sleeps briefly, or until a signal, even if there is input.
+        """
         handle_ready(handle)
         cdef dsm_mailbox_end end = self.end(changes)
+        cdef Listeners *own = <Listeners *>&end.all.wakeups[self.sender]
+        cdef uint32_t rung = dsm_load_acquire_u32(&own.rung[0])
+        if expects_many_replies(channels):
+            dsm_store_relaxed_u32(&own.asleep, 1 + <uint32_t>DSM_LISTENER_FIRST)
+            with nogil:
+                dsm_os_word_wait(&own.rung[0], rung, NAP_NS // 1000)
+                dsm_store_relaxed_u32(&own.asleep, 0)
         return listen(handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)
 
     def wake_first(self):
@@ -699,155 +872,5 @@ cdef object serial_of(Task task):
     return task.serial
 
 
-MISSING = object()
-cdef object missing = MISSING
-
-
-cdef class MapResults:
-    """Collects a map's results by index, its first failure, and the count of missing results.
-
-    It also limits how many tasks are created ahead: `least`, or up to `most` while they are small.
-    """
-
-    cdef public list results        # plain values, or an Outcome that is yet to be decoded
-    cdef readonly Py_ssize_t missing
-    cdef readonly Outcome failure   # the first exception, or None
-    cdef Py_ssize_t least, most, ahead_bytes
-    cdef set unfinished             # the set that lists this map while results are missing
-
-    def __cinit__(self, Py_ssize_t least, Py_ssize_t most, set unfinished):
-        self.unfinished = unfinished
-        self.results = []
-        self.least = least
-        self.most = most
-
-    cdef void expect(self, Task task, Py_ssize_t weight):
-        task.index = len(self.results)
-        task.weight = weight
-        self.results.append(missing)
-        self.missing += 1
-        self.ahead_bytes += weight
-        if self.missing == 1:
-            self.unfinished.add(self)
-
-    cdef bint full(self):
-        return self.missing >= self.least and (
-            self.missing >= self.most or self.ahead_bytes >= AHEAD_BYTES)
-
-    def hungry(self):
-        """Whether the nodes may soon run out of tasks."""
-        return self.missing < self.least or (
-            self.missing <= self.most // 2 and self.ahead_bytes <= AHEAD_BYTES // 2)
-
-    cdef int take(self, Task task) except -1:
-        cdef Outcome outcome
-        entry = task.outcome
-        if task.kind != RECORD_RESULT or task.outcome_codec > PAYLOAD_PLAIN_MAX:
-            outcome = Outcome.__new__(Outcome)  # a task is four times as large
-            outcome.kind = task.kind
-            outcome.outcome_codec = task.outcome_codec
-            outcome.channel = task.channel
-            outcome.outcome = entry
-            entry = outcome
-        if self.results[task.index] is not missing:
-            return 0  # a repeated delivery, after an interrupt or a garbage collection
-        self.results[task.index] = entry
-        if task.kind != RECORD_RESULT and self.failure is None:
-            self.failure = entry
-        self.missing -= 1
-        self.ahead_bytes -= task.weight
-        if not self.missing:
-            self.unfinished.discard(self)
-        return 0
-
-    def _complete(self, Task task):
-        """Record the outcome of an answered task."""
-        self.take(task)
-        return True
-
-
-def deliver(arrived, other):
-    """Deliver received entries to their maps, and pass all others to `other(entry)`.
-
-    No user code runs here. An entry leaves the deque only after it is handled, so an interrupt
-    loses none and a wait inside a signal handler finds it. Entries that `other` refuses stay in the
-    deque, and the result is then False.
-    """
-    cdef Py_ssize_t left = len(arrived)
-    while left > 0 and arrived:
-        entry = arrived[0]
-        if (type(entry) is Task and gathered(<Task>entry)) or other(entry):
-            if arrived and arrived[0] is entry:
-                arrived.popleft()
-        elif arrived and arrived[0] is entry:
-            arrived.rotate(-1)
-        left -= 1
-    return not arrived
-
-
-cdef bint gathered(Task task) except -1:
-    # Handles the common case of a map's result. Returns False for any other entry.
-    receiver = task.receiver
-    if type(receiver) is not MapResults or task.outcome_codec > PAYLOAD_PICKLE:
-        return False
-    (<MapResults>receiver).take(task)
-    task.completed()
-    return True
-
-
-cdef class Supply:
-    """Creates the tasks of a map from its items on demand.
-
-    Each iteration is one round. A round ends when the map has enough tasks ahead, and also
-    periodically so that tasks are sent. Rounds are short while few tasks are in flight, because the
-    next item may be slow or may even depend on an earlier result.
-    """
-
-    cdef readonly MapResults receiver
-    cdef readonly bint more  # whether there may be more items
-    cdef Function function
-    cdef object rest, payloads
-    cdef Handle handle
-    cdef int retries
-    cdef double timeout
-    cdef Py_ssize_t left
-    cdef uint64_t end
-
-    def __cinit__(self, Function function, MapResults receiver, rest, payloads, int retries,
-                  double timeout):
-        self.function = function
-        self.receiver = receiver
-        self.rest = rest
-        self.handle = payloads._handle
-        self.payloads = payloads
-        self.retries = retries
-        self.timeout = timeout
-        self.more = True
-
-    def __iter__(self):
-        self.left = min(<Py_ssize_t>ROUND_MAX, max(1, self.receiver.missing))
-        self.end = dsm_os_monotonic_ns() + ROUND_NS
-        return self
-
-    def __next__(self):
-        cdef Task task
-        cdef Py_ssize_t before, weight = 0
-        if not self.left or self.receiver.full() or dsm_os_monotonic_ns() > self.end:
-            raise StopIteration
-        item = next(self.rest, MISSING)
-        if item is MISSING:
-            self.more = False
-            raise StopIteration
-        self.left -= 1
-        if is_plain(self.handle, item):
-            task = Task.__new__(Task, self.function, self.receiver, 0, item, 0, self.retries, -1,
-                                self.timeout)
-        else:
-            before = self.payloads.new_bytes
-            body, codec, payloads = self.payloads.encode(item)
-            task = Task.__new__(Task, self.function, self.receiver, 0, body, codec, self.retries,
-                                -1, self.timeout)
-            task.payloads = payloads
-            weight = <Py_ssize_t>self.payloads.new_bytes - before + PyBytes_GET_SIZE(body)
-        self.receiver.expect(task, weight)
-        return task
+include "batches.pxi"
+include "map_results.pxi"

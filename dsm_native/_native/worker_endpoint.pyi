@@ -1,10 +1,17 @@
 from collections import deque
-from typing import Any
+from collections.abc import Callable
+from typing import Any, final
 
 from typing_extensions import disjoint_base
 
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import Mailbox
+
+@final
+class BatchRun:
+    @property
+    def items(self) -> Any: ...
+    def call_each(self, function: Callable[..., Any], items: list[Any] | None) -> None: ...
 
 @disjoint_base
 class WorkerEndpoint(Mailbox):

@@ -8,12 +8,13 @@
 # Between tasks (`inside` is 0), only the main thread reads. During a task, another thread may read,
 # so that subtasks can start (dsm_native.tasks.nesting). Checking `inside`, reading and deferring
 # form one step without a thread switch.
+cimport cython
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_cluster, dsm_cluster_enter,
     dsm_cluster_exit, dsm_os_monotonic_ns, dsm_status, uint32_t, uint64_t,
     uint8_t,
 )
-from dsm_native._native.handle cimport handle_ready
+from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.mailbox cimport (
     decoded, dsm_wakeup_await_call, dsm_wakeup_signal, dsm_wakeup_signal_second, dsm_wakeup_shm,
     dsm_fetch_add_relaxed_u32, DSM_LISTENER_FIRST, dsm_load_acquire_u64, dsm_mailbox_claim,
@@ -21,17 +22,22 @@ from dsm_native._native.mailbox cimport (
     dsm_record_shm, dsm_ring_consume, dsm_ring_head, dsm_ring_next, dsm_ring_publish, dsm_ring_tail,
     dsm_space_mailboxes, dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain,
     listen, Mailbox, PAYLOAD_ARRAY, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET,
-    RECORD_HELLO, RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_atomic_u32, dsm_load_relaxed_u32,
-    DSM_LISTENER_SECOND,
+    RECORD_HELLO, RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_load_relaxed_u32,
+    DSM_LISTENER_SECOND, DSM_TRACE_NS_MIN, dsm_load_relaxed_u64, RECORD_REFUSED, dsm_mailboxes_shm,
 )
 
 import os
 import pickle
 import time
 from collections import deque
+from functools import partial
+from types import FunctionType
 
+from dsm_native._native.item_pickles import ItemUnpickler
 from dsm_native._native.payload import load_array
 from dsm_native.exceptions import CorruptError
+
+include "batch_format.pxi"
 
 
 cdef extern from "mem/space.h" nogil:
@@ -101,6 +107,7 @@ cdef class WorkerEndpoint(Mailbox):
     cdef int last                # the sender that was read last, for round-robin
     cdef int stuck               # the sender whose ring was full, or -1
     cdef int served              # the sender whose settings are active (slow.serve)
+    cdef object last_batch       # the last task, if it was a batch with pickled items or results
     cdef uint32_t misses         # consecutive replies for which no caller came to wait
 
     def __init__(self, handle, node, slow):
@@ -312,6 +319,7 @@ cdef class WorkerEndpoint(Mailbox):
             self.defined.pop(key, None)
             self.functions.pop(key, None)
             self.set_up.pop(key, None)
+            self.last_batch = None
             return TAKEN
         if record.kind == RECORD_HELLO:
             self.forget_all(message.sender)
@@ -375,6 +383,9 @@ cdef class WorkerEndpoint(Mailbox):
             return 0  # revoked: it runs on another node, or not at all
         dsm_fetch_add_relaxed_u32(&worker.running, 1)
         try:
+            if message.record.codec == PAYLOAD_BATCH:
+                return run_batch(self, message, value)
+            self.last_batch = None
             self.run(message, value)
         finally:
             handle_ready(self.handle)
@@ -458,6 +469,9 @@ cdef class WorkerEndpoint(Mailbox):
         handle_ready(self.handle)
         cdef dsm_mailbox_end end = self.end()
         return listen(self.handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)
+
+
+include "batch_run.pxi"
 
 
 cdef object origin_of(TaskMessage *message):

@@ -14,14 +14,14 @@ from operator import length_hint
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_seconds
 from dsm_native._native.parsing import Count, Duration, parse_count
-from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports
+from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.cluster.data import Data
 from dsm_native.exceptions import ClosedError
 from dsm_native.regions.region import Region
 from dsm_native.shipping.import_guard import enclosing
 
 if TYPE_CHECKING:  # a node needs none of these before its first task
-    from typing import TypeGuard
+    from typing import Literal, TypeGuard
 
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
@@ -123,6 +123,7 @@ class Tasks(Data):
             executor._scheduler.place(node, near, region), function, args, kwargs
         )
 
+    @overload
     def map(
         self,
         function: Callable[[Item], Result],
@@ -131,37 +132,83 @@ class Tasks(Data):
         retries: Count = 1,
         progress: Callable[[int], None] | bool | None = None,
         task_timeout: Duration | None = None,
-    ) -> list[Result]:
+        return_exceptions: Literal[False] = False,
+    ) -> list[Result]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., Result],
+        items: Iterable[Any],
+        second_items: Iterable[Any],
+        /,
+        *more_items: Iterable[Any],
+        retries: Count = 1,
+        progress: Callable[[int], None] | bool | None = None,
+        task_timeout: Duration | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[Result]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., Result],
+        items: Iterable[Any],
+        *more_items: Iterable[Any],
+        retries: Count = 1,
+        progress: Callable[[int], None] | bool | None = None,
+        task_timeout: Duration | None = None,
+        return_exceptions: bool,
+    ) -> list[Result | BaseException]: ...
+
+    def map(
+        self,
+        function: Callable[..., Any],
+        items: Iterable[Any],
+        *more_items: Iterable[Any],
+        retries: Count = 1,
+        progress: Callable[[int], None] | bool | None = None,
+        task_timeout: Duration | None = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
         """Run `function(item)` for each item on the nodes, and wait for all results.
 
         Functions are serialized with cloudpickle, so lambdas and functions of `__main__` work.
-        Inside them, `dsm_native.current()` is this cluster. A killed worker is replaced and its
-        task runs again, so tasks should be idempotent.
+        Inside them, `dsm_native.current()` is this cluster. A killed worker is replaced and the
+        item that it was running runs again, so calls should be idempotent.
 
         Args:
             function: The function to run.
-            items: The arguments. They are consumed as tasks finish, a few hundred items or 32 MiB
-                ahead, and each is serialized when it is consumed.
-            retries: How often a task runs again after its worker is lost.
+            items: The arguments. Each is serialized when it is consumed. They are consumed a few
+                hundred per node ahead of the results, or more if they are quick, up to 32 MiB.
+            *more_items: One iterable for each further parameter, as in the built-in `map`.
+            retries: How often an item runs again after its worker is lost.
             progress: True shows a bar on standard error. A function is called with 1 for each
-                finished task.
-            task_timeout: Seconds after which a task's worker is killed and replaced.
+                finished item.
+            task_timeout: Seconds after which an item's worker is killed and replaced.
+            return_exceptions: Whether the exception of an item takes the place of its result.
 
         Returns:
             The results, in the order of the items.
 
         Raises:
-            WorkerLostError: If a task loses its worker more than `retries` times.
-            Exception: Any exception of a task, with the remote traceback as its cause.
+            TaskTimeoutError: If an item's last attempt exceeds `task_timeout`.
+            WorkerLostError: If an item loses its worker more than `retries` times.
+            Exception: Any exception of an item, with the remote traceback as its cause.
         """
         executor = self._shared_executor(retries, task_timeout)
-        from dsm_native._base.progress import Bar
-        from dsm_native.tasks.maps import run_map
+        from dsm_native._base.progress import Bar, one_by_one
+        from dsm_native.tasks.maps import lazy_supply, run_map
 
+        iterables = (items, *more_items)
+        total = min(map(length_hint, iterables))
+        supply = lazy_supply(executor, function, iterables, bool(progress), return_exceptions)
+        on_failure = "return" if return_exceptions else "raise"
         if progress is not True:
-            return run_map(executor, function, items, progress or None)
-        with Bar(length_hint(items)) as bar:
-            return run_map(executor, function, items, bar.advance)
+            report = one_by_one(progress) if progress else None
+            return run_map(executor, supply, total, report, on_failure)
+        with Bar(total) as bar:
+            return run_map(executor, supply, total, bar.advance, on_failure)
 
     def _get_scheduler(self) -> Scheduler:
         """Return this process's scheduler, creating it on first use. A forked child gets its own.

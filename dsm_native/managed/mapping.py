@@ -1,21 +1,22 @@
-"""The methods of `Pool` that submit calls, and how they divide items into tasks."""
+"""The methods of `Pool` that submit calls."""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
-from functools import partial
 from pickle import PicklingError
 from typing import Any, TypeVar
 
 from dsm_native._native.parsing import Count, parse_count
+from dsm_native._native.worker_channel import MapResults, Supply
 from dsm_native.exceptions import DSMError
-from dsm_native.managed.results import AsyncResult, Parts, ResultIterator, UnsentTask
+from dsm_native.managed.results import AsyncResult, ResultIterator
+from dsm_native.shipping.functions import has_state
 from dsm_native.tasks.executor import ClusterExecutor
-from dsm_native.tasks.maps import Chunk, chunks_of
-from dsm_native.tasks.read_ahead import ReadAhead
+from dsm_native.tasks.maps import AHEAD_MIN, Chunked, MapFuture, run_map, submit_all
 
+CHUNK_MAX = 1 << 30
 CHUNKS_PER_WORKER = 4  # the default chunking of `multiprocessing`
 
 Call = Callable[..., Any]
@@ -40,10 +41,22 @@ class PoolCalls:
         self._results.add(result)
         return result
 
-    def _submitter(self, func: Call) -> Callable[[list[Any]], Future[Any]]:
-        """Return a function that submits chunks. `func` and its globals are pickled once."""
-        prepared = self._executor._prepare(Chunk(func))
-        return lambda chunk: self._executor._submit_to(-1, prepared, (chunk,), {})
+    def _supply(
+        self, func: Call, items: Iterable[Any], chunk: int, raises: bool = False, **options: Any
+    ) -> Supply:
+        """Return the supply of a map. `func` and its globals are pickled once.
+
+        A chunk is a task of `multiprocessing`. It has its own copy of a callable with state, and it
+        counts once for `maxtasksperchild`. Otherwise, batches do not depend on chunks.
+        """
+        executor = self._executor
+        function = executor._prepare(Chunked(func))
+        whole, sliced = executor._task_limit is not None, not has_state(func)
+        results = MapResults(
+            executor, self._processes, wrapped=True, sliced=sliced, whole=whole, **options
+        )
+        is_item_error = None if raises else _is_pickling_error
+        return Supply(function, results, items, executor._payloads, chunk, is_item_error)
 
     # ---- one call --------------------------------------------------------------------------------
 
@@ -75,8 +88,15 @@ class PoolCalls:
             ValueError: If the pool is closed.
         """
         self._check()
-        part = _try_submit(lambda: self._executor.submit(func, *args, **(kwds or {})))
-        return self._track(AsyncResult([part], _only, callback, error_callback))
+        future: Future[Any]
+        try:
+            future = self._executor.submit(func, *args, **(kwds or {}))
+        except Exception as error:
+            if not _is_pickling_error(error):
+                raise
+            future = Future()
+            future.set_exception(error)
+        return self._track(AsyncResult(future, callback, error_callback))
 
     # ---- many calls ------------------------------------------------------------------------------
 
@@ -86,12 +106,12 @@ class PoolCalls:
         Args:
             func: The function.
             iterable: The items.
-            chunksize: The number of items per task. Defaults to about four tasks per worker.
+            chunksize: The number of items per chunk. Defaults to about four chunks per worker.
 
         Raises:
             ValueError: If the pool is closed or `chunksize` is negative.
         """
-        return self.starmap(func, _rows(iterable), chunksize)
+        return self._map(func, iterable, chunksize, False)
 
     def map_async(
         self,
@@ -106,14 +126,14 @@ class PoolCalls:
         Args:
             func: The function.
             iterable: The items.
-            chunksize: The number of items per task. Defaults to about four tasks per worker.
+            chunksize: The number of items per chunk. Defaults to about four chunks per worker.
             callback: Called with the list of results, in another thread.
             error_callback: Called with the exception, in another thread.
 
         Raises:
             ValueError: If the pool is closed.
         """
-        return self._map(func, _rows(iterable), chunksize, callback, error_callback)
+        return self._map_async(func, iterable, chunksize, False, (callback, error_callback))
 
     def starmap(
         self, func: Call, iterable: Iterable[Iterable[Any]], chunksize: Count | None = None
@@ -123,13 +143,12 @@ class PoolCalls:
         Args:
             func: The function.
             iterable: The arguments of each call.
-            chunksize: The number of items per task. Defaults to about four tasks per worker.
+            chunksize: The number of items per chunk. Defaults to about four chunks per worker.
 
         Raises:
             ValueError: If the pool is closed.
         """
-        results: list[Any] = self._map(func, iterable, chunksize, blocking=True).get()
-        return results
+        return self._map(func, iterable, chunksize, True)
 
     def starmap_async(
         self,
@@ -144,24 +163,24 @@ class PoolCalls:
         Args:
             func: The function.
             iterable: The arguments of each call.
-            chunksize: The number of items per task. Defaults to about four tasks per worker.
+            chunksize: The number of items per chunk. Defaults to about four chunks per worker.
             callback: Called with the list of results, in another thread.
             error_callback: Called with the exception, in another thread.
 
         Raises:
             ValueError: If the pool is closed.
         """
-        return self._map(func, iterable, chunksize, callback, error_callback)
+        return self._map_async(func, iterable, chunksize, True, (callback, error_callback))
 
     def imap(self, func: Call, iterable: Iterable[Any], chunksize: Count = 1) -> ResultIterator:
         """Return an iterator over ``func(item)`` for each item, in order.
 
-        The input is read at most 1,024 tasks or about 32 MiB ahead of the results that were taken.
+        The input is read at most 1,024 chunks or about 32 MiB ahead of the results taken so far.
 
         Args:
             func: The function.
             iterable: The items. It may be infinite.
-            chunksize: The number of items per task.
+            chunksize: The number of items per chunk.
 
         Raises:
             ValueError: If the pool is closed or `chunksize` is less than 1.
@@ -176,22 +195,15 @@ class PoolCalls:
         Args:
             func: The function.
             iterable: The items. It may be infinite.
-            chunksize: The number of items per task.
+            chunksize: The number of items per chunk.
 
         Raises:
             ValueError: If the pool is closed or `chunksize` is less than 1.
         """
         return self._imap(func, iterable, chunksize, False)
 
-    def _map(
-        self,
-        func: Call,
-        rows: Iterable[Iterable[Any]],
-        chunksize: Count | None,
-        callback: Callback = None,
-        error_callback: Callback = None,
-        blocking: bool = False,
-    ) -> AsyncResult:
+    def _list_chunks(self, iterable: Iterable[Any], chunksize: Count | None) -> tuple[Any, int]:
+        """Return the items as a sequence, and the size of a chunk."""
         chunksize = None if chunksize is None else parse_count("chunksize", chunksize)
         if chunksize is not None and chunksize < 0:
             raise ValueError(
@@ -199,17 +211,31 @@ class PoolCalls:
                 "task, or None to choose one automatically"
             )
         self._check()
-        rows = list(rows)
-        size = chunksize or -(-len(rows) // (self._processes * CHUNKS_PER_WORKER)) or 1
-        submit, ahead = self._submitter(func), ReadAhead(2 * self._processes)
-        parts: Parts = []
-        for chunk in chunks_of(rows, size):
-            parts.append(submit(chunk) if blocking else _try_submit(submit, chunk))
-            if blocking:
-                ahead.add(parts[-1])
-                while ahead.is_full(0):
-                    self._executor._scheduler.wait_until(ahead.has_finished, None)
-        return self._track(AsyncResult(parts, _all, callback, error_callback))
+        items = iterable if type(iterable) is range else list(iterable)
+        size = chunksize or -(-len(items) // (self._processes * CHUNKS_PER_WORKER)) or 1
+        return items, min(size, CHUNK_MAX)
+
+    def _map(
+        self, func: Call, iterable: Iterable[Any], chunksize: Count | None, star: bool
+    ) -> list[Any]:
+        items, chunk = self._list_chunks(iterable, chunksize)
+        supply = self._supply(func, items, chunk, raises=True, star=star, stop_within=chunk)
+        supply.receiver.least = AHEAD_MIN * self._processes * chunk
+        return run_map(self._executor, supply, len(items), on_failure="finish")
+
+    def _map_async(
+        self,
+        func: Call,
+        iterable: Iterable[Any],
+        chunksize: Count | None,
+        star: bool,
+        callbacks: tuple[Callback, Callback],
+    ) -> AsyncResult:
+        items, chunk = self._list_chunks(iterable, chunksize)
+        supply = self._supply(func, items, chunk, star=star, stop_within=chunk)
+        future = MapFuture(self._executor, submit_all(self._executor, supply))
+        # As in `multiprocessing`, an empty map calls no callback.
+        return self._track(AsyncResult(future, *(callbacks if items else (None, None))))
 
     def _imap(
         self, func: Call, iterable: Iterable[Any], chunksize: Count, ordered: bool
@@ -217,28 +243,13 @@ class PoolCalls:
         self._check()
         if (chunksize := parse_count("chunksize", chunksize)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize:n}")
-        submit = partial(_try_submit, self._submitter(func))
-        chunks = chunks_of(_rows(iterable), chunksize)
-        return self._track(ResultIterator(submit, chunks, ordered, self._processes))
+        chunk = min(chunksize, CHUNK_MAX)
+        supply = self._supply(func, iterable, chunk, prompt=True, ordered=ordered)
+        supply.receiver.least = AHEAD_MIN * self._processes * chunk
+        return self._track(ResultIterator(self._executor, supply, chunk))
 
 
-def _try_submit(submit: Callable[..., Future[Any]], *args: Any) -> Future[Any]:
-    """Submit a task. As in `multiprocessing`, arguments that cannot be pickled fail its result."""
-    try:
-        return submit(*args)
-    except (TypeError, AttributeError, ValueError, NotImplementedError, PicklingError) as error:
-        if isinstance(error, DSMError):
-            raise
-        return UnsentTask(error)
-
-
-def _rows(items: Iterable[Any]) -> Iterator[tuple[Any]]:
-    return ((item,) for item in items)
-
-
-def _only(results: list[Any]) -> Any:
-    return results[0]
-
-
-def _all(lists: list[list[Any]]) -> list[Any]:
-    return [result for results in lists for result in results]
+def _is_pickling_error(error: Exception) -> bool:
+    """As in `multiprocessing`, arguments that cannot be pickled fail their result."""
+    kinds = TypeError, AttributeError, ValueError, NotImplementedError, PicklingError
+    return isinstance(error, kinds) and not isinstance(error, DSMError)

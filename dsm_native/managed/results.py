@@ -1,30 +1,28 @@
 """The result objects of a pool's calls, as in `multiprocessing.pool`.
 
-A call consists of one or more tasks. `read_done` waits for all outstanding results, so that they
-stay available after the pool's nodes have exited.
+`read_done` waits for all outstanding results, so that they stay available after the pool's nodes
+have exited.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
-import math
 import multiprocessing
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from typing import Any
 
 from dsm_native._base.deadline import SLICE_S, time_left
 from dsm_native._native.parsing import Duration, deadline_of
-from dsm_native.tasks.read_ahead import ReadAhead
+from dsm_native._native.worker_channel import ALL, MISSING, Outcome, Supply
+from dsm_native.exceptions import ClosedError
+from dsm_native.tasks.executor import ClusterExecutor
+from dsm_native.tasks.maps import MapFuture
 
 POLL_S = 0.01
-AHEAD = 1024  # tasks of an iterator that are submitted before their results are taken
-
-Parts = list["Future[Any]"]
+AHEAD = 1024  # chunks of an iterator that are submitted before their results are taken
 
 
 @contextlib.contextmanager
@@ -41,46 +39,28 @@ def _over(end: float | None) -> Iterator[None]:
             raise
 
 
-class UnsentTask(Future[Any]):
-    """The failed future of a task that could not be submitted. `ReadAhead` counts it as empty."""
-
-    _argument_bytes = 0
-
-    def __init__(self, error: BaseException) -> None:
-        super().__init__()
-        self.set_exception(error)
-
-    def _result_bytes(self) -> int:
-        return 0
-
-
 class AsyncResult:
     """The pending result of a call on a `Pool`."""
 
     def __init__(
         self,
-        parts: Parts,
-        join: Callable[[list[Any]], Any],
+        future: Future[Any] | MapFuture,
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
     ) -> None:
-        self._parts, self._join = parts, join
+        self._future = future
         self._callbacks = callback, error_callback
         self._callbacks_done = threading.Event()
-        if not parts or self._callbacks == (None, None):
+        if self._callbacks == (None, None):
             self._callbacks_done.set()
-            return
-        self._left = itertools.count(1 - len(parts))  # 0 for the last one
-        for part in parts:
-            part.add_done_callback(self._run_callbacks)
+        else:
+            future.add_done_callback(self._run_callbacks)
 
-    def _run_callbacks(self, _: Future[Any]) -> None:
-        if next(self._left):
-            return
+    def _run_callbacks(self, _: object) -> None:
         callback, error_callback = self._callbacks
         try:
             try:
-                value = self._value()
+                value = self._future.result()
             except BaseException as error:
                 if error_callback is not None:
                     error_callback(error)
@@ -90,16 +70,13 @@ class AsyncResult:
         finally:
             self._callbacks_done.set()
 
-    def _value(self) -> Any:
-        return self._join([part.result() for part in self._parts])
-
     def read_done(self) -> None:
         """Wait until all results have arrived, without raising their exceptions."""
         self.wait()
 
     def ready(self) -> bool:
         """Return whether the call and its callbacks have finished."""
-        return self._callbacks_done.is_set() and all(part.done() for part in self._parts)
+        return self._callbacks_done.is_set() and self._future.done()
 
     def successful(self) -> bool:
         """Return whether the call raised no exception.
@@ -109,15 +86,14 @@ class AsyncResult:
         """
         if not self.ready():
             raise ValueError(f"{self!r} not ready")
-        return all(not part.cancelled() and part.exception() is None for part in self._parts)
+        return not self._future.cancelled() and self._future.exception() is None
 
     def wait(self, timeout: Duration | None = None) -> None:
         """Wait until the call has finished, or for at most `timeout` seconds."""
         end = deadline_of(timeout)
         with _over(end):
-            for part in self._parts:
-                with contextlib.suppress(CancelledError):
-                    part.exception(time_left(end))
+            with contextlib.suppress(CancelledError):
+                self._future.exception(time_left(end))
             self._callbacks_done.wait(time_left(end))
 
     def get(self, timeout: Duration | None = None) -> Any:
@@ -129,7 +105,7 @@ class AsyncResult:
         self.wait(timeout)
         if not self.ready():
             raise multiprocessing.TimeoutError
-        return self._value()
+        return self._future.result()
 
 
 class ResultIterator:
@@ -139,67 +115,48 @@ class ResultIterator:
     bounded distance ahead of the results that were taken, so the input may be infinite.
     """
 
-    def __init__(
-        self,
-        submit: Callable[[list[Any]], Future[Any]],
-        chunks: Iterator[list[Any]],
-        ordered: bool,
-        workers: int,
-    ) -> None:
-        self._bytes = ReadAhead(2 * workers)
-        self._unmeasured = 2 * workers  # tasks to submit before the size of a result is known
-        self._ordered = ordered
+    def __init__(self, executor: ClusterExecutor, supply: Supply, chunk: int) -> None:
+        self._executor, self._map, self._chunk = executor, supply.receiver, chunk
+        self._map.unread_max = self._map.least  # until the size of a result is known
+        self._ahead = AHEAD * chunk
         self._changed = threading.Condition()
-        self._submitting = threading.RLock()
-        self._submitted: set[Future[Any]] = set()  # submitted tasks whose results were not taken
-        self._due: deque[Future[Any]] = deque()  # those tasks, in the order of delivery
-        self._ahead: float = AHEAD
         self._feeding = True
-        self._ready: Iterator[Any] = iter(())
+        self._resume_at = ALL  # the number of results taken that wakes the reading thread
         self._failure: BaseException | None = None  # raised by the input iterable
-        threading.Thread(target=self._feed, args=(submit, chunks), daemon=True).start()
+        threading.Thread(target=self._feed, args=(supply,), daemon=True).start()
 
-    def _feed(self, submit: Callable[[list[Any]], Future[Any]], chunks: Iterator[Any]) -> None:
+    def _feed(self, supply: Supply) -> None:
         try:
-            for chunk in chunks:
-                with self._submitting:
-                    if not self._feeding:
-                        return
-                    future = submit(chunk)
-                    with self._changed:
-                        self._submitted.add(future)
-                        self._bytes.add(future)
-                    if self._ordered:
-                        self._offer(future)
-                    else:
-                        future.add_done_callback(self._offer)
+            while supply.more and self._feeding:
+                self._executor._scheduler.submit(supply, self._executor._lane)
                 with self._changed:
-                    self._wait_for_capacity()
+                    self._changed.notify_all()
+                    if supply.more:
+                        self._wait_for_capacity()
         except BaseException as error:
             self._end(error)
+            self._executor._scheduler.pump()  # sends the items that preceded the error
         else:
             self._end(None)
 
     def _wait_for_capacity(self) -> None:
-        if len(self._submitted) >= self._ahead:
-            self._changed.wait_for(self._has_capacity)
+        results = self._map
         while self._feeding:
-            unread = 0 if self._ahead == math.inf else len(self._submitted)
-            if self._bytes.is_full(unread):
-                self._changed.wait(POLL_S)  # a task that finishes in order notifies no thread
-            elif self._bytes.result_bytes is None and unread >= self._unmeasured:
-                if not self._changed.wait(SLICE_S):
-                    self._unmeasured += 1  # the first tasks may be waiting for later ones
-            else:
+            is_measured = results.result_bytes >= 0 or self._ahead == ALL
+            if is_measured:
+                results.unread_max = self._ahead
+            if results.hungry():
                 break
-
-    def _has_capacity(self) -> bool:
-        return len(self._submitted) <= self._ahead / 2 or not self._feeding
-
-    def _offer(self, future: Future[Any]) -> None:
-        with self._changed:
-            self._due.append(future)
-            self._changed.notify_all()
+            if results.created - results.taken >= self._ahead:
+                self._resume_at = results.created - self._ahead // 2
+                if results.taken < self._resume_at:
+                    self._changed.wait()
+            else:
+                self._resume_at = results.taken + 1
+                # An item that finishes notifies no thread.
+                if not self._changed.wait(POLL_S if is_measured else SLICE_S) and not is_measured:
+                    results.unread_max += self._chunk  # the first items may wait for later ones
+        self._resume_at = ALL
 
     def _end(self, failure: BaseException | None) -> None:
         with self._changed:
@@ -209,18 +166,17 @@ class ResultIterator:
 
     def stop(self) -> None:
         """Submit no more items."""
-        with self._submitting:
-            self._end(ValueError("Pool not running"))
+        self._map.stop(ValueError("Pool not running"))
+        self._end(ValueError("Pool not running"))
 
     def read_done(self) -> None:
         """Submit the remaining items and wait for all results, without raising exceptions."""
         with self._changed:
-            self._ahead = math.inf
+            self._ahead = ALL
             self._changed.notify_all()
             self._changed.wait_for(lambda: not self._feeding)
-        for future in list(self._submitted):
-            with contextlib.suppress(CancelledError):
-                future.exception()
+        with contextlib.suppress(ClosedError):  # closing the cluster ended all items
+            self._executor._scheduler.wait_until(lambda: not self._map.missing, None)
 
     def next(self, timeout: Duration | None = None) -> Any:
         """Return the next result or raise its exception.
@@ -228,36 +184,29 @@ class ResultIterator:
         Raises:
             multiprocessing.TimeoutError: If there is none within `timeout` seconds.
         """
-        end = deadline_of(timeout)
-        while True:
-            for value in self._ready:
-                return value
-            future = self._next_done(end)
+        end = None if timeout is None else deadline_of(timeout)
+        results = self._map
+        while (entry := results.pop()) is MISSING:
+            self._await_next(end)
+        if results.taken >= self._resume_at:
             with self._changed:
-                if future not in self._submitted:  # another thread was faster
-                    continue
-                self._submitted.remove(future)
-                self._due.popleft()
-                self._bytes.settle(future)
-                if self._has_capacity():
-                    self._changed.notify_all()
-            self._ready = iter(future.result())
+                self._resume_at = ALL
+                self._changed.notify_all()
+        return self._executor._result_of(entry) if type(entry) is Outcome else entry
 
-    def _next_done(self, end: float | None) -> Future[Any]:
+    def _await_next(self, end: float | None) -> None:
+        results = self._map
         with self._changed:
-            while not self._due:
-                if not self._feeding and not self._submitted:
+            while results.taken == results.created:
+                if not self._feeding:
                     failure, self._failure = self._failure, None
                     raise failure or StopIteration
                 if end is not None and time.monotonic() >= end:
                     raise multiprocessing.TimeoutError
                 self._changed.wait(SLICE_S)
-            future = self._due[0]
-        with _over(end):
-            with contextlib.suppress(CancelledError):
-                future.exception(time_left(end))
-            return future
-        raise multiprocessing.TimeoutError
+        wait_until = self._executor._scheduler.wait_until
+        if not wait_until(lambda: results.has_next() or not results.missing, time_left(end)):
+            raise multiprocessing.TimeoutError
 
     def __next__(self) -> Any:
         return self.next()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dsm_native._native.worker_channel import DISOWNED, Function, Task
-from dsm_native.exceptions import WorkerLostError
+from dsm_native._native.worker_channel import DISOWNED, Function, MapResults, Task
+from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
 
 NOT_REPLACED = "is not replaced, because the cluster was created with recovery='none'"
 
@@ -23,23 +23,24 @@ class Ended:
         return f"node {self.node} (pid {self.pid}; {self.ending or 'it has ended'})"
 
 
-def described(index: int, function: Function) -> str:
-    """Describe a task for error messages, as its submitter knows it."""
-    return f"task {index} of {function.name}()"
+def name_of_task(receiver: object, function: Function) -> str:
+    """Return the name of the user's function that a task calls."""
+    return (receiver.name if isinstance(receiver, MapResults) else None) or function.name
 
 
-def interrupted(index: int, function: Function) -> KeyboardInterrupt:
+def interrupted(index: int, name: str) -> KeyboardInterrupt:
     """Return the exception for an abandoned task."""
-    return KeyboardInterrupt(f"{described(index, function)} was interrupted by its caller")
+    return KeyboardInterrupt(f"task {index} of {name}() was interrupted by its caller")
 
 
 def lost(task: Task, last: Ended, late: object) -> BaseException:
     """Return the exception for a task that lost its process too often."""
+    name = name_of_task(task.receiver, task.function)
     if task.retries == DISOWNED:
-        return interrupted(task.index, task.function)
+        return interrupted(task.index, name)
     why = f"; it ran for longer than task_timeout={task.timeout:g} s" if task is late else ""
-    return WorkerLostError(
-        f"{described(task.index, task.function)} was lost {task.tries} times, last on {last}{why}; "
+    return (TaskTimeoutError if task is late else WorkerLostError)(
+        f"task {task.index} of {name}() was lost {task.tries} times, last on {last}{why}; "
         f"retries={task.retries}",
         pid=last.pid,
         ending=last.ending,

@@ -71,14 +71,14 @@ def _fingerprint_parts(function: Any, depth: int) -> list[Any]:
     return parts
 
 
-def _has_state(value: Any) -> bool:
+def has_state(value: Any) -> bool:
     """Return whether a callable holds mutable objects other than a function's globals."""
     if type(value) is partial:
-        return any(map(_has_state, (value.func, *value.args, *value.keywords.values())))
+        return any(map(has_state, (value.func, *value.args, *value.keywords.values())))
     if isinstance(value, types.MethodType | types.BuiltinMethodType):
-        return _has_state(value.__self__)
+        return has_state(value.__self__)
     if type(value).__module__.startswith("dsm_native."):  # handles and function wrappers
-        return _has_state(getattr(value, "__dict__", {}).get("function"))
+        return has_state(getattr(value, "__dict__", {}).get("function"))
     plain = type(value) in _ATOMS or isinstance(value, (type, types.FunctionType, *_CONSTANT))
     return not plain and not is_importable(value)
 
@@ -123,7 +123,7 @@ class Functions:
                 return cached[2]
         tasks_are_submitted()
         signature = True if is_importable(function) else fingerprint(function)
-        if signature is None and type(function) is not types.FunctionType and _has_state(function):
+        if signature is None and type(function) is not types.FunctionType and has_state(function):
             if mapped:
                 return self._new(self._encode(function), self._setup, name_of(function))
             return self._numbered(self._encode(Afresh(function)), name_of(function))

@@ -148,16 +148,22 @@ class Namespaces:
                 function.__qualname__ = name
             return function
 
-        def call(*args: Any, **kwargs: Any) -> Any:
-            for restore in restorers:
-                restore()
-            try:
-                _state.running = self
-                return function(*args, **kwargs)
-            finally:
-                _state.running = None
+        def restoring(target: Callable[..., Any]) -> Any:
+            def call(*args: Any, **kwargs: Any) -> Any:
+                for restore in restorers:
+                    restore()
+                try:
+                    _state.running = self
+                    return target(*args, **kwargs)
+                finally:
+                    _state.running = None
 
-        call.__qualname__ = name
+            call.__qualname__ = name
+            return call
+
+        call = restoring(function)
+        # A batch restores the state once for all of its items (batch_run.pxi).
+        call.dsm_run_batch = restoring(lambda batch: batch.call_each(function, None))
         return call
 
     def _call_afresh(

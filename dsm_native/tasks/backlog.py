@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 
-from dsm_native._native.worker_channel import Task
+from dsm_native._native.worker_channel import Task, first_task
 
 
 class Lane:
@@ -74,7 +74,7 @@ class Backlog:
             for node in nodes[: lane.width]:
                 with contextlib.suppress(IndexError):  # no task is waiting
                     while node not in lane.latest or lane.latest[node].receiver is None:
-                        task = lane.latest[node] = lane.waiting[0]
+                        task = lane.latest[node] = first_task(lane.waiting)
                         task.node = node
                         # A single call, so that an interrupt cannot lose the task.
                         self.bound[node].extend(map(deque.popleft, [lane.waiting]))

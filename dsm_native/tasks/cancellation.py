@@ -18,7 +18,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.members import signal_node
 from dsm_native._native.worker_channel import MapResults, Task, WorkerChannel
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.ended import interrupted
+from dsm_native.nodes.ended import interrupted, name_of_task
 from dsm_native.tasks.backlog import Backlog
 
 GRACE_S = 0.5  # between the interrupt and the kill
@@ -40,6 +40,9 @@ class Cancellation:
         """End the tasks of all abandoned futures and maps. Runs on the collector thread."""
         while self._abandoned:
             receivers = {self._abandoned.popleft() for _ in range(len(self._abandoned))}
+            for receiver in receivers:
+                if isinstance(receiver, MapResults):
+                    receiver.stop(KeyboardInterrupt("the map was interrupted by its caller"))
             handled: set[Task] = set()
             while tasks := [task for task in self._tasks_of(receivers) if task not in handled]:
                 handled.update(tasks)
@@ -51,10 +54,11 @@ class Cancellation:
         return self._channels[task.channel].has_started(task)
 
     def _end(self, task: Task) -> None:
+        self._channels[task.channel].cut_short(task)
         receiver, function = task.receiver, task.function
         if receiver is None or function is None:
             return  # answered or withdrawn since it was listed
-        error = interrupted(task.index, function)
+        error = interrupted(task.index, name_of_task(receiver, function))
         if self._channels[task.channel].withdraw(task):
             self._complete(receiver, task, error)
         elif self._channels[task.channel].disown(task, GRACE_S):
@@ -66,7 +70,9 @@ class Cancellation:
 
     def cancel(self, map_results: MapResults, error: BaseException) -> None:
         """Cancel the unstarted tasks of a map that may still be read. Running tasks continue."""
+        map_results.stop(error)
         for task in self._tasks_of({map_results}):
+            self._channels[task.channel].cut_short(task)
             if self._channels[task.channel].withdraw(task):
                 self._complete(map_results, task, error)
 

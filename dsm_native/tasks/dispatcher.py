@@ -1,8 +1,8 @@
 """Assigns queued tasks to nodes.
 
 Each node has a short window of outstanding tasks that keeps it busy. When a node is idle, tasks
-that another node has not started move to it. Other processes send tasks to the same nodes, and the
-dispatcher sees only whether those keep a node busy.
+that another node has not started move to it, and so do the items of a batch. Other processes send
+tasks to the same nodes, and the dispatcher sees only whether those keep a node busy.
 """
 
 from __future__ import annotations
@@ -127,9 +127,9 @@ class Dispatcher:
         return channel.in_flight, channel.node == self._own
 
     def balance(self) -> None:
-        """Move unstarted tasks from the fullest node to idle nodes."""
+        """Move unstarted tasks, or else the unstarted end of a batch, to idle nodes."""
         for channel in self._channels:
-            if channel.in_flight > 1:
+            if channel.in_flight > 1 or channel.batches:
                 break
         else:
             return  # the usual case for single tasks, whose latency the code below would add to
@@ -139,7 +139,16 @@ class Dispatcher:
         fullest = max(serving, key=lambda channel: channel.in_flight)
         if fullest.in_flight > 1:
             fullest.reclaim((fullest.in_flight + 1) // 2, self._backlog.common)
+        if self._backlog.common or self._share_batch(serving):
             self.feed()
+
+    def _share_batch(self, serving: list[WorkerChannel]) -> bool:
+        """Requeue part of a running batch for an idle node. Return whether there was one."""
+        others = self._own >= 0 or self._wakeup.others()
+        for rank, channel in enumerate(serving):
+            if not channel.in_flight and (not others or channel.idle()):
+                return any(busy.share(rank) for busy in self._channels if busy.batches)
+        return False
 
     def relieve(self) -> None:
         """Requeue tasks that are stuck on a busy node.

@@ -28,7 +28,7 @@ from dsm_native.shipping.pickling import tasks_are_submitted
 from dsm_native.tasks.backlog import Lane
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.future import TaskFuture
-from dsm_native.tasks.maps import Chunk, Counted, Star, chunks_of, flat, results_of, start_map
+from dsm_native.tasks.maps import Counted, results_of, rows_of, start_map
 from dsm_native.tasks.read_ahead import ReadAhead
 
 if TYPE_CHECKING:
@@ -243,7 +243,8 @@ class ClusterExecutor(futures.Executor):
             fn: The function.
             iterables: One iterable per parameter of `fn`.
             timeout: Seconds from this call until the iterator raises TimeoutError.
-            chunksize: The number of items per task. Small tasks are batched in any case.
+            chunksize: The most items that are pickled together, and so may share objects. Small
+                items are batched in any case.
             buffersize: The most tasks that are submitted before their results are taken. They are
                 also limited to about 32 MiB. By default, the iterables are consumed at once.
 
@@ -262,15 +263,8 @@ class ClusterExecutor(futures.Executor):
             next(results)  # submits the first tasks
             return results
         self._check()
-        if chunksize > 1:
-            rows = zip(*iterables, strict=False)
-            map_results = start_map(self, Chunk(fn), chunks_of(rows, chunksize))
-            return flat(results_of(self, map_results, end))
-        if len(iterables) == 1:
-            map_results = start_map(self, fn, iterables[0])
-        else:
-            map_results = start_map(self, Star(fn), zip(*iterables, strict=False))
-        return results_of(self, map_results, end)
+        items, star = rows_of(iterables)
+        return results_of(self, start_map(self, fn, items, star, min(chunksize, 1 << 30)), end)
 
     def _buffered(
         self, fn: Callable[..., Any], iterables: tuple[Any, ...], end: float | None, size: int

@@ -1,28 +1,31 @@
-"""Maps: one task per item, with the results in order.
+"""Maps: many calls of one function, which run in batches (batch_format.pxi).
 
-`MapResults` stores results by index, and the calling thread waits for them. A map holds no
-reference to a result that it has yielded.
+A `Supply` serializes the items, and `MapResults` stores the results by index. This module has the
+three ways to wait for them: as a list, as an iterator and as a future. A map holds no reference to
+a result that it has yielded.
 """
 
 from __future__ import annotations
 
 import itertools
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from operator import length_hint
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native.worker_channel import MISSING, MapResults, Outcome, Supply, Wakeup
+from dsm_native._native.worker_channel import ALL, MISSING, MapResults, Outcome, Supply, Wakeup
+from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.tasks.outcomes import RemoteTraceback
 
 if TYPE_CHECKING:
+    from dsm_native._native.worker_endpoint import BatchRun
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.scheduler import Scheduler
 
 PROGRESS_INTERVAL_S = 0.1  # between progress reports
-AHEAD_MIN, AHEAD_MAX = 2, 512  # tasks per node that are created ahead of the results
-ALL = 1 << 60
+AHEAD_MIN, AHEAD_MAX = 2, 512  # items per node that are created ahead of the results
 
 
 class RunningMaps:
@@ -54,22 +57,40 @@ class RunningMaps:
         )
 
 
-def _supply(
-    executor: ClusterExecutor, function: Any, items: Iterable[Any], at_once: bool
-) -> Supply:
-    scheduler = executor._scheduler
-    nodes = max(1, len(scheduler.channels))
-    min_ahead, max_ahead = (ALL, ALL) if at_once else (AHEAD_MIN * nodes, AHEAD_MAX * nodes)
-    map_results = MapResults(min_ahead, max_ahead, executor._unfinished_maps)
-    entry = executor._entry(function, mapped=True)
-    return Supply(
-        entry, map_results, iter(items), executor._payloads, executor._retries, executor._timeout
+class Chunked:
+    """The task function of a wrapped map. A node calls it once per batch, and not once per item."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.function = function
+
+    def __call__(self, batch: BatchRun) -> None:
+        batch.call_each(self.function, batch.items)
+
+
+def rows_of(iterables: tuple[Iterable[Any], ...]) -> tuple[Iterable[Any], bool]:
+    """Return the items of a map over these iterables, and whether each is a tuple of arguments."""
+    return (iterables[0], False) if len(iterables) == 1 else (zip(*iterables, strict=False), True)
+
+
+def start_map(
+    executor: ClusterExecutor,
+    function: Any,
+    items: Iterable[Any],
+    star: bool = False,
+    chunk: int = 1,
+) -> MapResults:
+    """Queue all items, and return the object that collects the results by index."""
+    counted = executor._task_limit is not None  # a chunk then counts as one task
+    wrapped = counted or chunk > 1
+    entry = executor._entry(Chunked(function) if wrapped else function, mapped=True)
+    map_results = MapResults(
+        executor, executor._max_workers, star=star, wrapped=wrapped, prompt=True, whole=counted
     )
+    return submit_all(executor, Supply(entry, map_results, items, executor._payloads, chunk))
 
 
-def start_map(executor: ClusterExecutor, function: Any, items: Iterable[Any]) -> MapResults:
-    """Queue one task per item, and return the object that collects the results by index."""
-    supply = _supply(executor, function, items, at_once=True)
+def submit_all(executor: ClusterExecutor, supply: Supply) -> MapResults:
+    """Queue all items of the supply, and return the object that collects their results."""
     executor._keep_alive()
     try:
         while supply.more:
@@ -85,61 +106,103 @@ def results_of(
     executor: ClusterExecutor, map_results: MapResults, end: float | None
 ) -> Iterator[Any]:
     """Yield the results in order until the deadline `end`, retaining none of them."""
+    pop = map_results.pop
     try:
-        for index in range(len(map_results.results)):
-            yield _result(executor, map_results.results, index, end)
+        for _ in range(map_results.created):
+            while (entry := pop()) is MISSING:
+                remaining = None if end is None else end - time.monotonic()
+                if not executor._scheduler.wait_until(map_results.has_next, remaining):
+                    raise TimeoutError
+            if type(entry) is Outcome:
+                yield executor._result_of((entry, entry := None)[0])
+            else:
+                yield (entry, entry := None)[0]  # the frame must not retain it
     finally:
         if map_results.missing:
             executor._scheduler.abandon(map_results)
-        del map_results  # break the cycle through an exception's traceback
+        del map_results, pop  # break the cycle through an exception's traceback
 
 
 def each_of(executor: ClusterExecutor, map_results: MapResults) -> list[Any]:
-    """Wait for all results and return them in order, with the exception of each failed task."""
-    outcomes: list[Any] = []
+    """Wait for all results and return them in order, with the exception of each failed item."""
     try:
-        for index in range(len(map_results.results)):
-            try:
-                outcomes.append(_result(executor, map_results.results, index, None))
-            except Exception as error:
-                outcomes.append(error)
+        executor._scheduler.wait_until(lambda: not map_results.missing, None)
     finally:
         if map_results.missing:
             executor._scheduler.abandon(map_results)
-    return outcomes
+    return map_results.decode_arrived(partial(_result_or_exception, executor))
 
 
-def _result(executor: ClusterExecutor, results: list[Any], index: int, end: float | None) -> Any:
-    if results[index] is MISSING:
-        _await_result(executor, results, index, end)
-    entry, results[index] = results[index], None
-    return executor._result_of(entry)
+def _result_or_exception(executor: ClusterExecutor, outcome: Outcome) -> Any:
+    try:
+        succeeded, value = executor._read_outcome(outcome)
+    except Exception as error:  # the result cannot be unpickled
+        return error
+    if not succeeded and isinstance(value, ClosedError):
+        executor._scheduler.check_running()  # the end of the cluster is no outcome of one item
+    return value
 
 
-def _await_result(
-    executor: ClusterExecutor, results: list[Any], index: int, end: float | None
-) -> None:
-    remaining = None if end is None else end - time.monotonic()
-    if not executor._scheduler.wait_until(lambda: results[index] is not MISSING, remaining):
-        raise TimeoutError
+class MapFuture:
+    """The list of results of a map whose items are all queued, with the methods of a future.
 
+    Args:
+        executor: The map's executor.
+        map_results: The map.
+        fails_fast: Whether the future is done at the first failure. Otherwise it waits for all
+            items, and has the exception of the first item that failed.
+    """
 
-class Star:
-    """Calls a function with the items of a tuple as its arguments."""
+    def __init__(
+        self, executor: ClusterExecutor, map_results: MapResults, fails_fast: bool = False
+    ) -> None:
+        self._executor, self._map, self._fails_fast = executor, map_results, fails_fast
+        self._decoding = threading.RLock()
 
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self.function = function
+    def done(self) -> bool:
+        """Return whether the outcome is known."""
+        return not self._map.missing or (self._fails_fast and self._map.failure is not None)
 
-    def __call__(self, row: tuple[Any, ...]) -> Any:
-        return self.function(*row)
+    def cancelled(self) -> bool:
+        """Return False. Items that were cancelled have an exception."""
+        return False
 
+    def add_done_callback(self, function: Callable[[Any], object]) -> None:
+        """Call `function(self)` in the executor's callback thread. A map has only one callback."""
+        callbacks = self._executor._callbacks
+        callbacks.start()
+        self._map.call_when_done(callbacks.calls, partial(function, self), self._fails_fast)
 
-class Chunk(Star):
-    """Calls a function for each row of a list, and returns the list of results."""
+    def _await(self, timeout: float | None) -> None:
+        try:
+            if not self.done() and not self._executor._scheduler.wait_until(self.done, timeout):
+                raise TimeoutError
+        except KeyboardInterrupt:
+            self._executor._scheduler.abandon(self._map)
+            raise
 
-    def __call__(self, rows: Any) -> Any:
-        function = self.function
-        return [function(*row) for row in rows]
+    def result(self) -> list[Any]:
+        """Wait for the results and return them, or raise the exception of an item."""
+        self._await(None)
+        if self._fails_fast and self._map.failure is not None:
+            self._executor._result_of(self._map.failure)
+        with self._decoding:
+            return self._map.decode_arrived(self._executor._result_of)
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Wait for at most `timeout` seconds, and return the exception that `result` raises."""
+        self._await(timeout)
+        try:
+            self.result()
+        except BaseException as error:
+            if isinstance(error, KeyboardInterrupt) and self._map.failure is None:
+                raise
+            return error
+        return None
+
+    def _result_bytes(self) -> int:
+        """Return an estimate of the encoded size of all results."""
+        return max(self._map.result_bytes, 0) * (self._map.created - self._map.first)
 
 
 _counted_tasks = itertools.count(1)  # of this process, on a node
@@ -159,31 +222,48 @@ class Counted:
                 leave_soon()
 
 
-def chunks_of(rows: Iterable[Any], size: int) -> Iterator[list[Any]]:
-    """Return an iterator over lists of `size` rows. The last list may be shorter."""
-    remaining = iter(rows)
-    return iter(lambda: [*itertools.islice(remaining, size)], [])
+def lazy_supply(
+    executor: ClusterExecutor,
+    function: Callable[..., Any],
+    iterables: tuple[Iterable[Any], ...],
+    prompt: bool,
+    return_exceptions: bool,
+) -> Supply:
+    """Return the supply for `Cluster.map`, which reads a bounded distance ahead."""
+    items, star = rows_of(iterables)
+    nodes, stop_within = executor._max_workers, 0 if return_exceptions else ALL
+    map_results = MapResults(executor, nodes, star=star, prompt=prompt, stop_within=stop_within)
+    map_results.least, map_results.most = AHEAD_MIN * nodes, AHEAD_MAX * nodes
+    entry = executor._entry(function, mapped=True)
+    is_item_error = _is_item_error if return_exceptions else None
+    return Supply(entry, map_results, items, executor._payloads, 1, is_item_error)
 
 
-def flat(lists: Iterator[list[Any]]) -> Iterator[Any]:
-    """Yield the items of the lists, removing each from its list."""
-    for items in lists:
-        items.reverse()
-        while items:
-            yield items.pop()
+def _is_item_error(error: Exception) -> bool:
+    return not isinstance(error, DSMError)
 
 
 def run_map(
     executor: ClusterExecutor,
-    function: Callable[[Any], Any],
-    items: Iterable[Any],
-    progress: Callable[[int], None] | None,
+    supply: Supply,
+    total: int,
+    progress: Callable[[int], None] | None = None,
+    on_failure: str = "raise",
 ) -> list[Any]:
-    """Return all results in order. Raise the first failure after the map's tasks have stopped."""
-    supply = _supply(executor, function, items, at_once=False)
-    executor._scheduler.maps.report(supply, 0, length_hint(items))
+    """Run the items of a supply, and return all results in order.
+
+    Args:
+        executor: The map's executor.
+        supply: The items.
+        total: The expected number of items, or 0.
+        progress: Called with the number of items that have finished since its last call.
+        on_failure: "raise" raises the first failure after the map's tasks have stopped. "finish"
+            lets them finish, and raises the exception of the first item that failed. "return" puts
+            each exception in the place of its result.
+    """
+    executor._scheduler.maps.report(supply, 0, total)
     try:
-        return _run(executor, supply, progress)
+        return _run(executor, supply, progress, on_failure)
     except Exception as error:  # from a task, the iterable or `progress`
         _cancel_and_wait(executor._scheduler, supply.receiver)
         if isinstance(error.__cause__, RemoteTraceback):
@@ -197,39 +277,53 @@ def run_map(
 
 
 def _run(
-    executor: ClusterExecutor, supply: Supply, progress: Callable[[int], None] | None
+    executor: ClusterExecutor,
+    supply: Supply,
+    progress: Callable[[int], None] | None,
+    on_failure: str,
 ) -> list[Any]:
     # Iterating, unpickling and `progress` may run any code, so they happen between the waits.
-    scheduler, map_results, results = executor._scheduler, supply.receiver, supply.receiver.results
-    read = reported = 0
-    shown_at = time.monotonic()
+    scheduler, map_results = executor._scheduler, supply.receiver
+    read: Callable[[Outcome], Any] = executor._result_of
+    if on_failure == "return":
+        read = partial(_result_or_exception, executor)
+    raises, decodes, reported, shown_at = on_failure == "raise", True, 0, time.monotonic()
 
     def has_work() -> bool:
-        if map_results.failure is not None or (supply.more and map_results.hungry()):
+        if not map_results.missing or (supply.more and map_results.hungry()):
             return True
-        return (progress is not None and reported < len(results) - map_results.missing) or (
-            results[read] is not MISSING
-        )
+        if progress is not None and reported < map_results.created - map_results.missing:
+            return True
+        if raises and map_results.failure is not None:
+            return True
+        return decodes and map_results.has_encoded()
 
-    while supply.more or read < len(results):
+    while supply.more or map_results.missing or (progress and reported < map_results.created):
         if supply.more and map_results.hungry():
             scheduler.submit(supply, executor._lane)
+            scheduler.pump()
         else:
             scheduler.wait_until(has_work, PROGRESS_INTERVAL_S)
-        if map_results.failure is not None:
-            _cancel_and_wait(scheduler, map_results)
-            executor._result_of(map_results.failure)
-        while progress is not None and reported < len(results) - map_results.missing:
-            reported += 1
-            progress(1)
-        while read < len(results) and results[read] is not MISSING:
-            if type(results[read]) is Outcome:
-                results[read] = executor._result_of(results[read])
-            read += 1
+        if raises and map_results.failure is not None:
+            break
+        finished = map_results.created - map_results.missing
+        if progress is not None and reported < finished:
+            progress(finished - reported)
+            reported = finished
+        try:
+            if decodes:
+                map_results.decode_arrived(read)
+        except Exception:
+            if on_failure != "finish":
+                raise
+            decodes = False  # the exception is raised again below
         if time.monotonic() - shown_at >= PROGRESS_INTERVAL_S:
             shown_at = time.monotonic()
-            scheduler.maps.report(supply, len(results) - map_results.missing, len(results))
-    return results
+            scheduler.maps.report(supply, finished, map_results.created)
+    if raises and map_results.failure is not None:
+        _cancel_and_wait(scheduler, map_results)
+        executor._result_of(map_results.failure)
+    return map_results.decode_arrived(read)
 
 
 def _cancel_and_wait(scheduler: Scheduler, map_results: MapResults) -> None:

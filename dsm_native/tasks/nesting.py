@@ -98,7 +98,7 @@ class Subtasks:
     def _record(self, run: _Run, tasks: Iterable[Task]) -> Iterator[Task]:
         try:
             for task in tasks:  # a map creates its tasks here, which may raise
-                task.depth = run.depth + 1
+                task.depth, task.siblings = run.depth + 1, run.submitted
                 run.submitted.append(task)
                 yield task
         finally:

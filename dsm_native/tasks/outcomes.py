@@ -24,6 +24,8 @@ _CALLERS = {
     "node.py",
     "worker_endpoint.pyx",
     "namespaces.py",
+    "batch_run.pxi",
+    "item_pickles.pyx",
     "maps.py",
     "pool.py",
     "workers.py",

@@ -24,11 +24,13 @@ from typing import Any
 
 from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native.handle import Handle
+from dsm_native._native.item_pickles import ItemPickler
 from dsm_native._native.mailbox import (
     ARRAY,
     CALL,
     CALL_ARRAYS,
     ENDED,
+    ITEM_PICKLE,
     PICKLE,
     RECORD_BYTES_MAX,
     REFUSED,
@@ -58,6 +60,7 @@ from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.sessions import handed
 from dsm_native.shipping.pickling import Encoded as Encoded
 from dsm_native.shipping.pickling import Extension, pickled
+from dsm_native.tasks.item_types import check_for
 from dsm_native.tasks.outcomes import failure_of
 from dsm_native.tasks.reuse import map_argument
 from dsm_native.tasks.spill import SpillFile, allocate, folder
@@ -70,6 +73,7 @@ INLINE_BYTES = RECORD_BYTES_MAX - 2048  # a record's capacity, less the payload'
 # is too long for a record.
 _HEAD = struct.Struct("<HIQQ")
 _ALIGNMENT = 64
+_DEFINITIONS_BYTES_MAX = 12288  # they share a record with the items of a batch
 SMALL_SHM_BYTES = 1 << 30  # task data leaves a quarter of a smaller /dev/shm to everything else
 _READ_ONLY_MARK = f".{READ_ONLY}".encode()
 _SPILLED_MARK = ord("@")  # `in` finds an integer much faster than a bytes object
@@ -228,6 +232,14 @@ class Payloads:
                 return self._store(arrays, args, rest, CALL_ARRAYS)
         return self._encode(call, CALL, SPLIT_CALL)
 
+    def item_pickler(self) -> ItemPickler:
+        """Return a pickler for the small items of one map, or the small results of one batch."""
+        return ItemPickler(self._pickle_definitions, check_for)
+
+    def _pickle_definitions(self, definitions: list[Any]) -> bytes | None:
+        data, buffers, shared = self._pickled(definitions)
+        return None if buffers or shared or len(data) > _DEFINITIONS_BYTES_MAX else data
+
     def _store(self, arrays: Arrays, values: tuple[Any, ...], rest: bytes, codec: int) -> Encoded:
         joined, held = self.store_buffers(arrays.bytes_of(values))
         return arrays.description(joined, rest), codec, held
@@ -341,6 +353,8 @@ class Payloads:
             return False, value
         if task.outcome_codec in STORED:
             value = self._decode(task.outcome_codec, *value)
+        elif task.outcome_codec == ITEM_PICKLE:
+            value = task.unpickler_of_item.load(value)
         elif task.outcome_codec >= PICKLE:
             value = pickle.loads(value)
         if task.kind == RESULT:

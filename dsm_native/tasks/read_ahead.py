@@ -1,4 +1,4 @@
-"""The byte limit on the tasks that a map submits before their results are taken.
+"""The byte limit on the tasks that `map(buffersize=...)` submits before their results are taken.
 
 The caller serializes all calls on one instance.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-AHEAD_BYTES = 1 << 25  # as in MapResults, which applies it to `Cluster.map`
+from dsm_native._native.worker_channel import AHEAD_BYTES
 
 
 class ReadAhead:
@@ -34,10 +34,6 @@ class ReadAhead:
             self._unfinished.remove(future)
             self._argument_bytes -= future._argument_bytes
             self.result_bytes = max(future._result_bytes(), (self.result_bytes or 0) * 7 // 8)
-
-    def has_finished(self) -> bool:
-        """Return whether a task has finished that is still counted as unfinished."""
-        return any(future.done() for future in self._unfinished)
 
     def is_full(self, unread: int) -> bool:
         """Return whether another task must wait, with `unread` results yet to be taken."""

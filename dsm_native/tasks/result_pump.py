@@ -85,7 +85,7 @@ class ResultPump:
                 scheduler.pump()
                 if done() or (deadline is not None and time.monotonic() >= deadline):
                     return
-                self._wakeup.listen_first(self._handle, changes, 1)
+                self._wakeup.listen_first(self._handle, changes, 1, scheduler.channels)
         finally:
             if not is_reentrant:
                 self._listening = False

@@ -348,7 +348,7 @@ class Scheduler:
             self._dispatcher.relieve()
         busy = others and any(channel.in_flight for channel in self.channels)
         poll_often = busy or self._open_pending or self.processes.waits_for_one()
-        poll_often = poll_often or any(channel.timed for channel in self.channels)
+        poll_often = poll_often or any(one.timed or one.batches for one in self.channels)
         return changes, 1 if poll_often else IDLE_SLICES
 
     def give_up(self, error: BaseException) -> None:
@@ -402,6 +402,8 @@ class Scheduler:
         for task in reversed(queued):
             self._backlog.put_back(task)
         for task in reversed(started):
+            if task.receiver is None:
+                continue  # it was abandoned
             task.tries += timed_out is None or task is timed_out
             if task.tries > task.retries:
                 self._fail([task], lost(task, last, timed_out))

@@ -58,8 +58,9 @@ class Workload:
         sent = [channel.under_way() for channel in self._channels]
         for queues, is_sent in ((self._backlog.queues(), False), (sent, True)):
             for task, weight in itertools.chain.from_iterable(map(_sample, queues)):
-                name, receiver = task.function.name, task.receiver
-                unsent[name] += 0 if is_sent else weight
+                receiver = task.receiver
+                name = getattr(receiver, "name", None) or task.function.name
+                unsent[name] += 0 if is_sent else weight * task.count
                 if isinstance(receiver, MapResults):
                     maps[receiver] = name
                 else:
@@ -67,7 +68,7 @@ class Workload:
         total = Counter({name: max(self.submitted[name], left) for name, left in futures.items()})
         done = total - futures
         for receiver, name in maps.items():
-            created = len(receiver.results)
+            created = receiver.created - receiver.first
             expected = max(created, self._maps.items_of(receiver))
             done[name] += created - receiver.missing
             total[name] += expected

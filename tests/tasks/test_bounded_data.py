@@ -16,10 +16,10 @@ from members import await_idle_nodes
 from processes import PATIENCE_S, eventually
 
 import dsm_native as dsm
+from dsm_native._native.worker_channel import AHEAD_BYTES
 from dsm_native.joblib_backend import ClusterBackend
 from dsm_native.managed.results import AsyncResult
 from dsm_native.tasks import dispatcher, task_payloads
-from dsm_native.tasks.read_ahead import AHEAD_BYTES
 from dsm_native.tasks.spill import SpillFile
 
 MIB = 1 << 20
@@ -103,7 +103,7 @@ def test_maps_limit_their_read_ahead_by_bytes(shared, kind, large):
             results = getattr(pool, kind)(function, items())
         ahead = []
         for count, _ in enumerate(results, 1):
-            unfinished = len(executor._futures) + len(pool._executor._futures)
+            unfinished = len(executor._futures) if kind == "buffersize" else results._map.missing
             ahead.append(unfinished if large == "arguments" else taken - count)
     assert count == 60
     # Until the first result arrives, its size is unknown.

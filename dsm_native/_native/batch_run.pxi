@@ -1,0 +1,330 @@
+# A node's run of one batch (batch_format.pxi). worker_endpoint.pyx includes this file.
+#
+# Starting an item and replying to it are compiled steps, so an interrupt can neither skip nor
+# repeat a reply. A reply does not wake the sender unless it ends the batch, reports a failure,
+# fills much of the ring, or is wanted promptly.
+cdef extern from "Python.h":
+    object PyObject_CallOneArg(object function, object argument)
+
+cdef enum:
+    OVERRUN = 4            # a batch that takes this many times too long releases its other items
+    MEASURED_NS = 10000    # quicker items are timed together, once per tick of the coarse clock
+    UNSIGNALED_BYTES_MAX = 24576
+    FULL_WAIT_US = 500
+    FULL_WAITS_MIN = 20    # for space in the ring, while other tasks wait for this node
+    FULL_WAITS_MAX = 2000
+
+
+@cython.final
+cdef class BatchRun:
+    """The items of a batch that this node has claimed. `items` is the group, or None."""
+
+    cdef readonly object items
+    cdef WorkerEndpoint endpoint
+    cdef TaskMessage message
+    cdef BatchHead head
+    cdef dsm_mailbox_shm *box    # valid while the handle is ready; user code may close it
+    cdef dsm_mailboxes_shm *all
+    cdef Py_ssize_t kept_count   # the size of `Handle.kept` when it last had no session, or -1
+    cdef bytes body
+    cdef Py_ssize_t at           # the next entry of the stream
+    cdef object unpickler, pickler
+    cdef object definitions      # those of the pickler that the sender has
+    cdef object function         # for the trace
+    cdef uint32_t started        # items
+    cdef bint unanswered         # whether the last item that started has no reply yet
+    cdef bint over
+    cdef uint32_t unmeasured     # items since the clock was read
+    cdef uint64_t measured_ns, tick_ns, spent_ns, each_ns, release_ns
+    cdef uint64_t unsignaled     # bytes
+
+    cdef int run(self) except -1:
+        cdef WorkerEndpoint endpoint = self.endpoint
+        cdef uint64_t key = key_of(self.message.sender, self.message.record.function)
+        try:
+            if self.message.sender != endpoint.served:
+                endpoint.slow.serve(self.message.sender)
+                endpoint.served = self.message.sender
+            refusal = endpoint.slow.load(origin_of(&self.message), key)
+            if refusal:
+                return self.give_up((RECORD_REFUSED, PAYLOAD_PICKLE, pickle.dumps(refusal)))
+            self.function = function = endpoint.functions[key]
+            self.measured_ns = dsm_os_monotonic_ns()
+            self.unpack(key)
+            if self.head.flags & FLAG_WRAPPED:
+                function(self)
+            elif type(function) is FunctionType and hasattr(function, "dsm_run_batch"):
+                function.dsm_run_batch(self)
+            else:
+                self.call_each(function, None)
+        except BaseException as error:
+            endpoint.returned()
+            self.give_up(endpoint.slow.encode_failure(origin_of(&self.message), error))
+        finally:
+            self.items = self.function = self.body = self.endpoint = None
+            endpoint.last_batch = self if self.pickler or self.unpickler else None
+        return 0
+
+    cdef int unpack(self, uint64_t key) except -1:
+        decode = partial(self.endpoint.slow.decode, origin_of(&self.message), key)
+        cdef BatchRun last = self.endpoint.last_batch
+        self.endpoint.last_batch = None
+        self.at = sizeof(BatchHead) + self.head.definitions_bytes
+        # Consecutive batches of a map share their classes, which are slow to pickle by value.
+        if last is not None and last.head.map == self.head.map and (
+                last.message.sender == self.message.sender):
+            self.pickler, self.unpickler = last.pickler, last.unpickler
+        if self.head.codec:
+            self.items = decode(self.head.codec, self.body[self.at:])
+        elif self.head.definitions_bytes:
+            definitions = self.body[sizeof(BatchHead):self.at]
+            if self.unpickler is None or self.unpickler.definitions != definitions:
+                self.unpickler = ItemUnpickler(definitions, partial(decode, PAYLOAD_PICKLE))
+        return 0
+
+    cdef int give_up(self, tuple reply) except -1:
+        # Fails the running item, or else the next one. The sender requeues the others.
+        handle_ready(self.endpoint.handle)
+        if self.unanswered or self.start_item():
+            self.over = True
+            self.reply_with(reply)
+        else:
+            self.endpoint.slow.discard(reply[1], reply[2])
+        return 0
+
+    cpdef call_each(self, function, items):
+        """Call the function for each item of the batch, and send each outcome.
+
+        Args:
+            function: The function.
+            items: The list that the batch is a range of, or None for a stream.
+        """
+        cdef WorkerEndpoint endpoint = self.endpoint
+        cdef Item number
+        cdef bint star = self.head.flags & FLAG_STAR
+        handle_ready(endpoint.handle)
+        self.start_clock()
+        while self.start_item():
+            try:
+                if items is None:
+                    item = self.next_entry()
+                else:
+                    item = items[self.head.skip + self.started - 1]
+                if self.head.flags & FLAG_TIMED:
+                    endpoint.function_begins(self.message.sender, self.message.record.slot)
+                result = function(*item) if star else PyObject_CallOneArg(function, item)
+            except BaseException as error:  # includes SystemExit, which belongs to the item
+                endpoint.returned()
+                self.reply_with(endpoint.slow.encode_failure(origin_of(&self.message), error))
+            else:
+                item = None
+                if forked:
+                    endpoint.returned()
+                if encode_integer(result, &number) and not has_session(endpoint.handle,
+                                                                       &self.kept_count):
+                    self.reply(RECORD_RESULT, &number)
+                else:
+                    self.reply_result(result)
+            item = result = None
+            handle_ready(endpoint.handle)
+
+    cdef inline bint start_item(self) except -1:
+        if self.over:
+            return False
+        cdef dsm_atomic_u64 *progress = &self.box.claims[self.head.progress_slot]
+        cdef uint64_t word = dsm_load_acquire_u64(progress)
+        while (belongs_to(word, self.message.record.serial) and started_of(word) == self.started
+               and self.started < min(end_of(word), self.head.count)):
+            if dsm_cas_acq_rel_u64(progress, &word, word + (1 << 20)):
+                self.started += 1
+                self.unanswered = True
+                return True
+        return False
+
+    cdef inline object next_entry(self):
+        cdef const uint8_t *entry = <const uint8_t *><const char *>self.body + self.at
+        cdef Py_ssize_t left = len(self.body) - self.at - ENTRY_HEAD_BYTES
+        if left < 0 or entry_length(entry) > left:
+            raise CorruptError("cannot decode an item of a map: its batch is cut off")
+        self.at += ENTRY_HEAD_BYTES + entry_length(entry)
+        value = decode_item(entry[0], entry + ENTRY_HEAD_BYTES, entry_length(entry))
+        return self.unpickler.load(value) if entry[0] == PAYLOAD_ITEM_PICKLE else value
+
+    # ---- timing --------------------------------------------------------------------------------
+
+    cdef int start_clock(self) except -1:
+        cdef uint64_t now = dsm_os_monotonic_ns()
+        self.release_ns = now + OVERRUN * max(<uint64_t>BATCH_NS,
+                                              REDO_SHARE * (now - self.measured_ns))
+        self.each_ns = MEASURED_NS
+        return self.restart_clock(now)
+
+    cdef int restart_clock(self, uint64_t now) except -1:
+        self.measured_ns, self.tick_ns, self.unmeasured = now, dsm_os_recent_ns(), 0
+        self.spent_ns = self.endpoint.processor_ns(now)
+        if not self.head.flags & FLAG_TIMED:
+            dsm_store_relaxed_u64(&self.box.started_ns[self.message.record.slot], now)
+        return 0
+
+    cdef int measure(self, bint failed) except -1:
+        # Accounts for the items since the last call, and ends a batch that takes too long.
+        cdef dsm_worker_shm *worker = self.endpoint.worker()
+        cdef uint64_t now = dsm_os_monotonic_ns()
+        cdef uint64_t lasted = now - self.measured_ns if self.measured_ns else 0
+        self.each_ns = lasted // self.unmeasured + 1
+        dsm_store_relaxed_u64(&worker.done, dsm_load_relaxed_u64(&worker.done) + self.unmeasured)
+        dsm_store_relaxed_u64(&worker.busy_ns, dsm_load_relaxed_u64(&worker.busy_ns) + lasted)
+        dsm_store_relaxed_u64(&self.box.started_ns[self.head.progress_slot], self.each_ns)
+        # Only a slow item explains such a time for so few items.
+        if lasted >= DSM_TRACE_NS_MIN and self.unmeasured <= 16:
+            self.endpoint.failed = failed
+            self.endpoint.trace(self.function, self.measured_ns, self.spent_ns)
+        if now > self.release_ns and not self.head.flags & FLAG_WHOLE:
+            self.over = True
+        return self.restart_clock(now)
+
+    # ---- replies -------------------------------------------------------------------------------
+
+    cdef int reply_result(self, result) except -1:
+        cdef Item item
+        if not has_session(self.endpoint.handle, &self.kept_count):
+            _keep = encode_builtin(result, &item, True)
+            if item.codec:
+                return self.reply(RECORD_RESULT, &item)
+            if self.head.count > 2 and (data := self.pickle_result(result)) is not None:
+                refer_to(&item, PAYLOAD_ITEM_PICKLE, data)
+                return self.reply(RECORD_RESULT, &item)
+        return self.reply_with(self.endpoint.slow.encode_result(origin_of(&self.message), result))
+
+    cdef object pickle_result(self, result):
+        # Returns a pickle whose classes the sender has, or None.
+        cdef Item item
+        if self.pickler is None:
+            self.pickler = self.endpoint.slow.item_pickler(origin_of(&self.message))
+        data = self.pickler.dump(result)
+        if data is not None and self.pickler.definitions is not self.definitions:
+            handle_ready(self.endpoint.handle)
+            refer_to(&item, PAYLOAD_PICKLE, self.pickler.definitions)
+            if self.append(RECORD_DEFINITIONS, &item) != DSM_OK:
+                return None
+            self.definitions = self.pickler.definitions
+        return data
+
+    cdef int reply_with(self, tuple reply) except -1:
+        cdef Item item
+        refer_to(&item, reply[1], reply[2])
+        if not self.reply(reply[0], &item):
+            self.endpoint.slow.discard(reply[1], reply[2])
+        return 0
+
+    cdef inline int reply(self, uint8_t kind, Item *item) except -1:
+        # Sends the running item's outcome. Returns 0 if the sender has left.
+        handle_ready(self.endpoint.handle)
+        cdef dsm_mailbox_shm *box = self.box
+        cdef dsm_atomic_u64 *progress = &box.claims[self.head.progress_slot]
+        cdef bint failed = kind != RECORD_RESULT
+        cdef bint urgent = failed or end_of(dsm_load_relaxed_u64(progress)) <= self.started
+        if self.head.flags & FLAG_TIMED:
+            dsm_store_relaxed_u64(&box.started_ns[self.message.record.slot],
+                                  self.measured_ns | DSM_STARTED_PREPARES)
+        self.unmeasured += 1
+        if urgent or self.each_ns >= MEASURED_NS or dsm_os_recent_ns() != self.tick_ns:
+            self.measure(failed)
+            urgent = urgent or self.head.flags & FLAG_PROMPT
+        if self.over or (failed and self.head.flags & FLAG_STOPS):
+            self.over = urgent = True
+            lower_end(progress, self.message.record.serial, 0)
+        cdef dsm_status status = self.append(kind, item)
+        if status == DSM_TOO_MANY:
+            status = self.append_when_drained(kind, item)
+        self.unanswered = False
+        if status == DSM_TOO_MANY:
+            return self.defer(kind, item)
+        if status != DSM_OK:
+            self.over = True
+            return 0
+        # The sender frees the stored buffers of a result when it receives it.
+        if (urgent or self.unsignaled > UNSIGNALED_BYTES_MAX
+                or PAYLOAD_PICKLE < item.codec < PAYLOAD_RECORD
+                or end_of(dsm_load_relaxed_u64(progress)) <= self.started):
+            self.signal()
+        return 1
+
+    cdef inline dsm_status append(self, uint8_t kind, Item *item) except *:
+        cdef dsm_record_shm record
+        cdef dsm_mailbox_shm *box = self.box
+        cdef uint64_t at = dsm_ring_tail(&box.to_sender)
+        if not dsm_mailbox_heard(self.all, self.message.sender, self.endpoint.node,
+                                 self.message.session):
+            return DSM_NOT_FOUND
+        record.kind, record.codec, record.bytes = kind, item.codec, <uint32_t>item.length
+        record.slot, record.serial = self.message.record.slot, self.message.record.serial
+        record.depth = record.function = 0
+        cdef dsm_status status = dsm_ring_append(&box.to_sender, &at, &record, item.bytes)
+        if status == DSM_OK:
+            dsm_ring_publish(&box.to_sender, at)
+            self.unsignaled += sizeof(record) + item.length
+            if self.endpoint.stuck == self.message.sender:
+                self.endpoint.stuck = -1
+        elif status != DSM_TOO_MANY:
+            raise CorruptError(
+                f"node {self.endpoint.node} cannot send a reply: its mailbox is corrupt")
+        return status
+
+    cdef void signal(self) noexcept:
+        self.unsignaled = 0
+        dsm_wakeup_signal(&self.all.wakeups[self.message.sender])
+
+    cdef dsm_status append_when_drained(self, uint8_t kind, Item *item) except *:
+        # Sleeps on the ring's head. A sender that does not read delays other senders only briefly.
+        cdef WorkerEndpoint endpoint = self.endpoint
+        cdef dsm_cluster *cluster = endpoint.handle.cluster
+        cdef dsm_mailbox_shm *box = self.box
+        cdef dsm_mailbox_end end = endpoint.end()
+        cdef dsm_status status = DSM_TOO_MANY
+        cdef uint64_t before = dsm_os_monotonic_ns()
+        cdef uint32_t head, waits = 0
+        cdef int sender = self.message.sender
+        dsm_store_relaxed_u64(&box.started_ns[self.message.record.slot], NEVER)
+        while waits < FULL_WAITS_MAX and endpoint.stuck != sender:
+            head = <uint32_t>dsm_ring_head(&box.to_sender)
+            status = self.append(kind, item)
+            if status != DSM_TOO_MANY or (waits >= FULL_WAITS_MIN and (
+                    endpoint.aside or endpoint.nested
+                    or dsm_mailbox_sender(&end, sender) not in (-1, sender))):
+                break
+            self.signal()
+            dsm_cluster_enter(cluster)
+            with nogil:
+                dsm_os_word_wait(<dsm_atomic_u32 *>&box.to_sender, head, FULL_WAIT_US)
+                dsm_cluster_exit(cluster)
+            handle_ready(endpoint.handle)
+            waits += 1
+        cdef uint64_t waited = dsm_os_monotonic_ns() - before
+        self.release_ns += waited
+        self.measured_ns += waited
+        if status == DSM_OK:
+            dsm_store_relaxed_u64(&box.started_ns[self.message.record.slot],
+                                  self.measured_ns | DSM_STARTED_PREPARES)
+        return status
+
+    cdef int defer(self, uint8_t kind, Item *item) except -1:
+        # Ends the batch, and leaves its last reply to another thread.
+        self.over = True
+        self.endpoint.stuck = self.message.sender
+        lower_end(&self.box.claims[self.head.progress_slot], self.message.record.serial, 0)
+        self.endpoint.slow.answer_later(origin_of(&self.message), kind, item.codec,
+                                        (<const char *>item.bytes)[:item.length])
+        return 1
+
+
+cdef int run_batch(WorkerEndpoint endpoint, TaskMessage *message, bytes body) except -1:
+    cdef BatchRun batch = BatchRun.__new__(BatchRun)
+    if len(body) < sizeof(BatchHead):
+        raise CorruptError(f"node {endpoint.node} cannot receive a batch: its record is cut off")
+    memcpy(&batch.head, <const char *>body, sizeof(BatchHead))
+    batch.endpoint, batch.message, batch.body = endpoint, message[0], body
+    batch.box, batch.all = endpoint.box(message.sender), dsm_space_mailboxes(endpoint.handle.space)
+    batch.kept_count = -1
+    endpoint.spin_ns = 0  # the sender needs the CPU to read the results and to send more
+    return batch.run()

@@ -1,0 +1,52 @@
+"""Decides which objects the pickler for the items of a batch may handle (item_pickles.pyx).
+
+That pickler has none of the reducers of `shipping/pickling.py`. It leaves a value to that module if
+the value holds an object that one of them could apply to.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from collections.abc import Callable
+from types import BuiltinMethodType, FunctionType, MethodType
+from typing import Any
+
+from dsm_native._native import containers
+from dsm_native.shipping.pickling import is_importable
+
+ARRAY_BYTES_MAX = 8192
+_SPECIAL_BASES = {"dsm_native", "loguru", "multiprocessing", "torch", "tqdm"}  # by package
+_WRAPPERS = {"functools", "typing"}  # their objects are pickled by value if the wrapped one is
+
+
+def check_for(kind: type) -> bool | Callable[[Any], bool]:
+    """Return whether instances of the type are ordinary, or a function that checks one instance."""
+    array = getattr(sys.modules.get("numpy"), "ndarray", ())
+    if kind is FunctionType:
+        return is_importable
+    if kind is array:
+        return _is_small_and_writable
+    if kind is pickle.PickleBuffer:
+        return _is_writable
+    reduction: Any = sys.modules.get("multiprocessing.reduction")
+    return not (
+        kind in (MethodType, BuiltinMethodType)
+        or issubclass(kind, array)
+        or kind in containers.reducers(False)
+        or (reduction is not None and kind in reduction.ForkingPickler._extra_reducers)
+        or _package_of(kind) in _WRAPPERS
+        or not _SPECIAL_BASES.isdisjoint(map(_package_of, kind.__mro__))
+    )
+
+
+def _package_of(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
+
+
+def _is_small_and_writable(array: Any) -> bool:
+    return bool(array.nbytes <= ARRAY_BYTES_MAX and array.flags.writeable)
+
+
+def _is_writable(buffer: pickle.PickleBuffer) -> bool:
+    return not memoryview(buffer).readonly
