@@ -24,7 +24,9 @@ from dsm_native._native.group cimport (
 )
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.pickles cimport pickled_parts, unpickled, unpickled_in_place
-from dsm_native._native.record_codec cimport NESTING_MAX, decode_record, is_record, record_bytes
+from dsm_native._native.record_codec cimport (
+    NESTING_MAX, decode_record, is_record, own_reduction, record_bytes, reduced_record_bytes,
+)
 from libc.string cimport memcpy
 
 import struct
@@ -417,7 +419,9 @@ cdef tuple encode_object(object value, bint allow_pickle):
             f"which this region refuses (allow_pickle=False); store None, bool, int, float, str, "
             f"bytes or a numpy array without objects")
     try:
-        parts = pickled_parts(value)
+        reduction = own_reduction(value)
+        record = None if reduction is None else reduced_record_bytes(value, reduction)
+        parts = pickled_parts(value, reduction) if record is None else [record]
     except RecursionError as error:
         raise NestingTooDeepError(
             f"cannot store the {type(value).__name__}: pickling it exceeded Python's recursion "

@@ -19,6 +19,7 @@ cdef extern from "Python.h":
     #endif
     #define dsm_function_qualname(function) \
         (((PyCodeObject *)PyFunction_GET_CODE(function))->co_qualname)
+    #define dsm_function_label(function) (((PyFunctionObject *)(function))->func_qualname)
     #define dsm_class_qualname(kind) (((PyHeapTypeObject *)(kind))->ht_qualname)
     """
     const bint ALLOCATION_COLLECTS "DSM_ALLOCATION_COLLECTS"  # so it may run finalizers
@@ -100,11 +101,13 @@ cdef extern from "Python.h":
     # These return a borrowed reference, or NULL without an exception.
     PyObject *PyDict_GetItemWithError(PyObject *mapping, object key)
     PyObject *PyFunction_GET_GLOBALS(PyObject *function)
+    PyObject *PyFunction_GET_MODULE(PyObject *function)
     PyObject *PyImport_GetModuleDict()
     PyObject *PyModule_GetDict(PyObject *module)
     PyObject *class_attribute "_PyType_Lookup"(Class *kind, object name)
     PyObject *class_qualname "dsm_class_qualname"(Class *heap_type)
-    PyObject *function_qualname "dsm_function_qualname"(PyObject *function)
+    PyObject *function_qualname "dsm_function_qualname"(PyObject *function)  # of its code
+    PyObject *function_label "dsm_function_label"(PyObject *function)  # its `__qualname__`
 
     # These return a new reference.
     PyObject *PyUnicode_New(Py_ssize_t length, Py_UCS4 largest) except NULL

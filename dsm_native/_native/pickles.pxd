@@ -1,9 +1,13 @@
 # The functions of pickles.pyx that other modules call.
 from cpython.ref cimport PyObject
 from dsm_native._native.core cimport uint64_t
+from dsm_native._native.cpython_api cimport Class
 
 # Returns the buffers to store consecutively: a plain pickle, or a header, a pickle and its buffers.
-cdef list pickled_parts(object value)
+# `reduction` is the result of the value's own reducer if that has run already, else None.
+cdef list pickled_parts(object value, object reduction)
+# Whether the class derives from one of a library for which `reducers` has entries.
+cdef bint may_have_reducer(Class *kind) noexcept
 # `buffers` is None for a pickle without any.
 cdef object unpickled(object data, object buffers)
 # Unpickles a value with its buffers. Its arrays view `buffer`, and are writable if that is.

@@ -176,7 +176,6 @@ cdef bint is_published(object name, PyObject *definition) except -1:
 
 
 cdef bint may_have_reducer(Class *kind) noexcept:
-    # Whether the class derives from one of a library for which `reducers` has entries.
     cdef const char *name
     cdef PyObject *module
     while kind != NULL:
@@ -213,6 +212,7 @@ cdef class ValuePickler:
     """Pickles a value in one pass, with `reducers`, and publishes the script's classes in it."""
 
     cdef object pickler, dump, clear_memo
+    cdef object root, reduction  # the value, if its reducer has run already
     cdef list chunks, buffers
     cdef dict table  # the result of `reducers`, once this value has needed it
     cdef set unpublished
@@ -229,6 +229,9 @@ cdef class ValuePickler:
 
     def reduce(self, value):
         cdef Class *kind = Py_TYPE(<PyObject *>value)
+        if self.reduction is not None and value is self.root:
+            reduction, self.reduction = self.reduction, None
+            return reduction
         if is_definition(<PyObject *>value):
             if self.is_in_script(value):
                 self.note_script_name(getattr(value, "__qualname__", ""), value)
@@ -268,7 +271,7 @@ cdef class ValuePickler:
             if self.buffers or self.unpublished:
                 self.buffers.clear()
                 self.unpublished.clear()
-            self.table = None
+            self.table = self.root = self.reduction = None
 
     cdef bint is_reusable(self, Py_ssize_t length) noexcept:
         # The memo keeps its size, and clearing a large one would slow down short pickles for good.
@@ -280,13 +283,14 @@ cdef class ValuePickler:
         self.pickler = self.dump = self.clear_memo = None  # breaks the reference cycle
 
 
-cdef bytes pickled_object(object value, list buffers):
+cdef bytes pickled_object(object value, object reduction, list buffers):
     cdef ValuePickler pickler
     cdef bytes pickled = None
     try:
         pickler = idle_picklers.pop()
     except IndexError:
         pickler = ValuePickler()
+    pickler.root, pickler.reduction = value, reduction
     try:
         pickled = pickler.pickled(value, buffers)
     finally:
@@ -297,9 +301,9 @@ cdef bytes pickled_object(object value, list buffers):
     return pickled
 
 
-cdef list pickled_parts(object value):
+cdef list pickled_parts(object value, object reduction):
     cdef list buffers = []
-    pickled = pickled_object(value, buffers)
+    pickled = pickled_object(value, reduction, buffers)
     if not buffers:
         return [pickled]
     raws = [buffer.raw() for buffer in buffers]

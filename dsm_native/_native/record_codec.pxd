@@ -11,6 +11,10 @@ cdef enum:
 cdef Py_ssize_t encode_record(object value, unsigned char *buffer) except -1
 # The value as a record of any length, or None if it needs pickle.
 cdef bytes record_bytes(object value)
+# Runs the value's own reducer if that is the first thing that pickle would do. Else returns None.
+cdef object own_reduction(object value)
+# As record_bytes, for a value with the result of own_reduction.
+cdef bytes reduced_record_bytes(object value, object reduction)
 
 # Whether bytes of CODEC_PICKLE are a record. The pickle module never writes either header.
 cdef inline bint is_record(const unsigned char *data, uint64_t length) noexcept:

@@ -5,7 +5,8 @@
 # releases started theirs with PROTO 4. It uses only the opcodes below.
 #
 # The writer accepts a value only if it can tell, without running Python code, what pickle would do
-# with each part. It leaves any other value to pickle as a whole.
+# with each part. It leaves any other value to pickle as a whole. Only the outermost object may have
+# its own reducer, which then runs before the writer starts.
 #
 #   record_names.pxi      strings, and the names of classes
 #   record_writer.pxi     built-in types and shared references
@@ -17,7 +18,7 @@ from cpython.mem cimport PyMem_Calloc, PyMem_Free, PyMem_Malloc
 from cpython.ref cimport PyObject
 from dsm_native._native.core cimport int64_t, uint32_t, uint64_t
 from dsm_native._native.cpython_api cimport *
-from dsm_native._native.pickles cimport is_published, unpickled
+from dsm_native._native.pickles cimport is_published, may_have_reducer, unpickled
 from libc.stdint cimport int32_t, uintptr_t
 from libc.string cimport memchr, memcmp, memcpy, memset, strchr, strcmp, strlen, strrchr
 
@@ -77,12 +78,14 @@ include "record_objects.pxi"
 include "record_reader.pxi"
 
 
-cdef bint write_record(Writer *writer, object value, unsigned char *buffer,
+cdef bint write_record(Writer *writer, object value, object reduction, unsigned char *buffer,
                        bint can_grow) except -1:
     start_writer(writer, buffer, can_grow)
-    if is_unsupported_instance(writer, <PyObject *>value):
+    if reduction is None and is_unsupported_instance(writer, <PyObject *>value):
         return False
     try:
+        if reduction is not None:
+            return write_reduction(writer, value, reduction) and write_opcode(writer, STOP)
         return write_value(writer, <PyObject *>value, 0) and write_opcode(writer, STOP)
     except NestingTooDeepError:
         raise NestingTooDeepError(
@@ -94,14 +97,29 @@ cdef bint write_record(Writer *writer, object value, unsigned char *buffer,
 
 cdef Py_ssize_t encode_record(object value, unsigned char *buffer) except -1:
     cdef Writer writer
-    return writer.at - buffer if write_record(&writer, value, buffer, False) else 0
+    return writer.at - buffer if write_record(&writer, value, None, buffer, False) else 0
 
 
 cdef bytes record_bytes(object value):
+    return reduced_record_bytes(value, None)
+
+
+cdef object own_reduction(object value):
+    cdef Class *kind = Py_TYPE(<PyObject *>value)
+    if (kind.tp_flags & Py_TPFLAGS_IMMUTABLETYPE or PyType_Check(<PyObject *>value)
+            or (inherits_default(kind, "__reduce_ex__") and inherits_default(kind, "__reduce__")
+                and inherits_default(kind, "__getstate__")
+                and class_attribute(kind, "__getnewargs__") == NULL)
+            or not is_unregistered(kind) or may_have_reducer(kind)):
+        return None
+    return value.__reduce_ex__(5)
+
+
+cdef bytes reduced_record_bytes(object value, object reduction):
     cdef unsigned char buffer[RECORD_BYTES_MAX]
     cdef Writer writer
     try:
-        if not write_record(&writer, value, buffer, True):
+        if not write_record(&writer, value, reduction, buffer, True):
             return None
         if writer.grown == NULL:
             return buffer[:writer.at - writer.start]

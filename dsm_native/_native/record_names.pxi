@@ -149,7 +149,6 @@ cdef PyObject *find_loaded(const ClassName *name, bint if_published) except? NUL
 cdef bint name_class(PyObject *kind, ClassName *name) except -1:
     cdef const char *full_name = (<Class *>kind).tp_name
     cdef const char *dot
-    cdef PyObject *module
     if (<Class *>kind).tp_flags & Py_TPFLAGS_IMMUTABLETYPE:  # defined in C
         dot = strrchr(full_name, c'.')
         if dot == NULL:
@@ -158,12 +157,17 @@ cdef bint name_class(PyObject *kind, ClassName *name) except -1:
             name.module, name.module_length, name.qualname = full_name, dot - full_name, dot + 1
         name.qualname_length = strlen(name.qualname)
         return find_loaded(name, False) == kind
-    module = PyDict_GetItemWithError((<Class *>kind).tp_dict, "__module__")
-    if not is_ascii_text(module) or not is_ascii_text(class_qualname(<Class *>kind)):
+    return name_definition(kind, PyDict_GetItemWithError((<Class *>kind).tp_dict, "__module__"),
+                           class_qualname(<Class *>kind), name)
+
+
+cdef bint name_definition(PyObject *definition, PyObject *module, PyObject *qualname,
+                          ClassName *name) except -1:
+    if not is_ascii_text(module) or not is_ascii_text(qualname):
         return False
     name.module = <const char *>PyUnicode_DATA(module)
     name.module_length = PyUnicode_GET_LENGTH(module)
-    name.qualname = <const char *>PyUnicode_DATA(class_qualname(<Class *>kind))
-    name.qualname_length = PyUnicode_GET_LENGTH(class_qualname(<Class *>kind))
+    name.qualname = <const char *>PyUnicode_DATA(qualname)
+    name.qualname_length = PyUnicode_GET_LENGTH(qualname)
     return find_loaded(name, strcmp(name.module, b"__main__") == 0
-                       or strcmp(name.module, b"__mp_main__") == 0) == kind
+                       or strcmp(name.module, b"__mp_main__") == 0) == definition

@@ -5,6 +5,7 @@
 # entry of `copyreg` takes effect at once.
 
 cdef dict dispatch_table = copyreg.dispatch_table
+cdef object NEW_OBJECT = copyreg.__newobj__
 cdef bytes GETATTR = b"cbuiltins\ngetattr\n", UTC = b"cdatetime\ntimezone.utc\n"
 
 
@@ -145,13 +146,25 @@ cdef inline bint write_line(Writer *writer, const char *text, size_t length) exc
             and write_opcode(writer, c'\n'))
 
 
+cdef bint write_global(Writer *writer, PyObject *definition, const ClassName *name) except -1:
+    return (write_opcode(writer, GLOBAL) and write_line(writer, name.module, name.module_length)
+            and write_line(writer, name.qualname, name.qualname_length)
+            and write_memoize(writer, memo_entry(writer, definition)))
+
+
 cdef bint write_class(Writer *writer, PyObject *kind) except -1:
     cdef ClassName name
     return ((Py_TYPE(kind) == &PyType_Type or is_unregistered(Py_TYPE(kind)))
-            and name_class(kind, &name) and write_opcode(writer, GLOBAL)
-            and write_line(writer, name.module, name.module_length)
-            and write_line(writer, name.qualname, name.qualname_length)
-            and write_memoize(writer, memo_entry(writer, kind)))
+            and name_class(kind, &name) and write_global(writer, kind, &name))
+
+
+cdef bint write_function(Writer *writer, PyObject *function) except -1:
+    # Methods are left to pickle, because finding one involves descriptors.
+    cdef ClassName name
+    return (name_definition(function, PyFunction_GET_MODULE(function), function_label(function),
+                            &name)
+            and memchr(name.qualname, c'.', name.qualname_length) == NULL
+            and write_global(writer, function, &name))
 
 
 cdef PyObject *stored_attribute(PyObject *instance, object name) except? NULL:
@@ -297,3 +310,38 @@ cdef bint write_instance(Writer *writer, PyObject *value, PyObject *shared, int 
     if plan.form == FROZEN_SLOTS:
         return write_fields(writer, value, plan.names, depth)
     return write_state(writer, value, plan.names, depth)
+
+
+cdef inline bint is_ordinary_function(PyObject *function) except -1:
+    # pickle does not call functions that are named `__newobj__` or `__newobj_ex__`.
+    return PyFunction_Check(function) and not (<str>function_label(function)).startswith("__newobj")
+
+
+cdef bint write_reduction(Writer *writer, object value, object reduction) except -1:
+    # Covers a call and a state. Items to append or to set, and a state setter, need pickle.
+    cdef PyObject *root = <PyObject *>value
+    cdef Class *kind = Py_TYPE(root)
+    cdef Py_ssize_t i
+    if type(reduction) is not tuple or not 2 <= len(<tuple>reduction) <= 6:
+        return False
+    cdef PyObject **parts = PySequence_Fast_ITEMS(<PyObject *>reduction)
+    for i in range(3, len(<tuple>reduction)):
+        if parts[i] != Py_None:
+            return False
+    if not PyTuple_CheckExact(parts[1]):
+        return False
+    allow_allocations(writer)
+    memo_entry(writer, root).state = UNFINISHED
+    if parts[0] == <PyObject *>NEW_OBJECT:
+        if not (Py_SIZE(parts[1]) and PySequence_Fast_ITEMS(parts[1])[0] == <PyObject *>kind
+                and inherits_default(kind, "__class__")
+                and write_value(writer, <PyObject *>kind, 1)
+                and write_items(writer, parts[1], 1, Py_SIZE(parts[1]), 1)
+                and write_opcode(writer, TUPLE) and write_created(writer, NEWOBJ, root)):
+            return False
+    elif not ((PyType_Check(parts[0]) or is_ordinary_function(parts[0]))
+              and write_value(writer, parts[0], 1) and write_value(writer, parts[1], 1)
+              and write_created(writer, REDUCE, root)):
+        return False
+    return (len(<tuple>reduction) == 2 or parts[2] == Py_None
+            or write_value(writer, parts[2], 1) and write_opcode(writer, BUILD))

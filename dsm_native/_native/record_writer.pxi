@@ -350,4 +350,6 @@ cdef bint write_compound(Writer *writer, PyObject *value, PyObject *shared, int 
                 and (shared == NULL or write_memoize(writer, memo_entry(writer, shared))))
     if PyType_Check(value):
         return write_class(writer, value)
+    if PyFunction_Check(value):
+        return write_function(writer, value)
     return write_instance(writer, value, shared, depth)

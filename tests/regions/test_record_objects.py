@@ -73,6 +73,23 @@ def test_every_container_returns_values_as_pickle_would(draw, cluster):
         assert describe(region.transact(lambda each: each["a"])) == expected
 
 
+def test_outermost_objects_with_reducers_come_back_as_from_pickle(draw, region):
+    for _ in range(ROUNDS):
+        generator = kinds.Generator(draw, with_pickled=True)
+        for value in (generator.instance(2), draw.choice(kinds.PICKLED_LEAVES)):
+            region["a"] = value
+            assert describe(region["a"]) == describe(through_pickle(value))
+
+
+@pytest.mark.parametrize("state", [1, 1j])  # the second needs pickle after the reducer has run
+def test_the_reducer_of_the_outermost_object_runs_once(region, new_class, state):
+    calls = []
+    new_class.__getstate__ = lambda self: calls.append(1) or {"a": state, "b": self}
+    region["a"] = new_class()
+    found = region["a"]
+    assert (found.a, found.b, calls) == (state, found, [1])
+
+
 def test_earlier_releases_take_a_record_for_an_ordinary_pickle():
     """They read protocol 4 with a reader that knows fewer opcodes, and the rest with pickle."""
     for value in ({"a": 1}, {uuid.UUID(int=1)}, ["x" * 9000]):

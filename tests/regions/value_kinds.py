@@ -110,6 +110,15 @@ class Reduced(Plain):
         return Reduced, (), {"a": "from __reduce__"}
 
 
+def rebuild(a):
+    return Row(a, "from a function")
+
+
+class Rebuilt(Plain):
+    def __reduce_ex__(self, protocol):
+        return rebuild, ([protocol],), vars(self) or None
+
+
 class Filtered(Plain):
     def __getstate__(self):
         return {"a": self.a}
@@ -155,7 +164,7 @@ ZONES = [
 ]
 NATIVE_CLASSES = [Plain, Plain.Nested, Slotted, SlotsAndDict, Restored, Constructed, Doubling]
 NATIVE_CLASSES += [Row, FrozenRow, SlottedRow, FrozenSlottedRow]
-PICKLED_CLASSES = [Reduced, Filtered, Delegating, WithArguments, Items]
+PICKLED_CLASSES = [Reduced, Rebuilt, Filtered, Delegating, WithArguments, Items]
 MEMBERS = [*Color, Level.LOW, Mode.FAST, Access.READ, Access.READ | Access.WRITE, Access(0)]
 PICKLED_LEAVES = [
     Text("t"),
@@ -168,6 +177,8 @@ PICKLED_LEAVES = [
     1 << 3000,
     "\ud800",
     len,
+    rebuild,
+    collections.Counter("aab"),
 ]
 
 
