@@ -294,7 +294,6 @@ _LATE = {
 _LATE_PACKAGES = ("arrays", "backends", "cache", "checkpoints", "objects", "sync", "tasks")
 
 _hooks.register("attach", lambda: attach)
-_hooks.register("pickle_with_main", lambda: _import("shipping.definitions").pickled)
 _hooks.register("publish_main_names", lambda: _import("shipping.definitions").publish)
 _hooks.register("sessions", lambda: _import("regions.sessions"))
 _hooks.register("open", lambda: open)

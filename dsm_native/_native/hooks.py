@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     Hook: TypeAlias = Literal[
         "attach",  # dsm_native.attach
         "open",  # dsm_native.open
-        "pickle_with_main",  # pickles a value, and publishes the classes of `__main__` that it uses
         "publish_main_names",  # publishes definitions of `__main__` to the nodes
         "sessions",  # the module that registers the handovers of locks and queues
         "message_class",  # the type of the messages that a user's protocol receives

@@ -11,13 +11,12 @@ Definitions that arrive with a task's function are also known by name. Each name
 from __future__ import annotations
 
 import contextlib
-import io
 import os
 import pickle
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from types import FunctionType, ModuleType
+from collections.abc import Iterator, Mapping
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -38,7 +37,6 @@ REGION = "\0definitions"  # (name, process, script) -> the pickle, or why pickli
 BYTES_MAX = 16 << 20  # per definition, including the globals that it uses
 LOADED_MAX = 256  # the most unused definitions that a node caches
 
-_GLOBALS = (type, FunctionType, *pickling.WRAPPER_REDUCERS)
 _UNBOUND = object()
 _COUNT = " "  # a pseudo-name that is bound to the number of a class's attributes
 
@@ -82,36 +80,6 @@ def _key(name: str, owner: Script) -> str:
 
 
 # ---- in the defining process ---------------------------------------------------------------------
-
-
-class _Pickler(pickle.Pickler):
-    """A standard pickler that records the names of `__main__` that the pickle refers to."""
-
-    def __init__(
-        self, file: io.BytesIO, buffer_callback: Callable[[pickle.PickleBuffer], Any]
-    ) -> None:
-        super().__init__(file, 5, buffer_callback=buffer_callback)
-        self.named: set[str] = set()
-
-    def reducer_override(self, value: Any) -> Any:
-        if isinstance(value, _GLOBALS) and getattr(value, "__module__", "") in pickling.MAIN:
-            name: str = getattr(value, "__qualname__", "")
-            self.named.add(name.partition(".")[0])
-        return NotImplemented
-
-
-def pickled(
-    value: Any, buffer_callback: Callable[[pickle.PickleBuffer], Any], reducers: Any
-) -> bytes:
-    """Pickle a value, and publish the `__main__` definitions that it uses to all open clusters."""
-    with io.BytesIO() as file:
-        pickler = _Pickler(file, buffer_callback)
-        if reducers is not None:
-            pickler.dispatch_table = reducers
-        pickler.dump(value)
-        if pickler.named:
-            publish(pickler.named)
-        return file.getvalue()
 
 
 def publish(names: set[str]) -> None:
