@@ -14,6 +14,7 @@ import sys
 import threading
 from collections.abc import Callable
 
+from dsm_native._native import upstream
 from dsm_native._typing import Any
 
 # Background threads hold this lock while they import. A child that was forked in the middle of an
@@ -29,8 +30,8 @@ def _wait_for_imports() -> None:
     """
     if importing.acquire(blocking=False):
         return
-    logging_lock = getattr(sys.modules.get("logging"), "_lock", None)
-    if logging_lock is None or not logging_lock._is_owned():
+    logging_lock = upstream.find_held_logging_lock()
+    if logging_lock is None:
         importing.acquire()
         return
     logging_lock.release()

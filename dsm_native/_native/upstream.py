@@ -1,22 +1,57 @@
-"""Every patch of another package, and every use of its private names.
+"""The patches of other packages, and the uses of their private names.
 
-`SYMBOLS` lists each name with the fallback that applies if a release of that package drops it. The
-tests check both. This module imports no package that the program has not imported itself.
+`SYMBOLS` lists each private name with the fallback that applies if a release of its package drops
+it. In a path, `()` stands for an instance. The tests check that each name exists, and run the
+fallbacks. This module imports no optional package that the program has not imported itself.
+
+These patches need no private name: `open` while a worker runs a script's top level, `os._exit` in a
+client, the pickler and resource tracker of `multiprocessing` on a node, and glibc's thresholds.
 """
 
 from __future__ import annotations
 
 import atexit
+import builtins
+import contextlib
+import io
+import operator
+import os
 import sys
+from collections.abc import Callable, Iterator
 
-from dsm_native._typing import Any
+from dsm_native._typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from typing import NoReturn
 
 SYMBOLS = {
     "atexit:_clear": "Pool does not fork.",
     "atexit:_run_exitfuncs": "Pool does not fork.",
-    "threading:_shutdown": "A forked worker runs its exit handlers before it joins its threads.",
     "weakref:finalize._registry": "Pool does not fork.",
     "weakref:finalize._exitfunc": "Pool does not fork.",
+    "threading:_shutdown": "A forked worker runs its exit handlers before it joins its threads.",
+    "threading:_register_atexit": "Executors finish their tasks in an ordinary exit handler.",
+    "threading:Thread()._target": "More threads count as the program's, and prevent a fork.",
+    "logging:_lock": "A fork waits for a background import without releasing this lock.",
+    "subprocess:_args_from_interpreter_flags": "Nodes start without the interpreter's options.",
+    "multiprocessing:current_process()._identity": "A pool's worker has only a name.",
+    "multiprocessing:process._ParentProcess": "`parent_process()` is not the pool's owner.",
+    "multiprocessing:Lock()._semlock.name": "A lock of the fork context fails in the worker.",
+    "multiprocessing.reduction:ForkingPickler._extra_reducers": "Sockets cannot be arguments.",
+    "cloudpickle.cloudpickle:_find_imported_submodules": "A task must import its submodules.",
+    "joblib._memmapping_reducer:ArrayMemmapForwardReducer": "Mapped arrays are copied.",
+    "joblib._memmapping_reducer:TemporaryResourcesManager": "Mapped arrays are copied.",
+    "joblib._memmapping_reducer:has_shareable_memory": "Mapped arrays are copied.",
+    "loguru:logger._core.levels": "Workers use their own sinks.",
+    "loguru:logger._core.handlers": "Workers use their own sinks.",
+    "loguru:logger._core.min_level": "Workers use their own sinks.",
+    "loguru:logger._core.activation_list": "Workers use their own sinks.",
+    "loguru:logger._options": "Workers use their own sinks.",
+    "tqdm.std:TqdmDefaultWriteLock().locks": "tqdm's lock is pickled as tqdm does it.",
+    "torch:UntypedStorage._get_shared_fd": "Passing a shared tensor raises UsageError.",
+    "torch:UntypedStorage._share_filename_cpu_": "Passing a shared tensor raises UsageError.",
+    "torch:UntypedStorage._new_shared_fd_cpu": "Passing a shared tensor raises UsageError.",
+    "torch:UntypedStorage._new_shared_filename_cpu": "Passing a shared tensor raises UsageError.",
 }
 
 
@@ -32,13 +67,18 @@ def find(symbol: str, default: Any = None) -> Any:
 
 _MISSING: Any = object()
 
+
+def has_all(*prefixes: str) -> bool:
+    """Return whether all listed symbols with these prefixes exist."""
+    return all(find(one, _MISSING) is not _MISSING for one in SYMBOLS if one.startswith(prefixes))
+
+
 # ---- exit handlers and threads -------------------------------------------------------------------
 
 
 def can_reset_exit_handlers() -> bool:
     """Return whether `reset_exit_handlers` and `run_exit_handlers` work."""
-    needed = [symbol for symbol in SYMBOLS if symbol.startswith(("atexit:", "weakref:"))]
-    return all(find(symbol) is not None for symbol in needed)
+    return has_all("atexit:", "weakref:")
 
 
 def reset_exit_handlers() -> None:
@@ -62,3 +102,180 @@ def run_exit_handlers() -> None:
 def target_of(thread: Any) -> Any:
     """Return the function that a thread runs, or None."""
     return getattr(thread, "_target", None)
+
+
+def call_before_threads_are_joined(callback: Callable[[], object]) -> None:
+    """Register an exit handler that runs while the program's threads are still usable."""
+    find("threading:_register_atexit", atexit.register)(callback)
+
+
+def call_before_immediate_exit(callback: Callable[[], object]) -> None:
+    """Replace `os._exit` with a function that calls `callback` first.
+
+    Forked workers, such as those of RQ and Celery, leave through it. Only their parent learns the
+    exit status, so the other processes of a cluster could not distinguish that from a kill.
+    """
+    original = os._exit
+
+    def _exit(status: int) -> NoReturn:
+        status = operator.index(status)  # an invalid call must raise and change nothing
+        try:
+            callback()
+        finally:
+            original(status)
+
+    _exit.__module__, _exit.__qualname__ = "os", "_exit"  # so that it is pickled by that name
+    _exit.__doc__ = original.__doc__
+    os._exit = _exit
+
+
+def find_held_logging_lock() -> Any:
+    """Return the lock of the `logging` module if this thread holds it, or else None."""
+    lock = find("logging:_lock")
+    return lock if getattr(lock, "_is_owned", bool)() else None
+
+
+# ---- files and memory ----------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def opening_with(opener: Callable[[Any, int], int]) -> Iterator[None]:
+    """Give the built-in `open` a default opener in the block. Libraries may retain that version."""
+    original = builtins.open
+
+    def open_file(*args: Any, **kwargs: Any) -> Any:
+        if len(args) < 8 and kwargs.get("opener") is None:
+            kwargs["opener"] = opener
+        return original(*args, **kwargs)
+
+    # Like a builtin, a staticmethod does not bind when a library stores it in a class.
+    replacement = staticmethod(open_file)
+    for module in (builtins, io):
+        vars(module)["open"] = replacement
+    try:
+        yield
+    finally:
+        for module in (builtins, io):
+            if module.open is replacement:
+                vars(module)["open"] = original
+
+
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_HEAP_BYTES_MAX = 1 << 28  # of freed memory at the top of the heap
+_HEAP_BLOCK_BYTES_MAX = 1 << 25  # the highest value to which glibc raises its own threshold
+
+
+def retain_heap(retain: bool) -> None:
+    """Have glibc retain freed memory, or release it. The user's own settings take precedence."""
+    tunables = os.environ.get("GLIBC_TUNABLES", "")
+    if "malloc" in tunables or {"MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_"} & {*os.environ}:
+        return
+    with contextlib.suppress(ImportError, OSError, AttributeError):  # another C library
+        import ctypes
+
+        library = ctypes.CDLL(None)
+        trim, configure = library.malloc_trim, library.mallopt
+        configure(_M_MMAP_THRESHOLD, _HEAP_BLOCK_BYTES_MAX)
+        configure(_M_TRIM_THRESHOLD, _HEAP_BYTES_MAX if retain else 2 * _HEAP_BLOCK_BYTES_MAX)
+        if not retain:
+            trim(ctypes.c_size_t(0))
+
+
+# ---- multiprocessing -----------------------------------------------------------------------------
+
+
+def set_process_identity(process: Any, number: int, parent: int, sentinel: int) -> None:
+    """Make `multiprocessing` describe this process as a child with this number and parent."""
+    process._identity = (number,)
+    if (kind := find("multiprocessing:process._ParentProcess")) is not None:
+        module = sys.modules["multiprocessing.process"]
+        vars(module)["_parent_process"] = kind("MainProcess", parent, sentinel)
+
+
+def is_importing_main(process: Any) -> bool:
+    """Return whether a spawned child is importing the script. It has no parent until then."""
+    return bool(getattr(process, "_inheriting", False))
+
+
+def is_unnamed_lock(value: Any) -> bool:
+    """Return whether a lock or semaphore can reach another process only through a fork."""
+    return getattr(getattr(value, "_semlock", None), "name", "") is None
+
+
+def authkey_of(proxy: Any) -> bytes:
+    """Return the key with which a manager's proxy connects, or else that of this process."""
+    own = sys.modules["multiprocessing"].current_process().authkey
+    return bytes(getattr(proxy, "_authkey", own))
+
+
+def override_child_pickling(reduction: Any, reducer: Callable[[Any, Any], Any]) -> None:
+    """Give `reducer` the first chance at each object that `multiprocessing` pickles."""
+    reduction.ForkingPickler.reducer_override = reducer
+
+
+def track_no_shared_memory(tracker: Any) -> None:
+    """Stop a node's resource tracker from deleting each `SharedMemory` that a task opens."""
+
+    def filtered(notify: Callable[[str, str], None]) -> Callable[[str, str], None]:
+        return lambda name, rtype: None if rtype == "shared_memory" else notify(name, rtype)
+
+    tracker.register, tracker.unregister = filtered(tracker.register), filtered(tracker.unregister)
+
+
+# ---- other packages ------------------------------------------------------------------------------
+
+
+def is_measuring_coverage() -> bool:
+    """Return whether coverage.py runs in this process with `concurrency = multiprocessing`."""
+    is_patched = hasattr(sys.modules.get("multiprocessing"), "_coverage$patched")
+    return is_patched and "COVERAGE_RCFILE" in os.environ
+
+
+def silence_coverage(measurement: Any) -> None:
+    """Turn off the warnings that coverage.py also turns off in a standard worker."""
+    measurement._warn_preimported_source = measurement._warn_no_data = False
+
+
+def read_loguru_settings() -> tuple[float, dict[str, Any], list[Any]] | None:
+    """Return loguru's lowest level, its levels and its enabled modules, or None without loguru."""
+    if not has_all("loguru:"):
+        return None
+    core = sys.modules["loguru"].logger._core
+    return core.min_level, core.levels, core.activation_list
+
+
+def detach_loguru_sinks() -> Any:
+    """Remove all sinks without stopping them, which would compress or delete their files."""
+    core = sys.modules["loguru"].logger._core
+    sinks, core.handlers = core.handlers, {}
+    return sinks
+
+
+def options_of_logger(logger: Any) -> Any:
+    """Return the bound context of a logger that uses loguru's global sinks, or else None."""
+    is_global = has_all("loguru:") and logger._core is sys.modules["loguru"].logger._core
+    return logger._options if is_global else None
+
+
+def logger_with(options: Any) -> Any:
+    """Return this process's loguru logger with the bound context of another."""
+    from loguru import logger
+
+    own: Any = logger
+    return own if own._options == options else type(own)(own._core, *options)
+
+
+def locate_storage(storage: Any) -> int | tuple[Any, ...]:
+    """Return the descriptor of a shared PyTorch storage, or the arguments that open it by name."""
+    try:
+        return int(storage._get_shared_fd())
+    except RuntimeError:  # the "file_system" sharing strategy
+        return tuple(storage._share_filename_cpu_())
+
+
+def open_storage(location: int | tuple[Any, ...], size: int) -> Any:
+    """Map a shared PyTorch storage, given a result of `locate_storage` that is valid here."""
+    storages = sys.modules["torch"].UntypedStorage
+    if isinstance(location, int):
+        return storages._new_shared_fd_cpu(location, size)
+    return storages._new_shared_filename_cpu(*location)

@@ -20,6 +20,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from dsm_native._base.threads import guarded
+from dsm_native._native import upstream
 from dsm_native.shipping.pickling import pickled
 
 _STREAMS = ("stdout", "stderr")
@@ -76,7 +77,10 @@ class LogServer:
             handler.handle(logging.makeLogRecord(fields))
             return
         logger, level = sys.modules["loguru"].logger, fields["level"]
-        name = level.name if level.name in logger._core.levels else level.no
+        try:
+            name = logger.level(level.name).name
+        except ValueError:  # only the worker has this level
+            name = level.no
         logger.patch(lambda record: record.update(fields)).log(name, fields["message"])
 
 
@@ -157,10 +161,9 @@ class LogSettings:
             if isinstance(one, logging.Logger) and (not name or _is_configured(one))
         }
         self._loguru = None
-        if hasattr(sys.modules.get("loguru"), "logger"):
-            core = sys.modules["loguru"].logger._core
-            levels = [tuple(level) for level in core.levels.values()]
-            self._loguru = server.add(None), core.min_level, levels, core.activation_list
+        if (settings := upstream.read_loguru_settings()) is not None:
+            lowest, levels, activation = settings
+            self._loguru = server.add(None), lowest, [*map(tuple, levels.values())], activation
 
     def apply(self, is_fork: bool) -> None:
         """Configure this worker's loggers. A fork retains the files and streams that it has."""
@@ -257,10 +260,8 @@ def _forward_loguru(
             record["name"] = "__main__"
         client.send(index, record)
 
-    if is_fork:  # stopping an inherited sink would compress or delete the parent's file
-        core: Any = logger._core  # type: ignore[attr-defined]
-        _replaced.append(core.handlers)
-        core.handlers = {}
+    if is_fork:
+        _replaced.append(upstream.detach_loguru_sinks())
     logger.remove()
     for name, number, color, icon in levels:
         with contextlib.suppress(TypeError, ValueError):  # it exists already

@@ -16,6 +16,7 @@ from multiprocessing.context import BaseContext
 from typing import Any, cast
 
 from dsm_native._base.validation import NODES_MAX, check_count, check_name, processors
+from dsm_native._native import upstream
 from dsm_native._native.parsing import Count, parse_count
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
@@ -26,7 +27,6 @@ from dsm_native.managed.mapping import PoolCalls
 from dsm_native.managed.results import ResultIterator
 from dsm_native.managed.workers import (
     Preparation,
-    is_measuring_coverage,
     refuse_lost_initializer,
     start_worker,
 )
@@ -217,7 +217,7 @@ def _run_top_level(
         return None
     guarded.reseeds = reseeds
     executor = ClusterExecutor(scheduler, 0, at_exit=False)
-    arguments = guarded, is_measuring_coverage()
+    arguments = guarded, upstream.is_measuring_coverage()
     nodes = range(cluster.node_count)
     starts = [executor._submit_to(node, start_worker, arguments, {}) for node in nodes]
     errors = [error for start in starts if (error := start.exception()) is not None]

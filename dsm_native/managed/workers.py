@@ -11,6 +11,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from dsm_native._native import upstream
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.attached import current, own
 from dsm_native.exceptions import UsageError
@@ -29,20 +30,12 @@ def inherit(owner: int, initializer: Callable[[], object] | None) -> None:
     _inherited, _started = (owner, initializer), False
 
 
-def is_measuring_coverage() -> bool:
-    """Return whether coverage.py runs in this process with `concurrency = multiprocessing`."""
-    return hasattr(multiprocessing, "_coverage$patched") and "COVERAGE_RCFILE" in os.environ
-
-
 def start_worker(guarded: GuardedScript | None, measure_coverage: bool) -> None:
     """Name this process, start coverage and run the script's top level. Each happens once."""
     global _started
     if not _started:
         _started = True
-        process: Any = multiprocessing.current_process()
-        number = current()._handle.participant
-        process.name, process._identity = f"PoolWorker-{number}", (number,)
-        _set_parent_process()
+        _set_identity(current()._handle.participant)
         if measure_coverage:
             _start_coverage()
     if guarded is not None and script.top_level is None:
@@ -52,15 +45,16 @@ def start_worker(guarded: GuardedScript | None, measure_coverage: bool) -> None:
             libraries.reseed_global_generators()
 
 
-def _set_parent_process() -> None:
-    """Make `multiprocessing.parent_process()` return the pool's owner, as in a standard worker."""
-    module: Any = multiprocessing.process
+def _set_identity(number: int) -> None:
+    """Name this process, and make the pool's owner its `parent_process()`."""
+    process = multiprocessing.current_process()
+    process.name = f"PoolWorker-{number}"
     pid = os.getppid() if _inherited is None else _inherited[0]
     try:
         sentinel = pidfd_open(pid)  # readable once that process has exited
     except OSError:  # an old kernel; a worker never outlives its owner for long
         sentinel = os.pipe()[0]
-    module._parent_process = module._ParentProcess("MainProcess", pid, sentinel)
+    upstream.set_process_identity(process, number, pid, sentinel)
 
 
 def _start_coverage() -> None:
@@ -68,7 +62,7 @@ def _start_coverage() -> None:
 
     if coverage.Coverage.current() is None:  # COVERAGE_PROCESS_START may have started it
         measurement = coverage.Coverage(data_suffix=True, auto_data=True)  # saves at exit
-        measurement._warn_preimported_source = measurement._warn_no_data = False
+        upstream.silence_coverage(measurement)
         measurement.start()
 
 
@@ -83,7 +77,7 @@ class Preparation:
         cluster: str,
     ) -> None:
         self.function, self._logs = function, logs
-        self._start = cluster, guarded, is_measuring_coverage()
+        self._start = cluster, guarded, upstream.is_measuring_coverage()
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The top level must run before the initializer and its arguments are unpickled.

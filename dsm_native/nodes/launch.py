@@ -10,6 +10,7 @@ import sys
 
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import processors
+from dsm_native._native import upstream
 from dsm_native._typing import Any
 from dsm_native.shipping import import_guard
 
@@ -61,9 +62,9 @@ def command() -> list[str]:
     if "dsm_native.node" in sys.orig_argv:  # a node starts others as it was started
         return sys.orig_argv[: sys.orig_argv.index("dsm_native.node") + 1]
     with importing:  # the scheduler's thread calls this
-        import subprocess
+        import subprocess  # noqa: F401 - it has the symbol below
 
-    options: list[str] = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    options: list[str] = upstream.find("subprocess:_args_from_interpreter_flags", list)()
     # A node finds this package through PYTHONPATH, so it must not ignore the environment.
     kept = [option for option in options if option not in ("-E", "-I", "-P")]
     return [interpreter(), *kept, "-P", "-m", "dsm_native.node"]

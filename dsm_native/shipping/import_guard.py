@@ -20,6 +20,7 @@ from types import FrameType
 
 from dsm_native import attached
 from dsm_native._base import stale_segments
+from dsm_native._native import upstream
 from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import DSMError, UsageError
 
@@ -114,9 +115,8 @@ def _imports_again(own: ClusterLike | None, modules: list[str]) -> bool:
     process: Any = sys.modules.get("multiprocessing.process")
     if process is None:
         return False
-    # A spawned child learns of its parent only after it has imported the main module.
-    begins = getattr(process.current_process(), "_inheriting", False)
-    return begins or process.parent_process() is not None
+    is_starting = upstream.is_importing_main(process.current_process())
+    return is_starting or process.parent_process() is not None
 
 
 def _file(module: str) -> str:

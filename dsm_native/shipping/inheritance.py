@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from dsm_native._native import upstream
 from dsm_native.exceptions import UsageError
 
 
@@ -40,10 +41,6 @@ class Descriptor:
         self._path = f"/proc/{os.getpid()}/fd/{descriptor}"
         self._flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_NONBLOCK)
         self._inode = os.fstat(descriptor).st_ino
-
-    def file_name(self) -> str:
-        """Return the name of the open file. Only the sender may call this."""
-        return os.readlink(f"/proc/self/fd/{os.path.basename(self._path)}")
 
     def detach(self) -> int:
         opened = os.open(self._path, self._flags)
@@ -87,13 +84,9 @@ def note(value: Any) -> None:
     child = sys.modules["multiprocessing.context"].get_spawning_popen()
     if type(child) is not _Spawning:
         return
-    if type(value).__module__ == "multiprocessing.synchronize" and _has_no_name(value):
+    if type(value).__module__ == "multiprocessing.synchronize" and upstream.is_unnamed_lock(value):
         raise UsageError(
             "cannot send a Lock, Value, Array, Queue or Event to a node: it was created for the "
             '"fork" start method; import it from dsm_native.multiprocessing'
         )
     child.append(value)
-
-
-def _has_no_name(value: Any) -> bool:
-    return hasattr(value, "_semlock") and value._semlock.name is None

@@ -9,24 +9,22 @@ import importlib
 import sys
 from typing import Any
 
+from dsm_native._native import upstream
+
 
 def reduce_for_pool(value: Any, _by_value: Any = None) -> Any:
     """Return the reduction of a loguru logger or of tqdm's lock, or None for other values."""
     kind = type(value)
     if kind.__name__ == "Logger" and kind.__module__ == "loguru._logger":
-        if value._core is sys.modules["loguru"].logger._core:
-            return _rebuild_logger, (value._options,)
-    elif kind.__name__ == "TqdmDefaultWriteLock" and kind.__module__ == "tqdm.std":
+        if (options := upstream.options_of_logger(value)) is not None:
+            return upstream.logger_with, (options,)
+    elif (
+        kind.__name__ == "TqdmDefaultWriteLock"
+        and kind.__module__ == "tqdm.std"
+        and hasattr(value, "locks")
+    ):
         return _rebuild_tqdm_lock, (_add_named_lock(value),)
     return None
-
-
-def _rebuild_logger(options: Any) -> Any:
-    """Return the worker's logger with the sender's bound context. Sinks are not copied."""
-    from loguru import logger
-
-    own: Any = logger
-    return own if own._options == options else type(own)(own._core, *options)
 
 
 def _add_named_lock(lock: Any) -> Any:
@@ -49,6 +47,8 @@ def _rebuild_tqdm_lock(named_lock: Any) -> Any:
     return lock
 
 
+_ABSENT = object()
+_WITH_GLOBAL_GENERATOR = ("random", "numpy.random")
 _GENERATORS = {
     "random": ("Random",),
     "numpy.random": ("Generator", "RandomState", "BitGenerator", "SeedSequence"),
@@ -73,20 +73,16 @@ def is_random_generator(value: Any) -> bool:
 
 def is_private_generator(generator: Any) -> bool:
     """Return whether all forks would draw the same numbers from a generator."""
-    reseeded = (
-        getattr(getattr(sys.modules.get(module), "random", None), "__self__", None)
-        for module in ("random", "numpy.random")
-    )
     return not (
         isinstance(generator, getattr(sys.modules.get("random"), "SystemRandom", ()))
         or generator is getattr(sys.modules.get("torch"), "default_generator", None)
-        or any(generator is one for one in reseeded)
+        or any(generator is _find_global_generator(module) for module in _WITH_GLOBAL_GENERATOR)
     )
 
 
 def reseed_global_generators() -> None:
     """Give the global generators of `random`, numpy and PyTorch seeds from the operating system."""
-    for module in ("random", "numpy.random"):
+    for module in _WITH_GLOBAL_GENERATOR:
         if module in sys.modules:
             sys.modules[module].seed()
     if hasattr(sys.modules.get("torch"), "default_generator"):
@@ -99,11 +95,15 @@ def reduce_random_function(method: Any) -> Any:
     Such a function is a method of its module's generator. A pickle would contain a copy of that
     generator, and all workers would draw the same numbers.
     """
-    for module, generator in (("random", "_inst"), ("numpy.random.mtrand", "_rand")):
-        if method.__self__ is getattr(sys.modules.get(module), generator, method):
-            return _find_method, (module, generator, method.__name__)
+    for module in _WITH_GLOBAL_GENERATOR:
+        if method.__self__ is _find_global_generator(module):
+            return _find_method, (module, method.__name__)
     return None
 
 
-def _find_method(module: str, generator: str, name: str) -> Any:
-    return getattr(getattr(importlib.import_module(module), generator), name)
+def _find_global_generator(module: str) -> Any:
+    return getattr(getattr(sys.modules.get(module), "random", None), "__self__", _ABSENT)
+
+
+def _find_method(module: str, name: str) -> Any:
+    return getattr(importlib.import_module(module).random.__self__, name)

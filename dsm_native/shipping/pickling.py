@@ -25,7 +25,7 @@ from weakref import WeakKeyDictionary
 
 import cloudpickle  # type: ignore[import-untyped]
 
-from dsm_native._native import containers
+from dsm_native._native import containers, upstream
 from dsm_native._native.pickles import (
     is_read_only,
     needs_reducers,
@@ -42,6 +42,7 @@ Extension = Callable[[Any, Callable[[Any], Any]], Any]
 Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to keep alive
 
 MAIN = ("__main__", "__mp_main__")
+_EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
 _unimportable: set[str] = set()
 _encoded_names: list[bytes] = []  # the same names, encoded as in a pickle
 _on_node = False
@@ -234,7 +235,7 @@ def _reduce_code(code: CodeType) -> Any:
 
 
 WRAPPER_REDUCERS: dict[type, Callable[[Any], Any]] = {
-    functools._lru_cache_wrapper: _reduce_cached,
+    type(functools.cache(int)): _reduce_cached,
     functools.cached_property: _reduce_property,
     NewType: _reduce_new_type,
 }
@@ -272,7 +273,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if reduction is not None:
             if str(type(value).__module__).startswith("multiprocessing."):
                 inheritance.note(value)
-            reducer = reduction.ForkingPickler._extra_reducers.get(type(value))
+            reducer = upstream.find(_EXTRA_REDUCERS, {}).get(type(value))
             # PyTorch's reducer shares the tensor with the sender and supports only one receiver.
             if reducer is not None and not type(value).__module__.startswith("torch"):
                 return reducer(value)
@@ -285,7 +286,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 self.by_value.append(value)
             return _known_by_name(value, reduced)
         rebuild, (function, token, serializer, settings) = value.__reduce__()
-        key = {"authkey": bytes(value._authkey)}
+        key = {"authkey": upstream.authkey_of(value)}
         return rebuild, (function, token, serializer, {**settings, **key})
 
 
@@ -421,7 +422,7 @@ class _Finder:
 
 
 def _patch_reduction(reduction: Any) -> None:
-    reduction.ForkingPickler.reducer_override = _reduce_for_children
+    upstream.override_child_pickling(reduction, _reduce_for_children)
 
 
 def _reduce_for_children(_pickler: Any, value: Any) -> Any:
@@ -440,20 +441,9 @@ def _arrive_in_child(data: bytes, address: int, number: int) -> Any:
     return cloudpickle.loads(data)
 
 
-def _track_no_memory(tracker: Any) -> None:
-    """Stop a node's resource tracker from deleting each `SharedMemory` that a task opens."""
-
-    def unless_shared_memory(notify: Callable[[str, str], None], name: str, rtype: str) -> None:
-        if rtype != "shared_memory":
-            notify(name, rtype)
-
-    tracker.register = functools.partial(unless_shared_memory, tracker.register)
-    tracker.unregister = functools.partial(unless_shared_memory, tracker.unregister)
-
-
 _PATCHES = {
     "multiprocessing.reduction": _patch_reduction,
-    "multiprocessing.resource_tracker": _track_no_memory,
+    "multiprocessing.resource_tracker": upstream.track_no_shared_memory,
 }
 
 

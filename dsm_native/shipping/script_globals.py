@@ -30,8 +30,7 @@ from functools import cached_property, partial, partialmethod, singledispatchmet
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from cloudpickle.cloudpickle import _find_imported_submodules  # type: ignore[import-untyped]
-
+from dsm_native._native import upstream
 from dsm_native._native.payload import checksum
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import inheritance, libraries, namespaces, script
@@ -187,7 +186,8 @@ class WithGlobals(ByName):
         names = sorted({name for code in codes for name in namespaces.globals_of(code)})
         used = {name: namespace[name] for name in names if name in namespace}
         modules = [one for one in used.values() if isinstance(one, ModuleType)]
-        related += [one for code in codes for one in _find_imported_submodules(code, modules)]
+        if submodules := upstream.find("cloudpickle.cloudpickle:_find_imported_submodules"):
+            related += [one for code in codes for one in submodules(code, modules)]
         bindings = [self._bind(None, name, one) for name, one in used.items() if name[:2] != "__"]
         bindings += [self._bind(owner, name, vars(owner)[name]) for owner, name in attributes]
         if not related and not bindings:

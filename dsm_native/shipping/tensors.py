@@ -14,6 +14,8 @@ import re
 import sys
 from typing import Any
 
+from dsm_native._native import upstream
+from dsm_native.exceptions import UsageError
 from dsm_native.shipping.import_guard import find_ancestors
 from dsm_native.shipping.inheritance import Descriptor
 
@@ -50,39 +52,36 @@ def reduce_shared_tensor(value: Any) -> Any:
     is_dense = value.layout is torch.strided and not (value.is_nested or value.is_quantized)
     if not (is_dense and value.is_cpu and value.numel() and value.is_shared()):
         return None
+    if not upstream.has_all("torch:"):
+        raise UsageError(
+            f"cannot send a tensor in shared memory with PyTorch {torch.__version__}, whose "
+            "storage interface is unknown; pass tensor.clone()"
+        )
     storage = value.untyped_storage()
-    try:
-        descriptor = storage._get_shared_fd()
-    except RuntimeError:  # the "file_system" sharing strategy
-        source = storage._share_filename_cpu_()
+    location: Any = upstream.locate_storage(storage)
+    if not isinstance(location, int):
+        file = os.fsdecode(location[1])
+    elif location < 0:  # a mapped file
+        return None
     else:
-        if descriptor < 0:  # a mapped file
-            return None
-        source = Descriptor(descriptor), storage.nbytes()
-    file = _file_of(source)
+        file, location = os.readlink(f"/proc/self/fd/{location}"), Descriptor(location)
     if not _is_shared_on_purpose(file):
         return None
     layout = value.storage_offset(), tuple(value.shape), value.stride()
-    return _rebuild_shared_tensor, (source, file, value.dtype, layout, value.requires_grad)
+    source = location, storage.nbytes(), file
+    return _rebuild_shared_tensor, (source, value.dtype, layout, value.requires_grad)
 
 
-def _file_of(source: Any) -> str:
-    return source[0].file_name() if isinstance(source[0], Descriptor) else os.fsdecode(source[1])
-
-
-def _rebuild_shared_tensor(
-    source: Any, file: str, dtype: Any, layout: Any, requires_grad: bool
-) -> Any:
+def _rebuild_shared_tensor(source: Any, dtype: Any, layout: Any, requires_grad: bool) -> Any:
     import torch
 
+    location, size, file = source
     _senders.update(map(int, _FILE_NAME.findall(file)))
-    storages: Any = torch.UntypedStorage
-    if isinstance(source[0], Descriptor):
-        descriptor = source[0].detach()
-        try:
-            storage = storages._new_shared_fd_cpu(descriptor, source[1])
-        finally:
-            os.close(descriptor)
-    else:
-        storage = storages._new_shared_filename_cpu(*source)
+    if isinstance(location, Descriptor):
+        location = location.detach()
+    try:
+        storage = upstream.open_storage(location, size)
+    finally:
+        if isinstance(location, int):
+            os.close(location)
     return torch.empty(0, dtype=dtype).set_(storage, *layout).requires_grad_(requires_grad)

@@ -8,10 +8,8 @@ other clusters never run a script, and no worker runs one whose top level holds 
 from __future__ import annotations
 
 import ast
-import builtins
 import contextlib
 import fcntl
-import io
 import multiprocessing
 import os
 import stat
@@ -25,6 +23,7 @@ from types import FrameType, ModuleType
 from typing import Any, NamedTuple
 
 from dsm_native import attached
+from dsm_native._native import upstream
 from dsm_native.regions.region import Region
 from dsm_native.shipping import definitions, script
 
@@ -93,7 +92,7 @@ def _not_truncating(files: _Files) -> Iterator[None]:
     if not files:
         yield
         return
-    original, protected = builtins.open, set(files)
+    protected = set(files)
 
     def open_descriptor(path: Any, flags: int) -> int:
         with contextlib.suppress(OSError):
@@ -102,22 +101,11 @@ def _not_truncating(files: _Files) -> Iterator[None]:
                 flags &= ~os.O_TRUNC
         return os.open(path, flags, 0o666)
 
-    def open_file(*args: Any, **kwargs: Any) -> Any:
-        if len(args) < 8 and kwargs.get("opener") is None:
-            kwargs["opener"] = open_descriptor
-        return original(*args, **kwargs)
-
-    # Like a builtin, a staticmethod does not bind when a library stores it in a class.
-    replacement = staticmethod(open_file)
-    for module in (builtins, io):
-        vars(module)["open"] = replacement
     try:
-        yield
+        with upstream.opening_with(open_descriptor):
+            yield
     finally:
         protected.clear()  # libraries may have retained the replacement
-        for module in (builtins, io):
-            if module.open is replacement:
-                vars(module)["open"] = original
 
 
 @contextlib.contextmanager

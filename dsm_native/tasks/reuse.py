@@ -10,7 +10,6 @@ Any thread may call `map_argument`. A mapping is removed from the table while it
 
 from __future__ import annotations
 
-import contextlib
 import mmap
 import os
 import sys
@@ -20,6 +19,7 @@ from collections import deque
 from typing import Any
 
 from dsm_native._base.threads import Thread
+from dsm_native._native import upstream
 from dsm_native._native.payload import address
 from dsm_native._native.view import private
 from dsm_native.tasks import garbage
@@ -27,9 +27,6 @@ from dsm_native.tasks import garbage
 MAPPED_BYTES_MIN = 1 << 22  # a smaller argument is copied
 MAPPINGS_MAX = 16
 RETAINED_S = 0.25  # a mapping is released after one to two such periods without use
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
-_HEAP_BYTES_MAX = 1 << 28  # of freed memory at the top of the heap
-_HEAP_BLOCK_BYTES_MAX = 1 << 25  # the highest value to which glibc raises its own threshold
 # The top byte of an entry in /proc/self/pagemap has the bits present (0x80), swapped (0x40) and
 # file-backed (0x20). A page that a task has written to is no longer file-backed.
 _UNCHANGED_PAGES = bytes(top for top in range(256) if top & 0xE0 in (0, 0xA0))
@@ -82,29 +79,13 @@ def _start_releasing() -> None:
 
 
 def _release_unused() -> None:
-    _retain_heap(True)
+    upstream.retain_heap(True)
     while _mappings:
         time.sleep(RETAINED_S)
         for key in list(_mappings):
             if time.monotonic() - _mappings.get(key, (None, 0.0))[1] > RETAINED_S:
                 _mappings.pop(key, None)
-    _retain_heap(False)
+    upstream.retain_heap(False)
     _releasing.release()
     if _mappings:  # added since the loop ended
         _start_releasing()
-
-
-def _retain_heap(retain: bool) -> None:
-    """Have glibc retain freed memory, or release it. The user's own settings take precedence."""
-    tunables = os.environ.get("GLIBC_TUNABLES", "")
-    if "malloc" in tunables or {"MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_"} & {*os.environ}:
-        return
-    with contextlib.suppress(ImportError, OSError, AttributeError):  # another C library
-        import ctypes
-
-        library = ctypes.CDLL(None)
-        trim, configure = library.malloc_trim, library.mallopt
-        configure(_M_MMAP_THRESHOLD, _HEAP_BLOCK_BYTES_MAX)
-        configure(_M_TRIM_THRESHOLD, _HEAP_BYTES_MAX if retain else 2 * _HEAP_BLOCK_BYTES_MAX)
-        if not retain:
-            trim(ctypes.c_size_t(0))
