@@ -129,6 +129,8 @@ def default_candidates() -> list[str]:
         return started or own
     hosts = {each.host_name for each in _applications if not each.closed}
     others = [cluster.name for cluster in known if cluster.name not in hosts]
+    if _caller_cluster in others:  # a forked worker has all clusters of its caller open
+        return [_caller_cluster]
     return others or sorted(hosts) or ([_caller_cluster] if _caller_cluster else own)
 
 

@@ -149,7 +149,8 @@ def find_private_object(guarded: GuardedScript | None) -> str:
         roots[:0] = [
             (name, value)
             for name, value in [*vars(sys.modules["__main__"]).items()]
-            if name in guarded.names and (name in used or type(value) in (type, FunctionType))
+            if name in guarded.names
+            and (name in used or issubclass(type(value), (type, FunctionType)))
         ]
     return _search(roots, {"__main__", *own_modules}) or _find_library_generator(library_modules)
 

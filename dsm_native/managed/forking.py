@@ -139,6 +139,10 @@ def _prepare(snapshot: Snapshot, count: int, initializer: Callable[[], object] |
 
     owner = os.getppid()
     upstream.reset_exit_handlers()
+    clusters: list[Any] = attached.clusters()
+    for supervisor in filter(None, (cluster._supervisor for cluster in clusters)):
+        for worker in supervisor.workers:  # they are children of the owner
+            worker.let_go()
     launch.limit_loaded_threads(count)
     for name in ("stdout", "stderr"):
         if isinstance(getattr(getattr(sys, name), "buffer", getattr(sys, name)), _IN_MEMORY):

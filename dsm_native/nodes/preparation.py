@@ -10,6 +10,7 @@ A node is not a child of `multiprocessing`, so its tasks may start processes and
 """
 
 # Annotations are not postponed here: NamedTuple would compile each one, which slows the import.
+import contextlib
 import os
 import pickle
 import sys
@@ -69,11 +70,11 @@ def _forget_submitter() -> None:
 
 def current_environment() -> NodeEnvironment:
     """Return the current state of this process."""
-    process: Any = sys.modules.get("multiprocessing.process")
+    package: Any = sys.modules.get("multiprocessing")
     processes = None
-    if process is not None:
-        method = sys.modules["multiprocessing"].get_start_method(allow_none=True)
-        processes = bytes(process.current_process().authkey), method
+    with contextlib.suppress(AttributeError):  # it is absent, or another thread is importing it
+        method = package.get_start_method(allow_none=True)
+        processes = bytes(package.current_process().authkey), method
     arguments = [str(argument) for argument in getattr(sys, "argv", [""])]
     candidates = attached.default_candidates()
     return NodeEnvironment(
@@ -104,7 +105,7 @@ class Watch:
     def _glance() -> tuple[list[str], bool, int, int, Submitter | None]:
         return (
             sys.path,
-            "multiprocessing" in sys.modules,
+            hasattr(sys.modules.get("multiprocessing"), "get_start_method"),
             script.renewed,
             attached.opened,
             _submitter,

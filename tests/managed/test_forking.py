@@ -208,6 +208,24 @@ def test_a_worker_runs_its_own_exit_handlers_and_closes_its_files(tmp_path):
     assert run(tmp_path, EXITS).stdout == "worker exits\nb'abc' ['out.gz', 'script.py']\n"
 
 
+OTHER_CLUSTERS = """
+import sys, warnings, dsm_native as dsm
+warnings.simplefilter("error")
+def work():
+    return region.add("n"), dsm.attached.only(None, "work").name
+with dsm.open(sys.argv[1]) as opened, dsm.Cluster(1) as own:
+    region = opened.region("counts")
+    with dsm.Pool(1, start_method="fork") as pool:
+        print(pool.apply(work) == (1, own.name))
+    print(opened.failures(), own.submit(abs, -1).result())
+"""
+
+
+def test_a_worker_uses_the_clusters_of_the_program_and_leaves_them_intact(tmp_path, name):
+    done = run(tmp_path, OTHER_CLUSTERS, "script.py", name)
+    assert (done.stdout, done.stderr) == ("True\n[] 1\n", "")
+
+
 THREADS = """
 import os
 os.environ.pop("OPENBLAS_NUM_THREADS", None), os.environ.pop("OMP_NUM_THREADS", None)

@@ -12,6 +12,7 @@ from processes import environment, run
 
 import dsm_native as dsm
 from dsm_native._base import cgroups, validation
+from dsm_native.nodes.preparation import current_environment
 
 # Each line shows the state of a spawned child and of a node, which must be equal.
 LOOKING = """
@@ -149,3 +150,8 @@ with dsm.Cluster(nodes=1, stripes=64) as cluster:
 """
     done = run(script, str(tmp_path))
     assert (done.stdout, done.stderr) == ("[1]\n", "")
+
+
+def test_settings_can_be_read_while_another_thread_imports_multiprocessing(monkeypatch):
+    monkeypatch.setitem(sys.modules, "multiprocessing", type(sys)("multiprocessing"))
+    assert current_environment().processes is None
