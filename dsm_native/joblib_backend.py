@@ -21,11 +21,6 @@ from importlib.util import find_spec
 from operator import length_hint
 from typing import Any, cast
 
-from joblib._memmapping_reducer import (
-    ArrayMemmapForwardReducer,
-    TemporaryResourcesManager,
-    has_shareable_memory,
-)
 from joblib.parallel import (
     AutoBatchingMixin,
     BatchedCalls,
@@ -36,6 +31,7 @@ from joblib.parallel import (
 )
 
 from dsm_native._base.validation import NODES_MAX, check_name
+from dsm_native._native import upstream
 from dsm_native._native.payload import address
 from dsm_native._native.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults, Supply
 from dsm_native._native.worker_endpoint import BatchRun
@@ -104,10 +100,15 @@ class Memmaps:
         limit, mode = settings.get("max_nbytes"), settings.get("mmap_mode")
         self._limit = None if (limit, mode) == DEFAULT_MEMMAPPING or mode is None else limit
         self._files: Any = None
+        self._joblib = upstream.find_joblib_memmapping()
+        if self._joblib is None:
+            return
         if self._limit is not None:
-            self._files = TemporaryResourcesManager(settings.get("temp_folder"))
+            self._files = self._joblib.TemporaryResourcesManager(settings.get("temp_folder"))
         folder = self._files and self._files.resolve_temp_folder_name
-        self._reducer = ArrayMemmapForwardReducer(self._limit, folder, mode, False, prewarm=False)
+        self._reducer = self._joblib.ArrayMemmapForwardReducer(
+            self._limit, folder, mode, False, prewarm=False
+        )
         self._lock = threading.Lock()  # no task may get a partly written file
 
     def pickle_batch(self, batch: Callable[[], Any]) -> tuple[bytes, list[Any]]:
@@ -116,8 +117,10 @@ class Memmaps:
         return pickled(batch, buffers.append, buffers.clear, self._reduce), buffers
 
     def _reduce(self, array: Any) -> Any:
+        if self._joblib is None or type(array).__name__ not in ("ndarray", "memmap"):
+            return None
         large = self._limit is not None and array.nbytes > self._limit and not array.dtype.hasobject
-        if type(array).__name__ in ("ndarray", "memmap") and (large or has_shareable_memory(array)):
+        if large or self._joblib.has_shareable_memory(array):
             with self._lock:
                 return self._reducer(array)
         return None
@@ -125,7 +128,7 @@ class Memmaps:
     def close(self) -> None:
         """Remove the temporary files."""
         if self._files is not None:
-            self._files._clean_temporary_resources(force=True)
+            upstream.remove_joblib_files(self._files)
 
 
 class CallSizes:

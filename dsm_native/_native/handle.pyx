@@ -25,8 +25,8 @@ import threading
 import time
 import weakref
 
-from dsm_native._native.exits import call_before_immediate_exit
 from dsm_native._native.fork_holds import ForkHolds
+from dsm_native._native.upstream import call_before_immediate_exit
 from dsm_native.exceptions import ClosedError, CorruptError, LockTimeoutError, UsageError
 
 cdef extern from "mem/user.h" nogil:

@@ -40,7 +40,9 @@ SYMBOLS = {
     "multiprocessing.reduction:ForkingPickler._extra_reducers": "Sockets cannot be arguments.",
     "cloudpickle.cloudpickle:_find_imported_submodules": "A task must import its submodules.",
     "joblib._memmapping_reducer:ArrayMemmapForwardReducer": "Mapped arrays are copied.",
-    "joblib._memmapping_reducer:TemporaryResourcesManager": "Mapped arrays are copied.",
+    "joblib._memmapping_reducer:TemporaryResourcesManager._clean_temporary_resources": (
+        "Mapped arrays are copied."
+    ),
     "joblib._memmapping_reducer:has_shareable_memory": "Mapped arrays are copied.",
     "loguru:logger._core.levels": "Workers use their own sinks.",
     "loguru:logger._core.handlers": "Workers use their own sinks.",
@@ -234,6 +236,16 @@ def is_measuring_coverage() -> bool:
 def silence_coverage(measurement: Any) -> None:
     """Turn off the warnings that coverage.py also turns off in a standard worker."""
     measurement._warn_preimported_source = measurement._warn_no_data = False
+
+
+def find_joblib_memmapping() -> Any:
+    """Return the module with which joblib passes arrays through files, or None."""
+    return sys.modules["joblib._memmapping_reducer"] if has_all("joblib.") else None
+
+
+def remove_joblib_files(manager: Any) -> None:
+    """Remove the files of a `TemporaryResourcesManager`, even if they are still mapped."""
+    manager._clean_temporary_resources(force=True)
 
 
 def read_loguru_settings() -> tuple[float, dict[str, Any], list[Any]] | None:

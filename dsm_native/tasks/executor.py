@@ -15,6 +15,7 @@ from concurrent import futures
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from dsm_native._base.validation import check_count, check_seconds
+from dsm_native._native import upstream
 from dsm_native._native.mailbox import plain
 from dsm_native._native.members import watching
 from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
@@ -394,6 +395,6 @@ def _finish_all() -> None:
         executor.shutdown(wait=True)
 
 
-threading._register_atexit(_finish_all)  # type: ignore[attr-defined]
+upstream.call_before_threads_are_joined(_finish_all)
 # A forked child exits without waiting for its parent's tasks.
 os.register_at_fork(after_in_child=_open_executors.clear)

@@ -6,6 +6,7 @@ import importlib
 import sys
 import types
 
+import numpy as np
 import pytest
 from pool_scripts import run
 
@@ -76,3 +77,13 @@ def test_a_shared_tensor_is_refused_if_pytorch_lacks_its_symbols(monkeypatch):
     monkeypatch.setitem(sys.modules, "torch", torch)
     with pytest.raises(dsm.UsageError, match="PyTorch 99"):
         tensors.reduce_shared_tensor(Tensor())
+
+
+def test_joblib_copies_a_mapped_array_if_it_lacks_its_symbols(monkeypatch, tmp_path):
+    pytest.importorskip("joblib")
+    from dsm_native.joblib_backend import Memmaps
+
+    array = np.memmap(tmp_path / "array", "u1", "w+", shape=4)
+    assert Memmaps({})._reduce(array) is not None
+    monkeypatch.delattr("joblib._memmapping_reducer.has_shareable_memory")
+    assert Memmaps({})._reduce(array) is None

@@ -105,6 +105,7 @@ MODULES = {
     "objects.transaction": "regions.transaction",
     "cache.news": "",
     # Release ee7526e2
+    "_native.exits": "_native.upstream",
     "nodes.import_guard": "shipping.import_guard",
     "nodes.script": "shipping.script",
     "nodes.top_level": "shipping.top_level",
