@@ -22,6 +22,7 @@ from rounds import Findings, ratio, spread
 import dsm_native as dsm
 
 WORKERS = 2
+FAR = 3
 Seconds = dict[str, list[float]]
 Workload = tuple[Callable, list | range]
 
@@ -107,7 +108,10 @@ def array_blocks(scale: float) -> Workload:
 
 
 def rotate(calls: dict[str, Callable[[], object]], rounds: int) -> Seconds:
-    """Time the calls in turns, after one turn that warms them up."""
+    """Time the calls in turns, after one turn that warms them up.
+
+    If mpire takes `FAR` times as long as the standard Pool in that turn, it is not repeated.
+    """
     taken: Seconds = {name: [] for name in calls}
     names = list(calls)
     for number in range(rounds + 1):
@@ -116,7 +120,9 @@ def rotate(calls: dict[str, Callable[[], object]], rounds: int) -> Seconds:
             result = calls[name]()
             taken[name].append(time.perf_counter() - started)
             del result
-    return {name: seconds[1:] for name, seconds in taken.items()}
+        if not number and "mpire" in names and taken["mpire"][0] > FAR * taken["standard"][0]:
+            names.remove("mpire")
+    return {name: seconds[1:] or seconds for name, seconds in taken.items()}
 
 
 def time_maps(create: Callable[[float], Workload], rounds: int, scale: float) -> Seconds:

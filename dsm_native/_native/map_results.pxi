@@ -495,6 +495,8 @@ cdef class Supply:
         cdef Batch batch = self.new_batch(body, codec, payloads)
         batch.count, batch.cost_ns = count, dsm_os_monotonic_ns() - started
         self.receiver.expect(batch, count, weight)
+        # Each node needs a group in reserve, whatever its size.
+        self.receiver.least = max(self.receiver.least, <Py_ssize_t>self.receiver.nodes * 2 * count)
         return batch
 
     cdef Task task_of(self, value):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
+from itertools import chain, islice
 from pickle import PicklingError
 from typing import Any, TypeVar
 
@@ -14,7 +15,7 @@ from dsm_native.exceptions import DSMError
 from dsm_native.managed.results import AsyncResult, ResultIterator
 from dsm_native.shipping.functions import has_state
 from dsm_native.tasks.executor import ClusterExecutor
-from dsm_native.tasks.maps import AHEAD_MIN, Chunked, MapFuture, run_map, submit_all
+from dsm_native.tasks.maps import AHEAD_MAX, AHEAD_MIN, Chunked, MapFuture, run_map, submit_all
 
 CHUNK_MAX = 1 << 30
 CHUNKS_PER_WORKER = 4  # the default chunking of `multiprocessing`
@@ -220,7 +221,8 @@ class PoolCalls:
     ) -> list[Any]:
         items, chunk = self._list_chunks(iterable, chunksize)
         supply = self._supply(func, items, chunk, raises=True, star=star, stop_within=chunk)
-        supply.receiver.least = AHEAD_MIN * self._processes * chunk
+        supply.receiver.least = AHEAD_MIN * self._processes
+        supply.receiver.most = AHEAD_MAX * self._processes
         return run_map(self._executor, supply, len(items), on_failure="finish")
 
     def _map_async(
@@ -244,6 +246,9 @@ class PoolCalls:
         if (chunksize := parse_count("chunksize", chunksize)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize:n}")
         chunk = min(chunksize, CHUNK_MAX)
+        if chunk > 1:  # as in `multiprocessing`, an error of the iterable drops an incomplete chunk
+            rest = iter(iterable)
+            iterable = chain.from_iterable(iter(lambda: list(islice(rest, chunk)), []))
         supply = self._supply(func, iterable, chunk, prompt=True, ordered=ordered)
         supply.receiver.least = AHEAD_MIN * self._processes * chunk
         return self._track(ResultIterator(self._executor, supply, chunk))

@@ -15,10 +15,21 @@ from functools import partial
 
 import joblib
 import pytest
-from batch_items import COUNT, VICTIM, Box, Fatal, echo, fail_at, hang_or_die, meet, spoil
+from batch_items import (
+    COUNT,
+    PATIENCE_S,
+    VICTIM,
+    Box,
+    Fatal,
+    echo,
+    fail_at,
+    hang_or_die,
+    meet,
+    spoil,
+)
 from campaigns import choose_seed
 from members import await_idle_nodes
-from processes import eventually, run
+from processes import eventually, run, started
 
 import dsm_native as dsm
 import dsm_native.joblib_backend
@@ -217,3 +228,25 @@ with dsm.Cluster(nodes=2) as cluster, dsm.Pool(cluster=cluster) as pool:
 def test_instances_of_the_script_s_classes_return_as_such():
     result = run(SCRIPT_CLASSES)
     assert (result.stdout.split(), result.stderr) == (["True"] * 3, "")
+
+
+STOPS_IN_A_MAP = """
+import os, signal, sys, dsm_native as dsm
+
+with dsm.attach(sys.argv[1]).executor() as executor:
+    results = executor.map(lambda number: str(number) * 500, range(20_000))
+    for number, text in enumerate(results):
+        assert text == str(number) * 500
+        if number == 1000:
+            os.kill(os.getpid(), signal.SIGSTOP)
+sys.exit(number != 19_999)
+"""
+
+
+def test_a_stopped_caller_blocks_no_node_and_loses_nothing_to_a_kill(cluster):
+    with started(STOPS_IN_A_MAP, cluster.name) as client:
+        os.waitpid(client.pid, os.WUNTRACED)  # its batches now fill the rings
+        pids = [cluster.submit(os.getpid, node=node).result(PATIENCE_S) for node in range(3)]
+        os.kill(pids[0], signal.SIGKILL)
+        client.send_signal(signal.SIGCONT)
+        assert client.wait(PATIENCE_S) == 0
