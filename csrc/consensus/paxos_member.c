@@ -17,6 +17,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 
+#include "../base/check.h"
 #include "../base/hash.h"
 #include "../proto/caspaxos.h"
 #include "steps.h"
@@ -25,6 +26,7 @@
 #define BACKOFF_US 2000u
 #define REMIND_US 100000u /* the leader repeats the chosen step for members that missed it */
 #define OWN_MAX 8u
+#define REGISTER_KEY 0u
 
 enum { SAVED_ACCEPTOR = 1 };
 
@@ -61,6 +63,14 @@ static unsigned leader_of(const dsm_member *member) {
   bool is_there = promised.counter && promised.node < member->group.replica_count &&
                   dsm_member_is_driven(member, promised.node);
   return is_there ? promised.node : dsm_member_first(member, DSM_GROUP_SIZE_MAX);
+}
+
+/* A region has one register, and every member is an acceptor. */
+static void reset_register(dsm_member *member, dsm_paxos_options options) {
+  paxos_state *self = member->state;
+  dsm_paxos_config config = dsm_paxos_config_majority(dsm_all_members(member));
+  dsm_status status = dsm_register_init(&self->latest, REGISTER_KEY, &config, &options);
+  DSM_ASSERT(status == DSM_OK);
 }
 
 /* ---- sending and saving ---- */
@@ -127,9 +137,8 @@ static void carry_out(dsm_member *member, const dsm_paxos_outputs *out, uint64_t
 /* The acceptor has promised another proposer, which must complete any change started here. */
 static void step_down(dsm_member *member) {
   paxos_state *self = member->state;
-  dsm_paxos_options options = self->latest.options;
   if (!self->latest.busy && !self->latest.stable) return;
-  dsm_register_init(&self->latest, dsm_all_members(member), &options);
+  reset_register(member, self->latest.options);
   dsm_steps_yield(member, &self->steps);
 }
 
@@ -214,7 +223,7 @@ static dsm_status paxos_open(dsm_member *member, uint64_t now_us) {
   member->state = self;
   self->leader = DSM_GROUP_SIZE_MAX;
   dsm_status status = load(member, self);
-  dsm_register_init(&self->latest, dsm_all_members(member), &options);
+  reset_register(member, options);
   if (status != DSM_OK) {
     paxos_close(member);
     return status;
@@ -232,7 +241,7 @@ static void stop_waiting(paxos_state *self, uint64_t now_us, dsm_paxos_outputs *
   if (!self->latest.busy || !round->refused || now_us < self->latest.wake_us) return;
   for (unsigned replica = 0; replica < DSM_GROUP_SIZE_MAX; replica++) {
     dsm_paxos_message refusal = {
-        .kind = DSM_PAXOS_REFUSE, .from = replica, .ballot = round->ballot};
+        .key = REGISTER_KEY, .kind = DSM_PAXOS_REFUSE, .from = replica, .ballot = round->ballot};
     if (!(round->replied & dsm_replica_bit(replica)))
       dsm_register_receive(&self->latest, &self->identity, &refusal, now_us, out);
   }
@@ -262,6 +271,7 @@ static void paxos_receive(dsm_member *member, const dsm_message *message, uint64
     if (message->bytes != DSM_MESSAGE_HEAD_BYTES + sizeof decoded) return;
     memcpy(&decoded, message->body, sizeof decoded);
     if (decoded.from != message->from || decoded.kind != message->kind ||
+        decoded.key != REGISTER_KEY ||
         (decoded.value.present && decoded.value.size != sizeof(dsm_step)))
       return;
     take(member, &decoded, now_us);

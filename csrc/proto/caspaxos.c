@@ -1,19 +1,7 @@
-/* Implements the proposer of a CASPaxos register: prepare, accept, retries and backoff. */
+/* The proposer of a CASPaxos register: prepare, accept, retries and backoff. */
 #include "caspaxos.h"
 
 #include <string.h>
-
-/* The delay before retry number `attempt`. It is drawn from the seed, and its range doubles up to
- * 64 times the base. */
-static uint64_t backoff_us(uint64_t base_us, uint64_t seed, uint32_t attempt) {
-  /* One step of Vigna's splitmix64, so that dueling proposers desynchronize. */
-  uint64_t mixed = seed + (attempt + UINT64_C(1)) * UINT64_C(0x9e3779b97f4a7c15);
-  mixed = (mixed ^ mixed >> 30) * UINT64_C(0xbf58476d1ce4e5b9);
-  mixed = (mixed ^ mixed >> 27) * UINT64_C(0x94d049bb133111eb);
-  mixed ^= mixed >> 31;
-  uint64_t span_us = base_us << (attempt < 6 ? attempt : 6);
-  return base_us + (span_us == 0 ? 0 : mixed % span_us);
-}
 
 static bool no_ballot(dsm_ballot ballot) {
   return ballot.counter == 0;
@@ -45,13 +33,25 @@ static void accept(dsm_register *reg, dsm_proposer_identity *identity, uint64_t 
   if (no_ballot(reg->first_tried)) reg->first_tried = reg->round.ballot;
   reg->last_tried = reg->round.ballot;
   reg->wake_us = now_us + reg->options.resend_us;
-  dsm__round_accept(&reg->round, identity, outputs);
+  dsm__round_accept(&reg->round, identity, true, outputs);
 }
 
-void dsm_register_init(dsm_register *reg, uint64_t nodes, const dsm_paxos_options *options) {
+dsm_status dsm_register_init(dsm_register *reg, uint64_t key, const dsm_paxos_config *config,
+                             const dsm_paxos_options *options) {
+  if (!dsm_paxos_config_compatible(config, config)) return DSM_USAGE;
   memset(reg, 0, sizeof *reg);
   reg->options = *options;
-  reg->round.nodes = nodes;
+  reg->round.config = *config;
+  reg->round.key = key;
+  return DSM_OK;
+}
+
+dsm_status dsm_register_configure(dsm_register *reg, const dsm_paxos_config *config) {
+  if (!dsm_paxos_config_compatible(config, config)) return DSM_USAGE;
+  if (reg->busy) return DSM_RETRY;
+  reg->round.config = *config;
+  reg->stable = false;
+  return DSM_OK;
 }
 
 dsm_status dsm_register_begin(dsm_register *reg, dsm_proposer_identity *identity, bool repeatable,
@@ -62,12 +62,11 @@ dsm_status dsm_register_begin(dsm_register *reg, dsm_proposer_identity *identity
   reg->first_tried = (dsm_ballot){0};
   reg->attempt = 0;
   reg->deadline_us = deadline_us;
-  if (!reg->stable) {
+  if (!reg->stable || reg->round.age != identity->age) {
     prepare(reg, identity, now_us, outputs);
     return DSM_OK;
   }
-  /* The acceptors promised `next` when they accepted the last value, so that value is the
-   * highest. */
+  /* The acceptors promised `next` when they accepted the last value, so that value is current. */
   reg->stable = false;
   reg->round.highest = reg->round.ballot;
   reg->round.ballot = reg->round.next;
@@ -87,10 +86,9 @@ dsm_status dsm_register_change(dsm_register *reg, dsm_proposer_identity *identit
   return DSM_OK;
 }
 
-/* A quorum has promised. If this change was sent before, the highest accepted ballot shows its
- * outcome. If that ballot is one of this change's, the change continues. If it is lower, no
- * acceptor of this quorum accepted the change or ever will, so it restarts. Any other ballot may or
- * may not build on the change. */
+/* A quorum has promised, which decides the outcome of an earlier ACCEPT of this change. If the
+ * highest ballot is that ACCEPT's, the change continues. If it is lower, this quorum never accepted
+ * the change and never will, so the change restarts. Any other value may or may not include it. */
 static void promised(dsm_register *reg, dsm_proposer_identity *identity, uint64_t now_us,
                      dsm_paxos_outputs *outputs) {
   dsm_ballot highest = reg->round.highest;
@@ -105,20 +103,24 @@ static void promised(dsm_register *reg, dsm_proposer_identity *identity, uint64_
     finish(reg, DSM_CHANGE_UNKNOWN, outputs);
 }
 
-void dsm_register_receive(dsm_register *reg, dsm_proposer_identity *identity,
-                          const dsm_paxos_message *message, uint64_t now_us,
-                          dsm_paxos_outputs *outputs) {
+dsm_status dsm_register_receive(dsm_register *reg, dsm_proposer_identity *identity,
+                                const dsm_paxos_message *message, uint64_t now_us,
+                                dsm_paxos_outputs *outputs) {
   dsm_round *round = &reg->round;
-  if (!dsm__round_receive(round, identity, message)) return;
+  if (message->key != round->key) return DSM_USAGE;
+  if (!dsm__round_receive(round, identity, message)) return DSM_OK;
   if (round->phase == DSM_ROUND_PROMISED) {
     promised(reg, identity, now_us, outputs);
   } else if (round->phase == DSM_ROUND_ACCEPTED) {
-    reg->stable = round->is_carried;
+    uint32_t carried = (uint32_t)__builtin_popcountll(round->carried);
+    reg->stable = carried >= round->config.prepare_quorum;
     finish(reg, DSM_CHANGE_DONE, outputs);
   } else if (round->phase == DSM_ROUND_REFUSED) {
-    reg->wake_us = now_us + backoff_us(reg->options.backoff_us, reg->options.seed, reg->attempt);
+    reg->wake_us =
+        now_us + dsm__paxos_backoff_us(reg->options.backoff_us, reg->options.seed, reg->attempt);
     reg->attempt++;
   }
+  return DSM_OK;
 }
 
 void dsm_register_tick(dsm_register *reg, dsm_proposer_identity *identity, uint64_t now_us,
@@ -128,10 +130,11 @@ void dsm_register_tick(dsm_register *reg, dsm_proposer_identity *identity, uint6
     finish(reg, no_ballot(reg->first_tried) ? DSM_CHANGE_REFUSED : DSM_CHANGE_UNKNOWN, outputs);
     return;
   }
-  if (now_us < reg->wake_us || reg->waiting) return;
-  if (reg->round.phase == DSM_ROUND_REFUSED) {
+  /* If the proposer's age has increased, acceptors reject this round's messages. */
+  bool aged = reg->round.age != identity->age;
+  if (aged || (reg->round.phase == DSM_ROUND_REFUSED && now_us >= reg->wake_us)) {
     prepare(reg, identity, now_us, outputs);
-  } else {
+  } else if (now_us >= reg->wake_us && !reg->waiting) {
     reg->wake_us = now_us + reg->options.resend_us;
     dsm__round_resend(&reg->round, identity->node, outputs);
   }

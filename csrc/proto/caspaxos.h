@@ -1,24 +1,17 @@
-/* CASPaxos: replicated registers that are changed by functions, without a log or a leader.
+/* CASPaxos: registers that are changed by functions, without a log or a leader.
  *
- * Source: Rystsov, "CASPaxos: Replicated State Machines without logs" (2018). Section 2.2 describes
- * the register, and 2.2.1 the one-round path.
+ * Source: Rystsov, "CASPaxos: Replicated State Machines without logs" (2018), sections 2.2
+ * (register) and 2.2.1 (one-round path).
  *
  * The caller computes a change from the value with the highest ballot in a prepare quorum
- * (`change_wanted`, then dsm_register_change). The change is reported as done only after an accept
- * quorum has accepted it. A read is the identity change. A change is applied at most once: after an
- * ACCEPT was sent, the next round first determines its outcome. If that is impossible, the result
- * is DSM_CHANGE_UNKNOWN, never a guess.
+ * (`change_wanted`, then dsm_register_change). The change is done when an accept quorum has it. A
+ * read is a change that returns its input. A change is applied at most once: after an ACCEPT was
+ * sent, the next round first determines its outcome, or reports DSM_CHANGE_UNKNOWN.
  */
 #ifndef DSM_PROTO_CASPAXOS_H
 #define DSM_PROTO_CASPAXOS_H
 
 #include "paxos.h"
-
-typedef struct dsm_paxos_options {
-  uint64_t resend_us;
-  uint64_t backoff_us;
-  uint64_t seed;
-} dsm_paxos_options;
 
 typedef struct dsm_register {
   dsm_paxos_options options;
@@ -30,24 +23,26 @@ typedef struct dsm_register {
   uint32_t attempt;
   bool busy;       /* a change is running */
   bool repeatable; /* the running change is idempotent */
-  bool waiting;    /* waiting for dsm_register_change */
+  bool waiting;    /* for dsm_register_change */
   bool stable;     /* the last change carried a promise, so the next needs only one round */
 } dsm_register;
 
-/* `nodes` is the set of acceptors. */
-void dsm_register_init(dsm_register *reg, uint64_t nodes, const dsm_paxos_options *options);
-/* Set `repeatable` for a read, or for a function that checks the value that it changes. If another
- * proposer's change intervenes, such a change is recomputed instead of ending as unknown. */
+dsm_status dsm_register_init(dsm_register *reg, uint64_t key, const dsm_paxos_config *config,
+                             const dsm_paxos_options *options);
+/* Returns DSM_RETRY during a change, which must finish with the quorums that it started with. */
+dsm_status dsm_register_configure(dsm_register *reg, const dsm_paxos_config *config);
+/* `repeatable` marks a read, or a function that checks its input. After a competing change it is
+ * recomputed, instead of ending as unknown. */
 dsm_status dsm_register_begin(dsm_register *reg, dsm_proposer_identity *identity, bool repeatable,
                               uint64_t now_us, uint64_t deadline_us, dsm_paxos_outputs *outputs);
-/* Supplies the new value. A read or a function that declines to change must pass the unchanged
- * value, because only its acceptance proves that the value was current. */
+/* Supplies the new value: empty for a deletion, unchanged for a read. A function that rejects its
+ * input also returns it unchanged, because only an accepted value is known to be current. */
 dsm_status dsm_register_change(dsm_register *reg, dsm_proposer_identity *identity,
                                const dsm_paxos_value *value, uint64_t now_us,
                                dsm_paxos_outputs *outputs);
-void dsm_register_receive(dsm_register *reg, dsm_proposer_identity *identity,
-                          const dsm_paxos_message *message, uint64_t now_us,
-                          dsm_paxos_outputs *outputs);
+dsm_status dsm_register_receive(dsm_register *reg, dsm_proposer_identity *identity,
+                                const dsm_paxos_message *message, uint64_t now_us,
+                                dsm_paxos_outputs *outputs);
 void dsm_register_tick(dsm_register *reg, dsm_proposer_identity *identity, uint64_t now_us,
                        dsm_paxos_outputs *outputs);
 

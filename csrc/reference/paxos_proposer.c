@@ -1,11 +1,11 @@
 /* The proposer and learner of a single decree. It retries until a value is chosen. */
-#include "paxos.h"
+#include "paxos_proposer.h"
 
 #include <string.h>
 
-dsm_status ref_proposer_init(ref_proposer *proposer, uint64_t key, const ref_paxos_config *config,
-                             uint64_t learners, const ref_paxos_options *options) {
-  if (!ref_paxos_config_compatible(config, config)) return DSM_USAGE;
+dsm_status dsm_proposer_init(dsm_proposer *proposer, uint64_t key, const dsm_paxos_config *config,
+                             uint64_t learners, const dsm_paxos_options *options) {
+  if (!dsm_paxos_config_compatible(config, config)) return DSM_USAGE;
   memset(proposer, 0, sizeof *proposer);
   proposer->options = *options;
   proposer->round.config = *config;
@@ -14,75 +14,75 @@ dsm_status ref_proposer_init(ref_proposer *proposer, uint64_t key, const ref_pax
   return DSM_OK;
 }
 
-static void learn(ref_proposer *proposer, const ref_paxos_value *value,
-                  ref_paxos_outputs *outputs) {
-  proposer->round.phase = REF_ROUND_IDLE;
+static void learn(dsm_proposer *proposer, const dsm_paxos_value *value,
+                  dsm_paxos_outputs *outputs) {
+  proposer->round.phase = DSM_ROUND_IDLE;
   if (proposer->chosen.present) return;
   proposer->chosen = *value;
-  outputs->outcome = REF_CHANGE_DONE;
+  outputs->outcome = DSM_CHANGE_DONE;
 }
 
-static void prepare(ref_proposer *proposer, ref_proposer_identity *identity, uint64_t now_us,
-                    ref_paxos_outputs *outputs) {
+static void prepare(dsm_proposer *proposer, dsm_proposer_identity *identity, uint64_t now_us,
+                    dsm_paxos_outputs *outputs) {
   proposer->wake_us = now_us + proposer->options.resend_us;
-  ref__round_prepare(&proposer->round, identity, outputs);
+  dsm__round_prepare(&proposer->round, identity, outputs);
 }
 
-dsm_status ref_proposer_propose(ref_proposer *proposer, ref_proposer_identity *identity,
-                                const ref_paxos_value *value, uint64_t now_us,
-                                ref_paxos_outputs *outputs) {
+dsm_status dsm_proposer_propose(dsm_proposer *proposer, dsm_proposer_identity *identity,
+                                const dsm_paxos_value *value, uint64_t now_us,
+                                dsm_paxos_outputs *outputs) {
   if (!value->present) return DSM_USAGE;
   if (proposer->chosen.present) {
-    outputs->outcome = REF_CHANGE_DONE;
+    outputs->outcome = DSM_CHANGE_DONE;
     return DSM_OK;
   }
-  if (proposer->round.phase != REF_ROUND_IDLE) return DSM_RETRY;
+  if (proposer->round.phase != DSM_ROUND_IDLE) return DSM_RETRY;
   proposer->wanted = *value;
   proposer->attempt = 0;
   prepare(proposer, identity, now_us, outputs);
   return DSM_OK;
 }
 
-dsm_status ref_proposer_receive(ref_proposer *proposer, ref_proposer_identity *identity,
-                                const ref_paxos_message *message, uint64_t now_us,
-                                ref_paxos_outputs *outputs) {
-  ref_round *round = &proposer->round;
+dsm_status dsm_proposer_receive(dsm_proposer *proposer, dsm_proposer_identity *identity,
+                                const dsm_paxos_message *message, uint64_t now_us,
+                                dsm_paxos_outputs *outputs) {
+  dsm_round *round = &proposer->round;
   if (message->key != round->key) return DSM_USAGE;
-  if (message->kind == REF_PAXOS_CHOSEN) {
-    if (!message->value.present || message->value.size > REF_PAXOS_VALUE_BYTES_MAX)
+  if (message->kind == DSM_PAXOS_CHOSEN) {
+    if (!message->value.present || message->value.size > DSM_PAXOS_VALUE_BYTES_MAX)
       return DSM_USAGE;
     learn(proposer, &message->value, outputs);
     return DSM_OK;
   }
-  if (!ref__round_receive(round, identity, message)) return DSM_OK;
-  if (round->phase == REF_ROUND_PROMISED) {
+  if (!dsm__round_receive(round, identity, message)) return DSM_OK;
+  if (round->phase == DSM_ROUND_PROMISED) {
     if (!round->value.present) round->value = proposer->wanted;
     proposer->wake_us = now_us + proposer->options.resend_us;
-    ref__round_accept(round, identity, false, outputs);
-  } else if (round->phase == REF_ROUND_ACCEPTED) {
+    dsm__round_accept(round, identity, false, outputs);
+  } else if (round->phase == DSM_ROUND_ACCEPTED) {
     learn(proposer, &round->value, outputs);
     uint64_t others = proposer->learners & ~(UINT64_C(1) << identity->node);
     if (others == 0) return DSM_OK;
-    ref_paxos_message *chosen = ref__paxos_emit(outputs->now, &outputs->now_count, REF_PAXOS_CHOSEN,
+    dsm_paxos_message *chosen = dsm__paxos_emit(outputs->now, &outputs->now_count, DSM_PAXOS_CHOSEN,
                                                 round->key, identity->node, others);
     chosen->ballot = round->ballot;
     chosen->value = round->value;
-  } else if (round->phase == REF_ROUND_REFUSED) {
-    proposer->wake_us = now_us + ref__paxos_backoff_us(proposer->options.backoff_us,
+  } else if (round->phase == DSM_ROUND_REFUSED) {
+    proposer->wake_us = now_us + dsm__paxos_backoff_us(proposer->options.backoff_us,
                                                        proposer->options.seed, proposer->attempt);
     proposer->attempt++;
   }
   return DSM_OK;
 }
 
-void ref_proposer_tick(ref_proposer *proposer, ref_proposer_identity *identity, uint64_t now_us,
-                       ref_paxos_outputs *outputs) {
-  ref_round *round = &proposer->round;
-  if (round->phase == REF_ROUND_IDLE || now_us < proposer->wake_us) return;
-  if (round->phase == REF_ROUND_REFUSED) {
+void dsm_proposer_tick(dsm_proposer *proposer, dsm_proposer_identity *identity, uint64_t now_us,
+                       dsm_paxos_outputs *outputs) {
+  dsm_round *round = &proposer->round;
+  if (round->phase == DSM_ROUND_IDLE || now_us < proposer->wake_us) return;
+  if (round->phase == DSM_ROUND_REFUSED) {
     prepare(proposer, identity, now_us, outputs);
     return;
   }
   proposer->wake_us = now_us + proposer->options.resend_us;
-  ref__round_resend(round, identity->node, outputs);
+  dsm__round_resend(round, identity->node, outputs);
 }

@@ -1,4 +1,4 @@
-"""Declarations from csrc/reference/paxos.h and caspaxos.h."""
+"""Declarations of Paxos from csrc/proto and csrc/reference."""
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
@@ -11,149 +11,159 @@ cdef extern from "base/status.h" nogil:
     const char *dsm_status_message(dsm_status status) noexcept
 
 
-cdef extern from "reference/paxos.h" nogil:
+cdef extern from "proto/paxos.h" nogil:
     enum:
-        REF_PAXOS_NODES_MAX
-        REF_PAXOS_VALUE_BYTES_MAX
+        DSM_PAXOS_NODES_MAX
+        DSM_PAXOS_VALUE_BYTES_MAX
 
-    ctypedef struct ref_ballot:
+    ctypedef struct dsm_ballot:
         uint64_t counter
         uint32_t node
         uint32_t incarnation
 
-    ctypedef struct ref_paxos_value:
+    ctypedef struct dsm_paxos_value:
         uint32_t size
         bint present
         uint8_t *bytes
 
-    ctypedef struct ref_paxos_message:
+    ctypedef struct dsm_paxos_message:
         uint64_t key
         uint64_t targets "to"
         uint64_t age
-        ref_ballot ballot
-        ref_ballot accepted
-        ref_ballot next
+        dsm_ballot ballot
+        dsm_ballot accepted
+        dsm_ballot next
         uint32_t kind
         uint32_t source "from"
         uint32_t about
-        ref_paxos_value value
+        dsm_paxos_value value
 
-    ctypedef enum ref_change_outcome:
-        REF_CHANGE_NONE
+    ctypedef enum dsm_change_outcome:
+        DSM_CHANGE_NONE
 
-    ctypedef struct ref_paxos_outputs:
-        ref_paxos_message *now
-        ref_paxos_message *once_durable
+    ctypedef struct dsm_paxos_outputs:
+        dsm_paxos_message *now
+        dsm_paxos_message *once_durable
         uint32_t now_count
         uint32_t once_durable_count
         bint persist
         bint persist_identity
         bint persist_fence
         bint change_wanted
-        ref_change_outcome outcome
+        dsm_change_outcome outcome
 
-    ctypedef struct ref_paxos_config:
+    ctypedef struct dsm_paxos_config:
         uint64_t prepare_nodes
         uint64_t accept_nodes
         uint32_t prepare_quorum
         uint32_t accept_quorum
 
-    ctypedef struct ref_acceptor:
-        ref_ballot promised
-        ref_ballot accepted
-        ref_paxos_value value
+    ctypedef struct dsm_acceptor:
+        dsm_ballot promised
+        dsm_ballot accepted
+        dsm_paxos_value value
 
-    ctypedef struct ref_proposer_identity:
+    ctypedef struct dsm_proposer_identity:
         uint64_t counter
         uint64_t age
         uint32_t node
         uint32_t incarnation
 
-    ctypedef struct ref_round:
-        ref_paxos_value value
+    ctypedef struct dsm_round:
+        dsm_paxos_value value
 
-    ctypedef struct ref_paxos_options:
+    ctypedef struct dsm_paxos_options:
         uint64_t resend_us
         uint64_t backoff_us
         uint64_t seed
 
-    ctypedef struct ref_proposer:
-        ref_paxos_value chosen
-
-    dsm_status ref_paxos_value_set(ref_paxos_value *value, const void *data,
+    dsm_status dsm_paxos_value_set(dsm_paxos_value *value, const void *data,
                                    uint32_t size) noexcept
-    void ref_paxos_outputs_clear(ref_paxos_outputs *outputs) noexcept
-    ref_paxos_config ref_paxos_config_majority(uint64_t nodes) noexcept
-    bint ref_paxos_config_compatible(const ref_paxos_config *one,
-                                     const ref_paxos_config *other) noexcept
-    void ref_acceptor_init(ref_acceptor *acceptor) noexcept
-    bint ref_acceptor_empty(const ref_acceptor *acceptor) noexcept
-    dsm_status ref_acceptor_receive(ref_acceptor *acceptor, uint32_t node,
-                                    const ref_paxos_message *message,
-                                    ref_paxos_outputs *outputs) noexcept
-    dsm_status ref_proposer_init(ref_proposer *proposer, uint64_t key,
-                                 const ref_paxos_config *config, uint64_t learners,
-                                 const ref_paxos_options *options) noexcept
-    dsm_status ref_proposer_propose(ref_proposer *proposer, ref_proposer_identity *identity,
-                                    const ref_paxos_value *value, uint64_t now_us,
-                                    ref_paxos_outputs *outputs) noexcept
-    dsm_status ref_proposer_receive(ref_proposer *proposer, ref_proposer_identity *identity,
-                                    const ref_paxos_message *message, uint64_t now_us,
-                                    ref_paxos_outputs *outputs) noexcept
-    void ref_proposer_tick(ref_proposer *proposer, ref_proposer_identity *identity,
-                           uint64_t now_us, ref_paxos_outputs *outputs) noexcept
+    void dsm_paxos_outputs_clear(dsm_paxos_outputs *outputs) noexcept
+    dsm_paxos_config dsm_paxos_config_majority(uint64_t nodes) noexcept
+    bint dsm_paxos_config_compatible(const dsm_paxos_config *one,
+                                     const dsm_paxos_config *other) noexcept
+    void dsm_acceptor_init(dsm_acceptor *acceptor) noexcept
+    bint dsm_acceptor_empty(const dsm_acceptor *acceptor) noexcept
+    dsm_status dsm_acceptor_receive(dsm_acceptor *acceptor, uint32_t node,
+                                    const dsm_paxos_message *message,
+                                    dsm_paxos_outputs *outputs) noexcept
 
 
-cdef extern from "reference/caspaxos.h" nogil:
-    enum:
-        REF_MEMBER_STEPS_MAX
-
-    ctypedef struct ref_register:
-        ref_round round
+cdef extern from "proto/caspaxos.h" nogil:
+    ctypedef struct dsm_register:
+        dsm_round round
         bint busy
         bint stable
 
-    ctypedef struct ref_fence:
+    dsm_status dsm_register_init(dsm_register *reg, uint64_t key, const dsm_paxos_config *config,
+                                 const dsm_paxos_options *options) noexcept
+    dsm_status dsm_register_configure(dsm_register *reg, const dsm_paxos_config *config) noexcept
+    dsm_status dsm_register_begin(dsm_register *reg, dsm_proposer_identity *identity,
+                                  bint repeatable, uint64_t now_us, uint64_t deadline_us,
+                                  dsm_paxos_outputs *outputs) noexcept
+    dsm_status dsm_register_change(dsm_register *reg, dsm_proposer_identity *identity,
+                                   const dsm_paxos_value *value, uint64_t now_us,
+                                   dsm_paxos_outputs *outputs) noexcept
+    dsm_status dsm_register_receive(dsm_register *reg, dsm_proposer_identity *identity,
+                                    const dsm_paxos_message *message, uint64_t now_us,
+                                    dsm_paxos_outputs *outputs) noexcept
+    void dsm_register_tick(dsm_register *reg, dsm_proposer_identity *identity, uint64_t now_us,
+                           dsm_paxos_outputs *outputs) noexcept
+
+
+cdef extern from "reference/paxos_proposer.h" nogil:
+    ctypedef struct dsm_proposer:
+        dsm_paxos_value chosen
+
+    dsm_status dsm_proposer_init(dsm_proposer *proposer, uint64_t key,
+                                 const dsm_paxos_config *config, uint64_t learners,
+                                 const dsm_paxos_options *options) noexcept
+    dsm_status dsm_proposer_propose(dsm_proposer *proposer, dsm_proposer_identity *identity,
+                                    const dsm_paxos_value *value, uint64_t now_us,
+                                    dsm_paxos_outputs *outputs) noexcept
+    dsm_status dsm_proposer_receive(dsm_proposer *proposer, dsm_proposer_identity *identity,
+                                    const dsm_paxos_message *message, uint64_t now_us,
+                                    dsm_paxos_outputs *outputs) noexcept
+    void dsm_proposer_tick(dsm_proposer *proposer, dsm_proposer_identity *identity,
+                           uint64_t now_us, dsm_paxos_outputs *outputs) noexcept
+
+
+cdef extern from "reference/caspaxos_deletion.h" nogil:
+    ctypedef struct dsm_paxos_fence:
         uint64_t *age
 
-    ctypedef struct ref_collector:
+    ctypedef struct dsm_collector:
         uint32_t phase
 
-    ctypedef struct ref_member_step:
-        ref_paxos_config config
+    void dsm_paxos_fence_init(dsm_paxos_fence *fence) noexcept
+    bint dsm_paxos_fence_admits(const dsm_paxos_fence *fence,
+                                const dsm_paxos_message *message) noexcept
+    dsm_status dsm_paxos_fence_receive(dsm_paxos_fence *fence, uint32_t node,
+                                       const dsm_paxos_message *message,
+                                       dsm_paxos_outputs *outputs) noexcept
+    dsm_status dsm_proposer_identity_forget(dsm_proposer_identity *identity,
+                                            const dsm_paxos_message *message,
+                                            dsm_paxos_outputs *outputs) noexcept
+    dsm_status dsm_collector_init(dsm_collector *collector, uint64_t key,
+                                  const dsm_paxos_config *config, uint64_t proposers,
+                                  const dsm_paxos_options *options) noexcept
+    void dsm_collector_begin(dsm_collector *collector, dsm_proposer_identity *identity,
+                             uint64_t now_us, dsm_paxos_outputs *outputs) noexcept
+    dsm_status dsm_collector_receive(dsm_collector *collector, dsm_proposer_identity *identity,
+                                     const dsm_paxos_message *message, uint64_t now_us,
+                                     dsm_paxos_outputs *outputs) noexcept
+    void dsm_collector_tick(dsm_collector *collector, dsm_proposer_identity *identity,
+                            uint64_t now_us, dsm_paxos_outputs *outputs) noexcept
+
+
+cdef extern from "reference/caspaxos_membership.h" nogil:
+    enum:
+        DSM_PAXOS_STEPS_MAX
+
+    ctypedef struct dsm_paxos_step:
+        dsm_paxos_config config
         bint rescan
 
-    dsm_status ref_register_init(ref_register *reg, uint64_t key, const ref_paxos_config *config,
-                                 const ref_paxos_options *options) noexcept
-    dsm_status ref_register_configure(ref_register *reg, const ref_paxos_config *config) noexcept
-    dsm_status ref_register_begin(ref_register *reg, ref_proposer_identity *identity,
-                                  bint repeatable, uint64_t now_us, uint64_t deadline_us,
-                                  ref_paxos_outputs *outputs) noexcept
-    dsm_status ref_register_change(ref_register *reg, ref_proposer_identity *identity,
-                                   const ref_paxos_value *value, uint64_t now_us,
-                                   ref_paxos_outputs *outputs) noexcept
-    dsm_status ref_register_receive(ref_register *reg, ref_proposer_identity *identity,
-                                    const ref_paxos_message *message, uint64_t now_us,
-                                    ref_paxos_outputs *outputs) noexcept
-    void ref_register_tick(ref_register *reg, ref_proposer_identity *identity, uint64_t now_us,
-                           ref_paxos_outputs *outputs) noexcept
-    void ref_fence_init(ref_fence *fence) noexcept
-    bint ref_fence_admits(const ref_fence *fence, const ref_paxos_message *message) noexcept
-    dsm_status ref_fence_receive(ref_fence *fence, uint32_t node,
-                                 const ref_paxos_message *message,
-                                 ref_paxos_outputs *outputs) noexcept
-    dsm_status ref_proposer_identity_forget(ref_proposer_identity *identity,
-                                            const ref_paxos_message *message,
-                                            ref_paxos_outputs *outputs) noexcept
-    dsm_status ref_collector_init(ref_collector *collector, uint64_t key,
-                                  const ref_paxos_config *config, uint64_t proposers,
-                                  const ref_paxos_options *options) noexcept
-    void ref_collector_begin(ref_collector *collector, ref_proposer_identity *identity,
-                             uint64_t now_us, ref_paxos_outputs *outputs) noexcept
-    dsm_status ref_collector_receive(ref_collector *collector, ref_proposer_identity *identity,
-                                     const ref_paxos_message *message, uint64_t now_us,
-                                     ref_paxos_outputs *outputs) noexcept
-    void ref_collector_tick(ref_collector *collector, ref_proposer_identity *identity,
-                            uint64_t now_us, ref_paxos_outputs *outputs) noexcept
-    uint32_t ref_members_expand(uint64_t nodes, uint32_t node, ref_member_step *steps) noexcept
-    uint32_t ref_members_shrink(uint64_t nodes, uint32_t node, ref_member_step *steps) noexcept
+    uint32_t dsm_paxos_expand(uint64_t nodes, uint32_t node, dsm_paxos_step *steps) noexcept
+    uint32_t dsm_paxos_shrink(uint64_t nodes, uint32_t node, dsm_paxos_step *steps) noexcept

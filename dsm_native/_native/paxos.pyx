@@ -1,5 +1,5 @@
 # cython: language_level=3
-"""The binding of Paxos and CASPaxos (csrc/reference/paxos.h, caspaxos.h). It is not thread-safe.
+"""The binding of Paxos and CASPaxos (csrc/proto/paxos.h, caspaxos.h). It is not thread-safe.
 
 Each class wraps one C struct. A method that drives it returns (messages to send now, messages to
 send once durable), and sets the other outputs as attributes. `dsm_native.testing.paxos_node` has
@@ -29,7 +29,7 @@ include "paxos_values.pxi"
 cdef class _Machine:
     """The outputs of a handle's last call."""
 
-    cdef ref_paxos_outputs outputs
+    cdef dsm_paxos_outputs outputs
     cdef readonly bint persist
     cdef readonly bint persist_identity
     cdef readonly bint persist_fence
@@ -37,11 +37,11 @@ cdef class _Machine:
     cdef readonly str outcome
 
     def __cinit__(self):
-        ref_paxos_outputs_clear(&self.outputs)
+        dsm_paxos_outputs_clear(&self.outputs)
         self.outcome = "none"
 
     cdef _take_outputs(self):
-        cdef ref_paxos_outputs *raw = &self.outputs
+        cdef dsm_paxos_outputs *raw = &self.outputs
         result = (_messages(raw.now, raw.now_count),
                   _messages(raw.once_durable, raw.once_durable_count))
         self.persist = raw.persist
@@ -49,14 +49,14 @@ cdef class _Machine:
         self.persist_fence = raw.persist_fence
         self.change_wanted = raw.change_wanted
         self.outcome = OUTCOMES[raw.outcome]
-        ref_paxos_outputs_clear(raw)
+        dsm_paxos_outputs_clear(raw)
         return result
 
 
 cdef class Identity(_Machine):
     """The state that the proposers, registers and collectors of one node share."""
 
-    cdef ref_proposer_identity core
+    cdef dsm_proposer_identity core
 
     def __init__(self, node, incarnation, counter=0, age=0):
         self.core.node = _node(node)
@@ -70,17 +70,17 @@ cdef class Identity(_Machine):
         return (self.core.counter, self.core.age, self.core.incarnation)
 
     def forget(self, PaxosMessage message not None):
-        _check(ref_proposer_identity_forget(&self.core, &message.raw, &self.outputs))
+        _check(dsm_proposer_identity_forget(&self.core, &message.raw, &self.outputs))
         return self._take_outputs()
 
 
 cdef class Acceptor(_Machine):
-    cdef ref_acceptor core
+    cdef dsm_acceptor core
     cdef uint32_t node
 
     def __init__(self, node, durable=None):
         self.node = _node(node)
-        ref_acceptor_init(&self.core)
+        dsm_acceptor_init(&self.core)
         if durable is not None:
             promised, accepted, value = parts(durable, 3, "an acceptor's durable state")
             self.core.promised = _raw_ballot(promised)
@@ -90,18 +90,18 @@ cdef class Acceptor(_Machine):
     @property
     def durable(self):
         """(promised, accepted, value), or None when nothing is left to persist."""
-        if ref_acceptor_empty(&self.core):
+        if dsm_acceptor_empty(&self.core):
             return None
         return (_ballot(&self.core.promised), _ballot(&self.core.accepted),
                 _value(&self.core.value))
 
     def receive(self, PaxosMessage message not None):
-        _check(ref_acceptor_receive(&self.core, self.node, &message.raw, &self.outputs))
+        _check(dsm_acceptor_receive(&self.core, self.node, &message.raw, &self.outputs))
         return self._take_outputs()
 
 
 cdef class Options:
-    cdef ref_paxos_options raw
+    cdef dsm_paxos_options raw
 
     def __init__(self, *, resend_us=50_000, backoff_us=20_000, seed=0):
         self.raw.resend_us = number(resend_us, "resend_us", TIMEOUT_MAX)
@@ -112,7 +112,7 @@ cdef class Options:
 cdef class Proposer(_Machine):
     """The proposer of a single decree. It retries until a value is chosen."""
 
-    cdef ref_proposer core
+    cdef dsm_proposer core
     cdef Identity identity
 
     def __cinit__(self, *_args, **_options):
@@ -120,44 +120,44 @@ cdef class Proposer(_Machine):
 
     def __init__(self, key, config, learners, Identity identity not None,
                  Options options not None):
-        cdef ref_paxos_config raw = _raw_config(config)
+        cdef dsm_paxos_config raw = _raw_config(config)
         self.identity = identity
-        _check(ref_proposer_init(&self.core, _key(key), &raw, _set_of(learners), &options.raw))
+        _check(dsm_proposer_init(&self.core, _key(key), &raw, _set_of(learners), &options.raw))
 
     @property
     def chosen(self):
         return _value(&self.core.chosen)
 
     def propose(self, value, now):
-        cdef ref_paxos_value raw
+        cdef dsm_paxos_value raw
         _set_value(&raw, value)
-        _check(ref_proposer_propose(&self.core, &self.identity.core, &raw, now_of(now),
+        _check(dsm_proposer_propose(&self.core, &self.identity.core, &raw, now_of(now),
                                     &self.outputs))
         return self._take_outputs()
 
     def receive(self, PaxosMessage message not None, now):
-        _check(ref_proposer_receive(&self.core, &self.identity.core, &message.raw, now_of(now),
+        _check(dsm_proposer_receive(&self.core, &self.identity.core, &message.raw, now_of(now),
                                     &self.outputs))
         return self._take_outputs()
 
     def tick(self, now):
-        ref_proposer_tick(&self.core, &self.identity.core, now_of(now), &self.outputs)
+        dsm_proposer_tick(&self.core, &self.identity.core, now_of(now), &self.outputs)
         return self._take_outputs()
 
 
 cdef class Register(_Machine):
     """The proposer's side of one CASPaxos register."""
 
-    cdef ref_register core
+    cdef dsm_register core
     cdef Identity identity
 
     def __cinit__(self, *_args, **_options):
         self.identity = Identity.__new__(Identity)
 
     def __init__(self, key, config, Identity identity not None, Options options not None):
-        cdef ref_paxos_config raw = _raw_config(config)
+        cdef dsm_paxos_config raw = _raw_config(config)
         self.identity = identity
-        _check(ref_register_init(&self.core, _key(key), &raw, &options.raw))
+        _check(dsm_register_init(&self.core, _key(key), &raw, &options.raw))
 
     @property
     def value(self):
@@ -173,40 +173,40 @@ cdef class Register(_Machine):
         return bool(self.core.stable)
 
     def configure(self, config):
-        cdef ref_paxos_config raw = _raw_config(config)
-        _check(ref_register_configure(&self.core, &raw))
+        cdef dsm_paxos_config raw = _raw_config(config)
+        _check(dsm_register_configure(&self.core, &raw))
 
     def begin(self, now, deadline, repeatable=False):
-        _check(ref_register_begin(&self.core, &self.identity.core, bool(repeatable), now_of(now),
+        _check(dsm_register_begin(&self.core, &self.identity.core, bool(repeatable), now_of(now),
                                   now_of(deadline), &self.outputs))
         return self._take_outputs()
 
     def change(self, value, now):
-        cdef ref_paxos_value raw
+        cdef dsm_paxos_value raw
         _set_value(&raw, value)
-        _check(ref_register_change(&self.core, &self.identity.core, &raw, now_of(now),
+        _check(dsm_register_change(&self.core, &self.identity.core, &raw, now_of(now),
                                    &self.outputs))
         return self._take_outputs()
 
     def receive(self, PaxosMessage message not None, now):
-        _check(ref_register_receive(&self.core, &self.identity.core, &message.raw, now_of(now),
+        _check(dsm_register_receive(&self.core, &self.identity.core, &message.raw, now_of(now),
                                     &self.outputs))
         return self._take_outputs()
 
     def tick(self, now):
-        ref_register_tick(&self.core, &self.identity.core, now_of(now), &self.outputs)
+        dsm_register_tick(&self.core, &self.identity.core, now_of(now), &self.outputs)
         return self._take_outputs()
 
 
 cdef class Fence(_Machine):
     """The lowest age that an acceptor admits from each proposer."""
 
-    cdef ref_fence core
+    cdef dsm_paxos_fence core
     cdef uint32_t node
 
     def __init__(self, node, ages=()):
         self.node = _node(node)
-        ref_fence_init(&self.core)
+        dsm_paxos_fence_init(&self.core)
         for row in ages:
             about, age = parts(row, 2, "an age of a fence")
             self.core.age[_node(about)] = number(age, "an age", U64_MAX)
@@ -214,21 +214,21 @@ cdef class Fence(_Machine):
     @property
     def durable(self):
         """((proposer, age), ...) for each nonzero age."""
-        return tuple([(about, self.core.age[about]) for about in range(REF_PAXOS_NODES_MAX)
+        return tuple([(about, self.core.age[about]) for about in range(DSM_PAXOS_NODES_MAX)
                       if self.core.age[about]])
 
     def admits(self, PaxosMessage message not None):
-        return bool(ref_fence_admits(&self.core, &message.raw))
+        return bool(dsm_paxos_fence_admits(&self.core, &message.raw))
 
     def receive(self, PaxosMessage message not None):
-        _check(ref_fence_receive(&self.core, self.node, &message.raw, &self.outputs))
+        _check(dsm_paxos_fence_receive(&self.core, self.node, &message.raw, &self.outputs))
         return self._take_outputs()
 
 
 cdef class Collector(_Machine):
     """Removes one deleted register from every acceptor."""
 
-    cdef ref_collector core
+    cdef dsm_collector core
     cdef Identity identity
 
     def __cinit__(self, *_args, **_options):
@@ -236,23 +236,23 @@ cdef class Collector(_Machine):
 
     def __init__(self, key, config, proposers, Identity identity not None,
                  Options options not None):
-        cdef ref_paxos_config raw = _raw_config(config)
+        cdef dsm_paxos_config raw = _raw_config(config)
         self.identity = identity
-        _check(ref_collector_init(&self.core, _key(key), &raw, _set_of(proposers), &options.raw))
+        _check(dsm_collector_init(&self.core, _key(key), &raw, _set_of(proposers), &options.raw))
 
     @property
     def phase(self):
         return COLLECTOR_PHASES[self.core.phase]
 
     def begin(self, now):
-        ref_collector_begin(&self.core, &self.identity.core, now_of(now), &self.outputs)
+        dsm_collector_begin(&self.core, &self.identity.core, now_of(now), &self.outputs)
         return self._take_outputs()
 
     def receive(self, PaxosMessage message not None, now):
-        _check(ref_collector_receive(&self.core, &self.identity.core, &message.raw, now_of(now),
+        _check(dsm_collector_receive(&self.core, &self.identity.core, &message.raw, now_of(now),
                                      &self.outputs))
         return self._take_outputs()
 
     def tick(self, now):
-        ref_collector_tick(&self.core, &self.identity.core, now_of(now), &self.outputs)
+        dsm_collector_tick(&self.core, &self.identity.core, now_of(now), &self.outputs)
         return self._take_outputs()

@@ -6,7 +6,7 @@ cdef _check(dsm_status status):
 
 
 cdef uint32_t _node(node) except? U32_MAX:
-    return <uint32_t>number(node, "a node", REF_PAXOS_NODES_MAX - 1)
+    return <uint32_t>number(node, "a node", DSM_PAXOS_NODES_MAX - 1)
 
 
 cdef uint64_t _set_of(nodes) except? 0:
@@ -21,15 +21,15 @@ cdef uint64_t _key(key) except? U64_MAX:
 
 
 cdef frozenset _nodes_of(uint64_t members):
-    return frozenset([node for node in range(REF_PAXOS_NODES_MAX) if members >> node & 1])
+    return frozenset([node for node in range(DSM_PAXOS_NODES_MAX) if members >> node & 1])
 
 
-cdef _ballot(const ref_ballot *raw):
+cdef _ballot(const dsm_ballot *raw):
     return Ballot(raw.counter, raw.node, raw.incarnation)
 
 
-cdef ref_ballot _raw_ballot(ballot) except *:
-    cdef ref_ballot raw
+cdef dsm_ballot _raw_ballot(ballot) except *:
+    cdef dsm_ballot raw
     counter, node, incarnation = parts(ballot, 3, "a ballot")
     raw.counter = number(counter, "a ballot's counter", U64_MAX)
     raw.node = _node(node)
@@ -37,69 +37,69 @@ cdef ref_ballot _raw_ballot(ballot) except *:
     return raw
 
 
-cdef _value(const ref_paxos_value *raw):
+cdef _value(const dsm_paxos_value *raw):
     return (<const char *>raw.bytes)[:raw.size] if raw.present else None
 
 
-cdef int _set_value(ref_paxos_value *raw, value) except -1:
+cdef int _set_value(dsm_paxos_value *raw, value) except -1:
     raw.present = False
     raw.size = 0
     if value is None:
         return 0
     cdef bytes data = value
-    if len(data) > REF_PAXOS_VALUE_BYTES_MAX:
+    if len(data) > DSM_PAXOS_VALUE_BYTES_MAX:
         raise UsageError(
-            f"a Paxos value must have at most {REF_PAXOS_VALUE_BYTES_MAX} bytes, not {len(data)}")
-    _check(ref_paxos_value_set(raw, <const char *>data, <uint32_t>len(data)))
+            f"a Paxos value must have at most {DSM_PAXOS_VALUE_BYTES_MAX} bytes, not {len(data)}")
+    _check(dsm_paxos_value_set(raw, <const char *>data, <uint32_t>len(data)))
     return 0
 
 
-cdef ref_paxos_config _raw_config(config) except *:
-    cdef ref_paxos_config raw
+cdef dsm_paxos_config _raw_config(config) except *:
+    cdef dsm_paxos_config raw
     of_type(config, Config, "the quorums")
     raw.prepare_nodes = _set_of(config.prepare_nodes)
     raw.accept_nodes = _set_of(config.accept_nodes)
-    raw.prepare_quorum = <uint32_t>number(config.prepare_quorum, "a quorum", REF_PAXOS_NODES_MAX)
-    raw.accept_quorum = <uint32_t>number(config.accept_quorum, "a quorum", REF_PAXOS_NODES_MAX)
+    raw.prepare_quorum = <uint32_t>number(config.prepare_quorum, "a quorum", DSM_PAXOS_NODES_MAX)
+    raw.accept_quorum = <uint32_t>number(config.accept_quorum, "a quorum", DSM_PAXOS_NODES_MAX)
     return raw
 
 
-cdef _config(const ref_paxos_config *raw):
+cdef _config(const dsm_paxos_config *raw):
     return Config(_nodes_of(raw.prepare_nodes), _nodes_of(raw.accept_nodes), raw.prepare_quorum,
                   raw.accept_quorum)
 
 
 def majority(nodes):
     """Return the config in which both phases need a majority of `nodes`."""
-    cdef ref_paxos_config raw = ref_paxos_config_majority(_set_of(nodes))
+    cdef dsm_paxos_config raw = dsm_paxos_config_majority(_set_of(nodes))
     return _config(&raw)
 
 
 def compatible(one, other):
     """Return whether rounds of the two configs may run at the same time."""
-    cdef ref_paxos_config first = _raw_config(one)
-    cdef ref_paxos_config second = _raw_config(other)
-    return bool(ref_paxos_config_compatible(&first, &second))
+    cdef dsm_paxos_config first = _raw_config(one)
+    cdef dsm_paxos_config second = _raw_config(other)
+    return bool(dsm_paxos_config_compatible(&first, &second))
 
 
 def expand(nodes, node):
     """Return the steps that add `node` to the acceptors, or none if it is one already."""
-    cdef ref_member_step[2] steps
-    cdef uint32_t count = ref_members_expand(_set_of(nodes), _node(node), steps)
+    cdef dsm_paxos_step[2] steps
+    cdef uint32_t count = dsm_paxos_expand(_set_of(nodes), _node(node), steps)
     return [Step(_config(&steps[i].config), bool(steps[i].rescan)) for i in range(count)]
 
 
 def shrink(nodes, node):
     """Return the steps that remove `node` from the acceptors, or none if that is impossible."""
-    cdef ref_member_step[2] steps
-    cdef uint32_t count = ref_members_shrink(_set_of(nodes), _node(node), steps)
+    cdef dsm_paxos_step[2] steps
+    cdef uint32_t count = dsm_paxos_shrink(_set_of(nodes), _node(node), steps)
     return [Step(_config(&steps[i].config), bool(steps[i].rescan)) for i in range(count)]
 
 
 cdef class PaxosMessage:
     """One immutable message to one node."""
 
-    cdef ref_paxos_message raw
+    cdef dsm_paxos_message raw
     cdef readonly int target
 
     def __init__(self, source, target, kind, key, ballot, *, value=None, accepted=NO_BALLOT,
@@ -179,11 +179,11 @@ def _dots(ballot):
     return ".".join(map(str, ballot))
 
 
-cdef tuple _messages(const ref_paxos_message *list, uint32_t count):
+cdef tuple _messages(const dsm_paxos_message *list, uint32_t count):
     cdef PaxosMessage message
     messages = []
     for i in range(count):
-        for target in range(REF_PAXOS_NODES_MAX):
+        for target in range(DSM_PAXOS_NODES_MAX):
             if list[i].targets >> target & 1:
                 message = PaxosMessage.__new__(PaxosMessage)
                 message.raw = list[i]

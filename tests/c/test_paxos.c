@@ -2,7 +2,7 @@
  * register over a network that drops, duplicates and reorders messages, with acceptors that crash
  * before their promises are durable.
  *
- * Build with csrc/proto/{paxos,caspaxos,quorum}.c and csrc/base/{check,status}.c. A failure aborts
+ * Build with csrc/proto/{paxos,caspaxos}.c and csrc/base/{check,status}.c. A failure aborts
  * and prints the line and the seed.
  */
 #include "../../csrc/base/check.h"
@@ -211,7 +211,8 @@ static void start(uint64_t seed) {
     dsm_paxos_options own = options;
     own.seed = seed + i;
     walk.identities[i] = (dsm_proposer_identity){.node = ACCEPTORS + i, .incarnation = 1};
-    dsm_register_init(&walk.registers[i], 7, &own);
+    dsm_paxos_config config = dsm_paxos_config_majority(7);
+    DSM_ASSERT(dsm_register_init(&walk.registers[i], 0, &config, &own) == DSM_OK);
   }
 }
 

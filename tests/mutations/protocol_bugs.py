@@ -78,8 +78,8 @@ BUGS = (
         "a promise is sent before it is durable",
         "paxos",
         "paxos.c",
-        "say(outputs->once_durable, &outputs->once_durable_count, kind, node,",
-        "say(outputs->now, &outputs->now_count, kind, node,",
+        "(outputs->once_durable, &outputs->once_durable_count, kind,",
+        "(outputs->now, &outputs->now_count, kind,",
     ),
     Bug(
         "a proposer adopts the first accepted value instead of the highest",
@@ -99,9 +99,8 @@ BUGS = (
         "a proposer proceeds without a quorum of promises",
         "paxos",
         "paxos.c",
-        "  if (!dsm_quorum_reached(round->nodes, round->replied)) return false;\n"
-        "  round->phase = DSM_ROUND_PROMISED;",
-        "  round->phase = DSM_ROUND_PROMISED;",
+        "  if (count_of(round->replied) < round->config.prepare_quorum) return false;\n",
+        "",
     ),
     Bug(
         "two proposers may use the same ballot",
@@ -113,9 +112,9 @@ BUGS = (
     Bug(
         "the one-round path proceeds without a quorum of carried promises",
         "paxos",
-        "paxos.c",
-        "  round->is_carried = dsm_quorum_reached(round->nodes, round->carried);",
-        "  round->is_carried = round->carried != 0;",
+        "caspaxos.c",
+        "reg->stable = carried >= round->config.prepare_quorum;",
+        "reg->stable = carried != 0;",
     ),
     Bug(
         "a change with an unknown outcome is applied again",

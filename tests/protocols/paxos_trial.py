@@ -11,11 +11,12 @@ from random import Random
 from typing import Any
 
 from paxos_invariants import CHANGES, LinearizableLists, PromiseKept, RegisterClient
-from paxos_node import RegisterNode
 from trial import Finally, Outcome, Trial, outcome_of
 
+from dsm_native._native.paxos import majority
 from dsm_native.testing.faults import Fault, random_plan
 from dsm_native.testing.network import Conditions
+from dsm_native.testing.paxos_node import RegisterNode
 from dsm_native.testing.protocol import CLIENT, Message
 from dsm_native.testing.simulator import Simulation
 
@@ -42,8 +43,8 @@ class RegisterTrial(Trial):
             node: int, durable: Mapping[Hashable, Any], seed: int, now: int
         ) -> RegisterNode:
             return RegisterNode(
-                node, durable, seed, now, config=range(self.nodes), changes=CHANGES,
-                timeout_us=300_000,
+                node, durable, seed, now, config=majority(range(self.nodes)),
+                proposers=range(self.nodes), changes=CHANGES, timeout_us=300_000,
             )  # fmt: skip
 
         client = RegisterClient(self.seed, self.nodes, self.keys, moments, lists)

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import pytest
-from paxos import Acceptor, Identity, PaxosMessage, Register
-from paxos import Options as PaxosOptions
 from raft import Raft, RaftEntry, RaftMessage, RaftRefusedError, RaftSnapshot
 from two_phase import Coordinator, Options, Participant, TwoPhaseMessage
 
 import dsm_native as dsm
+from dsm_native._native.paxos import Acceptor, Identity, PaxosMessage, Register, majority
+from dsm_native._native.paxos import Options as PaxosOptions
 
 NAN = float("nan")
 # For a number, each of these is wrong in every place below.
 WRONG = (None, -1, 2**64, 2**70, 1.5, NAN, float("inf"), "x", b"x", [], {}, object())
 NODE_NUMBERS = (-1, 64, 255, 256, 2**32, 2**70)
-THREE = (0, 1, 2)
+THREE = majority((0, 1, 2))
 
 
 def raft(**options):
@@ -114,7 +114,7 @@ NUMBERED = {
     "the target of a Raft message": lambda it: RaftMessage("append", 1, it, 1),
     "a proposer": lambda it: Identity(it, 1),
     "an acceptor": lambda it: Acceptor(it),
-    "an acceptor of a register": lambda it: Register(1, [it], Identity(0, 1), PaxosOptions()),
+    "an acceptor of a register": lambda it: majority([it]),
     "the source of a Paxos message": lambda it: PaxosMessage(it, 0, "prepare", 1, (1, 0, 1)),
     "a ballot's node": lambda it: PaxosMessage(1, 0, "prepare", 1, (1, it, 1)),
     "a coordinator": lambda it: coordinator(node=it),

@@ -3,10 +3,20 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paxos import Acceptor, Ballot, Identity, Options, PaxosMessage, Register
-from paxos_node import RegisterNode
+
+from dsm_native._native.paxos import (
+    Acceptor,
+    Ballot,
+    Identity,
+    Options,
+    PaxosMessage,
+    Register,
+    majority,
+)
+from dsm_native.testing.paxos_node import RegisterNode
 
 NONE = Ballot(0, 0, 0)
+THREE = majority(range(3))
 BALLOTS = st.builds(Ballot, st.integers(1, 4), st.integers(5, 6), st.integers(1, 2))
 
 
@@ -70,7 +80,7 @@ class Rig:
     def __init__(self):
         self.acceptors = [Acceptor(number) for number in range(3)]
         self.identity = Identity(5, 1)
-        self.register = Register(7, range(3), self.identity, Options())
+        self.register = Register(7, THREE, self.identity, Options())
         self.kinds = []
 
     def answer(self, sent, up=(0, 1, 2)):
@@ -126,7 +136,7 @@ def test_one_round_needs_a_promise_from_a_whole_quorum():
 def test_a_rival_ends_the_one_round_path_and_no_change_is_lost():
     rig, rival = Rig(), Rig()
     rival.identity = Identity(5, 2)
-    rival.register = Register(7, range(3), rival.identity, Options())
+    rival.register = Register(7, THREE, rival.identity, Options())
     rival.acceptors = rig.acceptors
     assert rig.change(add_one) == ("done", b"1")
     # The rival is refused, learns the counter from the refusal, and retries after its backoff.
@@ -152,14 +162,14 @@ def test_a_rival_ends_the_one_round_path_and_no_change_is_lost():
 def test_a_value_that_a_minority_took_is_found_by_every_other_majority():
     rig, rival = Rig(), Rig()
     rival.identity = Identity(6, 1, counter=1)
-    rival.register = Register(7, range(3), rival.identity, Options())
+    rival.register = Register(7, THREE, rival.identity, Options())
     rival.acceptors = rig.acceptors
     rig.answer(rig.register.begin(0, 1_000_000))
     rig.answer(rig.register.change(b"x", 0), up=(2,))
     rival.kinds = []
     rival.answer(rival.register.begin(0, 1_000_000), up=(0, 1))
     assert rival.register.value is None  # these two never received it
-    rival.register = Register(7, range(3), rival.identity, Options())
+    rival.register = Register(7, THREE, rival.identity, Options())
     rival.answer(rival.register.begin(0, 1_000_000), up=(1, 2))
     assert rival.register.value == b"x"
 
@@ -182,7 +192,7 @@ def test_a_restarted_node_never_uses_a_ballot_twice():
 
     ballots, durable = set(), {}
     for _ in range(3):
-        node = RegisterNode(0, durable, 1, 0, config=range(3), changes={})
+        node = RegisterNode(0, durable, 1, 0, config=THREE, proposers=range(3), changes={})
         outputs = node.step(Ask(), 0)
         durable |= dict(outputs.persist)
         assert durable["identity"]
@@ -192,7 +202,7 @@ def test_a_restarted_node_never_uses_a_ballot_twice():
 
 
 def test_values_and_nodes_outside_their_range_are_refused():
-    with pytest.raises(ValueError, match="121 bytes"):
+    with pytest.raises(ValueError, match="at most 120 bytes, not 121"):
         PaxosMessage(0, 1, "accept", 1, (1, 0, 1), value=b"x" * 121)
     with pytest.raises(ValueError, match="a node must be from 0 to 63, not 64"):
         PaxosMessage(0, 64, "accept", 1, (1, 0, 1))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from detector_script import DetectorScript, MembershipScript
 from logged_commit_script import TwoPhaseScript as LoggedCommitScript
-from paxos_script import RegisterScript
+from paxos_script import PaxosScript, RegisterScript
 from replica_script import ReplicaScript
 from two_phase_script import TwoPhaseScript
 
@@ -16,7 +16,8 @@ from dsm_native.testing.scenario import rewritten
 FOLDER = Path(__file__).parent / "scenarios"
 SCRIPTS = {
     "two_phase": TwoPhaseScript,
-    "paxos": RegisterScript,
+    "paxos_decree": PaxosScript,
+    "paxos_register": RegisterScript,
     "detector": DetectorScript,
     "membership": MembershipScript,
     "anti_entropy": ReplicaScript,

@@ -10,8 +10,8 @@ from membership_trial import MembershipTrial
 from replica_trial import ReplicaTrial
 
 from dsm_native._native.paxos import majority
-from dsm_native.testing import CLIENT, NOTHING, Message, Simulation
-from dsm_native.testing.paxos_node import RegisterNode
+from dsm_native.testing import CLIENT, NOTHING, Conditions, Message, Simulation, random_plan
+from dsm_native.testing.paxos_node import PaxosNode, RegisterNode
 from dsm_native.testing.raft_node import RaftNode
 
 
@@ -45,6 +45,18 @@ def test_a_register_takes_a_config():
     simulation.inject(Message(CLIENT, 0, "change", (1, 7, "set", (b"x",))), 0)
     simulation.run_until(500_000)
     assert inbox.bodies == [(1, 7, b"x")]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_competing_proposers_choose_one_value(seed):
+    inbox, plan = Inbox(), random_plan(seed, range(5), 500_000, mean_gap_us=60_000)
+    factory, lossy = partial(PaxosNode, nodes=range(5)), Conditions(drop=0.03, duplicate=0.03)
+    simulation = Simulation(factory, 5, seed=seed, plan=plan, client=inbox, conditions=lossy)
+    for turn in range(40):
+        simulation.inject(Message(CLIENT, turn % 5, "propose", (7, b"%d" % turn)), turn * 25_000)
+    simulation.run_until(4_000_000)
+    ((_, value),) = set(inbox.bodies)
+    assert [node.proposers[7].chosen for node in simulation.protocols().values()] == [value] * 5
 
 
 def test_a_raft_session_applies_a_repeated_put_once():

@@ -14,12 +14,12 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from paxos_node import RegisterNode
 from paxos_trial import RegisterTrial
 from trials import TRIALS
 from two_phase_trial import TwoPhaseTrial
 
 from dsm_native.testing.invariants import InvariantError
+from dsm_native.testing.paxos_node import RegisterNode
 from dsm_native.testing.shrink_plan import failure_of, shrink, story
 from dsm_native.testing.simulator import Counts
 

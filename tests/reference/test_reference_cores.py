@@ -1,4 +1,4 @@
-"""The Raft and Paxos cores of `dsm_native.testing` behave as they did in release 7b70fde.
+"""The Raft core of `dsm_native.testing` behaves as it did in release 7b70fde.
 
 The expected output in `scenarios/` is that release's. Do not regenerate it.
 """
@@ -9,23 +9,20 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from paxos_commands import PaxosScript, RegisterScript
 from raft_commands import RaftScript
 
 from dsm_native.testing import (
     CLIENT,
     NOTHING,
-    Conditions,
     Message,
     Simulation,
     random_plan,
     rewritten,
 )
-from dsm_native.testing.paxos_node import PaxosNode
 from dsm_native.testing.raft_node import RaftNode
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
-SCRIPTS = {"raft": RaftScript, "paxos_decree": PaxosScript, "paxos_register": RegisterScript}
+SCRIPTS = {"raft": RaftScript}
 
 
 class Inbox:
@@ -46,18 +43,6 @@ class Inbox:
 def test_a_scenario_prints_what_the_release_printed(path):
     (script,) = [script for prefix, script in SCRIPTS.items() if path.stem.startswith(prefix)]
     assert rewritten(path.read_text(), script().execute) == path.read_text()
-
-
-@pytest.mark.parametrize("seed", range(10))
-def test_competing_proposers_choose_one_value(seed):
-    inbox, plan = Inbox(), random_plan(seed, range(5), 500_000, mean_gap_us=60_000)
-    factory, lossy = partial(PaxosNode, nodes=range(5)), Conditions(drop=0.03, duplicate=0.03)
-    simulation = Simulation(factory, 5, seed=seed, plan=plan, client=inbox, conditions=lossy)
-    for turn in range(40):
-        simulation.inject(Message(CLIENT, turn % 5, "propose", (7, b"%d" % turn)), turn * 25_000)
-    simulation.run_until(4_000_000)
-    ((_, value),) = set(inbox.bodies)
-    assert [node.proposers[7].chosen for node in simulation.protocols().values()] == [value] * 5
 
 
 @pytest.mark.parametrize("seed", range(8))
