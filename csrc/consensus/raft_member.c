@@ -5,7 +5,7 @@
  * restart. An entry that does not follow its predecessor was truncated, and is not loaded.
  *
  * There is one member per replica. A node that leaves passes its member, with the journal, to
- * another node, so the membership never changes.
+ * another node, so the membership never changes. Regions use neither sessions nor leases.
  */
 #include <stdlib.h>
 
@@ -92,7 +92,7 @@ static dsm_status load(dsm_member *member, raft_state *self) {
   DSM_TRY(dsm_raft_load_vote(self->raft, vote.term, (uint8_t)vote.vote));
   status = dsm_member_load(member, SAVED_SNAPSHOT, &self->snapshot, sizeof self->snapshot, &length);
   if (status == DSM_OK) {
-    dsm_raft_snapshot snapshot = {self->snapshot.index, self->snapshot.term};
+    dsm_raft_snapshot snapshot = dsm_raft_snapshot_of(member, &self->snapshot);
     DSM_TRY(dsm_raft_load_snapshot(self->raft, &snapshot));
     dsm_member_decide_all(member, self->snapshot.walk);
     index = snapshot.index;
@@ -220,8 +220,6 @@ static void raft_close(dsm_member *member) {
 }
 
 static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
-  uint64_t replicas = (1ull << member->group.replica_count) - 1,
-           voters = replicas >> member->group.learners;
   dsm_raft_config config = {.seed = dsm_os_random_u64(),
                             .election_timeout_us = ELECTION_US,
                             .heartbeat_us = HEARTBEAT_US,
@@ -236,8 +234,7 @@ static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
                             .node = (uint8_t)member->replica,
                             .pre_vote = true,
                             .check_quorum = true,
-                            .voters = voters,
-                            .learners = replicas & ~voters};
+                            .membership = dsm_raft_membership_of(member)};
   raft_state *self = calloc(1, sizeof *self);
   if (!self) return DSM_OS;
   member->state = self;
@@ -256,9 +253,31 @@ static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
   return status;
 }
 
+static bool is_learner(const dsm_member *member) {
+  return dsm_raft_membership_of(member).learners >> member->replica & 1;
+}
+
+static bool election_is_due(const raft_state *self, uint64_t now_us) {
+  dsm_raft_state state;
+  dsm_raft_state_get(self->raft, &state);
+  return now_us >= state.election_at;
+}
+
+/* A learner does this where a voter would campaign. It then repeats its requests as soon as it
+ * hears from a leader, even if that is the same member. */
+static void forget_leader(dsm_member *member, uint64_t now_us) {
+  raft_state *self = member->state;
+  dsm_raft_forget_leader(self->raft, now_us);
+  carry_out(member, now_us);
+}
+
 /* Makes this member a candidate immediately. Overriding the others' promise to the leader is safe,
  * because that leader has exited or never existed. */
 static void take_the_lead(dsm_member *member, uint64_t now_us) {
+  if (is_learner(member)) {
+    forget_leader(member, now_us);
+    return;
+  }
   raft_state *self = member->state;
   dsm_raft_state state;
   dsm_raft_state_get(self->raft, &state);
@@ -267,13 +286,6 @@ static void take_the_lead(dsm_member *member, uint64_t now_us) {
                           .target = (uint8_t)member->replica,
                           .term = state.term ? state.term : 1};
   if (dsm_raft_step(self->raft, &now, now_us) == DSM_OK) carry_out(member, now_us);
-}
-
-/* A vote needs one round trip. Two campaigns split it if they start within half of one. */
-static void adapt_to_links(dsm_member *member) {
-  raft_state *self = member->state;
-  uint64_t trip_us = member->round_trip_us;
-  dsm_raft_extend_timeouts(self->raft, trip_us + trip_us / 4, member->replica * trip_us);
 }
 
 static void raft_tick(dsm_member *member, uint64_t now_us) {
@@ -293,8 +305,11 @@ static void raft_tick(dsm_member *member, uint64_t now_us) {
     self->lead_us = 0;
     take_the_lead(member, now_us);
   }
-  adapt_to_links(member);
-  if (dsm_raft_tick(self->raft, now_us) == DSM_OK) carry_out(member, now_us);
+  dsm_raft_set_round_trip(self->raft, member->round_trip_us);
+  if (is_learner(member) && election_is_due(self, now_us))
+    forget_leader(member, now_us);
+  else if (dsm_raft_tick(self->raft, now_us) == DSM_OK)
+    carry_out(member, now_us);
   trim(member, now_us);
   hand_over(member, now_us);
 }
@@ -330,11 +345,11 @@ static void raft_receive(dsm_member *member, const dsm_message *message, uint64_
     raft_propose(member, dsm_cut_unpack(packed), now_us);
     return;
   }
-  if (!dsm_raft_message_read(message, &in)) return;
+  if (!dsm_raft_message_read(member, message, &in)) return;
   dsm_raft_point ours = self->snapshot;
   bool is_snapshot = in.message.kind == DSM_RAFT_SNAPSHOT;
   if (is_snapshot) self->snapshot = in.point;
-  adapt_to_links(member);
+  dsm_raft_set_round_trip(self->raft, member->round_trip_us);
   dsm_status status = dsm_raft_step(self->raft, &in.message, now_us);
   if (is_snapshot && dsm_raft_last_snapshot(self->raft)->index != in.point.index)
     self->snapshot = ours;

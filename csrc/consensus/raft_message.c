@@ -18,6 +18,17 @@ _Static_assert(sizeof(wire_message) + DSM_RAFT_ENTRIES_SENT * sizeof(wire_entry)
                    DSM_MESSAGE_BYTES,
                "it fits a message");
 
+dsm_raft_membership dsm_raft_membership_of(const dsm_member *member) {
+  uint64_t replicas = (UINT64_C(1) << member->group.replica_count) - 1;
+  uint64_t voters = replicas >> member->group.learners;
+  return (dsm_raft_membership){.voters = voters, .learners = replicas & ~voters};
+}
+
+dsm_raft_snapshot dsm_raft_snapshot_of(const dsm_member *member, const dsm_raft_point *point) {
+  return (dsm_raft_snapshot){
+      .index = point->index, .term = point->term, .membership = dsm_raft_membership_of(member)};
+}
+
 dsm_raft_entry dsm_raft_cut_entry(uint64_t index, uint64_t term, uint64_t kind,
                                   const uint64_t *cut) {
   return (dsm_raft_entry){.index = index,
@@ -61,7 +72,8 @@ void dsm_raft_message_send(dsm_member *member, const dsm_raft *raft, const dsm_r
   dsm_member_send(member, message->target, message->kind, &wire, bytes);
 }
 
-bool dsm_raft_message_read(const dsm_message *message, dsm_raft_received *out) {
+bool dsm_raft_message_read(const dsm_member *member, const dsm_message *message,
+                           dsm_raft_received *out) {
   wire_message wire;
   uint32_t bytes = message->bytes - (uint32_t)DSM_MESSAGE_HEAD_BYTES;
   if (bytes < sizeof wire) return false;
@@ -83,6 +95,8 @@ bool dsm_raft_message_read(const dsm_message *message, dsm_raft_received *out) {
   if (message->kind == DSM_RAFT_SNAPSHOT) {
     if (bytes != sizeof wire + sizeof out->point || wire.entry_count) return false;
     memcpy(&out->point, tail, sizeof out->point);
+    out->snapshot = dsm_raft_snapshot_of(member, &out->point);
+    out->message.snapshot = &out->snapshot;
     return out->point.index == wire.index && out->point.term == wire.log_term;
   }
   if (wire.entry_count > DSM_RAFT_ENTRIES_SENT ||
@@ -91,6 +105,7 @@ bool dsm_raft_message_read(const dsm_message *message, dsm_raft_received *out) {
   for (uint32_t i = 0; i < wire.entry_count; i++) {
     wire_entry entry;
     memcpy(&entry, tail + i * sizeof entry, sizeof entry);
+    if (entry.kind != DSM_RAFT_EMPTY && entry.kind != DSM_RAFT_COMMAND) return false;
     out->cuts[i] = entry.cut;
     out->entries[i] = dsm_raft_cut_entry(wire.index + 1 + i, entry.term, entry.kind, &out->cuts[i]);
   }

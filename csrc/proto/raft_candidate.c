@@ -14,10 +14,11 @@ static void ask_for_votes(dsm_raft *raft, bool pre_vote, bool force) {
       .log_term = dsm__raft_log_last_term(&raft->log),
       .force = force,
   };
-  for (uint64_t rest = raft->config.voters; rest != 0; rest &= rest - 1) {
+  uint64_t voters = dsm__raft_voters(&raft->membership);
+  for (uint64_t rest = voters; rest != 0; rest &= rest - 1) {
     ask.target = (uint8_t)__builtin_ctzll(rest);
     if (ask.target == raft->config.node) {
-      /* The candidate receives its own vote as a message, once that vote is durable. */
+      /* The node's own vote arrives as a message once it is durable. */
       dsm_raft_message own = {.kind = pre_vote ? DSM_RAFT_PRE_VOTE_REPLY : DSM_RAFT_VOTE_REPLY,
                               .target = ask.target,
                               .term = ask.term};
@@ -29,12 +30,8 @@ static void ask_for_votes(dsm_raft *raft, bool pre_vote, bool force) {
 }
 
 void dsm__raft_campaign(dsm_raft *raft, bool pre_vote, bool force) {
-  if (!(raft->config.voters & dsm__raft_bit(raft->config.node))) { /* a learner never campaigns */
-    dsm__raft_become_follower(raft, raft->term, DSM_RAFT_NONE);
-    return;
-  }
   if (pre_vote) {
-    /* A pre-vote changes neither term nor vote. It only asks whether an election could be won. */
+    /* A pre-vote changes neither the term nor the vote. */
     dsm__raft_reset_role(raft, raft->term);
     raft->role = DSM_RAFT_PRE_CANDIDATE;
   } else {
@@ -43,6 +40,17 @@ void dsm__raft_campaign(dsm_raft *raft, bool pre_vote, bool force) {
     dsm__raft_set_vote(raft, raft->term, raft->config.node);
   }
   ask_for_votes(raft, pre_vote, force);
+}
+
+/* Any node with the same entry may learn that it is committed, in any term. Without this, a change
+ * could stall: a removed leader steps down and its last commit message is lost. The others then
+ * still need its vote, which it refuses because its log is longer. */
+void dsm__raft_learn_commit(dsm_raft *raft, const dsm_raft_message *m) {
+  uint64_t term;
+  if (m->kind != DSM_RAFT_PRE_VOTE_REPLY && m->kind != DSM_RAFT_VOTE_REPLY) return;
+  if (raft->role == DSM_RAFT_LEADER || m->commit <= raft->commit || m->log_term == 0) return;
+  if (dsm__raft_log_term(&raft->log, m->commit, &term) && term == m->log_term)
+    dsm__raft_commit_to(raft, m->commit);
 }
 
 void dsm__raft_candidate_step(dsm_raft *raft, const dsm_raft_message *m) {
@@ -54,7 +62,7 @@ void dsm__raft_candidate_step(dsm_raft *raft, const dsm_raft_message *m) {
     raft->votes_refused |= bit;
   else
     raft->votes_granted |= bit;
-  switch (dsm_quorum_vote(raft->config.voters, raft->votes_granted, raft->votes_refused)) {
+  switch (dsm__raft_quorum_vote(&raft->membership, raft->votes_granted, raft->votes_refused)) {
   case DSM_VOTE_WON:
     if (pre_vote)
       dsm__raft_campaign(raft, false, false);

@@ -20,7 +20,10 @@ void dsm__raft_answer_vote(dsm_raft *raft, const dsm_raft_message *m) {
       .target = m->source,
       .term = raft->term,
       .reject = !free || !up_to_date(raft, m),
+      .commit = raft->commit,
   };
+  /* The reply carries the commit index for dsm__raft_learn_commit. */
+  (void)dsm__raft_log_term(&raft->log, raft->commit, &reply.log_term);
   if (!reply.reject) {
     reply.term = m->term;
     if (!pre_vote) {
@@ -38,8 +41,7 @@ static void acknowledge(dsm_raft *raft, const dsm_raft_message *m, uint64_t inde
                                                    .index = index});
 }
 
-/* Rejects an APPEND with a hint: the last index at which the logs can agree, given the probe's
- * term. */
+/* Replies with the last index at which the logs can match, given the term of the probe. */
 static void refuse(dsm_raft *raft, const dsm_raft_message *m) {
   uint64_t from = m->index < raft->log.last ? m->index : raft->log.last;
   uint64_t hint_term;
@@ -53,7 +55,7 @@ static void refuse(dsm_raft *raft, const dsm_raft_message *m) {
                                                    .log_term = hint_term});
 }
 
-/* Appends missing entries and truncates conflicting ones. *last is the last matching index. */
+/* Appends new entries and truncates conflicting ones. *last is the last matching index. */
 static dsm_status take_entries(dsm_raft *raft, const dsm_raft_message *m, uint64_t *last) {
   dsm__raft_log *log = &raft->log;
   uint32_t i = 0;
@@ -69,7 +71,7 @@ static dsm_status take_entries(dsm_raft *raft, const dsm_raft_message *m, uint64
     raft->persist_first = *last + 1;
   }
   for (; i < m->entry_count; i++) {
-    /* A full log takes the entries that fit. The leader resends the rest later. */
+    /* A full log takes the entries that fit. The leader resends the rest. */
     if (!dsm__raft_log_append(log, &m->entries[i])) break;
     if (raft->persist_first == 0) raft->persist_first = log->last;
     *last = log->last;
@@ -95,7 +97,7 @@ static dsm_status take_append(dsm_raft *raft, const dsm_raft_message *m) {
 }
 
 static dsm_status take_heartbeat(dsm_raft *raft, const dsm_raft_message *m) {
-  /* A leader never sends a commit index above what this node has acknowledged as durable. */
+  /* The leader never sends a commit index beyond this node's acknowledgments. */
   if (m->commit > raft->log.last) return DSM_CORRUPT;
   dsm__raft_commit_to(raft, m->commit);
   dsm__raft_send(raft, &(dsm_raft_message){.kind = DSM_RAFT_HEARTBEAT_REPLY,
@@ -107,7 +109,7 @@ static dsm_status take_heartbeat(dsm_raft *raft, const dsm_raft_message *m) {
 
 static void hear_leader(dsm_raft *raft, uint8_t leader) {
   raft->leader = leader;
-  raft->promised_until = raft->now + raft->config.election_timeout_us;
+  raft->promised_until = raft->now + dsm__raft_timeout(raft);
   dsm__raft_reset_election_timer(raft);
 }
 
@@ -121,15 +123,14 @@ dsm_status dsm__raft_follower_step(dsm_raft *raft, const dsm_raft_message *m) {
     return take_heartbeat(raft, m);
   case DSM_RAFT_SNAPSHOT:
     hear_leader(raft, m->source);
-    dsm__raft_snapshot_receive(raft, m);
-    return DSM_OK;
+    return dsm__raft_snapshot_receive(raft, m);
   case DSM_RAFT_TIMEOUT_NOW:
-    dsm__raft_campaign(raft, false, true);
+    if (dsm__raft_promotable(raft)) dsm__raft_campaign(raft, false, true);
     return DSM_OK;
   case DSM_RAFT_READ_INDEX_REPLY:
-    dsm__raft_read_done(raft, raft->config.node, m->context, m->index);
+    dsm__raft_read_done(raft, raft->config.node, m->context, m->index, 0);
     return DSM_OK;
   default:
-    return DSM_OK; /* replies to requests that this node sent in another role */
+    return DSM_OK; /* a reply to a request from an earlier role */
   }
 }

@@ -1,7 +1,7 @@
-/* The two rings of the log. raft_log.h states their guarantees.
+/* The two rings of the log.
  *
- * Positions in both rings grow without bound and are taken modulo the capacity, so subtraction
- * distinguishes a full ring from an empty one. Nothing outside first .. last is ever read.
+ * Positions grow without bound and are taken modulo the capacity, so subtraction distinguishes a
+ * full ring from an empty one. Nothing outside first .. last is ever read.
  */
 #include "raft_log.h"
 
@@ -17,7 +17,7 @@ void dsm__raft_log_reset(dsm__raft_log *log, uint64_t base_index, uint64_t base_
   log->payload_tail = 0;
 }
 
-/* A payload that would run over the end of the byte ring starts at its beginning instead. */
+/* A payload that would cross the end of the byte ring is placed at its start. */
 static uint64_t payload_place(const dsm__raft_log *log, uint64_t tail, uint32_t bytes) {
   uint64_t offset = tail % log->payload_capacity_bytes;
   if (offset + bytes <= log->payload_capacity_bytes) return tail;
@@ -49,6 +49,8 @@ bool dsm__raft_log_append(dsm__raft_log *log, const dsm_raft_entry *entry) {
   log->payload_tail = at + entry->payload_bytes;
   *dsm__raft_log_slot(log, log->last) = (dsm__raft_slot){
       .term = entry->term,
+      .session = entry->session,
+      .sequence = entry->sequence,
       .payload_at = at,
       .payload_bytes = entry->payload_bytes,
       .kind = entry->kind,
@@ -84,9 +86,12 @@ bool dsm__raft_log_entry(const dsm__raft_log *log, uint64_t index, dsm_raft_entr
   *out = (dsm_raft_entry){
       .index = index,
       .term = slot->term,
+      .session = slot->session,
+      .sequence = slot->sequence,
       .payload = log->payloads + slot->payload_at % log->payload_capacity_bytes,
       .payload_bytes = slot->payload_bytes,
       .kind = slot->kind,
+      .verdict = slot->verdict,
   };
   return true;
 }
@@ -96,7 +101,7 @@ uint64_t dsm__raft_log_match_index(const dsm__raft_log *log, uint64_t index, uin
   for (uint64_t at = index;; at--) {
     uint64_t here;
     if (!dsm__raft_log_term(log, at, &here)) {
-      /* The entry is compacted or not present yet. Nothing rules it out, so return it. */
+      /* The entry is compacted or absent, so it may match. */
       *match_term = 0;
       return at;
     }
@@ -105,4 +110,18 @@ uint64_t dsm__raft_log_match_index(const dsm__raft_log *log, uint64_t index, uin
       return at;
     }
   }
+}
+
+bool dsm__raft_log_valid(const dsm__raft_log *log) {
+  if (log->last + 1 < log->first || log->last + 1 - log->first > log->slot_capacity) return false;
+  uint64_t term = log->base_term;
+  uint64_t end = log->payload_head;
+  for (uint64_t index = log->first; index <= log->last; index++) {
+    const dsm__raft_slot *slot = dsm__raft_log_slot(log, index);
+    if (slot->term < term || slot->payload_at < end) return false;
+    term = slot->term;
+    end = slot->payload_at + slot->payload_bytes;
+  }
+  return end <= log->payload_tail &&
+         log->payload_tail - log->payload_head <= log->payload_capacity_bytes;
 }

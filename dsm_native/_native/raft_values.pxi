@@ -15,13 +15,13 @@ cdef tuple MODES = ("probe", "replicate", "snapshot")
 cdef tuple OPS = ("add_voter", "add_learner", "remove")
 cdef tuple TRANSITIONS = ("auto", "joint_implicit", "joint_explicit", "leave_joint")
 cdef tuple MESSAGE_KINDS = tuple(
-    [ref_raft_message_name(<uint8_t>i).decode() for i in range(REF_RAFT_MESSAGE_KINDS)])
+    [dsm_raft_message_name(<uint8_t>i).decode() for i in range(DSM_RAFT_MESSAGE_KINDS)])
 
 
 cdef str change_text(bytes payload):
     """Format an encoded membership change."""
-    cdef ref_raft_change change
-    if ref_raft_change_decode(<const uint8_t *>PyBytes_AS_STRING(payload),
+    cdef dsm_raft_change change
+    if dsm_raft_change_decode(<const uint8_t *>PyBytes_AS_STRING(payload),
                               <uint32_t>PyBytes_GET_SIZE(payload), &change) != DSM_OK:
         return repr(payload)
     steps = [f"{OPS[change.steps[i].op]}:{change.steps[i].node}" for i in range(change.count)]
@@ -61,11 +61,11 @@ cdef class RaftEntry:
     def __repr__(self):
         session = f" s{self.session}.{self.sequence}" if self.session else ""
         payload = f" {self.payload!r}" if self.payload else ""
-        if self.kind_code == REF_RAFT_CONFIG:
+        if self.kind_code == DSM_RAFT_CONFIG:
             payload = " " + change_text(self.payload)
         return f"{self.index}/{self.term} {self.kind}{session}{payload}"
 
-    cdef void to_c(self, ref_raft_entry *out) noexcept:
+    cdef void to_c(self, dsm_raft_entry *out) noexcept:
         out.index = self.index
         out.term = self.term
         out.session = self.session
@@ -76,7 +76,7 @@ cdef class RaftEntry:
         out.verdict = 0
 
 
-cdef RaftEntry entry_from_c(const ref_raft_entry *entry):
+cdef RaftEntry entry_from_c(const dsm_raft_entry *entry):
     cdef RaftEntry result = RaftEntry.__new__(RaftEntry)
     result.index = entry.index
     result.term = entry.term
@@ -113,11 +113,11 @@ cdef uint32_t capacity(object value, str what) except? U32_MAX:
 
 
 cdef object node_or_none(uint8_t node):
-    return None if node == REF_RAFT_NONE else node
+    return None if node == DSM_RAFT_NONE else node
 
 
 cdef uint8_t node_of(object node) except? 255:
-    return <uint8_t>number(node, "a Raft node's number", REF_RAFT_NODES_MAX - 1)
+    return <uint8_t>number(node, "a Raft node's number", DSM_RAFT_NODES_MAX - 1)
 
 
 cdef uint64_t mask(object nodes) except? 0xFFFFFFFFFFFFFFFF:
@@ -128,15 +128,15 @@ cdef uint64_t mask(object nodes) except? 0xFFFFFFFFFFFFFFFF:
 
 
 cdef frozenset nodes_of(uint64_t bits):
-    return frozenset([i for i in range(REF_RAFT_NODES_MAX) if bits >> i & 1])
+    return frozenset([i for i in range(DSM_RAFT_NODES_MAX) if bits >> i & 1])
 
 
-cdef object membership_from_c(const ref_raft_membership *m):
+cdef object membership_from_c(const dsm_raft_membership *m):
     return RaftMembership(nodes_of(m.voters), nodes_of(m.outgoing), nodes_of(m.learners),
                           nodes_of(m.learners_next), bool(m.auto_leave))
 
 
-cdef int membership_to_c(object value, ref_raft_membership *out) except -1:
+cdef int membership_to_c(object value, dsm_raft_membership *out) except -1:
     of_type(value, RaftMembership, "a membership")
     out.voters = mask(value.voters)
     out.outgoing = mask(value.outgoing)
@@ -159,10 +159,10 @@ class RaftSnapshot(NamedTuple):
         return f"snapshot {self.index}/{self.term} {self.membership!r}"
 
 
-cdef int change_to_c(str transition, steps, ref_raft_change *out) except -1:
-    if len(steps) > REF_RAFT_CHANGES_MAX:
+cdef int change_to_c(str transition, steps, dsm_raft_change *out) except -1:
+    if len(steps) > DSM_RAFT_CHANGES_MAX:
         raise UsageError(
-            f"a membership change takes at most {REF_RAFT_CHANGES_MAX} steps, not {len(steps)}")
+            f"a membership change takes at most {DSM_RAFT_CHANGES_MAX} steps, not {len(steps)}")
     out.transition = named(TRANSITIONS, transition, "a transition")
     out.count = <uint8_t>len(steps)
     for i, step in enumerate(steps):
@@ -183,22 +183,22 @@ def changed_membership(membership, str transition, steps):
     Raises:
         UsageError: If the change is invalid for this membership.
     """
-    cdef ref_raft_membership value
-    cdef ref_raft_change change
+    cdef dsm_raft_membership value
+    cdef dsm_raft_change change
     membership_to_c(membership, &value)
     change_to_c(transition, steps, &change)
-    if ref_raft_membership_apply(&value, &change) != DSM_OK:
+    if dsm_raft_membership_apply(&value, &change) != DSM_OK:
         raise UsageError(
             f"cannot change the membership: {transition} {list(steps)} does not fit {membership!r}")
     return membership_from_c(&value)
 
 
-cdef bytes snapshot_to_c(snapshot, ref_raft_snapshot *out):
+cdef bytes snapshot_to_c(snapshot, dsm_raft_snapshot *out):
     """Returns the bytes that out.sessions points into."""
     of_type(snapshot, RaftSnapshot, "a snapshot")
     cdef uint32_t count = <uint32_t>len(snapshot.sessions)
-    cdef bytes buffer = bytes(count * sizeof(ref_raft_session))
-    cdef ref_raft_session *sessions = <ref_raft_session *>PyBytes_AS_STRING(buffer)
+    cdef bytes buffer = bytes(count * sizeof(dsm_raft_session))
+    cdef dsm_raft_session *sessions = <dsm_raft_session *>PyBytes_AS_STRING(buffer)
     for i, row in enumerate(snapshot.sessions):
         session, sequence, used_index = parts(row, 3, "a session of a snapshot")
         sessions[i].id = number(session, "a session", U64_MAX)
@@ -212,7 +212,7 @@ cdef bytes snapshot_to_c(snapshot, ref_raft_snapshot *out):
     return buffer
 
 
-cdef object snapshot_from_c(const ref_raft_snapshot *s, object state):
+cdef object snapshot_from_c(const dsm_raft_snapshot *s, object state):
     sessions = tuple([(s.sessions[i].id, s.sessions[i].sequence, s.sessions[i].used_index)
                       for i in range(s.session_count)])
     return RaftSnapshot(s.index, s.term, membership_from_c(&s.membership), sessions, state)
@@ -262,7 +262,7 @@ class RaftOutputs(NamedTuple):
 
 @cython.final
 cdef class RaftMessage:
-    """A message between nodes. csrc/reference/raft.h describes the fields of each kind."""
+    """A message between nodes. csrc/proto/raft.h describes the fields of each kind."""
 
     cdef readonly int source, target
     cdef readonly uint64_t term, index, log_term, commit, hint, context

@@ -4,7 +4,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "../../csrc/proto/raft_inside.h"
+#include "../../csrc/proto/raft.h"
 #include "check_main.h"
 
 enum { NODES = 3, QUEUE = 4096, ENTRIES = 64, COMMANDS = 400, PAYLOAD = 24 };
@@ -18,6 +18,7 @@ typedef struct envelope {
   dsm_raft_message message;
   dsm_raft_entry entries[ENTRIES];
   uint8_t payloads[ENTRIES][PAYLOAD];
+  dsm_raft_snapshot snapshot;
   struct machine machine; /* sent with the snapshot */
 } envelope;
 
@@ -51,7 +52,8 @@ static dsm_raft_config config_of(uint8_t node) {
       .node = node,
       .pre_vote = true,
       .check_quorum = true,
-      .voters = 7,
+      .session_capacity = 4,
+      .membership = {.voters = 7},
   };
 }
 
@@ -66,7 +68,11 @@ static envelope *copy_message(dsm_raft *from, const dsm_raft_message *message) {
     created->entries[i].payload = created->payloads[i];
   }
   created->message.entries = created->entries;
-  if (message->kind == DSM_RAFT_SNAPSHOT) created->machine = machines_saved[message->source];
+  if (message->kind == DSM_RAFT_SNAPSHOT) {
+    created->snapshot = *message->snapshot;
+    created->message.snapshot = &created->snapshot;
+    created->machine = machines_saved[message->source];
+  }
   return created;
 }
 
@@ -87,7 +93,7 @@ static void carry_out(uint8_t node, const envelope *cause) {
   }
   post(nodes[node], out->send_now, out->send_now_count);
   post(nodes[node], out->send_after_persist, out->send_after_persist_count);
-  CHECK(raft_valid(nodes[node]));
+  CHECK(dsm_raft_valid(nodes[node]));
 }
 
 static void deliver_one(void) {
@@ -188,8 +194,8 @@ static void corrupt_messages_are_survived(void) {
     dsm_raft_state state;
     uint8_t node = (uint8_t)draw(NODES);
     dsm_raft_state_get(nodes[node], &state);
-    uint64_t last = nodes[node]->log.last;
-    uint64_t last_term = dsm__raft_log_last_term(&nodes[node]->log);
+    uint64_t last = state.last_index;
+    uint64_t last_term = state.last_term;
     dsm_raft_message message = {
         .kind = (uint8_t)draw(DSM_RAFT_MESSAGE_KINDS + 2),
         .source = (uint8_t)draw(70),
@@ -204,6 +210,9 @@ static void corrupt_messages_are_survived(void) {
         .entries = entries,
         .entry_count = draw(5),
     };
+    dsm_raft_snapshot snapshot = {
+        .index = message.index, .term = message.log_term, .membership = {.voters = 7}};
+    if (draw(8)) message.snapshot = &snapshot;
     for (uint32_t k = 0; k < message.entry_count && k < 4; k++)
       entries[k] = (dsm_raft_entry){.index = draw(9) ? message.index + 1 + k : random_state,
                                     .term = message.log_term + draw(2),

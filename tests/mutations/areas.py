@@ -10,6 +10,7 @@ AREAS = {
         "protocols/test_raft_core.py",
         "protocols/test_raft_reads.py",
         "protocols/test_scenarios.py",
+        "protocols/test_shipped_nodes.py -k round_trip",
         "protocols/test_raft_seeds.py",
     ),
     "two_phase": (

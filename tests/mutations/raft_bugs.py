@@ -111,7 +111,7 @@ BUGS = (
         "a read is served without confirmation by a majority",
         "raft",
         "raft_read.c",
-        "  if (owns && alone) {",
+        "  if (owns && (alone || (raft->now < lease && source == raft->config.node))) {",
         "  if (owns) {",
     ),
     Bug(
@@ -132,8 +132,8 @@ BUGS = (
         "a snapshot discards the log entries that follow it",
         "raft",
         "raft_snapshot.c",
-        "&& term == m->log_term) {",
-        "&& term != m->log_term) {",
+        "&& term == snapshot->term) {",
+        "&& term != snapshot->term) {",
     ),
     Bug(
         "replication stays paused after all in-flight messages are lost",
@@ -146,7 +146,7 @@ BUGS = (
         "a lost snapshot is never resent",
         "raft",
         "raft_leader.c",
-        "if (raft->now - p->snapshot_sent_at >= raft->config.election_timeout_us)",
+        "if (raft->now - p->snapshot_sent_at >= dsm__raft_timeout(raft))",
         "if (raft->now < p->snapshot_sent_at)",
     ),
     Bug(
@@ -160,8 +160,22 @@ BUGS = (
         "a follower grants votes while its leader is active",
         "raft",
         "raft.c",
-        "  return vote && !m->force && m->term >= raft->term && promised;",
-        "  return false && vote && promised;",
+        "  return vote && !m->force && m->term >= raft->term && dsm__raft_promised(raft);",
+        "  return false && vote && dsm__raft_promised(raft);",
+    ),
+    Bug(
+        "campaigns on slow links are not staggered",
+        "raft",
+        "raft.c",
+        "stagger_us = raft->config.node * round_trip_us;",
+        "stagger_us = 0;",
+    ),
+    Bug(
+        "a lease grows with the round trip",
+        "raft",
+        "raft_read.c",
+        "+ config->election_timeout_us - drift;",
+        "+ dsm__raft_timeout(raft) - drift;",
     ),
     Bug(
         "leadership is transferred to a follower that lags",

@@ -34,6 +34,7 @@ class Operation:
 @dataclass(slots=True)
 class _Session:
     number: int
+    opened: int = 0
     sequence: int = 0
     request: int = 0
     node: int = 0
@@ -48,7 +49,8 @@ class _Session:
 class RaftClient:
     """Some sessions at once, as one `Protocol` at node `CLIENT`.
 
-    With `operate_every_us`, an operator also transfers the leadership.
+    With `operate_every_us`, an operator also changes the membership and the leader.
+    `transfers` is the share of its requests that transfer the leadership.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class RaftClient:
         timeout_us: int = 200_000,
         pause_us: int = 20_000,
         operate_every_us: int = 0,
+        transfers: float = 0.3,
     ) -> None:
         self.history: list[Operation] = []
         self.answered_index = 0
@@ -75,6 +78,7 @@ class RaftClient:
         """May be set to 0 to stop the operator."""
         self._operate_at = operate_every_us
         self._orders = 0
+        self._transfers = transfers
         self._stream = Random(f"client:{seed}")
         self._sessions = [_Session(i, node=self._any_node()) for i in range(sessions)]
 
@@ -110,28 +114,46 @@ class RaftClient:
             return Outputs()
         session.waiting = False
         session.idle_until = now + 1 + self._stream.randrange(self._pause_us)
-        self._finish(session, value, index, now)
+        if outcome == "expired":
+            session.opened = 0
+        elif session.operation is None:
+            session.opened, session.sequence = index, 0
+        else:
+            self._finish(session, value, index, now)
         return Outputs()
 
     def _any_node(self) -> int:
         return self._stream.choice(self._nodes)
 
     def _operate(self) -> Message:
-        """An order to hand over leadership, to any node: most do not lead."""
+        """Ask any node to change the membership or the leader. Most requests are refused."""
         self._orders += 1
         number = len(self._sessions) << _SESSION_SHIFT | self._orders
-        return Message(CLIENT, self._any_node(), "transfer", (number, self._any_node()))
+        draw = self._stream
+        if draw.random() < self._transfers:
+            return Message(CLIENT, self._any_node(), "transfer", (number, self._any_node()))
+        steps = tuple(
+            (draw.choice(("add_voter", "add_voter", "add_learner", "remove")), self._any_node())
+            for _ in range(draw.randint(1, 3))
+        )
+        transition = draw.choice(("auto", "auto", "joint_implicit", "joint_explicit"))
+        if draw.random() < 0.3:
+            transition, steps = "leave_joint", ()
+        return Message(CLIENT, self._any_node(), "change", (number, transition, steps))
 
     def _begin(self, session: _Session, now: int) -> Message:
         session.known_index = self.answered_index
-        key = b"k%d" % self._stream.randrange(self._keys)
-        kind = "put" if self._stream.random() < 0.5 else "get"
-        value = None
-        if kind == "put":
-            session.sequence += 1
-            value = b"%d.%d" % (session.number, session.sequence)
-        session.operation = Operation(session.number, kind, key, value, now)
-        self.history.append(session.operation)
+        if session.opened == 0:
+            session.operation = None
+        else:
+            key = b"k%d" % self._stream.randrange(self._keys)
+            kind = "put" if self._stream.random() < 0.5 else "get"
+            value = None
+            if kind == "put":
+                session.sequence += 1
+                value = b"%d.%d.%d" % (session.number, session.opened, session.sequence)
+            session.operation = Operation(session.opened, kind, key, value, now)
+            self.history.append(session.operation)
         session.request += 1
         session.request |= session.number << _SESSION_SHIFT
         return self._ask(session, now)
@@ -140,10 +162,11 @@ class RaftClient:
         session.waiting, session.hinted = True, False
         session.again_at = now + self._timeout_us
         operation = session.operation
-        assert operation is not None
+        if operation is None:
+            return Message(CLIENT, session.node, "open", (session.request,))
         body: tuple[Any, ...] = (session.request, operation.key)
         if operation.kind == "put":
-            body += (operation.value, session.number + 1, session.sequence)  # 0 is no session
+            body += (operation.value, session.opened, session.sequence)
         return Message(CLIENT, session.node, operation.kind, body)
 
     def _finish(self, session: _Session, value: bytes | None, index: int, now: int) -> None:

@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import Any
 
-from raft import Raft, RaftApplied, RaftEntry, RaftSnapshot
-
+from dsm_native._native.raft import Raft, RaftApplied, RaftSnapshot
 from dsm_native.testing.invariants import Invariant
 from dsm_native.testing.protocol import Outputs
 
@@ -106,13 +105,12 @@ class StateMachineSafety(Invariant):
     def stepped(self, node: int, protocol: Any, outputs: Outputs, now: int) -> None:
         for item in outputs[3]:
             if type(item) is RaftApplied:
-                item = item.entry
                 self._compare(node, item)
             elif type(item) is RaftSnapshot:
                 self._next[node] = item.index + 1
 
-    def _compare(self, node: int, item: RaftEntry) -> None:
-        index = item.index
+    def _compare(self, node: int, item: RaftApplied) -> None:
+        index = item.entry.index
         expected = self._next[node]
         self.checks += 2
         if index != expected:
@@ -145,14 +143,40 @@ class LeaderCompleteness(Invariant):
             return
         item = self._applied.applied[index]
         self.require(
-            index <= core.last_index and core.entry(index).term == item.term,
+            index <= core.last_index and core.entry(index).term == item.entry.term,
             f"node {node} leads in term {core.term} without the committed {item!r}; its log"
             f" ends at {core.last_index}",
         )
 
 
+class AppliedOnce(Invariant):
+    """A session's command takes effect at one index only, however often it is proposed."""
+
+    name = "applied once"
+    part = APPLIED
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._index: dict[tuple[int, int], int] = {}
+
+    def stepped(self, node: int, protocol: Any, outputs: Outputs, now: int) -> None:
+        for item in outputs[APPLIED]:
+            if type(item) is not RaftApplied or item.verdict != "apply":
+                continue
+            entry = item.entry
+            if entry.kind != "command" or entry.session == 0:
+                continue
+            first = self._index.setdefault((entry.session, entry.sequence), entry.index)
+            self.checks += 1
+            if first != entry.index:
+                self.fail(
+                    f"command {entry.sequence} of session {entry.session} took effect at index"
+                    f" {first} and again at {entry.index}"
+                )
+
+
 class InnerRelations(Invariant):
-    """The relations in a node's structures (raft_inside.h)."""
+    """The relations in a node's structures (dsm_raft_valid)."""
 
     name = "inner relations"
 
@@ -170,5 +194,6 @@ def raft_invariants() -> tuple[Invariant, ...]:
         LogMatching(),
         applied,
         LeaderCompleteness(applied),
+        AppliedOnce(),
         InnerRelations(),
     )

@@ -1,8 +1,9 @@
-"""The commands of Raft's scenario files, besides those of `NodeScript`.
+"""The scenario commands of Raft, besides those of `NodeScript`.
 
-nodes COUNT [setting=value ...]                start nodes 0 .. COUNT-1
-log-is NODE TERM ...   term-is NODE TERM       what a node starts with; before anything else
-campaign N   tick N COUNT   propose N TEXT ...   transfer N TO   read N CONTEXT   snapshot N KEEP
+nodes COUNT [voters=N] [setting=value ...]     start nodes 0 .. COUNT-1
+log-is NODE TERM ...   term-is NODE TERM       set a node's initial durable state
+campaign N   tick N COUNT   propose N TEXT ...   open N   command N SESSION.SEQUENCE TEXT
+change N TRANSITION [OP:NODE ...]   transfer N TO   read N CONTEXT   snapshot N KEEP
 state [N]   log N   peers N
 """
 
@@ -10,8 +11,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raft import Raft, RaftEntry, RaftRefusedError
-
+from dsm_native._native.raft import Raft, RaftEntry, RaftRefusedError
 from dsm_native.testing.node_script import NodeScript
 from dsm_native.testing.protocol import Outputs
 
@@ -27,11 +27,7 @@ class RaftScript(NodeScript):
 
     def __init__(self) -> None:
         super().__init__()
-        self._voters = range(0)
-
-    def do_nodes(self, count: str, *settings: str) -> None:
-        self._voters = range(int(count))
-        super().do_nodes(count, *settings)
+        self._voters: tuple[int, ...] = ()
 
     def build(self, node: int, durable: dict[Any, Any], seed: int) -> Raft:
         return Raft(
@@ -47,6 +43,12 @@ class RaftScript(NodeScript):
 
     def show(self, value: Any) -> str:
         return repr(value)
+
+    def do_nodes(self, count: str, *settings: str) -> None:
+        pairs = [setting for setting in settings if not setting.startswith("voters=")]
+        voters = [setting for setting in settings if setting not in pairs]
+        self._voters = tuple(range(int(voters[0].split("=")[1] if voters else count)))
+        super().do_nodes(count, *pairs)
 
     def do_log_is(self, node: str, *terms: str) -> None:
         disk = self.disks[int(node)]
@@ -70,6 +72,20 @@ class RaftScript(NodeScript):
         entries = [RaftEntry(payload=text.encode()) for text in texts]
         self.take(int(node), self.living(int(node)).propose(entries, self.now))
 
+    def do_open(self, node: str) -> None:
+        entry = RaftEntry(kind="session_open")
+        self.take(int(node), self.living(int(node)).propose([entry], self.now))
+
+    def do_command(self, node: str, number: str, text: str) -> None:
+        session, sequence = map(int, number.split("."))
+        entry = RaftEntry(payload=text.encode(), session=session, sequence=sequence)
+        self.take(int(node), self.living(int(node)).propose([entry], self.now))
+
+    def do_change(self, node: str, transition: str, *steps: str) -> None:
+        pairs = [step.split(":") for step in steps]
+        change = [(op, int(target)) for op, target in pairs]
+        self.take(int(node), self.living(int(node)).propose_change(transition, change, self.now))
+
     def do_transfer(self, node: str, target: str) -> None:
         self.take(int(node), self.living(int(node)).transfer(int(target), self.now))
 
@@ -91,7 +107,7 @@ class RaftScript(NodeScript):
             leader = "-" if raft.leader is None else raft.leader
             self.printed.append(
                 f"{number} {raft.role} term={raft.term} leader={leader} commit={raft.commit}"
-                f" last={raft.last_index}/{raft.last_term}"
+                f" last={raft.last_index}/{raft.last_term} {raft.membership!r}"
             )
 
     def do_log(self, node: str) -> None:

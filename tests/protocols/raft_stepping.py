@@ -6,7 +6,7 @@ by one election timeout.
 
 from __future__ import annotations
 
-from raft import Raft, RaftApplied, RaftEntry, RaftMessage
+from dsm_native._native.raft import Raft, RaftApplied, RaftEntry, RaftMessage
 
 ELECTION = 10
 
@@ -19,7 +19,7 @@ class Stepper:
     ):
         settings = {"election_timeout_us": ELECTION, "heartbeat_us": 1, "pre_vote": False}
         settings |= {"check_quorum": False} | more
-        durable = {"vote": (term, vote)}
+        durable = {"vote": (term, vote), "commit": commit}
         durable |= {entry.index: entry for entry in entries}
         self.node = node
         self.voters = sorted(voters)
@@ -29,7 +29,6 @@ class Stepper:
         self.applied: list[RaftEntry] = []
         self.written: dict[object, object] = {}
         self._take(self.raft.started)
-        self._take(self.raft.learn_commit(commit))
 
     def _take(self, outputs):
         own = []

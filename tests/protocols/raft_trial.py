@@ -1,7 +1,8 @@
 """One seeded trial of Raft with clients, faults and invariants.
 
 The seed also chooses the cluster's shape. A few hundred seeds therefore cover small and large
-clusters, leadership transfers, slow disks and Raft without its extensions.
+clusters, membership changes, leadership transfers, leases, slow disks and Raft without its
+extensions.
 """
 
 from __future__ import annotations
@@ -12,13 +13,13 @@ from typing import Any
 
 from raft_client import RaftClient
 from raft_invariants import raft_invariants
-from raft_node import RaftNode
 from trial import Finally, Outcome, outcome_of
 from trial import Trial as SeededTrial
 
 from dsm_native.testing.faults import Fault, random_plan
 from dsm_native.testing.history import Operation as History
 from dsm_native.testing.linearizability import check_linearizable
+from dsm_native.testing.raft_node import RaftNode
 from dsm_native.testing.simulator import Simulation
 
 FAULTS_US = 1_500_000
@@ -45,7 +46,9 @@ class Shape:
 
     name: str
     nodes: int = 3
+    voters: int = 3
     operate_every_us: int = 0
+    transfers: float = 0.3
     disk_delay_us: int = 0
     snapshot_every: int = 20
     fault_gap_us: int = 60_000
@@ -57,9 +60,25 @@ class Shape:
 
 SHAPES = (
     Shape("three nodes"),
-    Shape("handing over", operate_every_us=8_000),
-    Shape("handing over with slow disks", nodes=5, operate_every_us=15_000, disk_delay_us=1_000),
-    Shape("bare", nodes=5, settings={"pre_vote": False, "check_quorum": False}),
+    Shape("handing over", operate_every_us=8_000, transfers=1),
+    Shape(
+        "handing over with slow disks",
+        nodes=5,
+        voters=5,
+        operate_every_us=15_000,
+        transfers=1,
+        disk_delay_us=1_000,
+    ),
+    Shape(
+        "learners and staggered campaigns",
+        nodes=5,
+        settings={"learners": (3, 4), "round_trip_us": 4_000},
+    ),
+    Shape(
+        "leases", operate_every_us=20_000, settings={"lease_reads": True, "clock_drift_ppm": 50_000}
+    ),
+    Shape("changing membership", nodes=5, voters=2, operate_every_us=25_000, disk_delay_us=1_000),
+    Shape("bare", nodes=5, voters=5, settings={"pre_vote": False, "check_quorum": False}),
     Shape(
         "small windows",
         disk_delay_us=1_500,
@@ -111,6 +130,7 @@ class Trial(SeededTrial):
             timeout_us=60_000,
             pause_us=6_000,
             operate_every_us=shape.operate_every_us,
+            transfers=shape.transfers,
         )
         simulation = Simulation(
             self._node,
@@ -151,11 +171,14 @@ class Trial(SeededTrial):
     def _require_convergence(
         self, simulation: Simulation, reached: int, convergence: Finally
     ) -> None:
-        """Require that all nodes have caught up with the entries committed a while ago."""
-        for node, protocol in simulation.protocols().items():
+        """Require that all members have caught up with the entries committed a while ago."""
+        cores = {node: protocol.raft for node, protocol in simulation.protocols().items()}
+        newest = max(cores.values(), key=lambda core: (core.role == "leader", core.term))
+        voters, outgoing, learners, learners_next, _ = newest.membership
+        for node in sorted(voters | outgoing | learners | learners_next):
             convergence.require(
-                protocol.raft.commit >= reached,
-                f"node {node} is at commit {protocol.raft.commit}, {reached} was committed"
+                cores[node].commit >= reached,
+                f"node {node} is at commit {cores[node].commit}, {reached} was committed"
                 f" {CALM_US // 3} us ago",
             )
 
@@ -166,7 +189,7 @@ class Trial(SeededTrial):
             durable,
             seed,
             now,
-            voters=tuple(range(shape.nodes)),
+            voters=tuple(range(shape.voters)),
             snapshot_every=shape.snapshot_every,
             **(PACE | dict(shape.settings)),
         )

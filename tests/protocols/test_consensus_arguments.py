@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import pytest
-from raft import Raft, RaftEntry, RaftMessage, RaftRefusedError, RaftSnapshot
 from two_phase import Coordinator, Options, Participant, TwoPhaseMessage
 
 import dsm_native as dsm
 from dsm_native._native.paxos import Acceptor, Identity, PaxosMessage, Register, majority
 from dsm_native._native.paxos import Options as PaxosOptions
+from dsm_native._native.raft import (
+    Raft,
+    RaftEntry,
+    RaftMembership,
+    RaftMessage,
+    RaftRefusedError,
+    RaftSnapshot,
+)
 
 NAN = float("nan")
 # For a number, each of these is wrong in every place below.
@@ -39,7 +46,7 @@ def append(**fields):
 
 
 def snapshot(**fields):
-    whole = RaftSnapshot(1, 1, None)
+    whole = RaftSnapshot(1, 1, RaftMembership(frozenset([0])), (), None)
     return raft(durable={"snapshot": whole._replace(**fields)})
 
 
@@ -61,6 +68,7 @@ def coordinator(transaction=1, node=0, participants=(1,)):
 CORES = {
     "a seed": lambda it: raft(seed=it),
     "an election's time-out": lambda it: raft(election_timeout_us=it),
+    "a round trip": lambda it: raft(round_trip_us=it),
     "a log's capacity": lambda it: raft(log_capacity=it),
     "entries of a message": lambda it: raft(entries_per_message_max=it),
     "room for messages": lambda it: raft(message_capacity=it),
@@ -175,7 +183,7 @@ def test_uninitialized_handle_raises_and_changes_nothing():
         lambda: Raft.__new__(Raft).entry(1),
         lambda: raft().__init__(0, [0]),
     ):
-        with pytest.raises(TypeError, match="initialised"):
+        with pytest.raises(TypeError, match="initialize"):
             call()
 
 
@@ -215,3 +223,11 @@ def test_no_term_reaches_the_end_of_its_range():
     assert node.term == 0
     with pytest.raises((dsm.UsageError, RaftRefusedError)):
         raft(durable={"vote": (2**64 - 1, None)})
+
+
+def test_snapshot_index_near_the_end_of_its_range_is_refused():
+    node = Raft(0, [0, 1, 2])
+    huge = RaftSnapshot(2**64 - 1, 1, node.membership, (), None)
+    with pytest.raises(dsm.UsageError, match="malformed"):
+        node.step(RaftMessage("snapshot", 1, 0, 1, snapshot=huge), 1)
+    assert (node.last_index, node.valid()) == (0, True)

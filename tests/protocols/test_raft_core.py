@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from raft import Raft, RaftEntry, RaftMessage, RaftRefusedError
 from raft_stepping import Stepper, accept, deliver, log_of
+
+from dsm_native._native.raft import Raft, RaftEntry, RaftMessage, RaftRefusedError
 
 
 def leader(voters=(0, 1, 2), **settings):
@@ -72,7 +73,7 @@ def test_a_follower_behind_the_log_gets_the_snapshot_with_its_state():
     empty = Stepper(2)
     outputs = empty.receive(message)
     assert (empty.raft.commit, empty.raft.last_index) == (3, 3)
-    assert [key for key, _ in outputs.persist] == ["vote", "snapshot"]
+    assert [key for key, _ in outputs.persist] == ["vote", "snapshot", "commit"]
     assert outputs.apply == (message.snapshot,)
     (reply,) = empty.take_sent()
     assert (reply.kind, reply.index) == ("append_reply", 3)
@@ -131,7 +132,7 @@ def test_a_full_log_refuses_proposals_and_takes_part_of_an_append():
     node.lead()
     for _ in range(32 - 8 - 1):
         node.propose(b"x")
-    with pytest.raises(RaftRefusedError, match="no space"):
+    with pytest.raises(RaftRefusedError, match="no room"):
         node.propose(b"x")
     follower = Stepper(1, (0, 1), log_capacity=32)
     follower.step("append", 0, 1, entries=log_of(*[1] * 40))
@@ -203,7 +204,7 @@ def test_every_prefix_of_the_writes_is_a_state_to_start_from():
     follower.step("append", 1, 5, index=1, log_term=1,
                   entries=[RaftEntry(2, 5, "command", b"new")])  # fmt: skip
     snapshot = nodes[0].raft.take_snapshot(("s",), 0).persist[0][1]
-    assert [key for key, _ in writes] == ["vote", 1, 2, 3, "vote", 3, 2, 2]
+    assert [key for key, _ in writes] == ["vote", 1, "commit", 2, 3, "vote", 3, 2, 2]
     follower.receive(RaftMessage("snapshot", 1, 2, 6, index=9, log_term=5,
                                  snapshot=snapshot._replace(index=9, term=5)))  # fmt: skip
     for kept in range(len(writes) + 1):
@@ -216,7 +217,8 @@ def test_every_prefix_of_the_writes_is_a_state_to_start_from():
         again = Raft(2, (0, 1, 2), durable=durable)
         assert again.valid()
         assert again.term == durable.get("vote", (0, None))[0]
-        assert again.commit == (durable["snapshot"].index if "snapshot" in durable else 0)
+        covered = durable["snapshot"].index if "snapshot" in durable else 0
+        assert again.commit == max(covered, durable.get("commit", 0))
 
 
 def test_learners_are_sent_the_log_and_commit_nothing():

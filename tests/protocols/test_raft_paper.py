@@ -6,8 +6,9 @@ The list of cases is the one that etcd's raft derives from the paper; nodes coun
 from __future__ import annotations
 
 import pytest
-from raft import RaftEntry
 from raft_stepping import ELECTION, Stepper, accept, deliver, log_of, terms_of
+
+from dsm_native._native.raft import RaftEntry
 
 
 def in_role(role):

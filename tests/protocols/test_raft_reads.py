@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from raft import RaftRead, RaftRefusedError
 from raft_stepping import Stepper
+
+from dsm_native._native.raft import RaftRead, RaftRefusedError
 
 PROMISING = {"election_timeout_us": 1000, "heartbeat_us": 100, "check_quorum": True}
 
@@ -39,8 +40,8 @@ def test_a_read_waits_for_a_majority_that_answers_a_later_heartbeat():
     assert done == []
     assert second_round > first_round
     assert answer(node, 1, first_round - 1) == []
-    assert answer(node, 1, first_round) == [RaftRead(70, 1)]
-    assert answer(node, 2, second_round) == [RaftRead(71, 1)]
+    assert answer(node, 1, first_round) == [RaftRead(70, 1, 0)]
+    assert answer(node, 2, second_round) == [RaftRead(71, 1, 0)]
 
 
 def test_a_new_leader_serves_no_read_before_its_first_commit():
@@ -52,14 +53,14 @@ def test_a_new_leader_serves_no_read_before_its_first_commit():
     outputs = node.step("append_reply", 1, node.raft.term, index=1)
     assert reads_in(outputs) == []
     round_ = max(m.context for m in outputs.send_now if m.kind == "heartbeat")
-    assert answer(node, 2, round_) == [RaftRead(9, 1)]
+    assert answer(node, 2, round_) == [RaftRead(9, 1, 0)]
     assert appends
 
 
 def test_single_voter_reads_without_messages():
     node = Stepper(voters=(0,))
     node.lead()
-    assert ask(node, 5)[0] == [RaftRead(5, 1)]
+    assert ask(node, 5)[0] == [RaftRead(5, 1, 0)]
 
 
 def test_follower_asks_its_leader_and_forwards_the_answer():
@@ -70,7 +71,7 @@ def test_follower_asks_its_leader_and_forwards_the_answer():
     (asked,) = node.raft.read(3, 0).send_now
     assert (asked.kind, asked.target, asked.context) == ("read_index", 2, 3)
     outputs = node.step("read_index_reply", 2, 1, context=3, index=8)
-    assert reads_in(outputs) == [RaftRead(3, 8)]
+    assert reads_in(outputs) == [RaftRead(3, 8, 0)]
 
 
 def test_a_leader_confirms_a_followers_read():
@@ -166,3 +167,12 @@ def test_a_leader_that_hears_from_no_majority_steps_down():
     assert node.raft.role == "leader"
     node.run(12)
     assert node.raft.role == "follower"
+
+
+def test_round_trip_setting_does_not_lengthen_a_lease():
+    """The followers may assume a shorter round trip, and then promise less."""
+    node = leader(**PROMISING, lease_reads=True, round_trip_us=2000)
+    _, round_ = ask(node, 1)
+    answer(node, 1, round_)
+    (read,), _ = ask(node, 2)
+    assert node.now < read.valid_until < node.now + PROMISING["election_timeout_us"]

@@ -18,8 +18,8 @@ from dsm_native.testing.faults import Fault
 from dsm_native.testing.invariants import InvariantError
 from dsm_native.testing.shrink_plan import failure_of, shrink, story
 
-SEEDS = length(48, 1200)
-PER_TEST = 4 * len(SHAPES)
+SEEDS = length(54, 1200)
+PER_TEST = 2 * len(SHAPES)
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, PER_TEST))

@@ -1,4 +1,7 @@
-"""Raft scenario files. `--rewrite-scenarios` updates their expected traces."""
+"""Raft scenario files. `--rewrite-scenarios` updates their expected traces.
+
+The traces are those of release 7b70fde. A change to one also breaks the scenario files of users.
+"""
 
 from __future__ import annotations
 

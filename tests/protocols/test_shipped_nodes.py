@@ -78,3 +78,49 @@ def test_a_raft_session_applies_a_repeated_put_once():
     ask("put", b"a key", b"x = 2", session, 2)
     ask("put", b"a key", b"first value", session, 1)
     assert ask("get", b"a key")[0] == b"x = 2"
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_replacing_voters_under_faults_loses_no_acknowledged_put(seed):
+    inbox, plan = Inbox(), random_plan(seed, range(5), 1_000_000, mean_gap_us=80_000)
+    factory = partial(
+        RaftNode,
+        voters=(0, 1, 2),
+        snapshot_every=10,
+        election_timeout_us=40_000,
+        heartbeat_us=10_000,
+        lease_reads=True,
+        clock_drift_ppm=50_000,
+    )
+    simulation = Simulation(factory, 5, seed=seed, plan=plan, client=inbox)
+    steps = (("add_voter", 3), ("add_voter", 4), ("remove", 0), ("remove", 1))
+    for turn in range(1, 80):
+        for node in range(5):
+            put = (turn, b"%d" % turn, b"value", 0, 0)
+            simulation.inject(Message(CLIENT, node, "put", put), turn * 20_000)
+            if turn >= 20 and turn % 10 == 0:
+                change = (0, "auto", steps)
+                simulation.inject(Message(CLIENT, node, "change", change), turn * 20_000)
+    simulation.run_until(2_500_000)
+    acknowledged = {b"%d" % turn for turn, outcome, *_ in inbox.bodies if turn and outcome == "ok"}
+    assert len(acknowledged) >= 20
+    for node in (2, 3, 4):
+        member = simulation.protocols()[node]
+        assert member.raft.valid()
+        assert member.raft.membership[:2] == ({2, 3, 4}, set())
+        assert acknowledged <= member.values.keys()
+
+
+def test_round_trip_setting_elects_a_leader_in_the_first_term_on_slow_links():
+    """Without it, every campaign times out before its votes arrive."""
+    slow = Conditions(delay_us_min=190_000, delay_us_max=200_000)
+
+    def elect(seed, **settings):
+        factory = partial(RaftNode, voters=(0, 1, 2), **settings)
+        simulation = Simulation(factory, 3, seed=seed, conditions=slow, tick_us=10_000)
+        simulation.run_until(3_000_000)
+        return {(node.raft.term, node.raft.leader) for node in simulation.protocols().values()}
+
+    for seed in range(5):
+        assert elect(seed, round_trip_us=400_000) == {(1, 0)}
+        assert elect(seed) != {(1, 0)}

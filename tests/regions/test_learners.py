@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from processes import eventually
 
 import dsm_native as dsm
 
@@ -42,3 +43,21 @@ def test_checkpoint_retains_learners(cluster, tmp_path):
     cluster.checkpoint(tmp_path)
     with dsm.restore(tmp_path) as again:
         assert again.region("config").voters == (0,)
+
+
+def test_cut_off_learner_forgets_its_leader_and_returns_by_a_snapshot(cluster):
+    region = cluster.region("config")
+
+    def leader_of_learner():
+        return region._member_views()[2][1]
+
+    eventually(lambda: leader_of_learner() == 0, "the learner knows its leader")
+    cluster.links.partition([0, 1], [2])
+    for number in range(600):  # the leader compacts its log every 256 entries
+        region.at(0)["x"] = number
+    eventually(lambda: leader_of_learner() is None, "the learner forgets its leader")
+    cluster.links.heal()
+    cluster.links.cut(1, 2)  # with a cut link, replicas know only their members' messages
+    assert region.at(2)["x"] == 599
+    assert leader_of_learner() == 0
+    cluster.links.heal()

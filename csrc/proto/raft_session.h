@@ -5,19 +5,19 @@
  * session are applied in sequence without gaps, because a skipped command's retry would look like a
  * duplicate.
  */
-#ifndef DSM_REFERENCE_RAFT_SESSION_H
-#define DSM_REFERENCE_RAFT_SESSION_H
+#ifndef DSM_PROTO_RAFT_SESSION_H
+#define DSM_PROTO_RAFT_SESSION_H
 
 #include "raft.h"
 
-typedef struct ref__raft_sessions {
-  ref_raft_session *table; /* ascending by id, so that two nodes' tables compare byte for byte */
+typedef struct dsm__raft_sessions {
+  dsm_raft_session *table; /* ascending by id, so that two nodes' tables compare byte for byte */
   uint32_t count;
   uint32_t capacity;
-} ref__raft_sessions;
+} dsm__raft_sessions;
 
-ref_raft_verdict ref__raft_sessions_apply(ref__raft_sessions *sessions,
-                                          const ref_raft_entry *entry);
-bool ref__raft_sessions_valid(const ref__raft_sessions *sessions);
+dsm_raft_verdict dsm__raft_sessions_apply(dsm__raft_sessions *sessions,
+                                          const dsm_raft_entry *entry);
+bool dsm__raft_sessions_valid(const dsm__raft_sessions *sessions);
 
 #endif
