@@ -29,7 +29,7 @@ from dsm_native._native.mailbox cimport (
 from dsm_native._native.record_codec cimport RECORD_BYTES_MAX, decode_record, encode_record
 from libc.string cimport memcpy
 
-from dsm_native._native.mailbox import SEEN
+from dsm_native._native.mailbox import SEEN as _SEEN
 
 
 cdef extern from "mem/space.h" nogil:
@@ -73,7 +73,7 @@ cdef struct BatchHead:
     uint8_t codec               # of the group, or 0 for a stream
     uint32_t flags
 
-cdef object seen_key = SEEN
+cdef object seen_key = _SEEN
 
 
 cdef inline uint64_t progress_word(uint64_t serial, uint64_t started, uint64_t end) noexcept:

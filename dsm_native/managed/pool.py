@@ -15,9 +15,15 @@ from functools import partial
 from multiprocessing.context import BaseContext
 from typing import Any, cast
 
-from dsm_native._base.validation import NODES_MAX, check_count, check_name, processors
+from dsm_native._base.validation import (
+    NODES_MAX,
+    check_count,
+    check_name,
+    check_seconds,
+    processors,
+)
 from dsm_native._native import upstream
-from dsm_native._native.parsing import Count, parse_count
+from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
@@ -59,6 +65,8 @@ class Pool(PoolCalls):
         start_method: "fork", or "spawn" or "forkserver" for new interpreters. Defaults to the
             method that `set_start_method` has set, or else to a fork if that is safe.
         context: A context of `multiprocessing`, as another way to give the start method.
+        task_timeout: Seconds after which the worker of one call or item is killed and replaced.
+            After its second attempt, the call raises `TaskTimeoutError`.
 
     Raises:
         ValueError: If `processes` or `maxtasksperchild` is less than 1.
@@ -76,7 +84,10 @@ class Pool(PoolCalls):
         cluster: Cluster | str | None = None,
         start_method: str | None = None,
         context: BaseContext | None = None,
+        task_timeout: Duration | None = None,
     ) -> None:
+        if task_timeout is not None:
+            task_timeout = check_seconds("task_timeout", task_timeout)
         if maxtasksperchild is not None:
             maxtasksperchild = check_count("maxtasksperchild", maxtasksperchild, 1, 1 << 62)
         processes = None if processes is None else parse_count("processes", processes)
@@ -97,6 +108,7 @@ class Pool(PoolCalls):
         self._processes = processes or cluster.node_count
         self._executor = ClusterExecutor(
             cluster._get_scheduler(),
+            task_timeout=task_timeout,
             initializer=first,
             initargs=arguments,
             at_exit=False,

@@ -105,6 +105,17 @@ def test_return_exceptions_puts_each_failure_in_the_place_of_its_item(shared):
     assert found[VICTIM + 1 : VICTIM + 5] == [0] * 4
 
 
+def test_a_timeout_of_a_pool_counts_for_one_item_and_not_for_its_chunk(shared):
+    with dsm.Pool(cluster=shared, task_timeout=1) as pool:
+        results = pool.imap(time.sleep, [0.02] * 60 + [PATIENCE_S, 0], 62)
+        assert list(itertools.islice(results, 60)) == [None] * 60
+        with pytest.raises(dsm.TaskTimeoutError, match=r"task 60 of sleep\(\)"):
+            next(results)
+        assert list(results) == [None]
+    with pytest.raises(dsm.UsageError, match="task_timeout"):
+        dsm.Pool(task_timeout=0)
+
+
 def test_a_timeout_of_joblib_counts_for_one_call_and_names_it(shared):
     await_idle_nodes(shared, partial(hang_or_die, 0))
     with joblib.parallel_config("dsm_native", cluster=shared, task_timeout=1.5, retries=0):
