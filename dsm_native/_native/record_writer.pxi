@@ -42,7 +42,8 @@ cdef struct Writer:
     bint is_plain  # only scalars, dicts, lists and tuples so far
     bint paused_collector
     MemoEntry *memo  # open addressing; NULL until it is needed
-    size_t memo_mask, memo_used, memoized_count, plan_count
+    size_t memo_mask, memoized_count, plan_count
+    size_t memo_room  # entries that may be added before the memo grows
     Plan plans[PLANS]
     MemoEntry memo_stack[MEMO_STACK_ENTRIES]
 
@@ -57,7 +58,7 @@ cdef inline void start_writer(Writer *writer, unsigned char *buffer, bint can_gr
     writer.is_plain = True
     writer.paused_collector = False
     writer.memo = NULL
-    writer.memo_mask = writer.memo_used = writer.memoized_count = writer.plan_count = 0
+    writer.memo_mask = writer.memo_room = writer.memoized_count = writer.plan_count = 0
 
 
 cdef inline void finish_writer(Writer *writer) noexcept:
@@ -141,6 +142,7 @@ cdef int grow_memo(Writer *writer) except -1:
     if writer.memo == NULL:
         memset(writer.memo_stack, 0, sizeof(writer.memo_stack))
         writer.memo, writer.memo_mask = writer.memo_stack, MEMO_STACK_ENTRIES - 1
+        writer.memo_room = MEMO_STACK_ENTRIES * 5 // 8
         return 0
     cdef MemoEntry *larger = <MemoEntry *>PyMem_Calloc(mask + 1, sizeof(MemoEntry))
     if larger == NULL:
@@ -151,17 +153,18 @@ cdef int grow_memo(Writer *writer) except -1:
     if writer.memo != writer.memo_stack:
         PyMem_Free(writer.memo)
     writer.memo, writer.memo_mask = larger, mask
+    writer.memo_room = (mask + 1) * 3 // 8  # so that it grows when it is about half full
     return 0
 
 
 cdef inline MemoEntry *memo_entry(Writer *writer, PyObject *value) except NULL:
     # Finds or adds the object's entry, which is valid until the next call.
-    if 3 * writer.memo_used >= 2 * writer.memo_mask:
+    if writer.memo_room == 0:
         grow_memo(writer)
     cdef MemoEntry *entry = probe(writer.memo, writer.memo_mask, value)
     if entry.value == NULL:
         entry.value = value
-        writer.memo_used += 1
+        writer.memo_room -= 1
     return entry
 
 
@@ -251,6 +254,31 @@ cdef bint write_value(Writer *writer, PyObject *value, int depth) except -1:
     return write_compound(writer, value, value, depth + 1)
 
 
+cdef inline bint write_item(Writer *writer, PyObject *value, int depth) except -1:
+    # As write_value, with a short path for the commonest item: a short ASCII string.
+    cdef unsigned char *at = writer.at
+    cdef MemoEntry *entry
+    cdef size_t length
+    if not PyUnicode_CheckExact(value) or not PyUnicode_IS_COMPACT_ASCII(value):
+        return write_value(writer, value, depth)
+    length = PyUnicode_GET_LENGTH(value)
+    if length > 255 or <size_t>(writer.end - at) < length + 3:
+        return write_value(writer, value, depth)
+    if Py_REFCNT(value) == 1:
+        writer.at = at + 2 + length
+    else:
+        entry = memo_entry(writer, value)
+        if entry.state != UNSEEN:
+            return write_reference(writer, entry.state)
+        entry.state = MEMOIZED + writer.memoized_count
+        writer.memoized_count += 1
+        writer.at = at + 3 + length
+        at[2 + length] = MEMOIZE
+    at[0], at[1] = SHORT_BINUNICODE, <unsigned char>length
+    copy_bytes(at + 2, <const unsigned char *>PyUnicode_DATA(value), length)
+    return True
+
+
 cdef inline bint write_owned(Writer *writer, PyObject *value, int depth) except -1:
     # Releases a new reference to an object that has another owner, and then writes the object.
     Py_DECREF(value)
@@ -264,7 +292,7 @@ cdef bint write_items(Writer *writer, PyObject *sequence, Py_ssize_t first, Py_s
     if not reserve(writer, 1 + end - first) or not write_opcode(writer, MARK):
         return False
     for i in range(first, end):
-        if not write_value(writer, items[i], depth):
+        if not write_item(writer, items[i], depth):
             return False
     return True
 
@@ -305,7 +333,7 @@ cdef inline bint write_dict(Writer *writer, PyObject *mapping, PyObject *shared,
             return False
         while batch and PyDict_Next(mapping, &at, &key, &item):
             batch -= 1
-            if not (write_value(writer, key, depth) and write_value(writer, item, depth)):
+            if not (write_item(writer, key, depth) and write_item(writer, item, depth)):
                 return False
         if not write_opcode(writer, SETITEMS):
             return False
