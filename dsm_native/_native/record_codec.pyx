@@ -78,15 +78,25 @@ include "record_objects.pxi"
 include "record_reader.pxi"
 
 
+cdef inline bint write_pass(Writer *writer, object value, object reduction) except -1:
+    if reduction is not None:
+        return write_reduction(writer, value, reduction) and write_opcode(writer, STOP)
+    return write_value(writer, <PyObject *>value, 0) and write_opcode(writer, STOP)
+
+
 cdef bint write_record(Writer *writer, object value, object reduction, unsigned char *buffer,
                        bint can_grow) except -1:
-    start_writer(writer, buffer, can_grow)
+    start_writer(writer, buffer, can_grow, False)
     if reduction is None and is_unsupported_instance(writer, <PyObject *>value):
         return False
     try:
-        if reduction is not None:
-            return write_reduction(writer, value, reduction) and write_opcode(writer, STOP)
-        return write_value(writer, <PyObject *>value, 0) and write_opcode(writer, STOP)
+        if write_pass(writer, value, reduction):
+            return True
+        if not writer.needs_second_pass:
+            return False
+        finish_writer(writer)
+        start_writer(writer, buffer, can_grow, True)
+        return write_pass(writer, value, reduction)
     except NestingTooDeepError:
         raise NestingTooDeepError(
             f"cannot store the {type(value).__name__}: it is nested more than {NESTING_MAX:,} "

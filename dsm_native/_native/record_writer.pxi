@@ -3,6 +3,9 @@
 # Each `write_` function returns False if the value needs pickle, or does not fit a fixed buffer.
 # The writer holds borrowed references, which is safe because it runs no Python code. For the same
 # reason, an object with one reference cannot occur twice and needs no entry in the memo.
+#
+# Most short records repeat no object. The first pass therefore omits MEMOIZE, and gives up at the
+# first repetition or when the record outgrows its buffer.
 
 cdef enum:
     MEMO_STACK_ENTRIES = 64
@@ -39,6 +42,8 @@ cdef struct Writer:
     unsigned char *end
     PyObject *grown  # the bytes object that has replaced the caller's buffer, or NULL
     bint can_grow
+    bint memoizes  # whether this pass writes MEMOIZE
+    bint needs_second_pass
     bint is_plain  # only scalars, dicts, lists and tuples so far
     bint paused_collector
     MemoEntry *memo  # open addressing; NULL until it is needed
@@ -48,13 +53,16 @@ cdef struct Writer:
     MemoEntry memo_stack[MEMO_STACK_ENTRIES]
 
 
-cdef inline void start_writer(Writer *writer, unsigned char *buffer, bint can_grow) noexcept:
+cdef inline void start_writer(Writer *writer, unsigned char *buffer, bint can_grow,
+                              bint memoizes) noexcept:
     memcpy(buffer, PyBytes_AS_STRING(<PyObject *>HEADER), 4)
     writer.start = buffer
     writer.at = buffer + 4
     writer.end = buffer + RECORD_BYTES_MAX
     writer.grown = NULL
     writer.can_grow = can_grow
+    writer.memoizes = memoizes
+    writer.needs_second_pass = False
     writer.is_plain = True
     writer.paused_collector = False
     writer.memo = NULL
@@ -80,7 +88,8 @@ cdef inline void allow_allocations(Writer *writer) noexcept:
 cdef bint grow_buffer(Writer *writer, size_t length) except -1:
     cdef size_t used = writer.at - writer.start
     cdef size_t capacity = 2 * used + length + 4 * RECORD_BYTES_MAX
-    if not writer.can_grow:
+    if not writer.can_grow or not writer.memoizes:
+        writer.needs_second_pass = writer.can_grow
         return False
     if writer.grown == NULL:
         writer.grown = PyBytes_FromStringAndSize(NULL, capacity)
@@ -171,7 +180,7 @@ cdef inline MemoEntry *memo_entry(Writer *writer, PyObject *value) except NULL:
 cdef inline bint write_memoize(Writer *writer, MemoEntry *entry) except -1:
     entry.state = MEMOIZED + writer.memoized_count
     writer.memoized_count += 1
-    return write_opcode(writer, MEMOIZE)
+    return not writer.memoizes or write_opcode(writer, MEMOIZE)
 
 
 cdef inline bint write_created(Writer *writer, unsigned char opcode, PyObject *shared) except -1:
@@ -182,6 +191,9 @@ cdef inline bint write_created(Writer *writer, unsigned char opcode, PyObject *s
 
 cdef inline bint write_reference(Writer *writer, size_t state) except -1:
     if state == UNFINISHED:  # such as a tuple that contains itself
+        return False
+    if not writer.memoizes:
+        writer.needs_second_pass = True
         return False
     state -= MEMOIZED
     if state < 256:
@@ -272,7 +284,7 @@ cdef inline bint write_item(Writer *writer, PyObject *value, int depth) except -
             return write_reference(writer, entry.state)
         entry.state = MEMOIZED + writer.memoized_count
         writer.memoized_count += 1
-        writer.at = at + 3 + length
+        writer.at = at + 2 + length + writer.memoizes
         at[2 + length] = MEMOIZE
     at[0], at[1] = SHORT_BINUNICODE, <unsigned char>length
     copy_bytes(at + 2, <const unsigned char *>PyUnicode_DATA(value), length)
