@@ -181,16 +181,25 @@ static void release_tiles(const dsm_array *array, uint32_t session, uint64_t fir
 }
 
 static void free_session(const dsm_array *array, uint32_t session) {
-  dsm_array_session_shm *words = dsm_array_session(array, session);
   dsm_array_phase_set(array, session, DSM_ARRAY_FREE);
-  dsm_array_session_wake(array, session);
   DSM_CRASH_POINT("session.freed");
-  dsm_store_release_u64(&words->owner, 0);
+  dsm_store_release_u64(&dsm_array_session(array, session)->owner, 0);
+}
+
+/* Only a writer that has locked one of a reader's tiles can be asleep on the reader's state. */
+static void wake_writers(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
+  dsm_fence_seq_cst(); /* a writer either sees the new state, or has locked its tiles by now */
+  for (uint64_t tile = first; tile <= last; tile++)
+    if (dsm_array_holder(array, tile)) {
+      dsm_array_session_wake(array, session);
+      return;
+    }
 }
 
 void dsm_array_release(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
   release_tiles(array, session, first, last);
   free_session(array, session);
+  wake_writers(array, session, first, last);
 }
 
 static void clear_torn(const dsm_array *array, const dsm_array_block *block) {
@@ -293,6 +302,7 @@ static dsm_status finish(dsm_call *call, const dsm_array *array, uint32_t sessio
   if (phase == DSM_ARRAY_PUBLISHING || phase == DSM_ARRAY_DONE)
     dsm_array_notifiers_post(call->space, array->entry);
   free_session(array, session);
+  dsm_array_session_wake(array, session);
   return DSM_OK;
 }
 

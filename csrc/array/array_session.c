@@ -74,8 +74,12 @@ static bool is_dead(const dsm_call *call, const dsm_array *array, uint32_t holde
   return owner != 0 && !dsm_array_alive(call->space, owner, &process);
 }
 
-static uint64_t deadline(const dsm_call *call) {
-  return dsm_os_monotonic_ns() + (uint64_t)call->wait_ms * 1000000u;
+/* The nanoseconds that a wait has left. *until is 0 before the first call, so that a block that
+ * never waits does not read the clock. */
+static uint64_t time_left(const dsm_call *call, uint64_t *until) {
+  uint64_t now = dsm_os_monotonic_ns();
+  if (*until == 0) *until = now + (uint64_t)call->wait_ms * 1000000u;
+  return now < *until ? *until - now : 0;
 }
 
 /* The length of one sleep, given the remaining time (I-4). */
@@ -88,7 +92,7 @@ static uint32_t slice_us(uint64_t left_ns) {
  * dead holder. DSM_OK means check again. A release wakes one sleeper. If that one `takes` the lock,
  * its own release wakes the next. Otherwise it wakes the others here. */
 static dsm_status await_tile(dsm_call *call, const dsm_array *array, uint64_t tile, uint32_t word,
-                             uint64_t until, bool takes) {
+                             uint64_t *until, bool takes) {
   dsm_atomic_u32 *lock = &dsm_array_tile(array, tile)->lock;
   uint32_t holder = (word & ~DSM_ARRAY_AWAITED) - 1;
   if (holder >= DSM_ARRAY_SESSIONS)
@@ -98,11 +102,11 @@ static dsm_status await_tile(dsm_call *call, const dsm_array *array, uint64_t ti
     dsm_cpu_relax();
   }
   if (is_dead(call, array, holder)) return dsm_array_replay(call, array, holder);
-  uint64_t now = dsm_os_monotonic_ns();
-  if (now >= until) return timed_out(call, array, holder, "a tile of the array is locked", tile);
+  uint64_t left = time_left(call, until);
+  if (left == 0) return timed_out(call, array, holder, "a tile of the array is locked", tile);
   if (!(word & DSM_ARRAY_AWAITED) && !dsm_cas_acq_rel_u32(lock, &word, word | DSM_ARRAY_AWAITED))
     return DSM_OK;
-  dsm_os_word_wait(lock, word | DSM_ARRAY_AWAITED, slice_us(until - now));
+  dsm_os_word_wait(lock, word | DSM_ARRAY_AWAITED, slice_us(left));
   if (!takes && dsm_load_relaxed_u32(lock) != (word | DSM_ARRAY_AWAITED))
     dsm_os_word_wake(lock, UINT32_MAX);
   return DSM_OK;
@@ -111,13 +115,13 @@ static dsm_status await_tile(dsm_call *call, const dsm_array *array, uint64_t ti
 static dsm_status lock_tile(dsm_call *call, const dsm_array *array, const dsm_array_block *block,
                             uint64_t tile) {
   dsm_array_tile_shm *words = dsm_array_tile(array, tile);
-  uint64_t until = deadline(call);
+  uint64_t until = 0;
   uint32_t awaited = 0;
   for (;;) {
     uint32_t word = dsm_load_acquire_u32(&words->lock);
     if ((word & ~DSM_ARRAY_AWAITED) != 0) {
       awaited = DSM_ARRAY_AWAITED;
-      DSM_TRY(await_tile(call, array, tile, word, until, true));
+      DSM_TRY(await_tile(call, array, tile, word, &until, true));
       continue;
     }
     /* A thread that slept cannot know if others still sleep, so it retains the flag for its
@@ -156,12 +160,12 @@ static dsm_status check_meant(dsm_call *call, const dsm_array *array,
 /* Waits for the readers that were announced before the tiles were locked. Later readers wait. */
 static dsm_status await_readers(dsm_call *call, const dsm_array *array,
                                 const dsm_array_block *block) {
-  uint64_t until = deadline(call);
+  uint64_t until = 0;
   dsm_fence_seq_cst();
   for (uint32_t i = 0; i < dsm_array_sessions(array); i++) {
     dsm_array_session_shm *reader = dsm_array_session(array, i);
     while (i != block->session) {
-      uint64_t state, now;
+      uint64_t state;
       dsm_array_phase phase = dsm_array_phase_read(array, i, &state);
       if (phase != DSM_ARRAY_READING || dsm_load_relaxed_u64(&reader->first) > block->last ||
           dsm_load_relaxed_u64(&reader->last) < block->first)
@@ -170,11 +174,11 @@ static dsm_status await_readers(dsm_call *call, const dsm_array *array,
         DSM_TRY(dsm_array_replay(call, array, i));
         continue;
       }
-      now = dsm_os_monotonic_ns();
-      if (now >= until)
+      uint64_t left = time_left(call, &until);
+      if (left == 0)
         return timed_out(call, array, i, "a tile of the array is being read", block->first);
       dsm_os_word_wait((const dsm_atomic_u32 *)(const void *)&reader->state, (uint32_t)state,
-                       slice_us(until - now));
+                       slice_us(left));
     }
   }
   return DSM_OK;
@@ -199,7 +203,7 @@ dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array, dsm_arr
 
 /* After the reader is announced, returns DSM_OK if no writer holds any of its tiles. */
 static dsm_status check_tiles(dsm_call *call, const dsm_array *array, dsm_array_block *block,
-                              uint64_t until) {
+                              uint64_t *until) {
   for (uint64_t tile = block->first; tile <= block->last; tile++) {
     uint32_t word = dsm_load_acquire_u32(&dsm_array_tile(array, tile)->lock);
     if ((word & ~DSM_ARRAY_AWAITED) == 0) continue;
@@ -227,7 +231,7 @@ static dsm_status queue_for_tiles(dsm_call *call, const dsm_array *array, dsm_ar
 
 static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   DSM_TRY(claim(call, array, block));
-  uint64_t until = deadline(call);
+  uint64_t until = 0;
   dsm_status status;
   do {
     if (block->writers_met > WRITERS_LET_PASS) {
@@ -237,7 +241,7 @@ static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_b
     dsm_array_phase_set(array, block->session, DSM_ARRAY_READING);
     DSM_CRASH_POINT("session.reading");
     dsm_fence_seq_cst();
-    status = check_tiles(call, array, block, until);
+    status = check_tiles(call, array, block, &until);
   } while (status == DSM_RETRY && dsm_array_meant(call->space, array));
   DSM_TRY(status);
   DSM_TRY(check_meant(call, array, block));

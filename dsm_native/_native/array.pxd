@@ -71,6 +71,8 @@ cdef extern from "array/array_session.h" nogil:
         cbool holds
         uint64_t first
         uint64_t last
+        uint64_t low
+        uint64_t high
     dsm_array_block dsm_array_block_make(const dsm_array *array, uint64_t low,
                                          uint64_t high) noexcept
     dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array,
@@ -113,14 +115,23 @@ cdef extern from "array/array_repair.h" nogil:
                                 dsm_array_repaired *done) noexcept
 
 
+cdef class OpenBlocks:
+    cdef dict pids  # thread -> the process in which it has a block open
+    cdef object __weakref__
+
+
 cdef class ArrayMap:
     cdef readonly Handle handle
     cdef readonly str name
     cdef dsm_cluster *cluster
     cdef dsm_array array
     cdef bint mapped
+    cdef OpenBlocks open_blocks  # None until the first block
 
     @staticmethod
     cdef ArrayMap make(Handle handle, str name)
+    cdef bint is_current(self) except -1
+    cdef object open_block(self, uint64_t low, uint64_t high, bint writes, object timeout,
+                           bint accepts_torn, bint holds)
     cdef bint copied(self, dsm_status status, const dsm_fault *fault) except -1
     cdef bint repaired(self, dsm_status status, const dsm_fault *fault) except -1

@@ -1,5 +1,6 @@
-from typing import Any, Self
+from typing import Any, Self, final
 
+import numpy as np
 from typing_extensions import disjoint_base
 
 from dsm_native._native.handle import Handle
@@ -62,7 +63,7 @@ class ArrayMap:
     def snapshot_held(self, low: int, high: int, target: int, timeout: float | None) -> bool: ...
     def replicate(self) -> None: ...
 
-@disjoint_base
+@final
 class ArrayBlock:
     """Locked tiles. The same process releases them with `publish`, `restore` or `cancel`."""
 
@@ -77,5 +78,33 @@ class ArrayCore:
 
     _handle: Handle
     name: str
+    _opened: tuple[ArrayMap, np.ndarray[Any, Any]] | None
     def __new__(cls, handle: Handle, name: str, *rest: Any) -> Self: ...
     def __buffer__(self, flags: int, /) -> memoryview: ...
+
+@disjoint_base
+class OpenBlocks:
+    """The threads that have a block of an array open."""
+
+@disjoint_base
+class BlockManager:
+    """The context manager of an array block."""
+
+    def __new__(cls, array: ArrayCore, index: Any, timeout: Duration | None) -> Self: ...
+
+class Writing(BlockManager):
+    """A write block. See `Array.writing`."""
+
+    def __enter__(self) -> np.ndarray[Any, Any]: ...
+    def __exit__(self, kind: object, *exception: object) -> None: ...
+
+class Reading(BlockManager):
+    """A read block. See `Array.reading`."""
+
+    def __enter__(self) -> np.ndarray[Any, Any]: ...
+    def __exit__(self, *exception: object) -> None: ...
+
+def keeping_axes(index: Any) -> tuple[Any, ...]: ...
+def locate(
+    mapping: ArrayMap, elements: np.ndarray[Any, Any], index: tuple[Any, ...]
+) -> tuple[np.ndarray[Any, Any], int, int, int]: ...

@@ -1,7 +1,7 @@
 # Mappings and open blocks of arrays: a binding of csrc/array/array*.h.
 #
 # A mapping holds a reference to the C cluster, and each buffer holds its mapping. So the elements
-# stay valid after delete(), resize(), close() and the end of the cluster. Waiting and copying
+# stay valid after delete(), resize(), close() and the end of the cluster. Waits and large copies
 # release the GIL. Waits run in slices that check for signals and the timeout (I-4).
 cimport cython
 from cpython.buffer cimport (
@@ -15,19 +15,39 @@ from dsm_native._native.core cimport (
     uint64_t,
 )
 from dsm_native._native.faults cimport fault_error, lock_error, lost_error
+from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport TimedCall
 
 import os
+import weakref
 from threading import get_ident
 
 from dsm_native.exceptions import CorruptError, ForkedError, TornWriteError, UsageError
 
+include "durations.pxi"
+
 cdef enum:
     SNAPSHOT_TRIES = 32
 
-# The open blocks, by thread and segments. A thread's second block would wait for its first.
-cdef dict opened = {}
+cdef object own_pid = os.getpid()
+# By cluster and segment number, because several mappings may refer to the same segments.
+cdef object all_open_blocks = weakref.WeakValueDictionary()
+
+
+def _after_fork():
+    global own_pid
+    own_pid = os.getpid()
+
+
+os.register_at_fork(after_in_child=_after_fork)
+
+
+cdef class OpenBlocks:
+    """The threads that have a block of an array open. A second block would wait for the first."""
+
+    def __cinit__(self):
+        self.pids = {}
 
 
 cdef class ArrayMap:
@@ -59,6 +79,9 @@ cdef class ArrayMap:
     @property
     def current(self):
         """Whether the array's name still refers to these segments."""
+        return self.is_current()
+
+    cdef bint is_current(self) except -1:
         handle_ready(self.handle)
         return dsm_array_current(&self.cluster.space, self.array.entry) == self.array.number
 
@@ -164,31 +187,41 @@ cdef class ArrayMap:
     def begin(self, uint64_t low, uint64_t high, bint writes, timeout=None,
               bint accepts_torn=False, bint holds=False):
         """Open a block over bytes [low, high). Return None if the mapping is outdated."""
-        cdef TimedCall timed_call = TimedCall(self.handle, timeout)
-        cdef ArrayBlock self_block = ArrayBlock.__new__(ArrayBlock)
-        cdef dsm_call *call = &timed_call.raw
-        cdef dsm_status status
-        self_block.prepare(self, low, high, writes)
-        self_block.block.accepts_torn = accepts_torn
-        self_block.block.holds = holds
-        while True:
-            call.wait_ms = timed_call.slice_ms()
-            with nogil:
-                if writes:
-                    status = dsm_array_write_begin(call, &self.array, &self_block.block)
-                else:
-                    status = dsm_array_read_begin(call, &self.array, &self_block.block)
-            if status == DSM_OK:
-                return self_block
-            if status != DSM_LOCK_TIMEOUT:
-                self_block.forget()
-                self.copied(status, &call.fault)
-                return None
-            try:
-                timed_call.again(status, &call.fault, self.name)
-            except BaseException:
-                self_block.cancel()
-                raise
+        return self.open_block(low, high, writes, timeout, accepts_torn, holds)
+
+    cdef object open_block(self, uint64_t low, uint64_t high, bint writes, object timeout,
+                           bint accepts_torn, bint holds):
+        cdef ArrayBlock block = ArrayBlock.__new__(ArrayBlock)
+        cdef TimedCall timed_call
+        cdef dsm_status status = DSM_LOCK_TIMEOUT
+        if timeout is not None:
+            timeout_seconds(timeout)
+        block.prepare(self, low, high, writes)
+        block.block.accepts_torn = accepts_torn
+        block.block.holds = holds
+        cdef dsm_call first_call = dsm_call_make(&self.cluster.space, 0)
+        cdef dsm_call *call = &first_call
+        try:
+            handle_ready(self.handle)
+            if block.is_small():
+                status = block.lock_tiles(call)
+            if status == DSM_LOCK_TIMEOUT:
+                timed_call = TimedCall(self.handle, timeout)
+                call = &timed_call.raw
+            while status == DSM_LOCK_TIMEOUT:
+                call.wait_ms = timed_call.slice_ms()
+                with nogil:
+                    status = block.lock_tiles(call)
+                if status == DSM_LOCK_TIMEOUT:
+                    timed_call.again(status, &call.fault, self.name)
+        except BaseException:
+            block.cancel()
+            raise
+        if status == DSM_OK:
+            return block
+        block.forget()
+        self.copied(status, &call.fault)
+        return None
 
     def snapshot(self, uint64_t low, uint64_t high, target, timeout=None):
         """Copy a consistent snapshot of bytes [low, high) into a writable buffer of that size."""
@@ -209,8 +242,11 @@ cdef class ArrayMap:
                     f"bytes, not {buffer.len}")
             for _attempt in range(SNAPSHOT_TRIES):
                 call = dsm_call_make(&self.cluster.space, 0)
-                with nogil:
+                if not is_long_work(high - low):
                     status = dsm_array_snapshot_try(&call, &self.array, low, high, buffer.buf)
+                else:
+                    with nogil:
+                        status = dsm_array_snapshot_try(&call, &self.array, low, high, buffer.buf)
                 if status != DSM_RETRY:
                     break
             if status == DSM_RETRY or status == DSM_LOCK_TIMEOUT:
@@ -264,6 +300,7 @@ cdef class ArrayMap:
             dsm_array_replicate(&self.array)
 
 
+@cython.final
 @cython.no_gc_clear
 cdef class ArrayBlock:
     """A set of held tiles. The same process ends it with publish(), restore() or cancel()."""
@@ -272,34 +309,42 @@ cdef class ArrayBlock:
     cdef dsm_array_block block
     cdef bint writes
     cdef bint open
-    cdef object key
-    cdef long pid
+    cdef object thread
+    cdef object pid
 
     cdef int prepare(self, ArrayMap map, uint64_t low, uint64_t high, bint writes) except -1:
-        self.map = map
-        self.writes = writes
-        self.pid = os.getpid()
-        self.block = dsm_array_block_make(&map.array, low, high)
-        self.key = (self.pid, get_ident(), map.cluster.space.config.cluster_id,
-                    map.segment_number)
-        if self.key in opened:
-            self.map = None
+        if map.open_blocks is None:
+            map.open_blocks = all_open_blocks.setdefault(
+                (map.cluster.space.config.cluster_id, map.array.number), OpenBlocks())
+        self.thread, self.pid = get_ident(), own_pid
+        if map.open_blocks.pids.get(self.thread) is self.pid:
             raise UsageError(
                 f"cannot open a block of array {map.name!r}: this thread has a block of the array "
                 f"open already, which could deadlock; use one index that covers both")
-        opened[self.key] = True
+        self.map = map
+        self.writes = writes
+        self.block = dsm_array_block_make(&map.array, low, high)
+        map.open_blocks.pids[self.thread] = self.pid
         self.open = True
         return 0
 
+    cdef inline bint is_small(self) noexcept:
+        return not is_long_work(self.block.high - self.block.low)
+
+    cdef dsm_status lock_tiles(self, dsm_call *call) noexcept nogil:
+        if self.writes:
+            return dsm_array_write_begin(call, &self.map.array, &self.block)
+        return dsm_array_read_begin(call, &self.map.array, &self.block)
+
     cdef int forget(self) except -1:
         self.open = False
-        opened.pop(self.key, None)
+        self.map.open_blocks.pids.pop(self.thread, None)
         return 0
 
     cdef int refuse(self) except -1:
         if not self.open:
             raise UsageError("cannot use the block: it has ended; open a new one")
-        if os.getpid() != self.pid:
+        if self.pid is not own_pid:
             raise ForkedError(
                 f"cannot use the block of array {self.map.name!r} in forked child {os.getpid()}: "
                 f"it was opened by process {self.pid}"
@@ -309,23 +354,28 @@ cdef class ArrayBlock:
     def __dealloc__(self):
         cdef dsm_call call
         # The block was never ended, so its writer was interrupted. Treat that as a kill.
-        if self.map is not None and self.open and os.getpid() == self.pid:
-            opened.pop(self.key, None)
+        if self.map is not None and self.open and self.pid is own_pid:
+            # The collector may have cleared the mapping, if both are part of a cycle.
+            if self.map.open_blocks is not None and self.map.open_blocks.pids is not None:
+                self.forget()
             call = dsm_call_make(&self.map.cluster.space, 0)
             if self.writes and self.map.array.geometry.undo and not self.block.holds:
                 dsm_array_write_restore(&call, &self.map.array, &self.block)
             else:
                 dsm_array_cancel(&self.map.array, &self.block)
 
-    def publish(self):
+    cpdef publish(self):
         """Replicate the changes, release the tiles, and return the number of pages copied."""
         cdef dsm_call call
         cdef uint64_t pages = 0
         cdef dsm_status status
         self.refuse()
         call = dsm_call_make(&self.map.cluster.space, 0)
-        with nogil:
+        if self.is_small():
             status = dsm_array_write_publish(&call, &self.map.array, &self.block, &pages)
+        else:
+            with nogil:
+                status = dsm_array_write_publish(&call, &self.map.array, &self.block, &pages)
         self.forget()
         if status != DSM_OK:
             raise self.undermined()
@@ -355,11 +405,10 @@ cdef class ArrayBlock:
             f"cannot commit the block: the primary of array {self.map.name!r} was corrupted while "
             f"the block was open; nothing of the block was published, so write it again")
 
-    def cancel(self):
+    cpdef cancel(self):
         """Release the tiles unchanged. This ends a block that only reads or excludes others."""
         self.refuse()
-        with nogil:
-            dsm_array_cancel(&self.map.array, &self.block)
+        dsm_array_cancel(&self.map.array, &self.block)
         self.forget()
 
 
@@ -368,6 +417,8 @@ cdef class ArrayCore:
 
     cdef Handle handle
     cdef readonly str name
+    # The mapping and its elements are one value, because another thread may replace them.
+    cdef public tuple _opened
 
     def __cinit__(self, Handle handle, str name, *rest):
         self.handle = handle
@@ -379,3 +430,6 @@ cdef class ArrayCore:
 
     def __getbuffer__(self, Py_buffer *buffer, int flags):
         PyObject_GetBuffer(self._buffer_source(), buffer, flags)
+
+
+include "array_blocks.pxi"

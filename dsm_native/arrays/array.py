@@ -13,7 +13,7 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native.array import ArrayCore, ArrayMap
+from dsm_native._native.array import ArrayCore, ArrayMap, keeping_axes, locate
 from dsm_native._native.array_directory import find_array, replace_array
 from dsm_native._native.check import check_mapping, inspect_array, repair_array
 from dsm_native._native.dtypes import dtype_of
@@ -23,14 +23,7 @@ from dsm_native._native.pages import copy_pages
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._typing import defer_imports
 from dsm_native.arrays.blocks import Reading, Writing
-from dsm_native.arrays.geometry import (
-    Tile,
-    checked_shape,
-    extent_of,
-    geometry_of,
-    keeping_axes,
-    rows_of,
-)
+from dsm_native.arrays.geometry import Tile, checked_shape, geometry_of, rows_of
 from dsm_native.attached import reattach_array
 from dsm_native.exceptions import (
     KeyNotFoundError,
@@ -78,12 +71,11 @@ def _elements_of(mapping: ArrayMap) -> np.ndarray[Any, Any]:
 
 
 def _assign(target: np.ndarray[Any, Any], source: np.ndarray[Any, Any]) -> None:
-    """Do `target[...] = source`. If both are laid out alike, write only the pages that differ."""
+    """Do `target[...] = source` for a large target, and write only differing pages if possible."""
     import numpy as np
 
     if (
-        target.nbytes >= PAGE_COPY_BYTES_MIN
-        and (target.shape, target.strides) == (source.shape, source.strides)
+        (target.shape, target.strides) == (source.shape, source.strides)
         and target.dtype == source.dtype
         and target.flags.forc
         and not np.may_share_memory(target, source)
@@ -102,12 +94,6 @@ class Array(ArrayCore):
     reach the backups with the next write block over these bytes. An `Array` can be pickled, and
     attaches to the cluster when it is unpickled.
     """
-
-    # The mapping and the elements are one value: another thread may replace them at any time.
-    _opened: tuple[ArrayMap, np.ndarray[Any, Any]] | None
-
-    def __init__(self, handle: Handle, name: str) -> None:
-        self._opened = None
 
     # ---- memory ----------------------------------------------------------------------------------
 
@@ -342,17 +328,14 @@ class Array(ArrayCore):
         keeps = keeping_axes(index)
         while True:
             mapping, base = self._build()
-            view = base[keeps]
-            low, high = extent_of(view, base)
+            view, low, high, start = locate(mapping, base, keeps)
             copy = np.empty(high - low, np.uint8)
             if mapping.snapshot(low, high, copy, timeout):
                 break
         if view.size == 0:
             return np.empty(view.shape, view.dtype)
-        start = view.__array_interface__["data"][0] - base.__array_interface__["data"][0] - low
-        shown = np.ndarray(view.shape, view.dtype, copy, start, view.strides)
-        contiguous = shown.flags.c_contiguous or shown.flags.f_contiguous
-        return shown if contiguous else shown.copy()
+        shown = np.ndarray(view.shape, view.dtype, copy, start - low, view.strides)
+        return shown if shown.flags.forc else shown.copy()
 
     def __getitem__(self, index: Any, *_: Any) -> Any:
         raise TypeError(
@@ -381,7 +364,10 @@ class Array(ArrayCore):
 
         values = np.asarray(source)
         with self.writing(index) as block:
-            _assign(block, values)
+            if block.nbytes < PAGE_COPY_BYTES_MIN:
+                block[...] = values
+            else:
+                _assign(block, values)
 
     # ---- tiles ----------------------------------------------------------------------------------
 

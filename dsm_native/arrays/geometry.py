@@ -1,4 +1,4 @@
-"""Pure functions that validate shapes and dtypes and compute tiles and byte ranges.
+"""Pure functions that validate shapes and dtypes and compute tiles.
 
 numpy is imported on first use, so programs without arrays start faster.
 """
@@ -112,28 +112,3 @@ def rows_of_tile(row_bytes: int) -> int:
     if page_multiple * row_bytes <= TILE_BYTES_MAX:
         count = max(1, round(count / page_multiple)) * page_multiple
     return count
-
-
-def keeping_axes(index: Any) -> tuple[Any, ...]:
-    """Return the index as a tuple that always gives a view. Fancy indexing raises UsageError."""
-    import numpy as np
-
-    parts = index if isinstance(index, tuple) else (index,)
-    for part in parts:
-        plain = part is None or part is Ellipsis or isinstance(part, int | np.integer | slice)
-        if not plain or isinstance(part, bool | np.bool_):
-            raise UsageError(
-                "an index must consist of slices, ints, None and Ellipsis, because only "
-                f"these give views; got {part!r}"
-            )
-    return parts if any(part is Ellipsis for part in parts) else (*parts, Ellipsis)
-
-
-def extent_of(view: np.ndarray[Any, Any], base: np.ndarray[Any, Any]) -> tuple[int, int]:
-    """Return the view's half-open byte range, relative to the start of `base`."""
-    if view.size == 0:
-        return 0, 0
-    start = view.__array_interface__["data"][0] - base.__array_interface__["data"][0]
-    reach = [(size - 1) * stride for size, stride in zip(view.shape, view.strides, strict=True)]
-    low = start + sum(step for step in reach if step < 0)
-    return low, start + sum(step for step in reach if step > 0) + view.itemsize

@@ -168,9 +168,7 @@ def test_a_forked_child_cannot_end_its_parents_block(hasty):
         if pid == 0:
             code = 1
             try:
-                opened = array.writing(0)
-                opened._block = None
-                with opened:
+                with array.writing(0):
                     pass
             except dsm.DSMError as error:
                 code = 0 if isinstance(error, dsm.LockTimeoutError) else 2

@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from processes import run, segments_of
 
 import dsm_native as dsm
-from dsm_native.arrays import blocks
 
 SHAPES = [(), (1,), (7,), (0,), (3, 0, 2), (40, 30), (2, 3, 4, 5)]
 DTYPES = ["f8", "i1", "?", ">u2", "c16", "S5", "U3", "M8[s]", "V6", [("a", "<i4"), ("b", "f8", 2)]]
@@ -263,18 +262,17 @@ def test_blocks_refuse_invalid_use(triple, label):
     array.delete()
 
 
-def test_block_uses_the_state_of_the_array_at_its_start(triple, label, monkeypatch):
+def test_block_uses_the_state_of_the_array_at_its_start(triple, label):
     array = triple.array(label, 4)
-    measure = blocks.extent_of
 
-    def resized_meanwhile(view, base):
-        monkeypatch.setattr(blocks, "extent_of", measure)
-        triple.array(label).resize(6)
-        assert array.shape == (6,)  # another thread may use the same object
-        return measure(view, base)
+    class ResizesWhenRead:
+        def __index__(self):
+            if array.shape == (4,):
+                triple.array(label).resize(6)
+            assert array.shape == (6,)  # as another thread looks at the same object
+            return 0
 
-    monkeypatch.setattr(blocks, "extent_of", resized_meanwhile)
-    with array.writing() as block:
+    with array.writing(slice(ResizesWhenRead(), None)) as block:
         block[:] = 1
     assert array.snapshot().tolist() == [1] * 6
     array.delete()
