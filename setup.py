@@ -26,8 +26,10 @@ CORE_FLAGS = [*FLAGS, "-O3", "-fPIC"]
 BINDING_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
 # Bindings with calls that take less than a microsecond are worth the compile time of -O3.
 HOT = (
+    "array.pyx",
     "cache.pyx",
     "codec.pyx",
+    "key_lock.pyx",
     "pages.pyx",
     "queue.pyx",
     "reader.pyx",

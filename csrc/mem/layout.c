@@ -78,6 +78,7 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   out->saved = take(&end, out->saved_bytes);
   out->cache_pool_pages = out->sync_heap_bytes / DSM_PAGE_BYTES;
   out->cache_pool = take(&end, out->cache_pool_pages * DSM_PAGE_BYTES);
+  out->key_locks = take(&end, stripes * sizeof(dsm_key_lock_shm));
   /* The last area. It is mostly unused address space, with a mailbox for every possible sender. */
   out->mailboxes = take(&end, sizeof(dsm_mailboxes_shm));
   out->control_bytes = end;

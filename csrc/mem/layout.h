@@ -23,7 +23,7 @@
 #define DSM_CONTROL_MAGIC 0x4C5254434D534400ull /* "\0DSMCTRL" */
 #define DSM_NODE_MAGIC 0x45444F4E4D534400ull    /* "\0DSMNODE" */
 #define DSM_MAKING_MAGIC 0x454B414D4D534400ull  /* "\0DSMMAKE": any segment under construction */
-#define DSM_LAYOUT_VERSION 10u
+#define DSM_LAYOUT_VERSION 11u
 #define DSM_BIN_COUNT 112u  /* free-run size bins: four per power of two of pages */
 #define DSM_INLINE_SLOTS 6u /* slots that fit in the first cache line of a stripe copy */
 #define DSM_FIT_COUNT 10u   /* lists of slabs, by their longest free run (stripe/slab_geometry.h) */
@@ -424,6 +424,24 @@ typedef struct dsm_events_shm {
 } dsm_events_shm;
 _Static_assert(offsetof(dsm_events_shm, facts) == 128, "a lock and a line, then the facts");
 
+/* The thread that holds a key lock. */
+typedef struct dsm_key_holder_shm {
+  uint64_t pid; /* 0: none */
+  uint64_t start_ticks;
+  uint64_t thread;
+} dsm_key_holder_shm;
+
+#define DSM_KEY_LOCK_KEY_BYTES 192u
+
+/* The place of one held key lock in each stripe (object/key_lock.h). */
+typedef struct dsm_key_lock_shm {
+  dsm_atomic_u64 state; /* 0: free; else a checksum of key and holder, and the holder's index */
+  dsm_atomic_u64 shape; /* key kind << 32 | key bytes */
+  dsm_key_holder_shm holders[2];
+  uint8_t key[DSM_KEY_LOCK_KEY_BYTES];
+} dsm_key_lock_shm;
+_Static_assert(sizeof(dsm_key_lock_shm) == 256, "key locks do not share lines");
+
 /* Byte offsets of the areas, computed from the configuration. */
 typedef struct dsm_layout {
   uint64_t participants, regions, routes, locks, node_locks, intents, arena_intents;
@@ -437,6 +455,7 @@ typedef struct dsm_layout {
   uint64_t sync_blocks, sync_block_data; /* metadata of queue blocks, and their data */
   uint64_t links;
   uint64_t cache_pool, cache_pool_pages;
+  uint64_t key_locks;
   uint64_t snapshot, snapshot_stripes, snapshot_pins, saved, saved_bytes, control_bytes;
   uint64_t node_checksums_owed, node_routes, node_regions, node_table_copy, stripe_copies, pages,
       data;

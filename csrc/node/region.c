@@ -10,6 +10,7 @@
 #include "../mem/backing.h"
 #include "../repair/repair.h"
 #include "../object/repair.h"
+#include "../stripe/summary.h"
 
 /* Index of the region of that name from *region on, or `count` if there is none. */
 static dsm_status find(dsm_call *call, const char *name, uint32_t name_bytes, uint64_t count,
@@ -140,17 +141,17 @@ dsm_status dsm_region_length(dsm_call *call, uint32_t region, uint64_t *length) 
     bool ok;
     const dsm_atomic_u64 *count = dsm_space_region_count(space, region, stripe);
     dsm_locator locator = dsm_space_locator(space, DSM_CONTROL_SEGMENT, count);
-    uint64_t word = dsm_load_relaxed_u64(count), objects = dsm_unseal(word, locator, &ok);
+    uint64_t word = dsm_load_relaxed_u64(count), summary = dsm_unseal(word, locator, &ok);
     if (DSM_UNLIKELY(!ok)) {
       dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
       dsm_stripe_repair(&own, stripe);
       word = dsm_load_relaxed_u64(count);
-      objects = dsm_unseal(word, locator, &ok);
+      summary = dsm_unseal(word, locator, &ok);
     }
     if (!ok)
       return dsm_fail(call, DSM_CORRUPT, "the region's object count is corrupt", -1, stripe, word,
                       region);
-    *length += objects;
+    *length += dsm_summary_count(summary);
   }
   return DSM_OK;
 }

@@ -11,6 +11,7 @@
 #include "../stripe/pending_extent.h"
 #include "../stripe/route.h"
 #include "../stripe/table.h"
+#include "../stripe/summary.h"
 #include "stripe_lock.h"
 #include "../stripe/losses.h"
 
@@ -128,12 +129,13 @@ static dsm_status recount(dsm_call *call, const dsm_move *self) {
   dsm_status status = count_objects(call, self, regions, objects);
   for (uint32_t region = 0; region < regions && status == DSM_OK; region++) {
     bool ok;
-    dsm_atomic_u64 *count = dsm_space_region_count(space, region, self->stripe);
-    uint64_t counted = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, count, &ok);
+    uint64_t summary = dsm_summary_read(space, region, self->stripe, &ok);
+    uint64_t counted = dsm_summary_count(summary);
+    if (!ok) summary = DSM_SUMMARY_ZONES | DSM_SUMMARY_TOMBSTONES;
     if (ok && counted > objects[region] && !dsm_region_is_disposable(space, region))
       dsm_losses_set(space, self->stripe,
                      dsm_losses_count(space, self->stripe) + counted - objects[region]);
-    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, count, objects[region]);
+    dsm_summary_store(space, region, self->stripe, dsm_summary_recount(summary, objects[region]));
   }
   free(objects);
   DSM_CRASH_POINT("move.recounted");

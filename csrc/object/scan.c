@@ -8,31 +8,60 @@
 #include "../repair/repair.h"
 #include "../stripe/route.h"
 #include "../stripe/stripe.h"
+#include "../stripe/summary.h"
 #include "stripe_lock.h"
 
 #define UNLOCKED_TRIES 16
 #define KEYS_BYTES 16384u /* initial size of a stripe's key buffer */
+#define CANDIDATES_MAX 1024u
+#define PREFETCH_DISTANCE 24u
+#define SMALL_TABLE_SLOTS 64u /* a table below this size is read without regard to zones */
+#define STALE_FACTOR 3u       /* marks are renewed when they cover this many times too much */
 
-/* The selection of keys, and the output buffer. */
+/* The selection of keys, the output buffer, and the results for one stripe. */
 typedef struct listing {
   uint16_t region;
   dsm_scan which;
+  const dsm_key *prefix;
+  bool narrow; /* visit only the slots that can hold the hashes below */
+  uint64_t first_hash, last_hash;
   uint8_t *buffer;
   uint64_t capacity;
-  uint64_t used; /* if above the capacity, the size required */
-  bool narrow;   /* visit only the slots that can hold the hashes below */
-  uint64_t first_hash, last_hash;
+  uint64_t used;  /* if above the capacity, the size required */
+  uint64_t count; /* the region's keys that were read, whether or not they are selected */
+  uint64_t marks; /* the marks that the region's objects need */
+  bool stale;     /* the summary has far more marks than that */
 } listing;
 
-/* Appends the key of one slot. False if the data was inconsistent. */
-static bool append(const dsm_space *space, unsigned node, uint64_t slot, listing *self) {
+/* One pass over parts of a table. Slots with the region's tag are collected first, so that their
+ * objects can be prefetched. */
+typedef struct pass {
+  const dsm_space *space;
+  unsigned node;
+  dsm_table table;
+  listing *listing;
+  uint32_t next, end; /* positions that are left; they continue beyond the table's last slot */
+  uint32_t count;
+  uint64_t candidates[CANDIDATES_MAX];
+} pass;
+
+static inline bool has_prefix(const dsm_key *key, const dsm_key *prefix) {
+  return dsm_key_same_kind(key->kind, prefix->kind) && key->length >= prefix->length &&
+         dsm_copy_compare(key->bytes, prefix->bytes, prefix->length) == 0;
+}
+
+/* Appends the key of one slot if it is selected. False if the data was inconsistent. */
+static inline bool append(const dsm_space *space, unsigned node, uint64_t slot, listing *self) {
   dsm_header header;
   if (!dsm_object_live(space, node, dsm_slot_offset(slot), &header)) return false;
   /* A flipped bit must neither hide a key nor produce one that was never stored. */
   dsm_key key = dsm_object_key(space, node, dsm_slot_offset(slot), &header);
-  if (!dsm_slot_tagged(slot, key.hash)) return false;
+  if (!dsm_slot_matches(slot, &key)) return false;
+  if (key.region != self->region) return true;
   dsm_scan kind = header.codec == DSM_CODEC_ABSENT ? DSM_SCAN_ABSENT : DSM_SCAN_PRESENT;
-  if (key.region != self->region || !(self->which & kind)) return true;
+  self->count += kind == DSM_SCAN_PRESENT;
+  self->marks |= dsm_marks_of_object(key.hash, header.codec);
+  if (!(self->which & kind) || (self->prefix && !has_prefix(&key, self->prefix))) return true;
   uint64_t start = self->used, word = (uint64_t)key.kind << 32 | key.length;
   self->used += 8 + ((key.length + 7ull) & ~7ull);
   if (self->used > self->capacity) return true;
@@ -41,23 +70,145 @@ static bool append(const dsm_space *space, unsigned node, uint64_t slot, listing
   return true;
 }
 
-static bool list(const dsm_space *space, unsigned node, uint32_t stripe, listing *self) {
-  uint64_t word = dsm_load_acquire_u64(&dsm_space_stripe_copy(space, node, stripe)->table);
-  dsm_table table;
-  self->used = 0;
-  if (!dsm_table_decode(space, node, stripe, word, &table)) return false;
-  uint32_t first = self->narrow ? dsm_slot_home(self->first_hash, table.capacity) : 0;
-  uint32_t homes =
-      self->narrow ? dsm_slot_home(self->last_hash, table.capacity) - first : UINT32_MAX;
-  for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
-    uint32_t at = first + i < table.capacity ? first + i : first + i - table.capacity;
-    uint64_t slot = dsm_load_acquire_u64(&table.slots[at]);
-    if (slot == DSM_SLOT_EMPTY && i >= homes) break;
-    if (!self->narrow) dsm_prefetch_ahead(space, node, &table, i);
+/* gcc removes the calls of a function that only prefetches, unless it inlines them first. */
+__attribute__((always_inline)) static inline void prefetch_object(const pass *self,
+                                                                  uint32_t candidate) {
+  uint64_t offset = dsm_slot_offset(self->candidates[candidate]);
+  if (!dsm_offset_fits(self->space, offset)) return;
+  const uint8_t *object = self->space->nodes[self->node].base + offset;
+  __builtin_prefetch(object);
+  __builtin_prefetch(object + sizeof(dsm_object_shm) + 31);
+}
+
+static bool append_candidates(pass *self) {
+  uint32_t count = self->count;
+  listing result = *self->listing; /* a local copy stays in registers */
+  self->count = 0;
+  for (uint32_t i = 1; i < count && i < PREFETCH_DISTANCE; i++) prefetch_object(self, i);
+  for (uint32_t i = 0; i < count; i++) {
+    if (i + PREFETCH_DISTANCE < count) prefetch_object(self, i + PREFETCH_DISTANCE);
+    if (!append(self->space, self->node, self->candidates[i], &result)) return false;
+  }
+  *self->listing = result;
+  return true;
+}
+
+/* Collects the slots from `first` up to `end`. The inner loop has no branch that depends on a slot,
+ * because half of them are empty in no predictable order. */
+static bool collect_range(pass *self, uint32_t first, uint32_t end) {
+  const dsm_atomic_u64 *slots = self->table.slots;
+  uint32_t tag = dsm_region_tag(self->listing->region);
+  while (first < end) {
+    if (self->count > CANDIDATES_MAX / 2 && !append_candidates(self)) return false;
+    uint32_t count = self->count, space = CANDIDATES_MAX - count;
+    for (uint32_t stop = end - first < space ? end : first + space; first < stop; first++) {
+      uint64_t slot = dsm_load_acquire_u64(&slots[first]);
+      self->candidates[count] = slot;
+      count += dsm_slot_region_tag(slot) == tag;
+    }
+    self->count = count;
+  }
+  return true;
+}
+
+/* Collects the slots that can hold a key whose home is from `first` to `last`. Successive calls
+ * must have ascending homes, and then read no slot twice. */
+static bool collect(pass *self, uint32_t first, uint32_t last) {
+  const dsm_atomic_u64 *slots = self->table.slots;
+  uint32_t capacity = self->table.capacity, end = last;
+  if (self->end == 0) self->end = first + capacity;
+  if (self->next > last) return true;
+  if (first < self->next) first = self->next;
+  while (end < self->end &&
+         dsm_load_acquire_u64(&slots[end < capacity ? end : end - capacity]) != DSM_SLOT_EMPTY)
+    end++;
+  self->next = end;
+  if (end <= capacity) return collect_range(self, first, end);
+  return collect_range(self, first, capacity) && collect_range(self, 0, end - capacity);
+}
+
+static bool collect_hashes(pass *self, uint64_t first, uint64_t last) {
+  uint32_t capacity = self->table.capacity;
+  return collect(self, dsm_slot_home(first, capacity), dsm_slot_home(last, capacity));
+}
+
+static unsigned count_zones(uint64_t marks) {
+  return (unsigned)(__builtin_popcount(dsm_marks_rows(marks)) *
+                    __builtin_popcount(dsm_marks_columns(marks)));
+}
+
+static bool collect_zones(pass *self, uint64_t marks) {
+  if (self->table.capacity < SMALL_TABLE_SLOTS ||
+      count_zones(marks) > DSM_ZONE_SIDE * DSM_ZONE_SIDE / 3)
+    return collect(self, 0, self->table.capacity - 1);
+  for (uint32_t rows = dsm_marks_rows(marks); rows; rows &= rows - 1)
+    for (uint32_t columns = dsm_marks_columns(marks); columns; columns &= columns - 1) {
+      uint64_t zone =
+          (unsigned)__builtin_ctz(rows) * DSM_ZONE_SIDE + (unsigned)__builtin_ctz(columns);
+      if (!collect_hashes(self, zone << DSM_ZONE_SHIFT, ((zone + 1) << DSM_ZONE_SHIFT) - 1))
+        return false;
+    }
+  return true;
+}
+
+static void restart(listing *self) {
+  self->used = self->count = self->marks = 0;
+  self->stale = false;
+}
+
+/* Reads and verifies every slot and object, whatever its tag says. */
+static bool list_all(const dsm_space *space, unsigned node, const dsm_table *table, listing *self) {
+  restart(self);
+  for (uint32_t i = 0; i < table->capacity; i++) {
+    uint64_t slot = dsm_load_acquire_u64(&table->slots[i]);
+    dsm_prefetch_ahead(space, node, table, i);
     if (slot < DSM_SLOT_TOMBSTONE && slot != DSM_SLOT_EMPTY) return false;
     if (slot > DSM_SLOT_TOMBSTONE && !append(space, node, slot, self)) return false;
   }
   return true;
+}
+
+/* True if removing the needless marks is worth taking the lock. */
+static bool is_stale(uint64_t marks, uint64_t needed, uint32_t capacity) {
+  if (marks & ~needed & DSM_SUMMARY_TOMBSTONES) return true;
+  return capacity >= SMALL_TABLE_SLOTS && count_zones(marks) > STALE_FACTOR * count_zones(needed);
+}
+
+static bool list(const dsm_space *space, unsigned node, uint32_t stripe, listing *self) {
+  bool ok;
+  uint64_t summary = dsm_summary_read(space, self->region, stripe, &ok);
+  uint64_t word = dsm_load_acquire_u64(&dsm_space_stripe_copy(space, node, stripe)->table);
+  uint64_t marks = dsm_summary_marks(summary);
+  pass slots;
+  slots.space = space;
+  slots.node = node;
+  slots.listing = self;
+  slots.next = slots.end = slots.count = 0;
+  restart(self);
+  if (!dsm_table_decode(space, node, stripe, word, &slots.table)) return false;
+  if (slots.table.slots && self->narrow)
+    return collect_hashes(&slots, self->first_hash, self->last_hash) && append_candidates(&slots);
+  if (slots.table.slots && !(collect_zones(&slots, marks) && append_candidates(&slots)))
+    return false;
+  if (!ok || self->count < dsm_summary_count(summary))
+    return !slots.table.slots || list_all(space, node, &slots.table, self);
+  self->stale = is_stale(marks, self->marks, slots.table.capacity);
+  return true;
+}
+
+/* Replaces the summary's marks by those that a scan at generation `gen` found necessary. Does
+ * nothing if the stripe is locked or has changed. */
+static void renew_marks(dsm_space *space, const listing *self, uint32_t stripe, unsigned node,
+                        uint64_t gen) {
+  dsm_call call = dsm_call_make(space, 0);
+  dsm_route route;
+  bool ok;
+  if (dsm_stripe_take(&call, stripe, &route) != DSM_OK) return;
+  uint64_t count = dsm_summary_count(dsm_summary_read(space, self->region, stripe, &ok));
+  if (ok && count == self->count && route.nodes[0] == node &&
+      dsm_load_relaxed_u64(&dsm_space_stripe_copy(space, node, stripe)->gen) == gen)
+    dsm_summary_store(space, self->region, stripe, dsm_summary_make(count, self->marks));
+  dsm_stripe_drop(&call, stripe, &route);
 }
 
 static dsm_status outcome(dsm_call *call, bool intact, uint32_t stripe, unsigned node,
@@ -91,6 +242,7 @@ static dsm_status scan_at(dsm_call *call, listing *self, uint32_t stripe, const 
   if (dsm_load_relaxed_u64(&copy->gen) != gen ||
       dsm_load_relaxed_u64(dsm_space_route(space, stripe)) != route->word)
     return DSM_RETRY;
+  if (self->stale && replica == 0) renew_marks(call->space, self, stripe, node, gen);
   return outcome(call, intact, stripe, node, self);
 }
 
@@ -99,9 +251,18 @@ static bool at_rest(const dsm_space *space, uint32_t stripe) {
   return !(dsm_load_acquire_u32(&dsm_space_lock(space, stripe)->pending) & DSM_PENDING_CORRUPTION);
 }
 
+/* False if the summary shows that the stripe has no object of the selected sort. */
+static inline bool may_have_objects(const dsm_space *space, const listing *self, uint32_t stripe) {
+  bool ok;
+  uint64_t summary = dsm_summary_read(space, self->region, stripe, &ok);
+  return !ok || (self->which == DSM_SCAN_ABSENT ? summary & DSM_SUMMARY_TOMBSTONES : summary) != 0;
+}
+
 static dsm_status scan_stripe(dsm_call *call, listing *self, uint32_t stripe) {
   dsm_route route;
   dsm_status status = DSM_RETRY;
+  restart(self);
+  if (!may_have_objects(call->space, self, stripe)) return DSM_OK;
   for (int tries = 0; tries < UNLOCKED_TRIES; tries++) {
     uint64_t epoch = dsm_space_epoch(call->space);
     DSM_TRY(dsm_route_read(call, stripe, &route));
@@ -132,6 +293,37 @@ dsm_status dsm_scan_stripe(dsm_call *call, uint16_t region, uint32_t stripe, uin
   dsm_status status = scan_stripe(call, &self, stripe);
   *used = self.used;
   return status;
+}
+
+dsm_status dsm_scan_next(dsm_call *call, dsm_scan_cursor *cursor, uint64_t objects, uint8_t *buffer,
+                         uint64_t capacity, uint64_t *used) {
+  listing self = {.region = cursor->region, .which = DSM_SCAN_PRESENT, .prefix = cursor->prefix};
+  dsm_status status = DSM_OK;
+  uint32_t stripe = cursor->stripe;
+  uint64_t read = 0, filled = 0;
+  for (uint32_t end = cursor->end; stripe < end && read < objects; stripe++) {
+    if (!may_have_objects(call->space, &self, stripe)) continue;
+    bool ok;
+    dsm_scan_heading heading = {0, stripe, dsm_summary_read(call->space, self.region, stripe, &ok)};
+    if (capacity - filled <= sizeof heading) break;
+    self.buffer = buffer + filled + sizeof heading;
+    self.capacity = capacity - filled - sizeof heading;
+    status = scan_stripe(call, &self, stripe);
+    if (status != DSM_OK) break;
+    read += self.count;
+    if (self.used == 0) continue;
+    memcpy(buffer + filled, &heading, sizeof heading);
+    filled += sizeof heading + self.used;
+  }
+  cursor->stripe = stripe;
+  *used = status == DSM_TOO_MANY && filled == 0 ? sizeof(dsm_scan_heading) + self.used : filled;
+  return filled ? DSM_OK : status;
+}
+
+bool dsm_scan_is_recent(const dsm_space *space, uint16_t region, const dsm_scan_heading *heading) {
+  bool ok;
+  uint64_t summary = dsm_summary_read(space, region, (uint32_t)heading->stripe, &ok);
+  return dsm_summary_count(summary) == dsm_summary_count(heading->summary);
 }
 
 static dsm_status visit_keys(dsm_call *call, const uint8_t *keys, uint64_t used,

@@ -3,6 +3,10 @@
  * A key never changes its stripe, and each stripe's list is a consistent snapshot. The list is
  * validated by the generation, or taken under the lock if writers keep changing the stripe. A key
  * that is present throughout a scan of all stripes therefore appears exactly once.
+ *
+ * The cost follows the region's own size. A scan reads only the slots that the region's summary
+ * marks (stripe/summary.h), and only the objects whose slots have the region's tag. If it finds
+ * fewer keys than the summary counts, it reads and verifies the whole table instead.
  */
 #ifndef DSM_OBJECT_SCAN_H
 #define DSM_OBJECT_SCAN_H
@@ -14,6 +18,30 @@
  * required capacity. */
 dsm_status dsm_scan_stripe(dsm_call *call, uint16_t region, uint32_t stripe, uint8_t *buffer,
                            uint64_t capacity, uint64_t *used);
+
+/* The position of a listing that covers several stripes per call. */
+typedef struct dsm_scan_cursor {
+  uint16_t region;
+  const dsm_key *prefix; /* NULL, or the kind and the first bytes of the wanted keys */
+  uint32_t stripe, end;  /* the stripes that are left */
+} dsm_scan_cursor;
+
+/* Precedes the keys of each stripe in the output of dsm_scan_next. */
+typedef struct dsm_scan_heading {
+  uint64_t zero; /* the first word of a key is never 0 */
+  uint64_t stripe;
+  uint64_t summary; /* the region's summary before the stripe was listed */
+} dsm_scan_heading;
+
+/* False if the region has gained or lost keys in the stripe since it was listed. This is a hint
+ * that lets a slow consumer list the stripe again. It can miss changes that cancel out. */
+bool dsm_scan_is_recent(const dsm_space *space, uint16_t region, const dsm_scan_heading *heading);
+
+/* Like dsm_scan_stripe, for the cursor's next stripes. Stops when it has read `objects` objects, or
+ * when the next stripe does not fit or fails. It fails only if it has no key to return. The buffer
+ * must have space for more than a heading. */
+dsm_status dsm_scan_next(dsm_call *call, dsm_scan_cursor *cursor, uint64_t objects, uint8_t *buffer,
+                         uint64_t capacity, uint64_t *used);
 
 /* Selects live keys, tombstones (DSM_CODEC_ABSENT), or both. */
 typedef enum dsm_scan {

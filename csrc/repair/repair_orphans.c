@@ -40,7 +40,8 @@ bool dsm_repair_object(dsm_verify *verify, unsigned node, uint64_t offset, dsm_h
                        dsm_key *key) {
   const dsm_space *space = verify->call->space;
   if (!dsm_object_live(space, node, offset, header) || header->key_kind == 0) return false;
-  uint64_t slot = dsm_slot_make(offset, dsm_object_key(space, node, offset, header).hash);
+  dsm_key stored = dsm_object_key(space, node, offset, header);
+  uint64_t slot = dsm_slot_make(offset, &stored);
   return dsm_verify_object(verify, node, slot, header, key);
 }
 
@@ -97,7 +98,7 @@ bool dsm_repair_attach(dsm_verify *verify, unsigned node, const dsm_repair_orpha
     return false;
   dsm_log log = dsm_stripe_log(call, verify->stripe);
   uint64_t gen = dsm_log_read_sealed(&log, node + 1, &copy->gen);
-  dsm_log_once(&log, node + 1, found.slot, dsm_slot_make(orphan->offset, orphan->key.hash));
+  dsm_log_once(&log, node + 1, found.slot, dsm_slot_make(orphan->offset, &orphan->key));
   dsm_log_once_sealed(&log, node + 1, &copy->used,
                       dsm_log_read_sealed(&log, node + 1, &copy->used) +
                           dsm_found_insertion(&found));

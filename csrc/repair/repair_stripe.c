@@ -15,6 +15,7 @@
 #include "repair.h"
 #include "../stripe/losses.h"
 #include "../stripe/put.h"
+#include "../stripe/summary.h"
 
 /* Copies to replica `to` every valid object that replica `from` has and `to` lacks or has older. */
 static bool refill(dsm_verify *verify, uint32_t from, uint32_t to, bool *complete) {
@@ -65,12 +66,15 @@ static void mark_lost(dsm_verify *verify, const dsm_repair *repair) {
   }
 }
 
-/* Corrects the counters from the primary's contents. A counter that was too high means lost
+/* Corrects the summaries from the primary's contents. A counter that was too high means lost
  * keys. */
 static bool recount_regions(dsm_verify *verify, const dsm_repair *repair) {
   dsm_space *space = verify->call->space;
   dsm_verify_region *regions = verify->regions;
-  for (uint32_t region = 0; region < verify->region_count; region++) regions[region].objects = 0;
+  for (uint32_t region = 0; region < verify->region_count; region++) {
+    regions[region].objects = 0;
+    regions[region].marks = 0;
+  }
   unsigned primary = verify->route.nodes[0];
   dsm_table table;
   bool repaired = false;
@@ -82,20 +86,25 @@ static bool recount_regions(dsm_verify *verify, const dsm_repair *repair) {
     uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
     if (slot > DSM_SLOT_TOMBSTONE &&
         dsm_slot_object(verify->call, primary, verify->stripe, slot, &header, &key) == DSM_OK &&
-        header.region < verify->region_count && header.codec != DSM_CODEC_ABSENT)
-      regions[header.region].objects++;
+        header.region < verify->region_count) {
+      regions[header.region].objects += header.codec != DSM_CODEC_ABSENT;
+      regions[header.region].marks |= dsm_marks_of_object(key.hash, header.codec);
+    }
   }
   for (uint32_t region = 0; region < verify->region_count; region++) {
     bool ok;
-    dsm_atomic_u64 *count = dsm_space_region_count(space, region, verify->stripe);
-    uint64_t counted = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, count, &ok);
-    if (ok && counted == regions[region].objects) continue;
+    uint64_t summary = dsm_summary_read(space, region, verify->stripe, &ok);
+    uint64_t counted = dsm_summary_count(summary);
+    if (ok && counted == regions[region].objects &&
+        !(regions[region].marks & ~dsm_summary_marks(summary)))
+      continue;
     if (!dsm_region_is_disposable(space, region)) {
       if (ok && counted > regions[region].objects) missing += counted - regions[region].objects;
       if (!ok && repair->unknown) missing++;
     }
     if (missing) dsm_losses_set(space, verify->stripe, before + missing);
-    dsm_sealed_store(space, DSM_CONTROL_SEGMENT, count, regions[region].objects);
+    dsm_summary_store(space, region, verify->stripe,
+                      dsm_summary_make(regions[region].objects, regions[region].marks));
     DSM_CRASH_POINT("repair.recounted");
     repaired = true;
   }

@@ -13,6 +13,7 @@ typedef struct dsm_verify_extent {
 
 typedef struct dsm_verify_region {
   uint32_t replicas, objects; /* objects: the count in the current stripe */
+  uint64_t marks;             /* those that its objects need in the summary (stripe/summary.h) */
 } dsm_verify_region;
 
 typedef struct dsm_verify {

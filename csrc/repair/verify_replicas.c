@@ -1,5 +1,6 @@
 /* Compares replicas and region counters with the contents of the primary. */
 #include "../stripe/route.h"
+#include "../stripe/summary.h"
 #include "verify.h"
 
 static uint32_t replicas_of(const dsm_verify *verify, uint16_t region) {
@@ -45,11 +46,14 @@ static bool verify_counters(dsm_verify *verify) {
   bool sound = true;
   for (uint32_t region = 0; region < verify->region_count; region++) {
     bool ok;
-    const dsm_atomic_u64 *count = dsm_space_region_count(space, region, verify->stripe);
-    uint64_t value = dsm_sealed_load(space, DSM_CONTROL_SEGMENT, count, &ok);
+    uint64_t summary = dsm_summary_read(space, region, verify->stripe, &ok);
+    uint64_t value = dsm_summary_count(summary), marks = verify->regions[region].marks;
     if (!ok || value != verify->regions[region].objects)
       sound = dsm_verify_problem(verify, "the region's object count is wrong",
                                  verify->route.nodes[0], value, verify->regions[region].objects);
+    else if (marks & ~dsm_summary_marks(summary))
+      sound = dsm_verify_problem(verify, "the region's summary omits an object",
+                                 verify->route.nodes[0], summary, marks);
   }
   return sound;
 }
@@ -60,6 +64,8 @@ bool dsm_verify_replicas(dsm_verify *verify) {
   dsm_table table;
   bool sound = true;
   if (dsm_table_read(verify->call, primary, verify->stripe, &table) != DSM_OK) return false;
+  for (uint32_t region = 0; region < verify->region_count; region++)
+    verify->regions[region].marks = 0;
   for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
     uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
     dsm_header header;
@@ -67,6 +73,8 @@ bool dsm_verify_replicas(dsm_verify *verify) {
     if (slot <= DSM_SLOT_TOMBSTONE ||
         dsm_slot_object(verify->call, primary, verify->stripe, slot, &header, &key) != DSM_OK)
       continue; /* reported with the primary's copy */
+    if (header.region < verify->region_count)
+      verify->regions[header.region].marks |= dsm_marks_of_object(key.hash, header.codec);
     uint32_t wanted = replicas_of(verify, header.region);
     for (uint32_t replica = 0; replica < wanted; replica++) expected[replica]++;
     for (uint32_t replica = 1; replica < wanted; replica++)

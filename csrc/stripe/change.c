@@ -4,6 +4,7 @@
 #include "losses.h"
 #include "preimage.h"
 #include "stripe.h"
+#include "summary.h"
 
 /* Two passes let the cache misses of all replicas overlap: first the slots, then the objects. */
 dsm_status dsm_change_find(dsm_change *self) {
@@ -134,11 +135,13 @@ void dsm_change_free(dsm_change *self, dsm_log *log, uint32_t replica) {
 
 void dsm_change_count(const dsm_change *self, dsm_log *log, int difference) {
   dsm_atomic_u64 *count = dsm_space_region_count(log->call->space, self->key->region, self->stripe);
-  uint64_t value = dsm_log_get_sealed(log, DSM_CONTROL_SEGMENT, count);
+  uint64_t summary = dsm_log_get_sealed(log, DSM_CONTROL_SEGMENT, count);
+  uint64_t value = dsm_summary_count(summary);
   if (log->status == DSM_OK && difference < 0 && value == 0)
     dsm_log_corrupt(log, "the region's object count would become negative", DSM_CONTROL_SEGMENT,
                     value, 0);
-  dsm_log_set_sealed(log, DSM_CONTROL_SEGMENT, count, value + (uint64_t)(int64_t)difference);
+  dsm_log_set_sealed(log, DSM_CONTROL_SEGMENT, count,
+                     dsm_summary_recount(summary, value + (uint64_t)(int64_t)difference));
   if (DSM_LIKELY(!self->finds)) return;
   dsm_atomic_u64 *losses = dsm_space_losses(log->call->space, self->stripe);
   uint64_t lost = dsm_log_get_sealed(log, DSM_CONTROL_SEGMENT, losses);

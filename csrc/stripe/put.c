@@ -3,6 +3,7 @@
 
 #include "../base/crash.h"
 #include "stripe.h"
+#include "summary.h"
 
 /* True if the new object fits in the old one's slab, so that no reservation is needed. */
 static bool fits_beside(dsm_putting *self, uint32_t replica, dsm_log *log) {
@@ -81,7 +82,7 @@ static void list_put(dsm_putting *self, dsm_log *log, uint32_t replica) {
   else
     dsm_new_object_write(&self->wanted, change->key, self->value, change->version, object);
   dsm_log_once(log, segment, &object->version, change->version);
-  dsm_log_once(log, segment, found->slot, dsm_slot_make(offset, change->key->hash));
+  dsm_log_once(log, segment, found->slot, dsm_slot_make(offset, change->key));
   if (!found->offset)
     dsm_log_once_sealed(log, segment, &copy->used,
                         dsm_log_read_sealed(log, segment, &copy->used) +
@@ -90,11 +91,13 @@ static void list_put(dsm_putting *self, dsm_log *log, uint32_t replica) {
   list_old(self, log, replica);
 }
 
-/* Objects that read as absent are not counted. */
+/* Updates the region's summary. Objects that read as absent are not counted. */
 static inline void count_change(const dsm_putting *self, dsm_log *log) {
   const dsm_found *found = &self->change.found[0];
   int before = found->offset && found->header.codec != DSM_CODEC_ABSENT;
   int after = self->value->codec != DSM_CODEC_ABSENT;
+  if (DSM_LIKELY(before && after)) return;
+  dsm_summary_mark(log->call->space, self->change.stripe, self->change.key, self->value->codec);
   if (before != after) dsm_change_count(&self->change, log, after - before);
 }
 

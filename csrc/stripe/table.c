@@ -24,7 +24,7 @@ dsm_status dsm_slot_object(dsm_call *call, unsigned node, uint32_t stripe, uint6
     return dsm_fail(call, DSM_CORRUPT, "a slot does not refer to a live object", (int)node, stripe,
                     slot, header->version);
   *key = dsm_object_key(space, node, offset, header);
-  if (!dsm_slot_tagged(slot, key->hash) || dsm_key_stripe(space, key->hash) != stripe)
+  if (!dsm_slot_matches(slot, key) || dsm_key_stripe(space, key->hash) != stripe)
     return dsm_fail(call, DSM_CORRUPT, "the object's key does not match its slot", (int)node,
                     stripe, slot, key->hash);
   return DSM_OK;

@@ -1,14 +1,13 @@
 /* The hash table of one stripe at one node, with open addressing and linear probing.
  *
- * A slot is one word, with 28 bits of the key's hash (the tag) above a 36-bit unit offset. Two
- * small constants mean empty and tombstone. The table's location and capacity share one sealed word
- * of the stripe copy, so a reader gets both in one load. The first word of a table's extent marks
- * it as live, and the slots follow. The smallest table is stored in the copy itself, after the
- * table word, which serves as its mark.
+ * A slot is one word: 20 bits of the key's hash (the tag), an 8-bit tag of its region, and a 36-bit
+ * unit offset. Two small constants mean empty and tombstone. The table's location and capacity
+ * share one sealed word of the stripe copy, so a reader gets both in one load. The first word of a
+ * table's extent marks it as live, and the slots follow. The smallest table is stored in the copy
+ * itself, after the table word, which serves as its mark.
  *
  *   I  slots do not move within a table. A table grows by copying it and publishing one word
- *   I  a live slot names a live object whose hash matches the slot's tag. Anything else is
- *      corruption
+ *   I  a live slot names a live object whose key matches both tags. Anything else is corruption
  *
  * Readers (read.c) probe without the lock and validate afterwards. All functions here need the
  * lock.
@@ -59,8 +58,18 @@ static inline uint64_t dsm_table_bytes(unsigned size) {
   return 8ull * (dsm_table_capacity(size) + 1);
 }
 
-static inline uint64_t dsm_slot_make(uint64_t offset, uint64_t hash) {
-  return offset / DSM_ALLOC_UNIT_BYTES | hash << 36;
+/* Never 0, which is the region tag of empty slots and tombstones. */
+static inline uint32_t dsm_region_tag(uint16_t region) {
+  return region % 255u + 1;
+}
+
+static inline uint32_t dsm_slot_region_tag(uint64_t slot) {
+  return slot >> 36 & 0xFF;
+}
+
+static inline uint64_t dsm_slot_make(uint64_t offset, const dsm_key *key) {
+  return offset / DSM_ALLOC_UNIT_BYTES | (uint64_t)dsm_region_tag(key->region) << 36 |
+         key->hash << 44;
 }
 
 static inline uint64_t dsm_slot_offset(uint64_t slot) {
@@ -68,7 +77,12 @@ static inline uint64_t dsm_slot_offset(uint64_t slot) {
 }
 
 static inline bool dsm_slot_tagged(uint64_t slot, uint64_t hash) {
-  return slot >> 36 == (hash << 36) >> 36 && slot > DSM_SLOT_TOMBSTONE;
+  return slot >> 44 == (hash << 44) >> 44 && slot > DSM_SLOT_TOMBSTONE;
+}
+
+/* True if both tags of a live slot are those of the key. A lookup needs only dsm_slot_tagged. */
+static inline bool dsm_slot_matches(uint64_t slot, const dsm_key *key) {
+  return slot >> 36 == dsm_slot_make(0, key) >> 36;
 }
 
 static inline uint32_t dsm_slot_home(uint64_t hash, uint32_t capacity) {

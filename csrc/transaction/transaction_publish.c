@@ -1,5 +1,6 @@
 /* The deciding steps of a commit: listing the stores, arming, deciding and applying. */
 #include "../base/crash.h"
+#include "../stripe/summary.h"
 #include "transaction_steps.h"
 
 /* The part of the record's log that is being written. */
@@ -43,7 +44,7 @@ static uint64_t list_slot(listing *self, const dsm_access_group *group, const ds
   }
   uint64_t offset = access->offset[replica];
   append(self, node + 1, &dsm_object_at(space, node, offset)->version, group->gen);
-  append(self, node + 1, found->slot, dsm_slot_make(offset, access->key.hash));
+  append(self, node + 1, found->slot, dsm_slot_make(offset, &access->key));
   if (found->offset) return 0;
   return dsm_found_insertion(found);
 }
@@ -99,11 +100,16 @@ static dsm_status list_replica(listing *self, uint32_t first, uint32_t replica) 
   return DSM_OK;
 }
 
-/* Lists the new key counts of the regions that the group changes. */
+/* Marks the group's objects in their regions' summaries, and lists the new key counts. */
 static dsm_status list_counts(listing *self, uint32_t first) {
   const dsm_commit *commit = self->commit;
   uint32_t stripe = commit->accesses[first]->stripe;
   uint32_t end = first + commit->accesses[first]->group.members;
+  for (uint32_t at = first; at < end; at++) {
+    const dsm_access *access = commit->accesses[at];
+    if (access->kind == DSM_ACCESS_PUT)
+      dsm_summary_mark(commit->call->space, stripe, &access->key, access->value.codec);
+  }
   for (uint32_t at = first; at < end; at++) {
     uint16_t region = commit->accesses[at]->key.region;
     int64_t change = 0;
@@ -115,12 +121,14 @@ static dsm_status list_counts(listing *self, uint32_t first) {
       if (commit->accesses[i]->key.region == region) change += difference_of(commit->accesses[i]);
     if (change == 0) continue;
     const dsm_atomic_u64 *word = dsm_space_region_count(commit->call->space, region, stripe);
-    uint64_t count;
-    DSM_TRY(dsm_sealed_read(commit->call, DSM_CONTROL_SEGMENT, word, &count));
+    uint64_t summary;
+    DSM_TRY(dsm_sealed_read(commit->call, DSM_CONTROL_SEGMENT, word, &summary));
+    uint64_t count = dsm_summary_count(summary);
     if ((int64_t)count + change < 0)
       return dsm_fail(commit->call, DSM_CORRUPT, "the region's object count would become negative",
                       -1, stripe, count, 0);
-    append_sealed(self, DSM_CONTROL_SEGMENT, word, count + (uint64_t)change);
+    append_sealed(self, DSM_CONTROL_SEGMENT, word,
+                  dsm_summary_recount(summary, count + (uint64_t)change));
   }
   return DSM_OK;
 }

@@ -210,11 +210,6 @@ cdef extern from "base/copy.h" nogil:
     void dsm_copy_out(void *target, const void *shared, size_t size) noexcept
 
 
-cdef extern from "object/scan.h" nogil:
-    dsm_status dsm_scan_stripe(dsm_call *call, uint16_t region, uint32_t stripe, uint8_t *buffer,
-                               uint64_t capacity, uint64_t *used) noexcept
-
-
 cdef extern from "object/check.h" nogil:
     ctypedef struct dsm_check_report:
         uint64_t stripes

@@ -315,10 +315,8 @@ cdef class MirrorReader(RegionReader):
         self.ready()
         return RegionReader.view(self, key)
 
-    def _keys_in_stripe(self, stripe):
-        """Return a list of the keys in one stripe of the host's replica."""
+    def _prepare_listing(self):
         self.ready()
-        return RegionReader._keys_in_stripe(self, stripe)
 
 
 cdef class MirrorWriter(RegionCore):

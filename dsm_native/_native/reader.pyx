@@ -3,22 +3,20 @@
 # The inlined fast read finds most small values, and the general read handles all other cases
 # (csrc/object/fast_read.h, read.h). Values up to a page are copied and then validated. Longer
 # values are pinned for the copy. A lookup takes no lock and never waits for a writer.
-cimport cython
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_FromStringAndSize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
-from cpython.mem cimport PyMem_Free, PyMem_Realloc
 from cpython.object cimport PyTypeObject
 from dsm_native._native.codec cimport (
-    CODEC_BYTES, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, CODEC_TEXT, PyUnicode_DATA, decode_key,
+    CODEC_BYTES, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, CODEC_TEXT, PyUnicode_DATA,
     decode_object, decode_plain, encode_ascii_key, encode_sought_key, has_view, strip_stamp,
 )
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_NOT_FOUND, DSM_OBJECT_ALIGNED, DSM_OK, DSM_RETRY, DSM_TOO_MANY, dsm_call,
     dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_copy_out, dsm_fast_read,
     dsm_fast_read_codec, dsm_fast_read_find, dsm_fast_read_head, dsm_fast_read_object,
-    dsm_fast_read_slot, dsm_fast_read_table, dsm_fast_read_valid, dsm_key, dsm_key_hash, dsm_read,
+    dsm_fast_read_slot, dsm_fast_read_table, dsm_fast_read_valid, dsm_key, dsm_read,
     dsm_read_again, dsm_read_begin, dsm_read_copy, dsm_read_pin, dsm_read_unpin, dsm_read_value,
-    dsm_region_length, dsm_scan_stripe, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
+    dsm_region_length, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
     uint8_t,
 )
 from dsm_native._native.faults cimport fault_error, raise_for
@@ -28,7 +26,6 @@ from dsm_native._native.group cimport DSM_CODEC_ABSENT
 from dsm_native._native.pickles cimport pickle_holds, unpickled
 from dsm_native._native.record_codec cimport decode_record, is_record
 from dsm_native._native.view cimport PinnedBuffer
-from dsm_native._native.waiting cimport TimedCall
 from libc.string cimport memcpy
 
 import warnings
@@ -48,7 +45,6 @@ cdef extern from "Python.h":
 
 cdef enum:
     SMALL_BYTES = 4096   # copied and validated; above, pinned
-    LISTING_BYTES = 65536  # the initial buffer for the keys of a stripe
 
 
 class Missing:
@@ -537,101 +533,29 @@ cdef class RegionReader:
 
     # ---- listing ------------------------------------------------------------------------------
 
+    def _prepare_listing(self):
+        """Run before each batch of a listing. A replica waits here until it may be read."""
+
     def _keys_in_stripe(self, uint32_t stripe):
         """Return the keys of one stripe as a list that was true at one instant."""
-        return self._stripe_keys(stripe, False)
+        return list_stripe(self, stripe, False)
 
     def _stripe_keys(self, uint32_t stripe, bint encoded):
         """With `encoded`, each key is its kind and its bytes, which needs none of its classes."""
-        cdef KeyListing listing = KeyListing.__new__(KeyListing)
-        cdef dsm_key key
-        listing.scan(self, stripe)
-        keys = []
-        while listing.next_key(&key):
-            if encoded:
-                keys.append(bytes([key.kind]) + (<const char *>key.bytes)[:key.length])
-            else:
-                keys.append(decode_key(key.kind, <const unsigned char *>key.bytes, key.length))
-        return keys
+        return list_stripe(self, stripe, encoded)
 
     def __iter__(self):
         """Yield each key that is present throughout exactly once, without stopping writers."""
-        for stripe in range(self.handle.stripes):
-            yield from self._keys_in_stripe(stripe)
+        return iterate_keys(self, None)
+
+    def _iter_keys(self, prefix):
+        """Iterate over the keys with a prefix, or over all keys if it is None."""
+        return iterate_keys(self, prefix)
 
     def _iter_items(self):
         """Yield (key, value) pairs. Each value is read when its turn comes, so a key that was
         deleted since its stripe was listed is left out."""
-        cdef KeyListing listing = KeyListing.__new__(KeyListing)
-        cdef uint32_t stripe
-        for stripe in range(self.handle.stripes):
-            listing.scan(self, stripe)
-            while listing.at < listing.used:
-                item = listing.next_item(self)
-                if item is not None:
-                    yield item
+        return iterate_items(self)
 
 
-@cython.final
-@cython.internal
-cdef class KeyListing:
-    """The encoded keys of one stripe (csrc/object/scan.h), and a position among them."""
-
-    cdef unsigned char *buffer
-    cdef uint64_t capacity, used, at
-
-    def __dealloc__(self):
-        PyMem_Free(self.buffer)
-
-    cdef int reserve(self, uint64_t capacity) except -1:
-        cdef void *larger = PyMem_Realloc(self.buffer, capacity)
-        if larger == NULL:
-            raise MemoryError()
-        self.buffer = <unsigned char *>larger
-        self.capacity = capacity
-        return 0
-
-    cdef int scan(self, RegionReader region, uint32_t stripe) except -1:
-        cdef TimedCall timed_call = TimedCall(region.handle)
-        cdef dsm_status status
-        cdef uint64_t used = 0
-        if self.capacity == 0:
-            self.reserve(LISTING_BYTES)
-        while True:
-            with nogil:
-                status = dsm_scan_stripe(&timed_call.raw, region.index, stripe, self.buffer,
-                                         self.capacity, &used)
-            if status == DSM_TOO_MANY:
-                self.reserve(used * 2)
-            elif timed_call.done(status, region.name):
-                break
-        self.used = used
-        self.at = 0
-        return 0
-
-    cdef inline bint next_key(self, dsm_key *key) noexcept:
-        # Sets kind and bytes, but not region and hash. False after the last key.
-        if self.at >= self.used:
-            return False
-        cdef uint64_t word = (<uint64_t *>(self.buffer + self.at))[0]
-        key.kind = <uint8_t>(word >> 32)
-        key.length = <uint32_t>word
-        key.bytes = self.buffer + self.at + 8
-        self.at += 8 + ((key.length + 7) & ~<uint64_t>7)
-        return True
-
-    cdef inline object next_item(self, RegionReader region):
-        # None if the next key has been deleted.
-        cdef dsm_key encoded
-        cdef uint64_t version
-        if not self.next_key(&encoded):
-            return None
-        key = decode_key(encoded.kind, <const unsigned char *>encoded.bytes, encoded.length)
-        handle_ready(region.handle)
-        encoded.region = region.index
-        encoded.hash = dsm_key_hash(region.handle.space, encoded.bytes, encoded.length,
-                                    encoded.kind, region.index)
-        value = fast_read(region.handle.space, &encoded, region.stamp_bytes, &version)
-        if value is MISSING:
-            value = region.fetch_long(&encoded, key, &version)
-        return None if value is MISSING else (key, value)
+include "listing.pxi"

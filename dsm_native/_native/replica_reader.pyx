@@ -486,7 +486,5 @@ cdef class ReplicaReader(RegionReader):
         ready_to_read(self, consistency)
         return RegionReader.view(self, key)
 
-    def _keys_in_stripe(self, stripe):
-        """Return the keys of one stripe in the home replica."""
+    def _prepare_listing(self):
         ready_to_read(self, None)
-        return RegionReader._keys_in_stripe(self, stripe)

@@ -14,6 +14,7 @@ from typing import Any
 from dsm_native._base.validation import check_level, check_seconds
 from dsm_native._native.cache import PRESENT, Entry
 from dsm_native._native.handle import Handle
+from dsm_native._native.prefixes import Prefix
 from dsm_native.cache.contents import Entries
 from dsm_native.cache.entry import Times
 from dsm_native.cache.loading import Request, obtain, obtain_many
@@ -153,6 +154,17 @@ class CacheBase(Entries):
         """Count all entries, including expired ones and placeholders. Reads none of them."""
         return len(self._objects)
 
-    def _stored_keys(self) -> Iterator[Any]:
+    def _stored_keys(self, prefix: Prefix | None = None) -> Iterator[Any]:
         """Iterate over the keys of all entries, including expired ones and placeholders."""
-        return iter(self._objects)
+        return self._objects._iter_keys(prefix)
+
+    def _iter_keys(self, prefix: Prefix) -> Iterator[Any]:
+        return filter(self.__contains__, self._stored_keys(prefix))
+
+    def _read_pairs(self, keys: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
+        """Yield the (key, value) pair of each of the keys that is cached. Loads nothing."""
+        for key in keys:
+            entry = self._entry(key)
+            if entry.state == PRESENT and self._usable(entry):
+                value = self._cached(key) if self._live else NO_VALUE
+                yield key, entry.value if value is NO_VALUE else value

@@ -18,6 +18,7 @@ from dsm_native._base.validation import check_count, check_level, check_lock_tim
 from dsm_native._native.cache import PRESENT
 from dsm_native._native.mapping_arguments import iterate_pairs
 from dsm_native._native.parsing import Count, Duration, optional_timeout
+from dsm_native._native.prefixes import Prefix
 from dsm_native._typing import defer_imports
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup
@@ -65,12 +66,7 @@ class _Items(ItemsView[Any, Any]):
     _mapping: CacheBase
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
-        cache = self._mapping
-        for key in cache._stored_keys():
-            entry = cache._entry(key)
-            if entry.state == PRESENT and cache._usable(entry):
-                value = cache._cached(key) if cache._live else NO_VALUE
-                yield key, entry.value if value is NO_VALUE else value
+        return self._mapping._read_pairs(self._mapping._stored_keys())
 
 
 class _Values(ValuesView[Any]):
@@ -275,10 +271,20 @@ class Cache(CacheBase, Region[Key, Value]):
             return newer_than
         return 0 if newer_than is None else newer_than
 
-    def items(self, *, consistency: str | None = None) -> ItemsView[Key, Value]:
-        """Return a view of the cached (key, value) pairs. Iterating over it loads nothing."""
+    def items(
+        self, *, prefix: Prefix | None = None, consistency: str | None = None
+    ) -> ItemsView[Key, Value]:
+        """Return a view of the cached (key, value) pairs. Iterating over it loads nothing.
+
+        Args:
+            prefix: Select the keys as `keys` does, during this call.
+            consistency: Validated, but every read of a cache is strong.
+
+        Raises:
+            UsageError: If `prefix` is not a `str`, `bytes` or tuple.
+        """
         check_level(consistency)
-        return _Items(self)
+        return _Items(self) if prefix is None else super().items(prefix=prefix)
 
     def values(self, *, consistency: str | None = None) -> ValuesView[Value]:
         """Return a view of the cached values. Iterating over it loads nothing."""
@@ -600,9 +606,16 @@ class Cache(CacheBase, Region[Key, Value]):
         """
         write_each(keys, partial(forget, self))
 
-    def clear(self) -> None:
-        """Invalidate every key that is present throughout the call."""
-        write_each(self._stored_keys(), partial(forget, self))
+    def clear(self, *, prefix: Prefix | None = None) -> None:
+        """Invalidate every key that is present throughout the call.
+
+        Args:
+            prefix: Invalidate only the keys that start with this `str`, `bytes` or tuple.
+
+        Raises:
+            UsageError: If `prefix` has another type. Nothing is invalidated.
+        """
+        write_each(self._stored_keys(prefix), partial(forget, self))
         self._prune_copies()
 
     @contextlib.contextmanager

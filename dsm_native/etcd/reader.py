@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._native.parsing import Duration
 from dsm_native._native.pending_writes import complete_pending
+from dsm_native._native.prefixes import Prefix
 from dsm_native._typing import defer_imports
 from dsm_native.etcd.expiry import read_unexpired, remove_overdue
 from dsm_native.etcd.gateway import CompactedError
@@ -183,9 +184,13 @@ class EtcdReader(Region[Key, Value]):
         for pair in self._range(KEYS_PER_PAGE, keys_only=True):
             yield self._decode_key(pair)
 
-    def items(self, *, consistency: str | None = None) -> ItemsView[Key, Value]:
-        """Return a view of the (key, value) pairs. Each iteration reads a snapshot."""
-        return _Items(self) if consistency is None else self._at_level(consistency).items()
+    def items(
+        self, *, prefix: Prefix | None = None, consistency: str | None = None
+    ) -> ItemsView[Key, Value]:
+        """Return a view of the (key, value) pairs. Without `prefix`, it iterates over snapshots."""
+        if prefix is None and consistency is None:
+            return _Items(self)
+        return super().items(prefix=prefix, consistency=consistency)
 
     def get_many(
         self, keys: Iterable[Any], default: Any = None, *, consistency: str | None = None

@@ -16,6 +16,7 @@ from dsm_native._base.validation import check_level, check_lock_timeout, redact
 from dsm_native._native.mapping_arguments import ONE, choose_amount
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.pending_writes import complete_pending, watch_reads
+from dsm_native._native.prefixes import Prefix
 from dsm_native.etcd.expiry import grant_lease, list_pairs, overdue_conditions, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, seconds_left
 from dsm_native.etcd.keyspace import (
@@ -261,8 +262,11 @@ class EtcdRegion(EtcdReader[Key, Value]):
     def __delitem__(self, key: Any) -> None:
         self.delete(key)
 
-    def clear(self) -> None:
-        """Remove all keys atomically."""
+    def clear(self, *, prefix: Prefix | None = None) -> None:
+        """Remove all keys atomically, or the keys with a prefix one at a time."""
+        if prefix is not None:
+            super().clear(prefix=prefix)
+            return
         reply = self._application._gateway.change("/v3/kv/deleterange", self._key_range())
         self._application._observe(revision_of(reply), own=True)
 

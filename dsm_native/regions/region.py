@@ -8,6 +8,7 @@ thread may call any method at any time.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 from collections.abc import (
     Callable,
@@ -24,6 +25,7 @@ from dsm_native._base.validation import check_level
 from dsm_native._native.mapping_arguments import iterate_pairs
 from dsm_native._native.nodes import locate_key
 from dsm_native._native.parsing import Count, Duration
+from dsm_native._native.prefixes import Prefix, check_prefix, has_prefix
 from dsm_native._native.reader import adopt_native_methods
 from dsm_native._native.region import RegionCore
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
@@ -60,6 +62,14 @@ def write_each(items: Iterable[Any], write: Callable[[Any], object]) -> None:
         raise
 
 
+@functools.cache
+def _import_key_lock() -> type[KeyLock]:
+    """Import the class on first use. An `import` statement per call costs more than the lock."""
+    from dsm_native.regions.key_lock import KeyLock
+
+    return KeyLock
+
+
 class _Items(ItemsView):  # type: ignore[type-arg]
     """The items of a region. Keys that are deleted during the iteration are skipped."""
 
@@ -67,15 +77,30 @@ class _Items(ItemsView):  # type: ignore[type-arg]
 
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
         region = self._mapping
-        return region._iter_items() if isinstance(region, DirectRegion) else self._read_batches()
+        return (
+            region._iter_items() if isinstance(region, DirectRegion) else region._read_pairs(region)
+        )
 
-    def _read_batches(self) -> Iterator[tuple[Any, Any]]:
-        region = self._mapping
-        left = iter(region)
-        while keys := list(itertools.islice(left, BATCH)):
-            for key, value in zip(keys, region.get_many(keys, _MISSING), strict=True):
-                if value is not _MISSING:
-                    yield key, value
+
+class _PrefixItems(ItemsView):  # type: ignore[type-arg]
+    """The items of the keys that were listed for a prefix. Deleted keys are skipped."""
+
+    _mapping: Region
+
+    def __init__(self, region: Region, keys: KeysView[Any]) -> None:
+        super().__init__(region)
+        self._keys = keys
+
+    def __len__(self) -> int:
+        return len(self._keys)
+
+    def __contains__(self, item: Any) -> bool:
+        key, value = item
+        pairs = self._mapping._read_pairs([key]) if key in self._keys else ()
+        return any(found is value or found == value for _key, found in pairs)
+
+    def __iter__(self) -> Iterator[tuple[Any, Any]]:
+        return self._mapping._read_pairs(self._keys)
 
 
 class _Values(ValuesView):  # type: ignore[type-arg]
@@ -307,21 +332,53 @@ class Region(MutableMapping[Key, Value]):
         self.get_many((), consistency=consistency)
         return self
 
-    def keys(self, *, consistency: str | None = None) -> KeysView[Key]:
+    def _iter_keys(self, prefix: Prefix) -> Iterator[Key]:
+        """Iterate over the keys with a prefix. Regions in shared memory filter natively instead."""
+        prefix = check_prefix(prefix)
+        return (key for key in self if has_prefix(key, prefix))
+
+    def _read_pairs(self, keys: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
+        """Yield the (key, value) pair of each of the keys that is present."""
+        left = iter(keys)
+        while batch := list(itertools.islice(left, BATCH)):
+            for key, value in zip(batch, self.get_many(batch, _MISSING), strict=True):
+                if value is not _MISSING:
+                    yield key, value
+
+    def keys(
+        self, *, prefix: Prefix | None = None, consistency: str | None = None
+    ) -> KeysView[Key]:
         """Return a view of the keys.
 
-        With `consistency`, the view is at least as recent as a `get` at that level during this
-        call.
-        """
-        return KeysView(self) if consistency is None else self._at_level(consistency).keys()
+        Args:
+            prefix: Select the keys that start with this `str`, these `bytes` or the elements of
+                this tuple. A prefix matches only keys of its own type. The keys are listed during
+                this call, so the view does not follow later changes.
+            consistency: The view is at least as recent as a `get` at this level during this call.
 
-    def items(self, *, consistency: str | None = None) -> ItemsView[Key, Value]:
+        Raises:
+            UsageError: If `prefix` has another type.
+        """
+        region = self if consistency is None else self._at_level(consistency)
+        if prefix is None:
+            return KeysView(region)
+        return dict.fromkeys(region._iter_keys(prefix)).keys()
+
+    def items(
+        self, *, prefix: Prefix | None = None, consistency: str | None = None
+    ) -> ItemsView[Key, Value]:
         """Return a view of the (key, value) pairs. Each pair is read when it is reached.
 
         Args:
+            prefix: Select the keys as `keys` does, during this call.
             consistency: The view is at least as recent as a `get` at this level during this call.
+
+        Raises:
+            UsageError: If `prefix` is not a `str`, `bytes` or tuple.
         """
-        return _Items(self) if consistency is None else self._at_level(consistency).items()
+        if consistency is not None:
+            return self._at_level(consistency).items(prefix=prefix)
+        return _Items(self) if prefix is None else _PrefixItems(self, self.keys(prefix=prefix))
 
     def values(self, *, consistency: str | None = None) -> ValuesView[Value]:
         """Return a view of the values. Each value is read when it is reached.
@@ -406,9 +463,16 @@ class Region(MutableMapping[Key, Value]):
         else:
             self.put_many(other)
 
-    def clear(self) -> None:
-        """Remove every key that is present throughout the call."""
-        write_each(self, self._discard)
+    def clear(self, *, prefix: Prefix | None = None) -> None:
+        """Remove every key that is present throughout the call. Each removal is atomic by itself.
+
+        Args:
+            prefix: Remove only the keys that `keys` selects for this prefix.
+
+        Raises:
+            UsageError: If `prefix` is not a `str`, `bytes` or tuple. Nothing is removed.
+        """
+        write_each(self if prefix is None else self._iter_keys(prefix), self._discard)
 
     def _discard(self, key: Key) -> None:
         with contextlib.suppress(KeyNotFoundError):
@@ -570,9 +634,7 @@ class Region(MutableMapping[Key, Value]):
         The lock excludes only other holders of it. Reads, writes and transactions continue. If
         the holder is killed, the lock is released at once. See `KeyLock`.
         """
-        from dsm_native.regions.key_lock import KeyLock
-
-        return KeyLock(self, key)
+        return _import_key_lock()(self, key)
 
     def nodes_for(self, key: Any) -> list[int]:
         """Return the ids of the nodes that store the key now, primary first.

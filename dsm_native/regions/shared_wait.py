@@ -21,10 +21,11 @@ THREADS_MAX = 16  # with more concurrent waits, the sleeps take turns
 
 
 class _Change:
-    """An awaited change of one key, with its number of waiters."""
+    """An awaited change, with its number of waiters."""
 
-    def __init__(self, region: Any, key: Any, newer_than: int) -> None:
-        self.arguments = region, key, newer_than
+    def __init__(self, wait: Callable[..., int | None], arguments: tuple[Any, ...]) -> None:
+        self.wait = wait
+        self.arguments = arguments
         self.future: Future[int] = Future()
         self.future.set_running_or_notify_cancel()  # one waiter cannot cancel it for all
         self.waiting = 0
@@ -61,7 +62,7 @@ def sleep(call: Callable[..., Any], *arguments: Any) -> Future[Any]:
 def _sleep_one_slice(name: Any, change: _Change) -> None:
     version = error = None
     try:
-        version = wait_version(*change.arguments, SLICE_S)
+        version = change.wait(*change.arguments, SLICE_S)
     except BaseException as raised:
         error = raised
     with _lock:
@@ -89,17 +90,24 @@ async def wait_version_async(
     region: Any, key: Any, newer_than: int, seconds: float = math.inf
 ) -> int | None:
     """Wait like `wait_version`, without blocking the event loop."""
+    name = region._handle, region._index, repr(key), newer_than
+    return await wait_async(name, wait_version, (region, key, newer_than), seconds)
+
+
+async def wait_async(
+    name: Any, wait: Callable[..., int | None], arguments: tuple[Any, ...], seconds: float
+) -> int | None:
+    """Await a result of `wait(*arguments, seconds)` other than None. Equal names share a sleep."""
     import asyncio  # imported on demand
 
-    version = wait_version(region, key, newer_than, 0.0)
+    version = wait(*arguments, 0.0)
     if version is not None or seconds <= 0:
         return version
-    name = region._handle, region._index, repr(key), newer_than
     with _lock:
         change = _changes.get(name)
         known = change is not None
         if change is None:
-            change = _changes[name] = _Change(region, key, newer_than)
+            change = _changes[name] = _Change(wait, arguments)
         change.waiting += 1
     try:
         if not known:
@@ -110,7 +118,7 @@ async def wait_version_async(
         async with asyncio.timeout(None if seconds == math.inf else seconds):
             return await shielded
     except TimeoutError:
-        return wait_version(region, key, newer_than, 0.0)
+        return wait(*arguments, 0.0)
     finally:
         with _lock:
             change.waiting -= 1

@@ -121,7 +121,7 @@ static const char *length_over_neighbours(corruption_world *world, dsm_call *cal
 static const char *slot_to_limbo(corruption_world *world, dsm_call *call) {
   place at = find(world, call, world->view_key);
   dsm_key key = corruption_key(world, world->view_key);
-  dsm_store_relaxed_u64(at.found.slot, dsm_slot_make(world->view.offset, key.hash));
+  dsm_store_relaxed_u64(at.found.slot, dsm_slot_make(world->view.offset, &key));
   return all_hold(world, call) ? NULL : "an older value was found";
 }
 

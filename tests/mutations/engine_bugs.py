@@ -50,8 +50,8 @@ BUGS = (
         "engine",
         "stripe/put.c",
         "  dsm_log_once(log, segment, &object->version, change->version);\n"
-        "  dsm_log_once(log, segment, found->slot, dsm_slot_make(offset, change->key->hash));\n",
-        "  dsm_log_once(log, segment, found->slot, dsm_slot_make(offset, change->key->hash));\n"
+        "  dsm_log_once(log, segment, found->slot, dsm_slot_make(offset, change->key));\n",
+        "  dsm_log_once(log, segment, found->slot, dsm_slot_make(offset, change->key));\n"
         "  dsm_log_once(log, segment, &object->version, change->version);\n",
     ),
     Bug(

@@ -1,0 +1,179 @@
+/* Reads, takes and releases the record of a key lock, in its stripe's place or as an object. */
+#include "key_lock.h"
+
+#include "../base/crash.h"
+#include "../mem/backing.h"
+#include "../stripe/change_notify.h"
+#include "../stripe/summary.h"
+#include "decide.h"
+#include "read.h"
+#include "stripe_lock.h"
+
+#define SPIN_ROUNDS 200
+
+static dsm_key_lock_shm *place_of(const dsm_space *space, uint32_t stripe) {
+  return (dsm_key_lock_shm *)(void *)(space->control.base + space->layout.key_locks) + stripe;
+}
+
+/* The state of a place without the holder's index, which is the lowest bit. It is never 0. */
+static uint64_t state_of(const dsm_key *key, const dsm_key_holder_shm *holder) {
+  return (dsm_hash64(holder, sizeof *holder, key->hash) | 2) & ~1ull;
+}
+
+static bool same_holder(const dsm_key_holder_shm *one, const dsm_key_holder_shm *other) {
+  return memcmp(one, other, sizeof *one) == 0;
+}
+
+/* Reads the holder of a place with this state. False if the place does not belong to the key. */
+static bool read_place(const dsm_key_lock_shm *place, uint64_t state, const dsm_key *key,
+                       dsm_key_holder_shm *out) {
+  if (state == 0 || key->length > sizeof place->key) return false;
+  dsm_copy_out(out, &place->holders[state & 1], sizeof *out);
+  return state_of(key, out) == (state & ~1ull) &&
+         dsm_copy_compare(place->key, key->bytes, key->length) == 0;
+}
+
+/* False if the summary shows that no lock of the stripe is stored as an object. */
+static bool may_have_objects(const dsm_space *space, uint16_t region, uint32_t stripe) {
+  bool ok;
+  return dsm_summary_read(space, region, stripe, &ok) != 0 || !ok;
+}
+
+dsm_status dsm_key_locks_open(dsm_call *call) {
+  const dsm_space *space = call->space;
+  uint64_t bytes = space->stripe_count * sizeof(dsm_key_lock_shm);
+  dsm_status status = dsm_backing_acquire(call, &space->control, space->layout.key_locks, bytes);
+  return dsm_fail_if_full(call, status, "no space for key locks", -1, bytes);
+}
+
+bool dsm_key_lock_placed(const dsm_space *space, uint16_t region, uint32_t stripe, uint8_t *bytes,
+                         dsm_key *out) {
+  const dsm_key_lock_shm *place = place_of(space, stripe);
+  uint64_t state = dsm_load_acquire_u64(&place->state), shape = dsm_load_relaxed_u64(&place->shape);
+  dsm_key_holder_shm holder;
+  *out = (dsm_key){bytes, (uint32_t)shape, (uint8_t)(shape >> 32), region, 0};
+  if (state == 0 || out->length > sizeof place->key) return false;
+  dsm_copy_out(bytes, place->key, out->length);
+  out->hash = dsm_key_hash(space, bytes, out->length, out->kind, region);
+  return read_place(place, state, out, &holder);
+}
+
+static dsm_status read_object(dsm_call *call, const dsm_key *key, dsm_key_holder_shm *out) {
+  dsm_read read;
+  dsm_status status = DSM_RETRY;
+  while (status == DSM_RETRY || status == DSM_CORRUPT) {
+    DSM_TRY(status == DSM_RETRY ? dsm_read_begin(call, key, &read)
+                                : dsm_read_again(call, key, &read));
+    if (read.header.value_bytes != sizeof *out)
+      return dsm_fail(call, DSM_CORRUPT, "the record of a key lock has a wrong size", -1,
+                      read.stripe, read.header.value_bytes, sizeof *out);
+    status = dsm_read_copy(call, &read, out);
+  }
+  return status;
+}
+
+dsm_status dsm_key_lock_holder(dsm_call *call, const dsm_key *key, dsm_key_holder_shm *out) {
+  uint32_t stripe = dsm_key_stripe(call->space, key->hash);
+  const dsm_key_lock_shm *place = place_of(call->space, stripe);
+  if (read_place(place, dsm_load_acquire_u64(&place->state), key, out)) return DSM_OK;
+  dsm_status status = may_have_objects(call->space, key->region, stripe)
+                          ? read_object(call, key, out)
+                          : DSM_NOT_FOUND;
+  if (status != DSM_NOT_FOUND) return status;
+  *out = (dsm_key_holder_shm){0};
+  return DSM_OK;
+}
+
+static void publish(dsm_key_lock_shm *place, unsigned index, const dsm_key *key,
+                    const dsm_key_holder_shm *holder) {
+  dsm_copy_in(&place->holders[index], holder, sizeof *holder);
+  DSM_CRASH_POINT("key_lock.filled");
+  dsm_store_release_u64(&place->state, state_of(key, holder) | index);
+}
+
+/* Returns DSM_NOT_FOUND if the record must be an object. The stripe's lock is held. */
+static dsm_status take_place(const dsm_space *space, uint32_t stripe, const dsm_key *key,
+                             const dsm_key_holder_shm *previous, const dsm_key_holder_shm *self) {
+  dsm_key_lock_shm *place = place_of(space, stripe);
+  uint64_t state = dsm_load_acquire_u64(&place->state);
+  uint8_t other_bytes[sizeof place->key];
+  dsm_key_holder_shm holder;
+  dsm_key other;
+  if (read_place(place, state, key, &holder)) {
+    if (!same_holder(&holder, previous)) return DSM_VERSION_CONFLICT;
+    publish(place, !(state & 1), key, self);
+    return DSM_OK;
+  }
+  if (previous->pid || key->length > sizeof place->key ||
+      may_have_objects(space, key->region, stripe) ||
+      (state && dsm_key_lock_placed(space, key->region, stripe, other_bytes, &other)))
+    return DSM_NOT_FOUND;
+  dsm_store_relaxed_u64(&place->shape, (uint64_t)key->kind << 32 | key->length);
+  dsm_copy_in(place->key, key->bytes, key->length);
+  publish(place, 0, key, self);
+  return DSM_OK;
+}
+
+typedef struct taking {
+  const dsm_key_lock_shm *place;
+  const dsm_key *key;
+  const dsm_key_holder_shm *previous;
+  dsm_value value;
+  bool taken;
+} taking;
+
+static bool holds(void *holder, const dsm_present *object) {
+  return object->length == sizeof(dsm_key_holder_shm) &&
+         dsm_copy_compare(object->bytes, holder, sizeof(dsm_key_holder_shm)) == 0;
+}
+
+static const dsm_value *decide_taking(void *context, const dsm_present *object) {
+  taking *self = context;
+  dsm_key_holder_shm holder = *self->previous;
+  uint64_t state = dsm_load_acquire_u64(&self->place->state);
+  self->taken = (object ? holds(&holder, object) : holder.pid == 0) &&
+                !read_place(self->place, state, self->key, &holder);
+  return self->taken ? &self->value : NULL;
+}
+
+dsm_status dsm_key_lock_take(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                             const dsm_key_holder_shm *previous, const dsm_key_holder_shm *self) {
+  uint32_t stripe = dsm_key_stripe(call->space, key->hash);
+  dsm_route route;
+  DSM_TRY(dsm_stripe_take(call, stripe, &route));
+  dsm_status status = take_place(call->space, stripe, key, previous, self);
+  dsm_stripe_drop(call, stripe, &route);
+  if (status != DSM_NOT_FOUND) return status;
+  dsm_part part = {self, sizeof *self};
+  taking object = {place_of(call->space, stripe),
+                   key,
+                   previous,
+                   {&part, 1, DSM_CODEC_BYTES, sizeof *self},
+                   false};
+  DSM_TRY(dsm_put_decided(call, key, replicas, decide_taking, &object));
+  return object.taken ? DSM_OK : DSM_VERSION_CONFLICT;
+}
+
+dsm_status dsm_key_lock_release(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                                const dsm_key_holder_shm *self) {
+  uint32_t stripe = dsm_key_stripe(call->space, key->hash);
+  dsm_key_lock_shm *place = place_of(call->space, stripe);
+  uint64_t state = dsm_load_relaxed_u64(&place->state);
+  dsm_key_holder_shm holder = *self;
+  if ((state & ~1ull) != state_of(key, self) || !dsm_cas_acq_rel_u64(&place->state, &state, 0))
+    return dsm_delete_if(call, key, replicas, holds, &holder);
+  DSM_CRASH_POINT("key_lock.released");
+  dsm_fence_seq_cst(); /* a waiter either sees the free place, or has set the flag by now */
+  if (dsm_load_relaxed_u32(&dsm_space_lock(call->space, stripe)->pending) & DSM_PENDING_NOTIFY)
+    dsm_change_notify(call->space, stripe);
+  return DSM_OK;
+}
+
+bool dsm_key_lock_spin(const dsm_space *space, const dsm_key *key) {
+  const dsm_key_lock_shm *place = place_of(space, dsm_key_stripe(space, key->hash));
+  for (int round = 0; round < SPIN_ROUNDS; round++) {
+    dsm_cpu_relax();
+    if (dsm_load_relaxed_u64(&place->state) == 0) return true;
+  }
+  return false;
+}

@@ -1,0 +1,49 @@
+/* Key locks: any number of advisory locks, each named by a key of one hidden region.
+ *
+ * A held lock records its holder. Each stripe has a place for one such record in the control
+ * segment. If the place is in use or the key is too long for it, the record is an object of the
+ * region instead. A free lock has no record. Waiters sleep on the stripe (stripe/change_notify.h).
+ *
+ *   I  records are created and taken over under the stripe's lock, after a check of both the place
+ *      and the region. A key therefore has at most one record
+ *   I  the place is filled first, and one store of its state publishes it. A takeover fills the
+ *      holder that is not in use, so a kill leaves either the old holder or the new one
+ *   I  the holder frees the place with one store, without the stripe's lock
+ *   I  a place with a wrong checksum is free. Its holder, if any, gets an error when it releases
+ *
+ *   operation             blocks                        if killed
+ *   dsm_key_lock_holder   no                            leaves nothing
+ *   dsm_key_lock_take     stripe's lock; ≤ wait_ms      the lock is unchanged, or has a dead holder
+ *   dsm_key_lock_release  as above, for an object only  the lock is free, or has a dead holder
+ *
+ * The caller decides whether a holder is dead, and then takes the lock over.
+ */
+#ifndef DSM_OBJECT_KEY_LOCK_H
+#define DSM_OBJECT_KEY_LOCK_H
+
+#include "../stripe/object.h"
+
+/* Backs the places. A process calls this once before the other functions. */
+dsm_status dsm_key_locks_open(dsm_call *call);
+
+/* Reads the holder. Its pid is 0 if the lock is free. */
+dsm_status dsm_key_lock_holder(dsm_call *call, const dsm_key *key, dsm_key_holder_shm *out);
+
+/* Makes `self` the holder if `previous` still is, or if the lock is free and previous->pid is 0.
+ * Returns DSM_VERSION_CONFLICT otherwise. */
+dsm_status dsm_key_lock_take(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                             const dsm_key_holder_shm *previous, const dsm_key_holder_shm *self);
+
+/* Frees the lock and wakes its waiters. Returns DSM_NOT_FOUND if `self` is not the holder. */
+dsm_status dsm_key_lock_release(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                                const dsm_key_holder_shm *self);
+
+/* Spins for a few microseconds. True if the stripe's place was freed meanwhile. */
+bool dsm_key_lock_spin(const dsm_space *space, const dsm_key *key);
+
+/* Reads the key in a stripe's place into `bytes`, which has DSM_KEY_LOCK_KEY_BYTES. False if the
+ * place is free. */
+bool dsm_key_lock_placed(const dsm_space *space, uint16_t region, uint32_t stripe, uint8_t *bytes,
+                         dsm_key *out);
+
+#endif
