@@ -29,6 +29,7 @@ from executor import tasks
 from frames import frames
 from latency import latencies
 from lifetime import lifetimes
+from listings_and_locks import calls
 from maps import maps
 from membership import membership
 from memory import memory_per_object
@@ -78,6 +79,7 @@ PARTS = (
         "records",
         "values",
         "everyday",
+        "calls",
         "memory",
         "latency",
     ),
@@ -252,6 +254,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "ring": lambda effort: rings(effort.keys, effort.rounds),
         "lifetime": lambda effort: lifetimes(effort.lifetimes),
         "everyday": lambda effort: everyday_calls(effort.sync_rounds, effort.queue_items),
+        "calls": lambda effort: calls(effort.sync_rounds, effort.objects),
         "records": lambda effort: records(effort.keys, effort.rounds, effort.objects),
         "values": lambda effort: stored_objects(effort.rounds),
         "memory": a_million_objects,

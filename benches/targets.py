@@ -249,6 +249,18 @@ TARGETS = (
     Target("lock_alone", "named lock, uncontended / multiprocessing.Lock", None, None),
     Target("lock_contended", "named lock, 2 processes / multiprocessing.Lock", None, None),
     Target("lock_handoff", "named lock, handover to a waiter / multiprocessing.Lock", None, None),
+    Target("list_keys_beside", "list 100 keys beside a region of 1,000,000 / alone", 3.0, 1.2),
+    Target("list_items_beside", "list 100 items beside a region of 1,000,000 / alone", 3.0, 1.2),
+    Target(
+        "list_cache_beside", "list a cache of 100 beside a region of 1,000,000 / alone", 3.0, 1.2
+    ),
+    Target("prefix_redis", "20 keys with a prefix among 500,000 / Redis SCAN MATCH", 0.15, 0.05),
+    Target(
+        "key_lock_value", "lock a key, change it, unlock / multiprocessing.Lock and Value", 3.0, 1.5
+    ),
+    Target(
+        "array_row_write", "atomic write of an array row / multiprocessing.Lock and numpy", 3.0, 1.5
+    ),
     Target("queue_records", "queue of records between two processes / faster-fifo", 0.5, 0.25),
     Target(
         "histogram_observe",

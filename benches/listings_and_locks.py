@@ -1,0 +1,148 @@
+"""Listings, prefixes, key locks and array rows, each against its peer within one run.
+
+Run this file to measure only these rows.
+"""
+
+import multiprocessing
+import statistics
+import time
+from collections.abc import Callable
+
+import numpy as np
+from peers import PeerAbsentError, open_peer
+from rounds import Findings, interleave, one_round, ratio
+
+import dsm_native
+
+SMALL_KEYS = 100
+PREFIX, PREFIX_KEYS = "user:7:", 20
+REDIS_SCAN_COUNT = (
+    1000  # keys per round trip; with the default of 10, Redis is several times slower
+)
+REDIS_LOAD_KEYS = 10_000
+CALLS = 2_000
+
+
+def repeated(call: Callable[[], object], count: int) -> Callable:
+    def loop() -> None:
+        for _ in range(count):
+            call()
+
+    return one_round(tuple, loop, count)
+
+
+def timed_once(call: Callable[[], object]) -> Callable:
+    """Adapt a call that is too slow to be repeated within a round."""
+
+    def run() -> tuple[int, int]:
+        started = time.perf_counter_ns()
+        call()
+        return (time.perf_counter_ns() - started,) * 2
+
+    return run
+
+
+def compare(found: Findings, name: str, ours: Callable, peer: Callable, rounds: int) -> None:
+    taken = found.raw[name] = interleave({"ours": ours, "peer": peer}, rounds)
+    medians = [statistics.median(taken[side]) / 1000 for side in ("ours", "peer")]
+    note = "{:,.2f} µs against {:,.2f} µs".format(*medians)
+    found.figures[name] = ratio(taken["ours"], taken["peer"], note)
+
+
+def listings(found: Findings, rounds: int, objects: int) -> None:
+    small = {f"key {number}": number for number in range(SMALL_KEYS)}
+    with dsm_native.Cluster(nodes=2) as crowded, dsm_native.Cluster(nodes=2) as alone:
+        crowded.region("large").put_many((f"key {number}", number) for number in range(objects))
+        regions = [cluster.region("small") for cluster in (crowded, alone)]
+        caches = [cluster.cache("cache", maxsize=10 * SMALL_KEYS) for cluster in (crowded, alone)]
+        for name, mappings, listing in (
+            ("list_keys_beside", regions, list),
+            ("list_items_beside", regions, lambda region: list(region.items())),
+            ("list_cache_beside", caches, list),
+        ):
+            contenders = []
+            for mapping in mappings:
+                mapping.put_many(small)
+                assert len(listing(mapping)) == SMALL_KEYS
+                contenders.append(repeated(lambda m=mapping, call=listing: call(m), 10))
+            compare(found, name, *contenders, rounds)
+
+
+def prefixes(found: Findings, cluster: dsm_native.Cluster, rounds: int, objects: int) -> None:
+    keys = [f"user:{number // PREFIX_KEYS}:{number % PREFIX_KEYS}" for number in range(objects)]
+    try:
+        redis = open_peer("Redis, unix socket")
+    except PeerAbsentError as reason:
+        found.unmeasured["prefix_redis"] = str(reason)
+        return
+    with redis:
+        region = cluster.region("prefixes")
+        region.put_many(dict.fromkeys(keys, b"value"))
+        for first in range(0, objects, REDIS_LOAD_KEYS):
+            redis.client.mset(dict.fromkeys(keys[first : first + REDIS_LOAD_KEYS], b"value"))
+
+        def ours() -> None:
+            assert len(list(region.keys(prefix=PREFIX))) == PREFIX_KEYS
+
+        def peer() -> None:
+            assert len(set(redis.client.scan_iter(PREFIX + "*", REDIS_SCAN_COUNT))) == PREFIX_KEYS
+
+        compare(found, "prefix_redis", timed_once(ours), timed_once(peer), min(rounds, 7))
+
+
+def key_locks(found: Findings, cluster: dsm_native.Cluster, rounds: int) -> None:
+    region, lock, value = (
+        cluster.region("locked"),
+        multiprocessing.Lock(),
+        multiprocessing.Value("q"),
+    )
+    region["count"] = 0
+
+    def ours() -> None:
+        with region.lock("count"):
+            region["count"] += 1
+
+    def peer() -> None:
+        with lock:
+            value.value += 1
+
+    compare(found, "key_lock_value", repeated(ours, CALLS), repeated(peer, CALLS), rounds)
+
+
+def array_rows(found: Findings, cluster: dsm_native.Cluster, rounds: int) -> None:
+    shape, lock = (10_000, 128), multiprocessing.Lock()
+    array = cluster.array("rows", shape, "f4")
+    shared = np.frombuffer(multiprocessing.RawArray("f", array.size), "f4").reshape(shape)
+    random = np.random.default_rng(0)
+
+    def make_rows() -> list:
+        indexes = random.integers(shape[0], size=CALLS).tolist()
+        return [list(zip(indexes, random.random((CALLS, shape[1]), "f4"), strict=True))]
+
+    def ours(rows: list) -> None:
+        for index, row in rows:
+            with array.writing(index) as block:
+                block[...] = row
+
+    def peer(rows: list) -> None:
+        for index, row in rows:
+            with lock:
+                shared[index] = row
+
+    contenders = (one_round(make_rows, loop, CALLS) for loop in (ours, peer))
+    compare(found, "array_row_write", *contenders, rounds)
+
+
+def calls(rounds: int, objects: int) -> Findings:
+    found = Findings()
+    listings(found, rounds, objects)
+    with dsm_native.Cluster(nodes=2) as cluster:
+        key_locks(found, cluster, rounds)
+        array_rows(found, cluster, rounds)
+        prefixes(found, cluster, rounds, objects // 2)
+    return found
+
+
+if __name__ == "__main__":
+    for target, figure in calls(15, 1_000_000).figures.items():
+        print(f"{target}: {figure.value:.3f} ({figure.note})")
