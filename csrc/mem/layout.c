@@ -26,6 +26,22 @@ static uint32_t region_max(uint64_t node_bytes) {
                                             : fit);
 }
 
+static dsm_status lay_out_node(const dsm_config_shm *config, dsm_layout *out) {
+  uint64_t stripes = config->stripe_count, end = 0;
+  take(&end, sizeof(dsm_node_shm));
+  out->node_checksums_owed = take(&end, (stripes + 63) / 64 * 8);
+  out->node_routes = take(&end, stripes * 8);
+  out->node_table_copy = take(&end, sizeof(dsm_node_table_shm));
+  out->stripe_copies = take(&end, stripes * sizeof(dsm_stripe_copy_shm));
+  out->page_count = config->node_segment_bytes / DSM_ARENA_PAGE_BYTES;
+  out->pages = take(&end, out->page_count * sizeof(dsm_page_shm));
+  out->node_regions = take(&end, out->region_max * sizeof(dsm_region_shm));
+  out->data = end;
+  out->data_page = end / DSM_ARENA_PAGE_BYTES;
+  out->node_bytes = config->node_segment_bytes;
+  return out->data_page + 1 < out->page_count ? DSM_OK : DSM_USAGE;
+}
+
 dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   if (!configuration_fits(config)) return DSM_USAGE;
   uint64_t stripes = config->stripe_count, end = 0;
@@ -82,20 +98,7 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   /* The last area. It is mostly unused address space, with a mailbox for every possible sender. */
   out->mailboxes = take(&end, sizeof(dsm_mailboxes_shm));
   out->control_bytes = end;
-
-  end = 0;
-  take(&end, sizeof(dsm_node_shm));
-  out->node_checksums_owed = take(&end, (stripes + 63) / 64 * 8);
-  out->node_routes = take(&end, stripes * 8);
-  out->node_table_copy = take(&end, sizeof(dsm_node_table_shm));
-  out->stripe_copies = take(&end, stripes * sizeof(dsm_stripe_copy_shm));
-  out->page_count = config->node_segment_bytes / DSM_ARENA_PAGE_BYTES;
-  out->pages = take(&end, out->page_count * sizeof(dsm_page_shm));
-  out->node_regions = take(&end, out->region_max * sizeof(dsm_region_shm));
-  out->data = end;
-  out->data_page = end / DSM_ARENA_PAGE_BYTES;
-  out->node_bytes = config->node_segment_bytes;
-  return out->data_page + 1 < out->page_count ? DSM_OK : DSM_USAGE;
+  return lay_out_node(config, out);
 }
 
 uint64_t dsm_config_checksum(const dsm_config_shm *config) {
