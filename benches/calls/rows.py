@@ -45,6 +45,9 @@ MAPPING = (
 )
 REGION = (
     *MAPPING,
+    "list($.keys(prefix='a'))",
+    "list($.items(prefix='a'))",
+    "$['z'] = 1; $.clear(prefix='z')",
     "$.get_many(ten)",
     "$.get_versioned('a')",
     "$.view('a')",
