@@ -3,7 +3,7 @@
 #
 # Keys: a str is UTF-8, an int is little-endian two's complement, and a tuple is a sequence of
 # (kind, length, bytes) items. The kind is hashed with the bytes, so 1, "1" and b"1" are three keys.
-# keys.py handles all other types, and common_keys.pxi is its fast path.
+# keys.py handles all other types, and typed_keys.pxi is its fast path.
 # Values: exact built-in scalars and numpy arrays have their own codecs. All other values are
 # pickles, which record_codec.pyx writes if it can, and pickles.pyx otherwise.
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
@@ -66,7 +66,7 @@ cdef int load_numpy() except -1:
 
 # ---- keys -------------------------------------------------------------------------------------
 
-include "common_keys.pxi"
+include "typed_keys.pxi"
 
 
 cdef bytes integer_bytes(object value):
