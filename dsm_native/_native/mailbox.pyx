@@ -171,7 +171,10 @@ cdef class Mailbox:
                 word = dsm_load_relaxed_u64(&all.boxes[sender][self.node].claims[slot])
                 if word & DSM_CLAIM_STARTED:
                     started += 1
-                elif word and not word & DSM_CLAIM_UNWANTED:  # not a batch's progress word
+                elif word & DSM_CLAIM_UNWANTED:
+                    # A progress word (batch_format.pxi). The batch's own claim counts as one item.
+                    queued += max(<int>(word & 0xFFFFF) - max(<int>(word >> 20 & 0xFFFFF), 1), 0)
+                elif word:
                     queued += 1
         return (dsm_load_relaxed_u64(&worker.done), dsm_load_relaxed_u64(&worker.busy_ns) * 1e-9,
                 queued, started)

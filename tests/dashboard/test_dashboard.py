@@ -291,7 +291,7 @@ def test_tasks_have_the_name_of_the_user_s_function_whatever_wraps_it(cluster):
     def names():
         return [task[0] for at in range(3) for task in Mailbox(cluster._handle, at).traced(0)[1]]
 
-    eventually(lambda: names() == ["sleep"] * 2, "both are traced")
+    eventually(lambda: names() == ["sleep"] * 3, "both items and the call are traced")
 
 
 def test_progress_advances_while_the_first_item_is_slow(cluster):
