@@ -1,5 +1,9 @@
-from pickle import PickleBuffer
+from pickle import PickleBuffer, Pickler
 from typing import Any
+
+class OverridablePickler(Pickler):
+    __slots__ = ("reducer_override",)
+    reducer_override: Any
 
 def is_read_only(buffer: PickleBuffer) -> bool: ...
 def reduce_array(array: Any) -> tuple[Any, ...]: ...
