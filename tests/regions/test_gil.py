@@ -48,9 +48,15 @@ def count_handovers(call, repeats=60):
     return handovers
 
 
+def enter(manager):
+    with manager:
+        pass
+
+
 def calls_with(cluster, value):
     region, cache, queue = cluster.region("r"), cluster.cache("c"), cluster.queue("q")
     causal = cluster.region("causal", consistency="causal")
+    array = cluster.array(f"a{len(value)}", (4, len(value)), "u1", tile_rows=1)
     region["a"] = cache["a"] = causal["a"] = value
     return {
         "region.put": lambda: region.put("a", value),
@@ -62,6 +68,9 @@ def calls_with(cluster, value):
         "causal.put": lambda: causal.put("a", value),
         "causal.get": lambda: causal.get("a"),
         "queue": lambda: (queue.put(value), queue.get()),
+        "array.writing": lambda: enter(array.writing(slice(1, 2))),
+        "array.reading": lambda: enter(array.reading(slice(1, 2))),
+        "array.snapshot": lambda: array.snapshot(slice(1, 2)),
     }
 
 
