@@ -50,7 +50,7 @@ typedef enum dsm_paxos_kind {
   DSM_PAXOS_ACCEPTED,
   DSM_PAXOS_REFUSE,
   DSM_PAXOS_CHOSEN,
-  /* The remaining kinds delete a CASPaxos register, see reference/caspaxos_deletion.h. */
+  /* The remaining kinds delete a CASPaxos register, see testing/caspaxos_deletion.h. */
   DSM_PAXOS_FORGET,
   DSM_PAXOS_AGED,
   DSM_PAXOS_FENCE,
@@ -62,7 +62,7 @@ typedef enum dsm_paxos_kind {
 typedef struct dsm_paxos_message {
   uint64_t key;
   uint64_t to;
-  uint64_t age;        /* of the sending proposer, see reference/caspaxos_deletion.h */
+  uint64_t age;        /* of the sending proposer, see testing/caspaxos_deletion.h */
   dsm_ballot ballot;   /* the message's round */
   dsm_ballot accepted; /* PROMISE: the value's ballot; REFUSE: the higher promise */
   dsm_ballot next;     /* ACCEPT, ACCEPTED: the piggybacked promise */

@@ -1,4 +1,4 @@
-"""Declarations from csrc/proto/failure_detector.h and membership.h."""
+"""Declarations from csrc/proto/failure_detector.h and csrc/testing/membership.h."""
 
 from libc.stdint cimport int32_t, uint32_t, uint64_t
 
@@ -62,7 +62,7 @@ cdef extern from "proto/failure_detector.h" nogil:
                             uint64_t now_us) noexcept
 
 
-cdef extern from "proto/membership.h" nogil:
+cdef extern from "testing/membership.h" nogil:
     enum:
         DSM_MEMBERSHIP_UPDATES_MAX
 

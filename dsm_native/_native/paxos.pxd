@@ -1,4 +1,4 @@
-"""Declarations of Paxos from csrc/proto and csrc/reference."""
+"""Declarations of Paxos from csrc/proto and csrc/testing."""
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
@@ -112,7 +112,7 @@ cdef extern from "proto/caspaxos.h" nogil:
                            dsm_paxos_outputs *outputs) noexcept
 
 
-cdef extern from "reference/paxos_proposer.h" nogil:
+cdef extern from "testing/paxos_proposer.h" nogil:
     ctypedef struct dsm_proposer:
         dsm_paxos_value chosen
 
@@ -129,7 +129,7 @@ cdef extern from "reference/paxos_proposer.h" nogil:
                            uint64_t now_us, dsm_paxos_outputs *outputs) noexcept
 
 
-cdef extern from "reference/caspaxos_deletion.h" nogil:
+cdef extern from "testing/caspaxos_deletion.h" nogil:
     ctypedef struct dsm_paxos_fence:
         uint64_t *age
 
@@ -157,7 +157,7 @@ cdef extern from "reference/caspaxos_deletion.h" nogil:
                             uint64_t now_us, dsm_paxos_outputs *outputs) noexcept
 
 
-cdef extern from "reference/caspaxos_membership.h" nogil:
+cdef extern from "testing/caspaxos_membership.h" nogil:
     enum:
         DSM_PAXOS_STEPS_MAX
 

@@ -1,6 +1,6 @@
 """Declarations from conflict.h, quorum.h, digest_tree.h, anti_entropy.h and repair_set.h.
 
-The headers are in csrc/proto/.
+The headers are in csrc/testing, except for csrc/proto/quorum.h.
 """
 
 from libc.stddef cimport size_t
@@ -13,7 +13,7 @@ cdef extern from "base/status.h" nogil:
         DSM_USAGE
 
 
-cdef extern from "proto/conflict.h" nogil:
+cdef extern from "testing/conflict.h" nogil:
     ctypedef struct dsm_conflict_version:
         uint64_t stamp
         uint64_t checksum
@@ -29,7 +29,7 @@ cdef extern from "proto/conflict.h" nogil:
 
 
 # Resolvers may be Python callables, so these are called with the GIL held.
-cdef extern from "proto/conflict.h":
+cdef extern from "testing/conflict.h":
     ctypedef size_t dsm_conflict_resolver(const dsm_conflict_version *versions, size_t count,
                                           void *context) noexcept
 
@@ -52,7 +52,7 @@ cdef extern from "proto/quorum.h" nogil:
     uint64_t dsm_quorum_committed(uint64_t voters, const uint64_t *acknowledged) noexcept
 
 
-cdef extern from "proto/digest_tree.h" nogil:
+cdef extern from "testing/digest_tree.h" nogil:
     enum:
         DSM_DIGEST_DEPTH_MAX
 
@@ -72,7 +72,7 @@ cdef extern from "proto/digest_tree.h" nogil:
     uint32_t dsm_digest_bucket(const dsm_digest_tree *tree, uint64_t key_hash) noexcept
 
 
-cdef extern from "proto/anti_entropy.h" nogil:
+cdef extern from "testing/anti_entropy.h" nogil:
     enum:
         DSM_ANTI_ENTROPY_CHILDREN_MAX
 
@@ -96,7 +96,7 @@ cdef extern from "proto/anti_entropy.h" nogil:
                                         uint32_t *buckets, uint32_t *bucket_count) noexcept
 
 
-cdef extern from "proto/repair_set.h" nogil:
+cdef extern from "testing/repair_set.h" nogil:
     enum:
         DSM_REPAIR_REPLICAS_MAX
 

@@ -1,5 +1,5 @@
 # cython: language_level=3, binding=False, autotestdict=False
-"""Conflict resolution, quorums and anti-entropy: bindings of csrc/proto.
+"""Conflict resolution, quorums and anti-entropy: bindings of csrc/testing and csrc/proto.
 
 Each object is for one thread at a time. A version is a tuple (stamp, node, checksum, handle),
 and an item is a tuple (key_hash, key_check, version). All integers are unsigned and have 64

@@ -1,4 +1,4 @@
-"""Declarations from csrc/proto/logged_commit.h and logged_decision.h."""
+"""Declarations from csrc/testing/logged_commit.h and logged_decision.h."""
 
 from libc.stdint cimport uint32_t, uint64_t
 
@@ -16,7 +16,7 @@ cdef extern from "base/atomic.h" nogil:
         pass
 
 
-cdef extern from "proto/logged_commit.h" nogil:
+cdef extern from "testing/logged_commit.h" nogil:
     enum:
         DSM_LOGGED_NODES_MAX
 
@@ -117,7 +117,7 @@ cdef extern from "proto/logged_commit.h" nogil:
     void dsm_logged_outputs_clear(dsm_logged_outputs *outputs) noexcept
 
 
-cdef extern from "proto/logged_decision.h" nogil:
+cdef extern from "testing/logged_decision.h" nogil:
     uint64_t DSM_DECISION_TRANSACTION_MAX
     void dsm_logged_decision_open(dsm_atomic_u64 *word, uint64_t transaction) noexcept
     dsm_logged_outcome dsm_logged_decision_read(

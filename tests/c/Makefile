@@ -22,7 +22,7 @@ FLAGS_tsan := -O1 -fsanitize=thread
 export ASAN_OPTIONS ?= abort_on_error=0:detect_stack_use_after_return=0
 export TSAN_OPTIONS ?= halt_on_error=1:second_deadlock_stack=1:suppressions=tsan.suppressions
 
-NOT_CORE := $(ROOT)/csrc/os/os_linux% $(ROOT)/csrc/reference/%
+NOT_CORE := $(ROOT)/csrc/os/os_linux%
 CORE := $(filter-out $(NOT_CORE),$(wildcard $(ROOT)/csrc/*/*.c))
 LINUX := $(wildcard $(ROOT)/csrc/os/os_linux*.c)
 SIM := $(wildcard os_sim*.c)

@@ -4,8 +4,8 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "../../csrc/proto/anti_entropy.h"
-#include "../../csrc/proto/repair_set.h"
+#include "../../csrc/testing/anti_entropy.h"
+#include "../../csrc/testing/repair_set.h"
 #include "check_main.h"
 
 enum { DEPTH = 3, BUCKETS = 4096, KEYS = 3000, REPLICAS = 3 };

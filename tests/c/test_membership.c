@@ -2,11 +2,11 @@
  * all nodes must discover each other and learn of a death. No live node may be declared dead
  * despite lost messages, and each member is probed once per round.
  *
- * Build with csrc/proto/{membership,membership_probe,failure_detector}.c,
+ * Build with csrc/testing/membership{,_probe}.c, csrc/proto/failure_detector.c,
  * csrc/base/{check,status}.c and -lm.
  */
 #include "../../csrc/base/check.h"
-#include "../../csrc/proto/membership.h"
+#include "../../csrc/testing/membership.h"
 
 #include <stdio.h>
 #include <stdlib.h>

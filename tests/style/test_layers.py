@@ -22,7 +22,7 @@ MAY_INCLUDE = {
     "checkpoint": {"checkpoint", "object", "array", "repair", "stripe", "base", "mem", "os"},
     "cache": {"cache", "object", "repair", "stripe", "base", "mem", "os"},
     "proto": {"proto", "base"},
-    "reference": {"reference", "proto", "base"},
+    "testing": {"testing", "proto", "base"},
     "replica": {"replica", "object", "stripe", "sync", "base", "mem", "os"},
     "consensus": {
         "consensus",
@@ -36,7 +36,7 @@ MAY_INCLUDE = {
         "os",
     },
 }
-MAY_INCLUDE["node"] = {"node", *MAY_INCLUDE} - {"reference"}
+MAY_INCLUDE["node"] = {"node", *MAY_INCLUDE} - {"testing"}
 # Freestanding headers, and what every hosted C11 offers without asking the kernel for anything.
 C_HEADERS = {
     "assert.h", "float.h", "inttypes.h", "limits.h", "math.h", "stdalign.h", "stdarg.h",
@@ -71,7 +71,7 @@ def test_a_layer_includes_only_lower_ones(path):
             assert header in C_HEADERS, f"<{header}> is for csrc/os alone"
 
 
-@each([path for path in core() if path.parent.name in ("proto", "reference")])
+@each([path for path in core() if path.parent.name in ("proto", "testing")])
 def test_protocols_are_pure(path):
     for bracket, header in includes(path):
         assert bracket == '"' or header in PURE_HEADERS, f"<{header}> lets the world in"

@@ -8,8 +8,8 @@
  *
  * The functions are pure, apart from any effects of the caller's resolver.
  */
-#ifndef DSM_PROTO_CONFLICT_H
-#define DSM_PROTO_CONFLICT_H
+#ifndef DSM_TESTING_CONFLICT_H
+#define DSM_TESTING_CONFLICT_H
 
 #include <stddef.h>
 #include <stdint.h>

@@ -13,10 +13,10 @@
  * messages. One thread at a time per struct. Nothing is persisted. A restarted member learns its
  * last refutation from the others, and refutes with a higher incarnation.
  */
-#ifndef DSM_PROTO_MEMBERSHIP_H
-#define DSM_PROTO_MEMBERSHIP_H
+#ifndef DSM_TESTING_MEMBERSHIP_H
+#define DSM_TESTING_MEMBERSHIP_H
 
-#include "failure_detector.h"
+#include "../proto/failure_detector.h"
 
 enum {
   DSM_MEMBERSHIP_UPDATES_MAX = 32,

@@ -4,8 +4,8 @@
  * moves its counter past the tombstone's ballot. The acceptors then reject lower ages, and finally
  * erase the register. No message in flight can restore an old value.
  */
-#ifndef DSM_REFERENCE_CASPAXOS_DELETION_H
-#define DSM_REFERENCE_CASPAXOS_DELETION_H
+#ifndef DSM_TESTING_CASPAXOS_DELETION_H
+#define DSM_TESTING_CASPAXOS_DELETION_H
 
 #include "../proto/paxos.h"
 

@@ -8,8 +8,8 @@
  *
  * The interface is a pure iterator over at most DSM_REPAIR_REPLICAS_MAX lists.
  */
-#ifndef DSM_PROTO_REPAIR_SET_H
-#define DSM_PROTO_REPAIR_SET_H
+#ifndef DSM_TESTING_REPAIR_SET_H
+#define DSM_TESTING_REPAIR_SET_H
 
 #include <stdbool.h>
 #include <stddef.h>

@@ -10,8 +10,8 @@
  * The code is pure and does not allocate; the caller provides dsm_digest_tree_words() words. One
  * writer at a time.
  */
-#ifndef DSM_PROTO_DIGEST_TREE_H
-#define DSM_PROTO_DIGEST_TREE_H
+#ifndef DSM_TESTING_DIGEST_TREE_H
+#define DSM_TESTING_DIGEST_TREE_H
 
 #include <stdbool.h>
 #include <stddef.h>

@@ -12,8 +12,8 @@
  *      reused only after every participant has acknowledged a commit, so a participant that still
  *      asks did not commit
  */
-#ifndef DSM_PROTO_LOGGED_DECISION_H
-#define DSM_PROTO_LOGGED_DECISION_H
+#ifndef DSM_TESTING_LOGGED_DECISION_H
+#define DSM_TESTING_LOGGED_DECISION_H
 
 #include "../base/atomic.h"
 #include "logged_commit.h"

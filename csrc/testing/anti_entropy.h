@@ -11,8 +11,8 @@
  * lost. Late or duplicate answers have no effect. Trees may change during an exchange; the next
  * exchange finds any differences that this one missed. Messages are input and are validated.
  */
-#ifndef DSM_PROTO_ANTI_ENTROPY_H
-#define DSM_PROTO_ANTI_ENTROPY_H
+#ifndef DSM_TESTING_ANTI_ENTROPY_H
+#define DSM_TESTING_ANTI_ENTROPY_H
 
 #include "digest_tree.h"
 

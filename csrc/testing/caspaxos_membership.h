@@ -1,6 +1,6 @@
 /* The steps that add or remove a CASPaxos acceptor (Rystsov 2018, section 2.3). */
-#ifndef DSM_REFERENCE_CASPAXOS_MEMBERSHIP_H
-#define DSM_REFERENCE_CASPAXOS_MEMBERSHIP_H
+#ifndef DSM_TESTING_CASPAXOS_MEMBERSHIP_H
+#define DSM_TESTING_CASPAXOS_MEMBERSHIP_H
 
 #include "../proto/paxos.h"
 

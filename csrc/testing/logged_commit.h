@@ -17,8 +17,8 @@
  * call or an earlier one is durable. A record that is not `forced` may safely be lost. Nodes are
  * numbered 0 to 63, so a set of nodes fits in one word.
  */
-#ifndef DSM_PROTO_LOGGED_COMMIT_H
-#define DSM_PROTO_LOGGED_COMMIT_H
+#ifndef DSM_TESTING_LOGGED_COMMIT_H
+#define DSM_TESTING_LOGGED_COMMIT_H
 
 #include "../base/status.h"
 

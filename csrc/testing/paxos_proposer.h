@@ -1,6 +1,6 @@
 /* The proposer and learner of a single decree, built on the round of proto/paxos.h. */
-#ifndef DSM_REFERENCE_PAXOS_PROPOSER_H
-#define DSM_REFERENCE_PAXOS_PROPOSER_H
+#ifndef DSM_TESTING_PAXOS_PROPOSER_H
+#define DSM_TESTING_PAXOS_PROPOSER_H
 
 #include "../proto/paxos.h"
 
