@@ -4,8 +4,8 @@
 #include "../replica/link.h"
 #include "../replica/wake.h"
 
-#define AGAIN_US 1000u            /* retry delay after a full store or a busy lock */
-#define WORTH_WAITING_US 2500000u /* a slower member counts as cut off, if a majority is nearer */
+#define RETRY_US 1000u             /* retry delay after a full store or a busy lock */
+#define ROUND_TRIP_MAX_US 2500000u /* a slower member counts as cut off, if a majority is nearer */
 
 static dsm_status join(dsm_member *member) {
   const dsm_group *group = &member->group;
@@ -22,7 +22,7 @@ static dsm_status join(dsm_member *member) {
   /* A protocol in Python need not apply again what it has truncated. */
   if (member->epoch == 0 && group->protocol != DSM_PROTOCOL_CUSTOM) return DSM_OK;
   for (unsigned replica = 0; replica < group->replica_count; replica++)
-    member->walk[replica] = dsm_requests_decided(member->space, group, replica);
+    member->positions[replica] = dsm_requests_decided(member->space, group, replica);
   dsm_member_publish(member);
   return DSM_OK;
 }
@@ -42,7 +42,7 @@ dsm_status dsm_member_open(dsm_member *member, uint64_t now_us) {
   if (status != DSM_OK)
     dsm_member_halt(member);
   else if (dsm_load_relaxed_u64(&dsm_member_words(member)->view) == DSM_MEMBER_HALTED)
-    dsm_member_show(member, 0, DSM_GROUP_SIZE_MAX);
+    dsm_member_publish_leader(member, 0, DSM_GROUP_SIZE_MAX);
   return status;
 }
 
@@ -67,13 +67,13 @@ void dsm_member_measure_links(dsm_member *member) {
   uint64_t trips[DSM_GROUP_SIZE_MAX]; /* in ascending order */
   for (unsigned replica = 0; replica < voters; replica++) {
     unsigned node = dsm_group_driver(space, group, replica), at = count;
-    dsm_link out = dsm_link_get(space, own, node), back = dsm_link_get(space, node, own);
-    if (node != own && (out.cut || back.cut)) continue;
-    uint64_t trip = node == own ? 0 : transit_us(out) + transit_us(back);
+    dsm_link outbound = dsm_link_get(space, own, node), inbound = dsm_link_get(space, node, own);
+    if (node != own && (outbound.cut || inbound.cut)) continue;
+    uint64_t trip = node == own ? 0 : transit_us(outbound) + transit_us(inbound);
     for (count++; at && trips[at - 1] > trip; at--) trips[at] = trips[at - 1];
     trips[at] = trip;
   }
-  for (unsigned i = 0; i < count && (i <= voters / 2 || trips[i] <= WORTH_WAITING_US); i++) {
+  for (unsigned i = 0; i < count && (i <= voters / 2 || trips[i] <= ROUND_TRIP_MAX_US); i++) {
     if (i <= voters / 2) member->majority_trip_us = trips[i];
     member->round_trip_us = trips[i];
   }
@@ -89,7 +89,8 @@ unsigned dsm_member_first(const dsm_member *member, unsigned except) {
 void dsm_member_send(dsm_member *member, unsigned to, uint8_t kind, const void *body,
                      uint32_t bytes) {
   dsm_message message;
-  if (bytes > DSM_MESSAGE_BYTES || to >= member->group.replica_count || dsm_member_stops(member))
+  if (bytes > DSM_MESSAGE_BYTES || to >= member->group.replica_count ||
+      dsm_member_is_stopping(member))
     return;
   message = (dsm_message){.bytes = (uint32_t)DSM_MESSAGE_HEAD_BYTES + bytes,
                           .region = member->group.region,
@@ -98,13 +99,13 @@ void dsm_member_send(dsm_member *member, unsigned to, uint8_t kind, const void *
                           .kind = kind,
                           .epoch = member->epoch};
   memcpy(message.body, body, bytes);
-  member->post(member->driver, member, &message);
+  member->send(member->driver, member, &message);
 }
 
 /* The protocol cannot continue without its state, so this retries while the journal cannot spill.
  */
 void dsm_member_save(dsm_member *member, uint32_t number, const void *bytes, uint32_t length) {
-  while (!dsm_member_stops(member)) {
+  while (!dsm_member_is_stopping(member)) {
     dsm_status status = dsm_journal_write(&member->journal, number, bytes, length);
     report_store_full(member, status == DSM_STORE_FULL);
     if (status == DSM_OK) {
@@ -114,15 +115,15 @@ void dsm_member_save(dsm_member *member, uint32_t number, const void *bytes, uin
     /* A new epoch discards the state anyway. */
     member->state_lost =
         status == DSM_NO_REPLICAS || member->epoch != dsm_member_epoch_wanted(member);
-    dsm_os_pause(AGAIN_US);
+    dsm_os_pause(RETRY_US);
   }
 }
 
 void dsm_member_decide(dsm_member *member, dsm_cut cut) {
-  if (!dsm_member_has(member, cut) || cut.upto <= member->walk[cut.replica] ||
-      dsm_member_stops(member))
+  if (!dsm_member_has_requests(member, cut) || cut.upto <= member->positions[cut.replica] ||
+      dsm_member_is_stopping(member))
     return;
-  member->walk[cut.replica] = cut.upto;
+  member->positions[cut.replica] = cut.upto;
   dsm_member_publish(member); /* first, so that the woken client may apply its request */
   dsm_requests_decide(member->space, &member->group, cut.replica, cut.upto);
 }
@@ -130,11 +131,11 @@ void dsm_member_decide(dsm_member *member, dsm_cut cut) {
 void dsm_member_republish(dsm_member *member) {
   for (unsigned replica = 0; replica < member->group.replica_count; replica++)
     if (DSM_UNLIKELY(dsm_requests_decided(member->space, &member->group, replica) <
-                     member->walk[replica]))
-      dsm_requests_decide(member->space, &member->group, replica, member->walk[replica]);
+                     member->positions[replica]))
+      dsm_requests_decide(member->space, &member->group, replica, member->positions[replica]);
 }
 
-bool dsm_member_has(const dsm_member *member, dsm_cut cut) {
+bool dsm_member_has_requests(const dsm_member *member, dsm_cut cut) {
   uint64_t tail;
   dsm_call call = dsm_call_make(member->space, 0);
   return cut.replica < member->group.replica_count &&
@@ -142,9 +143,10 @@ bool dsm_member_has(const dsm_member *member, dsm_cut cut) {
          cut.upto <= tail;
 }
 
-void dsm_member_decide_all(dsm_member *member, const uint64_t *walk) {
+void dsm_member_decide_all(dsm_member *member, const uint64_t *positions) {
   for (unsigned replica = 0; replica < member->group.replica_count; replica++)
-    if (walk[replica] > member->walk[replica]) member->walk[replica] = walk[replica];
+    if (positions[replica] > member->positions[replica])
+      member->positions[replica] = positions[replica];
 }
 
 void dsm_member_publish(dsm_member *member) {
@@ -152,7 +154,7 @@ void dsm_member_publish(dsm_member *member) {
   bool ok;
   dsm_atomic_u64 *word = &dsm_member_words(member)->known;
   for (unsigned replica = 0; replica < member->group.replica_count; replica++)
-    known += member->walk[replica];
+    known += member->positions[replica];
   uint64_t before = dsm_sync_get(member->space, word, &ok);
   if (ok && before >= known) return;
   dsm_sync_set(member->space, word, known);
@@ -162,11 +164,11 @@ void dsm_member_publish(dsm_member *member) {
 void dsm_member_answer(dsm_member *member, uint64_t upto) {
   bool ok;
   uint64_t known = dsm_sync_get(member->space, &dsm_member_words(member)->known, &ok);
-  if (ok && !dsm_member_stops(member))
+  if (ok && !dsm_member_is_stopping(member))
     dsm_read_answer(&member->group, member->replica, upto, known);
 }
 
-void dsm_member_show(dsm_member *member, uint64_t term, unsigned leader) {
+void dsm_member_publish_leader(dsm_member *member, uint64_t term, unsigned leader) {
   uint64_t view = term << 8 | (leader < member->group.replica_count ? leader + 1 : 0);
   dsm_atomic_u64 *word = &dsm_member_words(member)->view;
   if (dsm_load_relaxed_u64(word) != view) dsm_store_release_u64(word, view);

@@ -4,7 +4,7 @@
  * sequence of cuts. A cut gives the position up to which the requests of one member come next in
  * the ordered log (replica/request.h), so one decision covers all requests that have gathered.
  *
- *   keep     saves state in the member's journal before any message depends on it (journal.h)
+ *   save     writes state to the member's journal before any message depends on it (journal.h)
  *   send     writes to another member's pipe, across the emulated link; a full pipe loses it
  *   decide   publishes a cut, and lets the member's replica follow the log that far
  *
@@ -70,12 +70,12 @@ typedef struct dsm_protocol {
 extern const dsm_protocol dsm_raft_protocol, dsm_paxos_protocol, dsm_two_phase_protocol;
 
 /* Sends a message. Returns false if it was lost. */
-typedef bool dsm_member_post(void *driver, dsm_member *member, dsm_message *message);
+typedef bool dsm_member_sender(void *driver, dsm_member *member, dsm_message *message);
 
 struct dsm_member {
   const dsm_protocol *protocol;
   dsm_space *space;
-  dsm_member_post *post;
+  dsm_member_sender *send;
   void *driver;
   const dsm_atomic_u32 *stopping;
   void *state;    /* owned by the protocol */
@@ -84,12 +84,12 @@ struct dsm_member {
   dsm_journal journal;
   unsigned replica;
   uint32_t epoch;
-  bool state_lost;                       /* its journal is corrupt; the driver closes it */
-  uint64_t walk[DSM_GROUP_SIZE_MAX];     /* the latest decided cut of each member */
-  uint64_t wake_us;                      /* when the next tick is due */
-  uint64_t asked[DSM_GROUP_SIZE_MAX];    /* the latest proposal for each member */
-  uint64_t asked_us[DSM_GROUP_SIZE_MAX]; /* when it was proposed; 0: propose it again */
-  uint64_t reads_asked, reads_us;
+  bool state_lost;                          /* its journal is corrupt; the driver closes it */
+  uint64_t positions[DSM_GROUP_SIZE_MAX];   /* the latest decided cut of each member */
+  uint64_t wake_us;                         /* when the next tick is due */
+  uint64_t proposed[DSM_GROUP_SIZE_MAX];    /* the latest proposal for each member */
+  uint64_t proposed_us[DSM_GROUP_SIZE_MAX]; /* when it was proposed; 0: propose it again */
+  uint64_t reads_requested, reads_us;
   /* Round trips over the emulated links, which extend the protocols' timeouts: to the nearest
    * majority, and to every member that is worth waiting for. Both are 0 on clean links. */
   uint64_t majority_trip_us, round_trip_us;
@@ -116,7 +116,7 @@ void dsm_member_close(dsm_member *member);
 void dsm_member_measure_links(dsm_member *member);
 
 /* Whether the member is about to close. Its latest state may be unsaved, so it sends nothing. */
-static inline bool dsm_member_stops(const dsm_member *member) {
+static inline bool dsm_member_is_stopping(const dsm_member *member) {
   return member->state_lost || dsm_load_acquire_u32(member->stopping) == 1;
 }
 
@@ -131,7 +131,7 @@ unsigned dsm_member_first(const dsm_member *member, unsigned except);
 void dsm_member_send(dsm_member *member, unsigned to, uint8_t kind, const void *body,
                      uint32_t bytes);
 
-/* Saves a value in the journal. Returns when it is safe, or when dsm_member_stops(). */
+/* Saves a value in the journal. Returns when it is safe, or when dsm_member_is_stopping(). */
 void dsm_member_save(dsm_member *member, uint32_t number, const void *bytes, uint32_t length);
 
 static inline dsm_status dsm_member_load(dsm_member *member, uint32_t number, void *bytes,
@@ -140,16 +140,16 @@ static inline dsm_status dsm_member_load(dsm_member *member, uint32_t number, vo
 }
 
 /* True if the cut's requests exist. A cut from a message is untrusted. */
-bool dsm_member_has(const dsm_member *member, dsm_cut cut);
+bool dsm_member_has_requests(const dsm_member *member, dsm_cut cut);
 /* After a leader change: proposes again the cuts that the previous leader did not decide. */
-static inline void dsm_member_ask_again(dsm_member *member) {
-  memset(member->asked_us, 0, sizeof member->asked_us);
+static inline void dsm_member_retry_proposals(dsm_member *member) {
+  memset(member->proposed_us, 0, sizeof member->proposed_us);
 }
 
 /* Publishes the next cut of the sequence. */
 void dsm_member_decide(dsm_member *member, dsm_cut cut);
 /* Skips ahead to these cuts, one per member. Other members have already published them. */
-void dsm_member_decide_all(dsm_member *member, const uint64_t *walk);
+void dsm_member_decide_all(dsm_member *member, const uint64_t *positions);
 /* Lets the member's replica follow the log as far as the member knows it. */
 void dsm_member_publish(dsm_member *member);
 /* Publishes again what this member knows, which repairs a corrupt count of decided requests. */
@@ -157,7 +157,7 @@ void dsm_member_republish(dsm_member *member);
 void dsm_member_answer(dsm_member *member, uint64_t upto);
 /* Publishes the leader and the term or ballot, for monitoring. DSM_GROUP_SIZE_MAX means no
  * leader. */
-void dsm_member_show(dsm_member *member, uint64_t term, unsigned leader);
+void dsm_member_publish_leader(dsm_member *member, uint64_t term, unsigned leader);
 
 /* Stops the member from sending, because its saved state is lost or its protocol has failed. */
 static inline void dsm_member_halt(dsm_member *member) {

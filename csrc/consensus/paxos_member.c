@@ -24,7 +24,7 @@
 
 #define RESEND_US 30000u
 #define BACKOFF_US 2000u
-#define REMIND_US 100000u /* the leader repeats the chosen step for members that missed it */
+#define REPEAT_US 100000u /* the leader repeats the chosen step for members that missed it */
 #define OWN_MAX 8u
 #define REGISTER_KEY 0u
 
@@ -40,7 +40,7 @@ typedef struct paxos_state {
   dsm_proposer_identity identity;
   dsm_acceptor acceptor;
   dsm_register latest;
-  uint64_t remind_us;
+  uint64_t repeat_us;
   unsigned leader;
   unsigned own_count;
   dsm_paxos_message own[OWN_MAX]; /* messages to this member itself */
@@ -60,9 +60,9 @@ static uint64_t accepted_number(const paxos_state *self) {
 static unsigned leader_of(const dsm_member *member) {
   const paxos_state *self = member->state;
   dsm_ballot promised = self->acceptor.promised;
-  bool is_there = promised.counter && promised.node < member->group.replica_count &&
+  bool is_alive = promised.counter && promised.node < member->group.replica_count &&
                   dsm_member_is_driven(member, promised.node);
-  return is_there ? promised.node : dsm_member_first(member, DSM_GROUP_SIZE_MAX);
+  return is_alive ? promised.node : dsm_member_first(member, DSM_GROUP_SIZE_MAX);
 }
 
 /* A region has one register, and every member is an acceptor. */
@@ -75,33 +75,33 @@ static void reset_register(dsm_member *member, dsm_paxos_options options) {
 
 /* ---- sending and saving ---- */
 
-static void keep(dsm_member *member) {
+static void save_acceptor(dsm_member *member) {
   const paxos_state *self = member->state;
   saved_acceptor saved = {self->identity.incarnation, self->acceptor};
   dsm_member_save(member, SAVED_ACCEPTOR, &saved, sizeof saved);
 }
 
-static void say(dsm_member *member, const dsm_paxos_message *messages, uint32_t count) {
+static void send_messages(dsm_member *member, const dsm_paxos_message *messages, uint32_t count) {
   paxos_state *self = member->state;
   for (uint32_t i = 0; i < count; i++) {
     const dsm_paxos_message *message = &messages[i];
     for (unsigned replica = 0; replica < member->group.replica_count; replica++)
       if (message->to & dsm_replica_bit(replica) && replica != member->replica)
         dsm_member_send(member, replica, (uint8_t)message->kind, message, sizeof *message);
-    bool own = message->to & dsm_replica_bit(member->replica) && !dsm_member_stops(member);
+    bool own = message->to & dsm_replica_bit(member->replica) && !dsm_member_is_stopping(member);
     if (own && self->own_count < OWN_MAX) self->own[self->own_count++] = *message;
   }
 }
 
 /* Sends the latest chosen step to all other members. */
-static void remind(dsm_member *member, uint64_t now_us) {
+static void repeat_decision(dsm_member *member, uint64_t now_us) {
   paxos_state *self = member->state;
   dsm_paxos_message chosen = {.kind = DSM_PAXOS_CHOSEN,
                               .from = member->replica,
                               .to = dsm_all_members(member) & ~dsm_replica_bit(member->replica)};
   dsm_paxos_value_set(&chosen.value, &self->steps.latest, sizeof self->steps.latest);
-  if (self->steps.latest.number) say(member, &chosen, 1);
-  self->remind_us = now_us + REMIND_US;
+  if (self->steps.latest.number) send_messages(member, &chosen, 1);
+  self->repeat_us = now_us + REPEAT_US;
 }
 
 /* ---- handling the core's outputs ---- */
@@ -116,22 +116,22 @@ static dsm_paxos_value next_value(const dsm_member *member) {
   return value;
 }
 
-static void carry_out(dsm_member *member, const dsm_paxos_outputs *out, uint64_t now_us) {
+static void process_outputs(dsm_member *member, const dsm_paxos_outputs *out, uint64_t now_us) {
   paxos_state *self = member->state;
-  if (out->persist) keep(member);
-  say(member, out->now, out->now_count);
-  say(member, out->once_durable, out->once_durable_count);
+  if (out->persist) save_acceptor(member);
+  send_messages(member, out->now, out->now_count);
+  send_messages(member, out->once_durable, out->once_durable_count);
   if (out->change_wanted) {
     dsm_paxos_outputs more;
     dsm_paxos_value value = next_value(member);
     dsm_paxos_outputs_clear(&more);
     dsm_register_change(&self->latest, &self->identity, &value, now_us, &more);
-    say(member, more.now, more.now_count);
+    send_messages(member, more.now, more.now_count);
   }
   if (out->outcome != DSM_CHANGE_DONE) return;
   dsm_step chosen = step_of(&self->latest.round.value);
   dsm_steps_learn(member, &self->steps, &chosen);
-  remind(member, now_us);
+  repeat_decision(member, now_us);
 }
 
 /* The acceptor has promised another proposer, which must complete any change started here. */
@@ -142,7 +142,7 @@ static void step_down(dsm_member *member) {
   dsm_steps_yield(member, &self->steps);
 }
 
-static void take(dsm_member *member, const dsm_paxos_message *message, uint64_t now_us) {
+static void handle_message(dsm_member *member, const dsm_paxos_message *message, uint64_t now_us) {
   paxos_state *self = member->state;
   dsm_paxos_outputs out;
   dsm_paxos_outputs_clear(&out);
@@ -155,7 +155,7 @@ static void take(dsm_member *member, const dsm_paxos_message *message, uint64_t 
   } else {
     dsm_register_receive(&self->latest, &self->identity, message, now_us, &out);
   }
-  carry_out(member, &out, now_us);
+  process_outputs(member, &out, now_us);
 }
 
 static void begin(dsm_member *member, uint64_t now_us) {
@@ -168,28 +168,28 @@ static void begin(dsm_member *member, uint64_t now_us) {
   if (self->identity.counter < self->acceptor.promised.counter)
     self->identity.counter = self->acceptor.promised.counter;
   dsm_register_begin(&self->latest, &self->identity, true, now_us, UINT64_MAX, &out);
-  carry_out(member, &out, now_us);
+  process_outputs(member, &out, now_us);
 }
 
 /* Processes pending work after any input. */
-static void go_on(dsm_member *member, uint64_t now_us) {
+static void process_pending(dsm_member *member, uint64_t now_us) {
   paxos_state *self = member->state;
   while (self->own_count || (!self->latest.busy && dsm_steps_wanted(member, &self->steps))) {
     dsm_paxos_message first = self->own[0];
     if (self->own_count) {
       memmove(self->own, self->own + 1, --self->own_count * sizeof first);
-      take(member, &first, now_us);
+      handle_message(member, &first, now_us);
     } else {
       begin(member, now_us);
     }
   }
   if (dsm_steps_has_quorum(member, &self->steps) &&
-      self->steps.latest.number >= self->steps.asking.number)
+      self->steps.latest.number >= self->steps.query.number)
     dsm_steps_answer(member, &self->steps);
   unsigned leader = leader_of(member);
-  dsm_member_show(member, self->acceptor.promised.counter, leader);
+  dsm_member_publish_leader(member, self->acceptor.promised.counter, leader);
   self->leader = leader;
-  member->wake_us = leader == member->replica ? self->remind_us : now_us + REMIND_US;
+  member->wake_us = leader == member->replica ? self->repeat_us : now_us + REPEAT_US;
   if (self->latest.busy && self->latest.wake_us < member->wake_us)
     member->wake_us = self->latest.wake_us;
 }
@@ -212,7 +212,7 @@ static dsm_status load(dsm_member *member, paxos_state *self) {
   self->acceptor = saved.acceptor;
   self->identity = (dsm_proposer_identity){.node = member->replica,
                                            .incarnation = (uint32_t)saved.incarnation + 1};
-  self->steps.asking.ticket = (saved.incarnation + 1) << 32;
+  self->steps.query.ticket = (saved.incarnation + 1) << 32;
   return status;
 }
 
@@ -228,9 +228,9 @@ static dsm_status paxos_open(dsm_member *member, uint64_t now_us) {
     paxos_close(member);
     return status;
   }
-  keep(member);
+  save_acceptor(member);
   self->steps.lead = leader_of(member) == member->replica; /* discovers the latest chosen step */
-  go_on(member, now_us);
+  process_pending(member, now_us);
   return DSM_OK;
 }
 
@@ -253,15 +253,15 @@ static void paxos_tick(dsm_member *member, uint64_t now_us) {
   dsm_paxos_outputs_clear(&out);
   stop_waiting(self, now_us, &out);
   dsm_register_tick(&self->latest, &self->identity, now_us, &out);
-  carry_out(member, &out, now_us);
-  if (self->leader == member->replica && now_us >= self->remind_us) remind(member, now_us);
-  go_on(member, now_us);
+  process_outputs(member, &out, now_us);
+  if (self->leader == member->replica && now_us >= self->repeat_us) repeat_decision(member, now_us);
+  process_pending(member, now_us);
 }
 
 static void paxos_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
   paxos_state *self = member->state;
   dsm_steps_propose(member, &self->steps, cut, leader_of(member), now_us);
-  go_on(member, now_us);
+  process_pending(member, now_us);
 }
 
 static void paxos_receive(dsm_member *member, const dsm_message *message, uint64_t now_us) {
@@ -274,28 +274,28 @@ static void paxos_receive(dsm_member *member, const dsm_message *message, uint64
         decoded.key != REGISTER_KEY ||
         (decoded.value.present && decoded.value.size != sizeof(dsm_step)))
       return;
-    take(member, &decoded, now_us);
+    handle_message(member, &decoded, now_us);
   }
-  go_on(member, now_us);
+  process_pending(member, now_us);
 }
 
 static void paxos_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
   paxos_state *self = member->state;
-  dsm_steps_ask(member, &self->steps, upto, accepted_number(self), now_us);
+  dsm_steps_query(member, &self->steps, upto, accepted_number(self), now_us);
   /* A reported step was started but never completed. */
   if (dsm_steps_has_quorum(member, &self->steps) &&
-      dsm_steps_late(member, &self->steps, &self->steps.asking.since_us, now_us))
+      dsm_steps_timed_out(member, &self->steps, &self->steps.query.since_us, now_us))
     self->steps.lead = true;
-  go_on(member, now_us);
+  process_pending(member, now_us);
 }
 
 /* The first live member replaces a leader that has exited. */
 static void paxos_died(dsm_member *member, unsigned replica, uint64_t now_us) {
   paxos_state *self = member->state;
   if (self->leader != replica) return;
-  dsm_member_ask_again(member);
+  dsm_member_retry_proposals(member);
   self->steps.lead = dsm_member_first(member, replica) == member->replica;
-  go_on(member, now_us);
+  process_pending(member, now_us);
 }
 
 /* Maps a ballot to one number with the same order. */
@@ -306,20 +306,20 @@ static uint64_t rank_of(dsm_ballot ballot) {
 static int describe(const dsm_message *message, char *text, size_t capacity) {
   static const char *const names[] = {"?",        "prepare", "promise", "accept",
                                       "accepted", "refuse",  "chosen"};
-  dsm_paxos_message said;
+  dsm_paxos_message content;
   if (message->kind >= sizeof names / sizeof *names)
     return dsm_steps_describe(message, text, capacity);
-  memcpy(&said, message->body, sizeof said);
-  dsm_step step = step_of(&said.value);
+  memcpy(&content, message->body, sizeof content);
+  dsm_step step = step_of(&content.value);
   char ballot[48] = "", number[32] = "";
   if (message->kind != DSM_PAXOS_CHOSEN)
-    snprintf(ballot, sizeof ballot, " ballot %" PRIu64 ".%u%s", said.ballot.counter,
-             said.ballot.node, step.number ? "," : "");
+    snprintf(ballot, sizeof ballot, " ballot %" PRIu64 ".%u%s", content.ballot.counter,
+             content.ballot.node, step.number ? "," : "");
   if (step.number) snprintf(number, sizeof number, " step %" PRIu64, step.number);
-  return snprintf(text, capacity,
-                  "%s%s%s\tballot=%" PRIu64 " accepted=%" PRIu64 " step=%" PRIu64 " value=%u",
-                  names[message->kind], ballot, number, rank_of(said.ballot),
-                  rank_of(said.accepted), step.number, (uint32_t)dsm_hash64(&step, sizeof step, 0));
+  return snprintf(
+      text, capacity, "%s%s%s\tballot=%" PRIu64 " accepted=%" PRIu64 " step=%" PRIu64 " value=%u",
+      names[message->kind], ballot, number, rank_of(content.ballot), rank_of(content.accepted),
+      step.number, (uint32_t)dsm_hash64(&step, sizeof step, 0));
 }
 
 const dsm_protocol dsm_paxos_protocol = {.name = "paxos",

@@ -33,18 +33,18 @@ typedef struct saved_entry {
 typedef struct raft_state {
   dsm_raft *raft;
   void *memory;
-  dsm_raft_point snapshot;
+  dsm_raft_cuts_snapshot snapshot;
   /* Cuts that this leader has proposed in its term. */
   uint64_t led_term, proposed[DSM_GROUP_SIZE_MAX];
   uint64_t read_context, read_upto, read_index, read_us;
   unsigned leader;
-  uint64_t lead_us; /* when to campaign after the leader's exit; 0: never */
-  bool fresh;       /* there has been no leader yet */
+  uint64_t campaign_us; /* when to campaign after the leader's exit; 0: never */
+  bool fresh;           /* there has been no leader yet */
 } raft_state;
 
 /* ---- saved state ---- */
 
-static void keep_entry(dsm_member *member, const dsm_raft *raft, const dsm_raft_entry *entry) {
+static void save_entry(dsm_member *member, const dsm_raft *raft, const dsm_raft_entry *entry) {
   saved_entry saved = {.index = entry->index, .term = entry->term, .kind = entry->kind};
   dsm_raft_term_at(raft, entry->index - 1, &saved.before);
   if (entry->payload_bytes == sizeof saved.cut)
@@ -75,7 +75,7 @@ static void persist(dsm_member *member, raft_state *self, const dsm_raft_outputs
   }
   for (uint64_t i = out->persist_first; out->persist_entries && i <= out->persist_last; i++) {
     dsm_raft_entry entry;
-    if (dsm_raft_entry_at(self->raft, i, &entry)) keep_entry(member, self->raft, &entry);
+    if (dsm_raft_entry_at(self->raft, i, &entry)) save_entry(member, self->raft, &entry);
   }
 }
 
@@ -94,7 +94,7 @@ static dsm_status load(dsm_member *member, raft_state *self) {
   if (status == DSM_OK) {
     dsm_raft_snapshot snapshot = dsm_raft_snapshot_of(member, &self->snapshot);
     DSM_TRY(dsm_raft_load_snapshot(self->raft, &snapshot));
-    dsm_member_decide_all(member, self->snapshot.walk);
+    dsm_member_decide_all(member, self->snapshot.positions);
     index = snapshot.index;
     last_term = snapshot.term;
   } else if (status != DSM_NOT_FOUND) {
@@ -115,7 +115,7 @@ static dsm_status load(dsm_member *member, raft_state *self) {
 /* ---- decisions ---- */
 
 static void apply(dsm_member *member, raft_state *self, const dsm_raft_outputs *out) {
-  if (out->apply_snapshot) dsm_member_decide_all(member, self->snapshot.walk);
+  if (out->apply_snapshot) dsm_member_decide_all(member, self->snapshot.positions);
   for (uint64_t i = out->apply_first; i && i <= out->apply_last; i++) {
     dsm_raft_entry entry;
     uint64_t cut;
@@ -142,13 +142,13 @@ static void process_state(dsm_member *member, raft_state *self, uint64_t now_us)
   unsigned leader = state.leader == DSM_RAFT_NONE ? DSM_GROUP_SIZE_MAX : state.leader;
   if (leader != self->leader) {
     self->leader = leader;
-    self->lead_us = 0;
+    self->campaign_us = 0;
     self->fresh = false;
-    dsm_member_ask_again(member);
-    member->reads_asked = 0;
+    dsm_member_retry_proposals(member);
+    member->reads_requested = 0;
     self->read_upto = 0;
   }
-  dsm_member_show(member, state.term, leader);
+  dsm_member_publish_leader(member, state.term, leader);
   /* Heartbeats follow a fixed grid, so other events do not delay them and all groups share them. */
   uint64_t heartbeat_at_us = (now_us / (HEARTBEAT_US / 2) + 1) * (HEARTBEAT_US / 2);
   if (state.role != DSM_RAFT_LEADER)
@@ -156,10 +156,10 @@ static void process_state(dsm_member *member, raft_state *self, uint64_t now_us)
   else if (member->wake_us <= now_us || member->wake_us > heartbeat_at_us)
     member->wake_us = heartbeat_at_us;
   if (self->fresh && member->replica == 0) member->wake_us = now_us + FRESH_US;
-  if (self->lead_us && self->lead_us < member->wake_us) member->wake_us = self->lead_us;
+  if (self->campaign_us && self->campaign_us < member->wake_us) member->wake_us = self->campaign_us;
 }
 
-static void carry_out(dsm_member *member, uint64_t now_us) {
+static void process_outputs(dsm_member *member, uint64_t now_us) {
   raft_state *self = member->state;
   dsm_raft_message own[OWN_MAX];
   unsigned own_count = 0, next = 0;
@@ -184,27 +184,27 @@ static void carry_out(dsm_member *member, uint64_t now_us) {
 }
 
 /* Transfers leadership, if that was requested. */
-static void hand_over(dsm_member *member, uint64_t now_us) {
+static void transfer_if_requested(dsm_member *member, uint64_t now_us) {
   raft_state *self = member->state;
-  dsm_atomic_u64 *wish = &member->group.replicas[0].state->led_by;
-  uint64_t wanted = dsm_load_relaxed_u64(wish);
+  dsm_atomic_u64 *request = &member->group.replicas[0].state->led_by;
+  uint64_t wanted = dsm_load_relaxed_u64(request);
   if (DSM_LIKELY(wanted == 0) || self->leader != member->replica) return;
-  dsm_cas_acq_rel_u64(wish, &wanted, 0);
+  dsm_cas_acq_rel_u64(request, &wanted, 0);
   if (wanted - 1 != member->replica && wanted <= member->group.replica_count &&
       dsm_raft_transfer(self->raft, (uint8_t)(wanted - 1), now_us) == DSM_OK)
-    carry_out(member, now_us);
+    process_outputs(member, now_us);
 }
 
-static void trim(dsm_member *member, uint64_t now_us) {
+static void compact_log(dsm_member *member, uint64_t now_us) {
   raft_state *self = member->state;
   dsm_raft_state state;
   dsm_raft_state_get(self->raft, &state);
   if (state.commit < state.first_index + SNAPSHOT_EVERY) return;
   if (dsm_raft_take_snapshot(self->raft, now_us) != DSM_OK) return;
   const dsm_raft_snapshot *taken = dsm_raft_last_snapshot(self->raft);
-  self->snapshot = (dsm_raft_point){.index = taken->index, .term = taken->term};
-  memcpy(self->snapshot.walk, member->walk, sizeof member->walk);
-  carry_out(member, now_us);
+  self->snapshot = (dsm_raft_cuts_snapshot){.index = taken->index, .term = taken->term};
+  memcpy(self->snapshot.positions, member->positions, sizeof member->positions);
+  process_outputs(member, now_us);
   dsm_raft_compact(self->raft, self->snapshot.index - SNAPSHOT_EVERY / 2);
 }
 
@@ -247,7 +247,7 @@ static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
   if (status == DSM_OK) status = load(member, self);
   if (status == DSM_OK) status = dsm_raft_start(self->raft, now_us);
   if (status == DSM_OK)
-    carry_out(member, now_us);
+    process_outputs(member, now_us);
   else
     raft_close(member);
   return status;
@@ -268,12 +268,12 @@ static bool election_is_due(const raft_state *self, uint64_t now_us) {
 static void forget_leader(dsm_member *member, uint64_t now_us) {
   raft_state *self = member->state;
   dsm_raft_forget_leader(self->raft, now_us);
-  carry_out(member, now_us);
+  process_outputs(member, now_us);
 }
 
 /* Makes this member a candidate immediately. Overriding the others' promise to the leader is safe,
  * because that leader has exited or never existed. */
-static void take_the_lead(dsm_member *member, uint64_t now_us) {
+static void campaign(dsm_member *member, uint64_t now_us) {
   if (is_learner(member)) {
     forget_leader(member, now_us);
     return;
@@ -285,7 +285,7 @@ static void take_the_lead(dsm_member *member, uint64_t now_us) {
                           .source = (uint8_t)member->replica,
                           .target = (uint8_t)member->replica,
                           .term = state.term ? state.term : 1};
-  if (dsm_raft_step(self->raft, &now, now_us) == DSM_OK) carry_out(member, now_us);
+  if (dsm_raft_step(self->raft, &now, now_us) == DSM_OK) process_outputs(member, now_us);
 }
 
 static void raft_tick(dsm_member *member, uint64_t now_us) {
@@ -297,21 +297,21 @@ static void raft_tick(dsm_member *member, uint64_t now_us) {
       driven += dsm_member_is_driven(member, replica);
     if (driven == member->group.replica_count) {
       self->fresh = false;
-      take_the_lead(member, now_us);
+      campaign(member, now_us);
       return;
     }
   }
-  if (self->lead_us && now_us >= self->lead_us) {
-    self->lead_us = 0;
-    take_the_lead(member, now_us);
+  if (self->campaign_us && now_us >= self->campaign_us) {
+    self->campaign_us = 0;
+    campaign(member, now_us);
   }
   dsm_raft_set_round_trip(self->raft, member->round_trip_us);
   if (is_learner(member) && election_is_due(self, now_us))
     forget_leader(member, now_us);
   else if (dsm_raft_tick(self->raft, now_us) == DSM_OK)
-    carry_out(member, now_us);
-  trim(member, now_us);
-  hand_over(member, now_us);
+    process_outputs(member, now_us);
+  compact_log(member, now_us);
+  transfer_if_requested(member, now_us);
 }
 
 static void raft_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
@@ -328,11 +328,11 @@ static void raft_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
     self->led_term = state.term;
     memset(self->proposed, 0, sizeof self->proposed);
   }
-  if (!dsm_member_has(member, cut) || cut.upto <= self->proposed[cut.replica]) return;
+  if (!dsm_member_has_requests(member, cut) || cut.upto <= self->proposed[cut.replica]) return;
   dsm_raft_entry entry = dsm_raft_cut_entry(0, 0, DSM_RAFT_COMMAND, &packed);
   if (dsm_raft_propose(self->raft, &entry, 1, now_us) != DSM_OK) return;
   self->proposed[cut.replica] = cut.upto;
-  carry_out(member, now_us);
+  process_outputs(member, now_us);
 }
 
 static void raft_receive(dsm_member *member, const dsm_message *message, uint64_t now_us) {
@@ -346,15 +346,15 @@ static void raft_receive(dsm_member *member, const dsm_message *message, uint64_
     return;
   }
   if (!dsm_raft_message_read(member, message, &in)) return;
-  dsm_raft_point ours = self->snapshot;
+  dsm_raft_cuts_snapshot ours = self->snapshot;
   bool is_snapshot = in.message.kind == DSM_RAFT_SNAPSHOT;
   if (is_snapshot) self->snapshot = in.point;
   dsm_raft_set_round_trip(self->raft, member->round_trip_us);
   dsm_status status = dsm_raft_step(self->raft, &in.message, now_us);
   if (is_snapshot && dsm_raft_last_snapshot(self->raft)->index != in.point.index)
     self->snapshot = ours;
-  if (status == DSM_OK) carry_out(member, now_us);
-  trim(member, now_us); /* a follower may get no tick while it hears from its leader */
+  if (status == DSM_OK) process_outputs(member, now_us);
+  compact_log(member, now_us); /* a follower may get no tick while it hears from its leader */
 }
 
 static void raft_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
@@ -369,7 +369,7 @@ static void raft_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
   }
   self->read_us = now_us;
   if (dsm_raft_read_index(self->raft, self->read_context, now_us) == DSM_OK)
-    carry_out(member, now_us);
+    process_outputs(member, now_us);
   else
     self->read_upto = 0;
 }
@@ -382,11 +382,11 @@ static void raft_died(dsm_member *member, unsigned replica, uint64_t now_us) {
   unsigned before = 0;
   for (unsigned other = 0; other < member->replica; other++)
     before += other != replica && dsm_member_is_driven(member, other);
-  self->lead_us = now_us + before * (TURN_US + member->round_trip_us);
+  self->campaign_us = now_us + before * (TURN_US + member->round_trip_us);
   if (before == 0)
     raft_tick(member, now_us);
-  else if (self->lead_us < member->wake_us)
-    member->wake_us = self->lead_us;
+  else if (self->campaign_us < member->wake_us)
+    member->wake_us = self->campaign_us;
 }
 
 const dsm_protocol dsm_raft_protocol = {.name = "raft",

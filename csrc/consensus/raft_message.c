@@ -24,7 +24,8 @@ dsm_raft_membership dsm_raft_membership_of(const dsm_member *member) {
   return (dsm_raft_membership){.voters = voters, .learners = replicas & ~voters};
 }
 
-dsm_raft_snapshot dsm_raft_snapshot_of(const dsm_member *member, const dsm_raft_point *point) {
+dsm_raft_snapshot dsm_raft_snapshot_of(const dsm_member *member,
+                                       const dsm_raft_cuts_snapshot *point) {
   return (dsm_raft_snapshot){
       .index = point->index, .term = point->term, .membership = dsm_raft_membership_of(member)};
 }
@@ -38,13 +39,14 @@ dsm_raft_entry dsm_raft_cut_entry(uint64_t index, uint64_t term, uint64_t kind,
                           .payload_bytes = kind == DSM_RAFT_COMMAND ? sizeof *cut : 0};
 }
 
-void dsm_raft_message_send(dsm_member *member, const dsm_raft *raft, const dsm_raft_point *snapshot,
+void dsm_raft_message_send(dsm_member *member, const dsm_raft *raft,
+                           const dsm_raft_cuts_snapshot *snapshot,
                            const dsm_raft_message *message) {
   struct {
     wire_message head;
     union {
       wire_entry entries[DSM_RAFT_ENTRIES_SENT];
-      dsm_raft_point snapshot;
+      dsm_raft_cuts_snapshot snapshot;
     } tail;
   } wire;
   uint32_t bytes = sizeof wire.head;

@@ -9,16 +9,16 @@
 #define TIMEOUT_TRIPS 4u
 #define TRIES_MAX 3u
 
-typedef struct question {
+typedef struct query_body {
   uint64_t ticket, number;
-} question;
+} query_body;
 
 void dsm_steps_learn(dsm_member *member, dsm_steps *self, const dsm_step *decided) {
   if (decided->number <= self->latest.number) return;
   self->latest = *decided;
   for (unsigned replica = 0; replica < member->group.replica_count; replica++) {
-    if (self->latest.walk[replica] <= member->walk[replica]) continue;
-    dsm_member_decide(member, (dsm_cut){self->latest.walk[replica], (uint8_t)replica});
+    if (self->latest.positions[replica] <= member->positions[replica]) continue;
+    dsm_member_decide(member, (dsm_cut){self->latest.positions[replica], (uint8_t)replica});
     if (self->since_us[replica]) self->tries = 0;
     self->since_us[replica] = 0;
   }
@@ -26,7 +26,7 @@ void dsm_steps_learn(dsm_member *member, dsm_steps *self, const dsm_step *decide
 
 bool dsm_steps_wanted(const dsm_member *member, const dsm_steps *self) {
   for (unsigned replica = 0; replica < member->group.replica_count; replica++)
-    if (self->wanted[replica] > self->latest.walk[replica]) return true;
+    if (self->wanted[replica] > self->latest.positions[replica]) return true;
   return self->lead;
 }
 
@@ -34,17 +34,18 @@ dsm_step dsm_steps_next(const dsm_member *member, const dsm_steps *self) {
   dsm_step next = self->latest;
   next.number++;
   for (unsigned replica = 0; replica < member->group.replica_count; replica++)
-    if (self->wanted[replica] > next.walk[replica]) next.walk[replica] = self->wanted[replica];
+    if (self->wanted[replica] > next.positions[replica])
+      next.positions[replica] = self->wanted[replica];
   return next;
 }
 
 void dsm_steps_yield(dsm_member *member, dsm_steps *self) {
   memset(self->wanted, 0, sizeof self->wanted);
-  dsm_member_ask_again(member);
+  dsm_member_retry_proposals(member);
 }
 
-bool dsm_steps_late(const dsm_member *member, dsm_steps *self, uint64_t *since_us,
-                    uint64_t now_us) {
+bool dsm_steps_timed_out(const dsm_member *member, dsm_steps *self, uint64_t *since_us,
+                         uint64_t now_us) {
   if (*since_us == 0) *since_us = now_us;
   uint64_t timeout_us =
       ((uint64_t)TIMEOUT_US << self->tries) + (TIMEOUT_TRIPS + self->tries) * member->round_trip_us;
@@ -54,8 +55,8 @@ bool dsm_steps_late(const dsm_member *member, dsm_steps *self, uint64_t *since_u
   return true;
 }
 
-static void want(const dsm_member *member, dsm_steps *self, dsm_cut cut) {
-  if (dsm_member_has(member, cut) && cut.upto > self->wanted[cut.replica])
+static void add_cut(const dsm_member *member, dsm_steps *self, dsm_cut cut) {
+  if (dsm_member_has_requests(member, cut) && cut.upto > self->wanted[cut.replica])
     self->wanted[cut.replica] = cut.upto;
 }
 
@@ -63,8 +64,8 @@ void dsm_steps_propose(dsm_member *member, dsm_steps *self, dsm_cut cut, unsigne
                        uint64_t now_us) {
   uint64_t packed = dsm_cut_pack(cut);
   if (leader == member->replica ||
-      dsm_steps_late(member, self, &self->since_us[cut.replica], now_us))
-    want(member, self, cut);
+      dsm_steps_timed_out(member, self, &self->since_us[cut.replica], now_us))
+    add_cut(member, self, cut);
   else
     dsm_member_send(member, leader, DSM_MESSAGE_PROPOSE, &packed, sizeof packed);
 }
@@ -76,60 +77,60 @@ static void receive_cut(dsm_member *member, dsm_steps *self, const dsm_message *
   memcpy(&packed, message->body, sizeof packed);
   dsm_cut cut = dsm_cut_unpack(packed);
   if (leader == member->replica || message->from != cut.replica)
-    want(member, self, cut);
+    add_cut(member, self, cut);
   else
     dsm_member_send(member, leader, DSM_MESSAGE_PROPOSE, &packed, sizeof packed);
 }
 
-void dsm_steps_ask(dsm_member *member, dsm_steps *self, uint64_t upto, uint64_t number,
-                   uint64_t now_us) {
-  dsm_asking *asking = &self->asking;
-  if (asking->upto == 0)
-    *asking = (dsm_asking){.ticket = asking->ticket + 1,
-                           .upto = upto,
-                           .replied = dsm_replica_bit(member->replica),
-                           .number = number,
-                           .since_us = now_us};
-  question asked = {.ticket = asking->ticket};
+void dsm_steps_query(dsm_member *member, dsm_steps *self, uint64_t upto, uint64_t number,
+                     uint64_t now_us) {
+  dsm_read_query *query = &self->query;
+  if (query->upto == 0)
+    *query = (dsm_read_query){.ticket = query->ticket + 1,
+                              .upto = upto,
+                              .replied = dsm_replica_bit(member->replica),
+                              .number = number,
+                              .since_us = now_us};
+  query_body request = {.ticket = query->ticket};
   for (unsigned replica = 0; replica < member->group.replica_count; replica++)
-    if (!(asking->replied & dsm_replica_bit(replica)))
-      dsm_member_send(member, replica, DSM_MESSAGE_ASK, &asked, sizeof asked);
+    if (!(query->replied & dsm_replica_bit(replica)))
+      dsm_member_send(member, replica, DSM_MESSAGE_QUERY, &request, sizeof request);
 }
 
 bool dsm_steps_has_quorum(const dsm_member *member, const dsm_steps *self) {
-  return self->asking.upto && dsm_is_majority(member, self->asking.replied);
+  return self->query.upto && dsm_is_majority(member, self->query.replied);
 }
 
 void dsm_steps_answer(dsm_member *member, dsm_steps *self) {
-  uint64_t upto = self->asking.upto;
-  self->asking.upto = 0;
+  uint64_t upto = self->query.upto;
+  self->query.upto = 0;
   self->tries = 0;
   dsm_member_answer(member, upto);
 }
 
 bool dsm_steps_receive(dsm_member *member, dsm_steps *self, const dsm_message *message,
                        unsigned leader, uint64_t number) {
-  question said;
+  query_body content;
   uint32_t bytes = message->bytes - (uint32_t)DSM_MESSAGE_HEAD_BYTES;
-  if (message->kind < DSM_MESSAGE_ASK) return false;
+  if (message->kind < DSM_MESSAGE_QUERY) return false;
   if (message->kind == DSM_MESSAGE_PROPOSE) {
     if (bytes == sizeof(uint64_t)) receive_cut(member, self, message, leader);
     return true;
   }
-  if (bytes != sizeof said) return true;
-  memcpy(&said, message->body, sizeof said);
-  if (message->kind == DSM_MESSAGE_ASK) {
-    said.number = number;
-    dsm_member_send(member, message->from, DSM_MESSAGE_REPLY, &said, sizeof said);
-  } else if (said.ticket == self->asking.ticket) {
-    self->asking.replied |= dsm_replica_bit(message->from);
-    if (said.number > self->asking.number) self->asking.number = said.number;
+  if (bytes != sizeof content) return true;
+  memcpy(&content, message->body, sizeof content);
+  if (message->kind == DSM_MESSAGE_QUERY) {
+    content.number = number;
+    dsm_member_send(member, message->from, DSM_MESSAGE_REPLY, &content, sizeof content);
+  } else if (content.ticket == self->query.ticket) {
+    self->query.replied |= dsm_replica_bit(message->from);
+    if (content.number > self->query.number) self->query.number = content.number;
   }
   return true;
 }
 
 int dsm_steps_describe(const dsm_message *message, char *text, size_t capacity) {
   return snprintf(text, capacity,
-                  message->kind == DSM_MESSAGE_ASK ? "query the last decided step"
-                                                   : "report the last decided step");
+                  message->kind == DSM_MESSAGE_QUERY ? "query the last decided step"
+                                                     : "report the last decided step");
 }

@@ -14,17 +14,17 @@
 
 #include "member.h"
 
-#define DSM_MESSAGE_ASK 253u /* a read query, and its answer below; protocols use lower kinds */
+#define DSM_MESSAGE_QUERY 253u /* a read query, and its answer below; protocols use lower kinds */
 #define DSM_MESSAGE_REPLY 254u
 
 typedef struct dsm_step {
-  uint64_t number, walk[DSM_GROUP_SIZE_MAX];
+  uint64_t number, positions[DSM_GROUP_SIZE_MAX];
 } dsm_step;
 
 /* One round of read queries. `upto` is 0 if no round is in progress. */
-typedef struct dsm_asking {
+typedef struct dsm_read_query {
   uint64_t ticket, upto, replied, number, since_us; /* number: the highest step reported */
-} dsm_asking;
+} dsm_read_query;
 
 typedef struct dsm_steps {
   dsm_step latest;                     /* the latest step known to be decided */
@@ -33,7 +33,7 @@ typedef struct dsm_steps {
   unsigned tries;                      /* failed attempts to lead */
   /* When each member's requests started waiting; 0: none are waiting. */
   uint64_t since_us[DSM_GROUP_SIZE_MAX];
-  dsm_asking asking;
+  dsm_read_query query;
 } dsm_steps;
 
 static inline uint64_t dsm_replica_bit(unsigned replica) {
@@ -58,15 +58,16 @@ dsm_step dsm_steps_next(const dsm_member *member, const dsm_steps *self);
 void dsm_steps_yield(dsm_member *member, dsm_steps *self);
 
 /* True if work has waited so long for the leader that this member should try to lead. */
-bool dsm_steps_late(const dsm_member *member, dsm_steps *self, uint64_t *since_us, uint64_t now_us);
+bool dsm_steps_timed_out(const dsm_member *member, dsm_steps *self, uint64_t *since_us,
+                         uint64_t now_us);
 /* Proposes a cut of this member's requests locally, or sends it to the leader. */
 void dsm_steps_propose(dsm_member *member, dsm_steps *self, dsm_cut cut, unsigned leader,
                        uint64_t now_us);
 
 /* Sends a read query, or resends it to members that have not answered. `number` is this member's
  * own answer. */
-void dsm_steps_ask(dsm_member *member, dsm_steps *self, uint64_t upto, uint64_t number,
-                   uint64_t now_us);
+void dsm_steps_query(dsm_member *member, dsm_steps *self, uint64_t upto, uint64_t number,
+                     uint64_t now_us);
 /* True if a majority has answered the read query. */
 bool dsm_steps_has_quorum(const dsm_member *member, const dsm_steps *self);
 /* Releases the read, because all decisions that it must see are known. */

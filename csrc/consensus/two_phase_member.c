@@ -25,7 +25,7 @@
 #define VOTE_US 60000u /* doubled while no majority votes in time, as links may be slow */
 #define DOUBLINGS_MAX 4u
 #define RESEND_US 25000u
-#define REMIND_US 100000u /* the leader repeats its decision and learns which members respond */
+#define REPEAT_US 100000u /* the leader repeats its decision and learns which members respond */
 #define OWN_MAX 8u
 
 /* Every message carries the latest decision that its sender knows. */
@@ -41,7 +41,7 @@ typedef struct two_phase_state {
   dsm_step proposed; /* the step that the coordinator proposed */
   dsm_participant participant;
   uint64_t missed; /* members that did not vote in time */
-  uint64_t remind_us;
+  uint64_t repeat_us;
   uint16_t serial;
   unsigned doublings;
   unsigned leader;
@@ -57,9 +57,9 @@ static bool is_preparing(const two_phase_state *self) {
 static unsigned leader_of(const dsm_member *member) {
   const two_phase_state *self = member->state;
   unsigned last = self->transaction & 7;
-  bool is_there =
+  bool is_alive =
       self->transaction && last < member->group.replica_count && dsm_member_is_driven(member, last);
-  return is_there ? last : dsm_member_first(member, DSM_GROUP_SIZE_MAX);
+  return is_alive ? last : dsm_member_first(member, DSM_GROUP_SIZE_MAX);
 }
 
 static void learn(dsm_member *member, const dsm_decision *decided) {
@@ -71,7 +71,8 @@ static void learn(dsm_member *member, const dsm_decision *decided) {
   dsm_steps_learn(member, &self->steps, &decided->step);
 }
 
-static void say(dsm_member *member, const dsm_two_phase_message *messages, uint32_t count) {
+static void send_messages(dsm_member *member, const dsm_two_phase_message *messages,
+                          uint32_t count) {
   two_phase_state *self = member->state;
   for (uint32_t i = 0; i < count; i++) {
     wire_message wire = {messages[i], {self->steps.latest, self->transaction}};
@@ -121,7 +122,7 @@ static void coordinate(dsm_member *member, dsm_two_phase_outputs *out) {
     dsm_two_phase_outputs_clear(out);
     dsm_coordinator_decided(&self->coordinator, decide(member), out);
   }
-  say(member, out->messages, out->message_count);
+  send_messages(member, out->messages, out->message_count);
   if (out->outcome == DSM_OUTCOME_COMMITTED) {
     self->missed &= ~self->coordinator.participants;
     if (self->doublings) self->doublings--;
@@ -131,7 +132,7 @@ static void coordinate(dsm_member *member, dsm_two_phase_outputs *out) {
   if (taken && leader_of(member) != member->replica) dsm_steps_yield(member, &self->steps);
 }
 
-static void take_part(dsm_member *member, const dsm_two_phase_message *message) {
+static void participate(dsm_member *member, const dsm_two_phase_message *message) {
   two_phase_state *self = member->state;
   dsm_participant *side = &self->participant;
   uint64_t transaction = message->transaction;
@@ -146,21 +147,22 @@ static void take_part(dsm_member *member, const dsm_two_phase_message *message) 
     bool is_next = transaction >> 19 > self->steps.latest.number;
     dsm_participant_vote(side, is_next ? DSM_VOTE_YES : DSM_VOTE_NO, &out);
   }
-  say(member, out.messages, out.message_count);
+  send_messages(member, out.messages, out.message_count);
 }
 
-static void take(dsm_member *member, const dsm_two_phase_message *message, uint64_t now_us) {
+static void handle_message(dsm_member *member, const dsm_two_phase_message *message,
+                           uint64_t now_us) {
   two_phase_state *self = member->state;
   dsm_two_phase_outputs out;
   if (message->kind == DSM_TWO_PHASE_ACKNOWLEDGE) {
-    bool in_time = now_us + REMIND_US - self->remind_us < VOTE_US;
+    bool in_time = now_us + REPEAT_US - self->repeat_us < VOTE_US;
     if (in_time) self->missed &= ~dsm_replica_bit(message->from);
   } else if (message->kind == DSM_TWO_PHASE_VOTE) {
     dsm_two_phase_outputs_clear(&out);
     dsm_coordinator_receive(&self->coordinator, message, &out);
     coordinate(member, &out);
   } else {
-    take_part(member, message);
+    participate(member, message);
   }
 }
 
@@ -186,27 +188,27 @@ static void begin(dsm_member *member, uint64_t now_us) {
   coordinate(member, &out);
 }
 
-static void remind(dsm_member *member, uint64_t now_us) {
+static void repeat_decision(dsm_member *member, uint64_t now_us) {
   two_phase_state *self = member->state;
-  self->remind_us = now_us + REMIND_US;
+  self->repeat_us = now_us + REPEAT_US;
   for (unsigned replica = 0; self->transaction && replica < member->group.replica_count;
        replica++) {
     dsm_two_phase_message commit = {.transaction = self->transaction,
                                     .kind = DSM_TWO_PHASE_COMMIT,
                                     .from = member->replica,
                                     .to = replica};
-    if (replica != member->replica) say(member, &commit, 1);
+    if (replica != member->replica) send_messages(member, &commit, 1);
   }
 }
 
 /* Processes pending work after any input. */
-static void go_on(dsm_member *member, uint64_t now_us) {
+static void process_pending(dsm_member *member, uint64_t now_us) {
   two_phase_state *self = member->state;
   while (self->own_count || (!is_preparing(self) && dsm_steps_wanted(member, &self->steps))) {
     dsm_two_phase_message first = self->own[0];
     if (self->own_count) {
       memmove(self->own, self->own + 1, --self->own_count * sizeof first);
-      take(member, &first, now_us);
+      handle_message(member, &first, now_us);
     } else {
       begin(member, now_us);
     }
@@ -216,9 +218,9 @@ static void go_on(dsm_member *member, uint64_t now_us) {
     dsm_steps_answer(member, &self->steps);
   }
   unsigned leader = leader_of(member);
-  dsm_member_show(member, self->steps.latest.number, leader);
+  dsm_member_publish_leader(member, self->steps.latest.number, leader);
   self->leader = leader;
-  member->wake_us = leader == member->replica ? self->remind_us : now_us + REMIND_US;
+  member->wake_us = leader == member->replica ? self->repeat_us : now_us + REPEAT_US;
   if (is_preparing(self) && self->coordinator.resend_at_us < member->wake_us)
     member->wake_us = self->coordinator.resend_at_us;
 }
@@ -237,9 +239,9 @@ static dsm_status two_phase_open(dsm_member *member, uint64_t now_us) {
   member->state = self;
   self->leader = DSM_GROUP_SIZE_MAX;
   self->serial = (uint16_t)dsm_os_random_u64();
-  self->steps.asking.ticket = dsm_os_random_u64();
+  self->steps.query.ticket = dsm_os_random_u64();
   self->steps.lead = true; /* a member that knows a later step votes no and reports it */
-  go_on(member, now_us);
+  process_pending(member, now_us);
   return DSM_OK;
 }
 
@@ -257,14 +259,14 @@ static void two_phase_tick(dsm_member *member, uint64_t now_us) {
     }
     coordinate(member, &out);
   }
-  if (self->leader == member->replica && now_us >= self->remind_us) remind(member, now_us);
-  go_on(member, now_us);
+  if (self->leader == member->replica && now_us >= self->repeat_us) repeat_decision(member, now_us);
+  process_pending(member, now_us);
 }
 
 static void two_phase_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) {
   two_phase_state *self = member->state;
   dsm_steps_propose(member, &self->steps, cut, leader_of(member), now_us);
-  go_on(member, now_us);
+  process_pending(member, now_us);
 }
 
 static void two_phase_receive(dsm_member *member, const dsm_message *message, uint64_t now_us) {
@@ -275,15 +277,15 @@ static void two_phase_receive(dsm_member *member, const dsm_message *message, ui
     memcpy(&wire, message->body, sizeof wire);
     if (wire.message.from != message->from || wire.message.kind != message->kind) return;
     learn(member, &wire.latest);
-    take(member, &wire.message, now_us);
+    handle_message(member, &wire.message, now_us);
   }
-  go_on(member, now_us);
+  process_pending(member, now_us);
 }
 
 static void two_phase_read(dsm_member *member, uint64_t upto, uint64_t now_us) {
   two_phase_state *self = member->state;
-  dsm_steps_ask(member, &self->steps, upto, 0, now_us);
-  go_on(member, now_us);
+  dsm_steps_query(member, &self->steps, upto, 0, now_us);
+  process_pending(member, now_us);
 }
 
 /* A transaction that awaits the dead member's vote restarts without it. If that member was the
@@ -298,20 +300,20 @@ static void two_phase_died(dsm_member *member, unsigned replica, uint64_t now_us
     coordinate(member, &out);
   }
   if (self->leader == replica) {
-    dsm_member_ask_again(member);
+    dsm_member_retry_proposals(member);
     self->steps.lead = dsm_member_first(member, replica) == member->replica;
   }
-  go_on(member, now_us);
+  process_pending(member, now_us);
 }
 
 static int describe(const dsm_message *message, char *text, size_t capacity) {
   static const char *const names[] = {"?", "prepare", "vote", "commit", "abort", "acknowledge"};
-  wire_message said;
+  wire_message content;
   if (message->kind >= sizeof names / sizeof *names)
     return dsm_steps_describe(message, text, capacity);
-  memcpy(&said, message->body, sizeof said);
-  const char *no = said.message.vote == DSM_VOTE_NO ? ": no" : "";
-  uint64_t transaction = said.message.transaction, step = transaction >> 19;
+  memcpy(&content, message->body, sizeof content);
+  const char *no = content.message.vote == DSM_VOTE_NO ? ": no" : "";
+  uint64_t transaction = content.message.transaction, step = transaction >> 19;
   return snprintf(text, capacity, "%s step %" PRIu64 "%s\tstep=%" PRIu64 " transaction=%" PRIu64,
                   names[message->kind], step, no, step, transaction);
 }

@@ -133,7 +133,7 @@ static void start_member(dsm_driver *self, const dsm_group *group, unsigned repl
   }
   *member = (dsm_member){.protocol = protocol,
                          .space = self->space,
-                         .post = post,
+                         .send = post,
                          .driver = self,
                          .stopping = &self->background.stop,
                          .group = *group,
@@ -189,8 +189,8 @@ static bool is_left_alone(const dsm_member *member, unsigned replica) {
   const dsm_member_shm *words = &member->group.replicas[replica].state->member;
   return !dsm_member_is_driven(member, replica) ||
          dsm_load_relaxed_u64(&words->view) == DSM_MEMBER_HALTED ||
-         (dsm_oplog_read(&member->group, DSM_REQUESTS(replica), member->walk[replica], &next) ==
-              DSM_OK &&
+         (dsm_oplog_read(&member->group, DSM_REQUESTS(replica), member->positions[replica],
+                         &next) == DSM_OK &&
           dsm_os_monotonic_ns() >
               next.written_ns + HUNG_NS + HUNG_TRIPS * member->round_trip_us * 1000);
 }
@@ -214,16 +214,16 @@ static bool propose(dsm_member *member, uint64_t now) {
     uint64_t tail = 0;
     dsm_call call = dsm_call_make(member->space, 0);
     if (dsm_oplog_tail(&call, &member->group.logs[DSM_REQUESTS(replica)], &tail) != DSM_OK ||
-        tail <= member->walk[replica] ||
-        (tail <= member->asked[replica] && now <= member->asked_us[replica] + AGAIN_US))
+        tail <= member->positions[replica] ||
+        (tail <= member->proposed[replica] && now <= member->proposed_us[replica] + AGAIN_US))
       continue;
     if (!is_responsible_for(member, replica)) {
-      member->asked[replica] = 0;
+      member->proposed[replica] = 0;
       continue;
     }
-    has_input |= tail > member->asked[replica];
-    member->asked[replica] = tail;
-    member->asked_us[replica] = now;
+    has_input |= tail > member->proposed[replica];
+    member->proposed[replica] = tail;
+    member->proposed_us[replica] = now;
     member->protocol->propose(member, (dsm_cut){tail, (uint8_t)replica}, now);
   }
   return has_input;
@@ -240,10 +240,11 @@ static bool serve(dsm_member *member) {
   }
   dsm_member_measure_links(member);
   bool busy = member->state && propose(member, now);
-  if (dsm_load_relaxed_u64(&words->answered) >= member->reads_asked) member->reads_asked = 0;
+  if (dsm_load_relaxed_u64(&words->answered) >= member->reads_requested)
+    member->reads_requested = 0;
   if (member->state && reads > dsm_load_relaxed_u64(&words->answered) &&
-      (member->reads_asked == 0 || now > member->reads_us + AGAIN_US)) {
-    member->reads_asked = reads;
+      (member->reads_requested == 0 || now > member->reads_us + AGAIN_US)) {
+    member->reads_requested = reads;
     member->reads_us = now;
     member->protocol->read(member, reads, now);
   }
@@ -285,9 +286,9 @@ static uint32_t sleep_ms(const dsm_driver *self) {
     if (!member->state) continue;
     if (member->wake_us < until) until = member->wake_us;
     for (unsigned replica = 0; replica < member->group.replica_count; replica++)
-      if (member->asked[replica] > member->walk[replica] &&
-          member->asked_us[replica] + AGAIN_US < until)
-        until = member->asked_us[replica] + AGAIN_US;
+      if (member->proposed[replica] > member->positions[replica] &&
+          member->proposed_us[replica] + AGAIN_US < until)
+        until = member->proposed_us[replica] + AGAIN_US;
   }
   uint64_t due = dsm_post_due_ns(self->post) / 1000;
   if (due < until) until = due;

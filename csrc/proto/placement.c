@@ -69,7 +69,7 @@ static void order_nodes(plan *self, const dsm_hash_ring *ring, uint32_t *chains)
 
 /* Computes each node's share of one place. A node whose weight asks for more than one replica of
  * every stripe gets exactly one, and the other nodes share the rest. */
-static void share(plan *self) {
+static void compute_shares(plan *self) {
   const uint32_t *weights = self->of->weights;
   uint64_t stripes = self->of->stripe_count, total = stripes * self->copies;
   bool capped[NODES] = {false};
@@ -105,7 +105,7 @@ static uint32_t place_of(const plan *self, uint32_t stripe, uint32_t node) {
 }
 
 /* Removes unusable and repeated nodes from the lists, and counts the loads of the others. */
-static void keep(plan *self) {
+static void drop_unusable(plan *self) {
   for (uint32_t stripe = 0; stripe < self->of->stripe_count; stripe++) {
     uint8_t *nodes = self->lists[stripe].nodes;
     for (uint32_t place = 0; place < COPIES; place++) {
@@ -155,7 +155,7 @@ static void rank(plan *self, uint32_t node) {
     self->ranks[stripe] = index_in(order_of(self, stripe), node);
 }
 
-static void give(plan *self, uint32_t stripe, uint32_t place, uint32_t node) {
+static void assign(plan *self, uint32_t stripe, uint32_t place, uint32_t node) {
   uint8_t *nodes = self->lists[stripe].nodes;
   self->load[place][nodes[place]]--;
   self->load[place][node]++;
@@ -168,8 +168,8 @@ static bool swap(plan *self, uint32_t stripe, uint32_t place, uint32_t node) {
   uint32_t other = place_of(self, stripe, node), donor = self->lists[stripe].nodes[place];
   if (self->load[other][node] <= self->low[node] || self->load[other][donor] >= self->high[donor])
     return false;
-  give(self, stripe, place, node);
-  give(self, stripe, other, donor);
+  assign(self, stripe, place, node);
+  assign(self, stripe, other, donor);
   return true;
 }
 
@@ -188,13 +188,13 @@ static void receive(plan *self, uint32_t place, uint32_t node, uint32_t wanted,
         bool has = place_of(self, stripe, node) < COPIES;
         if (round == 0 && has) swap(self, stripe, place, node);
         if (round == 0 || has) continue;
-        give(self, stripe, place, node);
+        assign(self, stripe, place, node);
       }
 }
 
 /* A node below its share takes stripes from nodes above theirs, then from nodes that can spare one.
  * Any remaining excess goes to nodes below their share rounded up. */
-static void level(plan *self) {
+static void rebalance(plan *self) {
   for (uint32_t place = 0; place < self->copies; place++) {
     for (uint32_t node = 0; node < NODES; node++) {
       if (self->load[place][node] < self->low[node])
@@ -226,9 +226,9 @@ dsm_status dsm_placement_plan(const dsm_placement_rules *placement, void *scratc
   self.orders = self.ranks + stripes;
   dsm_hash_ring_build(&ring, members, NODES, scratch);
   order_nodes(&self, &ring, chains);
-  share(&self);
-  keep(&self);
+  compute_shares(&self);
+  drop_unusable(&self);
   fill(&self);
-  level(&self);
+  rebalance(&self);
   return DSM_OK;
 }

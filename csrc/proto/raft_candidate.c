@@ -6,8 +6,8 @@
  */
 #include "raft_state.h"
 
-static void ask_for_votes(dsm_raft *raft, bool pre_vote, bool force) {
-  dsm_raft_message ask = {
+static void request_votes(dsm_raft *raft, bool pre_vote, bool force) {
+  dsm_raft_message request = {
       .kind = pre_vote ? DSM_RAFT_PRE_VOTE : DSM_RAFT_VOTE,
       .term = pre_vote ? raft->term + 1 : raft->term,
       .index = raft->log.last,
@@ -16,15 +16,15 @@ static void ask_for_votes(dsm_raft *raft, bool pre_vote, bool force) {
   };
   uint64_t voters = dsm__raft_voters(&raft->membership);
   for (uint64_t rest = voters; rest != 0; rest &= rest - 1) {
-    ask.target = (uint8_t)__builtin_ctzll(rest);
-    if (ask.target == raft->config.node) {
+    request.target = (uint8_t)__builtin_ctzll(rest);
+    if (request.target == raft->config.node) {
       /* The node's own vote arrives as a message once it is durable. */
       dsm_raft_message own = {.kind = pre_vote ? DSM_RAFT_PRE_VOTE_REPLY : DSM_RAFT_VOTE_REPLY,
-                              .target = ask.target,
-                              .term = ask.term};
+                              .target = request.target,
+                              .term = request.term};
       dsm__raft_send_durable(raft, &own);
     } else {
-      dsm__raft_send_durable(raft, &ask);
+      dsm__raft_send_durable(raft, &request);
     }
   }
 }
@@ -39,7 +39,7 @@ void dsm__raft_campaign(dsm_raft *raft, bool pre_vote, bool force) {
     raft->role = DSM_RAFT_CANDIDATE;
     dsm__raft_set_vote(raft, raft->term, raft->config.node);
   }
-  ask_for_votes(raft, pre_vote, force);
+  request_votes(raft, pre_vote, force);
 }
 
 /* Any node with the same entry may learn that it is committed, in any term. Without this, a change

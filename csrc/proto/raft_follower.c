@@ -56,7 +56,7 @@ static void refuse(dsm_raft *raft, const dsm_raft_message *m) {
 }
 
 /* Appends new entries and truncates conflicting ones. *last is the last matching index. */
-static dsm_status take_entries(dsm_raft *raft, const dsm_raft_message *m, uint64_t *last) {
+static dsm_status append_entries(dsm_raft *raft, const dsm_raft_message *m, uint64_t *last) {
   dsm__raft_log *log = &raft->log;
   uint32_t i = 0;
   uint64_t term;
@@ -79,7 +79,7 @@ static dsm_status take_entries(dsm_raft *raft, const dsm_raft_message *m, uint64
   return DSM_OK;
 }
 
-static dsm_status take_append(dsm_raft *raft, const dsm_raft_message *m) {
+static dsm_status handle_append(dsm_raft *raft, const dsm_raft_message *m) {
   if (m->index < raft->commit) {
     acknowledge(raft, m, raft->commit);
     return DSM_OK;
@@ -90,13 +90,13 @@ static dsm_status take_append(dsm_raft *raft, const dsm_raft_message *m) {
     return DSM_OK;
   }
   uint64_t last;
-  DSM_TRY(take_entries(raft, m, &last));
+  DSM_TRY(append_entries(raft, m, &last));
   dsm__raft_commit_to(raft, m->commit < last ? m->commit : last);
   acknowledge(raft, m, last);
   return DSM_OK;
 }
 
-static dsm_status take_heartbeat(dsm_raft *raft, const dsm_raft_message *m) {
+static dsm_status handle_heartbeat(dsm_raft *raft, const dsm_raft_message *m) {
   /* The leader never sends a commit index beyond this node's acknowledgments. */
   if (m->commit > raft->log.last) return DSM_CORRUPT;
   dsm__raft_commit_to(raft, m->commit);
@@ -107,7 +107,7 @@ static dsm_status take_heartbeat(dsm_raft *raft, const dsm_raft_message *m) {
   return DSM_OK;
 }
 
-static void hear_leader(dsm_raft *raft, uint8_t leader) {
+static void record_leader_contact(dsm_raft *raft, uint8_t leader) {
   raft->leader = leader;
   raft->promised_until = raft->now + dsm__raft_timeout(raft);
   dsm__raft_reset_election_timer(raft);
@@ -116,13 +116,13 @@ static void hear_leader(dsm_raft *raft, uint8_t leader) {
 dsm_status dsm__raft_follower_step(dsm_raft *raft, const dsm_raft_message *m) {
   switch (m->kind) {
   case DSM_RAFT_APPEND:
-    hear_leader(raft, m->source);
-    return take_append(raft, m);
+    record_leader_contact(raft, m->source);
+    return handle_append(raft, m);
   case DSM_RAFT_HEARTBEAT:
-    hear_leader(raft, m->source);
-    return take_heartbeat(raft, m);
+    record_leader_contact(raft, m->source);
+    return handle_heartbeat(raft, m);
   case DSM_RAFT_SNAPSHOT:
-    hear_leader(raft, m->source);
+    record_leader_contact(raft, m->source);
     return dsm__raft_snapshot_receive(raft, m);
   case DSM_RAFT_TIMEOUT_NOW:
     if (dsm__raft_promotable(raft)) dsm__raft_campaign(raft, false, true);

@@ -146,7 +146,7 @@ void dsm__raft_leader_maybe_commit(dsm_raft *raft) {
   if (first) dsm__raft_read_first_commit(raft);
 }
 
-static void hand_over_if_ready(dsm_raft *raft, uint8_t node) {
+static void transfer_if_ready(dsm_raft *raft, uint8_t node) {
   if (raft->transfer_target != node || raft->progress[node].match != raft->log.last) return;
   /* The target may now win despite the promises, so this term has no more leases. */
   raft->lease_fenced = true;
@@ -154,7 +154,7 @@ static void hand_over_if_ready(dsm_raft *raft, uint8_t node) {
       raft, &(dsm_raft_message){.kind = DSM_RAFT_TIMEOUT_NOW, .target = node, .term = raft->term});
 }
 
-static void take_refusal(dsm_raft *raft, const dsm_raft_message *m) {
+static void handle_rejection(dsm_raft *raft, const dsm_raft_message *m) {
   dsm__raft_progress *p = &raft->progress[m->source];
   uint64_t hint = m->hint;
   if (m->log_term > 0) {
@@ -167,7 +167,7 @@ static void take_refusal(dsm_raft *raft, const dsm_raft_message *m) {
     dsm__raft_leader_send_append(raft, m->source, true);
 }
 
-static void take_acknowledgement(dsm_raft *raft, const dsm_raft_message *m) {
+static void handle_acknowledgment(dsm_raft *raft, const dsm_raft_message *m) {
   dsm__raft_progress *p = &raft->progress[m->source];
   bool known = m->index == p->match && p->mode == DSM_RAFT_PROBE;
   if (m->index > raft->log.last) return; /* this leader never wrote that index */
@@ -179,10 +179,10 @@ static void take_acknowledgement(dsm_raft *raft, const dsm_raft_message *m) {
   /* The window may have opened for more than one message. */
   while (dsm__raft_leader_send_append(raft, m->source, false)) {
   }
-  hand_over_if_ready(raft, m->source);
+  transfer_if_ready(raft, m->source);
 }
 
-static void take_heartbeat_reply(dsm_raft *raft, const dsm_raft_message *m) {
+static void handle_heartbeat_reply(dsm_raft *raft, const dsm_raft_message *m) {
   dsm__raft_progress *p = &raft->progress[m->source];
   if (p->mode == DSM_RAFT_SENDING_SNAPSHOT) {
     /* The follower is alive but has not acknowledged, so assume that the snapshot was lost. */
@@ -206,11 +206,11 @@ void dsm__raft_leader_step(dsm_raft *raft, const dsm_raft_message *m) {
   if (!(dsm__raft_members(&raft->membership) & dsm__raft_bit(m->source))) return;
   raft->progress[m->source].recently_active = true;
   if (m->kind == DSM_RAFT_APPEND_REPLY && m->reject)
-    take_refusal(raft, m);
+    handle_rejection(raft, m);
   else if (m->kind == DSM_RAFT_APPEND_REPLY)
-    take_acknowledgement(raft, m);
+    handle_acknowledgment(raft, m);
   else if (m->kind == DSM_RAFT_HEARTBEAT_REPLY)
-    take_heartbeat_reply(raft, m);
+    handle_heartbeat_reply(raft, m);
 }
 
 /* A leader steps down if no majority has responded for an election timeout (6.2). */
@@ -262,7 +262,7 @@ dsm_status dsm_raft_transfer(dsm_raft *raft, uint8_t target, uint64_t now) {
   raft->transfer_target = target;
   raft->transfer_until = raft->now + dsm__raft_timeout(raft);
   if (raft->progress[target].match == raft->log.last)
-    hand_over_if_ready(raft, target);
+    transfer_if_ready(raft, target);
   else
     dsm__raft_leader_send_append(raft, target, false);
   return DSM_OK;

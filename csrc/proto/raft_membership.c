@@ -31,7 +31,7 @@ dsm_status dsm_raft_change_decode(const uint8_t *bytes, uint32_t count, dsm_raft
   return DSM_OK;
 }
 
-static void take_step(dsm_raft_membership *to, uint8_t op, uint64_t bit) {
+static void apply_step(dsm_raft_membership *to, uint8_t op, uint64_t bit) {
   if (op == DSM_RAFT_ADD_LEARNER && ((to->learners | to->learners_next) & bit)) return;
   to->voters &= ~bit;
   to->learners &= ~bit;
@@ -45,9 +45,9 @@ static void take_step(dsm_raft_membership *to, uint8_t op, uint64_t bit) {
     to->learners |= bit;
 }
 
-static void take_steps(dsm_raft_membership *to, const dsm_raft_change *change) {
+static void apply_steps(dsm_raft_membership *to, const dsm_raft_change *change) {
   for (uint32_t i = 0; i < change->count; i++)
-    take_step(to, change->steps[i].op, dsm__raft_bit(change->steps[i].node));
+    apply_step(to, change->steps[i].op, dsm__raft_bit(change->steps[i].node));
 }
 
 static dsm_status leave_joint(dsm_raft_membership *to, const dsm_raft_change *change) {
@@ -66,13 +66,13 @@ dsm_status dsm_raft_membership_apply(dsm_raft_membership *membership,
     DSM_TRY(leave_joint(&next, change));
   } else {
     if (membership->outgoing != 0 || membership->voters == 0) return DSM_USAGE;
-    take_steps(&next, change);
+    apply_steps(&next, change);
     int moved = __builtin_popcountll(next.voters ^ membership->voters);
     if (change->transition != DSM_RAFT_AUTO || moved > 1) {
       next = *membership;
       next.outgoing = membership->voters;
       next.auto_leave = change->transition != DSM_RAFT_JOINT_EXPLICIT;
-      take_steps(&next, change);
+      apply_steps(&next, change);
     }
   }
   if (!dsm__raft_membership_valid(&next)) return DSM_USAGE;

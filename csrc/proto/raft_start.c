@@ -48,7 +48,7 @@ size_t dsm_raft_bytes(const dsm_raft_config *config) {
   return compute_layout(config).total;
 }
 
-static bool usable(const dsm_raft_config *c) {
+static bool config_valid(const dsm_raft_config *c) {
   uint32_t slots = c->log_capacity;
   if (slots < 4 * DSM__RAFT_SLOTS_RESERVED || (slots & (slots - 1)) != 0) return false;
   if (c->payload_capacity_bytes == 0 || c->entries_per_message_max == 0) return false;
@@ -63,7 +63,7 @@ static bool usable(const dsm_raft_config *c) {
 
 dsm_status dsm_raft_init(void *memory, size_t bytes, const dsm_raft_config *config,
                          dsm_raft **out) {
-  if (!usable(config)) return DSM_USAGE;
+  if (!config_valid(config)) return DSM_USAGE;
   layout l = compute_layout(config);
   if (bytes < l.total) return DSM_USAGE;
   uint8_t *base = memory;

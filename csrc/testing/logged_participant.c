@@ -13,14 +13,14 @@
 
 #include <string.h>
 
-static void say_now(const dsm_logged_participant *participant, uint32_t kind, uint32_t vote,
-                    dsm_logged_outputs *outputs) {
+static void send_now(const dsm_logged_participant *participant, uint32_t kind, uint32_t vote,
+                     dsm_logged_outputs *outputs) {
   dsm__logged_send(outputs->now, &outputs->now_count, participant->transaction, kind,
                    participant->node, participant->coordinator, vote);
 }
 
-static void say_once_durable(const dsm_logged_participant *participant, uint32_t kind,
-                             uint32_t vote, dsm_logged_outputs *outputs) {
+static void send_once_durable(const dsm_logged_participant *participant, uint32_t kind,
+                              uint32_t vote, dsm_logged_outputs *outputs) {
   dsm__logged_send(outputs->once_durable, &outputs->once_durable_count, participant->transaction,
                    kind, participant->node, participant->coordinator, vote);
 }
@@ -59,16 +59,16 @@ static void receive_prepare(dsm_logged_participant *participant, dsm_logged_outp
   case DSM_LOGGED_PARTICIPANT_ASKED:
     break;
   case DSM_LOGGED_PARTICIPANT_PREPARED:
-    say_once_durable(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_YES, outputs);
+    send_once_durable(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_YES, outputs);
     break;
   case DSM_LOGGED_PARTICIPANT_COMMITTED:
-    say_once_durable(participant, DSM_LOGGED_ACKNOWLEDGE, DSM_LOGGED_VOTE_NONE, outputs);
+    send_once_durable(participant, DSM_LOGGED_ACKNOWLEDGE, DSM_LOGGED_VOTE_NONE, outputs);
     break;
   case DSM_LOGGED_PARTICIPANT_ABORTED:
-    say_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_NO, outputs);
+    send_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_NO, outputs);
     break;
   case DSM_LOGGED_PARTICIPANT_READ_ONLY:
-    say_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_READ_ONLY, outputs);
+    send_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_READ_ONLY, outputs);
     break;
   }
 }
@@ -79,7 +79,7 @@ static dsm_status receive_commit(dsm_logged_participant *participant, dsm_logged
     return DSM_CORRUPT;
   if (participant->state == DSM_LOGGED_PARTICIPANT_PREPARED)
     finish(participant, DSM_LOGGED_PARTICIPANT_COMMITTED, outputs);
-  say_once_durable(participant, DSM_LOGGED_ACKNOWLEDGE, DSM_LOGGED_VOTE_NONE, outputs);
+  send_once_durable(participant, DSM_LOGGED_ACKNOWLEDGE, DSM_LOGGED_VOTE_NONE, outputs);
   return DSM_OK;
 }
 
@@ -121,15 +121,15 @@ dsm_status dsm_logged_participant_vote(dsm_logged_participant *participant, dsm_
     participant->deadline_us = now_us + participant->options.inquire_timeout_us;
     dsm__logged_log(outputs, participant->transaction, DSM_RECORD_PREPARED,
                     participant->coordinator, 0, true);
-    say_once_durable(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_YES, outputs);
+    send_once_durable(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_YES, outputs);
     return DSM_OK;
   case DSM_LOGGED_VOTE_NO:
     finish(participant, DSM_LOGGED_PARTICIPANT_ABORTED, outputs);
-    say_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_NO, outputs);
+    send_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_NO, outputs);
     return DSM_OK;
   case DSM_LOGGED_VOTE_READ_ONLY:
     participant->state = DSM_LOGGED_PARTICIPANT_READ_ONLY;
-    say_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_READ_ONLY, outputs);
+    send_now(participant, DSM_LOGGED_VOTE, DSM_LOGGED_VOTE_READ_ONLY, outputs);
     return DSM_OK;
   default:
     return DSM_USAGE;
@@ -147,7 +147,7 @@ void dsm_logged_participant_tick(dsm_logged_participant *participant, uint64_t n
     if (participant->options.non_blocking)
       outputs->decide = DSM_LOGGED_OUTCOME_ABORTED;
     else
-      say_now(participant, DSM_LOGGED_INQUIRE, DSM_LOGGED_VOTE_NONE, outputs);
+      send_now(participant, DSM_LOGGED_INQUIRE, DSM_LOGGED_VOTE_NONE, outputs);
   }
 }
 

@@ -85,7 +85,7 @@ static void begin_probe(dsm_membership *membership, uint64_t now_us,
                           outputs);
 }
 
-static void ask_others(dsm_membership *membership, dsm_membership_outputs *outputs) {
+static void probe_indirectly(dsm_membership *membership, dsm_membership_outputs *outputs) {
   uint32_t relays[DSM_MEMBERSHIP_MESSAGES_MAX];
   uint32_t count = choose(membership, membership->options.indirect, membership->probed, relays);
   membership->asked = true;
@@ -102,7 +102,8 @@ static void end_probe(dsm_membership *membership, uint64_t now_us,
   membership->probed = membership->capacity;
 }
 
-static void bury(dsm_membership *membership, uint64_t now_us, dsm_membership_outputs *outputs) {
+static void expire_suspects(dsm_membership *membership, uint64_t now_us,
+                            dsm_membership_outputs *outputs) {
   const dsm_membership_options *options = &membership->options;
   uint32_t left = membership->suspect_count;
   uint32_t witnesses = membership->alive_count + membership->suspect_count; /* accused included */
@@ -125,10 +126,10 @@ static void bury(dsm_membership *membership, uint64_t now_us, dsm_membership_out
 void dsm_membership_tick(dsm_membership *membership, uint64_t now_us,
                          dsm_membership_outputs *outputs) {
   if (membership->members[membership->node].state == DSM_MEMBER_LEFT) return;
-  bury(membership, now_us, outputs);
+  expire_suspects(membership, now_us, outputs);
   bool probing = membership->probed != membership->capacity;
   if (probing && !membership->asked && now_us >= membership->probe_timeout_at_us)
-    ask_others(membership, outputs);
+    probe_indirectly(membership, outputs);
   if (now_us < membership->probe_end_us) return;
   if (probing) end_probe(membership, now_us, outputs);
   begin_probe(membership, now_us, outputs);
