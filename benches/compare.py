@@ -48,6 +48,7 @@ from stored_objects import stored_objects
 from sync import synchronisation
 from transactions import transactions
 from vector_clocks import vector_clocks
+from waiters import waiters
 from workload import KEY_COUNT, Population, value_of
 
 RESULTS = Path(__file__).parent / "results"
@@ -59,6 +60,7 @@ PARTS = (
     "replicas",
     "agreement",
     "sync",
+    "waiters",
     "scale_out",
     "vector_clocks",
     "anti_entropy",
@@ -102,6 +104,7 @@ class Effort:
     agreement: tuple[int, int, int, float] = (5_000, 200_000, 100, 20.0)
     scale_out: tuple[int, int, int] = (12, 30, 100_000)
     sync_rounds: int = 30
+    waiters: tuple[int, int] = (40, 10_000)
     queue_items: int = 20_000
     lifetimes: int = 15
     frames: tuple[int, int] = (9, 6_000_000)
@@ -132,6 +135,7 @@ QUICK = Effort(
     scaling_rounds=3,
     window_ms=5.0,
     kills=3,
+    waiters=(2, 100),
     seen=20,
     anti_entropy=(4_000, 2, 0.1),
     agreement=(50, 2_000, 2, 0.2),
@@ -248,6 +252,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "agreement": lambda effort: agreement(*effort.agreement),
         "scale_out": lambda effort: scale_out(*effort.scale_out),
         "sync": locks_and_queues,
+        "waiters": lambda effort: waiters(*effort.waiters),
         "caches": cached_values,
         "rebuild": lambda effort: recoveries(*effort.rebuild),
         "rebalance": lambda effort: rebalances(*effort.rebalance),

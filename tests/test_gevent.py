@@ -53,3 +53,74 @@ def test_other_greenlets_run_while_one_waits_for_a_task(name):
     done = run(SCRIPT, name)
     assert (done.stdout, done.stderr) == ("done\n", "")
     gone(name)
+
+
+WAITS = """
+from gevent import monkey; monkey.patch_all()
+import os, sys, gevent, dsm_native as dsm
+from dsm_native._native import event_loops
+
+def started(*calls):
+    count = lambda: sum(len(waker.waits) for waker in event_loops._wakers.values())
+    expected, greenlets = count() + len(calls), [gevent.spawn(call) for call in calls]
+    while count() < expected:
+        gevent.sleep(0.001)
+    return greenlets
+
+with gevent.Timeout(30), dsm.open(sys.argv[1], linger=0) as cluster:
+    event_loops.AUDIT_S = 3600  # only signals end the waits
+    region, queue, event = cluster.region("keys"), cluster.queue("jobs"), cluster.event("go")
+    barrier, condition = cluster.barrier("meet", 2), cluster.condition("changed")
+    channels = [cluster.channel(f"client {number}") for number in range(30)]
+
+    def notified():
+        with condition:
+            return condition.wait()
+
+    idle = started(*(channel.get for channel in channels[1:]))
+    waits = [channels[0].get, queue.get, event.wait, barrier.wait, notified]
+    waiting = started(lambda: region.wait("key")[0], *waits)
+    region["key"] = 1
+    channels[0].put(2)
+    queue.put(3)
+    event.set()
+    barrier.wait()
+    with condition:
+        condition.notify()
+    assert [greenlet.get() for greenlet in waiting] == [1, 2, 3, True, 0, True]
+    assert not cluster.event("never").wait(0.01)
+
+    gates = [cluster.lock("a"), cluster.lock("b", reentrant=True), cluster.semaphore("c", 1)]
+    for gate in [*gates, region.lock("d")]:
+        order = []
+
+        def enter(number):
+            with gate:
+                order.append(number)
+                gevent.sleep(0.001)
+                order.append(number)
+
+        with gate:
+            killed, *others = started(*(lambda n=n: enter(n) for n in range(4)))
+            killed.kill()
+        gevent.joinall(others, raise_error=True)
+        assert order == [1, 1, 2, 2, 3, 3], (gate, order)
+
+    gevent.get_hub().threadpool.apply(gates[0].acquire)
+    gates[0].release()
+
+    # A waiting greenlet continues in a forked child, and the parent still gets its signals.
+    if (pid := os.fork()) == 0:
+        os._exit(idle[0].get() != "both")
+    channels[1].put("both")
+    assert (idle[0].get(), os.waitpid(pid, 0)[1]) == ("both", 0)
+    gevent.killall(idle)
+    assert not any(waker.waits for waker in event_loops._wakers.values())
+print("done")
+"""
+
+
+def test_every_wait_lets_other_greenlets_run(name):
+    pytest.importorskip("gevent")
+    done = run(WAITS, name)
+    assert (done.stdout, done.stderr) == ("done\n", "")

@@ -2,6 +2,7 @@
 #include "write.h"
 
 #include "../base/crash.h"
+#include "../object/stripe_notify.h"
 #include "../object/fast_read.h"
 #include "access.h"
 #include "reclaim.h"
@@ -289,7 +290,8 @@ static dsm_status attempt(writer *self, dsm_call *call, dsm_cache *cache, const 
   self->access.put.change.key = key;
   do status = operate(self);
   while (DSM_UNLIKELY(status == DSM_CORRUPT) && dsm_access_repair(&self->access));
-  dsm_access_end(&self->access);
+  const dsm_change *change = &self->access.put.change;
+  dsm_stripe_drop_keys(call, change->stripe, &change->route, dsm_topic_key_bit(key->hash));
   return status;
 }
 

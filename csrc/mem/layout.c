@@ -2,7 +2,9 @@
 #include "layout.h"
 
 #include "../base/hash.h"
+#include "listeners.h"
 #include "mailbox.h"
+#include "turn.h"
 
 static uint64_t take(uint64_t *end, uint64_t bytes) {
   uint64_t start = *end;
@@ -74,7 +76,7 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   out->decision_logs = take(&end, (uint64_t)DSM_DECISIONS_MAX * DSM_PENDING_EXTENTS_MAX *
                                       DSM_PENDING_EXTENT_ENTRIES * sizeof(dsm_intent_entry_shm));
   out->pins = take(&end, (uint64_t)DSM_PARTICIPANTS_MAX * (DSM_PINS_BLOCK + DSM_PINS_MAX) * 8);
-  out->syncs = take(&end, DSM_SYNCS_MAX * sizeof(dsm_sync_shm));
+  out->syncs = take(&end, DSM_SYNCS_MAX * sizeof(dsm_sync_shm) + sizeof(dsm_listeners_shm));
   out->sync_heap_bytes = config->node_segment_bytes > DSM_SYNC_HEAP_BYTES_MIN
                              ? config->node_segment_bytes
                              : DSM_SYNC_HEAP_BYTES_MIN;
@@ -94,7 +96,7 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   out->saved = take(&end, out->saved_bytes);
   out->cache_pool_pages = out->sync_heap_bytes / DSM_PAGE_BYTES;
   out->cache_pool = take(&end, out->cache_pool_pages * DSM_PAGE_BYTES);
-  out->key_locks = take(&end, stripes * sizeof(dsm_key_lock_shm));
+  out->key_locks = take(&end, stripes * (sizeof(dsm_key_lock_shm) + sizeof(dsm_turn_shm)));
   /* The last area. It is mostly unused address space, with a mailbox for every possible sender. */
   out->mailboxes = take(&end, sizeof(dsm_mailboxes_shm));
   out->control_bytes = end;

@@ -41,7 +41,7 @@ static bool may_have_objects(const dsm_space *space, uint16_t region, uint32_t s
 
 dsm_status dsm_key_locks_open(dsm_call *call) {
   const dsm_space *space = call->space;
-  uint64_t bytes = space->stripe_count * sizeof(dsm_key_lock_shm);
+  uint64_t bytes = space->stripe_count * (sizeof(dsm_key_lock_shm) + sizeof(dsm_turn_shm));
   dsm_status status = dsm_backing_acquire(call, &space->control, space->layout.key_locks, bytes);
   return dsm_fail_if_full(call, status, "no space for key locks", -1, bytes);
 }

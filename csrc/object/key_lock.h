@@ -21,10 +21,17 @@
 #ifndef DSM_OBJECT_KEY_LOCK_H
 #define DSM_OBJECT_KEY_LOCK_H
 
+#include "../mem/turn.h"
 #include "../stripe/object.h"
 
 /* Backs the places. A process calls this once before the other functions. */
 dsm_status dsm_key_locks_open(dsm_call *call);
+
+/* The turn that the locks of a stripe share, with their hashes as tags. Turns follow the places. */
+static inline dsm_turn_shm *dsm_key_lock_turn(const dsm_space *space, uint32_t stripe) {
+  dsm_key_lock_shm *places = (void *)(space->control.base + space->layout.key_locks);
+  return (dsm_turn_shm *)(void *)(places + space->stripe_count) + stripe;
+}
 
 /* Reads the holder. Its pid is 0 if the lock is free. */
 dsm_status dsm_key_lock_holder(dsm_call *call, const dsm_key *key, dsm_key_holder_shm *out);

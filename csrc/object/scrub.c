@@ -9,7 +9,7 @@
 #include "../repair/verify.h"
 #include "../repair/repair.h"
 #include "../stripe/stripe.h"
-#include "stripe_lock.h"
+#include "stripe_notify.h"
 #include "repair.h"
 #include "../stripe/losses.h"
 
@@ -61,7 +61,7 @@ static bool structure_corrupt(dsm_call *call, uint32_t stripe, uint64_t *bytes) 
   uint32_t unsound;
   if (dsm_stripe_take(call, stripe, &verify.route) != DSM_OK) return false;
   bool sound = dsm_verify_stripe(&verify, &unsound);
-  dsm_stripe_drop(call, stripe, &verify.route);
+  dsm_stripe_drop_keys(call, stripe, &verify.route, 0);
   *bytes += verify.region_count * sizeof(dsm_region_shm);
   free(verify.extents);
   free(verify.regions);

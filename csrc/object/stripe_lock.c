@@ -8,6 +8,7 @@
 #include "../stripe/change_notify.h"
 #include "../stripe/pending_extent.h"
 #include "../stripe/route.h"
+#include "stripe_notify.h"
 
 #define RESERVED (DSM_PENDING_RELEASE | DSM_PENDING_EXTENTS)
 #define TURN_US 300u /* longer than it takes to wake a sleeper */
@@ -204,9 +205,9 @@ dsm_status dsm_stripe_take_as_mover(dsm_call *call, uint32_t stripe, uint64_t lo
   return status;
 }
 
-void dsm_stripe_drop(dsm_call *call, uint32_t stripe, const dsm_route *route) {
+void dsm_stripe_drop_keys(dsm_call *call, uint32_t stripe, const dsm_route *route,
+                          uint64_t key_bits) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
-  /* A thread that starts waiting right now may be missed, and checks again after a time slice. */
   uint32_t pending = dsm_load_relaxed_u32(&lock->pending);
   if (DSM_UNLIKELY(pending & RESERVED)) {
     /* The change is already published. If this release fails, the next holder repeats it. */
@@ -214,8 +215,14 @@ void dsm_stripe_drop(dsm_call *call, uint32_t stripe, const dsm_route *route) {
     release_reserved(&own, stripe, route);
   }
   dsm_lock_drop(lock);
-  if (DSM_UNLIKELY(pending & DSM_PENDING_NOTIFY)) dsm_change_notify(call->space, stripe);
+  /* The unlock orders this load after the change, so a waiter sees the change or is seen here. */
+  if (DSM_UNLIKELY(dsm_load_seq_cst_u32(&lock->pending) & DSM_PENDING_NOTIFY) && key_bits)
+    dsm_change_notify_keys(call->space, stripe, key_bits);
   if (DSM_UNLIKELY(pending & DSM_PENDING_MOVER)) give_way(lock);
+}
+
+void dsm_stripe_drop(dsm_call *call, uint32_t stripe, const dsm_route *route) {
+  dsm_stripe_drop_keys(call, stripe, route, DSM_TOPIC_ALL);
 }
 
 void dsm_stripe_drop_despite(dsm_call *call, uint32_t stripe, uint64_t lost,

@@ -7,7 +7,7 @@
 #include "../stripe/losses.h"
 #include "../stripe/put.h"
 #include "decide.h"
-#include "stripe_lock.h"
+#include "stripe_notify.h"
 
 /* Prefetches the stripe's cache lines as early as possible, unless the caller has done so. */
 static inline void ask_ahead(const dsm_call *call, const dsm_key *key) {
@@ -42,7 +42,7 @@ static dsm_status begin(dsm_change *self, dsm_call *call, const dsm_key *key, ui
 
 /* Unlocks the stripe and returns `status`. */
 static dsm_status end(dsm_change *self, dsm_status status) {
-  dsm_stripe_drop(self->call, self->stripe, &self->route);
+  dsm_stripe_drop_keys(self->call, self->stripe, &self->route, dsm_topic_key_bit(self->key->hash));
   return status;
 }
 

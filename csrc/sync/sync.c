@@ -2,10 +2,11 @@
 #include "sync.h"
 
 #include "../base/crash.h"
+#include "../mem/listeners.h"
 #include "../mem/lock.h"
+#include "../mem/turn.h"
 #include "sync_kind.h"
 
-#define MAY_SLEEP 1u
 /* About three microseconds: shorter than falling asleep and being woken. */
 #define SPIN_ROUNDS 64
 
@@ -24,11 +25,7 @@ dsm_status dsm_sync_take(dsm_call *call, const dsm_sync *sync) {
 }
 
 uint32_t dsm_sync_prepare(const dsm_sync *sync, unsigned which) {
-  dsm_atomic_u32 *word = &sync->record->sleep[which];
-  uint32_t value = dsm_fetch_or_acq_rel_u32(word, MAY_SLEEP) | MAY_SLEEP;
-  /* Either the waker sees this bit, or the caller's next attempt sees the waker's change. */
-  dsm_fence_seq_cst();
-  return value;
+  return dsm_wake_word_arm(&sync->record->sleep[which], DSM_WAKE_THREADS);
 }
 
 dsm_atomic_u32 *dsm_sync_report_wait(const dsm_space *space, uint32_t was, uint32_t is) {
@@ -59,11 +56,14 @@ void dsm_sync_wake(const dsm_sync *sync, unsigned which, uint32_t waiters) {
 
 void dsm_sync_wake_ordered(const dsm_sync *sync, unsigned which, uint32_t waiters) {
   dsm_atomic_u32 *word = &sync->record->sleep[which];
-  uint32_t value = dsm_load_seq_cst_u32(word);
-  while (value & MAY_SLEEP) {
-    if (!dsm_cas_acq_rel_u32(word, &value, (value + 2) & ~MAY_SLEEP)) continue;
-    DSM_CRASH_POINT("sync.wake");
-    dsm_os_word_wake(word, waiters);
-    return;
-  }
+  uint32_t flags = dsm_wake_word_fire(word);
+  if (DSM_LIKELY(!flags)) return;
+  DSM_CRASH_POINT("sync.wake");
+  /* The kernel would not pick the thread that has the claim. */
+  if (dsm__sync_takes_turns(sync) && dsm_turn_claimed(dsm_turn_of_record(sync->record), 0))
+    waiters = DSM_SYNC_EVERYONE;
+  if (flags & DSM_WAKE_THREADS) dsm_os_word_wake(word, waiters);
+  if (flags & DSM_WAKE_LISTENERS)
+    dsm_listeners_signal(dsm_listeners_after(sync->record - sync->index),
+                         dsm_topic_of_object(sync->index, which));
 }

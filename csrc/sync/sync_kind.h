@@ -32,4 +32,9 @@ dsm_sync_repair_of dsm__sync_semaphore_repair, dsm__sync_barrier_repair, dsm__sy
 dsm_sync_reap_of dsm__sync_semaphore_reap, dsm__sync_barrier_reap, dsm__sync_condition_reap,
     dsm__sync_queue_reap;
 
+/* Whether the record's last two words are a dsm_turn_shm (mem/turn.h). */
+static inline bool dsm__sync_takes_turns(const dsm_sync *sync) {
+  return sync->kind == DSM_SYNC_LOCK || sync->kind == DSM_SYNC_SEMAPHORE;
+}
+
 #endif

@@ -56,14 +56,15 @@ bool dsm_sync_lock_spin(const dsm_space *space, const dsm_sync *sync) {
 dsm_status dsm_sync_lock_release(dsm_call *call, const dsm_sync *sync, uint32_t thread) {
   dsm_sync_shm *record = sync->record;
   uint64_t now = dsm_load_relaxed_u64(&record->words[OWNER]);
-  if (now != word_of(call->space, thread))
-    return dsm_fail(call, DSM_NOT_OWNER, "this thread does not hold the lock", -1, -1, now, thread);
-  uint64_t depth = dsm_load_relaxed_u64(&record->words[DEPTH]);
+  bool reentrant = sync->settings[DSM_SYNC_LOCK_REENTRANT];
+  bool held = now == word_of(call->space, reentrant ? thread : (uint32_t)(now >> 32));
+  uint64_t depth = held && reentrant ? dsm_load_relaxed_u64(&record->words[DEPTH]) : 1;
   if (depth > 1) {
     dsm_store_relaxed_u64(&record->words[DEPTH], depth - 1);
     return DSM_OK;
   }
-  dsm_exchange_u64(&record->words[OWNER], 0, DSM_ORDER_SEQ_CST);
+  if (!held || !dsm_cas_u64(&record->words[OWNER], &now, 0, DSM_ORDER_SEQ_CST, DSM_ORDER_RELAXED))
+    return dsm_fail(call, DSM_NOT_OWNER, "this thread does not hold the lock", -1, -1, now, thread);
   DSM_CRASH_POINT("sync.lock.released");
   dsm_sync_wake_ordered(sync, 0, 1);
   return DSM_OK;

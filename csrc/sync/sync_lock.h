@@ -6,7 +6,7 @@
  * depth of a reentrant lock. Concurrent operations are resolved as follows:
  *
  *   take     one contender wins the compare-exchange
- *   release  exchanges only the owner's word
+ *   release  exchanges only the word that it has read
  *   reap     marks the word only if it is unchanged since it was read
  *
  * If a thread exits while it holds the lock and its process lives on, the lock stays held, as with
@@ -32,7 +32,8 @@ dsm_status dsm_sync_lock_try(dsm_call *call, const dsm_sync *sync, uint32_t thre
 /* Spins for a few microseconds, and returns true if a holder in another process released the lock.
  * This is cheaper than sleeping and making the holder wake the caller. */
 bool dsm_sync_lock_spin(const dsm_space *space, const dsm_sync *sync);
-/* Releases the lock and wakes the next waiter. Can fail with DSM_NOT_OWNER. */
+/* Releases the lock and wakes the next waiter. Unless the lock is reentrant, any thread of the
+ * holding process may call this. Can fail with DSM_NOT_OWNER. */
 dsm_status dsm_sync_lock_release(dsm_call *call, const dsm_sync *sync, uint32_t thread);
 /* Whether this thread owns it. */
 bool dsm_sync_lock_mine(const dsm_space *space, const dsm_sync *sync, uint32_t thread);

@@ -1,7 +1,20 @@
 /* Reclaims the named resources that dead processes held. */
 #include "../base/crash.h"
+#include "../mem/listeners.h"
+#include "../mem/lock.h"
+#include "../mem/turn.h"
 #include "sync.h"
 #include "sync_kind.h"
+
+/* A dead process's claim would delay the next waiter. A live claimant posts its claim again. */
+static void drop_claim(dsm_call *call, const dsm_sync *sync) {
+  dsm_turn_shm *turn = dsm_turn_of_record(sync->record);
+  if (!dsm__sync_takes_turns(sync) || !dsm_turn_claimed(turn, 0)) return;
+  dsm_call own = *call;
+  if (dsm_sync_take(&own, sync) != DSM_OK) return; /* keeps the record from being reused */
+  dsm_store_relaxed_u64(&turn->claim, 0);
+  dsm_lock_drop(&sync->record->lock);
+}
 
 dsm_status dsm_sync_reap(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                          uint32_t incarnation, bool killed) {
@@ -9,6 +22,7 @@ dsm_status dsm_sync_reap(dsm_call *call, const dsm_sync *sync, uint32_t particip
   DSM_TRY(dsm_sync_kind_reap(call, sync, participant, incarnation, killed, &changed));
   if (!changed) return DSM_OK;
   DSM_CRASH_POINT("sync.reaped");
+  drop_claim(call, sync);
   dsm_sync_wake(sync, 0, DSM_SYNC_EVERYONE);
   dsm_sync_wake(sync, 1, DSM_SYNC_EVERYONE);
   return DSM_OK;
@@ -25,9 +39,12 @@ dsm_status dsm_sync_reap_all(dsm_call *call, uint32_t participant, uint32_t inca
     if (dsm_sync_at(call, index, &sync) != DSM_OK) continue;
     if (dsm_sync_reap(call, &sync, participant, incarnation, killed) == DSM_LOCK_TIMEOUT)
       worst = DSM_LOCK_TIMEOUT;
-    /* The dead process may have been about to wake others, or may have absorbed their wake-up. */
-    dsm_sync_wake(&sync, 0, DSM_SYNC_EVERYONE);
-    dsm_sync_wake(&sync, 1, DSM_SYNC_EVERYONE);
+    if (killed) drop_claim(call, &sync);
+    /* A killed process may have been about to wake others, and any process may have absorbed the
+     * wake-up of a thread. Every listener gets its own signal. */
+    for (unsigned which = 0; which < 2; which++)
+      if (killed || dsm_load_acquire_u32(&sync.record->sleep[which]) & DSM_WAKE_THREADS)
+        dsm_sync_wake(&sync, which, DSM_SYNC_EVERYONE);
   }
   return worst;
 }

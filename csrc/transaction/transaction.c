@@ -6,7 +6,7 @@
 #include "../base/crash.h"
 #include "../repair/repair.h"
 #include "transaction_steps.h"
-#include "../object/stripe_lock.h"
+#include "../object/stripe_notify.h"
 #include "../object/repair.h"
 #include "../stripe/preimage.h"
 
@@ -70,9 +70,14 @@ static dsm_status arrange(dsm_commit *self) {
 
 /* Drops the locks of the groups before `end`, the highest stripe first. */
 static void unlock(const dsm_commit *self, uint32_t end) {
-  for (uint32_t i = end; i-- > 0;)
-    if (self->accesses[i]->group.members)
-      dsm_stripe_drop(self->call, self->accesses[i]->stripe, &self->accesses[i]->group.route);
+  for (uint32_t i = end; i-- > 0;) {
+    const dsm_access *first = self->accesses[i];
+    uint64_t key_bits = 0;
+    if (!first->group.members) continue;
+    for (uint32_t member = 0; member < first->group.members; member++)
+      key_bits |= dsm_topic_key_bit(self->accesses[i + member]->key.hash);
+    dsm_stripe_drop_keys(self->call, first->stripe, &first->group.route, key_bits);
+  }
 }
 
 static dsm_status lock(const dsm_commit *self) {

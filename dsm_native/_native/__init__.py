@@ -7,6 +7,7 @@ Cluster:
     check             verification, repair and losses
     faults            conversion of core statuses to exceptions
     waiting           timeouts, waits for keys and process liveness
+    listener          waits in event loops, with event_loops.py
 
 Objects:
     reader, region    reads and writes of strong regions
@@ -33,6 +34,7 @@ Arrays:
 Synchronization:
     sync              the base class and wait loop of named primitives
     lock              locks and semaphores
+    turns             the order of their waiters
     rendezvous        barriers, events and conditions
     queue             queues
     atomics           counters and atomic arrays

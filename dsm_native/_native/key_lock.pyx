@@ -1,8 +1,10 @@
 # Acquires and releases key locks: a binding of csrc/object/key_lock.h.
 #
-# An attempt holds the GIL unless another writer has the stripe's lock. Nothing here decides how to
-# sleep: a thread that must wait calls `_sleep`, which dsm_native.regions.key_lock supplies.
+# An attempt holds the GIL unless another writer has the stripe's lock. Callers that are willing
+# to wait take turns (turns.pyx). dsm_native.regions.key_lock adds the wait of an asyncio task.
 cimport cython
+from cpython.exc cimport PyErr_CheckSignals
+from cpython.object cimport PyObject
 from dsm_native._native.codec cimport decode_key, encode_key
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_VERSION_CONFLICT,
@@ -12,16 +14,20 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
 from dsm_native._native.region cimport RegionCore
+from dsm_native._native.turns cimport Turn, dsm_turn_claimed, dsm_turn_shm
 from dsm_native._native.waiting cimport Call, TimedCall
 from libc.math cimport INFINITY
 
 import os
+import sys
 import threading
-from types import BuiltinFunctionType
 
 from dsm_native._native.sync import give_by, take_by
-from dsm_native._native.waiting import process_alive, process_self
+from dsm_native._native.waiting import Awaited, process_alive, process_self
 from dsm_native.exceptions import DSMError, ForkedError, NotOwnerError, UsageError
+
+include "greenlets.pxi"
+include "thread_identity.pxi"
 
 
 cdef extern from "object/key_lock.h" nogil:
@@ -32,6 +38,7 @@ cdef extern from "object/key_lock.h" nogil:
         uint64_t start_ticks
         uint64_t thread
     dsm_status dsm_key_locks_open(dsm_call *call) noexcept
+    dsm_turn_shm *dsm_key_lock_turn(const dsm_space *space, uint32_t stripe) noexcept
     dsm_status dsm_key_lock_holder(dsm_call *call, const dsm_key *key,
                                    dsm_key_holder_shm *out) noexcept
     dsm_status dsm_key_lock_take(dsm_call *call, const dsm_key *key, uint32_t replicas,
@@ -44,6 +51,7 @@ cdef extern from "object/key_lock.h" nogil:
                               uint8_t *bytes, dsm_key *out) noexcept
 
 cdef extern from "stripe/change_notify.h" nogil:
+    void dsm_change_notify(dsm_space *space, uint32_t stripe) noexcept
     uint32_t dsm_change_notify_arm(dsm_space *space, uint32_t stripe) noexcept
     void dsm_change_notify_wait(dsm_space *space, uint32_t stripe, uint32_t armed,
                                 uint32_t wait_us) noexcept
@@ -56,20 +64,19 @@ cdef extern from *:
     """
     bint dsm__has_stamps(const dsm_space *space) noexcept nogil
 
-cdef extern from "Python.h":
-    unsigned long PyThread_get_thread_ident() noexcept nogil
+cdef extern from *:
+    """
+    #define dsm__current_context() (PyThreadState_Get()->context)
+    """
+    PyObject *current_context "dsm__current_context"() noexcept  # of `contextvars`, or NULL
 
 cdef enum:
     SPINS = 4  # lost races after which a waiter goes to sleep
+    RECHECK_S = 1  # how often a greenlet checks a holder that may have left the cluster
     REPLACING_S = 2  # how long a change waits for a segment that is being replaced
 
 
 cdef dsm_key_holder_shm own_process  # its pid is 0 until first needed, and again after a fork
-# gevent replaces `threading.get_ident`, and so makes each greenlet a holder of its own.
-cdef dict threading_names = vars(threading)
-cdef object native_get_ident = (
-    threading.get_ident if type(threading.get_ident) is BuiltinFunctionType
-    and threading.get_ident.__module__ == "_thread" else None)
 cdef object plain_acquire = None, plain_release = None
 
 
@@ -91,11 +98,7 @@ cdef inline int identify(dsm_key_holder_shm *out) except -1:
         pid, own_process.start_ticks = process_self()
         own_process.pid = pid
     out[0] = own_process
-    get_ident = threading_names["get_ident"]
-    if get_ident is native_get_ident:
-        out.thread = PyThread_get_thread_ident()
-    else:
-        out.thread = get_ident()
+    out.thread = thread_ident()
     return 0
 
 
@@ -123,12 +126,14 @@ cdef class KeyLockTable:
 
     cdef readonly RegionCore region  # its keys are the names
     cdef Handle handle
+    cdef dict contexts  # hash of a lock that this process holds -> the context that acquired it
 
     def __cinit__(self, RegionCore region not None):
         cdef Call call = Call(region.handle)
         call.check(dsm_key_locks_open(&call.raw), region.name)
         self.region = region
         self.handle = region.handle
+        self.contexts = {}
 
     def names(self):
         """Return the names of the locks that have a holder, whether it is alive or not."""
@@ -149,26 +154,6 @@ cdef class KeyLockTable:
         _keep = self.encode(name, &key)
         self.read(&key, name, &holder)
         return as_tuple(&holder)
-
-    def wait(self, tuple name, tuple holder, double seconds):
-        """Sleep for at most one slice while a lock has this holder. Any wake-up ends the sleep.
-
-        Returns:
-            True if the lock no longer has that holder, and otherwise None.
-        """
-        cdef dsm_key key
-        _keep = self.encode(name, &key)
-        cdef Call call = Call(self.handle, 0)
-        cdef uint32_t stripe = dsm_key_stripe(call.raw.space, key.hash)
-        cdef uint32_t armed = dsm_change_notify_arm(call.raw.space, stripe)
-        cdef uint32_t wait_us = <uint32_t>min(max(seconds, 0) * 1e6 + 1, DSM_LOCK_SLICE_MS * 1e3)
-        if self.holder(name) != holder:
-            return True
-        if seconds <= 0:
-            return None
-        with nogil:
-            dsm_change_notify_wait(call.raw.space, stripe, armed, wait_us)
-        return self.holder(name) != holder or None
 
     cdef object encode(self, tuple name, dsm_key *key):
         # Returns the object that owns the key's bytes.
@@ -210,11 +195,28 @@ cdef class KeyLockTable:
         return status == DSM_OK
 
 
+@cython.final
+cdef class KeyTurn(Turn):
+    """A waiter's turn at a key lock."""
+
+    cdef uint32_t stripe
+
+    def __init__(self, KeyLockCore lock not None):
+        cdef Handle handle = lock.bind().handle
+        handle_ready(handle)
+        self.stripe = dsm_key_stripe(handle.space, lock.encoded.hash)
+        self.begin(handle, dsm_key_lock_turn(handle.space, self.stripe), lock.encoded.hash)
+
+    cdef void wake_others(self, bint acquired) noexcept:
+        if not acquired:
+            dsm_change_notify(self.handle.space, self.stripe)
+
+
 cdef class KeyLockCore:
     """The native part of `dsm_native.KeyLock`.
 
-    Subclasses provide `acquire`, `release`, `_open_table` and `_sleep`. The `with` statement is
-    compiled, so that no exception from a signal handler leaves the lock held.
+    Subclasses provide `acquire`, `release`, `_open_table` and `_watch_holder`. The `with` statement
+    is compiled, so that no exception from a signal handler leaves the lock held.
     """
 
     cdef readonly object _region
@@ -224,7 +226,7 @@ cdef class KeyLockCore:
     cdef readonly tuple _name
     cdef object key_memory
     cdef dsm_key encoded
-    # The thread that holds the lock through this object. Only that thread stores it.
+    # The thread that acquired the lock through this object.
     cdef dsm_key_holder_shm held
     cdef uint64_t acquisitions
 
@@ -272,6 +274,8 @@ cdef class KeyLockCore:
                 break
         self.held = caller[0]
         self.acquisitions += 1
+        if current_context() != NULL:
+            table.contexts[self.encoded.hash] = <object>current_context()
         self.owner_died = holder.pid or None
         if table.handle.cluster != NULL and dsm__has_stamps(table.handle.space):
             try:
@@ -281,11 +285,39 @@ cdef class KeyLockCore:
                 raise
         return True
 
+    cdef bint attempt_in_turn(self, const dsm_key_holder_shm *caller, Turn turn,
+                              dsm_key_holder_shm *holder, bint spins=False) except -1:
+        # Like `attempt`, unless an older waiter has a claim. `turn` is None before the wait.
+        cdef KeyLockTable table = self.bind()
+        cdef bint available
+        handle_ready(table.handle)
+        cdef dsm_space *space = table.handle.space
+        cdef uint64_t hash = self.encoded.hash
+        if not dsm_turn_claimed(dsm_key_lock_turn(space, dsm_key_stripe(space, hash)), hash):
+            return self.attempt(caller, spins, holder)
+        table.read(&self.encoded, self._name, holder)
+        if turn is None:
+            return False
+        available = not holder.pid or not process_alive(holder.pid, holder.start_ticks)
+        return turn.allows(available) and available and self.attempt(caller, False, holder)
+
     def _try_acquire(self):
-        """Acquire the lock and return None, or return its live holder, even if it is the caller."""
+        """Acquire the lock if it has no live holder, even if other callers wait."""
         cdef dsm_key_holder_shm caller, holder
         identify(&caller)
-        return None if self.attempt(&caller, False, &holder) else as_tuple(&holder)
+        return self.attempt(&caller, False, &holder)
+
+    def _try_in_turn(self, Turn turn):
+        """Acquire the lock if it has no live holder and no older waiter has a claim."""
+        cdef dsm_key_holder_shm caller, holder
+        identify(&caller)
+        return self.attempt_in_turn(&caller, turn, &holder)
+
+    @property
+    def _line(self):
+        """The name of the line in which the lock's waiters stand."""
+        self.bind()
+        return "key lock", self.encoded.hash
 
     def _acquire(self, double seconds):
         """Acquire the lock and return None, or return its holder after `seconds`."""
@@ -293,20 +325,82 @@ cdef class KeyLockCore:
 
     cdef object take(self, double seconds):
         cdef dsm_key_holder_shm caller, holder
-        cdef uint64_t start = 0
-        cdef double left
+        cdef bint acquired = False
         identify(&caller)
-        while not self.attempt(&caller, seconds > 0, &holder):
-            if same_holder(&holder, &caller):
-                raise UsageError(
-                    f"cannot acquire the lock of {self._key!r}: this thread already holds it, and "
-                    "it is not reentrant")
-            start = start or dsm_os_monotonic_ns()
+        if self.attempt_in_turn(&caller, None, &holder, seconds > 0):
+            return None
+        if same_holder(&holder, &caller) and not self.serves_another_caller():
+            raise UsageError(
+                f"cannot acquire the lock of {self._key!r}: this thread already holds it, and "
+                "it is not reentrant")
+        if seconds > 0:
+            turn = KeyTurn(self)
+            try:
+                with Awaited(self._table.region, self._name):
+                    if (green_wait := greenlet_waits()) is None:
+                        acquired = self.blocks_thread(&caller, turn, seconds)
+                    else:
+                        acquired = self.blocks_greenlet(green_wait, &caller, turn, seconds)
+            finally:
+                turn.end(acquired)
+        return None if acquired or self.attempt(&caller, False, &holder) else as_tuple(&holder)
+
+    cdef bint serves_another_caller(self) except -1:
+        # A pool's thread can acquire the lock for one request and then run the next, as FastAPI's
+        # do. Each request has its own context, and the first one releases in any thread.
+        context = self._table.contexts.get(self.encoded.hash)
+        if context is None or <PyObject *>context == current_context():
+            return False
+        if "asyncio" in sys.modules and sys.modules["asyncio"]._get_running_loop() is not None:
+            return False
+        return threading.current_thread() is not threading.main_thread()
+
+    cdef bint blocks_thread(self, const dsm_key_holder_shm *caller, KeyTurn turn,
+                            double seconds) except -1:
+        cdef uint64_t start = dsm_os_monotonic_ns()
+        cdef dsm_key_holder_shm holder
+        cdef uint32_t armed = 0, wait_us
+        cdef bint is_first
+        cdef double left
+        cdef Call call
+        turn.join_line(self._line)
+        while True:
+            handle_ready(turn.handle)
+            is_first = turn.is_first()
+            if is_first:
+                armed = dsm_change_notify_arm(turn.handle.space, turn.stripe)
+                if self.attempt_in_turn(caller, turn, &holder):
+                    return True
             left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
             if left <= 0:
-                return as_tuple(&holder)
-            self._sleep(as_tuple(&holder), left)
-        return None
+                return False
+            if not is_first:
+                turn.sleep_in_line(left, 0)
+                continue
+            if holder.pid:
+                self._watch_holder(holder.pid)
+            wait_us = <uint32_t>min(min(left, turn.claim()) * 1e6 + 1, DSM_LOCK_SLICE_MS * 1e3)
+            call = Call(turn.handle, 0)
+            with nogil:
+                dsm_change_notify_wait(call.raw.space, turn.stripe, armed, wait_us)
+            call.leave()
+            PyErr_CheckSignals()
+
+    cdef bint blocks_greenlet(self, green_wait, const dsm_key_holder_shm *caller, KeyTurn turn,
+                              double seconds) except -1:
+        from dsm_native._native.listener import KeyWatch
+        cdef uint64_t start = dsm_os_monotonic_ns()
+        cdef dsm_key_holder_shm holder
+        cdef bint is_first
+        with green_wait(KeyWatch(self._table.region, self._name), self._line) as wait:
+            while True:
+                is_first = wait.arm()
+                if is_first and self.attempt_in_turn(caller, turn, &holder):
+                    return True
+                left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
+                if left <= 0:
+                    return False
+                wait.block(min(left, turn.claim(), RECHECK_S) if is_first else left)
 
     def _release(self):
         """Release the lock and wake its waiters."""
@@ -315,16 +409,15 @@ cdef class KeyLockCore:
     cdef int give(self) except -1:
         cdef dsm_key_holder_shm caller
         identify(&caller)
-        if self.held.pid == 0 or self.held.thread != caller.thread:
+        if self.held.pid == 0:
             raise NotOwnerError(
-                f"cannot release the lock of {self._key!r}: it is not held through this handle by "
-                f"thread {caller.thread}; its holders are "
-                f"{[self.held.thread] if self.held.pid else 'none'}")
+                f"cannot release the lock of {self._key!r}: it is not held through this handle")
         if self.held.pid != caller.pid:
             raise ForkedError(
                 f"cannot release the lock of {self._key!r} in a forked child: it is held by the "
                 f"parent process {self.held.pid}")
         cdef Handle handle = self._table.handle
+        caller.thread = self.held.thread  # any thread may release
         try:
             if handle.cluster != NULL and dsm__has_stamps(handle.space):
                 give_by(handle, "key", *self._name)
@@ -335,6 +428,8 @@ cdef class KeyLockCore:
     cdef int free(self, const dsm_key_holder_shm *caller) except -1:
         cdef bint freed
         self.held.pid = 0  # first, because the next thread may acquire before the release returns
+        if self._table.contexts:
+            self._table.contexts.pop(self.encoded.hash, None)
         try:
             freed = self._table.change(&self.encoded, self._name, NULL, caller)
         except BaseException:
@@ -354,10 +449,9 @@ cdef class KeyLockCore:
             pass
         return 0
 
-    cdef int release_if_held(self) except -1:
-        cdef dsm_key_holder_shm caller
-        identify(&caller)
-        if same_holder(&self.held, &caller):
+    cdef int release_if_held(self, uint64_t acquisition) except -1:
+        # Releases the lock unless that has happened, or another thread has acquired it since.
+        if self.held.pid and self.acquisitions == acquisition:
             try:
                 self.give()
             except Exception:
@@ -372,17 +466,19 @@ cdef class KeyLockCore:
             else:
                 self.acquire()
         except BaseException:
-            if self.acquisitions != before:  # it may have been interrupted after the acquisition
-                self.release_if_held()
+            # It may have been interrupted after the acquisition.
+            if self.acquisitions != before and self.held.thread == thread_ident():
+                self.release_if_held(self.acquisitions)
             raise
         return self
 
     def __exit__(self, *exception):
+        cdef uint64_t acquisition = self.acquisitions
         try:
             if type(self).release is plain_release:
                 self.give()
             else:
                 self.release()
         except BaseException:
-            self.release_if_held()  # it may have been interrupted before the release
+            self.release_if_held(acquisition)  # it may have been interrupted before the release
             raise

@@ -1,7 +1,9 @@
 # Locks and semaphores. An uncontended acquire or release is one call of the core, with the GIL
-# held.
+# held. Callers that are willing to wait take turns (turns.pyx).
+cimport cython
 from dsm_native._native.core cimport (
-    cbool, dsm_call, dsm_call_make, DSM_OK, dsm_os_process_state, dsm_status, uint32_t,
+    cbool, dsm_call, dsm_call_make, DSM_OK, dsm_os_monotonic_ns, dsm_os_process_state, dsm_status,
+    uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
@@ -10,8 +12,10 @@ from dsm_native._native.sync cimport (
     SyncCore, attempt_at, dsm_sync_holder, dsm_sync_lock_depth, dsm_sync_lock_depth_set,
     dsm_sync_lock_holder, dsm_sync_lock_mine, dsm_sync_lock_release, dsm_sync_lock_spin,
     dsm_sync_lock_try, dsm_sync_party_self, dsm_sync_semaphore_release, dsm_sync_semaphore_try,
-    dsm_sync_semaphore_value, dsm_sync_wake, seconds_of,
+    DSM_SYNC_EVERYONE, dsm_sync_prepare, dsm_sync_semaphore_value, dsm_sync_wake, seconds_of,
 )
+from dsm_native._native.turns cimport Turn, dsm_turn_claimed, dsm_turn_of_record
+from libc.math cimport INFINITY
 
 import threading
 
@@ -19,24 +23,110 @@ from dsm_native._native.parsing import parse_count
 from dsm_native.exceptions import ForkedError, NotOwnerError, UsageError
 
 include "durations.pxi"
+include "greenlets.pxi"
+include "thread_identity.pxi"
 
 cdef object NO_TIMEOUT = -1
-
-
-cdef extern from "Python.h":
-    unsigned long PyThread_get_thread_ident() noexcept nogil
 
 
 cdef enum:
     SPINS = 4  # lost races after which a waiter goes to sleep
 
 
-cdef inline uint32_t thread_self() noexcept nogil:
-    # Thread descriptors are aligned to 64 bytes, and their addresses are less than 2**38 apart.
-    return <uint32_t>(PyThread_get_thread_ident() >> 6)
+cdef inline uint32_t thread_self() except? 0:
+    # Threads and greenlets are at least 64 bytes apart, and less than 2**38.
+    return <uint32_t>(thread_ident() >> 6)
 
 
-cdef class LockCore(SyncCore):
+@cython.final
+cdef class ObjectTurn(Turn):
+    """A waiter's turn at a lock or semaphore."""
+
+    cdef SyncCore core
+
+    def __init__(self, SyncCore core not None):
+        handle_ready(core.handle)
+        self.core = core
+        self.begin(core.handle, dsm_turn_of_record(core.sync.record), 0)
+
+    cdef void wake_others(self, bint acquired) noexcept:
+        if not acquired or self.core.sync.kind == DSM_SYNC_SEMAPHORE:
+            dsm_sync_wake(&self.core.sync, 0, DSM_SYNC_EVERYONE)
+
+
+cdef class Acquirable(SyncCore):
+    """The base class of locks and semaphores, with their waits."""
+
+    cdef bint is_available(self) except -1:
+        raise NotImplementedError
+
+    cdef int lets_go_of_one(self) except -1:
+        raise NotImplementedError
+
+    @cython.final
+    cdef inline bint tries_in_turn(self, Attempt *what, Turn turn) except -1:
+        # Makes one attempt, unless an older waiter has a claim. `turn` is None before the wait.
+        handle_ready(self.handle)
+        if turn is None:
+            return (not dsm_turn_claimed(dsm_turn_of_record(self.sync.record), 0)
+                    and self.tries(what))
+        return turn.allows(self.is_available()) and self.tries(what)
+
+    cdef bint waits_in_turn(self, Attempt *what, double seconds) except -1:
+        # Like `waits`. When the time is up, a last attempt ignores the other waiters.
+        cdef Turn turn = ObjectTurn(self)
+        cdef bint acquired = False
+        cdef double limit = INFINITY if seconds < 0 else seconds
+        try:
+            if (green_wait := greenlet_waits()) is None:
+                acquired = self.blocks_thread(what, turn, limit)
+            else:
+                acquired = self.blocks_greenlet(green_wait, what, turn, limit)
+        finally:
+            turn.end(acquired)
+        return acquired or self.tries(what) or self.inherits(what)
+
+    cdef bint blocks_thread(self, Attempt *what, Turn turn, double seconds) except -1:
+        cdef uint64_t start = dsm_os_monotonic_ns()
+        cdef uint32_t prepared = 0
+        cdef bint is_first
+        cdef double left
+        turn.join_line(self.sync.index)
+        while True:
+            is_first = turn.is_first()
+            if is_first:
+                prepared = dsm_sync_prepare(&self.sync, 0)
+                if self.tries_in_turn(what, turn):
+                    return True
+            left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
+            if left <= 0:
+                return False
+            if is_first:
+                self.sleeps(0, prepared, min(left, turn.claim()))
+            else:
+                turn.sleep_in_line(left, self.sync.index + 1)
+
+    cdef bint blocks_greenlet(self, green_wait, Attempt *what, Turn turn, double seconds) except -1:
+        from dsm_native._native.listener import ObjectWatch
+        cdef uint64_t start = dsm_os_monotonic_ns()
+        cdef bint is_first, acquired = False
+        try:
+            with green_wait(ObjectWatch(self, 0), (self.sync.index, 0)) as wait:
+                while True:
+                    is_first = wait.arm()
+                    acquired = is_first and self.tries_in_turn(what, turn)
+                    left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
+                    if acquired or left <= 0:
+                        break
+                    wait.block(min(left, turn.claim()) if is_first else left)
+        except BaseException:
+            if acquired:  # the end of the wait was interrupted
+                self.lets_go_of_one()
+            raise
+        return acquired
+
+
+cdef class LockCore(Acquirable):
     """The native part of `dsm_native.Lock`: acquiring and releasing."""
 
     cdef uint32_t held_as
@@ -58,15 +148,36 @@ cdef class LockCore(SyncCore):
             self.held_as = dsm_sync_party_self(call.space)
         return status
 
+    cdef bint is_available(self) except -1:
+        cdef dsm_sync_holder holder
+        dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
+        return holder.party == 0
+
+    cdef int lets_go_of_one(self) except -1:
+        return self.lets_go()
+
     cdef bint takes(self, Attempt *what, double seconds) except -1:
-        # Spin first, because a lock that is held only briefly is not worth sleeping for.
         cdef int _time
+        if self.tries_in_turn(what, None):
+            return True
+        if self.sync.settings[0] and dsm_sync_lock_mine(self.handle.space, &self.sync, what.number):
+            return self.tries(what)  # the owner does not wait for its turn
+        # Spin first, because a lock that is held only briefly is not worth sleeping for.
         for _time in range(SPINS):
             if not dsm_sync_lock_spin(self.handle.space, &self.sync):
                 break
-            if self.tries(what):
+            if self.tries_in_turn(what, None):
                 return True
-        return self.waits(what, 0, seconds)
+        return self.waits_in_turn(what, seconds)
+
+    def _try_in_turn(self, Turn turn):
+        """Acquire the lock if it is free and no older waiter has a claim."""
+        cdef Attempt what
+        what.number = thread_self()
+        if not self.tries_in_turn(&what, turn):
+            return False
+        self.has()
+        return True
 
     def acquire(self, bint blocking=True, timeout=-1):
         """Acquire the lock, like `threading.Lock.acquire`.
@@ -96,9 +207,9 @@ cdef class LockCore(SyncCore):
                 raise OverflowError("timeout value is too large")
             seconds = seconds_of(timeout)
         what.number = thread_self()
-        if not self.tries(&what):
-            if not (self.takes(&what, seconds) if blocking else self.inherits(&what)):
-                return False
+        if not (self.takes(&what, seconds) if blocking
+                else self.tries(&what) or self.inherits(&what)):
+            return False
         self.has()
         return True
 
@@ -119,10 +230,11 @@ cdef class LockCore(SyncCore):
         return 0
 
     def release(self):
-        """Release the lock.
+        """Release the lock. Unless it is reentrant, any thread of the holding process may do that.
 
         Raises:
-            NotOwnerError: If this thread does not hold the lock. This is a `RuntimeError`.
+            NotOwnerError: If this process does not hold the lock, or if the lock is reentrant and
+                this thread does not hold it. This is a `RuntimeError`.
             ForkedError: If this is a forked child and its parent holds the lock.
         """
         try:
@@ -145,8 +257,7 @@ cdef class LockCore(SyncCore):
     def __enter__(self):
         cdef Attempt what
         what.number = thread_self()
-        if not self.tries(&what):
-            self.takes(&what, -1)
+        self.takes(&what, -1)
         self.has()
         return True
 
@@ -231,7 +342,7 @@ cdef enum:
     GIVE = 1
 
 
-cdef class SemaphoreCore(SyncCore):
+cdef class SemaphoreCore(Acquirable):
     """The native part of `dsm_native.Semaphore`."""
 
     def __init__(self, Handle handle, str name, uint32_t value, bint bounded):
@@ -260,13 +371,26 @@ cdef class SemaphoreCore(SyncCore):
         if not blocking and timeout is not None:
             raise UsageError("can't specify timeout for non-blocking acquire")
         what.action = TAKE
-        if self.tries(&what):
+        if not blocking:
+            return (self.tries(&what) or self.inherits(&what)) and self.has()
+        if self.tries_in_turn(&what, None):
             return self.has()
-        if not (self.waits(&what, 0, seconds_of(timeout)) if blocking else self.inherits(&what)):
+        if not self.waits_in_turn(&what, seconds_of(timeout)):
             return False
         if what.number:  # releases during this thread's wake-up woke no other waiter
             dsm_sync_wake(&self.sync, 0, 1)
         return self.has()
+
+    def _try_in_turn(self, Turn turn):
+        """Acquire a permit if one is available and no older waiter has a claim."""
+        cdef Attempt what = attempt_at(TAKE, 0)
+        return self.tries_in_turn(&what, turn) and self.has()
+
+    cdef bint is_available(self) except -1:
+        return self.value > 0
+
+    cdef int lets_go_of_one(self) except -1:
+        return self.lets_go(1)
 
     cdef bint has(self) except -1:
         # A permit is now held. If the Python code here is interrupted, it is released again.

@@ -2,8 +2,8 @@
 #
 # An attempt is one call of the core, which blocks for at most one slice. The first attempt holds
 # the GIL. A waiter then sleeps without it, in slices of at most 50 ms. After each slice it checks
-# for signals, the timeout, a stopped cluster and dead holders. dsm_native.sync.locks adds `with`,
-# `await` and pickling.
+# for signals, the timeout, a stopped cluster and dead holders. A greenlet waits in its hub instead
+# (event_loops.py). dsm_native.sync.locks adds `with`, `await` and pickling.
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
@@ -14,6 +14,7 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error, fault_text, raise_for
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.waiting cimport Call
+from libc.math cimport INFINITY
 
 import weakref
 
@@ -23,6 +24,7 @@ from dsm_native._native.hooks import resolve
 from dsm_native.exceptions import UsageError
 
 include "durations.pxi"
+include "greenlets.pxi"
 
 cdef extern from "sync/sync_names.h" nogil:
     dsm_status dsm_sync_delete(dsm_call *call, const dsm_sync *sync) noexcept
@@ -358,6 +360,8 @@ cdef class SyncCore:
         cdef uint32_t prepared
         cdef double left = seconds
         handle_ready(self.handle)
+        if seconds != 0 and (green_wait := greenlet_waits()) is not None:
+            return waits_green(self, green_wait, what, which, seconds)
         while True:
             prepared = dsm_sync_prepare(&self.sync, which)
             if self.tries(what):
@@ -368,23 +372,28 @@ cdef class SyncCore:
                     return self.inherits(what)
             self.sleeps(which, prepared, left)
 
-    # ---- waiting in an event loop -------------------------------------------------------------
-
     def _prepare_wait(self, unsigned which):
-        """Register a waiter, and return the value to pass to `_sleep_on`."""
+        """Register a waiting thread, and return the word that a wake-up changes. For tests."""
         handle_ready(self.handle)
         return dsm_sync_prepare(&self.sync, which & 1)
 
-    def _sleep_on(self, unsigned which, uint32_t prepared, double seconds):
-        """Sleep until a change since `_prepare_wait`, for at most 50 ms. Any thread may call this.
-        """
-        handle_ready(self.handle)
-        self.sleeps(which & 1, prepared, seconds)
 
-    def _forward_wakeup(self, unsigned which):
-        """Wake another waiter, on behalf of one that was woken but gives up."""
-        handle_ready(self.handle)
-        dsm_sync_wake(&self.sync, which & 1, 1)
+cdef bint waits_green(SyncCore core, green_wait, Attempt *what, unsigned which,
+                      double seconds) except -1:
+    # Like `SyncCore.waits`, while other greenlets run. An item or a place in a queue serves only
+    # one waiter, so those take turns.
+    from dsm_native._native.listener import ObjectWatch
+    cdef uint64_t start = dsm_os_monotonic_ns()
+    cdef double left = INFINITY
+    line = (core.sync.index, which, what.action) if core.sync.kind == DSM_SYNC_QUEUE else None
+    with green_wait(ObjectWatch(core, which), line) as wait:
+        while not (wait.arm() and core.tries(what)):
+            if seconds >= 0:
+                left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
+                if left <= 0:
+                    return core.tries(what) or core.inherits(what)
+            wait.block(left)
+    return True
 
 
 cdef extern from "sync/sync_valid.h" nogil:

@@ -1,7 +1,7 @@
 # Timeouts, waits for a key to change, the registry of waiters, and process liveness checks.
 #
 # A wait sleeps on a word of the key's stripe without the GIL. After each slice it checks for
-# signals, a stopped cluster and a change of the object.
+# signals, a stopped cluster and a change of the object. A greenlet waits in its hub instead.
 from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
 from dsm_native._native.codec cimport encode_key, encode_sought_key
 from dsm_native._native.core cimport (
@@ -16,6 +16,7 @@ from dsm_native._native.handle cimport Handle, handle_ready
 import os
 
 include "durations.pxi"
+include "greenlets.pxi"
 
 
 cdef tuple known_self = (0, 0)
@@ -137,17 +138,20 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
     cdef dsm_status status
     cdef dsm_cluster *cluster
     cdef dsm_call call
-    cdef uint32_t stripe, armed, wait_us
+    cdef uint32_t stripe, armed = 0, wait_us
     cdef uint64_t version, start = dsm_os_monotonic_ns()
     cdef double left
     cdef bint slept = False
+    if seconds > 0 and (green_wait := greenlet_waits()) is not None:
+        return wait_version_green(green_wait, region, key, newer_than, seconds, once)
     handle_ready(handle)
     _keep = encode_key(key, scratch, handle, region._index, &encoded)
     stripe = dsm_key_stripe(handle.space, encoded.hash)
     while True:
         handle_ready(handle)
         call = dsm_call_make(handle.space, 0)
-        armed = dsm_change_notify_arm(handle.space, stripe)
+        if seconds > 0:  # a mere check must not make writers notify
+            armed = dsm_change_notify_arm(handle.space, stripe)
         version = 0
         status = dsm_read_version(&call, &encoded, &version)
         if status != DSM_OK and status != DSM_NOT_FOUND:
@@ -171,6 +175,21 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
             dsm_cluster_exit(cluster)
         slept = True
         PyErr_CheckSignals()
+
+
+cdef object wait_version_green(green_wait, region, key, newer_than, double seconds, bint once):
+    from dsm_native._native.listener import KeyWatch
+    cdef uint64_t start = dsm_os_monotonic_ns()
+    with green_wait(KeyWatch(region, key, None if once else newer_than)) as wait:
+        while True:
+            wait.arm()
+            version = wait_version(region, key, newer_than, 0)
+            left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
+            if version is not None or left <= 0:
+                return version
+            wait.block(left)
+            if once:
+                seconds = 0
 
 
 cdef class Awaited:

@@ -19,6 +19,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.awaiting import wait_version_async
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._native.cache import Entry, enclosing_loads
 from dsm_native._native.parsing import Duration
@@ -200,8 +201,6 @@ def obtain(request: Request, load: Callable[[], Any]) -> Any:
 
 async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> Any:
     """Return the value, or NO_VALUE, without blocking the event loop."""
-    from dsm_native.regions.shared_wait import wait_version_async
-
     try:
         with request:
             while request.must_wait():

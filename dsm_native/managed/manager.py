@@ -121,7 +121,7 @@ class Manager:
     JoinableQueue = Queue
 
     def Lock(self) -> locks.Lock:
-        """Create a lock. Only its owner can release it, and it is freed if the owner dies."""
+        """Create a lock. Only the holding process can release it, and it is freed if that dies."""
         return self._cluster.lock(_name())
 
     def RLock(self) -> locks.Lock:

@@ -2,26 +2,27 @@
 
 A held lock records its holder's pid, start time and thread (csrc/object/key_lock.h). A thread that
 finds the holder's process dead takes the lock over and reports that in `owner_died`. The native
-base class makes the attempts. Threads wait only in `_sleep`, and tasks only in `_sleep_async`.
+base class makes the attempts, and the waits of threads and greenlets.
 """
 
 from __future__ import annotations
 
 import math
-import time
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.aliases.names import public
-from dsm_native._base.deadline import SLICE_S, deadline_after
+from dsm_native._base.awaiting import acquire_in_turn
+from dsm_native._base.deadline import deadline_after
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
-from dsm_native._native.key_lock import KeyLockCore, KeyLockTable, inline_methods
+from dsm_native._native.event_loops import has_line
+from dsm_native._native.key_lock import KeyLockCore, KeyLockTable, KeyTurn, inline_methods
+from dsm_native._native.listener import KeyWatch
 from dsm_native._native.parsing import Duration, optional_timeout, parse_seconds
 from dsm_native._native.waiting import Awaited, process_alive, process_state
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.holders import watch_holder
-from dsm_native.regions.shared_wait import wait_async
 
 if TYPE_CHECKING:
     from dsm_native._native.handle import Handle
@@ -30,6 +31,7 @@ else:
     defer_imports(globals(), "Region")
 
 _REGION = OWN_REGIONS + "locks"
+_RECHECK_S = 1.0  # nothing reports the death of a holder that has left the cluster
 Holder = tuple[int, int, int]  # pid, start in clock ticks, thread
 
 
@@ -86,9 +88,9 @@ class KeyLock(KeyLockCore):
     """The lock of one key, with the interface of `threading.Lock`. Created by `Region.lock`.
 
     It excludes other holders of the same lock in any process. Reads, writes and transactions on the
-    key continue. The lock belongs to one thread and is not reentrant. Waiters are woken without
-    polling, and Ctrl-C or closing the cluster ends a wait. An unpickled handle refers to the same
-    lock.
+    key continue. The lock is not reentrant, and any thread of the holding process can release it.
+    Waiters get it in turn, and Ctrl-C or closing the cluster ends a wait. An unpickled handle
+    refers to the same lock.
 
     Attributes:
         owner_died: The pid of the previous holder if it exited without releasing, or else None.
@@ -124,12 +126,14 @@ class KeyLock(KeyLockCore):
             True if the lock was acquired.
         """
         deadline = deadline_after(optional_timeout(timeout))
-        while (holder := self._try_acquire()) is not None:
-            remaining = deadline - time.monotonic()
-            if remaining <= 0:
-                return False
-            await self._sleep_async(holder, remaining)
-        return True
+        line = self._line
+        if not has_line(self._region._handle, line) and self._try_in_turn(None):
+            return True
+        watch, turn = KeyWatch(self._table.region, self._name), KeyTurn(self)
+        with Awaited(self._table.region, self._name):
+            if await acquire_in_turn(watch, line, turn, self._try_in_turn, deadline, _RECHECK_S):
+                return True
+        return self._try_acquire()
 
     async def __aenter__(self) -> KeyLock:
         await self.acquire_async()
@@ -141,23 +145,14 @@ class KeyLock(KeyLockCore):
     def _open_table(self) -> KeyLockTable:
         return _table_of(self._region._handle)
 
-    def _sleep(self, holder: Holder, seconds: float) -> None:
-        """Block until the holder may have changed or died, for at most one slice."""
-        watch_holder(self._region._handle, holder[0])
-        with Awaited(self._table.region, self._name):
-            self._table.wait(self._name, holder, seconds)
-
-    async def _sleep_async(self, holder: Holder, seconds: float) -> None:
-        """Wait like `_sleep`, without blocking the event loop."""
-        change = self._table, repr(self._name), holder
-        with Awaited(self._table.region, self._name):
-            await wait_async(change, self._table.wait, (self._name, holder), min(seconds, SLICE_S))
+    def _watch_holder(self, pid: int) -> None:
+        watch_holder(self._region._handle, pid)
 
     def release(self) -> None:
         """Release the lock and wake its waiters.
 
         Raises:
-            NotOwnerError: If this thread does not hold the lock through this handle.
+            NotOwnerError: If the lock was not acquired through this handle.
             ForkedError: If the parent of this process holds it.
         """
         self._release()

@@ -1,7 +1,7 @@
 """Waits for a key to change, in a thread or in asyncio.
 
-A writer wakes the waiters of the key's stripe (csrc/stripe/change_notify.h). Waiters also check the
-key every 50 ms. Waits in asyncio share a few threads (shared_wait.py). Replicated regions use the
+A writer wakes the waiters of the key's stripe (csrc/stripe/change_notify.h). Threads also check the
+key every 50 ms. Tasks and greenlets wait through their loop's listener. Replicated regions use the
 same checks and errors, but compare timestamps (stamped_wait.py).
 """
 
@@ -10,12 +10,12 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.awaiting import wait_version_async
 from dsm_native._base.deadline import deadline_after
 from dsm_native._base.validation import check_lock_timeout
 from dsm_native._native.parsing import Count, Duration, optional_timeout, parse_count
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import KeyNotFoundError, UsageError, WaitTimeoutError
-from dsm_native.regions.shared_wait import wait_version_async
 
 if TYPE_CHECKING:
     from dsm_native.regions.region import Region

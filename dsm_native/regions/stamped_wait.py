@@ -11,6 +11,7 @@ import time
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.awaiting import wait_version_async
 from dsm_native._base.deadline import SLICE_S, deadline_after
 from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._native.replica_reader import note_shown, shown
@@ -18,9 +19,8 @@ from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, WaitTimeoutError
 from dsm_native.regions.key_wait import check_newer_than, timeout_error, wait_deadline
 from dsm_native.regions.region import Region
-from dsm_native.regions.shared_wait import wait_version_async
 
-ASYNC_SLICE_S = 1.0  # for a key that exists, because every change of it wakes the waiter
+ASYNC_SLICE_S = 1.0  # unless the key can appear and vanish unseen, every change wakes the waiter
 Found = tuple[Any, int, Any]
 
 
@@ -141,5 +141,5 @@ class StampedWait(Region):
             if remaining <= 0:
                 raise timeout_error(self, key, base, timeout, self._place)
             await wait_version_async(
-                self, key, local, min(ASYNC_SLICE_S if local else SLICE_S, remaining)
+                self, key, local, min(ASYNC_SLICE_S if local or not base else SLICE_S, remaining)
             )

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from dsm_native._base.awaiting import give_way
 from dsm_native._base.deadline import time_left
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name
 from dsm_native._native.handle import Handle
@@ -94,6 +95,7 @@ class Channel:
             MessagesLostError: If the reader fell behind by more than the history.
         """
         end = deadline_of(timeout)
+        await give_way()
         while not isinstance(found := self._next(), tuple):
             left = time_left(end)
             try:

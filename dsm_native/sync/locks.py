@@ -1,6 +1,6 @@
 """Named locks, semaphores, events and conditions, with the interfaces of `threading`.
 
-Each wait also has an `await` form. An owner is one thread of one process. When a process dies, its
+Each wait also has an `await` form. An owner is one thread or greenlet. When a process dies, its
 locks and permits are released, and the next owner of a lock can see why. Open these objects with
 `Cluster.lock` and the related methods. A pickled object attaches to its cluster when unpickled.
 """
@@ -41,7 +41,8 @@ class Lock(LockCore):
     """A named `threading.Lock`, or a `threading.RLock` if it is reentrant.
 
     `acquire` and `with` block the thread. `acquire_async` and `async with` let other tasks run.
-    Only the acquiring thread can release the lock.
+    Waiters get the lock in turn. Any thread of the holding process can release it, unless it is
+    reentrant.
 
     If the holder is killed, the next waiter gets the lock within about a millisecond and finds
     `previous_owner_died` set. If only the holding thread exits, the lock stays held.
@@ -77,9 +78,7 @@ class Lock(LockCore):
                 f"cannot await lock {self.name!r}: it is re-entrant, so it would not exclude the "
                 f"tasks of one thread; use a lock with reentrant=False"
             )
-        if self.acquire(False):
-            return True
-        return await waiting.until(self, 0, lambda: self.acquire(False), timeout)
+        return await waiting.acquire(self, timeout)
 
     async def __aenter__(self) -> None:
         await self.acquire_async()
@@ -116,12 +115,7 @@ class Semaphore(SemaphoreCore):
         Returns:
             True if a permit was acquired, False if the timeout expired.
         """
-        if self.acquire(False):
-            return True
-        taken = await waiting.until(self, 0, lambda: self.acquire(False), timeout)
-        if taken and self.value:
-            self._forward_wakeup(0)
-        return taken
+        return await waiting.acquire(self, timeout)
 
     async def __aenter__(self) -> None:
         await self.acquire_async()

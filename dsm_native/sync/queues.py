@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from dsm_native._base.aliases.names import with_aliases
+from dsm_native._base.awaiting import give_way
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.parsing import Duration
 from dsm_native._native.queue import QueueCore
@@ -286,12 +287,15 @@ class Queue(QueueCore, Generic[Item]):
                 return False
             return True
 
-        if not attempt() and not await waiting.until(self, 1, attempt, timeout):
+        await give_way()
+        if attempt() or await waiting.until(
+            self, 1, lambda: not self.full() and attempt(), timeout, in_line=True
+        ):
+            return
+        if not attempt():  # it also reclaims the places of dead processes
             raise QueueFullError(
                 f"cannot put into queue {self.name!r}: it is full (maxsize={self.maxsize})"
             )
-        if not self.full():
-            self._forward_wakeup(1)
 
     async def _get_async(self, get: Callable[[bool], Any], timeout: Duration | None) -> Any:
         got = _MISSING
@@ -304,11 +308,15 @@ class Queue(QueueCore, Generic[Item]):
                 return False
             return True
 
-        if not attempt() and not await waiting.until(self, 0, attempt, timeout):
-            raise QueueEmptyError(f"cannot get from queue {self.name!r}: it is empty")
-        if not self.empty():
-            self._forward_wakeup(0)
-        return got
+        def attempt_if_ready() -> bool:
+            return not self.empty() and attempt()
+
+        await give_way()
+        if attempt_if_ready() or await waiting.until(
+            self, 0, attempt_if_ready, timeout, in_line=True
+        ):
+            return got
+        return get(False)  # it also reclaims the items of dead processes, or raises
 
     async def get_async(self, timeout: Duration | None = None) -> Item:
         """Remove and return the first item without blocking the event loop. See `get`.

@@ -16,6 +16,7 @@ from children import Child
 from processes import eventually, run, said, started
 
 import dsm_native as dsm
+from dsm_native._native import event_loops
 from dsm_native._native.waiting import pidfd_open
 
 
@@ -81,25 +82,15 @@ def test_threads_share_one_lock_object_and_leave_it_free(region):
     assert region.lock("shared").acquire(timeout=2)
 
 
-def test_owner_is_the_thread(region):
+def test_holder_cannot_acquire_again_or_release_through_another_handle(region):
     lock = region.lock("a")
     with lock:
         with pytest.raises(dsm.UsageError, match="already"):
             lock.acquire()
         with pytest.raises(dsm.UsageError, match="already"):
             region.lock("a").acquire()
-        errors = []
-
-        def release():
-            try:
-                lock.release()
-            except dsm.UsageError as error:
-                errors.append(error)
-
-        thread = threading.Thread(target=release)
-        thread.start()
-        thread.join()
-        assert len(errors) == 1
+        with pytest.raises(dsm.NotOwnerError):
+            region.lock("a").release()
     with pytest.raises(dsm.UsageError):
         lock.release()
 
@@ -325,18 +316,13 @@ def test_waiters_are_reported(shared, region):
         eventually(lambda: waiting() == {"1": set(), "2": set()}, "the dead wait no more")
 
 
-def test_a_task_that_is_cancelled_as_the_lock_becomes_free_ends(region, monkeypatch):
-    shielded = []
-    shield = asyncio.shield
-    monkeypatch.setattr(
-        asyncio, "shield", lambda told: shielded.append(shield(told)) or shielded[-1]
-    )
-
+def test_a_task_that_is_cancelled_as_the_lock_becomes_free_ends(region):
     async def race():
         async with region.lock("till"):
             waiting = asyncio.create_task(region.lock("till").acquire_async())
             await asyncio.sleep(0)
-        shielded[-1].set_result(1)  # as if the change were reported
+        for waker in event_loops._wakers.values():
+            waker._collect()  # reports the change before the task can run
         waiting.cancel()
         with pytest.raises(asyncio.CancelledError):
             await waiting

@@ -1,0 +1,24 @@
+/* Checks the participants in turn, and retires dead ones. */
+#include "sweep.h"
+
+#include "registry.h"
+#include "spawner.h"
+
+#define CHECKS_MAX 8u /* each one asks the kernel */
+
+void dsm_sweep_dead(dsm_call *call, uint32_t *cursor) {
+  const dsm_space *space = call->space;
+  for (uint32_t step = 0, checks = 0; step < DSM_PARTICIPANTS_MAX && checks < CHECKS_MAX; step++) {
+    uint32_t participant = *cursor = (*cursor + 1) % DSM_PARTICIPANTS_MAX;
+    uint32_t kind = dsm_load_acquire_u32(&dsm_space_participant(space, participant)->kind);
+    if (participant == space->participant || kind == DSM_PARTICIPANT_FREE ||
+        kind == DSM_PARTICIPANT_DEAD)
+      continue;
+    checks++;
+    if (!dsm_registry_ended(space, participant)) continue;
+    /* The death of the owner or a node is left to the coordinator, as long as there is one. */
+    bool retired;
+    if (kind == DSM_PARTICIPANT_CLIENT || dsm_spawner_due(space))
+      dsm_registry_retire(call, participant, &retired);
+  }
+}

@@ -1,0 +1,102 @@
+"""The coroutines through which keys, locks and all other objects are awaited.
+
+They build on the waits of _native/event_loops.py.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Hashable
+
+from dsm_native._native.event_loops import TaskWait
+from dsm_native._native.listener import KeyWatch, Watch
+from dsm_native._native.waiting import wait_version
+from dsm_native._typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from dsm_native._native.turns import Turn
+
+RUN_S = 0.0005  # how long a task may find its operations ready before other tasks run
+
+
+class _Running(threading.local):
+    since = 0.0  # when a task of this thread last returned from `give_way`'s suspension
+
+
+_running = _Running()
+
+
+async def give_way() -> None:
+    """Let other tasks run, unless they just did.
+
+    Await this before an operation that may be ready at once for a long time, such as reading from
+    a backlog. A cancellation then arrives before the operation has any effect.
+    """
+    if time.monotonic() - _running.since >= RUN_S:
+        import asyncio  # imported on demand, so that nodes restart quickly
+
+        await asyncio.sleep(0)
+        _running.since = time.monotonic()
+
+
+async def until(
+    watch: Watch, attempt: Callable[[], object], deadline: float, line: Hashable = None
+) -> bool:
+    """Call `attempt` after each change until it returns true. Return False after the deadline.
+
+    Args:
+        watch: The change after which an attempt may succeed.
+        attempt: Tries the operation without waiting.
+        deadline: A time of `time.monotonic`, or infinity.
+        line: Tasks of one loop that pass the same name attempt one at a time, oldest first.
+    """
+    with TaskWait(watch, line) as wait:
+        while not (wait.arm() and attempt()):
+            left = deadline - time.monotonic()
+            if left <= 0:
+                return False
+            await wait.sleep(left)
+    return True
+
+
+async def acquire_in_turn(
+    watch: Watch,
+    line: Hashable,
+    turn: Turn,
+    attempt: Callable[[Turn], object],
+    deadline: float,
+    longest_sleep: float = math.inf,
+) -> bool:
+    """Wait like `until` for a lock or permit, which `attempt` takes if the turn allows it."""
+    acquired = False
+    try:
+        with TaskWait(watch, line) as wait:
+            while True:
+                is_first = wait.arm()
+                acquired = is_first and bool(attempt(turn))
+                left = deadline - time.monotonic()
+                if acquired or left <= 0:
+                    return acquired
+                await wait.sleep(min(left, turn.claim(), longest_sleep) if is_first else left)
+    finally:
+        turn.end(acquired)
+
+
+async def wait_version_async(
+    region: Any, key: Any, newer_than: int, seconds: float = math.inf
+) -> int | None:
+    """Wait like `wait_version`, without blocking the event loop."""
+    version: int | None = None
+
+    def has_changed() -> bool:
+        nonlocal version
+        version = wait_version(region, key, newer_than, 0.0)
+        return version is not None
+
+    if has_changed():
+        await give_way()
+    elif seconds > 0:
+        await until(KeyWatch(region, key, newer_than), has_changed, time.monotonic() + seconds)
+    return version
