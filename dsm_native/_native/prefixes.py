@@ -22,6 +22,6 @@ def check_prefix(prefix: object) -> Prefix:
     )
 
 
-def has_prefix(key: object, prefix: Any) -> bool:
+def has_prefix(key: Any, prefix: Prefix) -> bool:
     """Return whether a key starts with a result of `check_prefix` and has its type."""
-    return type(key) is type(prefix) and key[: len(prefix)] == prefix  # type: ignore[index]
+    return type(key) is type(prefix) and bool(key[: len(prefix)] == prefix)
