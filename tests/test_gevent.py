@@ -106,6 +106,17 @@ with gevent.Timeout(30), dsm.open(sys.argv[1], linger=0) as cluster:
         gevent.joinall(others, raise_error=True)
         assert order == [1, 1, 2, 2, 3, 3], (gate, order)
 
+    array = cluster.array("tiles", (4,), "int64")
+
+    def write(number):
+        with array.writing() as elements:
+            before = int(elements[0])
+            gevent.sleep(0.001)
+            elements[0] = before + number
+
+    gevent.joinall([gevent.spawn(write, number) for number in (1, 2)], raise_error=True)
+    assert array[0] == 3
+
     gevent.get_hub().threadpool.apply(gates[0].acquire)
     gates[0].release()
 

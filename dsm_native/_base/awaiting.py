@@ -6,26 +6,16 @@ They build on the waits of _native/event_loops.py.
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Callable, Hashable
 
-from dsm_native._native.event_loops import TaskWait
+from dsm_native._native.event_loops import RUN_S, TaskWait, running
 from dsm_native._native.listener import KeyWatch, Watch
 from dsm_native._native.waiting import wait_version
 from dsm_native._typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from dsm_native._native.turns import Turn
-
-RUN_S = 0.0005  # how long a task may find its operations ready before other tasks run
-
-
-class _Running(threading.local):
-    since = 0.0  # when a task of this thread last returned from `give_way`'s suspension
-
-
-_running = _Running()
 
 
 async def give_way() -> None:
@@ -34,11 +24,11 @@ async def give_way() -> None:
     Await this before an operation that may be ready at once for a long time, such as reading from
     a backlog. A cancellation then arrives before the operation has any effect.
     """
-    if time.monotonic() - _running.since >= RUN_S:
+    if time.monotonic() - running.since >= RUN_S:
         import asyncio  # imported on demand, so that nodes restart quickly
 
         await asyncio.sleep(0)
-        _running.since = time.monotonic()
+        running.since = time.monotonic()
 
 
 async def until(
@@ -100,3 +90,11 @@ async def wait_version_async(
     elif seconds > 0:
         await until(KeyWatch(region, key, newer_than), has_changed, time.monotonic() + seconds)
     return version
+
+
+async def recheck_after(region: Any, key: Any, version: int, seconds: float) -> None:
+    """Wait until a key may have left that version, a process has died, or `seconds` have passed."""
+    with TaskWait(KeyWatch(region, key)) as wait:
+        wait.arm()
+        if wait_version(region, key, version, 0.0) is None:
+            await wait.sleep(seconds)

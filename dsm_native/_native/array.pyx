@@ -26,10 +26,12 @@ from threading import get_ident
 from dsm_native.exceptions import CorruptError, ForkedError, TornWriteError, UsageError
 
 include "durations.pxi"
+include "greenlets.pxi"
 
 cdef enum:
     SNAPSHOT_TRIES = 32
 
+cdef double GREENLET_POLL_S = 0.002
 cdef object own_pid = os.getpid()
 # By cluster and segment number, because several mappings may refer to the same segments.
 cdef object all_open_blocks = weakref.WeakValueDictionary()
@@ -210,8 +212,14 @@ cdef class ArrayMap:
                 call = &timed_call.raw
             while status == DSM_LOCK_TIMEOUT:
                 call.wait_ms = timed_call.slice_ms()
+                is_greenlet = greenlet_waits() is not None
+                if is_greenlet:  # tiles have no wake word, and another greenlet may hold them
+                    call.wait_ms = 0
                 with nogil:
                     status = block.lock_tiles(call)
+                if status == DSM_LOCK_TIMEOUT and is_greenlet:
+                    timed_call.leave()
+                    loaded_modules["gevent"].sleep(GREENLET_POLL_S)
                 if status == DSM_LOCK_TIMEOUT:
                     timed_call.again(status, &call.fault, self.name)
         except BaseException:

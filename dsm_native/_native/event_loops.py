@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 import os
 import sys
+import threading
 import time
 import weakref
 from collections import OrderedDict
@@ -35,6 +36,14 @@ if TYPE_CHECKING:
 AUDIT_S = 0.1  # the timer's period, which bounds the delay after a kill or a closed cluster
 POLL_S = 0.01  # its period for a listener without a descriptor
 STALLED_S = 0.04  # an attempt that takes longer may have given up on an internal lock
+RUN_S = 0.0005  # how long a caller may find its operations ready before the others of its loop run
+
+
+class _Running(threading.local):
+    since = 0.0  # when a task or greenlet of this thread last continued after giving way
+
+
+running = _Running()
 
 
 class _Waker:
@@ -248,6 +257,13 @@ def current_hub() -> Any:
     hubs = sys.modules.get("gevent._hub_local")
     hub = None if hubs is None else hubs.get_hub_if_exists()
     return None if hub is None or hub.dead or sys.modules["greenlet"].getcurrent() is hub else hub
+
+
+def give_way_to_greenlets() -> None:
+    """Let other greenlets run, unless they just did."""
+    if time.monotonic() - running.since >= RUN_S and current_hub() is not None:
+        sys.modules["gevent"].sleep(0)
+        running.since = time.monotonic()
 
 
 class GreenletWait(Wait):

@@ -19,14 +19,13 @@ import warnings
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.awaiting import wait_version_async
-from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.awaiting import recheck_after
 from dsm_native._native.cache import Entry, enclosing_loads
 from dsm_native._native.parsing import Duration
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.cache.entry import CHANGE, LOAD, PID, PURPOSE, SERIAL, START_TICKS, Holder
 from dsm_native.cache.storage import NO_VALUE, beside
-from dsm_native.cache.waiting import await_change
+from dsm_native.cache.waiting import RECHECK_S, await_change
 from dsm_native.exceptions import StoreFullError, VersionConflictError
 from dsm_native.regions.holders import watch_holder
 
@@ -88,6 +87,11 @@ class Request:
                 self.holder = None
                 cache._warn_full()
             return False
+
+    def pause(self) -> float:
+        """Return the seconds after which a waiting caller must call `must_wait` again."""
+        left = self._started + self.cache._settings.load_timeout - self.cache._now()
+        return max(0.001, min(left, RECHECK_S))
 
     def save(self) -> None:
         """Save the `unsaved` entry. If that fails, the request ends without a value."""
@@ -189,7 +193,7 @@ def obtain(request: Request, load: Callable[[], Any]) -> Any:
                 if request.unsaved:
                     request.save()
                 else:
-                    await_change(request.cache, request.key, request.version)
+                    await_change(request.cache, request.key, request.version, request.pause())
             if not request.done:
                 with _loading(request):
                     request.finish(load())
@@ -207,7 +211,9 @@ async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> 
                 if request.unsaved:
                     await beside(request.save)
                 else:
-                    await wait_version_async(request.cache, request.key, request.version, SLICE_S)
+                    await recheck_after(
+                        request.cache, request.key, request.version, request.pause()
+                    )
             if not request.done:
                 with _loading(request):
                     request.finish(await load())

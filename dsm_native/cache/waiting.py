@@ -13,10 +13,15 @@ if TYPE_CHECKING:
     from dsm_native._native.region import RegionCore
     from dsm_native.sync.locks import Lock
 
+# Changes and deaths wake a waiter. It checks this often for a death that it has missed.
+RECHECK_S = 0.5
 
-def await_change(cache: CacheCore | RegionCore, key: Any, version: int) -> None:
-    """Wait until the key has another version, or for one slice."""
-    wait_version(cache, key, version, SLICE_S, True)
+
+def await_change(
+    cache: CacheCore | RegionCore, key: Any, version: int, seconds: float = SLICE_S
+) -> None:
+    """Wait until the key may have another version, for at most `seconds`."""
+    wait_version(cache, key, version, seconds, True)
 
 
 def run_locked(lock: Lock, timeout: float | None, work: Callable[[], object]) -> bool:

@@ -7,6 +7,7 @@ import contextvars
 import gc
 import itertools
 import os
+import random
 import resource
 import select
 import signal
@@ -229,6 +230,62 @@ def test_loop_without_a_free_descriptor_still_wakes(corner):
         assert child.hears() == -1
         event.set()
         assert child.hears() is True
+
+
+def test_waiters_of_a_cache_load_wake_when_it_ends(corner, run_loop, without_timer, monkeypatch):
+    monkeypatch.setattr("dsm_native.cache.loading.RECHECK_S", 3600)
+    cache = corner.cache(f"{corner.prefix} prices")
+
+    async def main():
+        loaded = asyncio.Event()
+
+        async def load(_key):
+            await loaded.wait()
+            return 7
+
+        loader = asyncio.create_task(cache.get_or_load_async("pear", load))
+        waiters = await started(*(cache.get_or_load_async("pear", load) for _ in range(50)))
+        loaded.set()
+        return await asyncio.gather(loader, *waiters)
+
+    assert run_loop(main()) == [7] * 51
+
+
+def test_killed_writers_lose_no_wakeup_in_a_cluster_without_owner(name):
+    """Each writer dies at a random point, and the loop must still see its last change."""
+
+    def write(say):
+        say("started")
+        while True:
+            region.add("count")
+            queue.put(None)
+
+    async def main():
+        seen = 0
+
+        async def follow():
+            nonlocal seen
+            version = 0
+            while True:
+                seen, version = await region.wait_async("count", newer_than=version)
+
+        async def consume():
+            while True:
+                await queue.get_async()
+
+        tasks = await started(follow(), consume())
+        for _ in range(10):
+            with Child(write) as child:
+                child.hears()
+                await asyncio.sleep(random.uniform(0, 0.005))
+            while seen != region.get("count", 0) or queue.qsize():
+                await asyncio.sleep(0.001)
+        for task in tasks:
+            task.cancel()
+
+    with dsm.open(name, linger=0) as cluster:
+        region, queue = cluster.region("counts"), cluster.queue("jobs")
+        asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
 
 
 @each_gate
