@@ -115,7 +115,7 @@ with gevent.Timeout(30), dsm.open(sys.argv[1], linger=0) as cluster:
             elements[0] = before + number
 
     gevent.joinall([gevent.spawn(write, number) for number in (1, 2)], raise_error=True)
-    assert array[0] == 3
+    assert array.snapshot()[0] == 3
 
     gevent.get_hub().threadpool.apply(gates[0].acquire)
     gates[0].release()
