@@ -184,27 +184,32 @@ class Wait:
             self._listener.remove(self._watch)
         if self._line is None:
             return
-        was_first, line = self._is_first(), self._waker.lines[self._line]
+        was_first, line = self.is_first(), self._waker.lines[self._line]
         del line[self]
         if not line:
             del self._waker.lines[self._line]
         elif was_first:
             next(iter(line)).wake()
 
-    def _is_first(self) -> bool:
+    def is_first(self) -> bool:
+        """Return whether no other wait is ahead in the line."""
         return self._line is None or next(iter(self._waker.lines[self._line])) is self
 
     def arm(self) -> bool:
         """Make the next change end the sleep. Return False if another wait is ahead in the line."""
-        if not self._is_first():
+        if not self.is_first():
             return False
+        self.arm_out_of_turn()
+        return True
+
+    def arm_out_of_turn(self) -> None:
+        """Make the next change end the sleep, wherever the wait is in its line."""
         listener = self._waker.listener or self._waker.open()
         if listener is not self._listener:
             self._listener = listener
             listener.add(self._watch, self)
         listener.arm(self._watch)
         self._armed_at = time.monotonic()
-        return True
 
     def _limit(self, seconds: float) -> float | None:
         """Return the timeout of a sleep. No writer signals the release of an internal lock."""

@@ -11,8 +11,9 @@ import time
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.awaiting import wait_version_async
 from dsm_native._base.deadline import SLICE_S, deadline_after
+from dsm_native._native.event_loops import TaskWait
+from dsm_native._native.listener import KeyWatch
 from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._native.replica_reader import note_shown, shown
 from dsm_native._native.waiting import version_of, wait_version
@@ -20,7 +21,7 @@ from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, WaitTime
 from dsm_native.regions.key_wait import check_newer_than, timeout_error, wait_deadline
 from dsm_native.regions.region import Region
 
-ASYNC_SLICE_S = 1.0  # unless the key can appear and vanish unseen, every change wakes the waiter
+REPLICA_POLL_S = 1.0  # how often one waiting task of a loop checks that the replica keeps up
 Found = tuple[Any, int, Any]
 
 
@@ -133,13 +134,25 @@ class StampedWait(Region):
         except ReplicaBehindError:  # wait outside the event loop
             await asyncio.to_thread(self._poll, key, 0, consistency, deadline)
         base = self._base_version(key, newer_than, consistency, deadline)
+        with TaskWait(KeyWatch(self, key), ("replica", self._index, consistency)) as wait:
+            while True:
+                local, found = await asyncio.to_thread(self._poll, key, base, consistency, deadline)
+                if found is not None and self._is_change(key, base, found):
+                    return found[:2]
+                if time.monotonic() >= deadline:
+                    raise timeout_error(self, key, base, timeout, self._place)
+                # A deletion can arrive without changing an absent key.
+                unseen = base > 0 and local == 0
+                end = min(deadline, time.monotonic() + SLICE_S) if unseen else deadline
+                await self._await_local_change(wait, key, local, end)
+
+    async def _await_local_change(self, wait: TaskWait, key: Any, local: int, end: float) -> None:
+        """Sleep while the key has that local version. The first waiter also polls the replica."""
         while True:
-            local, found = await asyncio.to_thread(self._poll, key, base, consistency, deadline)
-            if found is not None and self._is_change(key, base, found):
-                return found[:2]
-            remaining = deadline - time.monotonic()
-            if remaining <= 0:
-                raise timeout_error(self, key, base, timeout, self._place)
-            await wait_version_async(
-                self, key, local, min(ASYNC_SLICE_S if local or not base else SLICE_S, remaining)
-            )
+            wait.arm_out_of_turn()
+            left = end - time.monotonic()
+            if left <= 0 or version_of(self, key) != local:
+                return
+            await wait.sleep(min(left, REPLICA_POLL_S) if wait.is_first() else left)
+            if wait.is_first():
+                return

@@ -22,6 +22,7 @@ from corners import Corner
 import dsm_native as dsm
 from dsm_native._native import event_loops
 from dsm_native._native.listener import KeyWatch, Listener, ObjectWatch
+from dsm_native.regions.stamped_wait import StampedWait
 
 PATIENCE_S = 20
 GATES = {
@@ -230,6 +231,28 @@ def test_loop_without_a_free_descriptor_still_wakes(corner):
         assert child.hears() == -1
         event.set()
         assert child.hears() is True
+
+
+def test_one_waiter_polls_a_replica_for_all(corner, monkeypatch):
+    monkeypatch.setattr("dsm_native.regions.stamped_wait.REPLICA_POLL_S", 0.001)
+    region = corner.cluster.region(f"{corner.prefix} replicated", consistency="eventual")
+    polled, poll = [], StampedWait._poll
+    monkeypatch.setattr(
+        StampedWait, "_poll", lambda self, key, *more: polled.append(key) or poll(self, key, *more)
+    )
+
+    async def main():
+        tasks = await started(*(region.wait_async(key, newer_than=0) for key in range(20)))
+        while polled.count(0) < 10 or len(set(polled)) < 20:
+            await asyncio.sleep(0.001)
+        assert polled.count(7) == 1
+        region[7] = "new"
+        assert (await tasks[7])[0] == "new"
+        tasks[0].cancel()
+        while polled.count(1) < 10:
+            await asyncio.sleep(0.001)
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
 
 
 def test_waiters_of_a_cache_load_wake_when_it_ends(corner, run_loop, without_timer, monkeypatch):
