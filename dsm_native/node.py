@@ -35,6 +35,7 @@ from dsm_native._native.nodes import node_state
 from dsm_native._native.worker_endpoint import WorkerEndpoint
 from dsm_native.attached import PRIVATE, clusters, set_current
 from dsm_native.cluster.cluster import Cluster
+from dsm_native.cluster.residents import Caretaker
 from dsm_native.exceptions import (
     ClosedError,
     ClusterNotFoundError,
@@ -80,6 +81,7 @@ class TaskRunner:
         # By participant slot, with their settings.
         self._senders: dict[int, tuple[Any, Payloads]] = {}
         self._events = Reader(handle)
+        self._caretaker = Caretaker(handle)
         self.endpoint = WorkerEndpoint(handle, node, self)
         self.subtasks = Subtasks(self.endpoint)
         self._environment: tuple[int, bytes] | None = None  # the settings in effect
@@ -283,7 +285,8 @@ class TaskRunner:
         return status is not None
 
     def check_processes(self) -> None:
-        """Start deleting the task data that killed processes have left."""
+        """Start deleting the task data that killed processes have left, and tend residents."""
+        self._caretaker.start_if_due()
         dead = set()
         while (entry := self._events.take()) is not None:
             event = event_of(entry, self._events.next)

@@ -11,7 +11,7 @@ from typing import Any
 from dsm_native._base import other_releases, stale_segments
 from dsm_native._native.parsing import parse_path
 from dsm_native.cli.output import emit
-from dsm_native.cli.top import lock_lines, region_lines
+from dsm_native.cli.top import lock_lines, region_lines, resident_lines
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError, LayoutError
 from dsm_native.health.failures import Failure
@@ -98,7 +98,7 @@ def _stat_lines(stats: dict[str, Any], failures: list[Failure]) -> Iterator[str]
         yield f"  {line}"
     for name, entry in stats["arrays"].items():
         yield f"  array {name!r}: {entry['shape']} {entry['dtype']}, {size(entry['bytes'])}"
-    for line in lock_lines(stats):
+    for line in [*resident_lines(stats), *lock_lines(stats)]:
         yield f"  {line}"
     for failure in failures[-FAILURES_SHOWN:]:
         yield f"  {_failure_line(failure)}"

@@ -48,7 +48,26 @@ class Top:
                 f"{info['used_bytes'] / 2**20:4.0f} MiB  {info['objects']:8,}"
             )
         self._before, self._since = stats["nodes"], now
-        return [*lines, *region_lines(stats), *lock_lines(stats)]
+        return [*lines, *region_lines(stats), *resident_lines(stats), *lock_lines(stats)]
+
+
+def resident_lines(stats: dict[str, Any]) -> list[str]:
+    """Describe actors and detached tasks."""
+    lines = [
+        f"actor {'(unnamed)' if actor['name'] is None else repr(actor['name'])}: {actor['class']}, "
+        f"{actor['state']}, pid {actor['pid'] or '-'}, {actor['queued']:,} calls queued, "
+        f"{actor['restarts']:,} restarts"
+        for actor in stats["actors"]
+    ]
+    tasks = stats["detached_tasks"]
+    if any(tasks.values()):
+        lines.append(
+            f"detached tasks: {tasks['queued']:,} queued, {len(tasks['running']):,} running, "
+            f"{tasks['results']:,} results stored"
+        )
+    return lines + [
+        f"  {task['id']}: {task['function']}(), pid {task['pid']}" for task in tasks["running"]
+    ]
 
 
 def lock_lines(stats: dict[str, Any]) -> list[str]:

@@ -11,6 +11,7 @@ Most methods come from the mixins in this package, one for each subject.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import sys
 import weakref
@@ -40,6 +41,7 @@ from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
 from dsm_native.cluster.refusals import Refusals
+from dsm_native.cluster.residents import Residents
 from dsm_native.cluster.settings import ClusterSettings, default_node_count
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, UsageError
@@ -84,7 +86,7 @@ def _refuse_misplaced_name(**counts: object) -> None:
             )
 
 
-class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
+class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
     """Start node processes and store replicated objects in shared memory.
 
     The calling process owns the cluster. Use it as a context manager: leaving the block stops the
@@ -286,7 +288,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
 
         Returns:
             Plain data about each node, region, cache, array and attached process, the lengths of
-            queues, and the holders of locks.
+            queues, the holders of locks, the actors and the detached tasks.
         """
         from dsm_native._native.check import counters
         from dsm_native.cache.contents import cache_sizes
@@ -315,6 +317,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             "arrays": dict(self._array_stats()),
             "participants": participants,
             **shared_by_name(self.default, participants),
+            **self._resident_stats(),
             "recovery": with_former(counters(handle)) | RETIRED_COUNTERS,
         }
 
@@ -362,17 +365,22 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
             if dashboard is not None:
                 dashboard.close()
             self._end_caches()
+            if is_owner and not self._detached and self._has_detached_tasks():
+                self._detached = self._handle.hand_over()
             if self._filler is not None and is_owner:
                 self._filler.close()
             if timer is not None and is_owner:
                 timer.close()
         finally:  # close even after an interrupt, or a warning that is raised as an error
-            self._detach(is_owner)
+            stops = is_owner and not self._detached
+            with self._ending_residents() if stops else contextlib.nullcontext():
+                self._detach(is_owner)
 
     def _detach(self, is_owner: bool) -> None:
         handle, scheduler, supervisor = self._handle, self._scheduler, self._supervisor
         if scheduler is not None and not scheduler.foreign:
             scheduler.stop()
+            self._log_unfinished(is_owner)
         if is_owner and not self._detached:
             handle.stop()
         if supervisor is not None and is_owner:
@@ -391,7 +399,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Maintenance):
         """Detach from the cluster. In the owner, also stop the nodes and remove the segments.
 
         Views stay valid, and all other calls raise `ClosedError` afterwards. Closing twice is
-        harmless. A task cannot close its node's own cluster, because all tasks share it.
+        harmless. A task cannot close its node's own cluster, because all tasks share it. If
+        detached tasks are unfinished, the owner only leaves, and the cluster stops after them.
         """
         own = attached.own()
         if own is None or self._handle is not own._handle:
@@ -487,7 +496,8 @@ def _close_all() -> None:
     for cluster in cast(list[Cluster], attached.clusters()):
         if cluster._owner_pid == os.getpid() and not cluster._handle.closed:
             cluster._end_caches()  # cache standbys must not inherit the cluster
-            cluster._detached = cluster._handle.hand_over()  # attached processes may keep it
+            if not cluster._detached:
+                cluster._detached = cluster._handle.hand_over()  # attached processes may keep it
         cluster._shut_down()
     close_all()
 

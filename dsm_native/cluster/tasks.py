@@ -16,27 +16,59 @@ from dsm_native._base.validation import check_seconds
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.cluster.data import Data
-from dsm_native.exceptions import ClosedError
+from dsm_native.exceptions import ClosedError, UsageError
+from dsm_native.health.log import WARNING, get_logger
 from dsm_native.regions.region import Region
 from dsm_native.shipping.import_guard import enclosing
 
 if TYPE_CHECKING:  # a node needs none of these before its first task
     from typing import Literal, TypeGuard
 
+    from dsm_native.residents.detached import DetachedExecutor
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
     from dsm_native.tasks.scheduler import Scheduler
 else:
-    defer_imports(globals(), "ClusterExecutor TaskFuture")
+    defer_imports(globals(), "ClusterExecutor DetachedExecutor TaskFuture")
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
+
+RESULT_TTL_S = 3600.0
 
 
 class Tasks(Data):
     """The methods of `Cluster` that run functions on its nodes."""
 
     _creation_lock = threading.Lock()
+
+    @overload
+    def executor(
+        self,
+        max_workers: Count | None = None,
+        *,
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+        max_tasks_per_child: Count | None = None,
+        read_only_args: bool = False,
+        detach: Literal[False] = False,
+    ) -> ClusterExecutor: ...
+
+    @overload
+    def executor(
+        self,
+        max_workers: Count | None = None,
+        *,
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+        max_tasks_per_child: Count | None = None,
+        detach: Literal[True],
+        result_ttl: Duration | None = None,
+    ) -> DetachedExecutor: ...
 
     def executor(
         self,
@@ -48,7 +80,9 @@ class Tasks(Data):
         initargs: tuple[Any, ...] = (),
         max_tasks_per_child: Count | None = None,
         read_only_args: bool = False,
-    ) -> ClusterExecutor:
+        detach: bool = False,
+        result_ttl: Duration | None = None,
+    ) -> ClusterExecutor | DetachedExecutor:
         """Create a `concurrent.futures.Executor` on the nodes. Several may be used at once.
 
         Args:
@@ -62,18 +96,24 @@ class Tasks(Data):
             initargs: The arguments of `initializer`.
             max_tasks_per_child: The number of tasks after which a node's process is replaced.
             read_only_args: Whether tasks get large arrays as read-only views, which saves a copy.
+            detach: Whether tasks run even if this process exits or is killed. They keep the cluster
+                alive until they end, and `task` finds them in any process.
+            result_ttl: Seconds for which the cluster stores the outcome of a detached task.
+                Defaults to an hour.
 
         Returns:
             The executor.
 
         Raises:
             ClosedError: If the cluster is closed.
-            UsageError: If `max_tasks_per_child` is set and the cluster has `recovery="none"`.
+            UsageError: If a setting is invalid, or `max_tasks_per_child` is set and the cluster has
+                `recovery="none"`.
         """
+        result_ttl = _check_detach(detach, result_ttl, read_only_args)
         scheduler = self._get_scheduler()
         from dsm_native.tasks.executor import ClusterExecutor
 
-        return ClusterExecutor(
+        executor = ClusterExecutor(
             scheduler,
             retries,
             task_timeout,
@@ -83,6 +123,11 @@ class Tasks(Data):
             max_tasks_per_child=max_tasks_per_child,
             read_only_args=read_only_args,
         )
+        if not detach:
+            return executor
+        from dsm_native.residents.detached import detach_executor
+
+        return detach_executor(self, executor, result_ttl)
 
     def submit(
         self,
@@ -248,6 +293,23 @@ class Tasks(Data):
         except BaseException as error:
             errors.append(error)
 
+    def _log_unfinished(self, is_owner: bool) -> None:
+        """Log the tasks of `submit` that end because this process leaves the cluster.
+
+        The owner ends all work on purpose, so it logs only if the program has configured a handler.
+        """
+        count = sum(len(executor._futures) for executor in list(self._executors.values()))
+        if count and not (is_owner and get_logger(WARNING) is None):
+            import logging
+
+            logging.getLogger("dsm_native").warning(
+                "cluster %r: %d unfinished tasks end with their submitter (pid %d); to let tasks "
+                "outlive it, use executor(detach=True)",
+                self.name,
+                count,
+                os.getpid(),
+            )
+
     def _shared_executor(self, retries: Count, task_timeout: Duration | None) -> ClusterExecutor:
         if type(retries) is not int:
             retries = parse_count("retries", retries)
@@ -261,6 +323,20 @@ class Tasks(Data):
             executor = ClusterExecutor(scheduler, retries, task_timeout, at_exit=False)
             self._executors[retries, task_timeout] = executor
         return executor
+
+
+def _check_detach(detach: object, result_ttl: Duration | None, read_only_args: bool) -> float:
+    """Validate the settings of detached tasks, and return the `result_ttl` in seconds."""
+    if detach not in (True, False):
+        raise UsageError(f"detach must be True or False, not {detach!r}")
+    if detach and read_only_args:
+        raise UsageError(
+            "cannot use read_only_args with detach=True: a detached task gets its own copy of the "
+            "arguments; store large arrays in a region and pass their keys"
+        )
+    if result_ttl is not None and not detach:
+        raise UsageError("result_ttl applies only to detached tasks; pass detach=True or omit it")
+    return RESULT_TTL_S if result_ttl is None else check_seconds("result_ttl", result_ttl)
 
 
 def _is_usable(scheduler: Scheduler | None) -> TypeGuard[Scheduler]:

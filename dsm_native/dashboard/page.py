@@ -7,6 +7,7 @@ inline, so the page loads nothing else.
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -124,6 +125,8 @@ class Page:
                 for title, body in [
                     ("Progress by function", _progress(history)),
                     ("Time by function, last 30 seconds", self._functions(history)),
+                    ("Actors", _actors(stats)),
+                    ("Detached tasks", _detached_tasks(stats)),
                     ("Caches", _caches(history)),
                     ("Nodes", _nodes(stats)),
                     ("Locks", _locks(stats)),
@@ -258,6 +261,30 @@ def _locks(stats: dict[str, Any]) -> str:
         stopped = " (stopped)" if lock["state"] in ("T", "t") else ""
         rows.append((name, holder + stopped, _process_names(stats, lock["waiting"])))
     return _table(("name", "held by", "waiting"), rows, "No lock is held or awaited.")
+
+
+def _actors(stats: dict[str, Any]) -> str:
+    rows = [
+        (
+            actor["name"] or "(unnamed)",
+            actor["class"],
+            actor["state"],
+            str(actor["pid"] or "–"),
+            _number(actor["queued"]),
+            _number(actor["restarts"]),
+        )
+        for actor in stats["actors"]
+    ]
+    heads = ("actor", "class", "state", "pid", "queued calls", "restarts")
+    return _table(heads, rows, "There are no actors.")
+
+
+def _detached_tasks(stats: dict[str, Any]) -> str:
+    tasks = stats["detached_tasks"]
+    counts = Counter(f"running {task['function']}()" for task in tasks["running"])
+    counts.update({"queued": tasks["queued"], "results stored": tasks["results"]})
+    rows = [(state, _number(count)) for state, count in counts.items() if count]
+    return _table(("state", "tasks"), rows, "There are no detached tasks.")
 
 
 def _queues(stats: dict[str, Any]) -> str:

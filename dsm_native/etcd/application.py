@@ -62,6 +62,9 @@ LOCAL_ONLY = {
     "counter": "region.add()",
     "atomic": "region.add(), or region.apply()",
     "cache": "a region with put(ttl=…)",
+    "actor": "an actor of Dask or Ray",
+    "stop_actor": "an actor of Dask or Ray",
+    "task": "a broker, such as Celery",
     "checkpoint": "`etcdctl snapshot save`",
 }
 

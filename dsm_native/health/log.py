@@ -34,7 +34,11 @@ HANDOVER_S = 5.0  # a dead holder's lock is released much sooner
 
 _MESSAGES = {
     "dead": (WARNING, "node {0.node} (pid {0.pid}) died, detected by {0.detected_by}"),
-    "client_dead": (WARNING, "client (pid {0.pid}) died, detected by {0.detected_by}"),
+    "client_dead": (
+        WARNING,
+        "client (pid {0.pid}) died, detected by {0.detected_by}; any tasks that it submitted "
+        "without detach=True end with it",
+    ),
     "owner_dead": (WARNING, "owner (pid {0.pid}) died, detected by {0.detected_by}"),
     "replaced": (
         INFO,

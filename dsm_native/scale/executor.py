@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from hashlib import blake2b
 from operator import length_hint
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.deadline import time_left
 from dsm_native._base.progress import Bar
@@ -68,6 +68,11 @@ class HostsExecutor(futures.Executor):
         initargs: tuple[Any, ...] = (),
         **options: Any,
     ) -> None:
+        if options.pop("detach", False) or options.pop("result_ttl", None) is not None:
+            raise UsageError(
+                "cannot detach the tasks of a HostsExecutor: Dask and Ray end them with their "
+                "client; use cluster.executor(detach=True) on one host"
+            )
         retries = check_count("retries", retries, 0, 1_000_000)
         if task_timeout is not None:
             task_timeout = check_seconds("task_timeout", task_timeout)
@@ -295,6 +300,13 @@ class HostsExecutor(futures.Executor):
     def executor(self, **settings: Any) -> HostsExecutor:
         """Return a new executor with the same client and settings, except for those given."""
         return HostsExecutor(self._client, **{**self._arguments, **self._options, **settings})
+
+    def actor(self, *_args: Any, **_kwargs: Any) -> NoReturn:
+        """Raise UsageError, because an actor serves the processes of one host."""
+        raise UsageError(
+            "cannot create an actor on a HostsExecutor: an actor serves one host; call "
+            "dsm_native.current().actor(...) in a task, or use an actor of Dask or Ray"
+        )
 
     # ---- shutdown ------------------------------------------------------------------------------
 

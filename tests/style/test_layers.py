@@ -47,8 +47,9 @@ PURE_HEADERS = C_HEADERS - {"stdio.h", "stdlib.h", "stdatomic.h"}
 # The packages and modules of dsm_native, low to high: each imports only what stands before it.
 PYTHON_ORDER = [
     "_checkout", "_typing", "exceptions", "_native", "_base", "testing", "attached",
-    "regions", "arrays", "sync", "checkpoints", "health", "shipping", "nodes", "tasks", "stores",
-    "cache", "etcd", "prometheus", "dashboard", "cluster", "node", "managed", "scale",
+    "regions", "arrays", "sync", "checkpoints", "health", "shipping", "nodes", "tasks", "residents",
+    "stores", "cache", "etcd", "prometheus", "dashboard", "cluster", "node", "resident_main",
+    "managed", "scale",
     "joblib_backend", "multiprocessing", "django", "cachelib", "flask", "dogpile", "limits",
     "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip

@@ -1,0 +1,183 @@
+"""The methods of `Cluster` for work that outlives its caller: actors and detached tasks."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping
+
+from dsm_native._base.threads import Thread, importing
+from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native.handle import Handle
+from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
+from dsm_native.cluster.state import ClusterState
+from dsm_native.exceptions import ClosedError, DSMError
+
+if TYPE_CHECKING:
+    from dsm_native.residents.actors import Actor
+    from dsm_native.residents.detached import DetachedFuture
+else:
+    defer_imports(globals(), "Actor DetachedFuture")
+
+Instance = TypeVar("Instance")
+
+UPKEEP_INTERVAL_S = 0.4
+
+
+def has_residents(handle: Handle) -> bool:
+    """Return whether the cluster has had an actor or a detached task, without importing them."""
+    try:
+        return not handle.closed and OWN_REGIONS + "launches" in handle.region_numbers()
+    except DSMError:  # a corrupt cluster must still close
+        return False
+
+
+class Caretaker:
+    """Runs a node's rounds of upkeep (residents/upkeep.py), one at a time in a thread."""
+
+    def __init__(self, handle: Handle) -> None:
+        self._handle = handle
+        self._due = 0.0
+
+    def start_if_due(self) -> None:
+        """Start a round if one is due. Does not block."""
+        if time.monotonic() >= self._due:
+            self._due = time.monotonic() + UPKEEP_INTERVAL_S
+            if has_residents(self._handle):
+                self._due = math.inf
+                try:
+                    Thread(self._run).start()
+                except RuntimeError:  # the thread cannot be started
+                    self._due = 0.0
+
+    def _run(self) -> None:
+        try:
+            with importing:
+                from dsm_native.residents import upkeep
+            upkeep.run(self._handle)
+        finally:
+            self._due = time.monotonic() + UPKEEP_INTERVAL_S
+
+
+class Residents(ClusterState):
+    """The methods of `Cluster` for actors and detached tasks."""
+
+    def task(self, task_id: str) -> DetachedFuture[Any]:
+        """Return the future of a detached task that any process has submitted.
+
+        Args:
+            task_id: The `id` of a future from `executor(detach=True)`.
+
+        Returns:
+            A `concurrent.futures.Future` for the task's outcome.
+
+        Raises:
+            KeyNotFoundError: If the id is unknown, or the task's `result_ttl` has passed.
+            UsageError: If `task_id` is not a string.
+            ClosedError: If the cluster is closed.
+        """
+        from dsm_native.residents.detached import find_task
+
+        return find_task(self._open_handle("find the task"), task_id)
+
+    @overload
+    def actor(
+        self,
+        cls: Callable[..., Instance],
+        args: tuple[Any, ...] | list[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        *,
+        name: str | None = None,
+    ) -> Actor[Instance]: ...
+
+    @overload
+    def actor(self, *, name: str) -> Actor[Any]: ...
+
+    def actor(
+        self,
+        cls: Callable[..., Any] | None = None,
+        args: tuple[Any, ...] | list[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        *,
+        name: str | None = None,
+    ) -> Actor[Any]:
+        """Create `cls(*args, **kwargs)` in a process of its own, or find the actor of a name.
+
+        The actor runs one call at a time, and the calls of each process in order. If it is killed,
+        the constructor runs again, the running call raises `WorkerLostError`, and queued calls
+        continue. With a class, this method waits until the constructor has returned.
+
+        Args:
+            cls: The class, or a function that returns the object. Omit it to find an actor.
+            args: The constructor's positional arguments.
+            kwargs: The constructor's keyword arguments.
+            name: The name by which other processes find the actor, 1 to 64 bytes. If it has an
+                actor already, that one is returned. A named actor ends with the cluster, and an
+                unnamed one with this process.
+
+        Returns:
+            A handle. Each call of a method on it returns a `concurrent.futures.Future`.
+
+        Raises:
+            KeyNotFoundError: If no class is given and the name has no actor.
+            UsageError: If an argument is invalid, or the name has an actor of another class.
+            WorkerLostError: If the process ends during the constructor several times in a row.
+            ClosedError: If the cluster is closed.
+            Exception: Any exception of the constructor. No actor remains then.
+        """
+        from dsm_native.residents.actors import open_actor
+
+        return open_actor(self._open_handle("open the actor"), cls, args, kwargs, name)
+
+    def stop_actor(self, actor: Actor[Any] | str) -> None:
+        """End an actor's process and free its name. Stopping a handle twice is harmless.
+
+        Unfinished and later calls raise `ClosedError`.
+
+        Args:
+            actor: The actor's handle or name.
+
+        Raises:
+            KeyNotFoundError: If a name is given and has no actor.
+            UsageError: If the argument is not an actor of this cluster.
+            ClosedError: If the cluster is closed.
+        """
+        from dsm_native.residents.actors import stop_actor
+
+        stop_actor(self._open_handle("stop the actor"), actor)
+
+    def _open_handle(self, operation: str) -> Handle:
+        handle = self._handle
+        if handle.closed:
+            raise ClosedError(f"cannot {operation}: cluster {handle.name!r} is closed")
+        return handle
+
+    def _resident_stats(self) -> dict[str, Any]:
+        if not has_residents(self._handle):
+            return {"actors": [], "detached_tasks": {"queued": 0, "running": [], "results": 0}}
+        from dsm_native.residents.upkeep import describe
+
+        return describe(self._handle)
+
+    @contextlib.contextmanager
+    def _ending_residents(self) -> Iterator[None]:
+        """Wait for the residents to exit after the block, which stops the cluster."""
+        if not has_residents(self._handle):
+            yield
+            return
+        from dsm_native.residents import registry
+
+        processes = []
+        with contextlib.suppress(DSMError):  # they also exit by themselves
+            processes = [record.process for record in registry.read_all(self._handle).values()]
+        yield
+        registry.await_exit(processes)
+
+    def _has_detached_tasks(self) -> bool:
+        """Return whether detached tasks are unfinished. Their keepers are alive afterwards."""
+        if not has_residents(self._handle):
+            return False
+        from dsm_native.residents.upkeep import hand_over
+
+        return hand_over(self._handle)

@@ -1,0 +1,49 @@
+"""The process of an actor or a keeper: `python -m dsm_native.resident_main CLUSTER KEY ID LOCK`.
+
+KEY is the hexadecimal key of the resident's record (residents/registry.py). LOCK is the descriptor
+of the file lock that keeps the cluster alive until a keeper has attached, or -1 for an actor.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from types import ModuleType
+
+from dsm_native._native.handle import VISITOR, Handle
+from dsm_native.attached import set_current
+from dsm_native.cluster.cluster import Cluster
+from dsm_native.exceptions import ClosedError, ClusterNotFoundError
+
+
+def _run_keeper(name: str, program: str, descriptor: int) -> None:
+    from dsm_native.residents.keeper import Keeper
+
+    # The script's definitions are looked up in `__main__`, so it must have none of its own.
+    sys.modules["__resident__"] = sys.modules["__main__"]
+    sys.modules["__main__"] = ModuleType("__main__")
+    with Cluster._of(Handle.attach(name), 10.0) as cluster:
+        os.close(descriptor)
+        Keeper(cluster, program).run()
+
+
+def _run_actor(name: str, key: str, actor_id: str) -> None:
+    from dsm_native.residents.actor_process import ActorProcess
+
+    cluster = Cluster._of(Handle.attach(name, VISITOR), 10.0)
+    set_current(cluster)  # `open` and `attach` return it, so they do not keep the cluster alive
+    ActorProcess(cluster._handle, key, actor_id).run()
+
+
+def main(name: str, key: str, resident_id: str, descriptor: str) -> None:
+    """Run the resident until it is no longer needed, or the cluster stops."""
+    with contextlib.suppress(ClosedError, ClusterNotFoundError):
+        if int(descriptor) >= 0:
+            _run_keeper(name, resident_id, int(descriptor))
+        else:
+            _run_actor(name, bytes.fromhex(key).decode(), resident_id)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

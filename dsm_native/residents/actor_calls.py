@@ -1,0 +1,390 @@
+"""Sends one process's calls to actors, and receives the replies.
+
+The calls from this process to one actor are numbered, and the actor answers them in that order. A
+call that has no reply when a later one has started or was answered is therefore lost. So is a call
+whose process has died. After each restart the caller sends an empty call, which reveals a call that
+the actor took from its queue and never marked as started.
+
+A thread that waits for a result receives the replies itself, unless another thread does. The
+collector thread receives them for callbacks and for all other waiters.
+"""
+
+from __future__ import annotations
+
+import _queue
+import _thread
+import contextlib
+import os
+import time
+from collections import deque
+from concurrent import futures
+from typing import Any, NoReturn, TypeVar
+
+from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.threads import Thread, green
+from dsm_native._native.handle import Handle
+from dsm_native._native.waiting import process_alive
+from dsm_native.exceptions import (
+    ClosedError,
+    DSMError,
+    ForkedError,
+    InitializerError,
+    QueueEmptyError,
+    UsageError,
+    WorkerLostError,
+)
+from dsm_native.regions.hidden import cached_region
+from dsm_native.residents import actor_records, messages, registry
+from dsm_native.residents.actor_records import CALL, PID_BITS, PROGRESS, REPLY
+from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture
+from dsm_native.residents.registry import Resident
+from dsm_native.tasks.callbacks import Calls
+
+Result = TypeVar("Result")
+
+IDLE_S = 0.25  # between rounds of the collector while nothing waits for a reply
+_CALLER = "actor caller"  # in `Handle.kept`
+_NO_BODY: messages.Body = (b"", ())
+
+
+class ActorFuture(ResidentFuture[Result]):
+    """The `concurrent.futures.Future` of one call of an actor's method."""
+
+    _number = 0  # 0 until the call is sent
+
+    def __init__(self, link: Link, method: str) -> None:
+        super().__init__(link.caller.callbacks)
+        self._link, self._method = link, method
+
+    def _poll(self) -> None:
+        self._link.caller.receive(self, 0.0)
+
+    def _watch(self) -> None:
+        self._link.caller.watch(self)
+
+    def _await(self, deadline: float) -> None:
+        if not green():
+            self._link.caller.receive(self, deadline)
+        if self._state == "PENDING":
+            super()._await(deadline)
+
+    def running(self) -> bool:
+        """Return whether the actor has started the call and not finished it."""
+        return not self.done() and 0 < self._number == self._link.started()[0]
+
+    def cancel(self) -> bool:
+        """Cancel the call if the actor has not started it.
+
+        Returns:
+            True if the call is cancelled, False if it is running or has finished.
+        """
+        if not self.done():
+            self._link.cancel(self)
+        return self.cancelled()
+
+    def interrupt(self, force: bool = False) -> NoReturn:
+        """Raise UsageError, because an interrupted method could leave its object half changed."""
+        raise UsageError(
+            f"cannot interrupt {self._link.title}.{self._method}(): an actor's call runs to its "
+            "end; use cancel() for a queued call, or stop_actor()"
+        )
+
+
+class Link:
+    """The calls from this process to one actor."""
+
+    def __init__(self, caller: Caller, key: str, actor_id: str, title: str) -> None:
+        self.caller, self.key, self.id, self.title = caller, key, actor_id, title
+        self._handle = caller.handle
+        self._records = cached_region(self._handle, registry.RECORDS)
+        self._progress = cached_region(self._handle, PROGRESS)
+        self._progress_key = caller.identity + bytes.fromhex(actor_id)
+        self._queue = actor_records.queue_of(self._handle, bytes.fromhex(actor_id))
+        self._lock = _thread.RLock()  # makes the order of numbers that of the queue
+        self._number = 0
+        self.sent: deque[ActorFuture[Any]] = deque()
+        # Calls that wait for a future among their arguments, and the calls that follow them.
+        self._held: deque[tuple[ActorFuture[Any], Any, Any, messages.Body | None]] = deque()
+        self._starts = 0  # of the actor, when the last empty call was sent
+        self._fields: Any = None  # the actor's record, when it was last found usable
+
+    def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorFuture[Any]:
+        """Send a call, or hold it until the futures among the arguments are done."""
+        if (fields := self._records.get(self.key)) != self._fields or fields is None:
+            if error := self._find_error(fields and Resident(*fields)):
+                raise error
+            self._fields = fields
+        future: ActorFuture[Any] = ActorFuture(self, method)
+        values = (*args, *kwargs.values()) if kwargs else args
+        inputs = [value for value in values if isinstance(value, futures.Future)]
+        body = None if inputs else messages.encode(self._handle, (method, args, kwargs), *values)
+        with self._lock:
+            if body is not None and not self._held:
+                self._send(future, body)
+                return future
+            if body is not None:  # the caller may change its arrays meanwhile
+                body = body[0], [bytearray(buffer) for buffer in body[1]]
+            self._held.append((future, args, kwargs, body))
+        for value in inputs:
+            value.add_done_callback(self._send_held)
+        return future
+
+    def _send(self, future: ActorFuture[Any], body: messages.Body) -> None:
+        self._number = future._number = self._number + 1
+        try:
+            self.sent.append(future)
+            self._queue.put(messages.join(CALL.pack(self.caller.identity, future._number), body))
+        except BaseException as error:
+            future._settle(ERROR, error)
+            raise
+
+    def _send_held(self, _input: object = None) -> None:
+        """Send the held calls in order, up to the first one that still lacks an argument."""
+        while True:
+            try:
+                entry = future, args, kwargs, body = self._held[0]
+            except IndexError:
+                return
+            try:
+                if body is None and future._state == "PENDING":
+                    if not all(one.done() for one in (*args, *kwargs.values()) if _is_future(one)):
+                        return
+                    args = tuple(map(_value_of, args))
+                    kwargs = {name: _value_of(value) for name, value in kwargs.items()}
+                    call = future._method, args, kwargs
+                    body = messages.encode(self._handle, call, call)
+            except futures.CancelledError:
+                future._settle(CANCELLED)
+            except BaseException as error:
+                future._settle(ERROR, error)
+            with self._lock, contextlib.suppress(DSMError):  # the future reports it
+                if self._held and self._held[0] is entry:
+                    self._held.popleft()
+                    if body is not None and future._state == "PENDING":
+                        self._send(future, body)
+
+    def started(self) -> tuple[int, int]:
+        """Return the number of the latest call that has started, and the pid that started it."""
+        return divmod(self._progress.get(self._progress_key, 0), 1 << PID_BITS)
+
+    def cancel(self, future: ActorFuture[Any]) -> None:
+        """Cancel a call if it has not started."""
+        with self._lock:
+            number = future._number
+            if not number:
+                future._settle(CANCELLED)
+        if not number:
+            self._send_held()
+            return
+        mark = self._progress_key, number
+        self._progress.put(mark, True)
+        # The actor records the start and then looks for the mark, so one side sees the other.
+        if self.started()[0] < number or not registry.discard(self._progress, mark):
+            future._settle(CANCELLED)
+
+    def deliver(self, number: int, kind: int, data: Any) -> None:
+        """Complete a call and fail the unanswered ones before it. Safe to repeat."""
+        sent = self.sent
+        while sent and sent[0]._number <= number:
+            future = sent[0]
+            if future._number == number:
+                future._settle(kind, data)
+            else:
+                future._settle(ERROR, self._lost(future, 0))
+            if sent and sent[0] is future:
+                sent.popleft()
+
+    def _lost(self, future: ActorFuture[Any], pid: int) -> WorkerLostError:
+        return WorkerLostError(
+            f"the call of {self.title}.{future._method}() was lost: the actor's process ended "
+            "during it; the actor restarts, so repeat the call if that is safe",
+            pid=pid,
+        )
+
+    def _find_error(self, record: Resident | None) -> DSMError | None:
+        """Return the reason that the actor will run no more calls, if there is one."""
+        if record is None or record.id != self.id:
+            return ClosedError(
+                f"cannot call the actor of {self.title}: it was stopped, or its creator has "
+                "exited; create it again with Cluster.actor"
+            )
+        if record.failure is not None:
+            return InitializerError(
+                f"cannot call the actor of {self.title}: it could not be restarted; create it "
+                f"again with Cluster.actor. The cause:\n{record.failure[1]}"
+            )
+        return None
+
+    def check(self) -> None:
+        """Restart a dead actor, and fail the calls that it will never answer."""
+        try:
+            record = actor_records.supervise(self._handle, self.key)
+        except OSError:  # the next check tries again
+            return
+        number, pid = self.started()
+        error = self._find_error(record)
+        is_dead = record is None or pid != record.process[0] or not process_alive(*record.process)
+        self.caller.drain()  # it holds all replies that preceded the observations above
+        if error is not None or record is None:
+            self.fail_all(error or ClosedError())
+            if record is None or record.id != self.id:
+                self.caller.links.pop(self.id, None)
+            actor_records.delete_queue(self._queue)
+            return
+        if is_dead and number and registry.read(self._handle, self.key)[0] == record:
+            for future in list(self.sent):
+                if future._number > number:
+                    break
+                self.deliver(future._number, ERROR, self._lost(future, pid))
+        if record.starts != self._starts:
+            with self._lock:
+                self._send(ActorFuture(self, ""), _NO_BODY)
+            self._starts = record.starts
+
+    def fail_all(self, error: BaseException) -> None:
+        """Fail all unfinished calls."""
+        with self._lock:
+            unfinished = [*self.sent, *(entry[0] for entry in self._held)]
+            self.sent.clear()
+            self._held.clear()
+        for future in unfinished:
+            future._settle(ERROR, error)
+
+
+def _is_future(value: Any) -> bool:
+    return isinstance(value, futures.Future)
+
+
+def _value_of(value: Any) -> Any:
+    return value.result() if _is_future(value) else value
+
+
+class Caller:
+    """This process's queue of replies, and its links to the actors of one cluster."""
+
+    def __init__(self, handle: Handle) -> None:
+        self.handle, self.pid = handle, os.getpid()
+        self.identity = actor_records.new_identity()
+        self.callbacks = Calls()
+        self.links: dict[str, Link] = {}  # by actor id
+        cached_region(handle, PROGRESS).put(self.identity, True)
+        self._replies = actor_records.queue_of(handle, self.identity)
+        self._receiving = _thread.RLock()  # a signal handler may wait for a call too
+        self._arrived: deque[Any] = deque()
+        self._check_at = 0.0
+        self._watched: _queue.SimpleQueue[ActorFuture[Any]] = _queue.SimpleQueue()
+        Thread(self._collect, name="dsm actor replies", ends=True).start()
+
+    def _check_process(self) -> None:
+        if self.pid != os.getpid():
+            raise ForkedError(
+                f"cannot wait for the actor's call in process {os.getpid()}: it was made before "
+                "the fork, and only the parent receives its result; call again in this process"
+            )
+
+    def watch(self, future: ActorFuture[Any]) -> None:
+        """Have the collector receive replies until this future is done."""
+        self._check_process()
+        self._watched.put(future)
+
+    def receive(self, future: ActorFuture[Any] | None, deadline: float) -> bool:
+        """Receive replies until the future is done, or the deadline has passed and none is left.
+
+        Returns:
+            False if another thread is receiving.
+        """
+        self._check_process()
+        acquired: list[bool] = []
+        try:
+            # Compiled calls, so that no interrupt comes between acquiring and recording it.
+            acquired.extend(map(self._receiving.acquire, (False,)))
+            while acquired[0] and (future is None or future._state == "PENDING"):
+                now = time.monotonic()
+                if now >= self._check_at:
+                    self._check_at = now + SLICE_S
+                    self._check_links()
+                elif not self._receive_one(min(SLICE_S, deadline - now)) and now >= deadline:
+                    break
+        except ClosedError:
+            error = ClosedError(f"cluster {self.handle.name!r} was closed before the call was done")
+            for link in list(self.links.values()):
+                link.fail_all(error)
+            if future is not None:
+                future._settle(ERROR, error)
+        finally:
+            if acquired and acquired[0]:
+                self._receiving.release()
+        return acquired[0]
+
+    def _check_links(self) -> None:
+        for link in list(self.links.values()):
+            try:
+                if link.sent:
+                    link.check()
+            except ClosedError:
+                raise
+            except DSMError:  # the store is full or a node is away; the next check tries again
+                pass
+
+    def _receive_one(self, seconds: float) -> bool:
+        """Deliver one reply. Return False if none arrives in time."""
+        arrived = self._arrived
+        if not arrived:
+            try:  # as above, an interrupt cannot lose the reply
+                arrived.extend(map(self._replies.get, (seconds > 0,), (max(0.0, seconds),)))
+            except QueueEmptyError:
+                return False
+        item = arrived[0]
+        data, buffers = messages.split(item)
+        actor, number, kind = REPLY.unpack_from(data)
+        if (link := self.links.get(actor.hex())) is not None:
+            body = memoryview(data)[REPLY.size :]
+            link.deliver(number, kind, (body, buffers) if kind == RESULT else body)
+        if arrived and arrived[0] is item:
+            arrived.popleft()
+        return True
+
+    def drain(self) -> None:
+        """Deliver the replies that have arrived. The caller must be the receiving thread."""
+        for _ in range(len(self._arrived) + self._replies.qsize()):
+            self._receive_one(0.0)
+
+    def _collect(self) -> None:
+        future: ActorFuture[Any] | None = None
+        while True:
+            is_closed = self.handle.closed
+            if future is None or future._state != "PENDING":
+                future = None
+                with contextlib.suppress(_queue.Empty):
+                    future = self._watched.get(timeout=0 if is_closed else IDLE_S)
+            if future is not None or is_closed or any(one.sent for one in [*self.links.values()]):
+                with self._receiving, contextlib.suppress(DSMError):
+                    self.receive(future, 0.0 if future is None else time.monotonic() + IDLE_S)
+            if is_closed and future is None:
+                return
+
+
+def link_to(handle: Handle, key: str, actor_id: str, title: str) -> Link:
+    """Return this process's link to an actor."""
+    with _linking:
+        caller: Caller | None = handle.kept.get(_CALLER)
+        if caller is None or caller.pid != os.getpid():
+            caller = handle.kept[_CALLER] = Caller(handle)
+        link = caller.links.get(actor_id)
+        if link is None:
+            for other in list(caller.links.values()):
+                if not other.sent and other.key not in other._records:
+                    caller.links.pop(other.id, None)  # its actor was removed
+            link = caller.links[actor_id] = Link(caller, key, actor_id, title)
+        return link
+
+
+_linking = _thread.RLock()
+
+
+def _after_fork() -> None:
+    global _linking
+    _linking = _thread.RLock()  # a thread of the parent may have held it
+
+
+os.register_at_fork(after_in_child=_after_fork)

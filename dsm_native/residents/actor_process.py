@@ -1,0 +1,142 @@
+"""The process of an actor: it constructs the object and runs the queued calls, one at a time.
+
+The process attaches as an observer, so it does not keep the cluster alive. A thread ends it when
+the cluster has stopped or its record is gone, even during a call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import sys
+import time
+from types import CoroutineType
+from typing import Any
+
+from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.threads import Thread
+from dsm_native._native.handle import Handle
+from dsm_native._native.waiting import process_self
+from dsm_native.exceptions import ClosedError, DSMError, QueueEmptyError
+from dsm_native.nodes import output
+from dsm_native.nodes.preparation import take_over
+from dsm_native.regions.hidden import cached_region
+from dsm_native.residents import actor_records, messages, registry, upkeep
+from dsm_native.residents.actor_records import CALL, CONSTRUCTORS, PID_BITS, PROGRESS, REPLY
+from dsm_native.residents.futures import CANCELLED, FAILURE, RESULT, encode_failure
+from dsm_native.shipping import definitions
+from dsm_native.sync.queues import Queue
+from dsm_native.tasks.nesting import end_at_once
+from dsm_native.tasks.outcomes import failure
+
+WATCH_INTERVAL_S = 0.1
+UPKEEP_ROUNDS = 5  # of the watching thread, between two rounds of upkeep
+
+
+class ActorProcess:
+    """Serves one actor until it is stopped."""
+
+    def __init__(self, handle: Handle, key: str, actor_id: str) -> None:
+        self._handle, self._key, self._id = handle, key, actor_id
+        self._identity, self._pid = bytes.fromhex(actor_id), os.getpid()
+        self._calls = actor_records.queue_of(handle, self._identity)
+        self._progress = cached_region(handle, PROGRESS)
+        self._replies: dict[bytes, Queue[Any]] = {}  # by caller
+        self._instance: Any = None
+        self._loop: Any = None  # runs the methods that are coroutine functions
+        self._is_stopped = False
+
+    def run(self) -> None:
+        """Construct the object and serve its calls."""
+        if not registry.claim(self._handle, self._key, self._id):
+            return
+        Thread(self._watch, name="dsm actor watch").start()
+        if not self._construct():
+            return
+        while not self._is_stopped:
+            try:
+                item = self._calls.get(True, SLICE_S)
+            except QueueEmptyError:
+                continue
+            self._serve(*messages.split(item))
+            del item
+        self._instance = None
+
+    def _construct(self) -> bool:
+        try:
+            launch = pickle.loads(cached_region(self._handle, registry.LAUNCHES)[self._id])
+            definitions.install_on_node()
+            take_over(launch.environment)
+            output.forward()
+            cls, args, kwargs = pickle.loads(cached_region(self._handle, CONSTRUCTORS)[self._id])
+            self._instance = cls(*args, **kwargs)
+        except BaseException as error:
+            registry.update_own(self._handle, self._key, failure=failure(error))
+            return False
+        return registry.update_own(self._handle, self._key, failed_starts=0)
+
+    def _serve(self, data: bytes, buffers: Any) -> None:
+        caller, number = CALL.unpack_from(data)
+        link, progress = caller + self._identity, self._progress
+        kind, body = CANCELLED, (b"", ())
+        try:
+            progress.put(link, number << PID_BITS | self._pid)
+            is_cancelled = (link, number) in progress and registry.discard(progress, (link, number))
+            if len(data) > CALL.size and not is_cancelled:
+                method, args, kwargs = pickle.loads(memoryview(data)[CALL.size :], buffers=buffers)
+                result = getattr(self._instance, method)(*args, **kwargs)
+                if type(result) is CoroutineType:
+                    result = self._run_coroutine(result)
+                kind, body = RESULT, messages.encode(self._handle, result, result)
+        except BaseException as error:  # SystemExit is reported like any exception, as for a task
+            kind, body = FAILURE, (encode_failure(error), ())
+        if os.getpid() != self._pid:  # a child that the method forked has returned from it
+            os._exit(0)
+        while not self._is_stopped:
+            try:
+                if (replies := self._replies.get(caller)) is None:
+                    replies = self._replies[caller] = actor_records.queue_of(self._handle, caller)
+                replies.put(messages.join(REPLY.pack(self._identity, number, kind), body))
+                return
+            except ClosedError:
+                raise
+            except DSMError as error:  # the store is full, so the caller gets this error instead
+                kind, body = FAILURE, (encode_failure(error), ())
+                time.sleep(SLICE_S)
+
+    def _run_coroutine(self, coroutine: Any) -> Any:
+        if self._loop is None:
+            import asyncio
+
+            self._loop = asyncio.new_event_loop()
+        return self._loop.run_until_complete(coroutine)
+
+    def _is_wanted(self) -> bool:
+        if self._handle.closed or not os.path.exists(f"{FOLDER}/{control_of(self._handle.name)}"):
+            return False
+        record = actor_records.supervise(self._handle, self._key)
+        return record is not None and record.process == process_self()
+
+    def _watch(self) -> None:
+        rounds = 0
+        while True:
+            with contextlib.suppress(DSMError, OSError):
+                if not self._is_wanted():
+                    break
+                if (rounds := rounds + 1) % UPKEEP_ROUNDS == 0:
+                    self._forget_dead_callers()
+                    upkeep.run(self._handle)
+            time.sleep(WATCH_INTERVAL_S)
+        self._is_stopped = True
+        time.sleep(registry.EXIT_S)
+        with contextlib.suppress(Exception):
+            sys.stdout.flush()
+        end_at_once()
+
+    def _forget_dead_callers(self) -> None:
+        for caller in list(self._replies):
+            if not actor_records.is_alive(caller):
+                actor_records.delete_queue(self._replies.pop(caller))
+        self._calls._remove_orphans()

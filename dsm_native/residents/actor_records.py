@@ -1,0 +1,135 @@
+"""Creates, restarts and removes the records of actors, and names the objects that carry calls.
+
+An actor has a record (registry.py), a launch, a stored constructor call and a queue of calls. The
+record is written last and deleted first. `remove_leftovers` deletes what a killed process has left.
+
+Each calling process has a queue for replies. PROGRESS holds these keys:
+
+    caller                  present while the caller's queue may exist
+    caller + actor id       the number of the caller's latest started call, and the actor's pid
+    (the same, a number)    that call is to be cancelled; the process that deletes the key decides
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import struct
+from functools import partial
+from typing import Any
+
+from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native.handle import Handle
+from dsm_native._native.waiting import process_alive, process_self
+from dsm_native.exceptions import DSMError, WorkerLostError
+from dsm_native.regions.hidden import cached_region
+from dsm_native.residents import registry
+from dsm_native.residents.registry import KEEPER, LAUNCHES, NO_PROCESS, Resident, discard
+from dsm_native.sync.queues import Queue
+from dsm_native.tasks.outcomes import failure
+
+NAMED, UNNAMED = "actor:", "unnamed:"  # the starts of keys
+CONSTRUCTORS = OWN_REGIONS + "constructors"  # actor id -> the pickle of (class, args, kwargs)
+PROGRESS = OWN_REGIONS + "actor progress"
+PID_BITS = 22
+_IDENTITY = struct.Struct("<IQ4s")  # of a caller or an actor: a process, and random bytes
+IDENTITY_BYTES = _IDENTITY.size
+CALL = struct.Struct(f"<{IDENTITY_BYTES}sQ")  # precedes a call: the caller and the call's number
+REPLY = struct.Struct(f"<{IDENTITY_BYTES}sQB")  # the actor, the number and the kind of outcome
+
+
+def new_identity() -> bytes:
+    """Return a unique identity that shows whether this process is still alive."""
+    return _IDENTITY.pack(*process_self(), os.urandom(4))
+
+
+def is_alive(identity: bytes) -> bool:
+    """Return whether the process that created an identity is alive."""
+    return process_alive(*_IDENTITY.unpack_from(identity)[:2])
+
+
+def queue_of(handle: Handle, identity: bytes) -> Queue[Any]:
+    """Open the queue of an actor's calls, or of a caller's replies."""
+    return Queue(handle, f"{OWN_REGIONS}actor.{identity.hex()}", 0, False)
+
+
+def delete_queue(queue: Queue[Any]) -> None:
+    """Delete a queue, its items, and the large items that killed senders never queued."""
+    queue.delete()
+    queue._remove_orphans()
+
+
+def supervise(handle: Handle, key: str) -> Resident | None:
+    """Restart or remove an actor if that is due. Return its record as it was read.
+
+    Raises:
+        OSError: If no process can be started.
+    """
+    record, version = registry.read(handle, key)
+    if record is None:
+        return None
+    if record.creator != NO_PROCESS and not process_alive(*record.creator):
+        remove(handle, key, record.id)
+        return None
+    if record.failure is None and not process_alive(*record.process):
+        if record.failed_starts < registry.FAILED_STARTS_MAX:
+            registry.start(handle, key, record, version, partial(try_supervise, handle, key))
+        else:
+            error = WorkerLostError(
+                f"cannot start the actor of {record.title}: {record.failed_starts} processes in a "
+                "row ended before the constructor returned; call it directly to see why",
+                pid=record.process[0],
+            )
+            registry.write(handle, key, version, record._replace(failure=failure(error)))
+    return record
+
+
+def try_supervise(handle: Handle, key: str) -> None:
+    """Call `supervise`, and leave any failure to the next caller."""
+    with contextlib.suppress(DSMError, OSError):
+        supervise(handle, key)
+
+
+def remove(handle: Handle, key: str, actor_id: str) -> None:
+    """Delete an actor's record, end its process and free its memory. Safe to repeat."""
+    while True:
+        record, version = registry.read(handle, key)
+        if record is None or record.id != actor_id:
+            return
+        if registry.write(handle, key, version, None):
+            break
+    delete_data(handle, actor_id)
+    if record.process != process_self():
+        registry.await_exit([record.process])
+
+
+def delete_data(handle: Handle, actor_id: str) -> None:
+    """Delete the queued calls, the launch and the constructor call of an actor."""
+    delete_queue(queue_of(handle, bytes.fromhex(actor_id)))
+    discard(cached_region(handle, LAUNCHES), actor_id)
+    discard(cached_region(handle, CONSTRUCTORS), actor_id)
+
+
+def remove_leftovers(handle: Handle) -> None:
+    """Supervise all actors, and delete the data of dead callers and of removed actors."""
+    constructors, progress = cached_region(handle, CONSTRUCTORS), cached_region(handle, PROGRESS)
+    # Both are listed before the records are read, so that a new actor is not taken for removed.
+    orphans = [actor_id for actor_id in constructors if not is_alive(bytes.fromhex(actor_id))]
+    keys = list(progress)
+    records = registry.read_all(handle)
+    for key in records:
+        if not key.startswith(KEEPER):
+            try_supervise(handle, key)
+    actors = {record.id for record in records.values()}
+    for actor_id in orphans:
+        if actor_id not in actors:
+            delete_data(handle, actor_id)
+    for key in keys:
+        link = key if type(key) is bytes else key[0]
+        actor_id = link[IDENTITY_BYTES:].hex()
+        if actor_id and actor_id not in actors:
+            discard(progress, key)
+        elif type(key) is bytes and not is_alive(link):  # its cancellations remain in force
+            if not actor_id:
+                delete_queue(queue_of(handle, link))
+            discard(progress, key)

@@ -1,0 +1,174 @@
+"""The handle of an actor, and the calls that create, find and stop one."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from dsm_native import attached
+from dsm_native._base.validation import check_object_name
+from dsm_native._native.handle import Handle
+from dsm_native._native.waiting import process_self
+from dsm_native.exceptions import KeyNotFoundError, UsageError
+from dsm_native.nodes.output import share_output_files
+from dsm_native.nodes.preparation import current_environment
+from dsm_native.regions.hidden import cached_region
+from dsm_native.residents import actor_records, registry
+from dsm_native.residents.actor_calls import ActorFuture, Link, link_to
+from dsm_native.residents.actor_records import CONSTRUCTORS, NAMED, UNNAMED
+from dsm_native.residents.registry import NO_PROCESS, Resident
+from dsm_native.shipping.definitions import renew
+from dsm_native.shipping.namespaces import name_of
+from dsm_native.shipping.pickling import pickled, tasks_are_submitted
+from dsm_native.tasks.outcomes import failure_of
+
+Instance_co = TypeVar("Instance_co", covariant=True)
+
+_READY_POLL_S = 0.005
+
+
+class Actor(Generic[Instance_co]):
+    """A handle of an object in its own process. `Cluster.actor` returns it.
+
+    Calling a public method of the object, or the handle itself, returns an `ActorFuture`. The
+    handle has no public attribute of its own, so it hides no method. It may be used by any number
+    of threads, inherited by a fork, and pickled.
+    """
+
+    __slots__ = ("__weakref__", "_handle", "_id", "_key", "_link", "_title")
+
+    def __init__(self, handle: Handle, key: str, actor_id: str, title: str) -> None:
+        self._handle, self._key, self._id, self._title = handle, key, actor_id, title
+        self._link: Link | None = None
+
+    def _call(self, method: str, /, *args: Any, **kwargs: Any) -> ActorFuture[Any]:
+        link = self._link
+        if link is None or link.caller.pid != os.getpid():
+            link = self._link = link_to(self._handle, self._key, self._id, self._title)
+        return link.call(method, args, kwargs)
+
+    def __getattr__(self, method: str) -> Callable[..., ActorFuture[Any]]:
+        if method.startswith("_"):
+            raise AttributeError(f"an actor's handle offers only public methods, not {method!r}")
+        return partial(self._call, method)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> ActorFuture[Any]:
+        """Call the object itself."""
+        return self._call("__call__", *args, **kwargs)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Actor) and self._id == other._id
+
+    def __hash__(self) -> int:
+        return hash(self._id)
+
+    def __repr__(self) -> str:
+        name = f" {self._key.removeprefix(NAMED)!r}" if self._key.startswith(NAMED) else ""
+        return f"<Actor{name} of {self._title}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _reattach_actor, (self._handle.name, self._key, self._id, self._title)
+
+
+def _reattach_actor(cluster: str, key: str, actor_id: str, title: str) -> Actor[Any]:
+    return Actor(attached.keep(attached.reattach(cluster))._handle, key, actor_id, title)
+
+
+def find_actor(handle: Handle, name: str) -> Actor[Any]:
+    """Return the actor of this name, or raise KeyNotFoundError."""
+    key = NAMED + check_object_name(name)
+    record = registry.read(handle, key)[0] if registry.is_in_use(handle) else None
+    if record is None:
+        error = KeyNotFoundError(name)
+        error.add_note(f"cluster {handle.name!r} has no such actor; pass a class to create it")
+        raise error
+    return Actor(handle, key, record.id, record.title)
+
+
+def open_actor(handle: Handle, cls: Any, args: Any, kwargs: Any, name: str | None) -> Actor[Any]:
+    """See `Cluster.actor`."""
+    if cls is None:
+        if name is None or args or kwargs:
+            raise UsageError(
+                "cannot open an actor without a class; pass one to create the actor, or pass only "
+                "name= to find it"
+            )
+        return find_actor(handle, name)
+    if not callable(cls):
+        raise UsageError(
+            f"cannot create an actor from {cls!r}: pass a class, or name= to find an actor"
+        )
+    if not isinstance(args, tuple | list):
+        raise UsageError(f"args must be a tuple or a list, not {args!r}")
+    kwargs = {} if kwargs is None else kwargs
+    if not isinstance(kwargs, Mapping) or not all(isinstance(one, str) for one in kwargs):
+        raise UsageError(f"kwargs must be a mapping with str keys, not {kwargs!r}")
+    actor_id = actor_records.new_identity().hex()
+    key = UNNAMED + actor_id if name is None else NAMED + check_object_name(name)
+    wanted = Resident(actor_id, name_of(cls), process_self() if name is None else NO_PROCESS)
+    try:
+        record = _await_ready(handle, key, wanted, (cls, tuple(args), dict(kwargs)))
+    except BaseException as error:
+        # Other processes may be waiting for a named actor, so it survives Ctrl-C in this one.
+        if not handle.closed and (name is None or isinstance(error, Exception)):
+            actor_records.remove(handle, key, actor_id)
+        raise
+    return Actor(handle, key, record.id, record.title)
+
+
+def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -> Resident:
+    """Create the actor unless its key has one, and wait until a constructor has returned."""
+    is_created = False
+    while True:
+        record = actor_records.supervise(handle, key) if registry.is_in_use(handle) else None
+        if is_created and (record is None or record.id != wanted.id):
+            return wanted  # another process has stopped it already, which its calls report
+        if record is None:
+            is_created = _create(handle, key, wanted, constructor)
+        elif record.failure is not None and is_created:
+            actor_records.remove(handle, key, record.id)
+            raise failure_of(*record.failure)
+        elif record.failure is not None:
+            time.sleep(20 * _READY_POLL_S)  # its creator may be about to read the failure
+            actor_records.remove(handle, key, record.id)
+        elif record.title != wanted.title:
+            raise UsageError(
+                f"cannot create actor {key.removeprefix(NAMED)!r} from {wanted.title}: an actor "
+                f"of {record.title} has that name; use another name, or call stop_actor first"
+            )
+        elif record.is_ready:
+            return record
+        else:
+            time.sleep(_READY_POLL_S)
+
+
+def _create(handle: Handle, key: str, record: Resident, constructor: Any) -> bool:
+    """Store a new actor. Return False if another process was faster."""
+    tasks_are_submitted()
+    data = pickled(constructor)
+    renew(handle.name, True)
+    share_output_files()
+    launch = registry.describe_launch(handle.name, current_environment(), is_nested=True)
+    is_created = False
+    try:
+        cached_region(handle, CONSTRUCTORS).put(record.id, data)
+        cached_region(handle, registry.LAUNCHES).put(record.id, launch)
+        is_created = registry.write(handle, key, 0, record)
+    finally:
+        if not is_created:
+            actor_records.delete_data(handle, record.id)
+    return is_created
+
+
+def stop_actor(handle: Handle, actor: Any) -> None:
+    """See `Cluster.stop_actor`."""
+    if isinstance(actor, str):
+        actor = find_actor(handle, actor)
+    if not isinstance(actor, Actor) or actor._handle.name != handle.name:
+        raise UsageError(
+            f"cannot stop {actor!r}: pass an actor of cluster {handle.name!r}, or its name"
+        )
+    actor_records.remove(handle, actor._key, actor._id)

@@ -1,0 +1,357 @@
+"""The submitter's side of detached tasks: the executor, its futures and their watcher.
+
+`submit` stores the call in the ledger and makes sure that a keeper is alive (keeper.py). A future
+holds only an id, so it works in any process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import os
+import pickle
+import time
+import weakref
+from collections.abc import Callable
+from concurrent import futures
+from typing import Any, NoReturn, ParamSpec, TypeVar
+
+from dsm_native import attached
+from dsm_native._base.threads import Thread
+from dsm_native._native.handle import Handle
+from dsm_native._native.waiting import version_of, wait_version
+from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
+from dsm_native.nodes.lifetimes import ensure_nodes
+from dsm_native.nodes.preparation import NodeEnvironment, current_environment
+from dsm_native.regions.hidden import cached_region
+from dsm_native.regions.sessions import handed
+from dsm_native.residents import registry
+from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture
+from dsm_native.residents.ledger import FINISHED, Header, Ledger, find_ledger, new_id
+from dsm_native.shipping.definitions import renew
+from dsm_native.shipping.namespaces import name_of
+from dsm_native.shipping.pickling import pickled, tasks_are_submitted
+from dsm_native.tasks.callbacks import Calls
+from dsm_native.tasks.executor import ClusterExecutor
+
+Params = ParamSpec("Params")
+Result = TypeVar("Result")
+
+CHECK_INTERVAL_S = 0.25  # between checks that the keepers are alive
+_WATCH_SHARE = 0.2  # of one CPU, however many futures are unfinished
+_WATCHER = "detached watcher"  # in `Handle.kept`
+_IDS_PRUNED_AT = 1024
+
+
+class DetachedFuture(ResidentFuture[Result]):
+    """The `concurrent.futures.Future` of a detached task. It can be pickled.
+
+    Attributes:
+        id: The task's id, which `Cluster.task` accepts in any process.
+    """
+
+    def __init__(self, handle: Handle, task_id: str) -> None:
+        watcher = _watcher_of(handle)
+        super().__init__(watcher.callbacks)
+        self.id = task_id
+        self._ledger = watcher.ledger
+
+    def _poll(self, strict: bool = False) -> None:
+        try:
+            outcome = self._ledger.read_outcome(self.id, strict)
+        except DSMError as error:
+            if strict:
+                raise
+            outcome = ERROR, error.with_traceback(None)  # type: ignore[assignment]
+        if outcome is not None:
+            kind, data = outcome
+            self._settle(kind, (data, ()) if kind == RESULT else data)
+
+    def _watch(self) -> None:
+        watcher = _watcher_of(self._ledger.handle)  # a forked child has its own
+        if self._callbacks is not watcher.callbacks:
+            self._callbacks = watcher.callbacks
+            watcher.callbacks.start()
+        if self._done_callbacks:
+            watcher.retained.add(self)
+        watcher.add(self)
+
+    def running(self) -> bool:
+        """Return whether a node has started the task and not finished it."""
+        return not self.done() and self._ledger.is_running(self.id)
+
+    def cancel(self) -> bool:
+        """Cancel the task, for all processes, if no node has started it.
+
+        Returns:
+            True if the task is cancelled, False if it is running or has finished.
+        """
+        if not self.done():
+            self._ledger.cancel(self.id)
+        return self.cancelled()
+
+    def interrupt(self, force: bool = False) -> bool:
+        """Stop the task, whether it is queued or running. `result` then raises CancelledError.
+
+        Args:
+            force: Whether to kill a worker whose task does not stop after its KeyboardInterrupt.
+
+        Returns:
+            False if the task had already finished.
+        """
+        if not self.done():
+            self._ledger.finish(self.id, CANCELLED)
+        if self.cancelled() and self.id in self._ledger.calls:
+            self._ledger.notify(self.id, bool(force))
+        return self.cancelled()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return attached.reattach_object, (self._ledger.handle.name, "task", self.id)
+
+
+def find_task(handle: Handle, task_id: str) -> DetachedFuture[Any]:
+    """See `Cluster.task`."""
+    if not isinstance(task_id, str):
+        raise UsageError(f"task_id must be the str that `future.id` gave, not {task_id!r}")
+    if find_ledger(handle) is None or not task_id.isascii() or len(task_id) > 255:
+        raise KeyNotFoundError(task_id)
+    future: DetachedFuture[Any] = DetachedFuture(handle, str.__str__(task_id))
+    future._poll(strict=True)
+    if future._state == "PENDING":
+        future._watch()
+    return future
+
+
+class _Watcher:
+    """Completes this process's futures. Its thread runs while any of them is unfinished."""
+
+    def __init__(self, handle: Handle) -> None:
+        self.pid = os.getpid()
+        self.ledger = Ledger(handle)
+        self.callbacks = Calls()
+        self.retained: set[DetachedFuture[Any]] = set()  # their callbacks keep them alive
+        self._futures: set[weakref.ref[DetachedFuture[Any]]] = set()
+        self._idle = [True]  # the thread that pops this token starts the watcher
+
+    def add(self, future: DetachedFuture[Any]) -> None:
+        self._futures.add(weakref.ref(future))
+        if self._take_token():
+            try:
+                Thread(self._run, name="dsm detached tasks", ends=True).start()
+            except RuntimeError:
+                self._idle.append(True)
+                raise
+
+    def _take_token(self) -> bool:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return False
+
+    def _run(self) -> None:
+        check_at = 0.0
+        while True:
+            version, began = 0, time.monotonic()
+            with contextlib.suppress(DSMError):  # the futures report it
+                version = version_of(self.ledger.signals, FINISHED)
+            self._poll_all()
+            if not self._futures:
+                self._idle.append(True)
+                if not (self._futures and self._take_token()):
+                    return
+            time.sleep(min(CHECK_INTERVAL_S, (time.monotonic() - began) / _WATCH_SHARE))
+            if began >= check_at:
+                check_at = began + CHECK_INTERVAL_S
+                self.ledger.revive_keepers()
+            with contextlib.suppress(DSMError):
+                wait_version(self.ledger.signals, FINISHED, version, CHECK_INTERVAL_S)
+
+    def _poll_all(self) -> None:
+        for reference in list(self._futures):
+            future = reference()
+            if future is None or future.done():
+                self._futures.discard(reference)
+                self.retained.discard(future)
+
+
+def _watcher_of(handle: Handle) -> _Watcher:
+    watcher: _Watcher | None = handle.kept.get(_WATCHER)
+    if watcher is None or watcher.pid != os.getpid():
+        watcher = handle.kept[_WATCHER] = _Watcher(handle)
+    return watcher
+
+
+class Input:
+    """Stands for the result of another detached task among a task's arguments."""
+
+    def __init__(self, task_id: str) -> None:
+        self.task_id = task_id
+
+
+class DetachedExecutor(futures.Executor):
+    """An executor whose tasks outlive their submitter. `Cluster.executor(detach=True)` creates it.
+
+    It may be used by any number of threads, inherited by a fork, and pickled. The interpreter does
+    not wait for its tasks at exit.
+    """
+
+    def __init__(self, cluster: Any, result_ttl: float, settings: dict[str, Any]) -> None:
+        self._cluster, self._result_ttl, self._settings = cluster, result_ttl, settings
+        self._pickled_settings = b""
+        self._launch: tuple[NodeEnvironment, str, bytes] | None = None
+        self._ids: set[str] = set()  # of the tasks that may be unfinished
+        self._prune_at = _IDS_PRUNED_AT
+        self._pid = os.getpid()
+        self._is_shut_down = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return DetachedExecutor, (self._cluster, self._result_ttl, self._settings)
+
+    def submit(
+        self, fn: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
+    ) -> DetachedFuture[Result]:
+        """Store `fn(*args, **kwargs)` in the cluster. It then runs even if this process is killed.
+
+        The future of another detached task, as a direct argument, is replaced by its result.
+
+        Args:
+            fn: The function.
+            *args: Its positional arguments.
+            **kwargs: Its keyword arguments.
+
+        Returns:
+            The task's future.
+
+        Raises:
+            RuntimeError: If `shutdown` was called.
+            UsageError: If `fn` is not callable, or an argument is the future of another executor.
+            StoreFullError: If the cluster has no space for the call. The task is not accepted.
+            ClosedError: If the cluster is closed.
+            Exception: Any error from pickling the function or its arguments.
+        """
+        if self._is_shut_down:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+        if not callable(fn):
+            raise UsageError(f"cannot submit {fn!r}: it is not callable")
+        handle, inputs = self._cluster._handle, list[str]()
+        tasks_are_submitted()
+        positional = [_replace_future(handle, value, inputs) for value in args]
+        keywords = {name: _replace_future(handle, value, inputs) for name, value in kwargs.items()}
+        call = pickled(handed(handle, (fn, positional, keywords)))
+        header = Header(
+            name_of(fn),
+            self._result_ttl,
+            self._settings["retries"],
+            self._encode_settings(),
+            tuple(inputs),
+            attached.own() is not None,
+        )
+        ledger = _watcher_of(handle).ledger
+        program = self._publish_launch(handle)
+        task_id = new_id(program)
+        ledger.accept(task_id, header, call)
+        try:
+            ledger.ensure_keeper(program)
+        except Exception:
+            if ledger.cancel(task_id):  # otherwise a keeper has started it after all
+                ledger.retire(task_id)
+                raise
+        ledger.notify(task_id)
+        with contextlib.suppress(DSMError):  # the keeper reports nodes that cannot start
+            ensure_nodes(handle)  # they replace a keeper that is killed
+        self._remember(ledger, task_id)
+        future: DetachedFuture[Result] = DetachedFuture(handle, task_id)
+        future._watch()
+        return future
+
+    def _encode_settings(self) -> bytes:
+        """Pickle the settings once. The initializer is pickled apart, for the nodes alone."""
+        if not self._pickled_settings:
+            settings = dict(self._settings)
+            initializer, arguments = settings["initializer"], settings.pop("initargs")
+            if initializer is not None:
+                settings["initializer"] = pickled(functools.partial(initializer, *arguments))
+            self._pickled_settings = pickle.dumps(settings, 5)
+        return self._pickled_settings
+
+    def _publish_launch(self, handle: Handle) -> str:
+        """Record this process as the latest submitter of its program, and return the program."""
+        renew(handle.name, True)
+        environment = current_environment()
+        launch = self._launch
+        if launch is None or launch[0] != environment:
+            identity = environment.path, environment.submitter.installation, environment.main.name
+            program = hashlib.blake2b(ascii(identity).encode(), digest_size=6).hexdigest()
+            data = registry.describe_launch(handle.name, environment, is_nested=False)
+            launch = self._launch = environment, program, data
+        _, program, data = launch
+        launches = cached_region(handle, registry.LAUNCHES)
+        if launches.get(program) != data:
+            launches.put(program, data)
+        return program
+
+    def _own_ids(self) -> set[str]:
+        if self._pid != os.getpid():
+            self._pid, self._ids = os.getpid(), set()
+        return self._ids
+
+    def _remember(self, ledger: Ledger, task_id: str) -> None:
+        ids = self._own_ids()
+        ids.add(task_id)
+        if len(ids) >= self._prune_at:
+            ids.difference_update([one for one in list(ids) if one not in ledger.calls])
+            self._prune_at = max(_IDS_PRUNED_AT, 2 * len(ids))
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Accept no more tasks.
+
+        Args:
+            wait: Whether to wait until the tasks that this executor has accepted have finished.
+            cancel_futures: Whether to cancel those that have not started.
+        """
+        self._is_shut_down = True
+        handle = self._cluster._handle
+        if handle.closed or not (wait or cancel_futures):
+            return
+        remaining = [DetachedFuture[Any](handle, task_id) for task_id in list(self._own_ids())]
+        for future in remaining if cancel_futures else ():
+            future.cancel()
+        if wait:
+            futures.wait([future for future in remaining if not future.done()])
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        """Call `shutdown`. After Ctrl-C in the block, do not wait for the tasks."""
+        self.shutdown(wait=kind is None or not issubclass(kind, KeyboardInterrupt))
+
+    def at(self, **_place: Any) -> NoReturn:
+        """Raise UsageError, because a detached task runs on any node."""
+        raise UsageError("cannot place a detached task on a node; use an executor without detach")
+
+
+def detach_executor(cluster: Any, executor: ClusterExecutor, result_ttl: float) -> DetachedExecutor:
+    """Return a detached executor with the settings that an unused executor has validated."""
+    _, _, initializer, initargs, _ = executor._settings
+    settings = {
+        "max_workers": executor._worker_limit,
+        "retries": executor._retries,
+        "task_timeout": executor._timeout or None,
+        "initializer": initializer,
+        "initargs": initargs,
+        "max_tasks_per_child": executor._task_limit,
+    }
+    return DetachedExecutor(cluster, result_ttl, settings)
+
+
+def _replace_future(handle: Handle, value: Any, inputs: list[str]) -> Any:
+    if not isinstance(value, futures.Future):
+        return value
+    if value.done() and not value.cancelled() and value.exception() is None:
+        return value.result()
+    if not isinstance(value, DetachedFuture) or value._ledger.handle.name != handle.name:
+        raise UsageError(
+            "cannot submit a detached task that depends on a future which would end with this "
+            "process; pass the future's result, or detach its task in the same cluster"
+        )
+    inputs.append(value.id)
+    return Input(value.id)

@@ -1,0 +1,243 @@
+"""Records and starts residents: the processes of actors, and the keepers of detached tasks.
+
+A resident has no fixed parent. Any process that finds it dead starts a successor, and then enters
+that successor into the record with a compare-and-swap. The loser of a race kills its child. A child
+runs nothing until the record names it, and enters itself if its parent was killed before doing so.
+At most one live process therefore serves a record, wherever any process is killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import pickle
+import signal
+import time
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.threads import Thread, importing
+from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native.handle import Handle
+from dsm_native._native.region import RegionCore
+from dsm_native._native.waiting import process_alive, process_self
+from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
+from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock
+from dsm_native.nodes.launch import command, make_absolute, module_path, python_path
+from dsm_native.regions.hidden import cached_region, versioned
+from dsm_native.shipping import import_guard
+
+RECORDS = OWN_REGIONS + "residents"  # key -> Resident as a tuple
+LAUNCHES = OWN_REGIONS + "launches"  # Resident.id -> the pickle of a Launch
+PROGRAM = "dsm_native.resident_main"
+KEEPER = "keeper:"  # the start of a keeper's key
+FAILED_STARTS_MAX = 8  # consecutive processes that ended before they were ready
+EXIT_S = 0.5  # for a resident to exit by itself before it is killed
+_KILL_S = 5.0  # for the kernel to end a killed process
+_EXIT_POLL_S = 0.005
+
+Process = tuple[int, int]  # a pid and its start time in clock ticks
+NO_PROCESS: Process = (0, 0)
+
+
+class Resident(NamedTuple):
+    """The record of one actor or keeper."""
+
+    id: str  # unlike the key, an actor's id is never reused
+    title: str = ""  # the name of an actor's class
+    creator: Process = NO_PROCESS  # set if the resident ends with that process
+    process: Process = NO_PROCESS
+    starts: int = 0
+    failed_starts: int = 0  # the starts since a process was last ready
+    failure: tuple[bytes, str] | None = None  # why it will not run again, from `outcomes.failure`
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the latest process has finished starting."""
+        return self.starts > 0 and self.failed_starts == 0
+
+    def with_process(self, process: Process) -> Resident:
+        """Return the record after a start of this process."""
+        return self._replace(
+            process=process, starts=self.starts + 1, failed_starts=self.failed_starts + 1
+        )
+
+
+class Launch(NamedTuple):
+    """How to start a resident, and the `NodeEnvironment` that it adopts."""
+
+    command: list[str]
+    directory: str
+    variables: dict[str, str]
+    environment: Any
+
+
+def describe_launch(cluster: str, environment: Any, is_nested: bool) -> bytes:
+    """Return the pickled `Launch` of a resident that resembles this process.
+
+    Args:
+        cluster: The cluster's name.
+        environment: This process's `NodeEnvironment`.
+        is_nested: Whether tasks may wait for the resident, so that its own tasks count as nested.
+    """
+    around = [name for name in import_guard.enclosing() if name != cluster]
+    variables = {
+        **os.environ,
+        "PYTHONPATH": python_path(module_path()),
+        import_guard.WITHIN: ":".join(around + [cluster] * is_nested),
+    }
+    words = [*command()[:-1], PROGRAM]
+    return pickle.dumps(Launch(words, make_absolute(""), variables, environment), 5)
+
+
+def is_in_use(handle: Handle) -> bool:
+    """Return whether the cluster has ever had a resident."""
+    return LAUNCHES in handle.kept or LAUNCHES in handle.region_numbers()
+
+
+def read(handle: Handle, key: str) -> tuple[Resident | None, int]:
+    """Return a record and its version, or (None, 0)."""
+    fields, version = versioned(cached_region(handle, RECORDS), key)
+    return None if fields is None else Resident(*fields), version
+
+
+def read_all(handle: Handle) -> dict[str, Resident]:
+    """Return all records by key."""
+    records = {key: read(handle, key)[0] for key in cached_region(handle, RECORDS)}
+    return {key: record for key, record in records.items() if record is not None}
+
+
+def swap(region: RegionCore, key: Any, version: int, value: Any) -> bool:
+    """Write a key that has this version, or delete it for None. Return whether that happened."""
+    try:
+        if value is None:
+            region.delete(key, if_version=version)
+        else:
+            region.put(key, value, if_version=version)
+    except (VersionConflictError, KeyNotFoundError):
+        return False
+    return True
+
+
+def discard(region: RegionCore, key: Any) -> bool:
+    """Delete a key. Return False if it was absent."""
+    try:
+        region.delete(key)
+    except KeyNotFoundError:
+        return False
+    return True
+
+
+def write(handle: Handle, key: str, version: int, record: Resident | None) -> bool:
+    """Replace or delete a record that has this version. Return whether that happened."""
+    return swap(cached_region(handle, RECORDS), key, version, record and tuple(record))
+
+
+def update_own(handle: Handle, key: str, **changes: Any) -> bool:
+    """In a resident, change its record. Return False if the record no longer names it."""
+    while True:
+        record, version = read(handle, key)
+        if record is None or record.process != process_self():
+            return False
+        if write(handle, key, version, record._replace(**changes)):
+            return True
+
+
+def claim(handle: Handle, key: str, resident_id: str) -> bool:
+    """In a new resident, make sure that the record names it. Return False if it must exit."""
+    while True:
+        record, version = read(handle, key)
+        if record is None and key.startswith(KEEPER):
+            record = Resident(resident_id)
+        if record is None or record.id != resident_id or record.failure is not None:
+            return False
+        if process_alive(*record.process):
+            return record.process == process_self()
+        if write(handle, key, version, record.with_process(process_self())):
+            return True
+
+
+def start(
+    handle: Handle, key: str, record: Resident, version: int, on_exit: Callable[[], object]
+) -> None:
+    """Start a process for a record that has no live one, without waiting until it is ready.
+
+    A keeper inherits a lock that keeps the cluster alive from this call on. A thread reaps the
+    process and then calls `on_exit`.
+
+    Raises:
+        OSError: If no process can be started.
+    """
+    data = cached_region(handle, LAUNCHES).get(record.id)
+    if data is None:
+        return  # the resident has just been removed
+    with open(f"{FOLDER}/{control_of(handle.name)}", "rb") as control:
+        descriptor = control.fileno() if key.startswith(KEEPER) else -1
+        if descriptor >= 0:
+            file_lock(descriptor, F_OFD_SETLKW, fcntl.F_RDLCK)
+        arguments = [handle.name, key.encode().hex(), record.id, str(descriptor)]
+        pid = _spawn(pickle.loads(data), arguments, descriptor)
+    process = pid, _start_ticks(pid)
+    try:
+        if process[1]:  # otherwise the child enters itself
+            write(handle, key, version, record.with_process(process))
+        current, _ = read(handle, key)
+        if current is not None and current.process != process and process_alive(*current.process):
+            kill(process)
+    finally:
+        Thread(_reap, (pid, on_exit), name="dsm resident reaper").start()
+
+
+def _spawn(launch: Launch, arguments: list[str], descriptor: int) -> int:
+    """Start the process. It shares no stream or terminal with this one, which it may outlive."""
+    with importing:
+        import subprocess
+
+    words = launch.command
+    if os.path.isabs(words[0]) and not os.path.exists(words[0]):  # a deploy has removed it
+        words = [*command()[:-1], PROGRAM]
+    child = subprocess.Popen(
+        [*words, *arguments],
+        cwd=launch.directory if os.path.isdir(launch.directory) else "/",
+        env=launch.variables,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.DEVNULL,
+        pass_fds=[descriptor] if descriptor >= 0 else [],
+        start_new_session=True,
+    )
+    child.returncode = 0  # `_reap` waits for it, so `subprocess` must not warn that it still runs
+    return child.pid
+
+
+def _start_ticks(pid: int) -> int:
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            return int(file.read().rpartition(b")")[2].split()[19])
+    except (OSError, IndexError):
+        return 0
+
+
+def _reap(pid: int, on_exit: Callable[[], object]) -> None:
+    with contextlib.suppress(ChildProcessError):  # a server may reap all of its children
+        os.waitid(os.P_PID, pid, os.WEXITED)
+    on_exit()
+
+
+def kill(process: Process) -> None:
+    """Kill a resident and the programs that it has started."""
+    if process_alive(*process):
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(process[0], signal.SIGKILL)
+
+
+def await_exit(processes: list[Process]) -> None:
+    """Wait for residents that are no longer wanted, and kill those that do not exit promptly."""
+    began = time.monotonic()
+    for process in processes:
+        while process_alive(*process) and time.monotonic() < began + _KILL_S:
+            if time.monotonic() > began + EXIT_S:
+                kill(process)
+            time.sleep(_EXIT_POLL_S)

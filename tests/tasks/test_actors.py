@@ -1,0 +1,177 @@
+"""An actor is one object in its own process. It serves all processes and survives kills."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from concurrent import futures
+
+import numpy as np
+import psutil
+import pytest
+from journal import Journal
+from processes import await_exit, eventually, gone, run
+
+import dsm_native as dsm
+from dsm_native.cli.top import resident_lines
+from dsm_native.dashboard.page import _actors
+
+PATIENCE_S = 60
+
+
+@pytest.fixture(scope="module")
+def one():
+    with dsm.Cluster(nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def journal(one):
+    return one.actor(Journal, name="journal")
+
+
+def test_calls_of_each_thread_run_in_order(journal):
+    def call(thread):
+        calls = [journal.add((thread, number)) for number in range(300)]
+        return [future.result(PATIENCE_S) for future in calls]
+
+    with futures.ThreadPoolExecutor(4) as threads:
+        lengths = [length for part in threads.map(call, range(4)) for length in part]
+    assert sorted(lengths) == list(range(1, 1201))
+    entries = journal.take().result()
+    for thread in range(4):
+        assert [number for other, number in entries if other == thread] == list(range(300))
+
+
+def test_handle_works_in_tasks_forks_and_asyncio(one, journal):
+    async def main():
+        return await asyncio.gather(*(asyncio.wrap_future(journal.later(n)) for n in range(50)))
+
+    pid = journal.pid().result()
+    assert pid not in {os.getpid(), *(node.pid for node in one.nodes)}
+    assert one.submit(lambda actor: actor.pid().result(), journal).result() == pid
+    assert one.actor(name="journal") == one.actor(Journal, name="journal") == journal
+    assert asyncio.run(main()) == list(range(50))
+    if (child := os.fork()) == 0:
+        try:
+            os._exit(journal.pid().result(PATIENCE_S) != pid)
+        finally:
+            os._exit(2)
+    assert os.waitpid(child, 0)[1] == 0
+    stats = one.stats()
+    assert f"actor 'journal': Journal, ready, pid {pid}" in resident_lines(stats)[0]
+    assert f"<td>{pid}</td>" in _actors(stats)
+
+
+def test_large_arrays_and_errors_pass(journal):
+    result = journal(np.zeros((500, 500))).result()
+    assert result.sum() == 250_000
+    assert result.flags.writeable
+    assert isinstance(journal.missing().exception(), AttributeError)
+    with pytest.raises(TypeError) as raised:
+        journal("text").result()
+    assert "array += 1" in str(raised.value.__cause__)
+
+
+def test_future_as_an_argument_holds_later_calls(journal):
+    argument, failing = futures.Future(), futures.Future()
+    calls = [journal.add(argument), journal.add(failing), journal.add("last")]
+    failing.set_exception(KeyError("input"))
+    argument.set_result("first")
+    futures.wait(calls, PATIENCE_S)
+    assert isinstance(calls[1].exception(0), KeyError)
+    assert journal.take().result() == ["first", "last"]
+
+
+def test_only_a_queued_call_can_be_cancelled(one, journal):
+    running, queued = journal.hold("cancelled"), journal.add("never")
+    eventually(running.running, "the call has started")
+    with pytest.raises(TimeoutError):
+        running.result(0.01)
+    assert (running.cancel(), queued.cancel()) == (False, True)
+    one["cancelled"] = True
+    assert journal.take().result() == []
+
+
+def test_kill_fails_the_running_call_and_queued_calls_continue(one):
+    actor = one.actor(Journal, ("killed",))
+    pid = actor.pid().result()
+    actor.add("forgotten")
+    running, queued = actor.hold("never"), [actor.add(number) for number in range(3)]
+    eventually(running.running, "the call has started")
+    os.kill(pid, signal.SIGKILL)
+    with pytest.raises(dsm.WorkerLostError, match=r"Journal\.hold"):
+        running.result(PATIENCE_S)
+    assert [future.result(PATIENCE_S) for future in queued] == [1, 2, 3]
+    assert one["killed constructed"] == 2
+
+    pid, one["killed fails"] = actor.pid().result(), True
+    os.kill(pid, signal.SIGKILL)
+    await_exit(pid)
+    with pytest.raises(dsm.InitializerError, match="no model file"):
+        actor.pid().result(PATIENCE_S)
+    one.stop_actor(actor)
+
+
+def test_concurrent_creators_get_one_actor_and_stop_ends_its_calls(one):
+    with futures.ThreadPoolExecutor(3) as threads:
+        (actor,) = set(threads.map(lambda _: one.actor(Journal, ["race"], name="race"), range(3)))
+    assert one["race constructed"] == 1
+    pid = actor.pid().result()
+    calls = [actor.hold("never"), actor.add(1)]
+    one.stop_actor(actor)
+    one.stop_actor(actor)
+    eventually(lambda: not psutil.pid_exists(pid), "the process is reaped")
+    assert all(isinstance(call.exception(PATIENCE_S), dsm.ClosedError) for call in calls)
+    with pytest.raises(dsm.ClosedError):
+        actor.add(1)
+    with pytest.raises(dsm.KeyNotFoundError):
+        one.actor(name="race")
+
+
+def test_failed_constructor_leaves_no_actor(one):
+    one["broken fails"] = True
+    with pytest.raises(OSError, match="no model file"):
+        one.actor(Journal, kwargs={"label": "broken"}, name="broken")
+    with pytest.raises(dsm.KeyNotFoundError):
+        one.actor(name="broken")
+
+
+def test_unnamed_actor_ends_with_its_creator_and_a_named_one_with_the_cluster(name):
+    source = """
+import dsm_native as dsm, os, sys
+class Process:
+    def pid(self):
+        dsm.open(sys.argv[1])
+        return os.getpid()
+cluster = dsm.open(sys.argv[1])
+print(cluster.actor(Process).pid().result(), cluster.actor(Process, name="a").pid().result())
+"""
+    with dsm.open(name) as cluster:
+        unnamed, named = map(int, run(source, name).stdout.split())
+        await_exit(unnamed)
+        assert cluster.actor(name="a").pid().result() == named
+        os.kill(named, signal.SIGKILL)
+        await_exit(named)
+        named = cluster.actor(name="a").pid().result(PATIENCE_S)
+    await_exit(named)
+    gone(name)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {},
+        {"cls": "journal"},
+        {"cls": Journal, "args": "text"},
+        {"cls": Journal, "kwargs": [1]},
+        {"cls": Journal, "name": ""},
+        {"cls": dict, "name": "journal"},
+        {"name": "journal", "args": (1,)},
+    ],
+)
+def test_invalid_arguments_start_nothing(one, journal, arguments):
+    with pytest.raises(dsm.UsageError):
+        one.actor(**arguments)
+    assert [actor["name"] for actor in one.stats()["actors"]] == ["journal"]

@@ -1,0 +1,181 @@
+"""Detached tasks outlive their submitter, and any process can fetch their outcome."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import signal
+import sys
+import time
+from concurrent import futures
+
+import numpy as np
+import pytest
+from processes import eventually, gone, run
+
+import dsm_native as dsm
+from dsm_native.cli.top import resident_lines
+from dsm_native.residents import registry
+from dsm_native.residents.ledger import Ledger
+
+PATIENCE_S = 60
+
+LEAVES = """
+import dsm_native as dsm, os, signal, sys, time
+name, folder, how = sys.argv[1:]
+
+def report(day):
+    while not os.path.exists(f"{folder}/go"):
+        time.sleep(0.01)
+    open(f"{folder}/report-{day}", "w").close()
+
+cluster = dsm.Cluster(nodes=1, name=name) if how.startswith("owner") else dsm.open(name, nodes=1)
+jobs = cluster.executor(detach=True)
+for day in range(3):
+    jobs.submit(report, day)
+os.close(1), os.close(2)
+if how.endswith("killed"):
+    os.kill(os.getpid(), signal.SIGKILL)
+cluster.close()
+"""
+
+
+@pytest.fixture(scope="module")
+def one():
+    with dsm.Cluster(nodes=1) as cluster:
+        yield cluster
+
+
+def hold(label):
+    cluster = dsm.current()
+    cluster.default.add(f"{label} starts")
+    while label not in cluster:
+        time.sleep(0.01)
+    return label
+
+
+def held(cluster, label, **settings):
+    future = cluster.executor(detach=True, **settings).submit(hold, label)
+    eventually(lambda: f"{label} starts" in cluster, "the task has started")
+    return future
+
+
+@pytest.mark.parametrize("how", ["client killed", "owner closes"])
+def test_tasks_keep_the_cluster_alive_until_they_end(name, tmp_path, how):
+    script = tmp_path / "leaves.py"
+    script.write_text(LEAVES)
+    pid = os.spawnv(os.P_NOWAIT, sys.executable, [sys.executable, script, name, tmp_path, how])
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == (-9 if "killed" in how else 0)
+    (tmp_path / "go").touch()
+    gone(name)
+    assert sorted(path.name for path in tmp_path.glob("report-*")) == [
+        f"report-{day}" for day in range(3)
+    ]
+
+
+def test_another_process_fetches_results_and_exceptions_by_id(one):
+    jobs = one.executor(detach=True)
+    array, failed = jobs.submit(np.arange, 100_000), jobs.submit(lambda: 1 / 0)
+    source = """
+import dsm_native as dsm, sys
+cluster = dsm.attach(sys.argv[1])
+print(cluster.task(sys.argv[2]).result().sum(), repr(cluster.task(sys.argv[3]).exception()))
+"""
+    assert run(source, one.name, array.id, failed.id).stdout.split(" ", 1) == [
+        "4999950000",
+        "ZeroDivisionError('division by zero')\n",
+    ]
+    assert "1 / 0" in str(failed.exception().__cause__)
+    assert pickle.loads(pickle.dumps(array)).result().flags.writeable
+
+
+def test_expired_result_is_unknown_and_its_memory_is_freed(one):
+    future = one.executor(detach=True, result_ttl=0.01).submit(abs, -1)
+    ledger = Ledger(one._handle)
+    eventually(lambda: future.id not in ledger.calls, "the task has finished")
+    eventually(lambda: future.id not in ledger.outcomes, "a node has deleted the result")
+    for unknown in (future.id, "", "é" * 70_000):
+        with pytest.raises(dsm.KeyNotFoundError):
+            one.task(unknown)
+
+
+def test_futures_work_with_asyncio_and_as_arguments(one):
+    async def main():
+        return await asyncio.get_running_loop().run_in_executor(jobs, pow, 2, 5)
+
+    with one.executor(detach=True) as jobs:
+        first = held(one, "input")
+        second = jobs.submit(str.upper, first)
+        failed = jobs.submit(abs, jobs.submit(int, second))
+        with pytest.raises(dsm.UsageError, match="would end with this process"):
+            jobs.submit(abs, futures.Future())
+        one["input"] = True
+        assert asyncio.run(main()) == 32
+        assert list(jobs.map(abs, range(-3, 0))) == [3, 2, 1]
+    assert second.result(0) == "INPUT"
+    assert isinstance(failed.exception(0), ValueError)
+
+
+def test_cancel_and_interrupt_apply_to_all_processes(one):
+    running = held(one, "stopped")
+    queued = one.executor(detach=True).submit(hold, "never")
+    stats = one.stats()
+    assert stats["detached_tasks"]["queued"] == 1
+    assert any(f"{running.id}: hold()" in line for line in resident_lines(stats))
+    assert running.running()
+    assert not running.cancel()
+    assert one.task(queued.id).cancel()
+    assert one.task(running.id).interrupt()
+    for future in (running, queued):
+        with pytest.raises(futures.CancelledError):
+            future.result(PATIENCE_S)
+    assert one.executor(detach=True).submit(abs, -1).result(PATIENCE_S) == 1
+    assert "never starts" not in one
+
+
+def test_settings_of_the_executor_apply(one):
+    late = one.executor(detach=True, task_timeout=0.05, retries=0).submit(time.sleep, 60)
+    assert isinstance(late.exception(PATIENCE_S), dsm.TaskTimeoutError)
+    assert "sleep()" in str(late.exception())
+    jobs = one.executor(detach=True, initializer=os.umask, initargs=(0o27,))
+    assert jobs.submit(os.umask, 0o22).result(PATIENCE_S) == 0o27
+    broken = one.executor(detach=True, initializer=int, initargs=("x",)).submit(abs, 1)
+    assert isinstance(broken.exception(PATIENCE_S), dsm.InitializerError)
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_killed_keeper_uses_one_retry(one, retries):
+    label = f"keeper {retries}"
+    future = held(one, label, retries=retries)
+    (keeper,) = registry.read_all(one._handle).values()
+    os.kill(keeper.process[0], signal.SIGKILL)
+    eventually(lambda: future.done() or one[f"{label} starts"] == 2, "the task was taken over")
+    one[label] = True
+    if retries:
+        assert future.result(PATIENCE_S) == label
+    else:
+        assert isinstance(future.exception(), dsm.WorkerLostError)
+    assert one[f"{label} starts"] == 1 + retries
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"result_ttl": 5},
+        {"detach": "yes"},
+        {"detach": True, "result_ttl": 0},
+        {"detach": True, "retries": -1},
+        {"detach": True, "read_only_args": True},
+    ],
+)
+def test_invalid_settings_are_refused(one, settings):
+    with pytest.raises(dsm.UsageError):
+        one.executor(**settings)
+
+
+def test_other_tasks_are_logged_when_their_submitter_exits(one):
+    source = (
+        "import dsm_native as d, sys, time\nc = d.attach(sys.argv[1]); c.submit(time.sleep, 60)"
+    )
+    assert "1 unfinished tasks end with their submitter" in run(source, one.name).stderr
