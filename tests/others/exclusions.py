@@ -6,7 +6,7 @@ that passes fails the run, and must be removed from this list.
 
 PRIVATE = "the test reads private fields of the original class"
 NAMES = "our repr shows the object's name, not its address"
-OWNERS = "only its owner can release a lock, so that the lock is freed when the owner dies"
+OWNERS = "only the holding process can release a lock, so that the lock is freed when it dies"
 WORKERS = "the workers are the cluster's nodes, so an executor neither counts nor starts them"
 SUBMIT = "an unpicklable argument raises in submit(), not in result()"
 ALL = "without n_jobs, all nodes run tasks"
@@ -23,8 +23,6 @@ EXCLUDED = {
     "locks.py::*RLockTest::test_release_save_unacquired": PRIVATE,
     "locks.py::*::test_repr": NAMES,
     "locks.py::*::test_locked_repr": NAMES,
-    "locks.py::LockTest::test_different_thread": OWNERS,
-    "locks.py::LockTest::test_reacquire": OWNERS,
     "locks.py::ConditionTest::test_acquire": "a shared condition needs a shared lock",
     "queues.py::QueueTest::test_shrinking_queue": "a queue's maxsize is fixed at its creation",
     "queues.py::*::test_references": "a class needs an importable name to be sent",
