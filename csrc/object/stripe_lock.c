@@ -163,6 +163,9 @@ __attribute__((always_inline)) static inline dsm_status take(dsm_call *call, uin
   if (DSM_UNLIKELY(must_repair)) {
     if (status == DSM_OK) status = attend(call, stripe, lost, route, true);
     dsm_lock_repaired(lock, status);
+    /* The repair may have published a change of any key, and the unlock names only the caller's. */
+    if (dsm_load_seq_cst_u32(&lock->pending) & DSM_PENDING_NOTIFY)
+      dsm_change_notify(call->space, stripe);
   } else if (DSM_UNLIKELY(dsm_load_relaxed_u32(&lock->pending) & PENDING_WORK) &&
              status == DSM_OK) {
     status = attend(call, stripe, lost, route, false);

@@ -123,10 +123,9 @@ cdef class KeyWatch(Watch):
         cdef uint64_t version = 0
         if dsm_wake_word_fired(self.word, self.armed):
             self.arm(flag)
-        elif not signaled:
-            return False
+            signaled = True
         if not self.compares:
-            return True
+            return signaled
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_status status = dsm_read_version(&call, &self.key, &version)
         if status == DSM_NOT_FOUND:

@@ -214,6 +214,16 @@ def test_timer_finds_a_change_whose_writer_sent_no_signal(corner, run_loop):
         assert run_loop(main()) == (1, 2)
 
 
+def test_audit_finds_a_key_whose_change_was_never_announced(corner):
+    region = corner.region("keys")
+    listener, watch = Listener(region._handle), KeyWatch(region, "key", 0)
+    region["key"] = 1
+    listener.add(watch, "key")
+    listener.arm(watch)
+    assert "key" in listener.audit()
+    listener.close()
+
+
 def test_loop_without_a_free_descriptor_still_wakes(corner):
     event = corner.event("go")
 
