@@ -116,7 +116,9 @@ static dsm_status fill(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *not
   return DSM_OK;
 }
 
-/* The search is circular, so it finds free blocks immediately while most are free. */
+/* The search is circular, so it finds free blocks immediately while most are free. It leaves the
+ * backed words only if all of their blocks are taken, so the words grow with the longest queues and
+ * not with the items that have passed. */
 dsm_status dsm_sync_blocks_take(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *note,
                                 uint32_t *first, uint32_t *count) {
   bool ok;
@@ -124,9 +126,11 @@ dsm_status dsm_sync_blocks_take(dsm_call *call, const dsm_sync *sync, dsm_atomic
   uint32_t all = space->layout.sync_block_count;
   dsm_atomic_u64 *hint = &dsm_space_control(space)->sync_block_hint;
   uint64_t known = dsm_sync_get(space, hint, &ok), pages = known >> NEXT_BITS;
-  uint64_t at = known & NEXT_MASK;
-  if (at == 0 || at > all) at = 1;
-  for (uint32_t tries = 0; tries < all; tries++, at = at % all + 1) {
+  uint64_t start = known & NEXT_MASK, backed = pages ? pages * WORDS_PER_PAGE - 1 : 0;
+  if (backed > all) backed = all;
+  if (start == 0 || start > backed) start = 1;
+  for (uint32_t tries = 0; tries < all; tries++) {
+    uint64_t at = (tries < backed ? (start - 1 + tries) % backed : tries) + 1;
     *first = (uint32_t)at;
     DSM_TRY(back_word(call, at, &pages));
     uint32_t got = claim(space, sync, note, *first, *count);
