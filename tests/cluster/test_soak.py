@@ -1,0 +1,261 @@
+"""A service that uses every feature under kills keeps its segments, memory and descriptors level.
+
+The test process is a preloading server. One of its workers serves throughout, and the others are
+replaced after a few requests. Twice a second a worker is killed at a random moment of a request
+that uses every feature, and every fourth time a node is killed too. Every request uses new keys and
+a new lock name. After each period the load pauses until the keys are gone, and a sample is taken.
+
+`make test-long` runs this for 30 minutes. DSM_SOAK_S sets the seconds, and `pytest -s` shows the
+samples.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import multiprocessing
+import os
+import random
+import signal
+import time
+from functools import partial
+from pathlib import Path
+
+import psutil
+import pytest
+from campaigns import choose_seed, length
+from children import Child
+from processes import PATIENCE_S, eventually
+
+import dsm_native as dsm
+from dsm_native.cache.contents import ENTRIES, cache_names
+from dsm_native.multiprocessing import Manager
+from dsm_native.prometheus import Counter, Gauge, Histogram, generate_latest
+from dsm_native.regions import sessions
+from dsm_native.regions.hidden import cached_region
+
+SECONDS = length(0.0, 1800.0, "DSM_SOAK_S")
+PERIODS_MIN = 2
+GENERATIONS = 20 if SECONDS else 4  # of recycled workers in a period
+GENERATION_S = 0.5 if SECONDS else 0.05  # between two kills
+REQUESTS = 20  # that each worker serves in a generation
+TTL_S = 0.05
+NODES = 3  # the last one is killed
+LOG_RECORDS = 1024
+REGIONS = {
+    "strong": {},
+    "sequential": {"consistency": "sequential"},
+    "raft": {"protocol": "raft"},
+    "causal": {"consistency": "causal"},
+    "eventual": {"consistency": "eventual"},
+}
+ORDERED = ("sequential", "raft")
+# The growth that counts as level. In a full run, it is a few bytes per request.
+TOLERANCE = {
+    "objects": 20,
+    "handovers": 16 * 64,  # a few stay in each stripe
+    "bytes in use": 512 << 10,
+    "shm": 4 << 20,
+    "memory": 4 << 20,
+    "fds": 2,
+}
+
+
+class Shop:
+    def __init__(self, cluster):
+        from dsm_native.cachelib import Cache
+        from dsm_native.limits import Storage
+
+        self.cluster = cluster
+        self.pages = cluster.cache("pages", ttl=TTL_S)
+        self.tokens = cluster.region("tokens", ttl=TTL_S)
+        self.stock = cluster.region("stock")
+        self.sessions = Cache(cluster.name, key_prefix="sessions", linger=0)
+        self.limits = Storage(f"dsm://{cluster.name}?linger=0")
+        self.requests = Counter("requests", "Requests.", ["path"], cluster=cluster.name)
+        self.seconds = Histogram("seconds", "Durations.", cluster=cluster.name)
+        self.active = Gauge("active", "Active.", multiprocess_mode="livesum", cluster=cluster.name)
+        self.served = Gauge("served", "Served.", multiprocess_mode="sum", cluster=cluster.name)
+        self.regions = {name: cluster.region(name, **its) for name, its in REGIONS.items()}
+        self.bounded = cluster.cache("bounded", maxsize=50)
+        self.mail, self.jobs = cluster.queue("mail"), cluster.queue("jobs", acknowledge=True)
+        self.news = cluster.channel("news", history=8)
+        self.grid = cluster.array("grid", (64, 1024), "f8")
+        self.managed = Manager(cluster).dict()
+
+    def use_everything(self, user):
+        cluster, value = self.cluster, bytes(random.choice([10, 1000, 20_000]))
+        with cluster.lock(user), self.stock.lock(user):
+            for name, region in self.regions.items():
+                region[user] = value
+                region.add("visits")
+                if name == "strong" or name in ORDERED:
+                    region.transact(lambda change: change.put(user, change[user] + b"."))
+                assert region.pop(user).startswith(value)
+        self.bounded[user] = self.managed[user] = user
+        del self.managed[user]
+        self.mail.put(value)
+        self.mail.get()
+        self.jobs.put(value)
+        self.jobs.take().ack()
+        self.news.put(user)
+        permits = cluster.semaphore("permits", 4, bounded=False)
+        permits.release()  # first, because a killed process returns no permit
+        permits.acquire()
+        cluster.event("open").set()
+        with (changed := cluster.condition("changed")):
+            changed.notify_all()
+        cluster.counter("visits").add()
+        cluster.atomic("totals", "int64", 4).fetch_add(0, 1)
+        with self.grid.writing(slice(0, 8)) as rows:
+            rows += 1
+        assert cluster.submit(len, value).result() == len(value)
+        assert cluster.map(abs, range(-5, 0)) == [5, 4, 3, 2, 1]
+
+    def serve_until_killed(self, batch, say):
+        for number in itertools.count():
+            self.use_everything(f"{batch}.{number}")
+            if number == 0:
+                say("serving")
+
+    def discard_leftovers(self):
+        """Remove the keys and items of killed workers, which are the application's to remove."""
+        for name, region in self.regions.items():
+            if name in ORDERED:  # a transaction's decision stays while its record is in the log
+                region.put_many([("visits", 0)] * LOG_RECORDS)
+            if name != "strong":
+                region.catch_up()
+            region.clear()
+        self.bounded.clear()
+        self.managed.clear()
+        with contextlib.suppress(dsm.QueueEmptyError):
+            while True:
+                self.mail.get_nowait()
+        while self.jobs.unfinished_tasks:
+            self.jobs.take(timeout=PATIENCE_S).ack()
+
+    def serve(self, batch):
+        for number in range(REQUESTS):
+            user = f"{batch}.{number}"
+            with self.active.track_inprogress(), self.seconds.time():
+                self.limits.incr(f"fixed/{user}", TTL_S)
+                self.limits.acquire_entry(f"moving/{user}", 5, TTL_S)
+                self.sessions.set(user, {"cart": [user] * number}, timeout=TTL_S)
+                self.pages.get_or_load(user, lambda _key, size=300 * number**2: bytes(size))
+                self.tokens[user] = user
+                with self.cluster.lock(user), self.cluster.lock(f"shelf {number % 4}"):
+                    self.stock.add(number % 4)
+            self.requests.labels(f"/{number % 4}").inc()
+            self.served.inc()
+        self.use_everything(f"{batch}")
+        for node in range(NODES - 1):
+            assert self.cluster.submit(abs, batch, node=node).result() == batch
+        assert b"requests_total" in generate_latest(cluster=self.cluster.name)
+
+    def serve_forever(self, batches, say):
+        while True:
+            self.serve(batches.recv())
+            say("served")
+
+    def serve_once(self, batch, killed, _say):
+        self.serve(batch)
+        if killed:
+            with self.active.track_inprogress(), self.cluster.lock("shelf 0"):
+                os.kill(os.getpid(), signal.SIGKILL)
+        while not self.cluster.closed:  # each adapter has opened it too
+            self.cluster.close()
+
+
+def take_sample(cluster, worker_pid):
+    handle = cluster._handle
+
+    def expired():
+        return not any(len(cached_region(handle, ENTRIES + name)) for name in cache_names(handle))
+
+    eventually(expired, "the expired entries are deleted")
+    generate_latest(cluster=cluster.name)  # merges the gauges of dead workers
+    stats = cluster.stats()
+    nodes = stats["nodes"].values()
+    handovers = cached_region(handle, sessions.REGION)
+    records = len(handovers) * handovers.replication_factor
+    sample = {
+        ("objects", "cluster"): sum(node["objects"] for node in nodes) - records,
+        ("handovers", "cluster"): len(handovers),
+        ("bytes in use", "cluster"): sum(node["used_bytes"] for node in nodes),
+        ("shm", "cluster"): stats["shm_bytes"],
+    }
+    for segment in Path("/dev/shm").glob(f"*{cluster.name}*"):
+        sample["shm", segment.name] = segment.stat().st_blocks * 512
+    pids = {"server": os.getpid(), "worker": worker_pid}
+    pids |= {f"node {number}": stats["nodes"][number]["pid"] for number in range(NODES - 1)}
+    for role, pid in pids.items():
+        process = psutil.Process(pid)
+        memory = process.memory_info()
+        sample["memory", role] = memory.rss - memory.shared
+        sample["fds", role] = process.num_fds()
+    return sample
+
+
+def assert_level(peaks, sample):
+    """Wait until nothing exceeds its early peak. A cleanup in progress ends, and a leak stays."""
+    deadline = time.monotonic() + PATIENCE_S
+    while True:
+        report = {key: (peaks.get(key, 0), value) for key, value in sample().items()}
+        grown = [key for key, (early, late) in report.items() if late - early > TOLERANCE[key[0]]]
+        if not grown or time.monotonic() > deadline:
+            break
+        time.sleep(0.1)
+    for key, (early, late) in report.items():
+        print(f"{key[0]} of {key[1]}: {early:,} -> {late:,}")
+    assert not grown
+
+
+def run_generation(shop, worker, outbox, batches, generation, chance):
+    due = time.monotonic() + GENERATION_S * chance.uniform(0.8, 1.2)
+    dies_with_lock, batch = generation % 3 == 0, next(batches)
+    outbox.send(next(batches))
+    with (
+        Child(partial(shop.serve_until_killed, f"victim {batch}")) as victim,
+        Child(partial(shop.serve_once, batch, dies_with_lock)) as recycled,
+    ):
+        assert victim.hears() == "serving"
+        if generation % 4 == 1:
+            with contextlib.suppress(dsm.NodeLostError):  # it has not restarted yet
+                shop.cluster.faults.kill(NODES - 1)
+        time.sleep(max(due - time.monotonic(), chance.uniform(0, 0.01)))
+        victim.kill()
+        assert victim.ends() == signal.SIGKILL
+        assert recycled.ends() == (signal.SIGKILL if dies_with_lock else 0)
+    assert worker.hears() == "served"
+
+
+@pytest.mark.long
+def test_memory_and_descriptors_stay_level(name, caplog, tmp_path):
+    pytest.importorskip("cachelib")
+    pytest.importorskip("limits")
+    caplog.set_level("ERROR", "dsm_native")  # pytest would retain the record of each kill
+    samples, batches = [], itertools.count()
+    seed = choose_seed()
+    print("seed", seed)
+    chance = random.Random(seed)
+    inbox, outbox = multiprocessing.Pipe(False)
+    cluster = dsm.open(name, nodes=NODES, stripes=64, detection="relaxed", faults=True)
+    try:
+        shop = Shop(cluster)
+        with inbox, outbox, Child(partial(shop.serve_forever, inbox)) as worker:
+            end = time.monotonic() + SECONDS
+            while len(samples) < PERIODS_MIN or time.monotonic() < end:
+                for generation in range(GENERATIONS):
+                    run_generation(shop, worker, outbox, batches, generation, chance)
+                cluster.checkpoint(tmp_path / "checkpoint")
+                shop.discard_leftovers()
+                samples.append(take_sample(cluster, worker.pid))
+                print(*samples[-1].values())
+            early = samples[: max(1, len(samples) // 3)]
+            peaks = {key: max(sample.get(key, 0) for sample in early) for key in early[-1]}
+            assert_level(peaks, partial(take_sample, cluster, worker.pid))
+        assert sum(shop.stock.values()) == next(batches) * REQUESTS
+        assert cluster.check().clean
+    finally:
+        while not cluster.closed:
+            cluster.close()
