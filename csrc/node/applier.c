@@ -79,7 +79,7 @@ static void complete_replica(dsm_applier *self, watched_group *watched, unsigned
   bool pending = position != tail || !dsm_replica_is_usable(call.space, &group->replicas[replica]);
   if (!is_abandoned(self, work, pending, position)) return;
   dsm_follow some = {.limit = BATCH, .due_ns = UINT64_MAX};
-  dsm_replica_follow(&call, group, replica, &some);
+  dsm_background_follow(&call, group, replica, &watched->repair, &some);
   if (some.applied < BATCH) return;
   work->position += BATCH; /* this thread's progress does not restart the grace period */
   self->wait_us = 0;

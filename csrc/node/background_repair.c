@@ -2,19 +2,41 @@
 #include "background_repair.h"
 
 #include "../replica/digest.h"
+#include "../replica/follow.h"
 
 #define RETRY_US 5000u           /* delay after a failed step */
 #define REPAIR_WAIT_MS 1u        /* lock wait, so that a busy writer cannot starve a repair */
 #define STALLED_NS 2000000000ull /* a repair that fails for this long is abandoned */
 #define AUDIT_SHARE 2000u        /* audits use 1/n of the time */
 #define AUDIT_BLOCKS 64u         /* maximum after each round */
+#define STARVED_SHARE 8u         /* attempts without memory use 1/n of the time */
 
-static bool step(dsm_call *call, const dsm_group *group, dsm_repair_run *run, uint64_t *failing_ns,
-                 uint32_t *wait_us) {
+/* When to repeat an attempt that has just run out of memory. */
+static uint64_t retry_time(uint64_t started_ns) {
+  uint64_t now_ns = dsm_os_monotonic_ns(), pause_ns = (now_ns - started_ns) * STARVED_SHARE;
+  return now_ns + (pause_ns < STALLED_NS ? pause_ns : STALLED_NS);
+}
+
+dsm_status dsm_background_follow(dsm_call *call, const dsm_group *group, unsigned replica,
+                                 dsm_background_repair *self, dsm_follow *some) {
+  uint64_t now_ns = dsm_os_monotonic_ns();
+  if (now_ns < self->deferred_ns[replica]) return DSM_STORE_FULL;
+  dsm_status status = dsm_replica_follow(call, group, replica, some);
+  if (status == DSM_STORE_FULL) self->deferred_ns[replica] = retry_time(now_ns);
+  return status;
+}
+
+static bool step(dsm_call *call, const dsm_group *group, dsm_background_repair *self,
+                 dsm_repair_run *run, uint32_t *wait_us) {
+  uint64_t *failing_ns = &self->failing_ns[run->is_round];
   if (run->phase == DSM_REPAIR_DONE) return false;
   dsm_status status = dsm_repair_step(call, group, run);
   bool failed = status != DSM_OK && run->due_ns == UINT64_MAX;
-  if (!failed) {
+  if (status == DSM_STORE_FULL) {
+    if (!run->is_round) self->resync_due_ns = retry_time(self->resync_ns);
+    dsm_repair_stop(run);
+    *failing_ns = 0;
+  } else if (!failed) {
     *failing_ns = 0;
   } else if (!*failing_ns) {
     *failing_ns = dsm_os_monotonic_ns();
@@ -42,16 +64,18 @@ bool dsm_background_repair_step(dsm_space *space, const dsm_group *group,
   dsm_call call = dsm_call_make(space, REPAIR_WAIT_MS);
   uint64_t now_ns = dsm_os_monotonic_ns();
   if (!self->audit_ns) self->audit_ns = now_ns;
-  for (unsigned replica = 0;
-       self->resync.phase == DSM_REPAIR_DONE && replica < group->replica_count; replica++)
-    dsm_repair_start_resync(&call, group, replica, false, &self->resync);
+  for (unsigned replica = 0; self->resync.phase == DSM_REPAIR_DONE &&
+                             now_ns >= self->resync_due_ns && replica < group->replica_count;
+       replica++)
+    if (dsm_repair_start_resync(&call, group, replica, false, &self->resync))
+      self->resync_ns = now_ns;
   if (self->round.phase == DSM_REPAIR_DONE && dsm_repair_claim_round(group, now_ns)) {
     dsm_repair_start_round(&self->round, false);
     self->audits = AUDIT_BLOCKS;
   }
   bool progress = audit(&call, group, self, now_ns);
-  progress |= step(&call, group, &self->resync, &self->failing_ns[0], wait_us);
-  progress |= step(&call, group, &self->round, &self->failing_ns[1], wait_us);
+  progress |= step(&call, group, self, &self->resync, wait_us);
+  progress |= step(&call, group, self, &self->round, wait_us);
   return progress;
 }
 

@@ -16,7 +16,15 @@ typedef struct dsm_background_repair {
   uint64_t failing_ns[2]; /* when the steps of each run started failing; 0: not failing */
   uint64_t audit_ns;      /* time spent on audits so far */
   uint32_t audits;        /* blocks still to be audited after the latest round */
+  uint64_t resync_ns;     /* when the latest resynchronization started */
+  uint64_t resync_due_ns; /* none starts before this time */
+  uint64_t deferred_ns[DSM_GROUP_SIZE_MAX]; /* a replica without memory is left alone until then */
 } dsm_background_repair;
+
+/* Like dsm_replica_follow. After DSM_STORE_FULL it returns that status for a while without trying,
+ * because each attempt at a repair may read the whole region. */
+dsm_status dsm_background_follow(dsm_call *call, const dsm_group *group, unsigned replica,
+                                 dsm_background_repair *self, dsm_follow *some);
 
 /* Takes one step of each kind that is due. True if more can be done at once. Lowers *wait_us if a
  * step should be repeated sooner. */

@@ -83,7 +83,8 @@ static bool follow(dsm_follower *self, uint32_t *wait_us) {
       dsm_call call = dsm_call_make(&self->cluster->space, 0);
       if (!is_behind(&call, group, replica)) continue;
       dsm_follow some = {.limit = BATCH, .due_ns = UINT64_MAX, .may_wait = true};
-      dsm_status status = dsm_replica_follow(&call, group, replica, &some);
+      dsm_status status =
+          dsm_background_follow(&call, group, replica, &self->groups[i].repair, &some);
       progress |= some.applied > 0;
       if (status == DSM_LOCK_TIMEOUT && *wait_us > BUSY_US) *wait_us = BUSY_US;
       if ((status != DSM_OK || some.behind) && *wait_us > HELD_US) *wait_us = HELD_US;

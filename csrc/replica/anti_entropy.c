@@ -187,6 +187,8 @@ static dsm_status transfer(dsm_call *call, const dsm_group *group, dsm_repair_ru
   if (dsm_difference_queued(difference)) return apply_batch(call, group, run);
   if (!done) return dsm_difference_scan(call, difference);
   has_arrived(call->space, group, run); /* the last batch occupies the link too */
+  if (difference->starved) run->phase = DSM_REPAIR_COMPARE;
+  DSM_TRY(dsm_difference_check_complete(call, difference));
   DSM_TRY(change_places(call, group, run, advance_logs));
   return end_pull(group, run);
 }

@@ -10,9 +10,9 @@
 #include "payload.h"
 #include "prepared.h"
 #include "apply.h"
+#include "reserve.h"
 
 #define CHECK_EVERY 64u
-#define SPARE_BYTES (4u << 20)
 #define CREDIT_BYTES_MAX (32u << 20)
 #define MERGED_BYTES 256u /* upper bound on a replica's metadata per value */
 
@@ -112,13 +112,13 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
   uint64_t bytes_more = 0, at = 0, least = UINT64_MAX, count = 0;
   arenas nodes = {0};
   dsm_op write;
-  while (record->operation == DSM_OP_TRANSACTION && dsm_prepared_next(record, &at, &write))
+  bool stores = record->operation != DSM_OP_DELETE && record->operation != DSM_OP_TRANSACTION;
+  while (record->operation == DSM_OP_TRANSACTION && dsm_prepared_next(record, &at, &write)) {
     bytes_more += MERGED_BYTES; /* each becomes an object */
-  if (record->operation == DSM_OP_DELETE || (dsm_op_fits(record) && tail % CHECK_EVERY != 0))
-    return DSM_OK;
-  uint64_t spare = space->layout.node_bytes / 16, copies = group->replica_count + 1u;
-  if (spare > SPARE_BYTES) spare = SPARE_BYTES;
-  spare += waiting * copies;
+    stores |= write.operation != DSM_OP_DELETE;
+  }
+  if (!stores || (dsm_op_fits(record) && tail % CHECK_EVERY != 0)) return DSM_OK;
+  uint64_t copies = group->replica_count + 1u, spare = dsm_reserve_bytes(space) + waiting * copies;
   uint64_t wanted = spare + copies * (record->value.length + bytes_more + DSM_ARENA_PAGE_BYTES);
   for (unsigned node = 0; node < space->node_count; node++) {
     dsm_arena_usage usage;

@@ -5,6 +5,8 @@
 
 #include "../base/crash.h"
 #include "../mem/lock.h"
+#include "../stripe/new_object.h"
+#include "../stripe/slab_geometry.h"
 #include "digest.h"
 #include "link.h"
 #include "outcome.h"
@@ -97,19 +99,43 @@ static bool any_object(void *context, const dsm_present *object) {
   return true;
 }
 
+static const dsm_value *keep_decision(void *context, const dsm_present *old) {
+  (void)old;
+  return &((applying *)context)->merged.value;
+}
+
+/* Pads the tombstone before its timestamp, so that it is stored in a wide slab like the object that
+ * it replaces. False if it is wide already, or has sums, which its length identifies. */
+static bool pad_tombstone(dsm_call *call, const dsm_key *key, dsm_merged *merged) {
+  static const uint8_t zeros[DSM_NARROW_BYTES_MAX];
+  dsm_value *value = &merged->value;
+  dsm_new_object object;
+  if (merged->counted || dsm_new_object_make(call, key, value, &object) != DSM_OK ||
+      dsm_slab_is_wide(object.bytes))
+    return false;
+  uint64_t padding = DSM_NARROW_BYTES_MAX + sizeof merged->stamp - object.bytes;
+  if (value->length + padding == sizeof merged->sums + sizeof merged->stamp) padding++;
+  merged->parts[value->part_count] = merged->parts[value->part_count - 1];
+  merged->parts[value->part_count - 1] = (dsm_part){zeros, padding};
+  value->part_count++;
+  value->length += padding;
+  return true;
+}
+
 /* In a full store, the tombstone takes the space of the object that it replaces. The replica
  * records that first, so after a kill the next process knows that the object existed. */
 static dsm_status delete_in_full_store(dsm_call *call, unsigned replica, applying *self) {
-  dsm_replica_state_shm *state = self->group->replicas[replica].state;
+  const dsm_group *group = self->group;
   const dsm_key *key = &self->record->key;
   if (!self->changes || self->record->operation != DSM_OP_DELETE ||
-      self->merged.value.codec != DSM_CODEC_ABSENT || self->merged.value.length != sizeof(uint64_t))
+      self->merged.value.codec != DSM_CODEC_ABSENT)
     return DSM_STORE_FULL;
-  dsm_store_release_u64(&state->vacated, self->record->stamp ^ key->hash);
-  self->vacated = true;
-  dsm_status status = dsm_digest_delete_if(call, self->group, replica, key, any_object, NULL);
+  dsm_store_release_u64(&group->replicas[replica].state->vacated, self->record->stamp ^ key->hash);
+  dsm_status status = dsm_digest_delete_if(call, group, replica, key, any_object, NULL);
   if (status != DSM_NOT_FOUND) DSM_TRY(status);
-  return dsm_digest_put(call, self->group, replica, key, decide, self, &self->merged);
+  status = dsm_digest_put(call, group, replica, key, keep_decision, self, &self->merged);
+  if (status != DSM_STORE_FULL || !pad_tombstone(call, key, &self->merged)) return status;
+  return dsm_digest_put(call, group, replica, key, keep_decision, self, &self->merged);
 }
 
 static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned replica, dsm_op *record,
@@ -148,10 +174,16 @@ static dsm_status merge_writes(dsm_call *call, const dsm_group *group, unsigned 
   return DSM_OK;
 }
 
-/* The last replica to apply a record removes its payload. A duplicate removal is harmless. */
+/* The last replica to apply a record removes its payload. A duplicate removal is harmless. A
+ * replica that has lost its position is repaired from another one, and needs no payload. */
 static void drop_payload(dsm_call *call, const dsm_group *group, const dsm_op *record) {
-  for (unsigned replica = 0; replica < group->replica_count; replica++)
-    if (dsm_replica_applied(&group->replicas[replica], record->log) < record->stamp) return;
+  for (unsigned replica = 0; replica < group->replica_count; replica++) {
+    uint64_t position;
+    if (dsm_replica_applied(&group->replicas[replica], record->log) < record->stamp &&
+        (dsm_replica_position(call, group, replica, record->log, &position) != DSM_OK ||
+         position != DSM_PLACE_LOST))
+      return;
+  }
   dsm_payload_drop(call, group, record->payload);
 }
 

@@ -8,6 +8,10 @@
 #include "digest.h"
 #include "residue.h"
 #include "apply.h"
+#include "reserve.h"
+
+#define CREDIT_BYTES (64u << 10)
+#define METADATA_BYTES 256u /* upper bound on a replica's metadata per value */
 
 static dsm_status no_memory(dsm_call *call, uint64_t bytes) {
   return dsm_fail(call, DSM_OS, "no memory for a replica repair", -1, -1, bytes, 0);
@@ -238,6 +242,7 @@ typedef struct key_merge {
   dsm_merged merged;
   bool wanted; /* a target without an object should take it */
   bool changes;
+  bool may_grow, skipped;
 } key_merge;
 
 /* Whether the object is a tombstone that a sweep may have removed from the target already. */
@@ -257,7 +262,22 @@ static const dsm_value *decide_merge(void *context, const dsm_present *old) {
   old = dsm_replica_unless_forgotten(group, old);
   self->changes =
       (old || self->wanted) && dsm_merge_object(group, &self->theirs.object, old, &self->merged);
+  self->skipped =
+      self->changes && !self->may_grow && (!old || self->merged.value.length > old->length);
+  self->changes &= !self->skipped;
   return self->changes ? &self->merged.value : NULL;
+}
+
+/* Whether an object of this size leaves enough memory for deletes. Without digests the merge
+ * follows a restore or a loss, and only brings back objects that had fitted before. */
+static bool may_grow(dsm_space *space, dsm_difference *self, uint64_t bytes) {
+  if (self->starved || !self->digested) return !self->starved;
+  if (bytes > self->credit) {
+    if (dsm_reserve_measure_free(space) < dsm_reserve_bytes(space) / 2 + bytes) return false;
+    self->credit = bytes + CREDIT_BYTES;
+  }
+  self->credit -= bytes;
+  return true;
 }
 
 /* Whether the fetched object may become visible at the target. An open causal or sequential replica
@@ -291,10 +311,16 @@ static dsm_status merge_key(dsm_call *call, dsm_difference *self, key_merge *mer
     DSM_TRY(dsm_tombstone_is_needed(call, self->source, key, &merge->theirs, &merge->wanted));
   dsm_key_for_replica(call->space, target, key);
   merge->merged.outcome = DSM_OK;
+  merge->may_grow =
+      may_grow(call->space, self, key->length + merge->theirs.object.length + METADATA_BYTES);
   dsm_status status =
       dsm_digest_put(call, group, self->target, key, decide_merge, merge, &merge->merged);
   free(merge->merged.siblings);
   merge->merged.siblings = NULL;
+  if (status == DSM_STORE_FULL || (status == DSM_OK && merge->skipped)) {
+    self->starved = true;
+    return DSM_OK;
+  }
   DSM_TRY(status);
   if (merge->merged.outcome == DSM_OS) return no_memory(call, merge->theirs.object.length);
   DSM_CRASH_POINT("difference.merged");
@@ -321,4 +347,11 @@ dsm_status dsm_difference_apply(dsm_call *call, dsm_difference *self, uint32_t l
   free(merge.theirs.buffer);
   dsm_fetch_add_relaxed_u64(&self->group->rounds->keys_compared, count);
   return status;
+}
+
+dsm_status dsm_difference_check_complete(dsm_call *call, const dsm_difference *self) {
+  if (!self->starved) return DSM_OK;
+  return dsm_fail(call, DSM_STORE_FULL, "the store has no space for the repair of a replica",
+                  (int)dsm_group_node(call->space, self->group, self->target), -1,
+                  dsm_reserve_bytes(call->space) / 2, 0);
 }

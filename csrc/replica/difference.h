@@ -7,7 +7,10 @@
  * About 9,000 keys can be decoded. A larger difference needs the scan, and so does an incomplete
  * digest, with which every key is a candidate.
  *
- *   I  when all is applied, the target has every write that the source had before `find`
+ *   I  when all is applied, the target has every write that the source had before `find`, unless
+ *      the difference is `starved`
+ *   I  a lack of memory skips keys and does not end the merge, so deletes still reach the target.
+ *      A merge by digests also leaves half of the reserve free (reserve.h)
  *   I  a merge is idempotent, so a kill anywhere only leaves work for the next process
  *
  * A dsm_difference is private to one thread. After an error each function may be called again.
@@ -28,6 +31,8 @@ typedef struct dsm_difference {
   uint8_t *keys;   /* the queue: a word with kind and length, then the bytes padded to 8 */
   uint64_t next, end, capacity;
   uint64_t link_bytes; /* sent since the caller last reset it */
+  uint64_t credit;     /* bytes that may be merged before the free memory is measured again */
+  bool starved;        /* a key was skipped for lack of memory */
 } dsm_difference;
 
 /* The caller sets the first four fields and zeroes the others. */
@@ -36,6 +41,8 @@ dsm_status dsm_difference_find(dsm_call *call, dsm_difference *self);
 dsm_status dsm_difference_scan(dsm_call *call, dsm_difference *self);
 /* Merges at most `limit` keys. The target's lock is held. */
 dsm_status dsm_difference_apply(dsm_call *call, dsm_difference *self, uint32_t limit);
+/* Call this when the difference is done. Returns DSM_STORE_FULL if it is starved. */
+dsm_status dsm_difference_check_complete(dsm_call *call, const dsm_difference *self);
 void dsm_difference_free(dsm_difference *self);
 
 static inline bool dsm_difference_queued(const dsm_difference *self) {

@@ -22,4 +22,8 @@ dsm_status dsm_replica_follow_locked(dsm_call *call, const dsm_group *group, uns
 dsm_status dsm_replica_follow(dsm_call *call, const dsm_group *group, unsigned replica,
                               dsm_follow *self);
 
+/* Whether every replica covers the vector clock. Over clean links, it first applies a few short
+ * records to a replica that lacks them. It never waits. */
+bool dsm_replicas_deliver(dsm_space *space, const dsm_group *group, const uint64_t *clock);
+
 #endif

@@ -21,7 +21,7 @@ static dsm_status join_objects(dsm_call *call, const dsm_group *group, unsigned 
                  ? dsm_difference_apply(call, &difference, UINT32_MAX)
                  : dsm_difference_scan(call, &difference);
   dsm_difference_free(&difference);
-  return status;
+  return status == DSM_OK ? dsm_difference_check_complete(call, &difference) : status;
 }
 
 static bool has_lost(const dsm_places *self, unsigned log) {
@@ -85,7 +85,7 @@ static dsm_status make_up(dsm_call *call, const dsm_group *group, uint32_t *sour
   return DSM_OK;
 }
 
-static dsm_status join(dsm_call *call, const dsm_group *group, unsigned replica) {
+static dsm_status join_sources(dsm_call *call, const dsm_group *group, unsigned replica) {
   dsm_replica_state_shm *state = group->replicas[replica].state;
   uint32_t sources = dsm_load_relaxed_u32(&state->closed);
   bool done = false;
@@ -106,6 +106,30 @@ static dsm_status join(dsm_call *call, const dsm_group *group, unsigned replica)
   dsm_store_release_u32(&state->closed, 0);
   dsm_fetch_add_relaxed_u64(&group->rounds->rounds, 1);
   return DSM_OK;
+}
+
+/* Gives up each position that an open source can supply again. */
+static dsm_status leave_logs(dsm_call *call, const dsm_group *group, unsigned replica) {
+  uint32_t sources = dsm_load_relaxed_u32(&group->replicas[replica].state->closed);
+  for (unsigned from = 0; from < group->replica_count; from++) {
+    dsm_places theirs;
+    if (!(sources >> from & 1) || !dsm_replica_is_usable(call->space, &group->replicas[from]))
+      continue;
+    DSM_TRY(dsm_replica_source_places(call, group, from, &theirs));
+    for (unsigned log = 0; log < group->log_count; log++) {
+      uint64_t ours;
+      DSM_TRY(dsm_replica_position(call, group, replica, log, &ours));
+      if (!has_lost(&theirs, log) && ours <= theirs.positions[log])
+        dsm_replica_lose(call->space, group, replica, log);
+    }
+  }
+  return DSM_OK;
+}
+
+static dsm_status join(dsm_call *call, const dsm_group *group, unsigned replica) {
+  dsm_status status = join_sources(call, group, replica);
+  if (status == DSM_STORE_FULL) DSM_TRY(leave_logs(call, group, replica));
+  return status;
 }
 
 /* A bit mask of the other replicas. Those behind a cut link are included only if no others

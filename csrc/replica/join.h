@@ -15,6 +15,9 @@
  * of any level is closed after the cluster has lost objects, and after a restore. Its digest is
  * then invalid, so step 2 visits every key.
  *
+ * A repair that runs out of memory leaves the replica closed, and gives up the positions again. The
+ * logs then continue without it, so that deletes can free the memory for the next attempt.
+ *
  * The replica's lock is held throughout. After a kill, the next holder restarts at step 2.
  */
 #ifndef DSM_REPLICA_JOIN_H

@@ -3,6 +3,7 @@
 
 #include "append.h"
 #include "follow.h"
+#include "payload.h"
 
 #define BUSY_US 50u
 #define STUCK_NS 2000000000ull  /* after this, the holder of the replica's lock counts as stopped */
@@ -37,11 +38,30 @@ dsm_status dsm_oplog_free_space(dsm_call *call, const dsm_group *group, unsigned
       continue;
     }
     if (status == DSM_OK && some.due_ns != UINT64_MAX) return DSM_RETRY; /* a slow link */
-    if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) return status;
-    if (dsm_replica_is_furthest(call, group, log, position))
+    bool furthest = dsm_replica_is_furthest(call, group, log, position);
+    /* A replica without memory must not hold up the deletes that would free some. */
+    if (status != DSM_OK && status != DSM_LOCK_TIMEOUT && (status != DSM_STORE_FULL || furthest))
+      return status;
+    if (furthest)
       dsm_os_pause(BUSY_US); /* no other replica could resynchronize it */
     else
       dsm_replica_lose(call->space, group, who, log);
   }
   return DSM_RETRY;
+}
+
+dsm_status dsm_oplog_free_payloads(dsm_call *call, const dsm_group *group, unsigned log,
+                                   uint64_t *position) {
+  uint64_t slowest;
+  unsigned who;
+  DSM_TRY(dsm_oplog_slowest(call, group, log, DSM_PLACE_LOST, &slowest, &who));
+  if (slowest == DSM_PLACE_LOST) return DSM_OK;
+  if (slowest > *position + DSM_OPLOG_SLOTS) *position = slowest - DSM_OPLOG_SLOTS;
+  for (; *position < slowest; ++*position) {
+    dsm_op record;
+    if (dsm_oplog_read(group, log, *position, &record) == DSM_OK &&
+        record.flags & DSM_OP_ELSEWHERE && dsm_payload_bytes(call, group, record.payload))
+      DSM_TRY(dsm_payload_drop(call, group, record.payload));
+  }
+  return DSM_OK;
 }

@@ -9,4 +9,10 @@
  * call->wait_ms. */
 dsm_status dsm_oplog_free_space(dsm_call *call, const dsm_group *group, unsigned log);
 
+/* Removes the payloads that every following replica has passed. A repair, a lost position or a kill
+ * leaves such payloads. It starts at *position, and advances it for the next call. Needs no
+ * lock. */
+dsm_status dsm_oplog_free_payloads(dsm_call *call, const dsm_group *group, unsigned log,
+                                   uint64_t *position);
+
 #endif

@@ -16,6 +16,8 @@ bool dsm_present_sums(const dsm_present *object, dsm_sums_shm *out) {
   if (!object || object->length < sizeof *out + TRAILER ||
       (object->codec != DSM_CODEC_COUNTED && object->codec != DSM_CODEC_ABSENT))
     return false;
+  /* A longer tombstone is padded (apply.c). */
+  if (object->codec == DSM_CODEC_ABSENT && object->length != sizeof *out + TRAILER) return false;
   memcpy(out, object->bytes + object->length - TRAILER - sizeof *out, sizeof *out);
   return true;
 }

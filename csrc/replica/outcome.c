@@ -3,6 +3,7 @@
 
 #include "../mem/lock.h"
 #include "payload.h"
+#include "prepared.h"
 
 static dsm_outcome words_of(const dsm_op_shm *slot) {
   uint64_t said = dsm_load_acquire_u64(&slot->outcome);
@@ -65,11 +66,20 @@ void dsm_outcome_forget(dsm_space *space, const dsm_group *group, const dsm_op *
     end_awaited(space, group, dsm_oplog_slot(group, record->log, record->position), record->stamp);
 }
 
+/* Whether the writer of the record that is about to be replaced could still fetch its outcome. */
+static bool writer_lives(const dsm_space *space, const dsm_group *group, unsigned log,
+                         uint64_t tail) {
+  dsm_op record;
+  return dsm_oplog_read(group, log, tail - DSM_OPLOG_SLOTS, &record) != DSM_OK ||
+         dsm_op_writer_lives(space, &record);
+}
+
 dsm_status dsm_slot_vacate(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail) {
   dsm_op_shm *slot = dsm_oplog_slot(group, log, tail);
   uint64_t stamp = dsm_load_acquire_u64(&slot->awaited);
   /* Otherwise the record was never applied. */
-  if (DSM_UNLIKELY(stamp) && dsm_load_relaxed_u64(&slot->outcome)) {
+  if (DSM_UNLIKELY(stamp) && dsm_load_relaxed_u64(&slot->outcome) &&
+      writer_lives(call->space, group, log, tail)) {
     dsm_outcome words = words_of(slot);
     dsm_op aside = {.payload = stamp, .key.bytes = ""};
     memcpy(aside.sums, &words, sizeof words);

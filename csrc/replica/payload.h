@@ -2,7 +2,7 @@
  *
  * A payload is a numbered object in the group's hidden region. The slot holds that number from
  * before the payload is stored until the slot is reused. The payload is removed once every replica
- * has applied the record.
+ * that follows the log has passed the record (apply.c, log_space.h).
  */
 #ifndef DSM_REPLICA_PAYLOAD_H
 #define DSM_REPLICA_PAYLOAD_H

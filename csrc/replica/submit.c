@@ -103,6 +103,8 @@ static dsm_status travel(dsm_call *call, const dsm_group *group, dsm_op *record)
 static dsm_status append_ordered(dsm_call *call, const dsm_group *group, dsm_op *record) {
   if (!dsm_links_clean(call->space) && record->sent_ns != DSM_OP_ARRIVED)
     DSM_TRY(travel(call, group, record));
+  if (dsm_op_is_awaited(group, record))
+    record->seen[DSM_PREPARED_COORDINATOR] = dsm_sync_party_self(call->space);
   DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
   dsm_status status = append(call, group, 0, record);
   dsm_lock_drop(&group->logs[0].sync.record->lock);
@@ -226,6 +228,17 @@ static void update_other_replicas(dsm_space *space, const dsm_group *group, unsi
   }
 }
 
+/* A delete is refused before it is logged if its home has no memory for the earlier records. The
+ * caller can then use another home. */
+static dsm_status check_home_has_memory(dsm_call *call, const dsm_group *group, unsigned home) {
+  uint64_t tail, position;
+  DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
+  DSM_TRY(dsm_replica_position(call, group, home, 0, &position));
+  if (DSM_LIKELY(position == tail)) return DSM_OK;
+  dsm_status status = dsm_replica_follow(call, group, home, &DSM_FOLLOW_ALL);
+  return status == DSM_STORE_FULL ? status : DSM_OK;
+}
+
 static dsm_status submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
                          uint64_t *result) {
   dsm_status status;
@@ -236,6 +249,7 @@ static dsm_status submit(dsm_call *call, const dsm_group *group, unsigned home, 
   memset(record->sums, 0, sizeof record->sums);
   if (record->operation != DSM_OP_TRANSACTION) memset(record->seen, 0, sizeof record->seen);
   if (dsm_group_uses_consensus(group)) {
+    if (record->operation == DSM_OP_DELETE) DSM_TRY(check_home_has_memory(call, group, home));
     DSM_TRY(write_request(call, group, home, record));
     return call->wait_ms ? dsm_submit_done(call, group, home, record, result) : DSM_RETRY;
   }
@@ -268,8 +282,11 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
   for (unsigned replica = 0; replica < group->replica_count; replica++) {
     dsm_call own = dsm_call_make(call->space, call->wait_ms);
     dsm_follow lap = {.limit = DSM_OPLOG_SLOTS * group->log_count, .due_ns = UINT64_MAX};
-    dsm_replica_follow(&own, group, replica, &lap);
+    if (dsm_replica_is_usable(call->space, &group->replicas[replica]))
+      dsm_replica_follow(&own, group, replica, &lap);
   }
+  for (unsigned log = 0; log < group->log_count; log++)
+    dsm_oplog_free_payloads(call, group, log, &(uint64_t){0});
   return submit(call, group, home, record, result);
 }
 

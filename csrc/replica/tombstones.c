@@ -10,6 +10,8 @@
 #include "difference.h"
 #include "digest.h"
 #include "apply.h"
+#include "log_space.h"
+#include "reserve.h"
 
 #define FORGET_WAIT_MS 1u /* per replica; writers of the replicas already locked are waiting */
 
@@ -74,27 +76,56 @@ static dsm_status take_horizon(dsm_call *call, const dsm_group *group, dsm_tombs
   return DSM_OK;
 }
 
-static dsm_status is_behind_all(dsm_call *call, const dsm_group *group, const dsm_tombstones *self,
-                                bool *behind) {
-  *behind = false;
-  for (unsigned replica = 0; replica < group->replica_count; replica++) {
-    if (dsm_load_acquire_u32(&group->replicas[replica].state->closed)) return DSM_OK;
-    for (unsigned log = 0; log < group->log_count; log++) {
-      uint64_t position;
-      DSM_TRY(dsm_replica_position(call, group, replica, log, &position));
-      if (position == DSM_PLACE_LOST || position < self->tails[log]) return DSM_OK;
-    }
-    dsm_fence_acquire();
-    if (is_resyncing(&group->replicas[replica])) return DSM_OK;
+/* Whether the replica can no longer apply a record from before the horizon. Sets a bit in *applied
+ * for each log whose records it has. With `excused` it may lack them, and its lock is held. */
+static bool has_passed(dsm_call *call, const dsm_group *group, const dsm_tombstones *self,
+                       unsigned replica, bool excused, uint32_t *applied) {
+  const dsm_replica *own = &group->replicas[replica];
+  bool complete = !dsm_load_acquire_u32(&own->state->closed);
+  uint32_t logs = 0;
+  for (unsigned log = 0; log < group->log_count; log++) {
+    uint64_t position;
+    if (dsm_replica_position(call, group, replica, log, &position) != DSM_OK ||
+        position < self->tails[log])
+      return false;
+    /* An eventual replica reads the positions that it adopts without its lock, so they may be
+     * old. */
+    if (position == DSM_PLACE_LOST && (!excused || group->level == DSM_LEVEL_EVENTUAL))
+      return false;
+    if (position != DSM_PLACE_LOST) logs |= 1u << log;
   }
-  *behind = true;
-  return DSM_OK;
+  dsm_fence_acquire();
+  complete &= !is_resyncing(own);
+  if (complete) *applied |= logs;
+  return complete || excused;
+}
+
+/* Whether all replicas have passed the horizon. Sets *excused if one of them awaits a repair. */
+static bool all_have_passed(dsm_call *call, const dsm_group *group, const dsm_tombstones *self,
+                            bool may_excuse, bool *excused) {
+  uint32_t applied = 0, waiting = 0;
+  for (unsigned replica = 0; replica < group->replica_count; replica++)
+    if (!has_passed(call, group, self, replica, false, &applied)) waiting |= 1u << replica;
+  *excused = waiting != 0;
+  if (!waiting) return true;
+  if (!may_excuse || applied != (1u << group->log_count) - 1 ||
+      dsm_reserve_measure_free(call->space) > 2 * dsm_reserve_bytes(call->space))
+    return false;
+  for (; waiting; waiting &= waiting - 1) {
+    unsigned replica = (unsigned)__builtin_ctz(waiting);
+    if (dsm_sync_take(call, &group->replicas[replica].sync) != DSM_OK) return false;
+    bool passed = has_passed(call, group, self, replica, true, &applied);
+    dsm_lock_drop(&group->replicas[replica].sync.record->lock);
+    if (!passed) return false;
+  }
+  return true;
 }
 
 typedef struct sweeping {
   const dsm_group *group;
   unsigned replica;
   uint64_t horizon, left;
+  bool excused;  /* a replica awaits a repair, and may have missed deletes */
   bool locked;   /* the replica's lock is held for the rest of the stripe */
   bool counters; /* some tombstones that are left have sums */
   bool blocked;  /* some are left because a replica has missed the delete */
@@ -118,7 +149,7 @@ static bool is_old(void *context, const dsm_present *object) {
 /* Sets `needed` if another replica has a value that this replica's tombstone would change. */
 static dsm_status check_others(dsm_call *call, sweeping *self, dsm_key *key) {
   self->needed = false;
-  if (self->group->level != DSM_LEVEL_EVENTUAL) return DSM_OK;
+  if (self->group->level != DSM_LEVEL_EVENTUAL && !self->excused) return DSM_OK;
   DSM_TRY(dsm_fetch_object(call, self->replica, key, &self->tombstone));
   return dsm_tombstone_is_needed(call, self->replica, key, &self->tombstone, &self->needed);
 }
@@ -169,20 +200,22 @@ static bool is_blocked(const dsm_group *group, const dsm_tombstones *self) {
 dsm_status dsm_tombstones_step(dsm_call *call, const dsm_group *group, dsm_tombstones *self,
                                bool all) {
   uint64_t tombstones = count(group);
-  bool behind;
+  bool excused;
+  for (unsigned log = 0; all && log < group->log_count; log++)
+    dsm_oplog_free_payloads(call, group, log, &self->freed[log]);
   if (tombstones == 0 || (!all && tombstones < DSM_TOMBSTONES_MIN) || is_blocked(group, self))
     return DSM_OK;
   if (self->horizon == 0) return take_horizon(call, group, self);
-  DSM_TRY(is_behind_all(call, group, self, &behind));
-  if (!behind) return DSM_OK;
-  sweeping run = {.group = group, .horizon = self->horizon, .tombstone = {.group = group}};
+  if (!all_have_passed(call, group, self, all, &excused)) return DSM_OK;
+  sweeping run = {
+      .group = group, .horizon = self->horizon, .excused = excused, .tombstone = {.group = group}};
   dsm_call waiting_call = dsm_call_make(call->space, SWEEP_WAIT_MS);
   self->horizon = 0;
   self->keys_repaired = dsm_load_relaxed_u64(&group->rounds->keys_repaired);
   if (run.horizon > dsm_load_relaxed_u64(&group->rounds->swept))
     dsm_store_release_u64(&group->rounds->swept, run.horizon);
   dsm_status status = sweep(&waiting_call, &run);
-  if (status == DSM_OK && run.counters && forget(call->space, group, &run.blocked))
+  if (status == DSM_OK && run.counters && !excused && forget(call->space, group, &run.blocked))
     status = sweep(&waiting_call, &run);
   self->blocked_ns = run.blocked ? dsm_os_monotonic_ns() : 0;
   free(run.tombstone.buffer);

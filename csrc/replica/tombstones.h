@@ -9,6 +9,9 @@
  * An eventual replica may have missed a delete unnoticed. A tombstone therefore stays while another
  * replica has a value that it would remove. Otherwise anti-entropy would bring that value back.
  *
+ * A replica that awaits a repair normally stops the collection. When memory is short, the repair may
+ * need the space of the tombstones. Only those for which that replica has a value then stay.
+ *
  * A deleted counter keeps its sums, on which later additions build, so it must leave all replicas
  * at once. One store, `forgotten`, does that while all replicas are locked and have applied
  * everything. From then on every change treats such objects as absent, until they are removed.
@@ -27,9 +30,11 @@ typedef struct dsm_tombstones {
   uint64_t tails[DSM_GROUP_SIZE_MAX];
   uint64_t blocked_ns;    /* when a sweep last found a replica that had missed a delete */
   uint64_t keys_repaired; /* the group's count of repaired keys at that time */
+  uint64_t freed[DSM_GROUP_SIZE_MAX]; /* no record before these positions has a payload */
 } dsm_tombstones;
 
-/* Takes a horizon, or removes the tombstones up to it. `all` removes them however few there are. */
+/* Takes a horizon, or removes the tombstones up to it. `all` removes them however few there are,
+ * and also removes the payloads that no replica needs (log_space.h). */
 dsm_status dsm_tombstones_step(dsm_call *call, const dsm_group *group, dsm_tombstones *self,
                                bool all);
 

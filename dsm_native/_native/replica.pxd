@@ -11,6 +11,7 @@ cdef class ReplicaCore(ReplicaReader):
 
     cdef uint64_t submit_at(self, dsm_op *record, object consistency, object key,
                             object timeout) except? 0
+    cdef object delete_at_home(self, key, if_version, timeout, consistency)
     cdef int condition(self, dsm_op *record, object if_version) except -1
     cdef uint64_t submit(self, dsm_op *record, object key, object timeout) except? 0
     cdef uint64_t submit_patiently(self, dsm_op *record, object key, object timeout) except? 0

@@ -11,8 +11,8 @@ from dsm_native._native.codec cimport (
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_KEY_KINDS, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_OS, DSM_RETRY,
     DSM_NO_REPLICAS, DSM_STORE_FULL, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter,
-    dsm_cluster_exit, dsm_key, dsm_os_monotonic_ns, dsm_os_pause, dsm_part, dsm_status, int64_t,
-    uint32_t, uint64_t, uint8_t,
+    dsm_cluster_exit, dsm_key, dsm_os_monotonic_ns, dsm_os_pause, dsm_part, dsm_space, dsm_status,
+    int64_t, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.gil cimport is_long_work
@@ -21,7 +21,7 @@ from dsm_native._native.group cimport (
     DSM_OP_DELETE, DSM_OP_PUT, DSM_OP_TRANSACTION, DSM_PREPARED_BLOCKING, DSM_PREPARED_COORDINATOR,
     DSM_PREPARED_WORDS, DSM_UNREACHABLE, dsm_op, dsm_op_acceptable, dsm_outcome_forget,
     dsm_request_withdraw, dsm_replica_applied, dsm_replica_is_usable, dsm_submit, dsm_submit_done,
-    dsm_group, dsm_sync_party_self, dsm_write_shm,
+    dsm_group, dsm_replica_started, dsm_sync_party_self, dsm_write_shm,
 )
 from dsm_native._native.handle cimport handle_ready
 from dsm_native._native.reader cimport level_of
@@ -29,17 +29,24 @@ from dsm_native._native.region cimport lay_parts
 from dsm_native._native.replica_reader cimport ReplicaReader, home_ready
 from libc.string cimport memcpy, memset
 
+from operator import methodcaller
+
 from dsm_native._native.mapping_arguments import ONE, choose_amount, iterate_pairs
 from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import (
-    ClosedError, DSMError, OutcomeUnknownError, ReplicaBehindError, UnreachableError, UsageError,
-    ValueTypeError,
+    ClosedError, DSMError, OutcomeUnknownError, ReplicaBehindError, StoreFullError,
+    UnreachableError, UsageError, ValueTypeError,
 )
 
 include "durations.pxi"
 
 cdef extern from "replica/oplog.h" nogil:
     bint dsm_op_is_awaited(const dsm_group *group, const dsm_op *record) noexcept
+
+cdef extern from "replica/follow.h" nogil:
+    enum: DSM_LEVEL_EVENTUAL
+    bint dsm_replicas_deliver(dsm_space *space, const dsm_group *group,
+                              const uint64_t *clock) noexcept
 
 cdef enum:
     PAUSE_US = 200
@@ -328,6 +335,26 @@ cdef class ReplicaCore(ReplicaReader):
             KeyNotFoundError: If the key is absent. A sequential region decides this in log order,
                 and other regions by the home replica.
         """
+        error = None
+        handle_ready(self.handle)
+        if dsm_replica_is_usable(self.handle.space, &self.group.replicas[self.replica]):
+            try:
+                return self.delete_at_home(key, if_version, timeout, consistency)
+            except StoreFullError as full:
+                error = full
+        return self._remove(
+            methodcaller("_delete_at_home", key, if_version, timeout, consistency), error)
+
+    def _delete_at_home(self, key, if_version, timeout, consistency):
+        return self.delete_at_home(key, if_version, timeout, consistency)
+
+    @property
+    def _is_usable(self):
+        """Whether the home replica is open and needs no repair."""
+        handle_ready(self.handle)
+        return dsm_replica_is_usable(self.handle.space, &self.group.replicas[self.replica])
+
+    cdef object delete_at_home(self, key, if_version, timeout, consistency):
         cdef dsm_op record
         cdef unsigned char scratch[8]
         handle_ready(self.handle)
@@ -392,6 +419,21 @@ cdef class ReplicaCore(ReplicaReader):
             error._in_batch(stored and not self.posts)  # a posted request may be withdrawn
             raise
 
+    def _needs_handover(self):
+        """Return False if the receiver of a message needs no clock of this region.
+
+        That is so if the region is eventual, or every replica has all that this handle has seen.
+        """
+        cdef uint64_t clock[5]
+        cdef unsigned log
+        if self.group.level == DSM_LEVEL_EVENTUAL:
+            return False
+        handle_ready(self.handle)
+        for log in range(self.group.log_count):
+            clock[log] = max(dsm_replica_started(&self.group.replicas[self.replica], log),
+                             self.required_clock[log])
+        return not dsm_replicas_deliver(self.handle.space, &self.group, clock)
+
     # ---- transactions over ordered regions (replica/prepared.h) ----------------------------------
 
     def _encode_for_put(self, key, value):
@@ -427,7 +469,7 @@ cdef class ReplicaCore(ReplicaReader):
         memset(&record, 0, sizeof(record))
         record.key = name
         record.value.length = <uint64_t>len(data)
-        record.operation = DSM_OP_PUT
+        record.operation = DSM_OP_DELETE if removes else DSM_OP_PUT
         raise_for(dsm_op_acceptable(&call, &self.group, 1, 0, &record), &call, key)
         memset(&head, 0, sizeof(head))
         head.key_bytes = name.length

@@ -91,6 +91,9 @@ class _Revisions:
 
     _log_ends = _observed
 
+    def _needs_handover(self) -> bool:
+        return True
+
     def _require(self, stamps: tuple[int, ...]) -> None:
         self._mark.see(stamps[0])
 

@@ -6,11 +6,13 @@ while one member is stopped or cut off, and a side without a majority refuses ch
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
@@ -19,21 +21,26 @@ from dsm_native._native.groups import open_group
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import Count, Duration, optional_timeout, parse_count, parse_seconds
 from dsm_native._native.pending_writes import watch_reads
+from dsm_native._native.prefixes import Prefix
 from dsm_native.exceptions import (
     DSMError,
     KeyNotFoundError,
     LockTimeoutError,
+    StoreFullError,
+    TransactionAbortedError,
     UsageError,
     VersionConflictError,
 )
 from dsm_native.regions.agreed_transaction import ConsensusTransaction, decisions
 from dsm_native.regions.hidden import hidden_region
+from dsm_native.regions.region import write_each
 from dsm_native.regions.replicated import ReplicatedRegion, named
 from dsm_native.regions.trace import TracedMessage, listen
 from dsm_native.regions.transaction import RETRIES, Result, transact
 
 PROTOCOLS = ("direct", "raft", "paxos", "two_phase_commit")
 PAUSE_S = 0.01  # between checks of the status
+CLEAR_BATCH, CLEAR_BATCH_MIN = 512, 8  # keys that `clear` deletes in one transaction
 CUSTOM = 4  # the number of every protocol that is written in Python
 PATHS = SAVED_REGIONS + "protocols"  # region name -> the module path of its creator
 
@@ -120,6 +127,20 @@ class ConsensusRegion(ReplicatedRegion):
         except DSMError as error:
             error._in_batch(batch._posted_count > 0)
             raise
+
+    def _clear_at_home(self, prefix: Prefix | None) -> None:
+        keys = iter(self) if prefix is None else self._iter_keys(prefix)
+        write_each(iter(lambda: list(islice(keys, CLEAR_BATCH)), []), self._discard_together)
+
+    def _discard_together(self, keys: list[Any]) -> None:
+        """Delete keys by one decision, or else one by one, which needs no memory."""
+        if len(keys) >= CLEAR_BATCH_MIN:
+            with contextlib.suppress(StoreFullError, TransactionAbortedError):
+                with ConsensusTransaction(self) as transaction:
+                    for key in keys:
+                        transaction._discard(key)
+                return
+        write_each(keys, self._discard)
 
     async def put_async(self, key: Any, value: Any, *, timeout: Duration | None = None) -> None:
         """Store an object from a coroutine. Concurrent calls are decided together.

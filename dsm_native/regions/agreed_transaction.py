@@ -12,7 +12,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
@@ -133,7 +133,7 @@ class TwoPhaseCommit:
                     node=error.node,
                     records=error.records,
                 ) from None
-            stamps.append((view._target, stamp))
+            stamps.append((view._home, stamp))
             view._compare()
             for name, (key, write) in view._writes.items():
                 if write != name:
@@ -149,7 +149,8 @@ class ConsensusView(TransactionSteps):
     """
 
     def __init__(self, target: ReplicaCore, core: TwoPhaseCommit) -> None:
-        self._target = target
+        self._home = target
+        self._target = target = cast(Any, target)._home_or_substitute()
         self._core = core
         self._seen = target._log_progress()[0]  # the end of the log at the last validation
         # Indexed by the encoded delete of the key, which identifies it.
@@ -191,6 +192,8 @@ class ConsensusView(TransactionSteps):
         if self._known.setdefault(name, _Read(key, local, version)).local != local:
             self._changed(key, self._known[name].version)
         self._core.revalidate()
+        if self._target is not self._home:
+            self._home._require(self._target._observed())
         return value
 
     def get(self, key: Any, default: Any = None) -> Any:
@@ -235,6 +238,9 @@ class ConsensusView(TransactionSteps):
             KeyNotFoundError: If the key is missing.
         """
         self[key]
+        self._discard(key)
+
+    def _discard(self, key: Any) -> None:
         name = self._target._encode_write(key, None, True)
         self._writes[name] = key, name
 

@@ -17,7 +17,8 @@ import os
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from operator import methodcaller
+from typing import Any, NamedTuple, TypeVar
 
 from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import (
@@ -29,18 +30,21 @@ from dsm_native._base.validation import (
     check_seconds,
 )
 from dsm_native._native.anti_entropy import read_interval, read_totals, run_round
-from dsm_native._native.groups import FIRST_COPY, GROUP_SIZE_MAX
+from dsm_native._native.groups import FIRST_COPY, GROUP_SIZE_MAX, link_of
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import Count, Duration, as_choice, as_text
+from dsm_native._native.prefixes import Prefix
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.region import RegionCore
 from dsm_native._native.replica import ReplicaCore
 from dsm_native._native.replica_reader import note_shown
 from dsm_native._native.vector_clock import VectorClock, from_stamps
-from dsm_native.exceptions import ConflictError, KeyNotFoundError, UsageError
+from dsm_native.exceptions import ConflictError, KeyNotFoundError, StoreFullError, UsageError
 from dsm_native.regions.agreed_transaction import ConsensusTransaction
 from dsm_native.regions.region import Region
 from dsm_native.regions.stamped_wait import StampedWait
+
+T = TypeVar("T")
 
 LAST, FIRST = "last_write_wins", "first_write_wins"
 _MISSING = object()
@@ -163,10 +167,13 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
     def _from_node(self, node: int) -> ReplicatedRegion:
         """Return the handle that `at` would, even if the node has been removed."""
+        return self._at_replica(self._home_of(node))
+
+    def _at_replica(self, replica: int) -> ReplicatedRegion:
         region = type(self)(
             self._handle, self.name, self._number, self.replication_factor, self.allow_pickle
         )
-        region._share_group(self, self._home_of(node))
+        region._share_group(self, replica)
         if isinstance(region, ResolvingRegion) and isinstance(self, ResolvingRegion):
             region.conflict = self.conflict
         return region
@@ -246,6 +253,71 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         pair: tuple[Any, int] = self.get_versioned(key, consistency=consistency)
         return pair
 
+    # ---- deleting while the home replica is closed or has no memory to catch up -----------------
+
+    def _substitutes(self) -> list[ReplicatedRegion]:
+        """Return handles of the other open, reachable replicas, which continue this session."""
+        home, found = self.home, []
+        for replica, node in enumerate(self.members):
+            other = self._at_replica(replica)
+            *_, is_cut = link_of(self._handle, home, node)
+            if replica != self._replica and other._is_usable and not is_cut:
+                other._require(self._observed())
+                found.append(other)
+        return found
+
+    def _home_or_substitute(self) -> ReplicatedRegion:
+        """Return this handle, or a substitute while the home is closed for a repair."""
+        if self._is_usable:
+            return self
+        if not self.lag()[self._replica].lost:
+            try:
+                self._await_required()
+                return self
+            except StoreFullError:
+                pass
+        return next(iter(self._substitutes()), self)
+
+    def _remove(
+        self, remove: Callable[[ReplicatedRegion], T], error: StoreFullError | None = None
+    ) -> T:
+        """Call `remove` with the first replica that has memory for it.
+
+        Args:
+            remove: Deletes keys through the handle that it gets.
+            error: The error of an attempt at the home, if the caller has made one.
+        """
+        if error is None and self._home_or_substitute() is self:
+            try:
+                return remove(self)
+            except StoreFullError as full:
+                error = full
+        if error is not None and error.outcome not in ("unchanged", "partial"):
+            raise error
+        for other in self._substitutes():
+            try:
+                return remove(other)
+            except StoreFullError as full:
+                if full.outcome != "unchanged":
+                    raise
+                error = error or full
+            finally:
+                self._require(other._observed())
+        if error is None:  # the substitute has been closed meanwhile
+            return remove(self)
+        raise error
+
+    def popitem(self) -> tuple[Any, Any]:
+        """Remove an arbitrary entry and return its (key, value). See `Region.popitem`."""
+        return self._remove(Region.popitem)
+
+    def clear(self, *, prefix: Prefix | None = None) -> None:
+        """Remove every key that is present throughout the call. See `Region.clear`."""
+        self._remove(methodcaller("_clear_at_home", prefix))
+
+    def _clear_at_home(self, prefix: Prefix | None) -> None:
+        super().clear(prefix=prefix)
+
     # ---- operations that need a total order -----------------------------------------------------
 
     def _require_order(self, operation: str) -> None:
@@ -277,6 +349,9 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
             KeyNotFoundError: If the key is absent and no default is given.
             UsageError: If a stronger level is requested from a causal or eventual region.
         """
+        return self._remove(methodcaller("_pop_at_home", key, default, consistency))
+
+    def _pop_at_home(self, key: Any, default: Any, consistency: str | None) -> Any:
         if self._is_ordered or self._is_stronger(consistency):
             self._require_order(f"pop(consistency={consistency!r})")
             if default is _MISSING:

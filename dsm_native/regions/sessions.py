@@ -67,6 +67,7 @@ class Replica(Protocol):
     @property
     def consistency(self) -> str: ...
     def _observed(self) -> tuple[int, ...]: ...
+    def _needs_handover(self) -> bool: ...
     def _log_ends(self) -> tuple[int, ...]: ...
     def _require(self, stamps: tuple[int, ...]) -> None: ...
 
@@ -77,6 +78,7 @@ class Seen:
     def __init__(self) -> None:
         self._regions: dict[int, Replica] = {}
         self._pending: Stamps = {}  # received for regions that are not open here
+        self._sought: set[int] = set()  # pending regions that `open_all` has looked for
         self._needs_all_logs = False  # those regions must also apply their complete logs
         self.sessions: list[Seen] = []  # sessions with their own home, which share our handovers
 
@@ -108,6 +110,19 @@ class Seen:
             for number, stamps in session.stamps(eventual).items():
                 found[number] = merge_stamps(found.get(number, ()), stamps)
         return found
+
+    def needs_handover(self, handle: Handle) -> bool:
+        """Return False if every replica covers the clocks, so that a message needs none of them."""
+        if self._pending and not self._sought.issuperset(self._pending):
+            self._sought.update(self._pending)
+            with contextlib.suppress(LockTimeoutError):
+                self.open_all(handle)
+        if self._pending:
+            return True
+        for region in [*self._regions.values()]:
+            if region._needs_handover():
+                return True
+        return bool(self.sessions) and any(each.needs_handover(handle) for each in self.sessions[:])
 
     def take(self, stamps: Stamps) -> None:
         """Make the next call on each region wait until its home covers these clocks."""
@@ -307,14 +322,16 @@ def _arrive(cluster: str, stamps: Stamps, value: Any) -> Any:
 def handed(handle: Handle, value: Any) -> Any:
     """Return the object to pickle in place of a value sent to a process of the same cluster."""
     seen: Seen | None = handle.kept.get(SEEN)
-    stamps = seen.stamps(eventual=False) if seen is not None and any_stamps(handle) else None
+    if seen is None or not any_stamps(handle) or not seen.needs_handover(handle):
+        return value
+    stamps = seen.stamps(eventual=False)
     return _Handed(handle.name, stamps, value) if stamps else value
 
 
 def give(handle: Handle, *by: Any) -> None:
     """Record the clocks of this process before it releases the lock or event that `by` names."""
     seen: Seen | None = handle.kept.get(SEEN)
-    own_stamps = seen.stamps(eventual=False) if seen is not None else None
+    own_stamps = seen.stamps(eventual=False) if seen and seen.needs_handover(handle) else None
     is_binary = by[0] == BINARY_SEMAPHORE
     if own_stamps or is_binary:
         try:

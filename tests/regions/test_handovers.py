@@ -319,3 +319,13 @@ def test_handover_records_are_removed_once_all_replicas_have_their_writes():
         cluster.links.heal()
         feed.put("x", 2, consistency="strong")
         assert notes_after(range(1000, 5000)) < 2000
+
+
+def test_message_carries_clocks_only_while_a_replica_lacks_them(cluster, feed):
+    message = object()
+    cluster.links.partition([0], [1, 2])
+    feed["post"] = 1
+    assert sessions.handed(cluster._handle, message) is not message
+    cluster.links.heal()
+    eventually(lambda: sessions.handed(cluster._handle, message) is message, "no clock is sent")
+    assert [feed.at(node)["post"] for node in feed.members] == [1, 1, 1]
