@@ -122,7 +122,7 @@ if TYPE_CHECKING:
     AgreementStatus = ConsensusStatus
     PassedMessage = TracedMessage
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 # `open` is omitted, so that `from dsm_native import *` does not hide the built-in.
 __all__ = [
