@@ -22,9 +22,18 @@ settings.register_profile(
 )
 settings.load_profile("loaded")
 
+WARNING_RULES = (
+    "error::DeprecationWarning",
+    "error::PendingDeprecationWarning",
+    "ignore:This process .* is multi-threaded:DeprecationWarning",  # the tests fork on purpose
+)
 
-def pytest_configure() -> None:
-    """Restore SIGINT for the tests of Ctrl-C, because a shell's background job ignores it."""
+
+def pytest_configure(config: pytest.Config) -> None:
+    # Set here, because the tests of an installed wheel run without pyproject.toml.
+    for rule in WARNING_RULES:
+        config.addinivalue_line("filterwarnings", rule)
+    # A shell's background job ignores SIGINT, but the tests of Ctrl-C need the usual handler.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 

@@ -96,7 +96,17 @@ def test_keys_round_trip_by_the_rules_and_compare_as_in_a_dict(mapping):
 
 
 @pytest.mark.parametrize(
-    "key", [2j, math.nan, object(), print, Stubborn("a"), pd.NaT, np.datetime64(), (1, math.nan)]
+    "key",
+    [
+        2j,
+        math.nan,
+        object(),
+        print,
+        Stubborn("a"),
+        pd.NaT,
+        np.datetime64("NaT", "s"),
+        (1, math.nan),
+    ],
 )
 def test_invalid_key_is_absent_and_cannot_be_stored(mapping, key):
     assert key not in mapping
