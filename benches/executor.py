@@ -1,5 +1,6 @@
 """Tasks: round trips, many tiny tasks and a 1 MiB argument, in alternating rounds with peers.
 
+A chain of tasks, each with the future of the previous one as its argument, is compared with Ray.
 The peers are `ProcessPoolExecutor` (fork), joblib with automatic batching, and Ray. Each has two
 workers. "Asleep" means that the pool was idle for two milliseconds before the task. "Spins" means
 that the task immediately follows the previous result. The pause is not timed.
@@ -9,7 +10,8 @@ import contextlib
 import importlib.util
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import Executor, ProcessPoolExecutor
+from functools import partial
 
 import numpy as np
 from rounds import Findings, interleave, one_round, ratio
@@ -22,6 +24,7 @@ TRIPS = 20
 PAUSE_S = 0.002
 TINY = 2_000
 ARRAYS = 5
+LINKS = 1_000
 
 
 def same(value: int) -> int:
@@ -120,6 +123,32 @@ def ray_map(remote: Callable, items: range) -> list:
     return ray.get([remote.remote(n) for n in items])
 
 
+def chains(rounds: int, ours: Executor, remote: tuple | str) -> Findings:
+    """A chain of dependent tasks, from the first submission to the last result."""
+
+    def chain(submit: Callable, get: Callable) -> Callable:
+        def run(links: int) -> None:
+            last = 1
+            for _ in range(links):
+                last = submit(last)
+            assert get(last) == 1
+
+        return one_round(lambda: (LINKS,), run, LINKS)
+
+    contenders = {"dsm": chain(partial(ours.submit, same), lambda future: future.result())}
+    if not isinstance(remote, str):
+        import ray
+
+        contenders["ray"] = chain(remote[0].remote, ray.get)
+    found = Findings()
+    taken = found.raw["ns_per_dependent_task"] = interleave(contenders, rounds)
+    if isinstance(remote, str):
+        found.unmeasured["task_chain_ray"] = f"Ray: {remote}"
+    else:
+        found.figures["task_chain_ray"] = ratio(taken["dsm"], taken["ray"])
+    return found
+
+
 def single(rounds: int, asks: dict[str, tuple[Callable, Callable]]) -> Findings:
     """Round trips of one task, and of one that gets an array."""
     array = np.ones(ELEMENTS)
@@ -169,6 +198,7 @@ def tasks(rounds: int, with_ray: bool = True) -> Findings:
         else:
             asks["ray"] = tuple(lambda value, call=call: ray_map(call, (value,)) for call in remote)
         found.merge(single(rounds, asks))
+        found.merge(chains(min(rounds, 5), ours, remote))
         found.merge(many(rounds, {"dsm": ours, "pool": standard}, remote))
     found.merge(large_arguments(3 * rounds))
     return found

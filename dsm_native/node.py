@@ -51,7 +51,7 @@ from dsm_native.nodes.preparation import NodeEnvironment, take_over
 from dsm_native.regions.agreed import factory_finder
 from dsm_native.shipping import definitions, script
 from dsm_native.shipping.namespaces import Namespaces
-from dsm_native.tasks import garbage, reuse
+from dsm_native.tasks import garbage, memory_limit, reuse
 from dsm_native.tasks.nesting import Subtasks, end_at_once
 from dsm_native.tasks.outcomes import failure
 from dsm_native.tasks.payloads import CALLS, Payloads
@@ -447,6 +447,7 @@ def main(arguments: list[str] | None = None) -> None:
     name, number, end = arguments or sys.argv[1:]
     node, descriptor = int(number), int(end)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    memory_limit.drop_inherited_ceiling()
     releases.follow_handover(name, node)
     release = releases.Release()
     if descriptor >= 0:

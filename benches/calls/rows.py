@@ -224,7 +224,7 @@ CALLS = [
     "vector_clock[1]; vector_clock.get(1); 1 in vector_clock; len(vector_clock)",
     "list(vector_clock); vector_clock.keys(); vector_clock.values(); vector_clock.items()",
     # Finished tasks
-    *on("result exception done running cancel cancelled", "future.$()"),
+    *on("result exception done running cancel interrupt cancelled", "future.$()"),
     "future.add_done_callback(id)",
 ]
 

@@ -59,6 +59,7 @@ cdef int SPACE_POLLS = 20
 cdef uint64_t NEVER = <uint64_t>-1
 cdef object NOTHING = object()
 cdef object TAKEN = object()
+cdef bytes INTERRUPTED = pickle.dumps((pickle.dumps(KeyboardInterrupt()), ""))  # see outcomes.py
 
 cdef bint forked = False
 
@@ -386,7 +387,10 @@ cdef class WorkerEndpoint(Mailbox):
             if message.record.codec == PAYLOAD_BATCH:
                 return run_batch(self, message, value)
             self.last_batch = None
-            self.run(message, value)
+            try:
+                self.run(message, value)
+            except KeyboardInterrupt:  # it may have prevented the reply; a second one is ignored
+                self.send(message, RECORD_ERROR, PAYLOAD_PICKLE, INTERRUPTED)
         finally:
             handle_ready(self.handle)
             worker = self.worker()

@@ -283,6 +283,17 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         """The number of nodes, excluding those that are being removed."""
         return sum(state == "up" for state, _, _ in node_table(self._handle).values())
 
+    @property
+    def node_id(self) -> int | None:
+        """The id of the node that this process runs, or None if it is not a node of the cluster.
+
+        A process that replaces a killed one has the same id.
+        """
+        node = attached.own()
+        if node is None or node.name != self.name or node._subtasks is None:
+            return None
+        return node._subtasks.node if node._subtasks.pid == os.getpid() else None
+
     def stats(self) -> dict[str, Any]:
         """Collect sizes and counts without waiting for any other process.
 

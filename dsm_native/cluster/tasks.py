@@ -53,6 +53,7 @@ class Tasks(Data):
         initargs: tuple[Any, ...] = (),
         max_tasks_per_child: Count | None = None,
         read_only_args: bool = False,
+        memory_limit: Count | str | None = None,
         detach: Literal[False] = False,
     ) -> ClusterExecutor: ...
 
@@ -66,6 +67,7 @@ class Tasks(Data):
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
         max_tasks_per_child: Count | None = None,
+        memory_limit: Count | str | None = None,
         detach: Literal[True],
         result_ttl: Duration | None = None,
     ) -> DetachedExecutor: ...
@@ -80,6 +82,7 @@ class Tasks(Data):
         initargs: tuple[Any, ...] = (),
         max_tasks_per_child: Count | None = None,
         read_only_args: bool = False,
+        memory_limit: Count | str | None = None,
         detach: bool = False,
         result_ttl: Duration | None = None,
     ) -> ClusterExecutor | DetachedExecutor:
@@ -96,6 +99,8 @@ class Tasks(Data):
             initargs: The arguments of `initializer`.
             max_tasks_per_child: The number of tasks after which a node's process is replaced.
             read_only_args: Whether tasks get large arrays as read-only views, which saves a copy.
+            memory_limit: The private memory that this executor's tasks may allocate in one worker,
+                in bytes or as a string such as "2G". A task that exceeds it gets `MemoryError`.
             detach: Whether tasks run even if this process exits or is killed. They keep the cluster
                 alive until they end, and `task` finds them in any process.
             result_ttl: Seconds for which the cluster stores the outcome of a detached task.
@@ -109,6 +114,9 @@ class Tasks(Data):
             UsageError: If a setting is invalid, or `max_tasks_per_child` is set and the cluster has
                 `recovery="none"`.
         """
+        from dsm_native.tasks.memory_limit import check_memory_limit
+
+        memory_limit = check_memory_limit(memory_limit)  # before any node is started
         result_ttl = _check_detach(detach, result_ttl, read_only_args)
         scheduler = self._get_scheduler()
         from dsm_native.tasks.executor import ClusterExecutor
@@ -122,6 +130,7 @@ class Tasks(Data):
             max_workers=max_workers,
             max_tasks_per_child=max_tasks_per_child,
             read_only_args=read_only_args,
+            memory_limit=memory_limit,
         )
         if not detach:
             return executor
@@ -144,6 +153,9 @@ class Tasks(Data):
         """Schedule `function(*args, **kwargs)` on a node.
 
         Use `executor().submit` if the function has keywords with the same names as these.
+
+        A future that is a direct argument is replaced by its result. The task uses no worker until
+        then. If that future fails or is cancelled, so does the task.
 
         Args:
             function: The function to run.

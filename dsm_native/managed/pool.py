@@ -44,6 +44,7 @@ from dsm_native.shipping.top_level import (
     find_unrecognized_guard,
 )
 from dsm_native.tasks.executor import ClusterExecutor
+from dsm_native.tasks.memory_limit import check_memory_limit
 
 STRIPES = 64  # a pool's cluster stores little
 
@@ -67,6 +68,9 @@ class Pool(PoolCalls):
         context: A context of `multiprocessing`, as another way to give the start method.
         task_timeout: Seconds after which the worker of one call or item is killed and replaced.
             After its second attempt, the call raises `TaskTimeoutError`.
+        memory_limit: The private memory that the calls may allocate in one worker, in bytes or as a
+            string such as "2G". Memory that a forked worker has inherited does not count. A call
+            that exceeds the limit gets `MemoryError`.
 
     Raises:
         ValueError: If `processes` or `maxtasksperchild` is less than 1.
@@ -85,7 +89,9 @@ class Pool(PoolCalls):
         start_method: str | None = None,
         context: BaseContext | None = None,
         task_timeout: Duration | None = None,
+        memory_limit: Count | str | None = None,
     ) -> None:
+        memory_limit = check_memory_limit(memory_limit)
         if task_timeout is not None:
             task_timeout = check_seconds("task_timeout", task_timeout)
         if maxtasksperchild is not None:
@@ -113,6 +119,7 @@ class Pool(PoolCalls):
             initargs=arguments,
             at_exit=False,
             max_tasks_per_child=maxtasksperchild,
+            memory_limit=memory_limit,
         )
         self._running = True
         self._results = weakref.WeakSet()

@@ -339,6 +339,7 @@ def detach_executor(cluster: Any, executor: ClusterExecutor, result_ttl: float) 
         "initializer": initializer,
         "initargs": initargs,
         "max_tasks_per_child": executor._task_limit,
+        "memory_limit": executor._memory_limit and executor._memory_limit.size,
     }
     return DetachedExecutor(cluster, result_ttl, settings)
 

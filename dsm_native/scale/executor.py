@@ -73,6 +73,11 @@ class HostsExecutor(futures.Executor):
                 "cannot detach the tasks of a HostsExecutor: Dask and Ray end them with their "
                 "client; use cluster.executor(detach=True) on one host"
             )
+        if options.pop("memory_limit", None) is not None:
+            raise UsageError(
+                "cannot create a HostsExecutor with memory_limit: it does not support that; use "
+                "cluster.executor(memory_limit=...) on one host"
+            )
         retries = check_count("retries", retries, 0, 1_000_000)
         if task_timeout is not None:
             task_timeout = check_seconds("task_timeout", task_timeout)
@@ -105,6 +110,11 @@ class HostsExecutor(futures.Executor):
         return self._submit(None, fn, args, kwargs)
 
     def _submit(self, host: Any, fn: Any, args: Any, kwargs: Any) -> futures.Future[Any]:
+        if any(issubclass(type(value), futures.Future) for value in (*args, *kwargs.values())):
+            raise UsageError(
+                "cannot submit a call with a future as an argument: HostsExecutor does not support "
+                "dependencies; pass future.result()"
+            )
         future = _HostFuture(self._engine)
         with self._lock:  # from now on, `shutdown` waits for this future before it stops `_reader`
             self._check_open()
@@ -372,6 +382,13 @@ class _HostFuture(futures.Future[Any]):
             super().cancel()
             chunk.cancel()
         return self.cancelled()
+
+    def interrupt(self, force: bool = False) -> bool:
+        """Raise UsageError, because a call on another host cannot be interrupted."""
+        raise UsageError(
+            "cannot interrupt the call: HostsExecutor does not support that; use cancel() before "
+            "the call starts, or set task_timeout"
+        )
 
 
 def _split_into_chunks(rows: Iterable[bytes], size: int) -> Iterator[list[bytes]]:

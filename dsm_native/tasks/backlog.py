@@ -31,6 +31,7 @@ class Backlog:
         self._nested: dict[int, deque[Task]] = {}  # nested tasks, by depth
         self.bound: list[deque[Task]] = []  # by node id
         self.lanes: dict[Lane, None] = {}  # the lanes that may have waiting tasks
+        self.blocked: dict[Task, None] = {}  # tasks that wait for futures (dependencies.py)
 
     def __bool__(self) -> bool:
         return bool(
@@ -67,6 +68,16 @@ class Backlog:
         self.lanes[lane] = None  # first, in case of an interrupt
         lane.waiting.append(task)
         self.lanes[lane] = None  # again, because another thread may have found the lane empty
+
+    def move(self, source: deque[Task], task: Task, lane: Lane | None) -> None:
+        """Queue the task that `source` holds, unless another thread has taken it from there."""
+        queue = self._queue_of(task) if lane is None else lane.waiting
+        with contextlib.suppress(IndexError):
+            if lane is not None:
+                self.lanes[lane] = None
+            queue.extend(map(deque.popleft, [source]))  # a single call, as in `advance_lanes`
+            if lane is not None:
+                self.lanes[lane] = None
 
     def advance_lanes(self, nodes: list[int]) -> None:
         """Bind one waiting task to each free node of each lane. `nodes` are those that serve."""
@@ -106,12 +117,15 @@ class Backlog:
         return [self.common, *self._nested.values(), *self.bound, *lanes]
 
     def queued(self) -> list[Task]:
-        """Return all queued tasks."""
-        return [task for queue in self.queues() for task in [*queue]]
+        """Return all blocked and queued tasks."""
+        return [task for queue in [self.blocked, *self.queues()] for task in [*queue]]
 
     def take_all(self) -> list[Task]:
         """Remove and return all tasks."""
-        tasks = self.take_free()
+        tasks = [*self.blocked]
+        for task in tasks:
+            self.blocked.pop(task, None)
+        tasks += self.take_free()
         for node in range(len(self.bound)):
             tasks += self.take_bound(node)
         return tasks

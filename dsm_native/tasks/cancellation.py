@@ -4,7 +4,7 @@ A task that has not started never starts. A running task receives a KeyboardInte
 process is killed half a second later, which uses up no other task's retries. The next call can
 therefore start immediately. The thread that abandons a task has often been interrupted and may be
 interrupted again, so it only records the request. The collector thread, which receives no signals,
-performs the cancellation.
+performs the cancellation. After `interrupt()` without `force`, the process is not killed.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from dsm_native.nodes.ended import interrupted, name_of_task
 from dsm_native.tasks.backlog import Backlog
 
 GRACE_S = 0.5  # between the interrupt and the kill
+FOREVER_S = 1e9
 RETRY_INTERVAL_S = 0.0005  # between attempts to complete a future that another thread has locked
 
 
@@ -30,16 +31,19 @@ class Cancellation:
 
     def __init__(self, handle: Handle, channels: list[WorkerChannel], backlog: Backlog) -> None:
         self._handle, self._channels, self._backlog = handle, channels, backlog
-        self._abandoned: deque[Any] = deque()
+        self._abandoned: deque[tuple[Any, bool]] = deque()
+        self._interrupted: dict[Task, float] = {}  # running, with the time at which to kill them
 
-    def add(self, receiver: Any) -> None:
-        """Mark a future or map as abandoned."""
-        self._abandoned.append(receiver)
+    def add(self, receiver: Any, force: bool) -> None:
+        """Mark a future or map as abandoned. Without `force`, no process is killed for it."""
+        self._abandoned.append((receiver, force))
 
     def cancel_abandoned(self) -> None:
         """End the tasks of all abandoned futures and maps. Runs on the collector thread."""
         while self._abandoned:
-            receivers = {self._abandoned.popleft() for _ in range(len(self._abandoned))}
+            requests = [self._abandoned.popleft() for _ in range(len(self._abandoned))]
+            receivers = {receiver for receiver, _ in requests}
+            forced = {receiver for receiver, force in requests if force}
             for receiver in receivers:
                 if isinstance(receiver, MapResults):
                     receiver.stop(KeyboardInterrupt("the map was interrupted by its caller"))
@@ -48,20 +52,34 @@ class Cancellation:
                 handled.update(tasks)
                 # Running tasks come last. An interrupted node starts its next task at once.
                 for task in sorted(tasks, key=self._has_started):
-                    self._end(task)
+                    self._end(task, GRACE_S if task.receiver in forced else FOREVER_S)
+
+    def overdue(self, channel: WorkerChannel) -> Task | None:
+        """Return a task that still runs on the node after its grace period, or None."""
+        for task, deadline in list(self._interrupted.items()):
+            if not self._has_started(task):
+                del self._interrupted[task]
+            elif task.channel == channel.node and time.monotonic() > deadline:
+                return task
+        return None
 
     def _has_started(self, task: Task) -> bool:
         return self._channels[task.channel].has_started(task)
 
-    def _end(self, task: Task) -> None:
+    def _end(self, task: Task, grace_s: float) -> None:
         self._channels[task.channel].cut_short(task)
         receiver, function = task.receiver, task.function
         if receiver is None or function is None:
             return  # answered or withdrawn since it was listed
         error = interrupted(task.index, name_of_task(receiver, function))
-        if self._channels[task.channel].withdraw(task):
+        channel = self._channels[task.channel]
+        if channel.withdraw(task):
+            self._backlog.blocked.pop(task, None)
             self._complete(receiver, task, error)
-        elif self._channels[task.channel].disown(task, GRACE_S):
+        elif task in self._interrupted or channel.disown(task, grace_s):
+            deadline = time.monotonic() + grace_s
+            if grace_s == FOREVER_S or task in self._interrupted:  # else the channel has the deadline
+                self._interrupted[task] = min(deadline, self._interrupted.get(task, deadline))
             with contextlib.suppress(NodeLostError):
                 signal_node(self._handle, task.channel, "interrupt")
         elif not task.kind:  # it shares its process with another task, so it continues

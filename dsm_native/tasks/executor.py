@@ -28,8 +28,10 @@ from dsm_native.regions.region import Region
 from dsm_native.shipping.pickling import tasks_are_submitted
 from dsm_native.tasks.backlog import Lane
 from dsm_native.tasks.callbacks import Calls
+from dsm_native.tasks.dependencies import Dependent, take_futures
 from dsm_native.tasks.future import TaskFuture
-from dsm_native.tasks.maps import Counted, results_of, rows_of, start_map
+from dsm_native.tasks.maps import Chunked, Counted, results_of, rows_of, start_map
+from dsm_native.tasks.memory_limit import Limited, MemoryLimit, check_memory_limit
 from dsm_native.tasks.read_ahead import ReadAhead
 
 if TYPE_CHECKING:
@@ -64,7 +66,10 @@ class ClusterExecutor(futures.Executor):
         max_workers: Count | None = None,
         max_tasks_per_child: Count | None = None,
         read_only_args: bool = False,
+        memory_limit: Count | str | None = None,
     ) -> None:
+        size = check_memory_limit(memory_limit)
+        self._memory_limit = None if size is None else MemoryLimit(size, os.urandom(8))
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         if max_workers is not None:
@@ -106,6 +111,7 @@ class ClusterExecutor(futures.Executor):
             self._worker_limit,
             self._task_limit,
             self._read_only,
+            self._memory_limit and self._memory_limit.size,
         )
 
     @property
@@ -120,6 +126,9 @@ class ClusterExecutor(futures.Executor):
         self, fn: Callable[Params, Result], /, *args: Params.args, **kwargs: Params.kwargs
     ) -> TaskFuture[Result]:
         """Schedule `fn(*args, **kwargs)` on a node, without blocking.
+
+        A future that is a direct argument is replaced by its result. The task uses no worker until
+        then. If that future fails or is cancelled, so does the task.
 
         Args:
             fn: The function.
@@ -145,14 +154,22 @@ class ClusterExecutor(futures.Executor):
         scheduler = self._scheduler
         entry = self._entry(fn)
         body: Any
-        payloads, encoder = None, self._payloads
+        payloads, sources, encoder = None, None, self._payloads
         sent_before = encoder.sent_bytes
-        if len(args) == 1 and not kwargs:
+        is_single = len(args) == 1 and not kwargs
+        if is_single and plain(scheduler._handle, args[0]):
             body, codec = args[0], 0
-            if not plain(scheduler._handle, body):
-                body, codec, payloads = encoder.encode(body)
         else:
-            body, codec, payloads = encoder.encode_call(args, kwargs)
+            for value in (*args, *kwargs.values()) if kwargs else args:
+                if issubclass(type(value), futures.Future):
+                    sources, args, kwargs = take_futures(args, kwargs)
+                    break
+            if is_single and sources is None:
+                body, codec, payloads = encoder.encode(args[0])
+            elif is_single and not self._read_only and plain(scheduler._handle, None):
+                body, codec = None, 0  # there is no session to send, so the result is the body
+            else:
+                body, codec, payloads = encoder.encode_call(args, kwargs)
         future: TaskFuture[Any] = TaskFuture(scheduler, self)
         task = Task(entry, future, -1, body, codec, self._retries, node, self._timeout)
         task.payloads = payloads
@@ -161,7 +178,12 @@ class ClusterExecutor(futures.Executor):
             future._argument_bytes = encoder.sent_bytes - sent_before + len(body)
         try:
             self._futures.add(future)
-            scheduler.submit((task,), self._lane if node < 0 else None)
+            lane = self._lane if node < 0 else None
+            if sources is None:
+                scheduler.submit((task,), lane)
+            else:
+                dependent = Dependent(task, sources, lane, self._read_only)
+                scheduler.submit_dependent(dependent, sources)
         except BaseException:  # the caller gets no future, so nothing else could end the task
             self._futures.discard(future)
             if not scheduler.withdraw(task):
@@ -179,6 +201,11 @@ class ClusterExecutor(futures.Executor):
         if functions is None:
             with self._lock:
                 functions = self._functions = self._functions or self._create_functions()
+        if (limit := self._memory_limit) is not None and type(function) is not Function:
+            if type(function) is Chunked:  # each item has the limit, and sending its result has none
+                function = Chunked(Limited(function.function, limit))
+            else:
+                function = Limited(function, limit)
         if self._task_limit is not None and counted and type(function) is not Function:
             function = Counted(function, self._task_limit)
         entry = function if type(function) is Function else functions.entry(function, mapped)

@@ -1,22 +1,26 @@
 """The future of one task, which the thread that receives results completes.
 
 The outcome stays serialized until a caller asks for it. That caller's thread unpickles it, so user
-code that runs during unpickling affects no other thread.
+code that runs during unpickling affects no other thread. A large result that other tasks wait for
+stays in shared memory until then.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent import futures
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 from dsm_native._base.threads import guarded
-from dsm_native._native.completion import Condition, complete, keep
+from dsm_native._base.validation import check_flag
+from dsm_native._native.completion import Condition, call_holding, complete, keep
 from dsm_native._native.mailbox import RESULT
 from dsm_native._native.parsing import Duration, optional_timeout
-from dsm_native._native.worker_channel import Task
+from dsm_native._native.worker_channel import DISOWNED, Task
 from dsm_native._typing import defer_imports
+from dsm_native.exceptions import UsageError
 from dsm_native.tasks.callbacks import notifications
+from dsm_native.tasks.inputs import Input
 
 if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor
@@ -25,6 +29,16 @@ else:
     defer_imports(globals(), "ClusterExecutor Scheduler")
 
 Result = TypeVar("Result")
+
+
+class FailedInput(NamedTuple):
+    """The outcome of a task whose argument has an exception that is not unpickled yet."""
+
+    future: futures.Future[Any]
+
+
+class _NotPicklableError(UsageError, TypeError):
+    """Pickle raises TypeError for other futures."""
 
 
 class TaskFuture(futures.Future[Result]):
@@ -36,6 +50,9 @@ class TaskFuture(futures.Future[Result]):
 
     _argument_bytes = 0  # the encoded size of the task's arguments
     _read_bytes = 0
+    _is_interrupted = False  # whether the future is cancelled when its task ends
+    _dependents: list[Any] | None = None  # see dependencies.py
+    _shared: Input | None = None  # the result, while it is in shared memory
 
     def __init__(self, scheduler: Scheduler, executor: ClusterExecutor) -> None:
         # Set the base class's fields here, because its constructor creates a condition that would
@@ -57,15 +74,75 @@ class TaskFuture(futures.Future[Result]):
         outcome = "a result" if unread.kind == RESULT else "an exception"
         return f"<{type(self).__name__} at {id(self):#x} state=finished, {outcome} not read yet>"
 
+    def __reduce__(self) -> NoReturn:
+        raise _NotPicklableError(
+            "cannot pickle a future: only a direct argument of submit() is replaced by its result; "
+            "pass each future as an argument of its own, or pass future.result()"
+        )
+
     def _complete(self, task: Task) -> bool:
         """Store the answered task. Return False if the future is locked. Safe to repeat."""
+        if self._is_interrupted:
+            return self._complete_interrupted()
         if self._waiters:
             notifications.start()
+        shared = self._shared  # a caller may read the result as soon as the future is done
         if not complete(self, task, notifications.calls, self._executor._callbacks.calls):
             return False
         self._task = None
+        if self._dependents is not None:
+            self._scheduler.dependencies.report(self, task, shared)
         self._executor._futures.discard(self)
         return True
+
+    def _complete_interrupted(self) -> bool:
+        notifications.start()
+        if not call_holding(self._condition._lock, self._mark_cancelled):  # type: ignore[attr-defined]
+            return False
+        self._task = self._shared = None
+        vars(self).pop("_held", None)
+        if self._dependents is not None:
+            self._scheduler.dependencies.report(self, None, None)
+        notifications.calls.put(self._announce_cancellation)
+        return True
+
+    def _mark_cancelled(self) -> None:
+        if not self.done():
+            self._state = "CANCELLED"
+
+    def _announce_cancellation(self) -> None:
+        with self._condition:
+            if self._state == "CANCELLED":
+                self._condition.notify_all()
+                self.set_running_or_notify_cancel()
+                if self._done_callbacks:
+                    self._executor._callbacks.calls.put(self._run_callbacks)
+        self._executor._futures.discard(self)
+        self._scheduler.wake_waiters()
+
+    def _share(self, task: Task) -> bool:
+        """Leave a large result in shared memory if tasks wait for it. Return whether it stays."""
+        payloads, payload = self._scheduler.payloads, task.outcome
+        if self._dependents is None or task.kind != RESULT or type(payload) is not bytes:
+            return False
+        held = vars(self).setdefault("_held", [])
+        for key in payloads.keys_of(task.outcome_codec, payload):
+            payloads.retain_result(key, held)
+        if task.outcome is not payload:  # another thread has copied it, and may have deleted it
+            held.clear()
+            return False
+        self._scheduler.sharing.add(self)
+        self._shared = Input(payload, task.outcome_codec, held[:])
+        return True
+
+    def _unshare(self) -> None:
+        """Copy the result into private memory. Tasks that still need it have their own reference."""
+        unread = self._unread
+        if unread is not None and self._shared is not None:
+            self._scheduler.payloads.open(unread)
+            self._shared = None
+            vars(self).pop("_held", None)
+            self._scheduler.wake_collector()  # it deletes the stored copy
 
     def _result_bytes(self) -> int:
         """Return the encoded size of the outcome, or 0 if it has not arrived."""
@@ -84,6 +161,8 @@ class TaskFuture(futures.Future[Result]):
             True if the task is cancelled, False if it is running or has finished.
         """
         task = self._task
+        if self._is_interrupted:
+            return self.cancelled()
         if not self.done():
             if task is None or not self._scheduler.withdraw(task):
                 return False
@@ -92,7 +171,40 @@ class TaskFuture(futures.Future[Result]):
         cancelled = super().cancel()
         if cancelled and self._state == "CANCELLED":
             self.set_running_or_notify_cancel()
+        if cancelled and self._dependents:
+            self._scheduler.dependencies.report(self, None, None)
         return cancelled
+
+    def interrupt(self, force: bool = False) -> bool:
+        """Stop the task, whether it is queued or running. Does not block.
+
+        A running task gets a KeyboardInterrupt and is not retried. The future is cancelled when the
+        task has stopped, even if the task handles the interrupt and returns a value.
+
+        Args:
+            force: Whether to kill and replace the worker if the task still runs half a second
+                later. This also works after an earlier call without it.
+
+        Returns:
+            True if the future is or will be cancelled, False if the task had already finished.
+
+        Raises:
+            UsageError: If `force` is not a bool.
+            ForkedError: If the task is unfinished and was submitted before this process forked.
+        """
+        check_flag("force", force)
+        task = self._task
+        if task is None or self.done():
+            return self.cancelled()
+        self._scheduler.check_process()
+        if self.cancel():
+            return True
+        # No thread switch separates this test from the assignment, and `kind` precedes `_complete`.
+        self._is_interrupted = self._is_interrupted or not task.kind
+        if self._is_interrupted:
+            task.retries = DISOWNED
+            self._scheduler.abandon(self, force)
+        return self._is_interrupted
 
     def done(self) -> bool:
         """Return whether the task has finished or was cancelled."""
@@ -132,6 +244,11 @@ class TaskFuture(futures.Future[Result]):
     def _read(self) -> None:
         unread = self._unread
         if unread is not None:
+            if type(unread.outcome) is FailedInput:
+                keep(self, unread, False, unread.outcome.future.exception())
+                return
+            if self._shared is not None:
+                self._unshare()
             self._read_bytes = self._result_bytes()
             keep(self, unread, *self._executor._read_outcome(unread))
 

@@ -27,6 +27,7 @@ from dsm_native._base.threads import Thread
 from dsm_native._native.worker_channel import Task
 from dsm_native._native.worker_endpoint import WorkerEndpoint
 from dsm_native.exceptions import ClosedError, UsageError
+from dsm_native.tasks import memory_limit
 
 DEPTH_MAX = 100
 GRACE_S = 0.002  # a task that has just submitted may not be waiting yet
@@ -126,15 +127,21 @@ class Subtasks:
     def _serve_nested(self) -> None:
         try:
             while True:
-                self._endpoint.await_call(IDLE_SLICES)
-                self._end_orphan()
-                self._endpoint.slow.check_processes()
-                time.sleep(GRACE_S)
-                while self._endpoint.receive() or (self._endpoint.inside and self._endpoint.nested):
-                    if self._endpoint.nested and not (self._can_start() and self._start_deepest()):
-                        self._endpoint.await_call(1)
+                try:  # noqa: SIM105 - suppress() needs memory
+                    self._serve_once()
+                except MemoryError:  # the running task has used up its memory limit
+                    pass
         except ClosedError:
             pass  # the main thread ends the process
+
+    def _serve_once(self) -> None:
+        self._endpoint.await_call(IDLE_SLICES)
+        self._end_orphan()
+        self._endpoint.slow.check_processes()
+        time.sleep(GRACE_S)
+        while self._endpoint.receive() or (self._endpoint.inside and self._endpoint.nested):
+            if self._endpoint.nested and not (self._can_start() and self._start_deepest()):
+                self._endpoint.await_call(1)
 
     def _end_orphan(self) -> None:
         """End the main thread's task if its submitter has died and so cannot cancel it."""
@@ -163,6 +170,7 @@ class Subtasks:
         if entry is None:
             return False
         run = _Run(entry[0])
+        memory_limit.enter(run, None)  # the limit of a waiting task does not apply to this one
         self._runs.append(run)
         Thread(self._run, (run, entry)).start()
         return True
@@ -178,6 +186,7 @@ class Subtasks:
         except ClosedError:
             pass  # the main thread ends the process
         finally:
+            memory_limit.leave(run)
             self._runs.remove(run)
             self._endpoint.call()
 

@@ -27,6 +27,7 @@ _CALLERS = {
     "batch_run.pxi",
     "item_pickles.pyx",
     "maps.py",
+    "memory_limit.py",
     "pool.py",
     "workers.py",
     "joblib_backend.py",

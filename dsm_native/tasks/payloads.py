@@ -162,6 +162,12 @@ def with_keys(codec: int, payload: bytes, keys: bytes) -> bytes:
     return len(keys).to_bytes(2, "little") + payload[2:at] + keys + payload[at:]
 
 
+def without_keys(codec: int, payload: bytes) -> bytes:
+    """Undo `with_keys`."""
+    at = ARRAYS_HEAD_BYTES if codec in (ARRAY, CALL_ARRAYS) else _HEAD.size
+    return b"\0\0" + payload[2:at] + payload[at + int.from_bytes(payload[:2], "little") :]
+
+
 def spill_offset(key: bytes) -> int | None:
     """Return the offset in the temporary file, or None for a key of the hidden region."""
     return int(key.rpartition(b"@")[2], 16) if _SPILLED_MARK in key else None
@@ -375,15 +381,20 @@ class Payloads:
             raise CorruptError(f"cannot read task data {key!r}: its sender has no temporary file")
         return file.read(offset).toreadonly() if _READ_ONLY_MARK in key else file.read(offset)
 
-    def decode(self, codec: int, payload: bytes) -> Any:
-        """Return the decoded value. Unpickling may raise any exception."""
+    def decode(
+        self,
+        codec: int,
+        payload: bytes,
+        own: Callable[[bytes, memoryview], memoryview] = map_argument,
+    ) -> Any:
+        """Return the decoded value, whose buffers `own` provides. Unpickling may raise anything."""
         if codec in (PICKLE, CALL):
             return pickle.loads(payload)
         if codec not in STORED:
             raise CorruptError(
                 f"cannot decode task data: unknown codec {codec}; submit the task again"
             )
-        stored = [self._load(key, self.spill, map_argument) for key in self.keys_of(codec, payload)]
+        stored = [self._load(key, self.spill, own) for key in self.keys_of(codec, payload)]
         return self._decode(codec, payload, stored)
 
     def _decode(self, codec: int, payload: bytes, stored: list[memoryview]) -> Any:
@@ -439,10 +450,10 @@ class Payloads:
             if f">{self._slot}." in key:
                 self.drop((key.encode(),))
 
-    def forget_results(self, slot: int, pid: int) -> None:
+    def forget_results(self, slot: int, pid: int, retained: Container[bytes] = ()) -> None:
         """Delete the results that an exited process stored for this one but never sent."""
         for key in self._keys():
-            if key.startswith(f"{slot}-{pid}>{self._slot}."):
+            if key.startswith(f"{slot}-{pid}>{self._slot}.") and key.encode() not in retained:
                 self.drop((key.encode(),))
 
     def forget_dead(self, dead: Container[tuple[int, int]]) -> None:

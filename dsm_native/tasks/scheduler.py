@@ -48,7 +48,9 @@ from dsm_native.shipping.functions import Functions
 from dsm_native.tasks.affinity import node_of
 from dsm_native.tasks.backlog import Backlog, Lane
 from dsm_native.tasks.cancellation import Cancellation
+from dsm_native.tasks.dependencies import Dependencies, Dependent, Sources
 from dsm_native.tasks.dispatcher import Dispatcher
+from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.maps import RunningMaps
 from dsm_native.tasks.payloads import Payloads
 from dsm_native.tasks.result_pump import ResultPump
@@ -127,6 +129,9 @@ class Scheduler:
         self._dispatcher = Dispatcher(self.channels, self._backlog, self._wakeup, own, stored)
         self.payloads.is_backlogged = self._dispatcher.is_backlogged
         self._cancellation = Cancellation(handle, self.channels, self._backlog)
+        self.wake_collector = self._wakeup.wake_second
+        self.dependencies = Dependencies(self.payloads, self._backlog, self.wake_collector)
+        self.sharing: weakref.WeakSet[TaskFuture[Any]] = weakref.WeakSet()  # see `_share`
         self._arrived: deque[Any] = deque()
         self._result_pump = ResultPump(self._wakeup, handle)
         self._watch = Watch()
@@ -151,6 +156,13 @@ class Scheduler:
         self._wakeup.over = True
         self._wakeup.wake_second()
         self._collector.join(JOIN_TIMEOUT_S)
+        self._copy_shared_results()
+
+    def _copy_shared_results(self) -> None:
+        """Make the results of finished futures independent of the cluster."""
+        for reference in list(self.sharing.data):  # type: ignore[attr-defined]  # one atomic copy
+            if (future := reference()) is not None:
+                future._unshare()
 
     def close(self) -> None:
         """Stop, and fail all unfinished tasks with ClosedError."""
@@ -220,13 +232,27 @@ class Scheduler:
         if self._closed:  # closed since the caller checked
             self._fail(self._take_unfinished(), ClosedError(self._closed))
 
+    def submit_dependent(self, dependent: Dependent, sources: Sources) -> None:
+        """Queue a task once the futures among its arguments are done."""
+        task = dependent.task
+        if self._subtasks is not None:
+            (task,) = self._subtasks.register((task,))
+        task.depth = task.depth or self._depth
+        self.workload.submitted[task.function.name] += 1
+        self.dependencies.add(dependent, sources)
+        if not dependent.unsent or self._closed:
+            self.submit(())
+
     def place(self, node: Count | None, near: Any, region: Region | None) -> int:
         """Return the id of the selected node, or -1 for any node."""
         return node_of(self._handle, node, near, region)
 
     def withdraw(self, task: Task) -> bool:
         """Withdraw the task if it has not started. Return whether it was withdrawn."""
-        return not self.foreign and self.channels[task.channel].withdraw(task)
+        if self.foreign or not self.channels[task.channel].withdraw(task):
+            return False
+        self._backlog.blocked.pop(task, None)
+        return True
 
     def running(self, task: Task) -> bool:
         """Return whether a node has started the task."""
@@ -247,6 +273,10 @@ class Scheduler:
         has_results = bool(self._arrived)
         if has_results:
             self._deliver()
+        if self.dependencies.finished:
+            has_results = True  # a failure completes further futures
+            self.dependencies.advance()
+            send_lone_task(self._backlog, self.channels, self._wakeup)
         self.release_unused()
         self._result_pump.wake_sleepers()
         if self._backlog:
@@ -270,10 +300,14 @@ class Scheduler:
             return True
         if entry.outcome_codec <= PICKLE:  # it has no stored buffers
             return complete_task(entry)
+        receiver = entry.receiver
+        if type(receiver) is TaskFuture and receiver._share(entry):
+            return complete_task(entry)
         keys = self.payloads.open(entry)
         if not complete_task(entry):
             return False
-        self.payloads.drop(keys)
+        if keys and keys[0] not in self.payloads.retained:
+            self.payloads.drop(keys)
         return True
 
     def _encode_settings(self, environment: NodeEnvironment) -> tuple[bytes, int]:
@@ -327,6 +361,11 @@ class Scheduler:
         with self._subtasks.waiting():
             return self._result_pump.wait_until(self, done, timeout, sleepers)
 
+    def wake_waiters(self) -> None:
+        """Have all waiting threads check their conditions, although no result has arrived."""
+        self._wakeup.interrupt_first(0)
+        self._result_pump.wake_sleepers()
+
     def collect(self) -> tuple[int, int]:
         """Run one collector round. Return the change counter and the time slices to wait."""
         changes = self._wakeup.changes()
@@ -337,7 +376,7 @@ class Scheduler:
             changes = self._wakeup.interrupt_first(changes)
         self.workload.publish()
         for channel in self.channels:  # results that were on time have been received above
-            timed_out = channel.overdue()
+            timed_out = channel.overdue() or self._cancellation.overdue(channel)
             if timed_out is not None:
                 self._timed_out[channel.node] = timed_out
                 self.processes.kill(channel.node)
@@ -360,6 +399,7 @@ class Scheduler:
         reason = f"cluster {self._handle.name!r} can run no more tasks: {error!r}"
         self._closed = str(error) if isinstance(error, ClosedError) else reason
         self.gave_up = True
+        self._copy_shared_results()
         self._fail(self._take_unfinished(), ClosedError(self._closed))
 
     def closed(self) -> bool:
@@ -409,7 +449,7 @@ class Scheduler:
                 self._fail([task], lost(task, last, timed_out))
             else:
                 self._backlog.put_back(task)
-        self.payloads.forget_results(1 + channel.node, channel.pid)
+        self.payloads.forget_results(1 + channel.node, channel.pid, self.payloads.retained)
 
     def _fail_if_unstartable(self, node: int) -> None:
         """Fail the tasks that wait for a node that cannot be started."""
@@ -423,10 +463,10 @@ class Scheduler:
 
     # ---- cancellation and cleanup ----------------------------------------------------------------
 
-    def abandon(self, receiver: Any) -> None:
+    def abandon(self, receiver: Any, force: bool = True) -> None:
         """Have the collector end the tasks of a future or map. Does not block."""
         if not self.foreign:
-            self._cancellation.add(receiver)
+            self._cancellation.add(receiver, force)
             self._wakeup.wake_second()
 
     def cancel(self, map_results: MapResults, error: BaseException) -> None:

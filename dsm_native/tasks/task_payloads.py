@@ -18,6 +18,7 @@ import functools
 import math
 import os
 from collections.abc import Callable
+from itertools import filterfalse
 from typing import Any
 
 from dsm_native._base import cgroups
@@ -46,6 +47,7 @@ from dsm_native.tasks.payloads import (
     private_copy,
     spill_offset,
     with_keys,
+    without_keys,
 )
 from dsm_native.tasks.spill import SpillFile
 
@@ -64,6 +66,7 @@ class TaskPayloads(Payloads):
         super().__init__(handle, handle.participant)
         self._known: dict[Any, int] = {}  # see Noted
         self._unreferenced: list[bytes] = []  # the keys of buffers that are no longer referenced
+        self.retained: dict[bytes, int] = {}  # results that stay stored, by key; see Noted
         self.sent_bytes = 0  # a running total, including buffers that were already stored
         self.new_bytes = 0  # a running total without those
         self.stored, self._copied = Tally(), Tally()  # live stored buffers, and snapshots
@@ -137,6 +140,17 @@ class TaskPayloads(Payloads):
         """Pickle a value without deferring its buffers."""
         payload, codec, held = self._encode(value, PICKLE, SPLIT_PICKLE)
         return store_deferred(payload, codec, held), codec, held
+
+    def retain_result(self, key: bytes, held: list[Any]) -> None:
+        """Add a reference to a stored result to `held`, unless it has one. Safe to repeat."""
+        keys = filterfalse(self.retained.__contains__, [key])
+        # A single call, because a reference that an interrupt drops would delete the result.
+        held.extend(map(StoredBuffer, keys, [self._unreferenced], [self.retained], [key]))
+
+    def store_again(self, codec: int, payload: bytes, buffers: list[Any]) -> Encoded:
+        """Store a result that `open` has copied, without unpickling it."""
+        _, held = self.store_buffers(buffers)
+        return store_deferred(without_keys(codec, payload), codec, held), codec, held
 
     def store_buffers(self, parts: list[Any]) -> tuple[bytes, Any]:
         """Store the buffers that are not stored yet. The keys are empty if any is deferred."""

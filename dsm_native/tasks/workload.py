@@ -56,10 +56,13 @@ class Workload:
         futures: Counter[str] = Counter()
         maps: dict[MapResults, str] = {}
         sent = [channel.under_way() for channel in self._channels]
-        for queues, is_sent in ((self._backlog.queues(), False), (sent, True)):
+        held: list[Collection[Task]] = [self._backlog.blocked, *self._backlog.queues()]
+        for queues, is_sent in ((held, False), (sent, True)):
             for task, weight in itertools.chain.from_iterable(map(_sample, queues)):
-                receiver = task.receiver
-                name = getattr(receiver, "name", None) or task.function.name
+                receiver, function = task.receiver, task.function
+                if receiver is None:  # cancelled
+                    continue
+                name = getattr(receiver, "name", None) or function.name
                 unsent[name] += 0 if is_sent else weight * task.count
                 if isinstance(receiver, MapResults):
                     maps[receiver] = name

@@ -82,6 +82,18 @@ def test_all_results_are_available_after_shutdown(idle):
         pool.submit(abs, 1)
 
 
+def test_unsupported_task_control_is_refused(idle):
+    with pytest.raises(dsm.UsageError, match="memory_limit"):
+        HostsExecutor(None, memory_limit="1G")
+    pool = HostsExecutor(None)
+    future = pool.submit(abs, 1)
+    with pytest.raises(dsm.UsageError, match="dependencies"):
+        pool.submit(abs, future)
+    with pytest.raises(dsm.UsageError, match="interrupt"):
+        future.interrupt()
+    assert future.cancel()
+
+
 def test_call_that_has_not_started_can_be_cancelled(idle):
     pool = HostsExecutor(None)
     future = pool.submit(abs, 1)
@@ -159,7 +171,7 @@ def test_initializers_and_timeouts(pool):
 
     with pool.executor(initializer=prepare, initargs=("yes",), task_timeout=1) as prepared:
         assert prepared.submit(os.getenv, "PREPARED").result() == "yes"
-        with pytest.raises(dsm.WorkerLostError):
+        with pytest.raises(dsm.TaskTimeoutError):
             prepared.submit(time.sleep, 60).result()
         assert prepared.submit(os.getenv, "PREPARED").result() == "yes"
 
