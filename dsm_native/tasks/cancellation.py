@@ -34,7 +34,7 @@ class Cancellation:
         self._abandoned: deque[tuple[Any, bool]] = deque()
         self._interrupted: dict[Task, float] = {}  # running, with the time at which to kill them
 
-    def add(self, receiver: Any, force: bool) -> None:
+    def add(self, receiver: Any, force: bool = True) -> None:
         """Mark a future or map as abandoned. Without `force`, no process is killed for it."""
         self._abandoned.append((receiver, force))
 
@@ -78,7 +78,9 @@ class Cancellation:
             self._complete(receiver, task, error)
         elif task in self._interrupted or channel.disown(task, grace_s):
             deadline = time.monotonic() + grace_s
-            if grace_s == FOREVER_S or task in self._interrupted:  # else the channel has the deadline
+            if (
+                grace_s == FOREVER_S or task in self._interrupted
+            ):  # else the channel has the deadline
                 self._interrupted[task] = min(deadline, self._interrupted.get(task, deadline))
             with contextlib.suppress(NodeLostError):
                 signal_node(self._handle, task.channel, "interrupt")

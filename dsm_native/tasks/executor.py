@@ -202,7 +202,9 @@ class ClusterExecutor(futures.Executor):
             with self._lock:
                 functions = self._functions = self._functions or self._create_functions()
         if (limit := self._memory_limit) is not None and type(function) is not Function:
-            if type(function) is Chunked:  # each item has the limit, and sending its result has none
+            if (
+                type(function) is Chunked
+            ):  # each item has the limit, and sending its result has none
                 function = Chunked(Limited(function.function, limit))
             else:
                 function = Limited(function, limit)

@@ -136,7 +136,7 @@ class TaskFuture(futures.Future[Result]):
         return True
 
     def _unshare(self) -> None:
-        """Copy the result into private memory. Tasks that still need it have their own reference."""
+        """Copy the result into private memory. Tasks that need it have their own reference."""
         unread = self._unread
         if unread is not None and self._shared is not None:
             self._scheduler.payloads.open(unread)

@@ -191,7 +191,7 @@ def test_no_abandoned_task_starts_because_the_one_before_it_is_interrupted():
     tasks = [mock.Mock(receiver="map", channel=0) for _ in range(3)]
     channel = mock.Mock(under_way=lambda: tasks, has_started=lambda task: task is tasks[0])
     cancellation, ended = Cancellation(None, [channel], mock.Mock(queued=list)), []
-    cancellation._end = ended.append
+    cancellation._end = lambda task, _grace_s: ended.append(task)
     cancellation.add("map")
     cancellation.cancel_abandoned()
     assert ended == [tasks[1], tasks[2], tasks[0]]

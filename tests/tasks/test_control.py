@@ -47,12 +47,16 @@ def test_interrupt_stops_one_task_and_keeps_its_worker(shared, label):
     queued, other = shared.submit(int, node=0), shared.submit(os.getpid, node=0)
     dependent, called = shared.submit(abs, running), []
     running.add_done_callback(called.append)
-    assert queued.interrupt() and queued.cancelled()
-    assert not running.cancel() and running.interrupt()
+    assert queued.interrupt()
+    assert queued.cancelled()
+    assert not running.cancel()
+    assert running.interrupt()
     for future in (running, dependent):
         with pytest.raises(futures.CancelledError):
             future.result(WAIT_S)
-    assert other.result(WAIT_S) == pid and not other.interrupt() and not other.cancelled()
+    assert other.result(WAIT_S) == pid
+    assert not other.interrupt()
+    assert not other.cancelled()
     assert futures.wait([running], WAIT_S).done
     eventually(lambda: called == [running], "the callback runs")
 
@@ -87,14 +91,16 @@ def test_interrupt_while_the_worker_replies_still_ends_the_task(shared, label):
     future = shared.submit(break_the_reply)
     eventually(lambda: label in shared, "the worker starts to reply")
     assert future.interrupt()
-    assert futures.wait([future], WAIT_S).done and future.cancelled()
+    assert futures.wait([future], WAIT_S).done
+    assert future.cancelled()
 
 
 def test_result_of_interrupt_matches_the_future_in_a_race(shared):
     for number in range(300):
         future = shared.submit(sum, range(number * 20))
         stopped = future.interrupt()
-        assert futures.wait([future], WAIT_S).done and future.cancelled() == stopped
+        assert futures.wait([future], WAIT_S).done
+        assert future.cancelled() == stopped
     assert shared.map(abs, [-1, -2]) == [1, 2]
 
 
@@ -162,13 +168,13 @@ def test_nested_task_of_another_executor_has_no_limit(shared):
 
 
 def test_forked_pool_does_not_count_inherited_memory():
-    with mmap.mmap(-1, 500 * MIB, flags=mmap.MAP_PRIVATE):
-        with dsm.Pool(1, start_method="fork", memory_limit="64M") as pool:
-            assert pool.map(lambda size: len(bytes(size * MIB)), [40] * 3) == [40 * MIB] * 3
-            with pytest.raises(MemoryError):
-                pool.apply(bytes, (100 * MIB,))
-            with pytest.raises(MemoryError):
-                list(pool.imap(bytes, [100 * MIB]))
+    inherited = mmap.mmap(-1, 500 * MIB, flags=mmap.MAP_PRIVATE)
+    with inherited, dsm.Pool(1, start_method="fork", memory_limit="64M") as pool:
+        assert pool.map(lambda size: len(bytes(size * MIB)), [40] * 3) == [40 * MIB] * 3
+        with pytest.raises(MemoryError):
+            pool.apply(bytes, (100 * MIB,))
+        with pytest.raises(MemoryError):
+            list(pool.imap(bytes, [100 * MIB]))
 
 
 @pytest.mark.parametrize("limit", [0, -1, 100, True, 1.5, "much"])
@@ -193,4 +199,5 @@ def test_timeout_has_its_own_error_in_executor_maps_and_dependents(cluster):
         with pytest.raises(dsm.TaskTimeoutError):
             next(results)
     copy = pickle.loads(pickle.dumps(error))
-    assert type(copy) is dsm.TaskTimeoutError and (str(copy), copy.pid) == (str(error), error.pid)
+    assert type(copy) is dsm.TaskTimeoutError
+    assert (str(copy), copy.pid) == (str(error), error.pid)

@@ -47,9 +47,11 @@ def test_results_replace_futures_in_any_position(shared, state, size):
             gate.set_result(None)
         np.testing.assert_equal(alone.result(WAIT_S), value)
         first, is_same, third, last = among.result(WAIT_S)
-        assert is_same and third == 3
+        assert is_same
+        assert third == 3
         for found in (first, last, source.result()):
-            assert type(found) is type(value) and np.array_equal(found, value)
+            assert type(found) is type(value)
+            assert np.array_equal(found, value)
 
 
 def test_blocked_tasks_occupy_no_worker_and_get_their_arguments_as_submitted(shared):
@@ -84,7 +86,8 @@ def test_cancelling_a_task_cancels_its_dependents_but_not_its_inputs(shared):
     middle = shared.submit(abs, first)
     last = shared.submit(abs, shared.submit(abs, middle))
     assert middle.cancel()
-    assert futures.wait([last], WAIT_S).done and last.cancelled()
+    assert futures.wait([last], WAIT_S).done
+    assert last.cancelled()
     gate.set_result(None)
     assert first.result(WAIT_S) == 0
     assert not shared._get_scheduler()._backlog.blocked
@@ -110,9 +113,11 @@ def test_large_result_stays_in_shared_memory_until_it_is_read_or_dropped(cluster
     with cluster.executor(read_only_args=True) as executor:
         writable = executor.submit(lambda values: values.flags.writeable, source)
         gate.set_result(None)
-    assert changed.result(WAIT_S) == total.result(WAIT_S) == 1 << 20 and not writable.result()
+    assert changed.result(WAIT_S) == total.result(WAIT_S) == 1 << 20
+    assert not writable.result()
     assert cluster.submit(np.sum, source).result(WAIT_S) == 1 << 20
-    assert cluster._get_scheduler().payloads.new_bytes == 0 and len(stored(cluster)) == 2
+    assert cluster._get_scheduler().payloads.new_bytes == 0
+    assert len(stored(cluster)) == 2
     del dropped
     assert source.result().all()
     eventually(lambda: not stored(cluster), "the results are deleted")
