@@ -28,6 +28,7 @@ BINDING_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-W
 HOT = (
     "array.pyx",
     "cache.pyx",
+    "/channel.pyx",
     "codec.pyx",
     "key_lock.pyx",
     "pages.pyx",

@@ -20,6 +20,7 @@ import table
 from agreement import agreement
 from anti_entropy import anti_entropy
 from arrays import arrays
+from broadcast import broadcast
 from caches import caches
 from checkpoint import checkpoints
 from compute import compute
@@ -208,9 +209,11 @@ def four_keys(effort: Effort) -> Findings:
 
 def locks_and_queues(effort: Effort) -> Findings:
     with open_peer(OURS) as ours:
-        return synchronisation(
+        found = synchronisation(
             ours.cluster, effort.sync_rounds, effort.window_ms, effort.queue_items
         )
+        found.merge(broadcast(ours.cluster, effort.sync_rounds))
+        return found
 
 
 def cached_values(effort: Effort) -> Findings:

@@ -249,6 +249,7 @@ TARGETS = (
     Target("lock_alone", "named lock, uncontended / multiprocessing.Lock", None, None),
     Target("lock_contended", "named lock, 2 processes / multiprocessing.Lock", None, None),
     Target("lock_handoff", "named lock, handover to a waiter / multiprocessing.Lock", None, None),
+    Target("channel_put_get", "put and get of an integer on a channel / iceoryx2", 0.5, 0.25),
     Target("waiters_redis", "delay of a message, 1,000 idle waiters / Redis pub/sub", 0.5, 0.2),
     Target("waiters_crowded", "delay of a message, 10,000 idle waiters / one waiter", 2.0, 1.2),
     Target("waiters_cpu", "CPU use of 10,000 idle waiters", 2.0, 0.2, "% of a core"),

@@ -171,8 +171,12 @@ def reattach(name: str) -> ClusterLike:
 
 
 def reattach_object(cluster: str, kind: str, *arguments: Any) -> Any:
-    """Unpickle a synchronization primitive by calling the cluster's method `kind`."""
-    return getattr(keep(reattach(cluster)), kind)(*arguments)
+    """Unpickle a synchronization primitive by calling the cluster's method `kind`.
+
+    A pickle may be older than a changed limit, so kinds with one have a method that leaves it.
+    """
+    method = f"_open_{kind}" if kind in ("semaphore", "queue", "channel") else kind
+    return getattr(keep(reattach(cluster)), method)(*arguments)
 
 
 def reattach_scheduler(cluster: str) -> Any:

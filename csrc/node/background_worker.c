@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "../base/crash.h"
+#include "../channel/channel.h"
 #include "../mem/nodes.h"
 #include "../stripe/fill_checksum.h"
 #include "background.h"
@@ -14,6 +15,7 @@
 /* A fallback for a lost wake-up. The thread is normally woken explicitly. */
 #define NAP_US 10000000u
 #define BALANCE_WAIT_MS DSM_LOCK_SLICE_MS /* wait for a busy stripe before trying another */
+#define SWEEP_BATCHES 16u                 /* of messages, between two checks for other work */
 #define WORDS ((DSM_PARTICIPANTS_MAX + 63) / 64)
 
 struct dsm_background_worker {
@@ -23,6 +25,8 @@ struct dsm_background_worker {
   dsm_atomic_u32 orphaned;
   dsm_atomic_u32 serving; /* 1: this process does the cluster's background work */
   dsm_balancer balancer;
+  uint32_t sweep_cursor;
+  dsm_atomic_u64 sweep_at_ns; /* when to check the next channels for expiry */
   dsm_atomic_u64 dead[WORDS]; /* participants to be reaped */
 };
 
@@ -68,12 +72,28 @@ static void reap(dsm_background_worker *self, uint32_t participant) {
     dsm_fetch_or_acq_rel_u64(&self->dead[participant / 64], 1ull << (participant % 64));
 }
 
+static bool sweep_due(const dsm_background_worker *self) {
+  return dsm_os_monotonic_ns() >= dsm_load_relaxed_u64(&self->sweep_at_ns);
+}
+
+/* Returns true if expired channels remain. */
+static bool sweep_channels(dsm_background_worker *self) {
+  if (!sweep_due(self)) return false;
+  if (dsm_channels_sweep(&self->cluster->space, &self->sweep_cursor, DSM_CHANNEL_SWEEP_RECORDS,
+                         SWEEP_BATCHES))
+    return true;
+  dsm_store_relaxed_u64(&self->sweep_at_ns,
+                        dsm_os_monotonic_ns() + DSM_CHANNEL_SWEEP_MS * 1000000ull);
+  return false;
+}
+
 /* Does one piece of the cluster's background work. Returns the time to sleep before the next. */
 static uint32_t serve(dsm_background_worker *self) {
   dsm_call call = dsm_call_make(&self->cluster->space, BALANCE_WAIT_MS);
   if (dsm_load_acquire_u32(&self->serving) == 0 || !dsm_cluster_running(self->cluster))
     return NAP_US;
   uint32_t pause = dsm_balancer_step(&call, &self->balancer);
+  if (sweep_channels(self)) return 0;
   return pause < NAP_US ? pause : NAP_US;
 }
 
@@ -128,6 +148,6 @@ void dsm_background_worker_tick(dsm_background_worker *worker, bool serves) {
   bool behind = !dsm_space_current(space, dsm_space_epoch(space));
   dsm_store_release_u32(&worker->serving, serves);
   if (dead || unhashed || behind || orphan(worker) || over(worker) ||
-      (serves && dsm_balance_due(space)))
+      (serves && (dsm_balance_due(space) || sweep_due(worker))))
     dsm_background_ring(&worker->background);
 }

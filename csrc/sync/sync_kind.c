@@ -3,11 +3,13 @@
  */
 #include "sync_kind.h"
 
+#include "sync_channel.h"
+
 static const struct {
   dsm_sync_init_of *init;
   dsm_sync_repair_of *repair;
   dsm_sync_reap_of *reap;
-} rows[DSM_SYNC_REPLICA + 1] = {
+} rows[DSM_SYNC_CHANNEL + 1] = {
     [DSM_SYNC_LOCK] = {NULL, NULL, dsm__sync_lock_reap},
     [DSM_SYNC_SEMAPHORE] = {dsm__sync_semaphore_init, dsm__sync_semaphore_repair,
                             dsm__sync_semaphore_reap},
@@ -16,6 +18,7 @@ static const struct {
     [DSM_SYNC_CONDITION] = {dsm__sync_condition_init, NULL, dsm__sync_condition_reap},
     [DSM_SYNC_QUEUE] = {dsm__sync_queue_init, dsm__sync_queue_repair, dsm__sync_queue_reap},
     [DSM_SYNC_REPLICA] = {dsm__sync_replica_init, NULL, NULL},
+    [DSM_SYNC_CHANNEL] = {dsm__sync_channel_init, NULL, NULL},
 };
 
 void dsm_sync_kind_init(const dsm_space *space, const dsm_sync *sync) {

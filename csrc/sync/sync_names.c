@@ -8,12 +8,17 @@
 #include "../mem/lock.h"
 #include "../mem/nodes.h"
 #include "sync_block.h"
+#include "sync_channel.h"
 #include "sync_heap.h"
 #include "sync_kind.h"
+#include "sync_limit.h"
 #include "sync_record.h"
 
 #define NEXT_MASK (DSM__SYNC_NAMELESS - 1)
-#define PROBES_MAX 64 /* records checked for reuse per new name */
+#define PROBES_MAX 64  /* records checked for reuse per new name, while spare ones are rare */
+#define SPARE_SHARE 16 /* they are rare below one in this many */
+#define HAND_BITS 20
+#define HASH_DIGITS 32 /* of a long name, in hexadecimal */
 
 _Static_assert(DSM_SYNCS_MAX < NEXT_MASK, "a record's number fits a link");
 
@@ -131,6 +136,7 @@ static void fill(const dsm_space *space, const dsm_sync_request *request, uint32
   memcpy(record->settings, request->settings, sizeof record->settings);
   memset(record->name, 0, sizeof record->name);
   memcpy(record->name, request->name, request->name_bytes);
+  dsm_sync_set(space, dsm_sync_limit_word(record), request->settings[0]);
   dsm__sync_point(space, index, &sync);
   if (fresh || record->kind != DSM_SYNC_QUEUE) {
     memset((void *)record->words, 0, sizeof record->words);
@@ -160,7 +166,6 @@ static void wipe(dsm_call *call, uint32_t index, bool consistent) {
     dsm_sync_blocks_drop_all(call, &sync);
   dsm__sync_heap_free(call->space, sync.record);
   fill_empty(call->space, index);
-  dsm_sync_set(call->space, &dsm_space_control(call->space)->sync_hand, index);
 }
 
 /* Completes the change of a killed process. The record then has a valid identity or is empty. */
@@ -237,6 +242,24 @@ static void unlock_spare(const dsm_space *space, uint32_t index) {
   dsm_lock_drop(lock);
 }
 
+/* The clock hand of the search for spare records. It passes all records in turn. */
+typedef struct clock_hand {
+  uint32_t at;
+  uint32_t spares; /* passed in this revolution */
+  bool plenty;     /* spare records were not rare in the previous one */
+} clock_hand;
+
+static clock_hand read_hand(const dsm_space *space) {
+  bool ok;
+  uint64_t word = dsm_sync_get(space, &dsm_space_control(space)->sync_hand, &ok);
+  return (clock_hand){word & NEXT_MASK, word >> HAND_BITS & NEXT_MASK, word >> 2 * HAND_BITS & 1};
+}
+
+static void write_hand(const dsm_space *space, clock_hand hand) {
+  dsm_sync_set(space, &dsm_space_control(space)->sync_hand,
+               ((uint64_t)hand.plenty << HAND_BITS | hand.spares) << HAND_BITS | hand.at);
+}
+
 /* Makes a spare record empty. Returns false if its lock is busy. */
 static bool release(dsm_call *call, uint32_t count, uint32_t index) {
   bool consistent;
@@ -244,6 +267,8 @@ static bool release(dsm_call *call, uint32_t count, uint32_t index) {
   if (!lock_spare(&own, index, &consistent)) return false;
   start_naming(&own, count, index);
   wipe(&own, index, consistent);
+  /* Reuse it first, unless moving the hand back could keep a search from reaching other records. */
+  if (count <= PROBES_MAX) write_hand(own.space, (clock_hand){.at = index});
   unlock_spare(own.space, index);
   return true;
 }
@@ -300,25 +325,27 @@ static dsm_status assign(dsm_call *call, const dsm_sync_request *request, uint32
   else
     fill_empty(space, index);
   unlock_spare(space, index);
-  dsm_sync_set(space, &dsm_space_control(space)->sync_hand, index + (status == DSM_OK));
   return status;
 }
 
-/* Checks up to `limit` records for a spare one. It prefers one whose reuse frees no memory that
- * its present name may need again. Returns DSM_NOBODY if there is none. */
+/* Returns a spare record, or DSM_NOBODY. It prefers one whose reuse frees no memory that its
+ * present name may need again. The search gives up after `limit` records only while spare ones are
+ * rare. That bounds both their number and the average cost of a search. */
 static uint32_t find_spare(const dsm_space *space, const dsm_sync_request *request, uint32_t count,
                            uint32_t limit) {
-  bool ok;
-  dsm_atomic_u64 *hand = &dsm_space_control(space)->sync_hand;
-  uint64_t at = dsm_sync_get(space, hand, &ok);
+  clock_hand hand = read_hand(space), after_found = hand;
   uint32_t found = DSM_NOBODY;
-  for (uint32_t step = 0; step < limit && step < count; step++) {
-    uint32_t index = (uint32_t)((at + step) % count);
+  for (uint32_t step = 0; step < count; step++) {
+    if (step >= limit && (found != DSM_NOBODY || !hand.plenty)) break;
+    if (hand.at >= count) hand = (clock_hand){.plenty = hand.spares > count / SPARE_SHARE};
+    uint32_t index = hand.at++;
     if (!is_spare(space, index)) continue;
+    hand.spares++;
     found = index;
+    after_found = hand;
     if (fits(space, request, index) || dsm__sync_is_unused(space, index)) break;
   }
-  dsm_sync_set(space, hand, found == DSM_NOBODY ? at + limit : found + 1);
+  write_hand(space, found == DSM_NOBODY ? hand : after_found);
   return found;
 }
 
@@ -351,6 +378,20 @@ static dsm_status create(dsm_call *call, const dsm_sync_request *request, uint32
   return status;
 }
 
+static void remove_name(dsm_call *call, uint32_t count, uint32_t index) {
+  note_naming(call->space, index);
+  leave(call, index, count);
+  end_naming(call->space);
+}
+
+static bool has_settings(const dsm_space *space, const dsm_sync_request *request, uint32_t index) {
+  bool ok;
+  dsm_sync_shm *record = dsm_space_sync(space, index);
+  uint64_t limit = dsm_sync_get(space, dsm_sync_limit_word(record), &ok);
+  return memcmp(record->settings, request->settings, sizeof request->settings) == 0 && ok &&
+         limit == (request->settings[0] & DSM_SEAL_VALUE_MASK);
+}
+
 /* DSM_NOT_FOUND if the name has to be created. */
 static dsm_status open_existing(dsm_call *call, const dsm_sync_request *request, uint32_t count,
                                 uint32_t *index) {
@@ -359,10 +400,11 @@ static dsm_status open_existing(dsm_call *call, const dsm_sync_request *request,
   const dsm_space *space = call->space;
   DSM_TRY(find(call, request, count, DSM_NOBODY, &link));
   *index = (uint32_t)(dsm_sync_get(space, link, &ok) & NEXT_MASK) - 1;
-  const uint64_t *settings = dsm_space_sync(space, *index)->settings;
-  if (memcmp(settings, request->settings, sizeof request->settings) == 0 ||
-      !is_spare(space, *index))
-    return DSM_OK;
+  if (dsm_sync_channel_expired(space, *index)) {
+    remove_name(call, count, *index);
+    return DSM_NOT_FOUND;
+  }
+  if (has_settings(space, request, *index) || !is_spare(space, *index)) return DSM_OK;
   /* A spare name is equivalent to a new one, so it takes the requested settings. */
   if (!fits(space, request, *index)) return release(call, count, *index) ? DSM_NOT_FOUND : DSM_OK;
   rename_in_place(call, request, count, *index);
@@ -382,21 +424,45 @@ static dsm_status open_locked(dsm_call *call, const dsm_sync_request *request, u
   return DSM_OK;
 }
 
+/* Replaces a long name by one in `stored`. The byte before the hash occurs in no UTF-8 text, so the
+ * result differs from every short name. */
+static void shorten_name(const dsm_space *space, dsm_sync_request *request, char *stored) {
+  if (request->name_bytes <= DSM_SYNC_NAME_BYTES) return;
+  char *digits = stored + DSM_SYNC_NAME_BYTES - HASH_DIGITS;
+  uint64_t hash = 0;
+  memcpy(stored, request->name, DSM_SYNC_NAME_BYTES);
+  digits[-1] = (char)0xFF;
+  for (uint32_t i = 0; i < HASH_DIGITS; i++, hash >>= 4) {
+    if (i % 16 == 0)
+      hash = dsm_hash64(request->name, request->name_bytes,
+                        i ? space->hash_seed : space->config.cluster_id);
+    digits[i] = "0123456789abcdef"[hash & 15];
+  }
+  request->name = stored;
+  request->name_bytes = DSM_SYNC_NAME_BYTES;
+}
+
 dsm_status dsm_sync_open(dsm_call *call, const dsm_sync_request *request, dsm_sync *out) {
-  if (request->name_bytes == 0 || request->name_bytes > DSM_SYNC_NAME_BYTES)
+  if (request->name_bytes == 0 || request->name_bytes > DSM_SYNC_LONG_NAME_BYTES)
     return dsm_fail(call, DSM_USAGE, "the name has {left} bytes; use a name of 1 to {right} bytes",
-                    -1, -1, request->name_bytes, DSM_SYNC_NAME_BYTES);
+                    -1, -1, request->name_bytes, DSM_SYNC_LONG_NAME_BYTES);
   uint32_t count;
+  char stored[DSM_SYNC_NAME_BYTES];
+  dsm_sync_request shortened = *request;
+  shorten_name(call->space, &shortened, stored);
   DSM_TRY(lock_names(call, &count));
-  dsm_status status = open_locked(call, request, count, out);
+  dsm_status status = open_locked(call, &shortened, count, out);
   dsm_registry_drop(call);
   return status;
 }
 
-static void remove_name(dsm_call *call, uint32_t count, uint32_t index) {
-  note_naming(call->space, index);
-  leave(call, index, count);
-  end_naming(call->space);
+/* Compares the settings on which a handle relies. A limit may differ, and so may the setting of a
+ * condition, which is the record number of its lock. */
+static bool has_structure(const dsm_sync *sync, const dsm_sync_request *request) {
+  if (sync->kind == DSM_SYNC_CONDITION || sync->kind == DSM_SYNC_CHANNEL) return true;
+  bool limited = sync->kind == DSM_SYNC_SEMAPHORE || sync->kind == DSM_SYNC_QUEUE;
+  return memcmp(sync->settings + limited, request->settings + limited,
+                (DSM_SYNC_SETTINGS - limited) * sizeof *sync->settings) == 0;
 }
 
 /* The caller relies on the settings that it has, such as the shape of an array. If the name now has
@@ -405,8 +471,7 @@ static dsm_status open_alike(dsm_call *call, const dsm_sync_request *request, ui
                              dsm_sync *out) {
   dsm_sync found;
   DSM_TRY(open_locked(call, request, count, &found));
-  if (request->kind != DSM_SYNC_CONDITION && /* its setting is the record number of its lock */
-      memcmp(found.settings, request->settings, sizeof found.settings) != 0) {
+  if (!has_structure(&found, request)) {
     char name[1 + sizeof(uint64_t)] = {0};
     uint64_t unique = dsm_os_random_u64();
     memcpy(name + 1, &unique, sizeof unique);
@@ -424,12 +489,14 @@ static dsm_status open_alike(dsm_call *call, const dsm_sync_request *request, ui
 
 dsm_status dsm_sync_reopen(dsm_call *call, const char *name, uint32_t name_bytes, dsm_sync *sync) {
   uint32_t count;
+  char stored[DSM_SYNC_NAME_BYTES];
   dsm_status status = DSM_OK;
   dsm_sync_request request = {.kind = (dsm_sync_kind)sync->kind,
                               .name = name,
                               .name_bytes = name_bytes,
                               .heap_bytes = sync->heap_bytes};
   memcpy(request.settings, sync->settings, sizeof request.settings);
+  shorten_name(call->space, &request, stored);
   DSM_TRY(lock_names(call, &count));
   if (dsm_sync_current(sync))
     dsm_sync_hold(call->space, sync->index);
@@ -445,6 +512,13 @@ dsm_status dsm_sync_delete(dsm_call *call, const dsm_sync *sync) {
   remove_name(call, count, sync->index);
   dsm_registry_drop(call);
   return DSM_OK;
+}
+
+void dsm_sync_expire(dsm_call *call, uint32_t index) {
+  uint32_t count;
+  if (lock_names(call, &count) != DSM_OK) return;
+  if (dsm_sync_channel_expired(call->space, index)) remove_name(call, count, index);
+  dsm_registry_drop(call);
 }
 
 /* ---- freeing the memory of deleted records */

@@ -1,6 +1,7 @@
 /* The names of synchronization records, and the participants that have each record open.
  *
  *   I  names are looked up in a hash table with 4,096 chains of records
+ *   I  a record stores a name beyond DSM_SYNC_NAME_BYTES as its start and a keyed 128-bit hash
  *   I  a record is *spare* if no process has it open, and it was deleted or holds no state that
  *      others need (dsm__sync_keeps). A spare record is reused for a new name of any kind. The
  *      number of records thus stays close to the number of names in use
@@ -23,10 +24,18 @@
 
 #include "sync.h"
 
+#define DSM_SYNC_LONG_NAME_BYTES 255u
+
 void dsm_sync_names_init(dsm_space *space);
 /* Releases the name immediately, so the next open creates a new object. Processes that have the old
  * object open can still use it. */
 dsm_status dsm_sync_delete(dsm_call *call, const dsm_sync *sync);
+/* Whether the record is a channel that no participant has open, and that has lost its name or has
+ * outlived its ttl. */
+bool dsm_sync_channel_abandoned(const dsm_space *space, uint32_t index);
+bool dsm_sync_channel_expired(const dsm_space *space, uint32_t index);
+/* Releases the name of a channel if it has expired and the registry lock is available. */
+void dsm_sync_expire(dsm_call *call, uint32_t index);
 /* Mark the record as open or closed in this process. A closed record must not be accessed. */
 void dsm_sync_hold(const dsm_space *space, uint32_t index);
 void dsm_sync_close(const dsm_space *space, uint32_t index);

@@ -6,6 +6,7 @@
 #include "../base/crash.h"
 #include "../base/hash.h"
 #include "sync_kind.h"
+#include "sync_limit.h"
 #include "sync_queue_chain.h"
 
 #define POSITION_MASK DSM_SEAL_VALUE_MASK
@@ -82,7 +83,8 @@ dsm_status dsm__sync_queue_clear(dsm_call *call, const dsm_sync *sync) {
 static dsm_status put_locked(dsm_call *call, const dsm_sync *sync, uint8_t codec, const void *bytes,
                              uint32_t length, bool *more) {
   dsm_atomic_u64 *words = sync->record->far_words;
-  uint64_t head, tail, end, extra, used = 0, maxsize = sync->settings[DSM_SYNC_QUEUE_MAXSIZE];
+  uint64_t head, tail, end, extra, maxsize, used = 0;
+  DSM_TRY(dsm_sync_limit(call, sync, &maxsize));
   DSM_TRY(read_ends(call, sync, &head, &tail));
   DSM_TRY(dsm__queue_read(call, sync, &words[DSM__QUEUE_EXTRA_PUT], &extra));
   if (maxsize) DSM_TRY(dsm__queue_length(call, sync, head, tail, &used));

@@ -7,12 +7,14 @@
 #include "../base/hash.h"
 #include "../mem/backing.h"
 #include "sync_barrier.h"
+#include "sync_channel.h"
+#include "sync_limit.h"
 #include "sync_names.h"
 #include "sync_queue_chain.h"
 #include "sync_semaphore.h"
 
 #define CHECK_SEED 0x53594E43ull
-#define CHECKED_BYTES (offsetof(dsm_sync_shm, lock) - offsetof(dsm_sync_shm, kind))
+#define CHECKED_BYTES (DSM_SYNC_LIMIT_OFFSET - offsetof(dsm_sync_shm, kind))
 #define BACKED_BYTES 16384ull /* records are backed in chunks of this size */
 #define OPENER_BITS 44
 #define BORROW_TRIES 8
@@ -25,7 +27,7 @@ bool dsm__sync_record_holds(const dsm_space *space, uint32_t index) {
   const dsm_sync_shm *record = dsm_space_sync(space, index);
   uint64_t heap = space->layout.sync_heap_bytes;
   return record->check == dsm__sync_record_check(record, index) && record->kind >= DSM_SYNC_LOCK &&
-         record->kind <= DSM_SYNC_REPLICA && record->name_bytes <= DSM_SYNC_NAME_BYTES &&
+         record->kind <= DSM_SYNC_CHANNEL && record->name_bytes <= DSM_SYNC_NAME_BYTES &&
          record->heap_offset <= heap && record->heap_bytes <= heap - record->heap_offset;
 }
 
@@ -113,7 +115,8 @@ dsm_status dsm_sync_at(dsm_call *call, uint32_t index, dsm_sync *out) {
 
 /* A corrupt word counts as open in all participants. */
 static void open_bit(const dsm_space *space, uint32_t index, uint32_t participant, bool set) {
-  dsm_atomic_u64 *word = &dsm_space_sync(space, index)->openers[participant / OPENER_BITS];
+  dsm_sync_shm *record = dsm_space_sync(space, index);
+  dsm_atomic_u64 *word = &record->openers[participant / OPENER_BITS];
   uint64_t salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, word);
   uint64_t raw = dsm_load_relaxed_u64(word), bit = 1ull << participant % OPENER_BITS, wanted;
   do {
@@ -121,6 +124,8 @@ static void open_bit(const dsm_space *space, uint32_t index, uint32_t participan
     uint64_t value = dsm_unseal(raw, salt, &ok);
     if (!ok) value = DSM_SEAL_VALUE_MASK;
     if (ok && !!(value & bit) == set) return;
+    if (ok && !set && record->kind == DSM_SYNC_CHANNEL)
+      dsm__sync_channel_note_closing(space, record);
     wanted = dsm_seal(set ? value | bit : value & ~bit, salt);
   } while (!dsm_cas_acq_rel_u64(word, &raw, wanted));
 }
@@ -134,10 +139,25 @@ bool dsm__sync_is_open(const dsm_space *space, uint32_t index) {
   return false;
 }
 
-bool dsm__sync_is_unused(const dsm_space *space, uint32_t index) {
+bool dsm__sync_is_abandoned(const dsm_space *space, uint32_t index) {
   bool ok;
   uint64_t link = dsm_sync_get(space, &dsm_space_sync(space, index)->link, &ok);
   return ok && link & DSM__SYNC_NAMELESS && !dsm__sync_is_open(space, index);
+}
+
+bool dsm__sync_is_unused(const dsm_space *space, uint32_t index) {
+  return dsm__sync_is_abandoned(space, index) && !dsm__sync_channel_has_messages(space, index);
+}
+
+bool dsm_sync_channel_abandoned(const dsm_space *space, uint32_t index) {
+  return dsm_space_sync(space, index)->kind == DSM_SYNC_CHANNEL &&
+         dsm__sync_is_abandoned(space, index);
+}
+
+bool dsm_sync_channel_expired(const dsm_space *space, uint32_t index) {
+  /* The time is read last, because a participant stores it before it closes the record. */
+  return dsm_space_sync(space, index)->kind == DSM_SYNC_CHANNEL &&
+         !dsm__sync_is_open(space, index) && dsm__sync_channel_ttl_passed(space, index);
 }
 
 void dsm_sync_hold(const dsm_space *space, uint32_t index) {
@@ -169,8 +189,8 @@ bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync) {
   case DSM_SYNC_COUNTER:
     return dsm_load_acquire_u64(&words[0]) != 0;
   case DSM_SYNC_SEMAPHORE: /* retained unless the permits are in their initial state */
-    return sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED] || !holds(space, &words[0], 1) ||
-           !holds(space, &words[1], 1);
+    return sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED] || !holds(space, &words[0], 0) ||
+           !holds(space, &words[1], 1) || !holds(space, dsm_sync_limit_word(sync->record), 1);
   case DSM_SYNC_BARRIER:
     return dsm_sync_get(space, &words[0], &ok) & DSM_SYNC_BARRIER_BROKEN || !ok;
   case DSM_SYNC_EVENT:
@@ -182,6 +202,8 @@ bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync) {
     return !ok || !holds(space, &sync->record->far_words[DSM__QUEUE_TAIL], head) ||
            !holds(space, &words[DSM__QUEUE_TAKEN], 0);
   }
+  case DSM_SYNC_CHANNEL:
+    return dsm__sync_channel_keeps(space, sync->record);
   default:
     return true;
   }

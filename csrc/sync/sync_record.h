@@ -1,4 +1,4 @@
-/* Synchronization records without their names. Internal to sync_names.c, which names them. */
+/* Synchronization records without their names. Internal to csrc/sync. */
 #ifndef DSM_SYNC_SYNC_RECORD_H
 #define DSM_SYNC_SYNC_RECORD_H
 
@@ -13,6 +13,8 @@ void dsm__sync_point(const dsm_space *space, uint32_t index, dsm_sync *out);
 /* Whether any participant has it open. */
 bool dsm__sync_is_open(const dsm_space *space, uint32_t index);
 /* Whether it has no name and no participant has it open. */
+bool dsm__sync_is_abandoned(const dsm_space *space, uint32_t index);
+/* Whether it is abandoned, and no messages of a channel remain to be deleted. */
 bool dsm__sync_is_unused(const dsm_space *space, uint32_t index);
 /* True if the record holds state that others will need, even though no process has it open. */
 bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync);

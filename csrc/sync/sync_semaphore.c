@@ -4,9 +4,11 @@
 #include "../base/crash.h"
 #include "../mem/lock.h"
 #include "sync_kind.h"
+#include "sync_limit.h"
 
-#define TOTAL 0 /* words of the record */
+#define ADDED 0 /* words of the record */
 #define AVAILABLE 1
+#define EXCESS 2
 #define COUNT_BITS 24 /* a cell: incarnation 20 | count 24 */
 #define COUNT_MASK ((1ull << COUNT_BITS) - 1)
 
@@ -16,7 +18,8 @@ static dsm_atomic_u64 *cell_of(const dsm_sync *sync, uint32_t participant) {
 
 void dsm__sync_semaphore_init(const dsm_space *space, const dsm_sync *sync) {
   uint64_t value = sync->settings[DSM_SYNC_SEMAPHORE_VALUE];
-  dsm_sync_set(space, &sync->record->words[TOTAL], value);
+  dsm_sync_set(space, &sync->record->words[ADDED], 0);
+  dsm_sync_set(space, &sync->record->words[EXCESS], 0);
   dsm_sync_set(space, &sync->record->words[AVAILABLE], value);
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) dsm_sync_set(space, cell_of(sync, i), 0);
 }
@@ -27,17 +30,24 @@ static dsm_status read_cell(dsm_call *call, const dsm_sync *sync, uint32_t parti
                        "a process's permit count is corrupt", cell);
 }
 
+static dsm_status read_total(dsm_call *call, const dsm_sync *sync, uint64_t *limit,
+                             uint64_t *total) {
+  DSM_TRY(dsm_sync_limit(call, sync, limit));
+  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[ADDED], "the semaphore's total is corrupt",
+                        total));
+  *total += *limit;
+  return DSM_OK;
+}
+
 dsm_status dsm__sync_semaphore_repair(dsm_call *call, const dsm_sync *sync) {
-  uint64_t total, held = 0, cell;
-  DSM_TRY(dsm_sync_read(call, sync, &sync->record->words[TOTAL], "the semaphore's total is corrupt",
-                        &total));
+  uint64_t limit, total, held = 0, cell;
+  DSM_TRY(read_total(call, sync, &limit, &total));
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
     DSM_TRY(read_cell(call, sync, i, &cell));
     held += cell & COUNT_MASK;
   }
-  if (held > total)
-    return dsm_sync_fail_corrupt(call, sync, "more permits are held than the semaphore has");
-  dsm_sync_set(call->space, &sync->record->words[AVAILABLE], total - held);
+  dsm_sync_set(call->space, &sync->record->words[AVAILABLE], held < total ? total - held : 0);
+  dsm_sync_set(call->space, &sync->record->words[EXCESS], held > total ? held - total : 0);
   return DSM_OK;
 }
 
@@ -76,12 +86,11 @@ dsm_status dsm_sync_semaphore_try(dsm_call *call, const dsm_sync *sync, uint32_t
 
 /* Stores the added permits first. After a kill in between, reaping returns those still held. */
 static dsm_status release_locked(dsm_call *call, const dsm_sync *sync, uint32_t permits) {
-  uint64_t cell, total, available;
+  uint64_t cell, limit, total, available, excess;
   dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
   DSM_TRY(own_cell(call, sync, &cell));
-  DSM_TRY(
-      dsm_sync_read(call, sync, &record->words[TOTAL], "the semaphore's total is corrupt", &total));
+  DSM_TRY(read_total(call, sync, &limit, &total));
   uint64_t held = cell & COUNT_MASK, returned = permits < held ? permits : held;
   uint64_t added = permits - returned;
   if (added && sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED])
@@ -91,13 +100,17 @@ static dsm_status release_locked(dsm_call *call, const dsm_sync *sync, uint32_t 
                     -1, -1, permits, held);
   if (total + added > DSM_SYNC_PERMITS_MAX)
     return dsm_fail(call, DSM_OVERFLOW, "permits", -1, -1, total, added);
-  if (added) dsm_sync_set(space, &record->words[TOTAL], total + added);
+  if (added) dsm_sync_set(space, &record->words[ADDED], total - limit + added);
   DSM_CRASH_POINT("sync.semaphore.added");
   if (returned) dsm_sync_set(space, cell_of(sync, space->participant), cell - returned);
   DSM_CRASH_POINT("sync.semaphore.returned");
   DSM_TRY(dsm_sync_read(call, sync, &record->words[AVAILABLE],
                         "the count of available permits is corrupt", &available));
-  dsm_sync_set(space, &record->words[AVAILABLE], available + permits);
+  DSM_TRY(dsm_sync_read(call, sync, &record->words[EXCESS],
+                        "the count of excess permits is corrupt", &excess));
+  uint64_t retired = permits < excess ? permits : excess;
+  if (retired) dsm_sync_set(space, &record->words[EXCESS], excess - retired);
+  dsm_sync_set(space, &record->words[AVAILABLE], available + permits - retired);
   return DSM_OK;
 }
 

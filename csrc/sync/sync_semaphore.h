@@ -1,8 +1,9 @@
 /* A semaphore whose permits are returned when the process that holds them dies.
  *
- *   I  available = total - the sum of all holdings. `available` is derived, and the other two are
- *      authoritative. Acquiring or returning permits changes one holding, and adding permits
- *      changes the total
+ *   I  the total is the limit (sync_limit.h) plus the permits that releases have added
+ *   I  available - excess = total - the sum of all holdings. These two are derived, and at most one
+ *      is not 0. There is an excess only after the limit was lowered below the permits in use
+ *   I  acquiring or returning permits changes one holding, and adding permits changes one word
  *   I  a release first returns the process's own permits. Any excess is added to the total
  */
 #ifndef DSM_SYNC_SYNC_SEMAPHORE_H

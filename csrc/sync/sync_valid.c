@@ -1,8 +1,10 @@
 /* Validates a record according to its kind. */
 #include "sync_valid.h"
 
+#include "sync_channel.h"
 #include "sync_condition.h"
 #include "sync_kind.h"
+#include "sync_limit.h"
 #include "sync_queue_chain.h"
 
 #define SEMAPHORE_COUNT_MASK ((1ull << 24) - 1)
@@ -12,13 +14,14 @@
 /* The number of sealed words in a record and at the start of its heap. */
 static const struct {
   uint32_t words, far_words, heap_words;
-} sealed[DSM_SYNC_REPLICA + 1] = {
-    [DSM_SYNC_SEMAPHORE] = {2, 0, DSM_PARTICIPANTS_MAX},
+} sealed[DSM_SYNC_CHANNEL + 1] = {
+    [DSM_SYNC_SEMAPHORE] = {3, 0, DSM_PARTICIPANTS_MAX},
     [DSM_SYNC_BARRIER] = {2, 0, DSM_PARTICIPANTS_MAX},
     [DSM_SYNC_EVENT] = {1, 0, 0},
     [DSM_SYNC_CONDITION] = {1, 0, DSM_SYNC_WAITERS_MAX},
     [DSM_SYNC_QUEUE] = {6, 8, 0},
     [DSM_SYNC_REPLICA] = {0, 1, 0},
+    [DSM_SYNC_CHANNEL] = {DSM_SYNC_CHANNEL_WORDS, 0, 0},
 };
 
 static dsm_status verify(dsm_call *call, const dsm_sync *sync, const dsm_atomic_u64 *words,
@@ -32,6 +35,8 @@ static dsm_status permits_add_up(dsm_call *call, const dsm_sync *sync) {
   bool ok;
   const dsm_atomic_u64 *cells = (const dsm_atomic_u64 *)(void *)sync->heap;
   uint64_t total = dsm_sync_get(call->space, &sync->record->words[0], &ok), held = 0;
+  total += dsm_sync_get(call->space, dsm_sync_limit_word(sync->record), &ok);
+  total += dsm_sync_get(call->space, &sync->record->words[2], &ok); /* the excess */
   for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++)
     held += dsm_sync_get(call->space, &cells[i], &ok) & SEMAPHORE_COUNT_MASK;
   uint64_t available = dsm_sync_get(call->space, &sync->record->words[1], &ok);
@@ -62,15 +67,12 @@ typedef struct progress {
 
 /* Returns DSM_RETRY if items remain, so that others can use the queue in between. */
 static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at) {
-  uint64_t head, tail, maxsize = sync->settings[DSM_SYNC_QUEUE_MAXSIZE];
+  uint64_t head, tail;
   dsm_sync_item item;
   dsm_sync_slot_shm *slot;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_HEAD], &head));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_TAIL], &tail));
-  uint64_t items, slots = (tail - head) & DSM_SEAL_VALUE_MASK;
-  DSM_TRY(dsm__queue_length(call, sync, head, tail, &items));
-  if (maxsize && items > maxsize)
-    return dsm_sync_fail_corrupt(call, sync, "the queue holds more items than its maxsize");
+  uint64_t slots = (tail - head) & DSM_SEAL_VALUE_MASK;
   if (!at->started) *at = (progress){.next = head, .end = tail, .started = true};
   /* The block is still valid as long as the item before `next` is in the queue. */
   if (((at->next - 1 - head) & DSM_SEAL_VALUE_MASK) >= slots) {
@@ -91,6 +93,7 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
 static dsm_status verify_locked(dsm_call *call, const dsm_sync *sync, progress *at) {
   const dsm_sync_shm *record = sync->record;
   uint32_t heap_words = sealed[sync->kind].heap_words;
+  DSM_TRY(verify(call, sync, dsm_sync_limit_word(sync->record), 1, "the limit is corrupt"));
   DSM_TRY(verify(call, sync, record->words, sealed[sync->kind].words, "a state word is corrupt"));
   DSM_TRY(verify(call, sync, record->far_words, sealed[sync->kind].far_words,
                  "a secondary state word is corrupt"));

@@ -113,9 +113,9 @@ def check_node(handle: Handle, node: Any, name: str = "node") -> int:
     return number
 
 
-def _is_name(name: Any) -> bool:
+def _is_name(name: Any, longest: int = 64) -> bool:
     try:
-        return isinstance(name, str) and 0 < len(str.encode(name)) <= 64
+        return isinstance(name, str) and 0 < len(str.encode(name)) <= longest
     except UnicodeEncodeError:
         return False
 
@@ -137,8 +137,8 @@ def check_level(consistency: str | None) -> str | None:
 
 def check_object_name(name: Any) -> str:
     """Return the name of a lock, a queue or another synchronization primitive."""
-    if not _is_name(name):
-        raise UsageError(f"name must be a str of 1 to 64 bytes, not {name!r}")
+    if not _is_name(name, 255):
+        raise UsageError(f"name must be a str of 1 to 255 bytes, not {name!r}")
     return str.__str__(name)
 
 

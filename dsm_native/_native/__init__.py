@@ -37,6 +37,8 @@ Synchronization:
     turns             the order of their waiters
     rendezvous        barriers, events and conditions
     queue             queues
+    channel           broadcast channels
+    sync_limit        the limits of semaphores, queues and channels
     atomics           counters and atomic arrays
 
 Tasks:

@@ -29,6 +29,7 @@ from libcpp cimport bool as cbool
 import collections
 import os
 
+from dsm_native._native.sync_limit import read_limit
 from dsm_native.exceptions import (
     ForkedError, KeyNotFoundError, QueueEmptyError, QueueFullError, UsageError,
 )
@@ -383,7 +384,7 @@ cdef class QueueCore(SyncCore):
     @property
     def maxsize(self):
         """The maximum number of waiting items, or 0 if only memory limits it."""
-        return self.sync.settings[0]
+        return read_limit(self)
 
     def _counts(self):
         """Return a consistent pair of counts: (waiting items, unfinished items)."""

@@ -33,6 +33,9 @@ cdef extern from "sync/sync_names.h" nogil:
     dsm_status dsm_sync_reopen(dsm_call *call, const char *name, uint32_t name_bytes,
                                dsm_sync *sync) noexcept
 
+cdef extern from "sync/sync_limit.h" nogil:
+    dsm_status dsm_sync_limit(dsm_call *call, const dsm_sync *sync, uint64_t *limit) noexcept
+
 cdef extern from "node/registry.h" nogil:
     dsm_status dsm_registry_retire_dead(dsm_call *call) noexcept
 
@@ -62,7 +65,7 @@ cdef double seconds_of(object timeout) except? -1:
 
 
 KINDS = ("", "lock", "semaphore", "barrier", "event", "condition", "queue", "counter", "atomic",
-         "seat")
+         "seat", "channel")
 BINARY_SEMAPHORE = "binary semaphore"  # the kind in the handovers of a semaphore with one permit
 
 cdef object give = None  # of dsm_native.regions.sessions, once it is imported
@@ -445,6 +448,7 @@ def named_objects(Handle handle):
     cdef dsm_call call
     cdef dsm_sync sync
     cdef dsm_sync_queue_counts counts
+    cdef uint64_t maxsize = 0
     cdef uint32_t count = 0, index
     found = {}
     handle_ready(handle)
@@ -452,14 +456,14 @@ def named_objects(Handle handle):
     raise_for(dsm_sync_count(&call, &count), &call, "")
     for index in range(count):
         if dsm_sync_at(&call, index, &sync) != DSM_OK or sync.kind > DSM_SYNC_QUEUE:
-            continue  # check() reports corruption, and the other kinds are never awaited
+            continue  # check() reports corruption, and the other kinds are not listed
         state = None
         if sync.kind == DSM_SYNC_LOCK:
             state = holder_of(handle, &sync)
         elif sync.kind == DSM_SYNC_QUEUE:
-            if dsm_sync_queue_count(&call, &sync, &counts) == DSM_OK:
-                state = (counts.waiting, counts.unfinished, sync.settings[0],
-                         bool(sync.settings[1]))
+            if (dsm_sync_queue_count(&call, &sync, &counts) == DSM_OK
+                    and dsm_sync_limit(&call, &sync, &maxsize) == DSM_OK):
+                state = counts.waiting, counts.unfinished, maxsize, bool(sync.settings[1])
         name = sync.record.name[:sync.record.name_bytes].decode(errors="replace")
         found[index] = (KINDS[sync.kind], name, state)
     return found

@@ -50,7 +50,7 @@ class Notifier:
         """Return a reader of the messages that are sent from now on."""
         from dsm_native.sync.channels import open_channel
 
-        channel = open_channel(self._cache._handle, f"cache:{self._cache.name}", None, None)
+        channel = open_channel(self._cache._handle, f"cache:{self._cache.name}")
         self._cache._listen()
         return channel
 

@@ -114,7 +114,7 @@ def expiring_settings(
 ) -> dict[str, Any]:
     """Return the settings of a region with `ttl` or `max_bytes`.
 
-    Its creator chooses the `ttl`, and whether it has a bound. The newest size of the bound wins.
+    Its creator chooses whether it has a bound. The newest `ttl` and size of the bound win.
 
     Raises:
         UsageError: If the given settings contradict the existing region.
@@ -130,8 +130,11 @@ def expiring_settings(
     with contextlib.suppress(VersionConflictError):
         regions.put(name, requested, if_version=0)
     existing: dict[str, Any] = regions[name]
-    old, new = existing["max_bytes"], requested["max_bytes"]
-    if old and new and old != new and requested["ttl"] in (None, existing["ttl"]):
-        regions[name] = existing = existing | {"max_bytes": new}
-    agree("region", name, **{label: (requested[label], existing[label]) for label in requested})
-    return existing
+    if existing["max_bytes"] is None:
+        agree("region", name, max_bytes=(requested["max_bytes"], None))
+    newest = existing | {label: value for label, value in requested.items() if value is not None}
+    if newest != existing:
+        regions[name] = newest
+    if newest["ttl"] != existing["ttl"]:
+        log_setting(handle.name, f"the ttl of region {name!r}", existing["ttl"], newest["ttl"])
+    return newest

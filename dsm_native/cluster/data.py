@@ -126,7 +126,8 @@ class Data(ClusterState):
             anti_entropy_interval: Seconds between background rounds of anti-entropy at the weaker
                 levels, or with a `protocol`. Defaults to 10. None disables the rounds.
             ttl: Seconds after which objects expire. The region is then the `cache` of the same
-                name, and accepts no other setting except `max_bytes`.
+                name, and accepts no other setting except `max_bytes`. Another value than before
+                applies to the writes of this process and of those that open the region later.
             max_bytes: The size above which objects are evicted. Like `ttl`, it makes the region a
                 cache.
 
@@ -134,7 +135,8 @@ class Data(ClusterState):
             The region. Annotate it as `Region[key type, value type]` for type checkers.
 
         Raises:
-            UsageError: If a setting is invalid or differs from that of the existing region.
+            UsageError: If a setting is invalid, or differs from that of the existing region and is
+                neither `ttl` nor the size of a bound.
         """
         if consistency is not None:
             consistency = check_level(consistency)

@@ -2,7 +2,10 @@
 
 Each kind has its own namespace: the lock "a" and the event "a" are two objects. The first process
 to open an object creates it. It exists while a process has it open or it holds state, and `delete`
-frees its name at once. Channels are permanent.
+frees its name at once.
+
+A number that people tune takes the value that the newest call passes, and the change is logged. A
+setting that fixes the structure is refused if it differs. Unpickling changes no setting.
 """
 
 from __future__ import annotations
@@ -14,8 +17,10 @@ from dsm_native._native.parsing import Count, Duration
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import UsageError
+from dsm_native.health.log import log_setting
 
 if TYPE_CHECKING:
+    from dsm_native._native.sync import SyncCore
     from dsm_native.sync.atomics import AtomicArray, Counter
     from dsm_native.sync.barriers import Barrier
     from dsm_native.sync.channels import Channel
@@ -30,6 +35,22 @@ else:
 class NamedObjects(ClusterState):
     """The methods of `Cluster` that open a synchronization primitive by name."""
 
+    def _agree(self, kind: str, name: str, **settings: tuple[Any, Any]) -> None:
+        """Refuse structural settings that differ, each given as (requested, existing)."""
+        from dsm_native.sync.locks import agree
+
+        try:
+            agree(kind, name, **settings)
+        except UsageError as error:
+            self._refusals.record(error)
+            raise
+
+    def _retune(self, opened: SyncCore, setting: str, limit: int) -> None:
+        from dsm_native._native.sync_limit import set_limit
+
+        if (previous := set_limit(opened, limit)) != limit:
+            log_setting(self._handle.name, f"the {setting} {opened.name!r}", previous, limit)
+
     def lock(self, name: str, reentrant: bool | None = None) -> Lock:
         """Open or create a lock that all attached processes share.
 
@@ -38,7 +59,7 @@ class NamedObjects(ClusterState):
         an assigned number. Until then, an omitted setting is taken from the existing object.
 
         Args:
-            name: The lock's name, 1 to 64 bytes.
+            name: The lock's name, 1 to 255 bytes.
             reentrant: Whether the holder may acquire it again. Defaults to False.
 
         Returns:
@@ -47,10 +68,10 @@ class NamedObjects(ClusterState):
         Raises:
             UsageError: If the name is invalid, or a setting differs from that of the existing lock.
         """
-        from dsm_native.sync.locks import Lock, agree
+        from dsm_native.sync.locks import Lock
 
         lock = Lock(self._handle, check_object_name(name), bool(reentrant))
-        agree("lock", name, reentrant=(reentrant, lock.reentrant))
+        self._agree("lock", name, reentrant=(reentrant, lock.reentrant))
         return lock
 
     def semaphore(
@@ -59,28 +80,30 @@ class NamedObjects(ClusterState):
         """Open or create a semaphore.
 
         Args:
-            name: The semaphore's name, 1 to 64 bytes.
-            value: The initial number of permits. Defaults to 1.
+            name: The semaphore's name, 1 to 255 bytes.
+            value: The number of permits. Defaults to 1. Another value than before changes the limit
+                of the existing semaphore for all processes, and revokes no permit that is held.
             bounded: Whether releasing beyond `value` is an error. Defaults to False.
 
         Returns:
             The `Semaphore`.
 
         Raises:
-            UsageError: If an argument is invalid or differs from that of the existing semaphore.
+            UsageError: If an argument is invalid, or the existing semaphore differs in `bounded`.
         """
         from dsm_native._native.lock import PERMITS_MAX
-        from dsm_native.sync.locks import Semaphore, agree
 
         permits = 1 if value is None else check_count("value", value, 0, PERMITS_MAX)
+        opened = self._open_semaphore(name, permits, bounded)
+        if value is not None:
+            self._retune(opened, "limit of semaphore", permits)
+        return opened
+
+    def _open_semaphore(self, name: str, permits: int, bounded: bool | None) -> Semaphore:
+        from dsm_native.sync.locks import Semaphore
+
         opened = Semaphore(self._handle, check_object_name(name), permits, bool(bounded))
-        stored, is_bounded = opened._settings[:2]
-        agree(
-            "semaphore",
-            name,
-            value=(None if value is None else permits, stored),
-            bounded=(bounded, bool(is_bounded)),
-        )
+        self._agree("semaphore", name, bounded=(bounded, bool(opened._settings[1])))
         return opened
 
     def barrier(
@@ -93,7 +116,7 @@ class NamedObjects(ClusterState):
         """Open or create a barrier for threads of any attached processes.
 
         Args:
-            name: The barrier's name, 1 to 64 bytes.
+            name: The barrier's name, 1 to 255 bytes.
             parties: The number of threads that must arrive.
             action: Called before the parties are released. It applies only to this handle.
             timeout: The default timeout of this handle's waits, in seconds.
@@ -106,20 +129,19 @@ class NamedObjects(ClusterState):
         """
         from dsm_native._native.rendezvous import PARTIES_MAX
         from dsm_native.sync.barriers import Barrier
-        from dsm_native.sync.locks import agree
 
         parties = check_count("parties", parties, 1, PARTIES_MAX)
         if action is not None and not callable(action):
             raise UsageError(f"action must be a callable or None, not {action!r}")
         opened = Barrier(self._handle, check_object_name(name), parties, action, timeout)
-        agree("barrier", name, parties=(parties, opened.parties))
+        self._agree("barrier", name, parties=(parties, opened.parties))
         return opened
 
     def event(self, name: str) -> Event:
         """Open an event, or create it with its flag cleared.
 
         Args:
-            name: The event's name, 1 to 64 bytes.
+            name: The event's name, 1 to 255 bytes.
 
         Returns:
             The `Event`.
@@ -165,8 +187,9 @@ class NamedObjects(ClusterState):
         """Open or create a first-in, first-out queue.
 
         Args:
-            name: The queue's name, 1 to 64 bytes.
-            maxsize: The most items that it holds. The default, 0, means no limit.
+            name: The queue's name, 1 to 255 bytes.
+            maxsize: The most items that it holds. The default, 0, means no limit. Another value
+                than before changes the existing queue for all processes, and discards no item.
             acknowledge: Whether items must be acknowledged. An item is delivered again if its
                 consumer dies before acknowledging it.
 
@@ -174,42 +197,80 @@ class NamedObjects(ClusterState):
             The `Queue`. Annotate it as `Queue[item type]` for type checkers.
 
         Raises:
-            UsageError: If an argument is invalid or differs from that of the existing queue.
+            UsageError: If an argument is invalid, or the existing queue differs in `acknowledge`.
         """
-        from dsm_native.sync.locks import agree
-        from dsm_native.sync.queues import MAXSIZE_MAX, Queue
+        from dsm_native.sync.queues import MAXSIZE_MAX
 
         capacity = (
-            None if maxsize is None else max(0, check_count("maxsize", maxsize, -1, MAXSIZE_MAX))
+            0 if maxsize is None else max(0, check_count("maxsize", maxsize, -1, MAXSIZE_MAX))
         )
-        opened = Queue(self._handle, check_object_name(name), capacity or 0, bool(acknowledge))
-        stored = bool(opened.acknowledge)
-        agree("queue", name, maxsize=(capacity, opened.maxsize), acknowledge=(acknowledge, stored))
+        opened = self._open_queue(name, capacity, acknowledge)
+        if maxsize is not None:
+            self._retune(opened, "maxsize of queue", capacity)
+        return opened
+
+    def _open_queue(self, name: str, maxsize: int, acknowledge: bool | None) -> Queue:
+        from dsm_native.sync.queues import Queue
+
+        opened = Queue(self._handle, check_object_name(name), maxsize, bool(acknowledge))
+        self._agree("queue", name, acknowledge=(acknowledge, bool(opened.acknowledge)))
         opened._remove_orphans()
         return opened
 
-    def channel(self, name: str, history: Count | None = None, _read: int | None = None) -> Channel:
-        """Open or create a broadcast channel. Every reader receives every later message.
+    def channel(
+        self,
+        name: str,
+        history: Count | None = None,
+        *,
+        ttl: Duration | None = None,
+        after: Count | None = None,
+    ) -> Channel:
+        """Open or create a broadcast channel, in which every reader receives every message.
 
-        Writers never wait for readers.
+        Writers never wait for readers. Another `history` or `ttl` than before changes the existing
+        channel for all processes.
 
         Args:
-            name: The channel's name, 1 to 64 bytes.
+            name: The channel's name, 1 to 255 bytes.
             history: The number of messages retained. Defaults to 1,024. A reader that falls further
                 behind gets `MessagesLostError`.
+            ttl: Seconds after which the channel and its messages are freed, counted from when the
+                last handle was dropped. Defaults to never, as does `math.inf`.
+            after: The number of the last message that the reader has already seen, as returned by
+                `Channel.put` or `Channel.position`. 0 starts with the oldest retained message. By
+                default, the reader gets only later messages.
 
         Returns:
             A `Channel` with its own read position.
-        """
-        from dsm_native.sync.channels import open_channel
 
-        return open_channel(self._handle, name, history, _read)
+        Raises:
+            UsageError: If an argument is invalid, or the channel has no message `after` yet.
+        """
+        from dsm_native.sync import channels
+
+        history, ttl_ms = channels.parse_history(history), channels.parse_ttl(ttl)
+        after = None if after is None else check_count("after", after, 0, channels.NUMBER_MAX)
+        opened = channels.open_channel(self._handle, name, history, ttl_ms)
+        for setting, values in opened._retune(history, ttl_ms).items():
+            log_setting(self._handle.name, f"the {setting} of channel {name!r}", *values)
+        if after is not None:
+            opened._start_after(after)
+        return opened
+
+    def _open_channel(
+        self, name: str, history: int, position: int, ttl: float | None = None
+    ) -> Channel:
+        from dsm_native.sync.channels import open_channel, parse_ttl
+
+        opened = open_channel(self._handle, name, history, parse_ttl(ttl))
+        opened._seek(position if position <= opened.position else 0)  # 0: it was recreated
+        return opened
 
     def counter(self, name: str) -> Counter:
         """Open an atomic counter, or create it with the value 0.
 
         Args:
-            name: The counter's name, 1 to 64 bytes.
+            name: The counter's name, 1 to 255 bytes.
 
         Returns:
             The `Counter`.
@@ -224,7 +285,7 @@ class NamedObjects(ClusterState):
         """Open an array of atomic numbers, or create it filled with zeros.
 
         Args:
-            name: The array's name, 1 to 64 bytes.
+            name: The array's name, 1 to 255 bytes.
             dtype: The type of the numbers. Defaults to "int64".
             shape: The shape. Defaults to `()`, a single number.
 

@@ -1,88 +1,54 @@
 """Named broadcast channels: every reader gets every message, in the same order.
 
-    (name,)             the number of messages so far
-    (name, "history")   the number of messages that are retained
-    (name, place)       a message and its number; the next round of the ring overwrites it
-
-A put is one transaction, so a killed writer leaves no gap. Each reader has a private position and
-stores nothing in shared memory. A slow, stopped or killed reader therefore delays no other process.
+csrc/channel/channel.h describes how messages are stored. Each reader has a private position, so a
+slow, stopped or killed reader delays no other process.
 """
 
 from __future__ import annotations
 
+import contextlib
+import math
+import time
+import weakref
+from collections.abc import Callable
 from typing import Any
 
 from dsm_native._base.awaiting import give_way
 from dsm_native._base.deadline import time_left
-from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name
+from dsm_native._base.threads import Thread
+from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name, check_seconds
+from dsm_native._native.channel import HISTORY, SWEEP_S, ChannelCore, sweep
 from dsm_native._native.handle import Handle
 from dsm_native._native.parsing import Count, Duration, deadline_of
+from dsm_native._native.sync_limit import set_limit
 from dsm_native.attached import reattach_object
-from dsm_native.exceptions import (
-    DSMError,
-    MessagesLostError,
-    QueueEmptyError,
-    WaitTimeoutError,
-)
-from dsm_native.regions.hidden import versioned
-from dsm_native.regions.key_wait import wait_for, wait_for_async
-from dsm_native.regions.region import DirectRegion
-from dsm_native.regions.sessions import handed
-from dsm_native.regions.transaction import Transaction, await_commit, transact
-from dsm_native.sync.locks import agree
+from dsm_native.exceptions import DSMError, UsageError
+from dsm_native.regions.hidden import cached_region
+from dsm_native.sync import waiting
 
 REGION = OWN_REGIONS + "channels"
-HISTORY, HISTORY_MAX = 1024, 1 << 30  # the default and the maximum number of retained messages
+HISTORY_MAX = 1 << 30
+NUMBER_MAX = (1 << 44) - 1  # of a message, and of the milliseconds of a ttl
+
+_SWEEPER = "channel sweeper"  # in `Handle.kept`
+_NONE = object()
 
 
-class Channel:
+class Channel(ChannelCore):
     """One reader of a named broadcast channel. Open one with `Cluster.channel`.
 
-    Each call of `Cluster.channel` creates a reader, which gets the messages that are put from then
-    on. Unpickling or forking creates a separate reader at the same position. Threads that share a
-    reader divide its messages among themselves. `for message in channel` never ends.
+    Each call of `Cluster.channel` creates a reader. Unpickling or forking creates a separate reader
+    at the same position. Threads that share a reader divide its messages among themselves.
+    `for message in channel` never ends.
 
     Attributes:
         name: The name of the channel.
-        history: The number of messages that the channel retains.
     """
 
-    def __init__(self, region: DirectRegion, name: str, history: int, read: int) -> None:
-        self._region = region
-        self._read = read  # the number of the last message that was read or missed
-        self.name, self.history = name, history
-
-    def put(self, message: Any) -> int:
-        """Send a message without waiting for any reader, and return its number (from 1)."""
-        message = handed(self._region._handle, message)
-
-        def change(transaction: Transaction) -> int:
-            number: int = transaction.add((self.name,))
-            transaction.put((self.name, number % self.history), (number, message))
-            return number
-
-        return transact(self._region, change, 1 << 30, None)
-
-    def get(self, block: bool = True, timeout: Duration | None = None) -> Any:
-        """Return the next message. A message that cannot be unpickled raises once and is skipped.
-
-        Args:
-            block: Whether to wait for a message.
-            timeout: Seconds to wait. None waits without a limit.
-
-        Raises:
-            QueueEmptyError: If no message arrived in time. This is a `queue.Empty`.
-            MessagesLostError: If the reader fell behind by more than the history. `lost` is the
-                number of missed messages, and the next call returns the oldest retained one.
-        """
-        end = deadline_of(timeout)
-        while not isinstance(found := self._next(), tuple):
-            left = 0.0 if not block else time_left(end)
-            try:
-                wait_for(self._region, (self.name,), found, left)
-            except WaitTimeoutError:
-                raise self._empty() from None
-        return found[0]
+    @property
+    def ttl(self) -> float | None:
+        """Seconds for which the channel outlives its last handle, or None if it does not expire."""
+        return self._ttl_ms / 1000 or None
 
     async def get_async(self, timeout: Duration | None = None) -> Any:
         """Return the next message without blocking the event loop. See `get`.
@@ -96,74 +62,46 @@ class Channel:
         """
         end = deadline_of(timeout)
         await give_way()
-        while not isinstance(found := self._next(), tuple):
-            left = time_left(end)
-            try:
-                await wait_for_async(self._region, (self.name,), found, left)
-            except WaitTimeoutError:
-                raise self._empty() from None
-        return found[0]
+        while (message := self._next(_NONE)) is _NONE:
+            if not await waiting.until(self, 0, self._has_unread, time_left(end)):
+                raise self._empty_error()
+        return message
 
-    def _next(self) -> tuple[Any] | int:
-        """Return the next message in a tuple, or the version of the count if there is none."""
-        while True:
-            read = self._read
-            count, version = versioned(self._region, (self.name,), 0)
-            if read == count:
-                return version
-            try:
-                number, message = self._entry(read + 1)
-            except (Exception, SystemExit):
-                # Check again, because the wakeup may have come from a signal or from the slot's
-                # previous message.
-                await_commit(self._region, (self.name, (read + 1) % self.history))
-                if not self._is_unreadable(read + 1) or self._advance(read, read + 1):
-                    raise
-                continue
-            if number == read + 1:
-                if self._advance(read, number):
-                    return (message,)
-                continue
-            await_commit(self._region, (self.name,))  # the slot was written before the count
-            lost = self._region.get((self.name,), 0) - self.history - read
-            if self._advance(read, read + lost):
-                break
-        raise MessagesLostError(
-            f"channel {self.name!r} retains {self.history} messages, and this reader has "
-            f"missed {lost}; the next call continues with the oldest retained message",
-            lost,
-        )
+    def delete(self) -> None:
+        """Release the name and discard the retained messages.
 
-    def _entry(self, number: int) -> Any:
-        """Return the number and message in the place of `number`, which may be a later message."""
-        place = self.name, number % self.history
-        entry = self._region.get(place, (0, None))
-        if entry[0] >= number:
-            return entry
-        await_commit(self._region, place)  # the count was written before the slot
-        return self._region[place]
+        Opening the name again creates a new channel, whose numbers start at 1. Existing handles
+        continue with the old one, and get `MessagesLostError` if they had unread messages.
+        """
+        super().delete()
+        self._drop_through(self._span()[1])
 
-    def _is_unreadable(self, number: int) -> bool:
-        try:
-            self._entry(number)
-        except (Exception, SystemExit) as error:
-            return not isinstance(error, DSMError)
-        return False
+    def _retune(self, history: int | None, ttl_ms: int | None) -> dict[str, tuple[Any, Any]]:
+        """Apply the settings that are not None. Return the old and new value of each change."""
+        changes: dict[str, tuple[Any, Any]] = {}
+        if history is not None and (previous := set_limit(self, history)) != history:
+            changes["history"] = previous, history
+            if history < previous:
+                self._drop_through(self._span()[0] - 1)
+        if ttl_ms is not None and ttl_ms != self._ttl_ms:
+            old, self._ttl_ms = self.ttl, ttl_ms
+            changes["ttl"] = old, self.ttl
+        return changes
 
-    def _advance(self, read: int, to: int) -> bool:
-        """Return False if another thread was faster. It makes no call, so it is not interrupted."""
-        if self._read != read:
-            return False
-        self._read = to
-        return True
-
-    def _empty(self) -> QueueEmptyError:
-        return QueueEmptyError(f"channel {self.name!r} has no message after number {self._read}")
+    def _start_after(self, number: int) -> None:
+        oldest, last = self._span()
+        if number > last:
+            raise UsageError(
+                f"cannot read channel {self.name!r} after message {number}: its newest message is "
+                f"{last}. The channel may have been deleted or have expired; pass after=0 to read "
+                "all that it retains"
+            )
+        self._seek(number or oldest - 1)
 
     def __iter__(self) -> Channel:
         return self
 
-    __next__ = get
+    __next__ = ChannelCore.get
 
     def __aiter__(self) -> Channel:
         return self
@@ -171,23 +109,56 @@ class Channel:
     __anext__ = get_async
 
     def __repr__(self) -> str:
-        return f"<Channel {self.name!r}, read up to message {self._read}>"
+        return f"<Channel {self.name!r}, read up to message {self.position}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return reattach_object, (
-            self._region._handle.name,
-            "channel",
-            self.name,
-            self.history,
-            self._read,
-        )
+        settings = self.history, self.position, self.ttl
+        return reattach_object, (self._handle.name, "channel", self.name, *settings)
 
 
-def open_channel(handle: Handle, name: str, history: Count | None, read: int | None) -> Channel:
-    """Open or create a channel. Raises UsageError if it exists with another history."""
-    requested = HISTORY if history is None else check_count("history", history, 1, HISTORY_MAX)
+class _Sweeper:
+    """Frees expired channels in a cluster without an owner, which may have no node to do it."""
+
+    def __init__(self, handle: Handle) -> None:
+        self.handle = handle
+        self.thread = Thread(self._run, (weakref.ref(self),), name="dsm-channels")
+        self.thread.start()
+
+    @staticmethod
+    def _run(reference: Callable[[], _Sweeper | None]) -> None:
+        with contextlib.suppress(DSMError):  # the cluster was closed
+            while (sweeper := reference()) is not None:
+                unfinished = sweep(sweeper.handle)
+                del sweeper  # the pause must not keep the handle alive
+                if not unfinished:
+                    time.sleep(SWEEP_S)
+
+
+def _start_sweeper(handle: Handle) -> None:
+    sweeper = handle.kept.get(_SWEEPER)
+    if handle.detached and (sweeper is None or not sweeper.thread.is_alive()):
+        handle.kept[_SWEEPER] = _Sweeper(handle)
+
+
+def parse_history(history: Count | None) -> int | None:
+    """Return the `history` setting as an int, or None if it is omitted."""
+    return None if history is None else check_count("history", history, 1, HISTORY_MAX)
+
+
+def parse_ttl(ttl: Duration | None) -> int | None:
+    """Return the `ttl` setting in milliseconds: 0 if it is infinite, and None if it is omitted."""
+    if ttl is None:
+        return None
+    milliseconds = check_seconds("ttl", ttl) * 1000
+    return math.ceil(milliseconds) if milliseconds < NUMBER_MAX else 0
+
+
+def open_channel(
+    handle: Handle, name: str, history: int | None = None, ttl_ms: int | None = None
+) -> Channel:
+    """Return a reader of later messages. The settings apply only if this creates the channel."""
     name = check_object_name(name)
-    region = DirectRegion(handle, REGION, *handle.open_region(REGION, handle.replicas, True, False))
-    has: int = region.setdefault((name, "history"), requested)
-    agree("channel", name, history=(None if history is None else requested, has))
-    return Channel(region, name, has, region.get((name,), 0) if read is None else read)
+    channel = Channel(cached_region(handle, REGION), name, history or HISTORY, ttl_ms or 0)
+    if ttl_ms or channel._ttl_ms:
+        _start_sweeper(handle)
+    return channel

@@ -17,6 +17,7 @@ from dsm_native._native.handle import Handle
 from dsm_native._native.lock import Guarded, LockCore, SemaphoreCore
 from dsm_native._native.parsing import Count, Duration, deadline_of, optional_timeout, parse_count
 from dsm_native._native.rendezvous import ConditionCore, EventCore
+from dsm_native._native.sync_limit import read_limit
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import NotOwnerError, UsageError
 from dsm_native.sync import waiting
@@ -127,8 +128,8 @@ class Semaphore(SemaphoreCore):
         return f"<Semaphore {self.name!r}, {self.value} of its permits are free>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        value, bounded = self._settings[:2]
-        return reattach_object, (self._handle.name, "semaphore", self.name, value, bool(bounded))
+        settings = read_limit(self), bool(self._settings[1])
+        return reattach_object, (self._handle.name, "semaphore", self.name, *settings)
 
 
 class Event(EventCore):

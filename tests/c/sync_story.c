@@ -8,6 +8,7 @@
 #include "../../csrc/sync/sync_event.h"
 #include "../../csrc/sync/sync_lock.h"
 #include "../../csrc/sync/sync_queue.h"
+#include "../../csrc/sync/sync_limit.h"
 #include "../../csrc/sync/sync_semaphore.h"
 
 void (*sync_story_run_as)(uint32_t pid);
@@ -80,6 +81,19 @@ static void verify_released_more(sync_world *world, fixture *by, const char *las
   uint32_t permits = drain(world, by);
   bool before = is(last, "lock.taken");
   must(permits == (before ? 2 : 4), "the addition happened as a whole or not at all");
+}
+
+static void act_lower_limit(sync_world *world) {
+  uint64_t previous;
+  act_acquire(world);
+  must(dsm_sync_limit_set(&world->victim.call, &world->sync, 1, &previous) == DSM_OK, "lowered");
+}
+
+static void verify_lowered(sync_world *world, fixture *by, const char *last) {
+  (void)last;
+  uint64_t limit;
+  must(dsm_sync_limit(&by->call, &world->sync, &limit) == DSM_OK, "the limit is valid");
+  must(drain(world, by) == limit, "the permits follow the old or the new limit");
 }
 
 /* ---- barrier of 2 */
@@ -425,6 +439,7 @@ const sync_story sync_stories[] = {
     STORY("permit is taken", SEMAPHORE, 2, 0, NULL, act_acquire, verify_two_permits),
     STORY("permits are added", SEMAPHORE, 2, 0, act_acquire, act_release_more,
           verify_released_more),
+    STORY("limit is lowered", SEMAPHORE, 2, 0, act_acquire, act_lower_limit, verify_lowered),
     STORY("last party arrives", BARRIER, 2, 0, prepare_first_arrives, act_arrive, verify_passed),
     STORY("last party acts", BARRIER, 2, 0, prepare_first_arrives, act_begin, verify_not_passed),
     STORY("its action is done", BARRIER, 2, 0, prepare_first_arrives, act_begin_and_pass,

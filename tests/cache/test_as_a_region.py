@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -58,6 +60,19 @@ def test_values_are_viewed_in_place(shared, label, ttl):
     assert np.shares_memory(cache.view(10_000), cache.view(10_000))
     cache["pair"] = (1, 2)
     assert cache.view("pair") == (1, 2)
+
+
+def test_loader_and_its_waiter_view_the_shared_value(shared, label):
+    both_asked = threading.Barrier(2)
+    cache = shared.cache(label, load=np.ones)
+
+    def view(size):
+        both_asked.wait()
+        return cache.view(size)
+
+    with ThreadPoolExecutor(2) as pool:
+        views = list(pool.map(view, [1_000_000] * 2))
+    assert all(np.shares_memory(one, cache.view(1_000_000)) for one in views)
 
 
 def test_live_tuples_are_cached_in_the_process(shared, label):
@@ -119,7 +134,6 @@ def test_ttl_and_bound_of_a_region_apply_to_all_processes(cluster):
     assert list(cluster.stats()["regions"]) == cluster.regions == ["default", "sessions"]
     assert not cluster.lost()
     for name, settings in [
-        ("sessions", {"ttl": 1}),
         ("sessions", {"consistency": "causal"}),
         ("default", {"ttl": 1}),
     ]:

@@ -510,10 +510,21 @@ def keeps_end(site, monkeypatch):
     return lambda: stale_segments._read(control, ENDS_OFFSET, 8) == end
 
 
+def test_worker_with_a_refused_queue_leaves_the_linger_time(site, monkeypatch):
+    monkeypatch.setattr(refusals, "STARTUP_S", 1000)
+    with dsm.open(site, stripes=64, linger=3600) as cluster:
+        cluster.queue("jobs").put(1)
+    control = stale_segments.control_of(site)
+    end = stale_segments._read(control, ENDS_OFFSET, 8)
+    with pytest.raises(dsm.UsageError, match="acknowledge"), dsm.open(site) as cluster:
+        cluster.queue("jobs", acknowledge=True)
+    assert stale_segments._read(control, ENDS_OFFSET, 8) == end
+
+
 def test_overlapping_refused_workers_leave_the_linger_time(site, keeps_end):
     with pytest.raises(dsm.UsageError), dsm.open(site, linger=7200) as first:  # noqa: PT012
         with pytest.raises(dsm.UsageError), dsm.attach(site) as second:
-            second.region("logins", ttl=20)
+            second.region("logins", max_bytes="1M")
         first.cache("pages")
     assert keeps_end()
 

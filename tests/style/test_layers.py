@@ -21,6 +21,7 @@ MAY_INCLUDE = {
     "transaction": {"transaction", "object", "repair", "stripe", "base", "mem", "os"},
     "checkpoint": {"checkpoint", "object", "array", "repair", "stripe", "base", "mem", "os"},
     "cache": {"cache", "object", "repair", "stripe", "base", "mem", "os"},
+    "channel": {"channel", "object", "stripe", "sync", "base", "mem", "os"},
     "proto": {"proto", "base"},
     "testing": {"testing", "proto", "base"},
     "replica": {"replica", "object", "stripe", "sync", "base", "mem", "os"},
@@ -51,7 +52,7 @@ PYTHON_ORDER = [
     "stores", "cache", "etcd", "prometheus", "dashboard", "cluster", "node", "resident_main",
     "managed", "scale",
     "joblib_backend", "multiprocessing", "django", "cachelib", "flask", "dogpile", "limits",
-    "chaos", "cli", "__main__", "__init__",
+    "channels", "socketio", "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip
 
 

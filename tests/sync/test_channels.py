@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import pickle
 import queue
+import shutil
 
 import pytest
-from passing_commit import ABSENT, PassingRegion, await_commit
+from children import Child, forever
+from processes import eventually
 
 import dsm_native as dsm
+from dsm_native.regions.hidden import cached_region
 from dsm_native.sync import channels
 
 CLEAN = multiprocessing.get_context("forkserver")
@@ -71,30 +75,97 @@ def test_lagging_reader_learns_how_many_messages_it_lost(open_news):
         slow.get(timeout=0.01)
     with pytest.raises(queue.Empty):
         slow.get(block=False)
-    with pytest.raises(dsm.UsageError, match="history=4"):
-        open_news(history=5)
 
 
-def test_message_is_delivered_once_its_count_is_visible(open_news, monkeypatch):
-    """A put has changed the count and not yet the place, or the other way round."""
-    monkeypatch.setattr(channels, "await_commit", await_commit)
-    news = open_news(history=2)
-    name, handle = news.name, news._region._handle
-    region = PassingRegion(
-        handle, channels.REGION, *handle.open_region(channels.REGION, handle.replicas, True, False)
-    )
-    reader = channels.Channel(region, name, 2, 0)
-    for number in range(1, 5):
-        place = name, number % 2
-        region.old = {place: region.get(place, ABSENT)}
-        news.put(number)
-        assert reader.get(block=False) == number
-    for number in range(5, 8):  # of which the first is lost
-        news.put(number)
-    region.old = {(name,): 6}
+def drain(reader):
+    return [reader.get(block=False) for _ in range(reader._span()[1] - reader.position)]
+
+
+def stored_messages(cluster):
+    return len(cached_region(cluster._handle, channels.REGION))
+
+
+def test_reader_resumes_after_a_number(open_news):
+    news = open_news(history=4)
+    assert [news.put(letter) for letter in "abcdef"] == [1, 2, 3, 4, 5, 6]
+    assert (news.position, open_news().position) == (0, 6)
+    assert drain(open_news(after=0)) == list("cdef")
+    assert drain(open_news(after=6)) == []
+    resumed = open_news(after=4)
+    assert (resumed.get(), resumed.position) == ("e", 5)
+    assert drain(pickle.loads(pickle.dumps(resumed))) == ["f"]
+    late = open_news(after=1)
     with pytest.raises(dsm.MessagesLostError, match="missed 1"):
+        late.get()
+    assert (late.position, late.get()) == (2, "c")
+
+
+@pytest.mark.parametrize(
+    "settings", [{"after": -1}, {"after": 1}, {"after": "0"}, {"ttl": 0}, {"ttl": float("nan")}]
+)
+def test_invalid_position_or_ttl_is_refused(shared, settings):
+    with pytest.raises(dsm.UsageError, match=next(iter(settings))):
+        shared.channel("never written", **settings)
+
+
+def test_only_the_history_is_stored(cluster):
+    news = cluster.channel("news", history=10)
+    for number in range(1000):
+        news.put(bytes(number))
+    assert stored_messages(cluster) == 10
+    assert not cluster.check().problems
+
+
+def test_delete_frees_the_messages_and_the_name(cluster):
+    old = cluster.channel("run")
+    for number in range(600):
+        old.put(number)
+    reader = cluster.channel("run", after=598)
+    pickled = pickle.dumps(reader)
+    old.delete()
+    assert stored_messages(cluster) == 0
+    new = cluster.channel("run", after=0)
+    assert (new.put("new"), old.put("old")) == (1, 601)
+    assert drain(new) == drain(pickle.loads(pickled)) == ["new"]
+    with pytest.raises(dsm.MessagesLostError, match="missed 2"):
         reader.get()
-    assert [reader.get(), reader.get()] == [6, 7]
+    assert reader.get() == "old"
+    del old, reader
+    eventually(lambda: stored_messages(cluster) == 1, "the memory is freed")
+
+
+def test_channel_expires_only_after_its_last_handle_is_gone(cluster):
+    def hold(say):
+        held = cluster.channel("held", ttl=0.01)
+        say(held.put("message"))
+        forever(say)
+
+    cluster.channel("lasting").put("message")
+    with Child(hold) as child:
+        assert child.hears() == 1
+        cluster.channel("dropped", ttl=0.02).put("message")
+        eventually(lambda: stored_messages(cluster) == 2, "the memory is freed")
+        assert drain(cluster.channel("held", after=0)) == ["message"]
+        child.kill()
+        eventually(lambda: stored_messages(cluster) == 1, "the memory is freed")
+    assert (cluster.channel("held").position, cluster.channel("held").ttl) == (0, None)
+    assert drain(cluster.channel("lasting", after=0)) == ["message"]
+
+
+def test_channels_expire_in_a_cluster_without_nodes(cluster):
+    with dsm.open(f"{cluster.name}.opened") as opened:
+        for number in range(100):
+            opened.channel(f"run:{number}", ttl=0.2).put(number)
+        eventually(lambda: stored_messages(opened) == 0, "the memory is freed")
+
+
+def test_ten_thousand_channels_take_little_memory(cluster):
+    before = shutil.disk_usage("/dev/shm").used
+    readers = [cluster.channel(f"user:{number}") for number in range(10_000)]
+    for number, reader in enumerate(readers):
+        reader.put(number)
+    assert [reader.get() for reader in readers] == list(range(10_000))
+    assert (shutil.disk_usage("/dev/shm").used - before) / len(readers) < 2000
 
 
 def test_in_an_event_loop(open_news):

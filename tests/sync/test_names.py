@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 
 import pytest
@@ -20,6 +21,31 @@ def test_unused_names_are_reclaimed(cluster):
         with cluster.lock(f"lock {number}"), cluster.condition(f"condition {number}"):
             indices.add(answer._index)
     assert len(indices) < 20
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_unused_names_are_reclaimed_among_lasting_ones(cluster, deletes):
+    for number in range(1000):
+        cluster.counter(f"counter {number}").add()
+    indices, recent = set(), collections.deque(maxlen=3)
+    for number in range(20_000):
+        recent.append(cluster.lock(f"user {number}"))
+        indices.add(recent[-1]._index)
+        if deletes and number % 2:
+            recent[-1].delete()
+    assert len(indices) < 200
+
+
+@pytest.mark.parametrize("kind", ["lock", "queue", "channel"])
+def test_long_names_that_differ_at_the_end_are_different_objects(shared, kind):
+    open_one = getattr(shared, kind)
+    names = ["é" * 127 + "a", "é" * 127 + "b", "é" * 32, "é" * 32 + "a"]
+    opened = [open_one(name) for name in names]
+    assert [one.name for one in opened] == names
+    assert len({one._index for one in opened}) == len(names)
+    assert [open_one(name)._index for name in names] == [one._index for one in opened]
+    with pytest.raises(dsm.UsageError, match="255 bytes"):
+        open_one("é" * 128)
 
 
 def test_many_names_can_be_open_at_once(shared):
@@ -47,10 +73,11 @@ def test_object_with_state_is_found_again(shared):
 
 def test_a_name_without_a_user_takes_new_settings(shared):
     bounded = shared.queue("answer", 1)
-    with pytest.raises(dsm.UsageError, match="maxsize=1"):
-        shared.queue("answer", 2)
+    with pytest.raises(dsm.UsageError, match="acknowledge=False"):
+        shared.queue("answer", 2, acknowledge=True)
+    assert bounded.maxsize == 1
     del bounded
-    assert shared.queue("answer", 2).maxsize == 2
+    assert shared.queue("answer", 2, acknowledge=True).maxsize == 2
 
 
 def test_name_is_retained_until_its_last_user_is_killed(shared):
