@@ -23,6 +23,10 @@ PROOFS = {
         r"user:7 left the removed node: True",
     ],
     "posix_interop": [r"Python reader: the sum is 10000", r"C reader: the sum is 20000"],
+    "server_sent_events": [
+        r"first connection: \['25%', '50%'\]",
+        r"resumed after event 2: \['75%', 'done'\]",
+    ],
     "kill_recovery": [r"2 passed in .*"],
     "anti_entropy": [
         r"before: \[9, 15, None\] \[10, 10, 10\]",

@@ -200,7 +200,10 @@ class Cache(CacheBase, Region[Key, Value]):
         return value, version
 
     def view(self, key: Key, *, consistency: str | None = None) -> Any:
-        """Return a value in place, as `Region.view` does. A value that must be loaded is a copy.
+        """Return a value in place, as `Region.view` does. A missing value is loaded first.
+
+        The result is a private copy only if the loaded value is not in the cache, for example
+        because it exceeds the bound.
 
         Raises:
             KeyNotFoundError: If the key has no value.
@@ -208,7 +211,9 @@ class Cache(CacheBase, Region[Key, Value]):
         check_level(consistency)
         value = self._view(key)
         if value is NO_VALUE:
-            value = self[key]
+            copy = self[key]
+            if (value := self._view(key)) is NO_VALUE:
+                value = copy
         return memoryview(value) if type(value) is bytes else value
 
     def remaining(self, key: Key) -> float | None:

@@ -149,13 +149,24 @@ def open_cache_of(
             if any(one.cache not in cached_region(cluster._handle, _PREPARED) for one in origins):
                 run_locked(lock, None, partial(_prepare, cluster, origins))
         opened = cluster.cache(cache, **settings)
-        if "linger" not in options and sizes(opened._handle)["linger"] == 0:
-            ClusterSettings(linger=LINGER_S).apply(opened._handle, quiet=True)
+        _linger_by_default(opened._handle, options)
     except BaseException:
         cluster.close()
         raise
     _opened[identity] = opened, dict(options)
     return opened
+
+
+def open_cluster_of(name: str, options: Mapping[str, Any]) -> Cluster:
+    """Open the cluster of an adapter that needs no cache. `options` are keywords of `open`."""
+    cluster = _open_cluster(name, dict(options), lambda _handle: None)
+    _linger_by_default(cluster._handle, options)
+    return cluster
+
+
+def _linger_by_default(handle: Handle, options: Mapping[str, Any]) -> None:
+    if "linger" not in options and sizes(handle)["linger"] == 0:
+        ClusterSettings(linger=LINGER_S).apply(handle, quiet=True)
 
 
 def record_timeout(cache: Cache[Any, Any], setting: str, seconds: float) -> None:

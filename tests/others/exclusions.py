@@ -63,6 +63,7 @@ EXCLUDED = {
     "memoize.py::LRUTest::test_lru_method": BY_VALUE,
     "memoize.py::LRUTest::test_lru_type_error": BY_VALUE,
     "memoize.py::LRUTest::test_need_for_rlock": BY_VALUE,
+    "channels.py::test_layer?test_expiry_unread?": "a receive cleans only its own channel",
     "joblib.py::test_backend_context_manager*": PRIVATE,
     "joblib.py::test_backend_hinting_and_constraints[[]*": ALL,
     "joblib.py::test_error_capture*": PRIVATE,

@@ -1,0 +1,144 @@
+"""Client managers for python-socketio, through which the workers of a host reach all clients.
+
+Pass one to the server::
+
+    socketio.Server(client_manager=dsm_native.socketio.Manager("shop"))
+    socketio.AsyncServer(client_manager=dsm_native.socketio.AsyncManager("shop"))
+
+All managers with the same cluster and `channel` exchange their events on one `dsm_native.Channel`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
+
+import socketio
+from socketio.async_pubsub_manager import AsyncPubSubManager
+
+from dsm_native._base.validation import check_name, check_object_name
+from dsm_native._native.parsing import Count
+from dsm_native.cluster.adapters import LINGER_S, open_cluster_of
+from dsm_native.cluster.cluster import Cluster
+from dsm_native.exceptions import DSMError, MessagesLostError, QueueEmptyError
+from dsm_native.sync.channels import Channel, parse_history
+
+_RETRY_S = 1.0  # after a failure of the cluster
+_POLL_S = 0.005  # under eventlet, in which a wait would block all other greenlets
+
+
+class _Link:
+    """One manager's connection to the channel. It follows a cluster that is stopped and started."""
+
+    def __init__(self, cluster: str, channel: str, history: Count, options: dict[str, Any]) -> None:
+        self._cluster_name, self._options = check_name(cluster), options
+        self._name = check_object_name(f"socketio:{channel}")
+        self._history = parse_history(history)
+        self._cluster: Cluster | None = None
+        self._channel: Channel | None = None
+
+    def open(self) -> Channel:
+        """Return the channel, whose position only the listener advances."""
+        if self._channel is None or self._channel._handle.closed:
+            self._cluster = open_cluster_of(self._cluster_name, self._options)
+            self._channel = self._cluster.channel(self._name, self._history, ttl=LINGER_S)
+        return self._channel
+
+    def skip_to_end(self) -> None:
+        """Make the listener start with the next event, even if this process has emitted before."""
+        channel = self.open()
+        channel._seek(channel._span()[1])
+
+
+def _report(manager: Any, error: DSMError) -> float:
+    """Log a failure of the listener, and return the seconds to pause before it continues."""
+    manager._get_logger().error("cannot receive events from other workers: %s", error)
+    return 0.0 if isinstance(error, MessagesLostError) else _RETRY_S
+
+
+class Manager(socketio.PubSubManager):  # type: ignore[misc]
+    """A client manager for `socketio.Server` and Flask-SocketIO.
+
+    Args:
+        cluster: The name of the cluster.
+        channel: Separates several applications in one cluster.
+        write_only: Whether the manager only emits, as in a process without a server.
+        logger: The logger. Defaults to that of the server.
+        history: The number of events by which a worker may fall behind before it misses some.
+        **options: Keywords of `dsm_native.open`.
+    """
+
+    name = "dsm_native"
+
+    def __init__(
+        self,
+        cluster: str = "socketio",
+        channel: str = "socketio",
+        write_only: bool = False,
+        logger: Any = None,
+        *,
+        history: Count = 10_000,
+        **options: Any,
+    ) -> None:
+        super().__init__(channel=channel, write_only=write_only, logger=logger)
+        self._link = _Link(cluster, channel, history, options)
+
+    def initialize(self) -> None:
+        """Start listening. The server calls this before it accepts its first client."""
+        self._link.skip_to_end()
+        super().initialize()
+
+    def _publish(self, data: dict[str, Any]) -> None:
+        self._link.open().put(data)
+
+    def _listen(self) -> Iterator[dict[str, Any]]:
+        while True:
+            try:
+                yield self._link.open().get(block=self.server.async_mode != "eventlet")
+            except QueueEmptyError:
+                self.server.sleep(_POLL_S)
+            except DSMError as error:
+                self.server.sleep(_report(self, error))
+
+
+class AsyncManager(AsyncPubSubManager):  # type: ignore[misc]
+    """A client manager for `socketio.AsyncServer`.
+
+    Args:
+        cluster: The name of the cluster.
+        channel: Separates several applications in one cluster.
+        write_only: Whether the manager only emits, as in a process without a server.
+        logger: The logger. Defaults to that of the server.
+        history: The number of events by which a worker may fall behind before it misses some.
+        **options: Keywords of `dsm_native.open`.
+    """
+
+    name = "dsm_native"
+
+    def __init__(
+        self,
+        cluster: str = "socketio",
+        channel: str = "socketio",
+        write_only: bool = False,
+        logger: Any = None,
+        *,
+        history: Count = 10_000,
+        **options: Any,
+    ) -> None:
+        super().__init__(channel=channel, write_only=write_only, logger=logger)
+        self._link = _Link(cluster, channel, history, options)
+
+    def initialize(self) -> None:
+        """Start listening. The server calls this before it accepts its first client."""
+        self._link.skip_to_end()
+        super().initialize()
+
+    async def _publish(self, data: dict[str, Any]) -> None:
+        self._link.open().put(data)
+
+    async def _listen(self) -> AsyncIterator[dict[str, Any]]:
+        while True:
+            try:
+                yield await self._link.open().get_async()
+            except DSMError as error:
+                await self.server.sleep(_report(self, error))
