@@ -37,6 +37,7 @@ _NATIVE_THREADS = ("dsm_native", "jemalloc_bg_thd")
 _THREAD_MODULES = ("dsm_native.", "tqdm.", "multiprocessing.queues")
 _ATOMS = {int, float, complex, str, bytes, bool, type(None)}
 _CONTAINERS = (list, tuple, set, frozenset, collections.deque)
+_LOCK = type(threading.Lock())
 _FORK_AWARE = ("dsm_native.", "loguru.", "multiprocessing.")
 _OPAQUE = (ModuleType, CodeType, FrameType, logging.Logger, logging.Handler)
 
@@ -88,7 +89,7 @@ def _list_native_threads() -> list[tuple[str, str]]:
 
 
 def find_connection() -> str:
-    """Find a socket, an SQLite file, or a pipe whose reader would wait for the workers' copies."""
+    """Find a socket, an event loop, an SQLite file, or a pipe whose reader awaits its closing."""
     inputs = _list_inputs_of_children()
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         with contextlib.suppress(OSError):  # it has been closed, or is not readable
@@ -97,6 +98,8 @@ def find_connection() -> str:
                 continue
             if stat.S_ISSOCK(info.st_mode) and (address := _find_address(descriptor)):
                 return f"the socket {address!r} is open"
+            if _is_event_loop(descriptor):  # a worker would use it, and share its registrations
+                return "an event loop is open"
             if stat.S_ISFIFO(info.st_mode) and info.st_ino in inputs:
                 return "a pipe to the standard input of a subprocess is open"
             if stat.S_ISREG(info.st_mode) and os.pread(descriptor, 15, 0) == b"SQLite format 3":
@@ -104,6 +107,15 @@ def find_connection() -> str:
                 if not os.path.basename(file).startswith(".coverage"):
                     return f"the SQLite database {file} is open"
     return ""
+
+
+def _is_event_loop(descriptor: int) -> bool:
+    """Return whether this is an epoll object that watches a socket pair, as asyncio's does."""
+    if os.readlink(f"/proc/self/fd/{descriptor}") != "anon_inode:[eventpoll]":
+        return False
+    with open(f"/proc/self/fdinfo/{descriptor}") as info:
+        watched = [int(line.split()[1]) for line in info if line.startswith("tfd:")]
+    return any(stat.S_ISSOCK(os.fstat(one).st_mode) and _find_address(one) == "" for one in watched)
 
 
 def _find_address(descriptor: int) -> Any:
@@ -133,7 +145,7 @@ def _list_inputs_of_children() -> set[int]:
 
 
 def find_private_object(guarded: GuardedScript | None) -> str:
-    """Find a generator, file or connection of which a new interpreter would create its own.
+    """Find a generator, file, connection or held lock of which a new interpreter would create its own.
 
     Such an interpreter imports all modules again, and runs the top level of a guarded script.
     """
@@ -199,6 +211,9 @@ def _search(roots: Iterable[tuple[str, Any]], own_modules: set[str]) -> str:
         elif kind is io.FileIO:
             if not value.closed and value.fileno() > 2:
                 return f"the global {name} holds an open file"
+        elif kind is _LOCK:
+            if value.locked():  # no thread of a worker would release it
+                return f"the global {name} holds a lock that is acquired"
         elif kind.__name__.endswith(("Connection", "connection")) and hasattr(kind, "cursor"):
             return f"the global {name} holds a database connection"
         elif len(waiting) < OBJECTS_MAX:

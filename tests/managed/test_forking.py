@@ -11,7 +11,8 @@ import dsm_native as dsm
 
 # Each case prints the decision, and closes the template before any worker starts.
 DECISIONS = """
-import _thread, logging, multiprocessing, random, socket, sqlite3, subprocess, sys, threading, time
+import _thread, asyncio, logging, multiprocessing, random, socket, sqlite3, subprocess, sys
+import threading, time
 import numpy as np
 import dsm_native as dsm
 from dsm_native import multiprocessing as ours
@@ -46,8 +47,12 @@ if __name__ == "__main__":
         decide("socket")
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE):
         decide("pipe")
+    with asyncio.Runner():
+        decide("loop")
     lock = threading.Lock()
+    decide("free", lock=lock)
     with lock:
+        decide("held", lock=lock)
         _thread.start_new_thread(lock.acquire, ())
         decide("native")
     decide("joined")
@@ -70,6 +75,9 @@ def test_a_pool_forks_only_when_that_is_safe_or_chosen(tmp_path):
         "database": "data.db is open",
         "socket": "'server' is open",
         "pipe": "standard input of a subprocess",
+        "loop": "an event loop",
+        "free": "forks",
+        "held": "state holds a lock that is acquired",
         "native": "a native library runs",
         "joined": "forks",
         "thread": "'server' is running",
