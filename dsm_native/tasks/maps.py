@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.worker_channel import ALL, MISSING, MapResults, Outcome, Supply, Wakeup
+from dsm_native._typing import defer_imports
 from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.tasks.outcomes import RemoteTraceback
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from dsm_native._native.worker_endpoint import BatchRun
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.scheduler import Scheduler
+else:
+    defer_imports(globals(), "ClusterExecutor")
 
 PROGRESS_INTERVAL_S = 0.1  # between progress reports
 AHEAD_MIN, AHEAD_MAX = 2, 512  # items per node that are created ahead of the results
