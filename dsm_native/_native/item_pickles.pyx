@@ -2,17 +2,24 @@
 #
 # A pickle refers to each class by its index in a table. The table is pickled like any other value
 # of a task, so the script's classes are sent by value. Pickles share no other object.
+#
+# The pickle module handles the first instance of a class, which adds the class to the table. Later
+# values are records (record_codec.pyx) if possible, which is several times faster.
 cimport cython
+from dsm_native._native.record_codec cimport is_record
 
 import io
 import pickle
 from types import BuiltinFunctionType, FunctionType, ModuleType
+
+from dsm_native._native.record_codec import dump_indexed, load_indexed
 
 cdef enum:
     BYTES_MAX = 8192     # of one pickle
     OBJECTS_MAX = 1024   # in one pickle
     REFUSALS_MAX = 4     # in a row, after which only one value in RETRY_INTERVAL is tried
     RETRY_INTERVAL = 64
+    SAMPLE_ITEMS = 8     # of the first group, which fill the table
 
 cdef object BytesIO = io.BytesIO
 
@@ -29,9 +36,11 @@ cdef class _Table:
     """The classes and functions that the pickles refer to."""
 
     cdef list definitions
+    cdef list ordinary  # the same, with None for all but the classes whose instances need no check
     cdef dict indexes  # by id
     cdef dict checks   # by type
     cdef object check_for
+    cdef Py_ssize_t listed_count  # of definitions and checks, when `ordinary` was built
     cdef Py_ssize_t budget  # of objects in the current pickle
 
     def identify(self, value):
@@ -63,6 +72,15 @@ cdef class _Table:
         self.definitions.append(value)
         return index
 
+    cdef list_ordinary(self):
+        if self.listed_count == len(self.definitions) + len(self.checks):
+            return
+        self.listed_count = len(self.definitions) + len(self.checks)
+        self.ordinary = [
+            one if isinstance(one, type) and self.checks.get(one) is True else None
+            for one in self.definitions
+        ]
+
 
 @cython.final
 cdef class ItemPickler:
@@ -83,6 +101,7 @@ cdef class ItemPickler:
     def __cinit__(self, encode, check_for):
         self.table = _Table()
         self.table.definitions, self.table.indexes, self.table.checks = [], {}, {}
+        self.table.ordinary = []
         self.table.check_for, self.encode, self.encoded_count = check_for, encode, -1
 
     def dump(self, value):
@@ -91,10 +110,13 @@ cdef class ItemPickler:
         if self.encode is None or (self.refusals > REFUSALS_MAX and self.refusals % RETRY_INTERVAL):
             return None
         try:
-            data = self.pickled(value)
-            # An object that reduces to a name in the script is found only by the general pickler.
-            if data is None or b"main__" in data:
-                return None
+            data = dump_indexed(value, self.table.ordinary, False)
+            if data is None:
+                data = self.pickled(value)
+                # Only the general pickler finds an object that reduces to a name in the script.
+                if data is None or b"main__" in data:
+                    return None
+                self.table.list_ordinary()
             if self.encoded_count != len(self.table.definitions):
                 encode, self.encode = self.encode, None
                 definitions = encode(self.table.definitions)
@@ -110,16 +132,23 @@ cdef class ItemPickler:
 
     def dump_group(self, list values):
         """Return an object that unpickles as the list, or None if it needs the general pickler."""
+        try:
+            if not self.table.definitions:
+                self.pickle_group(values[:SAMPLE_ITEMS])
+            data = dump_indexed(values, self.table.ordinary, True) or self.pickle_group(values)
+        except Exception:
+            return None
+        return None if data is None else _Group(self.table.definitions[:], data)
+
+    cdef bytes pickle_group(self, list values):
         file = BytesIO()
         pickler = _Pickler(file, 5)
         pickler.persistent_id = self.table.identify
         self.table.budget = OBJECTS_MAX * len(values)
-        try:
-            pickler.dump(values)
-        except Exception:
-            return None
+        pickler.dump(values)
+        self.table.list_ordinary()
         data = file.getvalue()
-        return None if b"main__" in data else _Group(self.table.definitions[:], data)
+        return None if b"main__" in data else data
 
     cdef bytes pickled(self, value):
         if self.pickler is None:
@@ -146,8 +175,14 @@ class _Group:
         return load_group, self.arguments
 
 
-def load_group(list definitions, data):
+def load_group(list definitions, bytes data):
     """Return the list that `ItemPickler.dump_group` has pickled."""
+    return unpickle(data, definitions)
+
+
+cdef object unpickle(bytes data, list definitions):
+    if is_record(data, len(data)):
+        return load_indexed(data, definitions)
     unpickler = _Unpickler(BytesIO(data))
     unpickler.persistent_load = definitions.__getitem__
     return unpickler.load()
@@ -165,15 +200,14 @@ cdef class ItemUnpickler:
     """Unpickles the values of an `ItemPickler`. `decode(definitions)` runs at the first use."""
 
     cdef readonly bytes definitions
-    cdef object decode, find
+    cdef object decode
+    cdef list table
 
     def __cinit__(self, bytes definitions, decode):
         self.definitions, self.decode = definitions, decode
 
     def load(self, bytes data):
         """Return the value. Unpickling may run any code and raise any exception."""
-        if self.find is None:
-            self.find = self.decode(self.definitions).__getitem__
-        unpickler = _Unpickler(BytesIO(data))
-        unpickler.persistent_load = self.find
-        return unpickler.load()
+        if self.table is None:
+            self.table = self.decode(self.definitions)
+        return unpickle(data, self.table)

@@ -8,6 +8,9 @@
 # with each part. It leaves any other value to pickle as a whole. Only the outermost object may have
 # its own reducer, which then runs before the writer starts.
 #
+# The items of a map refer to their classes by index instead of by name (item_pickles.pyx). Such
+# records are never stored in a region.
+#
 #   record_names.pxi      strings, and the names of classes
 #   record_writer.pxi     built-in types and shared references
 #   record_objects.pxi    instances of classes
@@ -29,9 +32,12 @@ from dsm_native.exceptions import CorruptError, NestingTooDeepError
 
 cdef extern from *:
     """
-    /* gcc exhausts its inlining budget before it reaches the steps that run for each item. */
+    /* gcc exhausts its inlining budget before it reaches the steps that run for each item. Without
+       optimization, inlined steps share no stack space, and deep nesting would overflow it. */
+    #ifdef __OPTIMIZE__
     #undef CYTHON_INLINE
     #define CYTHON_INLINE inline __attribute__((always_inline))
+    #endif
     """
     uint64_t swap_bytes "__builtin_bswap64"(uint64_t word)
     int PySys_Audit(const char *event, const char *format, ...) except -1
@@ -47,6 +53,7 @@ cdef enum:  # opcodes, named as in pickletools
     BININT1 = 0x4B
     BININT2 = 0x4D
     NONE = 0x4E
+    BINPERSID = 0x51
     REDUCE = 0x52
     BINUNICODE = 0x58
     EMPTY_LIST = 0x5D
@@ -78,16 +85,26 @@ include "record_objects.pxi"
 include "record_reader.pxi"
 
 
+cdef inline bint is_container(PyObject *value) noexcept:
+    return PyDict_CheckExact(value) or PyTuple_CheckExact(value) or PyList_CheckExact(value)
+
+
 cdef inline bint write_pass(Writer *writer, object value, object reduction) except -1:
+    cdef PyObject *root = <PyObject *>value
     if reduction is not None:
         return write_reduction(writer, value, reduction) and write_opcode(writer, STOP)
-    return write_value(writer, <PyObject *>value, 0) and write_opcode(writer, STOP)
+    if not writer.memoizes and is_container(root):
+        # Most records then need no memo. A cycle through the root is found in its second round.
+        return write_compound(writer, root, NULL, 1) and write_opcode(writer, STOP)
+    return write_value(writer, root, 0) and write_opcode(writer, STOP)
 
 
 cdef bint write_record(Writer *writer, object value, object reduction, unsigned char *buffer,
-                       bint can_grow) except -1:
+                       bint can_grow, PyObject *classes) except -1:
+    writer.classes = classes
     start_writer(writer, buffer, can_grow, False)
-    if reduction is None and is_unsupported_instance(writer, <PyObject *>value):
+    if (reduction is None and not is_container(<PyObject *>value)
+            and is_unsupported_instance(writer, <PyObject *>value)):
         return False
     try:
         if write_pass(writer, value, reduction):
@@ -107,7 +124,7 @@ cdef bint write_record(Writer *writer, object value, object reduction, unsigned 
 
 cdef Py_ssize_t encode_record(object value, unsigned char *buffer) except -1:
     cdef Writer writer
-    return writer.at - buffer if write_record(&writer, value, None, buffer, False) else 0
+    return writer.at - buffer if write_record(&writer, value, None, buffer, False, NULL) else 0
 
 
 cdef bytes record_bytes(object value):
@@ -126,10 +143,14 @@ cdef object own_reduction(object value):
 
 
 cdef bytes reduced_record_bytes(object value, object reduction):
+    return write_bytes(value, reduction, True, NULL)
+
+
+cdef bytes write_bytes(object value, object reduction, bint can_grow, PyObject *classes):
     cdef unsigned char buffer[RECORD_BYTES_MAX]
     cdef Writer writer
     try:
-        if not write_record(&writer, value, reduction, buffer, True):
+        if not write_record(&writer, value, reduction, buffer, can_grow, classes):
             return None
         if writer.grown == NULL:
             return buffer[:writer.at - writer.start]
@@ -139,9 +160,11 @@ cdef bytes reduced_record_bytes(object value, object reduction):
         Py_XDECREF(writer.grown)
 
 
-cdef object read_record(const unsigned char *data, uint64_t length, object find_class):
+cdef object read_record(const unsigned char *data, uint64_t length, object find_class,
+                        PyObject *classes):
     cdef Reader reader
     start_reader(&reader, data, length, find_class)
+    reader.classes = classes
     try:
         if is_record(data, length) and data[length - 1] == STOP and read_opcodes(&reader):
             return <object>reader.stack.items[0]
@@ -155,7 +178,7 @@ cdef object read_record(const unsigned char *data, uint64_t length, object find_
 
 
 cdef object decode_record(const unsigned char *data, uint64_t length):
-    return read_record(data, length, None)
+    return read_record(data, length, None, NULL)
 
 
 def dumps(value):
@@ -168,4 +191,18 @@ def loads(bytes data not None, find_class=None):
 
     `find_class(module, name)` replaces the import of classes, as in `pickle.Unpickler`.
     """
-    return read_record(data, len(data), find_class)
+    return read_record(data, len(data), find_class, NULL)
+
+
+def dump_indexed(value, list classes not None, bint can_grow):
+    """Return a record that refers to each class by its index in the list, or None.
+
+    The result is None if the value needs pickle, holds a function or an unlisted class, or exceeds
+    RECORD_BYTES_MAX without `can_grow`.
+    """
+    return write_bytes(value, None, can_grow, <PyObject *>classes)
+
+
+def load_indexed(bytes data not None, list classes not None):
+    """Return the value of a record from `dump_indexed`. Raises CorruptError for any other bytes."""
+    return read_record(data, len(data), None, <PyObject *>classes)

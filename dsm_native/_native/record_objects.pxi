@@ -132,7 +132,7 @@ cdef inline Plan plan_of(Writer *writer, Class *kind) noexcept:
 
 cdef inline bint is_unsupported_instance(Writer *writer, PyObject *value) noexcept:
     # Spares a value that obviously needs pickle the setup of a memo. Built-in types have no dot.
-    if PyDict_CheckExact(value) or PyType_Check(value):
+    if PyType_Check(value):
         return False
     return (strchr(Py_TYPE(value).tp_name, c'.') != NULL
             or Py_TYPE(value).tp_flags & Py_TPFLAGS_HEAPTYPE
@@ -152,8 +152,19 @@ cdef bint write_global(Writer *writer, PyObject *definition, const ClassName *na
             and write_memoize(writer, memo_entry(writer, definition)))
 
 
+cdef bint write_class_index(Writer *writer, PyObject *kind) except -1:
+    cdef Py_ssize_t index
+    for index in range(min(Py_SIZE(writer.classes), 256)):
+        if PySequence_Fast_ITEMS(writer.classes)[index] == kind:
+            return (write_number(writer, BININT1, index, 1)
+                    and write_created(writer, BINPERSID, kind))
+    return False
+
+
 cdef bint write_class(Writer *writer, PyObject *kind) except -1:
     cdef ClassName name
+    if writer.classes != NULL:
+        return write_class_index(writer, kind)
     return ((Py_TYPE(kind) == &PyType_Type or is_unregistered(Py_TYPE(kind)))
             and name_class(kind, &name) and write_global(writer, kind, &name))
 

@@ -22,6 +22,7 @@ cdef struct Reader:
     bint ran_python
     bint paused_collector
     PyObject *find_class
+    PyObject *classes  # the list that BINPERSID indexes, or NULL
     Stack stack
     Stack memo
 
@@ -272,6 +273,21 @@ cdef bint read_global(Reader *reader) except -1:
     return push(reader, Py_NewRef(<PyObject *>found))
 
 
+cdef bint read_class_index(Reader *reader) except -1:
+    cdef int overflow = 0
+    if reader.classes == NULL or reader.stack.count == reader.base:
+        return False
+    cdef PyObject *number = reader.stack.items[reader.stack.count - 1]
+    cdef int64_t index = (PyLong_AsLongLongAndOverflow(number, &overflow)
+                          if PyLong_CheckExact(number) else -1)
+    if not 0 <= index < Py_SIZE(reader.classes):
+        return False
+    resume_collector(reader)
+    reader.ran_python = True
+    drop_items(&reader.stack, reader.stack.count - 1)
+    return push(reader, Py_NewRef(PySequence_Fast_ITEMS(reader.classes)[index]))
+
+
 cdef PyObject *find_member(PyObject *kind, PyObject *arguments) noexcept:
     # The result of calling an enum with the value of a known member. Borrowed, or NULL.
     if Py_TYPE(kind) == &PyType_Type or not PyType_Check(kind) or Py_SIZE(arguments) != 1:
@@ -411,6 +427,8 @@ cdef bint read_build(Reader *reader) except -1:
 cdef bint read_rare_opcode(Reader *reader, unsigned char opcode) except -1:
     if opcode == GLOBAL:
         return read_global(reader)
+    elif opcode == BINPERSID:
+        return read_class_index(reader)
     elif opcode == NEWOBJ or opcode == REDUCE:
         return read_call(reader, opcode == NEWOBJ)
     elif opcode == BUILD:

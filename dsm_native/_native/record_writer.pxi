@@ -5,11 +5,13 @@
 # reason, an object with one reference cannot occur twice and needs no entry in the memo.
 #
 # Most short records repeat no object. The first pass therefore omits MEMOIZE, and gives up at the
-# first repetition or when the record outgrows its buffer.
+# first repetition or when the record outgrows its buffer. It tracks a short string only as a key
+# of an inner dict, where repetitions are common, and otherwise writes the string again.
 
 cdef enum:
     MEMO_STACK_ENTRIES = 64
     PLANS = 4  # classes whose plans a writer remembers
+    REPEATED_LENGTH_MAX = 64  # of a string that the first pass may write again
     BATCH_ITEMS = 1000  # a container is filled in steps of this size, as by pickle
     UNSEEN = 0  # states of a memo entry; a larger state is MEMOIZED plus the object's index
     UNFINISHED = 1  # the object does not exist yet at this point of the record
@@ -41,6 +43,7 @@ cdef struct Writer:
     unsigned char *at
     unsigned char *end
     PyObject *grown  # the bytes object that has replaced the caller's buffer, or NULL
+    PyObject *classes  # the list of classes that are written as their indexes, or NULL for names
     bint can_grow
     bint memoizes  # whether this pass writes MEMOIZE
     bint needs_second_pass
@@ -89,7 +92,7 @@ cdef bint grow_buffer(Writer *writer, size_t length) except -1:
     cdef size_t used = writer.at - writer.start
     cdef size_t capacity = 2 * used + length + 4 * RECORD_BYTES_MAX
     if not writer.can_grow or not writer.memoizes:
-        writer.needs_second_pass = writer.can_grow
+        writer.needs_second_pass = not writer.memoizes
         return False
     if writer.grown == NULL:
         writer.grown = PyBytes_FromStringAndSize(NULL, capacity)
@@ -190,10 +193,10 @@ cdef inline bint write_created(Writer *writer, unsigned char opcode, PyObject *s
 
 
 cdef inline bint write_reference(Writer *writer, size_t state) except -1:
-    if state == UNFINISHED:  # such as a tuple that contains itself
-        return False
     if not writer.memoizes:
         writer.needs_second_pass = True
+        return False
+    if state == UNFINISHED:  # such as a tuple that contains itself
         return False
     state -= MEMOIZED
     if state < 256:
@@ -266,7 +269,8 @@ cdef bint write_value(Writer *writer, PyObject *value, int depth) except -1:
     return write_compound(writer, value, value, depth + 1)
 
 
-cdef inline bint write_item(Writer *writer, PyObject *value, int depth) except -1:
+cdef inline bint write_item(Writer *writer, PyObject *value, int depth,
+                            bint is_inner_key) except -1:
     # As write_value, with a short path for the commonest item: a short ASCII string.
     cdef unsigned char *at = writer.at
     cdef MemoEntry *entry
@@ -276,7 +280,8 @@ cdef inline bint write_item(Writer *writer, PyObject *value, int depth) except -
     length = PyUnicode_GET_LENGTH(value)
     if length > 255 or <size_t>(writer.end - at) < length + 3:
         return write_value(writer, value, depth)
-    if Py_REFCNT(value) == 1:
+    if not (writer.memoizes or is_inner_key or length > REPEATED_LENGTH_MAX) or (
+            Py_REFCNT(value) == 1):
         writer.at = at + 2 + length
     else:
         entry = memo_entry(writer, value)
@@ -304,7 +309,7 @@ cdef bint write_items(Writer *writer, PyObject *sequence, Py_ssize_t first, Py_s
     if not reserve(writer, 1 + end - first) or not write_opcode(writer, MARK):
         return False
     for i in range(first, end):
-        if not write_item(writer, items[i], depth):
+        if not write_item(writer, items[i], depth, False):
             return False
     return True
 
@@ -345,7 +350,8 @@ cdef inline bint write_dict(Writer *writer, PyObject *mapping, PyObject *shared,
             return False
         while batch and PyDict_Next(mapping, &at, &key, &item):
             batch -= 1
-            if not (write_item(writer, key, depth) and write_item(writer, item, depth)):
+            if not (write_item(writer, key, depth, depth > 1)
+                    and write_item(writer, item, depth, False)):
                 return False
         if not write_opcode(writer, SETITEMS):
             return False
@@ -371,8 +377,9 @@ cdef bint write_compound(Writer *writer, PyObject *value, PyObject *shared, int 
                             Py_SIZE(value))
                 and (shared == NULL or write_memoize(writer, memo_entry(writer, shared))))
     if depth > NESTING_MAX:
+        writer.needs_second_pass = not writer.memoizes  # it may be a cycle through the root
         # For any other value, Python's recursion limit decides, which the program may have raised.
-        if writer.is_plain and writer.grown == NULL:
+        if writer.memoizes and writer.is_plain and writer.grown == NULL:
             raise NestingTooDeepError()
         return False
     if PyDict_CheckExact(value):
@@ -391,5 +398,5 @@ cdef bint write_compound(Writer *writer, PyObject *value, PyObject *shared, int 
     if PyType_Check(value):
         return write_class(writer, value)
     if PyFunction_Check(value):
-        return write_function(writer, value)
+        return writer.classes == NULL and write_function(writer, value)
     return write_instance(writer, value, shared, depth)

@@ -10,6 +10,7 @@ import pickle
 import random
 import struct
 import sys
+import threading
 import uuid
 
 import pytest
@@ -234,3 +235,17 @@ def test_records_nest_up_to_the_limit(region, kind):
         with pytest.raises(dsm.NestingTooDeepError):
             region["value"] = value
     assert count_levels(region["value"]) == NESTING_MAX
+
+
+def test_the_deepest_record_fits_the_stack_of_a_small_thread():
+    values, levels = [nest(NESTING_MAX, kind) for kind in (list, tuple)], []
+    previous = threading.stack_size(1 << 20)
+    try:
+        thread = threading.Thread(
+            target=lambda: levels.extend(count_levels(loads(dumps(one))) for one in values)
+        )
+        thread.start()
+    finally:
+        threading.stack_size(previous)
+    thread.join()
+    assert levels == [NESTING_MAX] * 2

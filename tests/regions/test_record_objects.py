@@ -98,6 +98,25 @@ def test_earlier_releases_take_a_record_for_an_ordinary_pickle():
         assert pickle.loads(data[1:]) == value
 
 
+@pytest.mark.parametrize("length", [1, 2, 700])
+def test_a_cycle_through_the_outermost_container_has_its_length(length):
+    first = last = []
+    for _ in range(length - 1):
+        last.append([])
+        last = last[0]
+    last.append(first)
+    found = [loads(dumps(first))]
+    for _ in range(length):
+        found.append(found[-1][0])
+    assert [at for at, one in enumerate(found) if one is found[0]] == [0, length]
+
+
+def test_a_repeated_string_is_written_once_if_the_record_would_be_long():
+    words = ["repeated" * 4] * 500
+    assert len(dumps(words)) < 1100
+    assert loads(dumps(words)) == words
+
+
 def test_records_of_earlier_releases_are_read():
     data = b"\x80\4}(\x8c\1a(K\1\x8a\x08\0\0\0\0\0\1\0\0)l\x8c\1b}(u\x8c\1c(C\1x\x88tu."
     assert loads(data) == {"a": [1, 1 << 40, ()], "b": {}, "c": (b"x", True)}

@@ -241,6 +241,51 @@ def test_instances_of_the_script_s_classes_return_as_such():
     assert (result.stdout.split(), result.stderr) == (["True"] * 3, "")
 
 
+UNUSUAL_ITEMS = """
+import dataclasses, datetime, dsm_native as dsm
+
+@dataclasses.dataclass
+class Row:
+    number: int
+    extra: object = None
+
+class Late(Row):
+    def __getstate__(self):
+        return {"number": -self.number, "extra": None}
+
+class Missing:
+    def __reduce__(self):
+        return "MISSING"
+
+def triple(number):
+    return 3 * number
+
+def describe(row):
+    extra = row.extra
+    if isinstance(extra, list):
+        extra = extra[0] is row, extra[1] is extra[2]
+    elif callable(extra):
+        extra = extra(2)
+    return type(row)(row.number, "missing" if isinstance(extra, Missing) else extra)
+
+MISSING = Missing()
+rows = [Row(number) for number in range(400)]
+rows[50].extra, rows[100].extra, rows[150].extra = triple, Row, MISSING
+rows[200].extra = [rows[200], *[Row(0)] * 2]
+rows[250].extra = datetime.datetime(2030, 1, 2, tzinfo=datetime.UTC)
+rows[300].extra, rows[301].extra = "x" * 5000, ("same" * 10,) * 200
+expected = [*map(describe, rows), Late(7), Late(8)]
+rows += [Late(7), Late(8)]
+with dsm.Pool(2) as pool:
+    print(pool.map(describe, rows, 20) == list(pool.imap(describe, rows)) == expected)
+"""
+
+
+def test_unusual_items_among_instances_of_a_known_class_are_pickled_as_usual():
+    result = run(UNUSUAL_ITEMS)
+    assert (result.stdout.split(), result.stderr) == (["True"], "")
+
+
 STOPS_IN_A_MAP = """
 import os, signal, sys, dsm_native as dsm
 
