@@ -145,7 +145,7 @@ def _list_inputs_of_children() -> set[int]:
 
 
 def find_private_object(guarded: GuardedScript | None) -> str:
-    """Find a generator, file, connection or held lock of which a new interpreter would create its own.
+    """Find a generator, file, connection or held lock that a new interpreter would not share.
 
     Such an interpreter imports all modules again, and runs the top level of a guarded script.
     """
