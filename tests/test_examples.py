@@ -114,6 +114,12 @@ PROOFS = {
         r"delivered again: 1",
         r"2000 of 2000 items processed, all results right: True",
     ],
+    "task_pipeline": [
+        r"north: 300000 rows, mean 149999\.5",
+        r"hanging: timed out",
+        r"south: 250000 rows, mean 124999\.5",
+        r"huge: exceeded the memory limit",
+    ],
     "feed": [
         r"causal: Cid reads 'At the station\.', and before it 'Where do we meet\?'",
         r"eventual: Cid reads 'At the station\.', and before it None",

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any
 
 from dsm_native._native.completion import complete_task
-from dsm_native._native.mailbox import ENDED, PICKLE, PLAIN, RESULT
+from dsm_native._native.mailbox import ENDED, PICKLE, PLAIN, RESULT, plain
 from dsm_native._native.worker_channel import Task
 from dsm_native.exceptions import DSMError
 from dsm_native.tasks.backlog import Backlog, Lane
@@ -45,6 +45,17 @@ def take_futures(
                 sources.setdefault(value, []).append(position)
                 values[position] = None
     return sources, tuple(arguments.values()), keywords
+
+
+def encode_others(
+    payloads: TaskPayloads, args: tuple[Any, ...], kwargs: dict[str, Any], read_only: bool
+) -> tuple[Any, int, Any]:
+    """Encode the arguments that `take_futures` has returned, as the body of a `Dependent`."""
+    if not all(map(partial(plain, payloads._handle), (*args, *kwargs.values()))):
+        return payloads.encode_call(args, kwargs)  # also if there is a session to send
+    if len(args) == 1 and not kwargs and not read_only:
+        return None, PLAIN, None
+    return (args, kwargs), PLAIN, None  # immutable values need no snapshot
 
 
 class Dependent:

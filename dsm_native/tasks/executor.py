@@ -28,7 +28,7 @@ from dsm_native.regions.region import Region
 from dsm_native.shipping.pickling import tasks_are_submitted
 from dsm_native.tasks.backlog import Lane
 from dsm_native.tasks.callbacks import Calls
-from dsm_native.tasks.dependencies import Dependent, take_futures
+from dsm_native.tasks.dependencies import Dependent, encode_others, take_futures
 from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.maps import Chunked, Counted, results_of, rows_of, start_map
 from dsm_native.tasks.memory_limit import Limited, MemoryLimit, check_memory_limit
@@ -164,10 +164,10 @@ class ClusterExecutor(futures.Executor):
                 if issubclass(type(value), futures.Future):
                     sources, args, kwargs = take_futures(args, kwargs)
                     break
-            if is_single and sources is None:
+            if sources is not None:
+                body, codec, payloads = encode_others(encoder, args, kwargs, self._read_only)
+            elif is_single:
                 body, codec, payloads = encoder.encode(args[0])
-            elif is_single and not self._read_only and plain(scheduler._handle, None):
-                body, codec = None, 0  # there is no session to send, so the result is the body
             else:
                 body, codec, payloads = encoder.encode_call(args, kwargs)
         future: TaskFuture[Any] = TaskFuture(scheduler, self)

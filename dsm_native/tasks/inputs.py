@@ -10,9 +10,9 @@ import pickle
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from dsm_native._native.mailbox import CALL, PICKLE, SPLIT_CALL
+from dsm_native._native.mailbox import CALL, PLAIN, SPLIT_CALL
 from dsm_native.attached import current
-from dsm_native.tasks.payloads import Encoded, Payloads
+from dsm_native.tasks.payloads import INLINE_BYTES, Encoded, Payloads
 from dsm_native.tasks.reuse import map_argument
 from dsm_native.tasks.spill import SpillFile
 
@@ -39,10 +39,24 @@ def join_call(
     payloads: Payloads, call: Input, inputs: list[tuple[Input, list[Position]]], read_only: bool
 ) -> Encoded:
     """Encode a call in which each input takes the place of the arguments at its positions."""
-    spill = None if payloads.spill is None else payloads.spill.address
     parts = [(value.payload, value.codec, positions) for value, positions in inputs]
-    data = pickle.dumps(_Join(spill, call.payload, call.codec, parts, read_only), 5)
+    if call.codec == PLAIN and not any(codec for _, codec, _ in parts):
+        joined: Any = _fill(call.payload, parts)
+    else:
+        spill = None if payloads.spill is None else payloads.spill.address
+        joined = _Join(spill, call.payload, call.codec, parts, read_only)
+    data = pickle.dumps(joined, 5)
+    if len(data) <= INLINE_BYTES:
+        return data, CALL, ()
     return payloads.pack(data, [], CALL, SPLIT_CALL)
+
+
+def _fill(call: Any, parts: list[Any]) -> tuple[list[Any], dict[str, Any]]:
+    args, kwargs = list(call[0]), dict(call[1])
+    for value, _, positions in parts:
+        for position in positions:
+            (args if type(position) is int else kwargs)[position] = value
+    return args, kwargs
 
 
 @lru_cache(maxsize=64)
@@ -57,14 +71,12 @@ def _in_place(_key: bytes, view: memoryview) -> memoryview:
 
 
 def _decode_call(
-    spill: Any, call: bytes, call_codec: int, parts: list[Any], read_only: bool
+    spill: Any, call: Any, call_codec: int, parts: list[Any], read_only: bool
 ) -> tuple[list[Any], dict[str, Any]]:
     decode = _payloads_of(current()._handle, spill).decode
-    args, kwargs = decode(call_codec, call)
-    args = list(args)
-    for value, codec, positions in parts:
-        if codec >= PICKLE:
-            value = decode(codec, value, _in_place if read_only else map_argument)
-        for position in positions:
-            (args if type(position) is int else kwargs)[position] = value
-    return args, kwargs
+    own = _in_place if read_only else map_argument
+    decoded = [
+        (value if codec == PLAIN else decode(codec, value, own), PLAIN, positions)
+        for value, codec, positions in parts
+    ]
+    return _fill(call if call_codec == PLAIN else decode(call_codec, call), decoded)

@@ -167,6 +167,11 @@ def test_nested_task_of_another_executor_has_no_limit(shared):
         assert limited.submit(outer).result(WAIT_S) == 300 * MIB
 
 
+def test_detached_task_has_the_limit_of_its_executor(cluster):
+    future = cluster.executor(detach=True, memory_limit="32M").submit(bytes, 200 * MIB)
+    assert isinstance(future.exception(WAIT_S), MemoryError)
+
+
 def test_forked_pool_does_not_count_inherited_memory():
     inherited = mmap.mmap(-1, 500 * MIB, flags=mmap.MAP_PRIVATE)
     with inherited, dsm.Pool(1, start_method="fork", memory_limit="64M") as pool:
