@@ -90,6 +90,16 @@ with gevent.Timeout(30), dsm.open(sys.argv[1], linger=0) as cluster:
     assert [greenlet.get() for greenlet in waiting] == [1, 2, 3, True, 0, True]
     assert not cluster.event("never").wait(0.01)
 
+    for source in (queue, channels[0]):  # a consumer with a backlog
+        order = []
+        for number in range(3):
+            source.put(number)
+        gevent.spawn(order.append, "other")
+        for _ in range(3):
+            monkey.get_original("time", "sleep")(0.001)
+            order.append(source.get())
+        assert order == ["other", 0, 1, 2], order
+
     gates = [cluster.lock("a"), cluster.lock("b", reentrant=True), cluster.semaphore("c", 1)]
     for gate in [*gates, region.lock("d")]:
         order = []

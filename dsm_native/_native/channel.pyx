@@ -19,6 +19,8 @@ from libc.stdint cimport UINT32_MAX
 from dsm_native._native.sync_limit import read_limit
 from dsm_native.exceptions import DSMError, MessagesLostError, QueueEmptyError
 
+include "backlog.pxi"
+
 
 cdef extern from "channel/channel.h" nogil:
     enum:
@@ -250,6 +252,8 @@ cdef class ChannelCore(SyncCore):
         """
         cdef Attempt what
         cdef double limit = seconds_of(timeout), left
+        if block:
+            give_way()
         message = self._next(ABSENT)
         if message is not ABSENT:
             return message

@@ -34,6 +34,7 @@ from dsm_native.exceptions import (
     ForkedError, KeyNotFoundError, QueueEmptyError, QueueFullError, UsageError,
 )
 
+include "backlog.pxi"
 include "durations.pxi"
 
 
@@ -281,6 +282,8 @@ cdef class QueueCore(SyncCore):
         cdef Attempt what
         what.action = GET
         what.item = item
+        if limit != 0:
+            give_way()
         while True:
             if not self.tries(&what) and not (limit != 0 and self.polls(&what)):
                 came = self.waits(&what, ITEMS, limit) if limit else self.inherits(&what)
