@@ -1,7 +1,7 @@
-"""The process of an actor or a keeper: `python -m dsm_native.resident_main CLUSTER KEY ID LOCK`.
+"""An actor or a keeper: `python -m dsm_native.resident_main CLUSTER KEY ID DIRECTORY`.
 
-KEY is the hexadecimal key of the resident's record (residents/registry.py). LOCK is the descriptor
-of the file lock that keeps the cluster alive until a keeper has attached, or -1 for an actor.
+KEY is the hexadecimal key of the resident's record (residents/registry.py). A keeper inherits a
+file lock that keeps the cluster alive until it has attached.
 """
 
 from __future__ import annotations
@@ -15,16 +15,18 @@ from dsm_native._native.handle import VISITOR, Handle
 from dsm_native.attached import set_current
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError
+from dsm_native.residents.registry import KEEPER, LOCK
+from dsm_native.tasks.memory_limit import drop_inherited_ceiling
 
 
-def _run_keeper(name: str, program: str, descriptor: int) -> None:
+def _run_keeper(name: str, program: str) -> None:
     from dsm_native.residents.keeper import Keeper
 
     # The script's definitions are looked up in `__main__`, so it must have none of its own.
     sys.modules["__resident__"] = sys.modules["__main__"]
     sys.modules["__main__"] = ModuleType("__main__")
     with Cluster._of(Handle.attach(name), 10.0) as cluster:
-        os.close(descriptor)
+        os.close(LOCK)
         Keeper(cluster, program).run()
 
 
@@ -36,13 +38,17 @@ def _run_actor(name: str, key: str, actor_id: str) -> None:
     ActorProcess(cluster._handle, key, actor_id).run()
 
 
-def main(name: str, key: str, resident_id: str, descriptor: str) -> None:
+def main(name: str, key: str, resident_id: str, directory: str) -> None:
     """Run the resident until it is no longer needed, or the cluster stops."""
+    drop_inherited_ceiling()
+    key = bytes.fromhex(key).decode()
+    with contextlib.suppress(OSError):  # a deploy may have removed it
+        os.chdir(directory)
     with contextlib.suppress(ClosedError, ClusterNotFoundError):
-        if int(descriptor) >= 0:
-            _run_keeper(name, resident_id, int(descriptor))
+        if key.startswith(KEEPER):
+            _run_keeper(name, resident_id)
         else:
-            _run_actor(name, bytes.fromhex(key).decode(), resident_id)
+            _run_actor(name, key, resident_id)
 
 
 if __name__ == "__main__":

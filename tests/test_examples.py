@@ -81,6 +81,7 @@ PROOFS = {
         r"type: ndarray \(1000, 1000\) writeable: False",
         r"after the cluster has ended, the view is unchanged: True",
     ],
+    "model_service": [r"score: 3", r"report of a killed worker: 4", r"models loaded: 1"],
     "web_workers": [
         r"300 requests, 3 workers killed; the last answer: visitor 300",
         r"all workers exited, and the count is complete: True",

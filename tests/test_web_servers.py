@@ -6,15 +6,17 @@ import math
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import threading
 from http.client import HTTPException
+from urllib.parse import urlsplit
 from urllib.request import urlopen
 
 import psutil
 import pytest
-from processes import ROOT, environment, eventually, free_port, gone
+from processes import ROOT, await_exit, environment, eventually, free_port, gone
 
 import dsm_native as dsm
 
@@ -42,6 +44,27 @@ async def asgi(scope, receive, send):
     if scope["type"] == "http":
         await send({{"type": "http.response.start", "status": 200, "headers": []}})
         await send({{"type": "http.response.body", "body": answer()}})
+"""
+JOBS_APP = """
+import os, time, dsm_native as dsm
+cluster = dsm.open({name!r}, nodes=1, stripes=64)
+jobs = cluster.executor(detach=True)
+
+class Tickets:
+    count = 0
+    def take(self):
+        self.count += 1
+        return self.count
+
+def report(ticket):
+    while "released" not in cluster:
+        time.sleep(0.01)
+    return ticket
+
+def wsgi(environ, start_response):
+    ticket = cluster.actor(Tickets, name="tickets").take().result()
+    start_response("200 OK", [])
+    return [f"{{os.getpid()}} {{jobs.submit(report, ticket).id}}".encode()]
 """
 GUNICORN_SETTINGS = """
 def post_worker_init(worker):
@@ -167,3 +190,31 @@ def test_the_application_and_the_command_of_the_documents(name, tmp_path):
             served.terminate()
         served.wait(60)
     gone(name)
+
+
+@pytest.mark.parametrize("options", [["--preload"], ["-k", "gevent"]], ids=["preloaded", "gevent"])
+def test_detached_tasks_and_an_actor_outlive_recycled_workers(name, tmp_path, options):
+    pytest.importorskip("gunicorn")
+    pytest.importorskip("gevent")
+    (tmp_path / "app.py").write_text(JOBS_APP.format(name=name))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"http://127.0.0.1:{listener.getsockname()[1]}/"
+        command = ["gunicorn", "--max-requests", "10", "--log-level", "error", *options, "app:wsgi"]
+        server = subprocess.Popen(
+            [sys.executable, "-m", *command, "-b", f"fd://{listener.fileno()}"],
+            cwd=tmp_path,
+            env=environment(),
+            pass_fds=[listener.fileno()],
+        )
+    try:
+        answers = [urlopen(address, timeout=60).read().decode().split() for _ in range(10)]
+        await_exit(int(answers[0][0]))
+        answers.append(urlopen(address, timeout=60).read().decode().split())
+    finally:
+        server.terminate()
+        server.wait()
+    with pytest.raises(ConnectionRefusedError):  # no resident has inherited the socket
+        socket.create_connection(("127.0.0.1", urlsplit(address).port)).close()
+    with dsm.attach(name) as cluster:
+        cluster["released"] = True
+        assert [cluster.task(task_id).result(60) for _, task_id in answers] == [*range(1, 12)]

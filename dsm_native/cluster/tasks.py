@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from operator import length_hint
 
 from dsm_native._base.threads import importing
-from dsm_native._base.validation import check_seconds
+from dsm_native._base.validation import check_flag, check_seconds
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.cluster.data import Data
@@ -339,9 +339,7 @@ class Tasks(Data):
 
 def _check_detach(detach: object, result_ttl: Duration | None, read_only_args: bool) -> float:
     """Validate the settings of detached tasks, and return the `result_ttl` in seconds."""
-    if detach not in (True, False):
-        raise UsageError(f"detach must be True or False, not {detach!r}")
-    if detach and read_only_args:
+    if check_flag("detach", detach) and read_only_args:
         raise UsageError(
             "cannot use read_only_args with detach=True: a detached task gets its own copy of the "
             "arguments; store large arrays in a region and pass their keys"

@@ -333,8 +333,16 @@ class Application:
         initargs: tuple[Any, ...] = (),
         max_tasks_per_child: Count | None = None,
         read_only_args: bool = False,
+        memory_limit: Count | str | None = None,
+        detach: bool = False,
+        result_ttl: Duration | None = None,
     ) -> ClusterExecutor:
         """Create an executor on this host's nodes. See `Cluster.executor`."""
+        if detach or result_ttl is not None:
+            raise UsageError(
+                "cannot detach the tasks of an etcd application: other hosts could not find them; "
+                "use .host.executor(detach=True) and .host.task(id) on one host"
+            )
         executor: ClusterExecutor = self.host.executor(
             max_workers,
             retries=retries,
@@ -343,6 +351,7 @@ class Application:
             initargs=initargs,
             max_tasks_per_child=max_tasks_per_child,
             read_only_args=read_only_args,
+            memory_limit=memory_limit,
         )
         return executor
 

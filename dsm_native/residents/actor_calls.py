@@ -89,6 +89,12 @@ class ActorFuture(ResidentFuture[Result]):
             "end; use cancel() for a queued call, or stop_actor()"
         )
 
+    def __reduce__(self) -> NoReturn:
+        raise UsageError(
+            "cannot pickle the future of an actor's call: only a direct argument is replaced by "
+            "its result; pass each future as an argument of its own, or pass future.result()"
+        )
+
 
 class Link:
     """The calls from this process to one actor."""
@@ -165,7 +171,7 @@ class Link:
 
     def started(self) -> tuple[int, int]:
         """Return the number of the latest call that has started, and the pid that started it."""
-        return divmod(self._progress.get(self._progress_key, 0), 1 << PID_BITS)
+        return divmod(int(self._progress.get(self._progress_key, 0)), 1 << PID_BITS)
 
     def cancel(self, future: ActorFuture[Any]) -> None:
         """Cancel a call if it has not started."""
@@ -269,6 +275,7 @@ class Caller:
         self.links: dict[str, Link] = {}  # by actor id
         cached_region(handle, PROGRESS).put(self.identity, True)
         self._replies = actor_records.queue_of(handle, self.identity)
+        self._spinner = messages.Spinner(self._replies)
         self._receiving = _thread.RLock()  # a signal handler may wait for a call too
         self._arrived: deque[Any] = deque()
         self._check_at = 0.0
@@ -330,6 +337,8 @@ class Caller:
         """Deliver one reply. Return False if none arrives in time."""
         arrived = self._arrived
         if not arrived:
+            if seconds > 0:
+                self._spinner.spin()
             try:  # as above, an interrupt cannot lose the reply
                 arrived.extend(map(self._replies.get, (seconds > 0,), (max(0.0, seconds),)))
             except QueueEmptyError:
@@ -350,17 +359,18 @@ class Caller:
             self._receive_one(0.0)
 
     def _collect(self) -> None:
-        future: ActorFuture[Any] | None = None
         while True:
-            is_closed = self.handle.closed
-            if future is None or future._state != "PENDING":
-                future = None
-                with contextlib.suppress(_queue.Empty):
-                    future = self._watched.get(timeout=0 if is_closed else IDLE_S)
+            is_closed, future = self.handle.closed, None
+            with contextlib.suppress(_queue.Empty):
+                future = self._watched.get(timeout=0 if is_closed else IDLE_S)
+            if future is not None and future._state != "PENDING":
+                continue
             if future is not None or is_closed or any(one.sent for one in [*self.links.values()]):
                 with self._receiving, contextlib.suppress(DSMError):
                     self.receive(future, 0.0 if future is None else time.monotonic() + IDLE_S)
-            if is_closed and future is None:
+            if future is not None:
+                self._watched.put(future)  # at the end, so that it retains no finished future
+            elif is_closed:
                 return
 
 

@@ -19,7 +19,13 @@ from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread
 from dsm_native._native.handle import Handle
 from dsm_native._native.waiting import process_self
-from dsm_native.exceptions import ClosedError, DSMError, QueueEmptyError
+from dsm_native.exceptions import (
+    ClosedError,
+    CorruptError,
+    DSMError,
+    LockTimeoutError,
+    QueueEmptyError,
+)
 from dsm_native.nodes import output
 from dsm_native.nodes.preparation import take_over
 from dsm_native.regions.hidden import cached_region
@@ -55,10 +61,12 @@ class ActorProcess:
         Thread(self._watch, name="dsm actor watch").start()
         if not self._construct():
             return
+        spinner = messages.Spinner(self._calls)
         while not self._is_stopped:
             try:
+                spinner.spin()
                 item = self._calls.get(True, SLICE_S)
-            except QueueEmptyError:
+            except (QueueEmptyError, LockTimeoutError, CorruptError):  # keep the object
                 continue
             self._serve(*messages.split(item))
             del item

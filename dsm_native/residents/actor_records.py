@@ -31,6 +31,7 @@ from dsm_native.tasks.outcomes import failure
 NAMED, UNNAMED = "actor:", "unnamed:"  # the starts of keys
 CONSTRUCTORS = OWN_REGIONS + "constructors"  # actor id -> the pickle of (class, args, kwargs)
 PROGRESS = OWN_REGIONS + "actor progress"
+QUEUE = OWN_REGIONS + "actor."  # the start of the name of a queue of calls or replies
 PID_BITS = 22
 _IDENTITY = struct.Struct("<IQ4s")  # of a caller or an actor: a process, and random bytes
 IDENTITY_BYTES = _IDENTITY.size
@@ -50,7 +51,7 @@ def is_alive(identity: bytes) -> bool:
 
 def queue_of(handle: Handle, identity: bytes) -> Queue[Any]:
     """Open the queue of an actor's calls, or of a caller's replies."""
-    return Queue(handle, f"{OWN_REGIONS}actor.{identity.hex()}", 0, False)
+    return Queue(handle, QUEUE + identity.hex(), 0, False)
 
 
 def delete_queue(queue: Queue[Any]) -> None:

@@ -12,7 +12,7 @@ from dsm_native import attached
 from dsm_native._base.validation import check_object_name
 from dsm_native._native.handle import Handle
 from dsm_native._native.waiting import process_self
-from dsm_native.exceptions import KeyNotFoundError, UsageError
+from dsm_native.exceptions import ClosedError, KeyNotFoundError, UsageError
 from dsm_native.nodes.output import share_output_files
 from dsm_native.nodes.preparation import current_environment
 from dsm_native.regions.hidden import cached_region
@@ -121,15 +121,17 @@ def open_actor(handle: Handle, cls: Any, args: Any, kwargs: Any, name: str | Non
 
 def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -> Resident:
     """Create the actor unless its key has one, and wait until a constructor has returned."""
-    is_created = False
+    is_created, awaited = False, ""
     while True:
         record = actor_records.supervise(handle, key) if registry.is_in_use(handle) else None
         if is_created and (record is None or record.id != wanted.id):
-            return wanted  # another process has stopped it already, which its calls report
+            raise ClosedError(
+                f"cannot create the actor of {wanted.title}: another process has stopped it during "
+                "its constructor; create it again"
+            )
         if record is None:
             is_created = _create(handle, key, wanted, constructor)
-        elif record.failure is not None and is_created:
-            actor_records.remove(handle, key, record.id)
+        elif record.failure is not None and (is_created or record.id == awaited):
             raise failure_of(*record.failure)
         elif record.failure is not None:
             time.sleep(20 * _READY_POLL_S)  # its creator may be about to read the failure
@@ -142,6 +144,7 @@ def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -
         elif record.is_ready:
             return record
         else:
+            awaited = record.id
             time.sleep(_READY_POLL_S)
 
 

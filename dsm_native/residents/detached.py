@@ -19,6 +19,7 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from dsm_native import attached
 from dsm_native._base.threads import Thread
+from dsm_native._base.validation import check_flag
 from dsm_native._native.handle import Handle
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
@@ -92,18 +93,24 @@ class DetachedFuture(ResidentFuture[Result]):
         return self.cancelled()
 
     def interrupt(self, force: bool = False) -> bool:
-        """Stop the task, whether it is queued or running. `result` then raises CancelledError.
+        """Stop the task, whether it is queued or running. The future is cancelled at once.
+
+        A running task gets a KeyboardInterrupt and is not retried.
 
         Args:
             force: Whether to kill a worker whose task does not stop after its KeyboardInterrupt.
 
         Returns:
             False if the task had already finished.
+
+        Raises:
+            UsageError: If `force` is not a bool.
         """
+        check_flag("force", force)
         if not self.done():
             self._ledger.finish(self.id, CANCELLED)
         if self.cancelled() and self.id in self._ledger.calls:
-            self._ledger.notify(self.id, bool(force))
+            self._ledger.notify(self.id, force)
         return self.cancelled()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -182,7 +189,7 @@ def _watcher_of(handle: Handle) -> _Watcher:
     return watcher
 
 
-class Input:
+class TaskResult:
     """Stands for the result of another detached task among a task's arguments."""
 
     def __init__(self, task_id: str) -> None:
@@ -243,6 +250,7 @@ class DetachedExecutor(futures.Executor):
             name_of(fn),
             self._result_ttl,
             self._settings["retries"],
+            self._settings["memory_limit"],
             self._encode_settings(),
             tuple(inputs),
             attached.own() is not None,
@@ -268,7 +276,7 @@ class DetachedExecutor(futures.Executor):
     def _encode_settings(self) -> bytes:
         """Pickle the settings once. The initializer is pickled apart, for the nodes alone."""
         if not self._pickled_settings:
-            settings = dict(self._settings)
+            settings: dict[str, Any] = {**self._settings, "memory_limit": None}
             initializer, arguments = settings["initializer"], settings.pop("initargs")
             if initializer is not None:
                 settings["initializer"] = pickled(functools.partial(initializer, *arguments))
@@ -339,7 +347,7 @@ def detach_executor(cluster: Any, executor: ClusterExecutor, result_ttl: float) 
         "initializer": initializer,
         "initargs": initargs,
         "max_tasks_per_child": executor._task_limit,
-        "memory_limit": executor._memory_limit and executor._memory_limit.size,
+        "memory_limit": executor._memory_limit,
     }
     return DetachedExecutor(cluster, result_ttl, settings)
 
@@ -355,4 +363,4 @@ def _replace_future(handle: Handle, value: Any, inputs: list[str]) -> Any:
             "process; pass the future's result, or detach its task in the same cluster"
         )
     inputs.append(value.id)
-    return Input(value.id)
+    return TaskResult(value.id)

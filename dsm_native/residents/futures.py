@@ -26,8 +26,11 @@ RESULT, FAILURE, CANCELLED, ERROR = range(4)
 
 
 def encode_failure(error: BaseException) -> bytes:
-    """Serialize an exception with its traceback. Never raises."""
-    return pickle.dumps(failure(error), 5)
+    """Serialize an exception with its traceback from the user's function on. Never raises."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_globals.get("__package__") == __package__:
+        trace = trace.tb_next
+    return pickle.dumps(failure(BaseException.with_traceback(error, trace)), 5)
 
 
 class ResidentFuture(futures.Future[Result]):

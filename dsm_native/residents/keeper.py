@@ -29,6 +29,7 @@ from dsm_native.exceptions import (
     ClosedError,
     DSMError,
     KeyNotFoundError,
+    LockTimeoutError,
     QueueEmptyError,
     WorkerLostError,
 )
@@ -36,10 +37,11 @@ from dsm_native.nodes.preparation import take_over
 from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.sessions import handed
 from dsm_native.residents import registry
-from dsm_native.residents.detached import Input
+from dsm_native.residents.detached import TaskResult
 from dsm_native.residents.futures import CANCELLED, FAILURE, RESULT, encode_failure
 from dsm_native.residents.ledger import Header, Ledger, Run
 from dsm_native.shipping.pickling import pickled
+from dsm_native.tasks.memory_limit import Limited
 
 IDLE_S = 2.0  # how long the keeper waits for another task while other processes are attached
 SCAN_INTERVAL_S = 2.0  # between searches for calls whose submitter was killed before it notified
@@ -69,13 +71,15 @@ def _load_call(task_id: str) -> tuple[Any, ...]:
     function, args, kwargs = pickle.loads(data)
 
     def resolve(value: Any) -> Any:
-        if type(value) is not Input:
+        if type(value) is not TaskResult:
             return value
         outcome = ledger.read_outcome(value.task_id)
         assert outcome is not None  # the keeper has waited for it
         return pickle.loads(outcome[1])
 
     kwargs = {name: resolve(value) for name, value in kwargs.items()}
+    if header.memory_limit is not None:
+        function = Limited(function, header.memory_limit)
     return ledger, task_id, header, partial(function, *map(resolve, args), **kwargs)
 
 
@@ -171,14 +175,14 @@ class Keeper:
         )
 
     def _read_inbox(self) -> None:
-        with contextlib.suppress(QueueEmptyError):
+        with contextlib.suppress(QueueEmptyError, LockTimeoutError):
             for count in range(max(1, self._inbox.qsize())):
                 task_id, force = self._inbox.get(count == 0, SLICE_S)
                 future = self._submitted.get(task_id)
                 if future is None and task_id:
                     self._waiting[task_id] = ""
                 elif future is not None and force is not None:
-                    future._scheduler.abandon(future)
+                    future.interrupt(force)
 
     def _submit_waiting(self) -> None:
         for task_id in list(self._waiting):

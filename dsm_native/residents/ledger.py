@@ -30,6 +30,7 @@ from dsm_native.residents import registry
 from dsm_native.residents.futures import CANCELLED, FAILURE, encode_failure
 from dsm_native.residents.registry import KEEPER, NO_PROCESS, Process, Resident, discard, swap
 from dsm_native.sync.queues import Queue
+from dsm_native.tasks.memory_limit import MemoryLimit
 
 CALLS = OWN_REGIONS + "detached calls"
 RUNS = OWN_REGIONS + "detached runs"
@@ -49,6 +50,7 @@ class Header(NamedTuple):
     name: str
     result_ttl: float
     retries: int
+    memory_limit: MemoryLimit | None  # the node applies it, to the user's function alone
     settings: bytes  # a pickle of the keywords of `Cluster.executor`
     inputs: tuple[str, ...]  # the tasks whose results are arguments
     is_nested: bool  # whether a task submitted it, and may wait for it

@@ -1,4 +1,4 @@
-"""Encodes the calls and replies of actors as queue items.
+"""Encodes the calls and replies of actors as queue items, and polls for them.
 
 An item is a head and a pickle. If the pickle has large buffers, the item is a tuple of that and the
 buffers, which the queue then stores without another copy.
@@ -7,15 +7,20 @@ buffers, which the queue then stores without another copy.
 from __future__ import annotations
 
 import pickle
+import time
 from typing import Any
 
 from dsm_native._native.handle import Handle
 from dsm_native.regions.sessions import handed
 from dsm_native.shipping.pickling import pickled
+from dsm_native.sync.queues import Queue
 from dsm_native.tasks.payloads import LARGE_BYTES
 
 Body = tuple[Any, Any]  # a pickle and its out-of-band buffers
 
+SPIN_S = 100e-6  # longer than the other side takes to wake up and run a trivial call
+_POLL_GAP_S = 2e-6  # leaves the queue's lock to the sender
+_SKIPS_MAX = 256
 _ATOMS = frozenset({int, float, bool, str, bytes, type(None)})
 
 
@@ -44,3 +49,30 @@ def join(head: bytes, body: Body) -> Any:
 def split(item: Any) -> Body:
     """Return the bytes of an item, which start with its head, and its buffers."""
     return (item, ()) if type(item) is bytes else item
+
+
+class Spinner:
+    """Polls a queue briefly before its reader sleeps, which saves a wake-up between quick calls.
+
+    After each consecutive failure it skips twice as many waits, so slow methods and busy CPUs cost
+    almost no polling.
+    """
+
+    def __init__(self, queue: Queue[Any]) -> None:
+        self._counts = queue._counts
+        self._skips = self._penalty = 0
+
+    def spin(self) -> None:
+        """Return when the queue has an item, or after at most SPIN_S."""
+        if self._skips > 0:
+            self._skips -= 1
+            return
+        clock = time.perf_counter
+        end = clock() + SPIN_S
+        while not self._counts()[0]:
+            if (poll_at := clock() + _POLL_GAP_S) > end:
+                self._skips = self._penalty = min(_SKIPS_MAX, 2 * self._penalty + 1)
+                return
+            while clock() < poll_at:
+                pass
+        self._penalty //= 2

@@ -13,12 +13,14 @@ import fcntl
 import os
 import pickle
 import signal
+import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._base.threads import Thread, importing
+from dsm_native._base.threads import Thread
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.handle import Handle
 from dsm_native._native.region import RegionCore
@@ -33,6 +35,7 @@ RECORDS = OWN_REGIONS + "residents"  # key -> Resident as a tuple
 LAUNCHES = OWN_REGIONS + "launches"  # Resident.id -> the pickle of a Launch
 PROGRAM = "dsm_native.resident_main"
 KEEPER = "keeper:"  # the start of a keeper's key
+LOCK = 3  # in a new keeper: the descriptor of the file lock that keeps the cluster alive
 FAILED_STARTS_MAX = 8  # consecutive processes that ended before they were ready
 EXIT_S = 0.5  # for a resident to exit by itself before it is killed
 _KILL_S = 5.0  # for the kernel to end a killed process
@@ -174,11 +177,10 @@ def start(
     if data is None:
         return  # the resident has just been removed
     with open(f"{FOLDER}/{control_of(handle.name)}", "rb") as control:
-        descriptor = control.fileno() if key.startswith(KEEPER) else -1
-        if descriptor >= 0:
-            file_lock(descriptor, F_OFD_SETLKW, fcntl.F_RDLCK)
-        arguments = [handle.name, key.encode().hex(), record.id, str(descriptor)]
-        pid = _spawn(pickle.loads(data), arguments, descriptor)
+        lock = control.fileno() if key.startswith(KEEPER) else None
+        if lock is not None:
+            file_lock(lock, F_OFD_SETLKW, fcntl.F_RDLCK)
+        pid = _spawn(pickle.loads(data), [handle.name, key.encode().hex(), record.id], lock)
     process = pid, _start_ticks(pid)
     try:
         if process[1]:  # otherwise the child enters itself
@@ -190,26 +192,35 @@ def start(
         Thread(_reap, (pid, on_exit), name="dsm resident reaper").start()
 
 
-def _spawn(launch: Launch, arguments: list[str], descriptor: int) -> int:
-    """Start the process. It shares no stream or terminal with this one, which it may outlive."""
-    with importing:
-        import subprocess
-
+def _spawn(launch: Launch, arguments: list[str], lock: int | None) -> int:
+    """Start the process. It shares no file or terminal with this one, which it may outlive."""
     words = launch.command
-    if os.path.isabs(words[0]) and not os.path.exists(words[0]):  # a deploy has removed it
+    if not os.path.exists(words[0]):  # a deploy has removed the interpreter
         words = [*command()[:-1], PROGRAM]
-    child = subprocess.Popen(
-        [*words, *arguments],
-        cwd=launch.directory if os.path.isdir(launch.directory) else "/",
-        env=launch.variables,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        pass_fds=[descriptor] if descriptor >= 0 else [],
-        start_new_session=True,
-    )
-    child.returncode = 0  # `_reap` waits for it, so `subprocess` must not warn that it still runs
-    return child.pid
+    actions: list[tuple[Any, ...]] = []
+    for number in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # it has been closed since
+            if os.get_inheritable(number):
+                actions.append((os.POSIX_SPAWN_CLOSE, number))
+    with contextlib.ExitStack() as opened:
+        if lock is not None:  # a copy, because the lock may have that number already
+            opened.callback(os.close, copy := fcntl.fcntl(lock, fcntl.F_DUPFD_CLOEXEC, LOCK + 1))
+            actions.append((os.POSIX_SPAWN_DUP2, copy, LOCK))
+        actions += [(os.POSIX_SPAWN_OPEN, number, os.devnull, os.O_RDWR, 0) for number in range(3)]
+        # The versions of gevent, and its `subprocess`, work only in the main thread.
+        monkey = sys.modules.get("gevent.monkey")
+        spawn = partial(
+            monkey.get_original("os", "posix_spawn") if monkey else os.posix_spawn,
+            words[0],
+            [*words, *arguments, launch.directory],
+            launch.variables,
+            file_actions=actions,
+            setsigmask=(),
+        )
+        try:
+            return int(spawn(setsid=True))
+        except NotImplementedError:  # Python was built for an old C library
+            return int(spawn(setpgroup=0))
 
 
 def _start_ticks(pid: int) -> int:

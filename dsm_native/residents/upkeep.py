@@ -10,10 +10,11 @@ import contextlib
 from typing import Any
 
 from dsm_native._native.handle import Handle
+from dsm_native._native.sync import named_objects
 from dsm_native._native.waiting import process_alive
 from dsm_native.exceptions import DSMError
 from dsm_native.residents import actor_records, registry
-from dsm_native.residents.actor_records import CONSTRUCTORS, NAMED
+from dsm_native.residents.actor_records import CONSTRUCTORS, NAMED, QUEUE
 from dsm_native.residents.ledger import find_ledger
 from dsm_native.residents.registry import KEEPER, Resident
 
@@ -42,9 +43,12 @@ def describe(handle: Handle) -> dict[str, Any]:
     """Return the entries "actors" and "detached_tasks" of `Cluster.stats`."""
     actors, running, queued, results = [], [], 0, 0
     with contextlib.suppress(DSMError):  # a lost node must not hide the other statistics
+        # Unlike `qsize`, this does not wait for a queue's lock.
+        named = named_objects(handle).values()
+        lengths = {name: state[0] for kind, name, state in named if kind == "queue" and state}
         for key, record in sorted(registry.read_all(handle).items()):
             if not key.startswith(KEEPER):
-                actors.append(_describe_actor(handle, key, record))
+                actors.append(_describe_actor(key, record, lengths.get(QUEUE + record.id, 0)))
         if (ledger := find_ledger(handle)) is not None:
             started = [task_id for task_id in ledger.runs if task_id in ledger.calls]
             for task_id in sorted(started):
@@ -58,7 +62,7 @@ def describe(handle: Handle) -> dict[str, Any]:
     return {"actors": actors, "detached_tasks": tasks}
 
 
-def _describe_actor(handle: Handle, key: str, record: Resident) -> dict[str, Any]:
+def _describe_actor(key: str, record: Resident, queued: int) -> dict[str, Any]:
     is_alive = process_alive(*record.process)
     state = "failed" if record.failure else "ready" if is_alive and record.is_ready else "starting"
     return {
@@ -67,5 +71,5 @@ def _describe_actor(handle: Handle, key: str, record: Resident) -> dict[str, Any
         "state": state,
         "pid": record.process[0] if is_alive else None,
         "restarts": max(0, record.starts - 1),
-        "queued": actor_records.queue_of(handle, bytes.fromhex(record.id)).qsize(),
+        "queued": queued,
     }

@@ -64,10 +64,11 @@ def test_handle_works_in_tasks_forks_and_asyncio(one, journal):
     assert f"<td>{pid}</td>" in _actors(stats)
 
 
-def test_large_arrays_and_errors_pass(journal):
+def test_large_arrays_and_errors_pass(one, journal):
     result = journal(np.zeros((500, 500))).result()
     assert result.sum() == 250_000
     assert result.flags.writeable
+    assert one.submit(np.sum, journal(one.submit(np.ones, 5))).result() == 10
     assert isinstance(journal.missing().exception(), AttributeError)
     with pytest.raises(TypeError) as raised:
         journal("text").result()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import pickle
 import signal
@@ -18,6 +19,7 @@ import dsm_native as dsm
 from dsm_native.cli.top import resident_lines
 from dsm_native.residents import registry
 from dsm_native.residents.ledger import Ledger
+from dsm_native.scale import HostsExecutor
 
 PATIENCE_S = 60
 
@@ -114,6 +116,7 @@ def test_futures_work_with_asyncio_and_as_arguments(one):
         assert asyncio.run(main()) == 32
         assert list(jobs.map(abs, range(-3, 0))) == [3, 2, 1]
     assert second.result(0) == "INPUT"
+    assert one.submit(len, second).result() == 5
     assert isinstance(failed.exception(0), ValueError)
 
 
@@ -138,10 +141,31 @@ def test_settings_of_the_executor_apply(one):
     late = one.executor(detach=True, task_timeout=0.05, retries=0).submit(time.sleep, 60)
     assert isinstance(late.exception(PATIENCE_S), dsm.TaskTimeoutError)
     assert "sleep()" in str(late.exception())
+    limited = one.executor(detach=True, memory_limit="32M")
+    assert isinstance(limited.submit(bytearray, 1 << 28).exception(PATIENCE_S), MemoryError)
+    assert len(limited.submit(bytearray, 24 << 20).result(PATIENCE_S)) == 24 << 20
     jobs = one.executor(detach=True, initializer=os.umask, initargs=(0o27,))
     assert jobs.submit(os.umask, 0o22).result(PATIENCE_S) == 0o27
     broken = one.executor(detach=True, initializer=int, initargs=("x",)).submit(abs, 1)
     assert isinstance(broken.exception(PATIENCE_S), dsm.InitializerError)
+
+
+def test_forced_interrupt_frees_the_worker_of_a_stubborn_task(one):
+    def stubborn():
+        while True:
+            with contextlib.suppress(KeyboardInterrupt):
+                hold("stubborn")
+
+    jobs = one.executor(detach=True)
+    future = jobs.submit(stubborn)
+    eventually(lambda: "stubborn starts" in one, "the task has started")
+    assert future.interrupt(force=True)
+    assert jobs.submit(abs, -1).result(PATIENCE_S) == 1
+
+
+def test_executors_for_several_hosts_refuse_detached_tasks():
+    with pytest.raises(dsm.UsageError, match="cannot detach"):
+        HostsExecutor(None, detach=True)
 
 
 @pytest.mark.parametrize("retries", [0, 1])

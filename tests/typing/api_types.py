@@ -16,6 +16,8 @@ import numpy as np
 
 import dsm_native as dsm
 from dsm_native.etcd.application import Application
+from dsm_native.residents.actor_calls import ActorFuture
+from dsm_native.residents.actors import Actor
 from dsm_native.scale import HostsExecutor
 from dsm_native.tasks.future import TaskFuture
 
@@ -135,6 +137,19 @@ def sizes_and_counts(cluster: dsm.Cluster, size: dsm.Size, count: dsm.Count) -> 
     dsm.Pool(two).map(describe, [1], two)
     cluster.queue("jobs", 2.0)  # type: ignore[arg-type]
     cluster.cache("names", max_bytes=timedelta(1))  # type: ignore[arg-type]
+
+
+def actors_and_detached_tasks(cluster: dsm.Cluster) -> None:
+    future = cluster.executor(detach=True, result_ttl=60).submit(describe, 1)
+    assert_type(future.id, str)
+    assert_type(future.result(), str)
+    cluster.task(future.id).interrupt(force=True)
+    path = cluster.actor(Path, ("model",), name="path")
+    assert_type(path, Actor[Path])
+    assert_type(cluster.actor(name="path").exists(), ActorFuture[Any])
+    cluster.stop_actor(path)
+    cluster.executor(result_ttl=60)  # type: ignore[call-overload]
+    cluster.actor()  # type: ignore[call-overload]
 
 
 def paths(cluster: dsm.Cluster, path: dsm.AnyPath) -> None:

@@ -1,0 +1,104 @@
+"""Random kills of submitters, nodes, keepers and actors lose no accepted task and hang no call."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import random
+import signal
+import time
+from concurrent import futures
+
+import psutil
+from campaigns import choose_seed, length
+from journal import Journal
+from processes import eventually, node_pids, started
+
+import dsm_native as dsm
+from dsm_native._native.sync import named_objects
+from dsm_native.regions.hidden import cached_region
+from dsm_native.residents import actor_records, ledger, registry
+from dsm_native.sync import queues
+
+PATIENCE_S = 120
+VICTIMS = ("submitter", "node", "keeper", "actor")
+
+SUBMITTER = """
+import dsm_native as dsm, itertools, os, sys, time
+cluster = dsm.attach(sys.argv[1])
+jobs, accepted = cluster.executor(detach=True, retries=1000), cluster.region("accepted")
+journal = cluster.actor(name="journal")
+
+def work(number, padding):
+    time.sleep(0.002)
+    return number, os.urandom(8)
+
+for number in itertools.count():
+    accepted[jobs.submit(work, number, bytes(20_000)).id] = number
+    journal.later(bytes(20_000))
+    time.sleep(0.02)
+"""
+
+
+def residents_of(name):
+    return [
+        process.pid
+        for process in psutil.process_iter(["cmdline"])
+        if {registry.PROGRAM, name} <= {*(process.info["cmdline"] or ())}
+    ]
+
+
+def pids_of(victim, cluster, submitter):
+    if victim in ("submitter", "node"):
+        return [submitter.pid] if victim == "submitter" else node_pids(cluster.name)
+    records = registry.read_all(cluster._handle)
+    return [
+        record.process[0]
+        for key, record in records.items()
+        if key.startswith(victim) and record.process[0] in residents_of(cluster.name)
+    ]
+
+
+def leftovers(handle):
+    names = (ledger.CALLS, ledger.RUNS, registry.RECORDS, actor_records.CONSTRUCTORS, queues.REGION)
+    found = [key for name in names for key in cached_region(handle, name)]
+    found += [
+        name
+        for kind, name, state in named_objects(handle).values()
+        if kind == "queue" and state and state[0] and name.startswith(actor_records.QUEUE)
+    ]
+    # This process is still a caller.
+    return found + list(cached_region(handle, actor_records.PROGRESS))[1:]
+
+
+def test_random_kills_lose_no_accepted_task_and_leave_nothing(name):
+    seed = choose_seed()
+    print("seed", seed)
+    rng, numbers, calls, actor_kills = random.Random(seed), itertools.count(), [], 0
+    with dsm.open(name, nodes=2) as cluster:
+        journal, accepted = cluster.actor(Journal, name="journal"), cluster.region("accepted")
+        for _ in range(length(2, 60)):
+            count = len(accepted)
+            with started(SUBMITTER, name) as submitter:
+                eventually(lambda count=count: len(accepted) > count, "a task is accepted")
+                for victim in rng.sample(VICTIMS, len(VICTIMS)):
+                    time.sleep(rng.uniform(0, 0.3))  # varies the point of the kill
+                    calls += [journal.later(next(numbers)) for _ in range(200)]
+                    time.sleep(rng.uniform(0, 0.002))
+                    if pids := pids_of(victim, cluster, submitter):
+                        actor_kills += victim == "actor"
+                        with contextlib.suppress(ProcessLookupError):
+                            os.kill(rng.choice(pids), signal.SIGKILL)
+            assert not futures.wait(calls, PATIENCE_S).not_done
+        lost = [call for call in calls if isinstance(call.exception(), dsm.WorkerLostError)]
+        assert len(lost) <= actor_kills
+        assert all(call in lost or call.result() == number for number, call in enumerate(calls))
+        results = {task_id: cluster.task(task_id).result(PATIENCE_S) for task_id in accepted}
+        assert {task_id: result[0] for task_id, result in results.items()} == dict(accepted.items())
+        cluster.stop_actor(journal)
+        eventually(lambda: not residents_of(name), "the keeper leaves")
+        with contextlib.suppress(AssertionError):  # the next line shows what is left
+            eventually(lambda: not leftovers(cluster._handle), "the nodes clean up")
+        assert leftovers(cluster._handle) == []
+        assert {task_id: cluster.task(task_id).result(0) for task_id in results} == results
