@@ -246,11 +246,14 @@ static dsm_status raft_open(dsm_member *member, uint64_t now_us) {
     status = dsm_raft_init(self->memory, dsm_raft_bytes(&config), &config, &self->raft);
   if (status == DSM_OK) status = load(member, self);
   if (status == DSM_OK) status = dsm_raft_start(self->raft, now_us);
-  if (status == DSM_OK)
-    process_outputs(member, now_us);
-  else
+  if (status != DSM_OK) {
     raft_close(member);
-  return status;
+    return status;
+  }
+  /* A reopened journal lists replaced entries again, and would spill them to the store. */
+  if (!self->fresh) discard_entries(member, self);
+  process_outputs(member, now_us);
+  return DSM_OK;
 }
 
 static bool is_learner(const dsm_member *member) {
