@@ -81,11 +81,12 @@ class Shop:
         self.mail, self.jobs = cluster.queue("mail"), cluster.queue("jobs", acknowledge=True)
         self.news = cluster.channel("news", history=8)
         self.grid = cluster.array("grid", (64, 1024), "f8")
+        self.last_users = cluster.region("last users")  # of each worker that will be killed
         self.managed = Manager(cluster).dict()
 
     def use_everything(self, user):
         cluster, value = self.cluster, bytes(random.choice([10, 1000, 20_000]))
-        with cluster.lock(user), self.stock.lock(user):
+        with cluster.lock(user), self.stock.lock(user), cluster.semaphore("doors", 4):
             for name, region in self.regions.items():
                 region[user] = value
                 region.add("visits")
@@ -99,9 +100,6 @@ class Shop:
         self.jobs.put(value)
         self.jobs.take().ack()
         self.news.put(user)
-        permits = cluster.semaphore("permits", 4, bounded=False)
-        permits.release()  # first, because a killed process returns no permit
-        permits.acquire()
         cluster.event("open").set()
         with (changed := cluster.condition("changed")):
             changed.notify_all()
@@ -114,7 +112,8 @@ class Shop:
 
     def serve_until_killed(self, batch, say):
         for number in itertools.count():
-            self.use_everything(f"{batch}.{number}")
+            self.last_users[batch] = user = f"{batch}.{number}"
+            self.use_everything(user)
             if number == 0:
                 say("serving")
 
@@ -126,6 +125,10 @@ class Shop:
             if name != "strong":
                 region.catch_up()
             region.clear()
+        while self.last_users:  # a lock remembers its holder's death for the next holder
+            _batch, user = self.last_users.popitem()
+            with self.cluster.lock(user), self.stock.lock(user):
+                pass
         self.bounded.clear()
         self.managed.clear()
         with contextlib.suppress(dsm.QueueEmptyError):
