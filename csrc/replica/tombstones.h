@@ -9,8 +9,8 @@
  * An eventual replica may have missed a delete unnoticed. A tombstone therefore stays while another
  * replica has a value that it would remove. Otherwise anti-entropy would bring that value back.
  *
- * A replica that awaits a repair normally stops the collection. When memory is short, the repair may
- * need the space of the tombstones. Only those for which that replica has a value then stay.
+ * A replica that awaits a repair normally stops the collection. When memory is short, the repair
+ * may need the space of the tombstones. Only those for which that replica has a value then stay.
  *
  * A deleted counter keeps its sums, on which later additions build, so it must leave all replicas
  * at once. One store, `forgotten`, does that while all replicas are locked and have applied
