@@ -570,3 +570,11 @@ cdef object decode_object(uint8_t codec, object buffer):
 cdef object decode_value(uint8_t codec, bytearray copy):
     value = decode_plain(codec, <unsigned char *><char *>copy, len(copy))
     return decode_object(codec, copy) if value is NotImplemented else value
+
+
+def copy_as_stored(value, bint allow_pickle):
+    """Return what a read would give after a put of the value, or the value if it is immutable."""
+    if value is None or type(value) in (bytes, str, int, float, bool):
+        return value
+    buffers, codec = encode_object(value, allow_pickle)
+    return decode_value(codec, bytearray().join([memoryview(it).cast("B") for it in buffers]))

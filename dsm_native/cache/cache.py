@@ -16,6 +16,7 @@ from dsm_native import attached
 from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import check_count, check_level, check_lock_timeout
 from dsm_native._native.cache import PRESENT
+from dsm_native._native.codec import copy_as_stored
 from dsm_native._native.mapping_arguments import iterate_pairs
 from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._native.prefixes import Prefix
@@ -428,7 +429,10 @@ class Cache(CacheBase, Region[Key, Value]):
         put = partial(
             self.put, ttl=ttl, if_version=if_version, timeout=timeout, consistency=consistency
         )
-        return int(await beside(put, key, value)) if self._storage.saves else put(key, value)
+        if not self._storage.saves:
+            return put(key, value)
+        # Other coroutines may reuse the value before the thread reads it.
+        return int(await beside(put, key, copy_as_stored(value, self.allow_pickle)))
 
     def apply(
         self,
@@ -580,8 +584,10 @@ class Cache(CacheBase, Region[Key, Value]):
             VersionConflictError: If `if_version` does not match.
             UsageError: If the cache has `save=` but no `delete=`.
         """
-        options = {"if_version": if_version, "timeout": timeout, "consistency": consistency}
-        return int(await beside(self.delete, key, **options))
+        delete = partial(
+            self.delete, if_version=if_version, timeout=timeout, consistency=consistency
+        )
+        return int(await beside(delete, key)) if self._storage.saves else delete(key)
 
     def pop(self, key: Key, *default: Any, **options: Any) -> Value | Any:
         """Remove a key and return its value, as `Region.pop` does. See also `delete`."""

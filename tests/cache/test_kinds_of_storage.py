@@ -105,6 +105,34 @@ def test_awaited_calls_run_coroutines_in_the_callers_loop(shared, label):
     assert storage == dict.fromkeys(range(50), 0)
 
 
+def test_put_async_saves_the_value_as_it_was_when_the_call_started(shared, label):
+    saved, reused, value = {}, threading.Event(), [1]
+
+    def save(key, value):
+        assert reused.wait(20)
+        saved[key] = value
+
+    cache = shared.cache(label, save=save)
+
+    async def work():
+        put = asyncio.create_task(cache.put_async("key", value))
+        await asyncio.sleep(0)
+        value.append(2)
+        reused.set()
+        await put
+
+    asyncio.run(work())
+    assert (saved, cache["key"]) == ({"key": [1]}, [1])
+
+
+def test_async_writes_without_a_backing_store_never_suspend(shared, label):
+    cache = shared.cache(label)
+    for call in (cache.put_async("key", 1), cache.delete_async("key")):
+        with pytest.raises(StopIteration):
+            call.send(None)
+    assert "key" not in cache
+
+
 @pytest.fixture
 def url():
     if shutil.which("redis-server") is None:
