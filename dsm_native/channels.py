@@ -34,7 +34,7 @@ from dsm_native.cache.cache import Cache
 from dsm_native.cluster.adapters import cache_name, open_cluster_of
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError, VersionConflictError
-from dsm_native.regions.hidden import cached_region, versioned
+from dsm_native.regions.hidden import cached_region
 from dsm_native.sync import waiting
 from dsm_native.sync.channels import HISTORY_MAX, Channel, open_channel, parse_ttl
 
@@ -121,7 +121,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             return True
         sent_at: float = _SENT_AT.unpack_from(packed)[0]
         flushes = cached_region(self._members()._handle, _FLUSHES)
-        return sent_at <= max(time.monotonic() - self.expiry, flushes.get(self._name, -math.inf))
+        limit: float = max(time.monotonic() - self.expiry, flushes.get(self._name, -math.inf))
+        return sent_at <= limit
 
     def _drop_stale(self, inbox: Channel) -> bool:
         """Delete the stale messages at the front, and return whether there were any."""
@@ -207,7 +208,10 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         self.require_valid_channel_name(channel)
         members, key = self._members(), f"{group} {zlib.crc32(channel.encode()) % _SHARDS}"
         while True:
-            old, version = versioned(members, key, {})
+            try:
+                old, version = members.get_versioned(key)
+            except KeyError:
+                old, version = {}, 0
             now = time.time()
             shard = {one: until for one, until in (old | {channel: end}).items() if until > now}
             with contextlib.suppress(VersionConflictError, KeyError):
