@@ -39,7 +39,7 @@ def outcome_of(function, *arguments, **keywords):
 @pytest.mark.parametrize("name", exceptions.__all__)
 def test_every_error_has_an_outcome_that_survives_pickling(name):
     error = getattr(exceptions, name)("text")
-    is_open = name in ("OutcomeUnknownError", "WorkerLostError")
+    is_open = name in ("OutcomeUnknownError", "WorkerLostError", "TaskTimeoutError")
     assert error.outcome == ("unknown" if is_open else "unchanged")
     error.outcome = "partial"
     assert pickle.loads(pickle.dumps(error)).outcome == "partial"
