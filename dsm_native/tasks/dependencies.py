@@ -181,7 +181,7 @@ class Dependencies:
             self._backlog.move(dependent.unsent, task, dependent.lane)
         self._backlog.blocked.pop(task, None)
 
-    def _fail(self, dependent: Dependent, failure: object) -> None:
+    def _fail(self, dependent: Dependent, failure: Any) -> None:
         """End a blocked task with the failure of an input, or cancel it if that is None."""
         task = dependent.task
         future = task.receiver
