@@ -14,6 +14,7 @@ from concurrent.futures import Executor, ProcessPoolExecutor
 from functools import partial
 
 import numpy as np
+from actors import actor_calls
 from rounds import Findings, interleave, one_round, ratio
 from task_arrays import ELEMENTS, first_of, large_arguments
 
@@ -198,6 +199,8 @@ def tasks(rounds: int, with_ray: bool = True) -> Findings:
         else:
             asks["ray"] = tuple(lambda value, call=call: ray_map(call, (value,)) for call in remote)
         found.merge(single(rounds, asks))
+        no_ray = remote if isinstance(remote, str) else None
+        found.merge(actor_calls(rounds, cluster, in_a_row, no_ray))
         found.merge(chains(min(rounds, 5), ours, remote))
         found.merge(many(rounds, {"dsm": ours, "pool": standard}, remote))
     found.merge(large_arguments(3 * rounds))

@@ -226,6 +226,12 @@ CALLS = [
     # Finished tasks
     *on("result exception done running cancel interrupt cancelled", "future.$()"),
     "future.add_done_callback(id)",
+    *on("result exception done running cancel cancelled", "actor_future.$()"),
+    *on("result exception done running cancel cancelled interrupt", "job.$()"),
+    "actor_future.add_done_callback(id)",
+    "job.add_done_callback(id)",
+    "cluster.task(job.id)",
+    "cluster.actor(name='abs')",
 ]
 
 # Calls that wait for an answer from another process.
@@ -241,6 +247,9 @@ ROUND_TRIPS = [
     "executor.submit(len, ndarray_1MB).result()",
     "executor.at(node=0).submit(abs, 1).result()",
     "list(executor.map(abs, range(100)))",
+    "actor(1).result()",
+    "detached.submit(abs, 1).result()",
+    "list(detached.map(abs, range(10)))",
     "pool.apply(abs, (1,))",
     "pool.apply_async(abs, (1,)).get()",
     *on("map imap imap_unordered", "list(pool.$(abs, range(100)))"),
@@ -276,6 +285,9 @@ REASONS = {
     "Lock.delete Queue.delete Semaphore.delete Cache.messages": ONCE,
     "Channel.delete Channel.__iter__": ONCE,
     "ClusterExecutor.__enter__ ClusterExecutor.shutdown": ONCE,
+    "Cluster.stop_actor DetachedExecutor.__enter__ DetachedExecutor.shutdown": ONCE,
+    "ActorFuture.interrupt DetachedExecutor.at": REFUSED,
+    "ActorFuture.set_* DetachedFuture.set_*": INDIRECT,
     "Pool.__enter__ Pool.close Pool.join Pool.terminate": ONCE,
     "prometheus.*register prometheus.*.describe prometheus.*.clear prometheus.*.remove*": ONCE,
     "prometheus.Gauge.set_function prometheus.Info.info": ONCE,

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import os
 import pickle
 import subprocess
@@ -94,6 +95,10 @@ FACTORIES = {
     "namespace": lambda s: s["manager"].Namespace(a=1),
     "executor": lambda s: s.enter(s.cluster.executor()),
     "future": lambda s: finished(s.cluster.submit(abs, 1)),
+    "actor": lambda s: s.cluster.actor(functools.partial, (abs,), name="abs"),
+    "actor_future": lambda s: finished(s["actor"](1)),
+    "detached": lambda s: s.enter(s.cluster.executor(detach=True)),
+    "job": lambda s: finished(s["detached"].submit(abs, 1)),
     "pool": lambda s: s.enter(s["manager"].Pool(2)),
     "registry": lambda s: prometheus.CollectorRegistry(),
     "requests": lambda s: metric(prometheus.Counter, s, "requests"),
