@@ -102,7 +102,7 @@ class ActorProcess:
             kind, body = FAILURE, (encode_failure(error), ())
         if os.getpid() != self._pid:  # a child that the method forked has returned from it
             os._exit(0)
-        while not self._is_stopped:
+        while not self._is_stopped and caller in progress:  # a dead caller has been removed from it
             try:
                 if (replies := self._replies.get(caller)) is None:
                     replies = self._replies[caller] = actor_records.queue_of(self._handle, caller)

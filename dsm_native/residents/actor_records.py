@@ -130,7 +130,10 @@ def remove_leftovers(handle: Handle) -> None:
         actor_id = link[IDENTITY_BYTES:].hex()
         if actor_id and actor_id not in actors:
             discard(progress, key)
+        elif not actor_id and not is_alive(link):
+            replies = queue_of(handle, link)
+            replies._remove_items()
+            discard(progress, key)  # actors stop replying, so the queue stays empty
+            delete_queue(replies)
         elif type(key) is bytes and not is_alive(link):  # its cancellations remain in force
-            if not actor_id:
-                delete_queue(queue_of(handle, link))
             discard(progress, key)

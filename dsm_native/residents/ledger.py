@@ -227,6 +227,16 @@ class Ledger:
                     if next(self.unfinished(program), None) is not None:
                         self.ensure_keeper(program)
 
+    def forget_idle_keepers(self) -> None:
+        """Delete the records and notifications of keepers that were killed with no task left."""
+        for key in cached_region(self.handle, registry.RECORDS)._iter_keys(KEEPER):
+            record, version = registry.read(self.handle, key)
+            if record is None or process_alive(*record.process):
+                continue
+            is_idle = next(self.unfinished(record.id), None) is None
+            if is_idle and registry.write(self.handle, key, version, None):
+                self.inbox(record.id)._remove_items()
+
     def has_work(self) -> bool:
         """Return whether any task has no outcome yet."""
         return any(task_id not in self.outcomes for task_id in self.unfinished())

@@ -24,6 +24,7 @@ def run(handle: Handle) -> None:
     with contextlib.suppress(DSMError):
         if (ledger := find_ledger(handle)) is not None:
             ledger.revive_keepers()
+            ledger.forget_idle_keepers()
             ledger.sweep()
     with contextlib.suppress(DSMError):
         if CONSTRUCTORS in handle.kept or CONSTRUCTORS in handle.region_numbers():

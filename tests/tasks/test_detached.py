@@ -183,6 +183,12 @@ def test_killed_keeper_uses_one_retry(one, retries):
     assert one[f"{label} starts"] == 1 + retries
 
 
+def test_record_of_a_killed_idle_keeper_is_deleted(one):
+    registry.write(one._handle, "keeper:gone", 0, registry.Resident("gone", process=(1, 1 << 60)))
+    one.executor(detach=True).submit(abs, 1).result(PATIENCE_S)
+    eventually(lambda: registry.read(one._handle, "keeper:gone") == (None, 0), "a node deletes it")
+
+
 @pytest.mark.parametrize(
     "settings",
     [
