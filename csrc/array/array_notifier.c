@@ -4,6 +4,7 @@
 #include <inttypes.h>
 #include <stdio.h>
 
+#include "../mem/backing.h"
 #include "../mem/file_name.h"
 #include "../base/crash.h"
 #include "../mem/nodes.h"
@@ -48,6 +49,7 @@ dsm_status dsm_array_notifier_create(dsm_call *call, uint32_t entry, dsm_array_n
   dsm_fence_seq_cst();
   DSM_CRASH_POINT("notifier.reserved");
   dsm_os_segment_unlink(out->file_name); /* exists only if its bit was corrupted */
+  dsm_backing_prepare(call, DSM_PAGE_BYTES);
   dsm_status status = dsm_os_named_semaphore_create(out->file_name, &out->file);
   if (status == DSM_OK) dsm_user_share(space, &out->file);
   return dsm_fail_if_full(call, status, "no space for a notifier", -1, DSM_PAGE_BYTES);

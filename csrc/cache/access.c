@@ -8,16 +8,22 @@
 #define FETCHED_OBJECT_LINES 8u
 #define HOLDER_TICKS 8u /* between two checks of whether an entry's holders are alive */
 
-dsm_status dsm_access_begin(dsm_cache_access *self, dsm_call *call, dsm_cache *cache,
-                            uint64_t hash) {
+dsm_status dsm_access_begin_stripe(dsm_cache_access *self, dsm_call *call, dsm_cache *cache,
+                                   uint32_t stripe) {
   dsm_change *change = &self->put.change;
   self->cache = cache;
   self->put.source_object = NULL;
   change->call = call;
-  change->stripe = dsm_key_stripe(call->space, hash);
+  change->stripe = stripe;
   change->transfer = 0;
   change->copies = change->repaired = change->finds = false;
-  DSM_TRY(dsm_stripe_take(call, change->stripe, &change->route));
+  return dsm_stripe_take(call, stripe, &change->route);
+}
+
+dsm_status dsm_access_begin(dsm_cache_access *self, dsm_call *call, dsm_cache *cache,
+                            uint64_t hash) {
+  dsm_change *change = &self->put.change;
+  DSM_TRY(dsm_access_begin_stripe(self, call, cache, dsm_key_stripe(call->space, hash)));
   change->replicas = cache->replicas < change->route.count ? cache->replicas : change->route.count;
   return DSM_OK;
 }
@@ -56,6 +62,19 @@ dsm_status dsm_access_find(dsm_cache_access *self) {
   return DSM_OK;
 }
 
+bool dsm_access_may_delete(const dsm_cache_access *self, bool evicts) {
+  const dsm_entry *entry = &self->entry;
+  bool in_doubt = false;
+  if (entry->trailer.flags & DSM_ENTRY_DIRTY) return false;
+  for (uint32_t i = 0; i < entry->trailer.holder_count; i++) {
+    dsm_holder_shm holder = dsm_entry_holder(entry, i);
+    dsm_os_process process = {holder.pid, holder.start_ticks};
+    if (dsm_os_process_alive(&process)) return false;
+    in_doubt |= holder.purpose != DSM_HOLDER_LOAD;
+  }
+  return evicts || in_doubt || !dsm_entry_usable(&entry->trailer, dsm_cache_now(self->cache));
+}
+
 dsm_status dsm_access_delete(dsm_cache_access *self, uint64_t mark) {
   dsm_ticket_shm *ticket = dsm_ticket(self->put.change.call->space, self->cache, self->ticket);
   if (self->ticket) dsm_store_relaxed_u32(&ticket->due, 0);
@@ -72,7 +91,7 @@ dsm_placement dsm_access_placement(const dsm_cache_access *self, const dsm_trail
                                                                     : DSM_QUEUE_SMALL;
   return (dsm_placement){.ticket = self->ticket,
                          .hash = self->put.change.key->hash,
-                         .bytes = value_bytes + DSM_CACHE_ENTRY_BYTES,
+                         .bytes = dsm_entry_bytes(self->put.change.key->length, value_bytes),
                          .queue = queue};
 }
 

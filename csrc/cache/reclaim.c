@@ -2,14 +2,12 @@
 #include "reclaim.h"
 
 #include "../base/crash.h"
-#include "../mem/arena.h"
 #include "access.h"
 
 #define BUSY_MAX 4u                 /* victims with a busy stripe to skip before waiting for one */
 #define EVICTIONS_UNWAITED 256u     /* limit for a call that must not wait */
 #define REST_TICKS 450u             /* a minute: the longest time between two sweeps */
 #define TICKETS_PER_TICK (1u << 17) /* rate of background sweeps */
-#define SMALL_OBJECT_BYTES (64u << 10)
 
 typedef enum purpose { EVICT, EXPIRE, SETTLE } purpose;
 typedef enum outcome { GONE, STAYS, OVERTAKEN } outcome;
@@ -47,20 +45,6 @@ static dsm_status find_by_ticket(dsm_cache_access *access, visit *self) {
   return DSM_NOT_FOUND;
 }
 
-static bool must_go(const dsm_cache_access *access, purpose why) {
-  const dsm_entry *entry = &access->entry;
-  bool in_doubt = false;
-  if (entry->trailer.flags & DSM_ENTRY_DIRTY || why == SETTLE) return false;
-  for (uint32_t i = 0; i < entry->trailer.holder_count; i++) {
-    dsm_holder_shm holder = dsm_entry_holder(entry, i);
-    dsm_os_process process = {holder.pid, holder.start_ticks};
-    if (dsm_os_process_alive(&process)) return false;
-    in_doubt |= holder.purpose != DSM_HOLDER_LOAD;
-  }
-  return why == EVICT || in_doubt ||
-         !dsm_entry_usable(&entry->trailer, dsm_cache_now(access->cache));
-}
-
 static dsm_status visit_locked(dsm_cache_access *access, visit *self) {
   dsm_call *call = access->put.change.call;
   dsm_ticket_shm *ticket = dsm_ticket(call->space, access->cache, self->ticket);
@@ -73,7 +57,7 @@ static dsm_status visit_locked(dsm_cache_access *access, visit *self) {
     return DSM_OK;
   }
   DSM_TRY(status);
-  if (must_go(access, self->purpose))
+  if (self->purpose != SETTLE && dsm_access_may_delete(access, self->purpose == EVICT))
     return dsm_access_delete(access, self->purpose == EVICT ? DSM_TICKET_RESERVED : 0);
   const dsm_entry *entry = &access->entry;
   self->outcome = STAYS;
@@ -106,12 +90,6 @@ static dsm_status visit_ticket(dsm_call *call, dsm_cache *cache, visit *self) {
 
 /* ---- eviction ---- */
 
-static uint32_t evictable(const dsm_space *space, const dsm_cache *cache) {
-  return dsm_cache_count(space, cache, DSM_QUEUE_SMALL) +
-         dsm_cache_count(space, cache, DSM_QUEUE_MAIN) +
-         dsm_cache_count(space, cache, DSM_QUEUE_VICTIMS);
-}
-
 /* Evicts one entry, unless victim->fits. */
 static dsm_status evict_one(dsm_call *call, dsm_cache *cache, uint64_t needed, uint64_t keep,
                             uint32_t *spare, dsm_victim *victim) {
@@ -131,7 +109,7 @@ static dsm_status evict_one(dsm_call *call, dsm_cache *cache, uint64_t needed, u
                     .purpose = victim->hash == keep ? SETTLE : EVICT};
     dsm_status status = visit_ticket(&own, cache, &target);
     if (DSM_LIKELY(status == DSM_OK && target.outcome == GONE)) {
-      if (victim->from_small) dsm_tickets_remember(call->space, cache, victim->hash);
+      dsm_tickets_remember(call->space, cache, victim->hash, victim->from_small);
       *spare = victim->ticket;
       return DSM_OK;
     }
@@ -140,7 +118,7 @@ static dsm_status evict_one(dsm_call *call, dsm_cache *cache, uint64_t needed, u
       call->fault = own.fault;
       if (busy++ == BUSY_MAX) return status;
     } else if (status != DSM_OK || target.outcome == STAYS) {
-      if (refusals++ > 3 * evictable(call->space, cache)) return DSM_NOT_FOUND;
+      if (refusals++ > 3 * dsm_cache_evictable_count(call->space, cache)) return DSM_NOT_FOUND;
     }
   }
 }
@@ -164,71 +142,12 @@ dsm_status dsm_cache_trim(dsm_call *call, dsm_cache *cache) {
   return status == DSM_NOT_FOUND ? DSM_OK : status;
 }
 
-/* The bytes that evicting the whole cache would free, from a sample of its tickets. */
-static uint64_t estimate_bytes(const dsm_space *space, dsm_cache *cache) {
-  uint32_t high = dsm_tickets_refresh(space, cache), stride = high / 64 + 1, seen = 0;
-  uint64_t bytes = 0;
-  for (uint32_t number = 1; number < high; number += stride) {
-    const dsm_ticket_shm *ticket = dsm_ticket(space, cache, number);
-    if (dsm_ticket_queue(ticket) < DSM_QUEUE_SMALL) continue;
-    bytes += dsm_size_unpack(&ticket->bytes);
-    seen++;
-  }
-  return (seen ? bytes / seen : DSM_CACHE_ENTRY_BYTES) * evictable(space, cache);
-}
-
-/* The page of the largest yielding cache that is smaller than `below`, or 0. */
-static uint64_t largest_below(const dsm_space *space, uint64_t *below, uint64_t *total) {
-  uint64_t largest = 0, most = 0, page = 0;
-  *total = 0;
-  for (uint32_t step = 0; step < DSM_REGIONS_MAX; step++) {
-    dsm_cache cache;
-    if (!(page = dsm_cache_directory_next(space, page))) break;
-    if (!(dsm_cache_word(space, &dsm_cache_link(space, page)->traits) & DSM_CACHE_YIELDS) ||
-        !dsm_cache_open_page(space, page, &cache))
-      continue;
-    uint64_t bytes = estimate_bytes(space, &cache);
-    *total += bytes * cache.replicas;
-    if (bytes > most && bytes < *below) most = bytes, largest = page;
-  }
-  *below = most;
-  return largest;
-}
-
-/* Whether an object could fit after `freed` bytes are evicted. One that cannot must not empty the
- * caches in the attempt. */
-static bool could_fit(dsm_call *call, uint64_t bytes, uint64_t freed) {
-  const dsm_space *space = call->space;
-  if (bytes <= SMALL_OBJECT_BYTES || bytes <= freed) return true;
-  uint64_t available = freed + dsm_os_available_bytes();
-  for (unsigned node = 0; node < space->node_count; node++) {
-    dsm_arena_usage usage;
-    dsm_call own = dsm_call_make(call->space, 0);
-    if (dsm_space_present(space, node) && dsm_arena_usage_read(&own, node, &usage) == DSM_OK) {
-      uint64_t spare = (usage.free_pages + usage.unbacked_pages) * DSM_ARENA_PAGE_BYTES;
-      if (spare + freed < bytes) return false;
-      available += usage.free_pages * DSM_ARENA_PAGE_BYTES;
-    }
-  }
-  return bytes <= available;
-}
-
-dsm_status dsm_caches_yield(dsm_call *call, uint64_t bytes, uint32_t count, uint64_t keep) {
-  for (uint64_t below = UINT64_MAX, total;;) {
-    dsm_cache cache;
-    dsm_victim victim;
-    uint64_t page = largest_below(call->space, &below, &total);
-    if (!page || !could_fit(call, bytes, total) || !dsm_cache_open_page(call->space, page, &cache))
-      return DSM_NOT_FOUND;
-    uint32_t spare = 0, evicted = 0;
-    dsm_status status = DSM_OK;
-    while (evicted < count &&
-           (status = evict_one(call, &cache, DSM_ANY_VICTIM, keep, &spare, &victim)) == DSM_OK)
-      evicted++;
-    if (spare) dsm_ticket_free(call->space, &cache, spare);
-    if (evicted) return DSM_OK;
-    if (status != DSM_NOT_FOUND) return status;
-  }
+dsm_status dsm_cache_evict_any(dsm_call *call, dsm_cache *cache, uint64_t keep, uint32_t *spare,
+                               uint64_t *bytes) {
+  dsm_victim victim;
+  DSM_TRY(evict_one(call, cache, DSM_ANY_VICTIM, keep, spare, &victim));
+  *bytes = dsm_size_unpack(&dsm_ticket(call->space, cache, victim.ticket)->bytes);
+  return DSM_OK;
 }
 
 /* ---- expiry ---- */

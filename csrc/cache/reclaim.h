@@ -18,9 +18,10 @@ dsm_status dsm_cache_evict_for(dsm_call *call, dsm_cache *cache, uint64_t needed
                                uint32_t *spare);
 /* Evicts until the cache is within its bound, as far as it can. DSM_LOCK_TIMEOUT: call again. */
 dsm_status dsm_cache_trim(dsm_call *call, dsm_cache *cache);
-/* For a full store: evicts up to `count` entries of the largest cache with DSM_CACHE_YIELDS, to
- * free space for an object of `bytes`. Returns DSM_NOT_FOUND if eviction cannot help. */
-dsm_status dsm_caches_yield(dsm_call *call, uint64_t bytes, uint32_t count, uint64_t keep);
+/* Evicts the next victim regardless of the bound, with `keep` and *spare as above. *bytes is what
+ * the entry counted for max_bytes. */
+dsm_status dsm_cache_evict_any(dsm_call *call, dsm_cache *cache, uint64_t keep, uint32_t *spare,
+                               uint64_t *bytes);
 
 /* Checks the next `count` tickets, and deletes entries that have expired or whose holders are dead.
  * Waits for no lock. Returns false once there is nothing more to do for now. */

@@ -1,4 +1,4 @@
-/* The queues of tickets: allocation, S3-FIFO, and rebuilding after a kill. */
+/* The queues of tickets: allocation, adaptive S3-FIFO, and rebuilding after a kill. */
 #include "tickets.h"
 
 #include "../base/crash.h"
@@ -7,7 +7,10 @@
 #include "../mem/backing.h"
 
 #define NUMBER_MASK ((1u << DSM_TICKET_BITS) - 1)
-#define SMALL_SHARE 10u  /* SMALL holds a tenth of the evictable weight */
+#define SMALL_SHARE 10u /* SMALL may always hold a tenth of the evictable weight */
+#define SHARE_ONE (1u << 30)
+#define GHOST_MASK 0x3FFFu
+#define GHOST_SAMPLES 8u
 #define BATCH_SHARE 8u   /* a batch of victims is at most an eighth of SMALL */
 #define BATCH_RAMP 4u    /* batches in a row after which they grow by one */
 #define STALE_SHARE 4u   /* a batch is dropped after SMALL has turned by a quarter */
@@ -53,7 +56,8 @@ static inline void set_previous(dsm_ticket_shm *ticket, dsm_queue queue, uint32_
 }
 
 static inline void set_reads(dsm_ticket_shm *ticket, uint32_t reads) {
-  dsm_store_relaxed_u32(&ticket->usage, (dsm_load_relaxed_u32(&ticket->usage) & ~0xFFFFu) | reads);
+  dsm_store_relaxed_u32(&ticket->usage,
+                        (dsm_load_relaxed_u32(&ticket->usage) & ~DSM_READS_MASK) | reads);
 }
 
 /* Corrupt links or sums are rebuilt by the next process that takes the lock. */
@@ -204,7 +208,19 @@ bool dsm_cache_open_page(const dsm_space *space, uint64_t page, dsm_cache *out) 
   uint64_t region = dsm_cache_word(space, &dsm_cache_link(space, page)->region) - 1;
   if (region >= space->layout.region_max) return false;
   const dsm_region_shm *record = dsm_region_record(space, (uint32_t)region);
-  return record && attach(space, page, (uint32_t)region, record->replicas, out);
+  if (!record || !attach(space, page, (uint32_t)region, record->replicas, out)) return false;
+  const dsm_cache_shm *shared = dsm_cache_record(space, out);
+  uint64_t shift = dsm_load_relaxed_u64(&shared->shift);
+  /* With an unknown clock, no entry may appear to have expired. */
+  out->shift = dsm_load_relaxed_u64(&shared->shift_check) == ~shift ? (int64_t)shift : INT64_MAX;
+  return true;
+}
+
+void dsm_cache_set_shift(const dsm_space *space, dsm_cache *cache, int64_t shift) {
+  dsm_cache_shm *record = dsm_cache_record(space, cache);
+  cache->shift = shift;
+  dsm_store_relaxed_u64(&record->shift, (uint64_t)shift);
+  dsm_store_relaxed_u64(&record->shift_check, ~(uint64_t)shift);
 }
 
 void dsm_cache_set_traits(const dsm_space *space, const dsm_cache *cache, uint32_t traits) {
@@ -265,12 +281,57 @@ static dsm_status grow(dsm_call *call, const locked *self, uint32_t *number) {
 /* ---- the ghost table ---- */
 
 static uint32_t fingerprint(uint64_t hash) {
-  return (uint32_t)(hash >> 36 & 0xFFFF) | 1;
+  uint32_t bits = hash >> 36 & GHOST_MASK;
+  return bits ? bits : 1;
 }
 
-void dsm_tickets_remember(const dsm_space *space, dsm_cache *cache, uint64_t hash) {
-  dsm_atomic_u32 *word = dsm_ghost_word(space, cache, hash);
-  dsm_store_relaxed_u32(word, fingerprint(hash) << 16 | (dsm_load_relaxed_u32(word) & 0xFFFF));
+/* The position in `usage` of the ghost that has left SMALL or MAIN. */
+static unsigned ghost_shift(dsm_queue queue) {
+  return queue == DSM_QUEUE_SMALL ? 4 : 18;
+}
+
+static uint32_t ghost_of(const dsm_atomic_u32 *word, dsm_queue queue) {
+  return dsm_load_relaxed_u32(word) >> ghost_shift(queue) & GHOST_MASK;
+}
+
+static void set_ghost(dsm_atomic_u32 *word, dsm_queue queue, uint32_t ghost) {
+  unsigned shift = ghost_shift(queue);
+  dsm_store_relaxed_u32(word,
+                        (dsm_load_relaxed_u32(word) & ~(GHOST_MASK << shift)) | ghost << shift);
+}
+
+void dsm_tickets_remember(const dsm_space *space, dsm_cache *cache, uint64_t hash,
+                          bool from_small) {
+  set_ghost(dsm_ghost_word(space, cache, hash), from_small ? DSM_QUEUE_SMALL : DSM_QUEUE_MAIN,
+            fingerprint(hash));
+}
+
+/* The queue that the key has recently left, or FREE. */
+static dsm_queue find_ghost(const dsm_space *space, dsm_cache *cache, uint64_t hash) {
+  const dsm_atomic_u32 *word = dsm_ghost_word(space, cache, hash);
+  if (ghost_of(word, DSM_QUEUE_SMALL) == fingerprint(hash)) return DSM_QUEUE_SMALL;
+  return ghost_of(word, DSM_QUEUE_MAIN) == fingerprint(hash) ? DSM_QUEUE_MAIN : DSM_QUEUE_FREE;
+}
+
+/* Forgets a ghost that has returned, and enlarges the queue that it left by one entry. If that queue
+ * has fewer ghosts than the other, each return means more, and the step is their ratio. */
+static void adapt(const locked *self, uint64_t hash, dsm_queue left) {
+  dsm_queue other = left == DSM_QUEUE_SMALL ? DSM_QUEUE_MAIN : DSM_QUEUE_SMALL;
+  uint32_t size = dsm_load_relaxed_u32(&self->record->ghosts), own = 1, others = 0;
+  set_ghost(dsm_ghost_word(self->space, self->cache, hash), left, 0);
+  if (!size) return;
+  uint32_t first = (uint32_t)((hash & UINT32_MAX) * size >> 32) & ~(GHOST_SAMPLES - 1);
+  for (uint32_t number = first; number < first + GHOST_SAMPLES && number < size; number++) {
+    own += ghost_of(&at(self, number)->usage, left) != 0;
+    others += ghost_of(&at(self, number)->usage, other) != 0;
+  }
+  int64_t step = (int64_t)(SHARE_ONE / size) * (others > own ? others : own) / own;
+  int64_t extra = dsm_load_relaxed_u32(&self->record->small_extra);
+  int64_t most = SHARE_ONE - SHARE_ONE / SMALL_SHARE;
+  extra += left == DSM_QUEUE_SMALL ? step : -step;
+  dsm_store_relaxed_u32(&self->record->small_extra, (uint32_t)(extra < 0      ? 0
+                                                               : extra > most ? most
+                                                                              : extra));
 }
 
 /* The table follows the number of entries loosely, because resizing it forgets every key. */
@@ -326,7 +387,7 @@ static dsm_queue destination(dsm_queue from, dsm_queue wanted, bool is_ghost) {
 }
 
 static dsm_status place_locked(dsm_call *call, const locked *self, dsm_placement *placement,
-                               bool is_ghost) {
+                               dsm_queue ghost) {
   dsm_bound bound = dsm_cache_bound(self->space, self->cache);
   uint32_t number = placement->ticket, spare = placement->spare;
   uint64_t weight = weight_in(placement->queue, bound, placement->bytes);
@@ -342,7 +403,8 @@ static dsm_status place_locked(dsm_call *call, const locked *self, dsm_placement
     return DSM_RETRY;
   }
   dsm_queue from = number ? dsm_ticket_queue(at(self, number)) : DSM_QUEUE_FREE;
-  dsm_queue queue = destination(from, placement->queue, is_ghost);
+  dsm_queue queue = destination(from, placement->queue, ghost != DSM_QUEUE_FREE);
+  if (ghost != DSM_QUEUE_FREE) adapt(self, placement->hash, ghost);
   if (!number) {
     if (spare && queue == DSM_QUEUE_SMALL && dsm_ticket_queue(at(self, spare)) == queue)
       number = spare, from = queue; /* choosing it has made it one of the newest */
@@ -399,10 +461,10 @@ dsm_status dsm_ticket_place(dsm_call *call, dsm_cache *cache, dsm_placement *pla
   const dsm_space *space = call->space;
   dsm_queue from = placement->ticket ? dsm_ticket_queue(dsm_ticket(space, cache, placement->ticket))
                                      : DSM_QUEUE_FREE;
-  bool is_ghost = placement->queue == DSM_QUEUE_SMALL && from < DSM_QUEUE_SMALL &&
-                  dsm_load_relaxed_u32(dsm_ghost_word(space, cache, placement->hash)) >> 16 ==
-                      fingerprint(placement->hash);
-  if (!placement->ticket && placement->spare && !is_ghost) recycle(space, cache, placement);
+  bool enters = placement->queue == DSM_QUEUE_SMALL && from < DSM_QUEUE_SMALL;
+  dsm_queue ghost = enters ? find_ghost(space, cache, placement->hash) : DSM_QUEUE_FREE;
+  if (!placement->ticket && placement->spare && ghost == DSM_QUEUE_FREE)
+    recycle(space, cache, placement);
   dsm_ticket_shm *ticket = dsm_ticket(space, cache, placement->ticket);
   if (placement->ticket && suits(space, cache, ticket, placement)) {
     dsm_store_relaxed_u32(&ticket->bytes, dsm_size_pack(placement->bytes));
@@ -410,14 +472,17 @@ dsm_status dsm_ticket_place(dsm_call *call, dsm_cache *cache, dsm_placement *pla
   }
   locked self;
   DSM_TRY(lock(call, cache, &self));
-  return unlock(&self, place_locked(call, &self, placement, is_ghost));
+  return unlock(&self, place_locked(call, &self, placement, ghost));
 }
 
 /* ---- choosing victims ---- */
 
 static bool small_is_due(const locked *self) {
   uint64_t small = weight_of(self, DSM_QUEUE_SMALL);
-  return small * SMALL_SHARE >= small + weight_of(self, DSM_QUEUE_MAIN);
+  uint64_t share =
+      SHARE_ONE / SMALL_SHARE + (uint64_t)dsm_load_relaxed_u32(&self->record->small_extra);
+  return (double)small * SHARE_ONE >=
+         (double)share * (double)(small + weight_of(self, DSM_QUEUE_MAIN));
 }
 
 /* The queue to evict from, or FREE if all are empty. */
@@ -436,7 +501,7 @@ static dsm_queue victim_queue(const locked *self, uint32_t refusals) {
 }
 
 static inline uint32_t reads_of(const dsm_ticket_shm *ticket) {
-  return dsm_load_relaxed_u32(&ticket->usage) & 0xFFFF;
+  return dsm_load_relaxed_u32(&ticket->usage) & DSM_READS_MASK;
 }
 
 /* Rotates SMALL past its oldest ticket and the unread ones that follow it, which become this
@@ -548,7 +613,8 @@ dsm_status dsm_tickets_choose(dsm_call *call, dsm_cache *cache, uint64_t needed,
     *spare = 0;
     *out = (dsm_victim){.fits = fits_without(space, cache, needed, 0)};
     if (!out->fits && (refusals || !take_from_batch(space, cache, out))) {
-      out->ticket = choose(&self, refusals, needed != DSM_ANY_VICTIM, &out->from_small);
+      out->ticket =
+          choose(&self, refusals, dsm_load_relaxed_u32(&cache->inserts) != 0, &out->from_small);
       if (out->ticket) out->hash = dsm_ticket_hash(at(&self, out->ticket));
     }
     unlock(&self, DSM_OK);

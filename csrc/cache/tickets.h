@@ -1,8 +1,9 @@
 /* Tickets: the eviction, expiry and write-back metadata of one cache, in the control segment.
  *
  * Every entry has a ticket that names its key by hash. Every ticket is in one circular queue. SMALL
- * and MAIN are the queues of S3-FIFO (Yang et al., SOSP 2023), and its ghost queue is a table of
- * fingerprints. The bound applies to the sum of the tickets' weights.
+ * and MAIN are the queues of S3-FIFO (Yang et al., SOSP 2023), and its ghost queues are a table of
+ * fingerprints. As in ARC (Megiddo and Modha, FAST 2003), a key that returns after leaving a queue
+ * enlarges that queue's share. The bound applies to the sum of the tickets' weights.
  *
  *   I  A ticket names its key, carries its weight and is in DIRTY before the object that needs this
  *      is published. It gives these up only after the object is deleted or replaced. Both steps
@@ -14,7 +15,7 @@
  *   I  An evicted entry's ticket is RESERVED and keeps its position and weight. The evicting call
  *      hands it to its new key by one compare-and-swap, so most evicting puts need no cache lock.
  *      Any other process that meets a reserved ticket revokes the reservation and may free it.
- *   I  `due`, `usage` and the sweep words are hints that any process stores without a lock.
+ *   I  `due`, `usage`, `paused_until` and the sweep words are hints that any process stores without a lock.
  *   I  Ticket numbers are input (I-10). A number out of range means the spare ticket 0.
  */
 #ifndef DSM_CACHE_TICKETS_H
@@ -31,6 +32,9 @@
 #define DSM_TICKET_NEVER UINT32_MAX
 #define DSM_TICK_SHIFT 27u         /* a tick of `due` is 134 ms; 32 bits last 18 years */
 #define DSM_CACHE_ENTRY_BYTES 256u /* what max_bytes counts for an entry beside its value */
+#define DSM_CACHE_KEY_BYTES 64u    /* the part of a key that this includes */
+#define DSM_CACHE_RESTORING 4u /* a trait: a restore is loading entries, which have no tickets */
+#define DSM_READS_MASK 0xFu
 
 typedef enum dsm_queue {
   DSM_QUEUE_FREE,
@@ -50,7 +54,7 @@ typedef struct dsm_ticket_shm {
   dsm_atomic_u32 due;    /* tick of the monotonic clock from which a sweep checks the entry */
   dsm_atomic_u32 bytes;  /* packed size of the entry; under the stripe's lock */
   dsm_atomic_u32 weight; /* packed share of the queue's sum */
-  dsm_atomic_u32 usage;  /* one fingerprint of the ghost table << 16 | reads of this entry */
+  dsm_atomic_u32 usage;  /* ghost of MAIN 14 | ghost of SMALL 14 | reads of this entry 4 */
 } dsm_ticket_shm;
 _Static_assert(sizeof(dsm_ticket_shm) * DSM_TICKETS_PER_PAGE == DSM_PAGE_BYTES, "one ticket");
 
@@ -69,17 +73,31 @@ typedef struct dsm_cache_shm {
   dsm_atomic_u32 ghosts;            /* size of the ghost table */
   dsm_atomic_u32 earliest;          /* no ticket is due before this tick */
   dsm_atomic_u32 earliest_seen;     /* the running sweep's partial value of `earliest` */
+  dsm_atomic_u32 paused_until;      /* 0, or the time in ms until which puts wait (pressure.h) */
   _Alignas(64) dsm_atomic_u64 high; /* sealed: tickets below this number exist */
   dsm_atomic_u32 sweep_cursor;
   dsm_atomic_u32 swept_at; /* tick at which the latest sweep ended */
   _Alignas(64) dsm_lock_shm lock;
-  dsm_atomic_u32 turns; /* wrapping count of the tickets that SMALL has rotated past */
-  uint32_t reserved[3]; /* so that the queues of an evicting put share one line */
+  dsm_atomic_u32 turns;       /* wrapping count of the tickets that SMALL has rotated past */
+  dsm_atomic_u32 small_extra; /* what SMALL may hold beyond a tenth, in units of 2^-30 */
+  uint32_t reserved[2];       /* so that the queues of an evicting put share one line */
   dsm_queue_shm queues[DSM_QUEUE_COUNT];
   dsm_atomic_u64 chunks[DSM_TICKET_CHUNKS]; /* sealed first page of each chunk; 0: not allocated */
+  dsm_atomic_u64 shift, shift_check;        /* as in dsm_cache; its complement once it is known */
 } dsm_cache_shm;
 _Static_assert(offsetof(dsm_cache_shm, queues[DSM_QUEUE_LOADING]) == 256, "a line of four queues");
 _Static_assert(sizeof(dsm_cache_shm) <= DSM_PAGE_BYTES, "a cache's record fits one page");
+
+/* What this process last learned about the free memory (pressure.h). Sizes are in bytes. */
+typedef struct dsm_pressure {
+  dsm_atomic_u64 credit;       /* may be put before the next check */
+  dsm_atomic_u64 free_pages;   /* to keep in each arena; 0: the arenas may grow */
+  dsm_atomic_u64 until_review; /* may be put after the credit, before the kernel is asked again */
+  dsm_atomic_u64 source;       /* the page of the cache to evict from */
+  dsm_atomic_u64 backed;       /* the size of the arenas at the last check */
+  dsm_atomic_u64 debt;         /* still to be examined for compaction */
+  dsm_atomic_u32 shrinks;      /* 1: other data has taken the headroom */
+} dsm_pressure;
 
 /* One cache in this process. Threads may share it. */
 typedef struct dsm_cache {
@@ -94,6 +112,7 @@ typedef struct dsm_cache {
   dsm_atomic_u32 batch_left;
   dsm_atomic_u32 batch_turns; /* the record's `turns` when they were chosen */
   dsm_atomic_u32 batch_size;  /* grows while batches are consumed in time */
+  dsm_pressure pressure;
 } dsm_cache;
 
 typedef struct dsm_bound {
@@ -120,6 +139,13 @@ static inline dsm_bound dsm_cache_bound(const dsm_space *space, const dsm_cache 
   return (dsm_bound){(dsm_bound_kind)(word & 3), word & 3 ? word >> 2 : UINT64_MAX};
 }
 
+/* What an entry counts for max_bytes. Long keys also pay for the rounding of their extents. */
+static inline uint64_t dsm_entry_bytes(uint64_t key_bytes, uint64_t value_bytes) {
+  uint64_t long_key = key_bytes > DSM_CACHE_KEY_BYTES ? key_bytes - DSM_CACHE_KEY_BYTES : 0;
+  uint64_t rounding = (long_key < DSM_ARENA_PAGE_BYTES ? long_key : DSM_ARENA_PAGE_BYTES) / 2;
+  return value_bytes + long_key + rounding + DSM_CACHE_ENTRY_BYTES;
+}
+
 static inline uint64_t dsm_bound_weight(dsm_bound bound, uint64_t bytes) {
   return bound.kind == DSM_BOUND_BYTES ? bytes : 1;
 }
@@ -127,6 +153,12 @@ static inline uint64_t dsm_bound_weight(dsm_bound bound, uint64_t bytes) {
 static inline uint32_t dsm_cache_count(const dsm_space *space, const dsm_cache *cache,
                                        dsm_queue queue) {
   return dsm_load_relaxed_u32(&dsm_cache_record(space, cache)->queues[queue].count);
+}
+
+static inline uint32_t dsm_cache_evictable_count(const dsm_space *space, const dsm_cache *cache) {
+  return dsm_cache_count(space, cache, DSM_QUEUE_SMALL) +
+         dsm_cache_count(space, cache, DSM_QUEUE_MAIN) +
+         dsm_cache_count(space, cache, DSM_QUEUE_VICTIMS);
 }
 
 static inline bool dsm_cache_yields(const dsm_space *space, const dsm_cache *cache) {
@@ -203,7 +235,7 @@ static inline void dsm_ticket_count_read(const dsm_space *space, dsm_cache *cach
                                          uint32_t number) {
   dsm_atomic_u32 *word = &dsm_ticket(space, cache, number)->usage;
   uint32_t usage = dsm_load_relaxed_u32(word);
-  if ((usage & 0xFFFF) < DSM_TICKET_READS_MAX) dsm_store_relaxed_u32(word, usage + 1);
+  if ((usage & DSM_READS_MASK) < DSM_TICKET_READS_MAX) dsm_store_relaxed_u32(word, usage + 1);
 }
 
 /* Opens the metadata of a region, and creates it with these traits if there is none. */
@@ -212,6 +244,8 @@ dsm_status dsm_cache_open(dsm_call *call, uint32_t region, uint32_t replicas, ui
 /* Opens the record at a page of the directory. Returns false if it is corrupt. */
 bool dsm_cache_open_page(const dsm_space *space, uint64_t page, dsm_cache *out);
 void dsm_cache_set_traits(const dsm_space *space, const dsm_cache *cache, uint32_t traits);
+/* Sets the clock, also for processes that open the record by its page. */
+void dsm_cache_set_shift(const dsm_space *space, dsm_cache *cache, int64_t shift);
 /* Sets the bound and recomputes all tickets' weights. Evicts nothing. */
 dsm_status dsm_cache_set_bound(dsm_call *call, dsm_cache *cache, dsm_bound bound);
 /* The sum of all weights. Exact only under the cache's lock. */
@@ -254,8 +288,8 @@ dsm_status dsm_tickets_choose(dsm_call *call, dsm_cache *cache, uint64_t needed,
                               uint32_t *spare, dsm_victim *out);
 /* The key hash of the victim that this process will probably evict next, or 0. */
 uint64_t dsm_tickets_next_victim(const dsm_space *space, dsm_cache *cache);
-/* Records that a key left SMALL unread. If it returns soon, it goes straight to MAIN. */
-void dsm_tickets_remember(const dsm_space *space, dsm_cache *cache, uint64_t hash);
+/* Records that a key was evicted from SMALL or MAIN. If it returns soon, it goes straight to MAIN. */
+void dsm_tickets_remember(const dsm_space *space, dsm_cache *cache, uint64_t hash, bool from_small);
 
 /* Lists up to `capacity` dirty tickets: those in DIRTY for at least `delay_ms`, oldest first, and
  * those in RETRY whose time has come. With `all` it lists every dirty ticket. */

@@ -5,11 +5,12 @@
 #include "../object/stripe_notify.h"
 #include "../object/fast_read.h"
 #include "access.h"
+#include "pressure.h"
 #include "reclaim.h"
 
 #define SWEEP_EVERY 16u   /* new keys between two sweeps */
 #define SWEEP_TICKETS 64u /* four per new key, so that expiry keeps up with any write rate */
-#define YIELD_BATCH_MAX 64u
+#define BUDGET_BYTES_MAX (256u << 10)
 
 typedef struct writer {
   dsm_cache_access access;
@@ -66,6 +67,13 @@ static dsm_status delete_entry(writer *self) {
   return DSM_OK;
 }
 
+/* A stripe's part of max_bytes, if that is so small that long slabs would waste much of it. */
+static uint32_t stripe_budget(const dsm_space *space, const dsm_cache *cache) {
+  dsm_bound bound = dsm_cache_bound(space, cache);
+  uint64_t budget = bound.limit >> (64 - space->stripe_shift);
+  return bound.kind == DSM_BOUND_BYTES && budget < BUDGET_BYTES_MAX ? (uint32_t)budget + 1 : 0;
+}
+
 static dsm_status publish(writer *self, draft *next) {
   dsm_putting *put = &self->access.put;
   dsm_value value = {next->parts, next->part_count, DSM_CODEC_ENTRY, next->length};
@@ -79,6 +87,7 @@ static dsm_status publish(writer *self, draft *next) {
   }
   put->value = &value;
   DSM_TRY(dsm_new_object_make(put->change.call, put->change.key, &value, &put->wanted));
+  put->wanted.budget = stripe_budget(put->change.call->space, self->access.cache);
   return dsm_put_locked(put);
 }
 
@@ -295,38 +304,47 @@ static dsm_status attempt(writer *self, dsm_call *call, dsm_cache *cache, const 
   return status;
 }
 
+static bool stores_value(const dsm_cache_request *request) {
+  return request->operation <= DSM_CACHE_PUT_IF_ABSENT || request->operation == DSM_CACHE_ADD;
+}
+
+/* Whether the request probably adds a value to the cache. */
+static bool guess_adds(const dsm_space *space, const dsm_key *key,
+                       const dsm_cache_request *request) {
+  dsm_fast_read read;
+  if (request->fills || request->if_version != DSM_ANY_VERSION) return request->fills;
+  dsm_fast_read_head(space, key, &read);
+  dsm_fast_read_table(space, key, &read);
+  dsm_fast_read_slot(space, key, &read);
+  return read.node < 0;
+}
+
 /* The weight that the request probably needs to free, or 0. Guessing before the stripe is locked
  * saves an evicting put from locking it twice. */
 static uint64_t guess_needed(const dsm_space *space, const dsm_cache *cache, const dsm_key *key,
                              const dsm_cache_request *request) {
-  bool inserts =
-      request->operation <= DSM_CACHE_PUT_IF_ABSENT || request->operation == DSM_CACHE_ADD;
-  if (!inserts || (request->if_version != DSM_ANY_VERSION && !request->fills)) return 0;
+  if (!stores_value(request)) return 0;
   dsm_bound bound = dsm_cache_bound(space, cache);
-  uint64_t weight = dsm_bound_weight(bound, request->length + DSM_CACHE_ENTRY_BYTES);
-  if (bound.kind == DSM_BOUND_NONE || weight > bound.limit) return 0;
-  if (!request->fills) {
-    dsm_fast_read read;
-    dsm_fast_read_head(space, key, &read);
-    dsm_fast_read_table(space, key, &read);
-    dsm_fast_read_slot(space, key, &read);
-    if (read.node >= 0) return 0;
-  }
+  uint64_t weight = dsm_bound_weight(bound, dsm_entry_bytes(key->length, request->length));
+  if (bound.kind == DSM_BOUND_NONE || weight > bound.limit || !guess_adds(space, key, request))
+    return 0;
   return dsm_cache_weight(space, cache) + weight > bound.limit ? weight : 0;
 }
 
-/* Evicts because the store is full. Returns DSM_STORE_FULL, with its fault, if that cannot help. */
-static dsm_status yield(const writer *self, dsm_call *call, const dsm_key *key, uint32_t batch) {
+/* Keeps the store's headroom before a value is stored (pressure.h). */
+static dsm_status admit(writer *self, dsm_call *call, dsm_cache *cache, const dsm_key *key) {
   const dsm_space *space = call->space;
-  const dsm_cache *cache = self->access.cache;
-  dsm_fault fault = call->fault;
-  if (self->bytes + DSM_PAGE_BYTES > space->layout.node_bytes - space->layout.data ||
-      !dsm_cache_yields(space, cache))
-    return DSM_STORE_FULL;
-  dsm_status status = dsm_caches_yield(call, self->bytes, batch, key->hash);
-  if (status != DSM_NOT_FOUND) return status;
-  call->fault = fault;
-  return DSM_STORE_FULL;
+  const dsm_cache_request *request = self->request;
+  uint64_t bytes = sizeof(dsm_object_shm) + key->length + request->length + sizeof(dsm_trailer_shm);
+  if (DSM_UNLIKELY(dsm_cache_paused(space, cache)) && request->optional)
+    DSM_TRY(dsm_cache_await_resumption(call, cache));
+  if (DSM_LIKELY(!dsm_cache_spend(cache, bytes)) || !dsm_cache_yields(space, cache)) return DSM_OK;
+  dsm_bound bound = dsm_cache_bound(space, cache);
+  if (dsm_bound_weight(bound, request->length) > bound.limit) return DSM_OK;
+  dsm_admission put = {key->hash, bytes, !self->needed && guess_adds(space, key, request),
+                       &self->spare};
+  dsm_cache_admit(call, cache, &put);
+  return DSM_OK;
 }
 
 dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,
@@ -343,7 +361,8 @@ dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,
     __builtin_prefetch(dsm_ghost_word(call->space, cache, key->hash));
     dsm_access_fetch_object(call->space, cache, key->hash, self.bytes, request->fills);
   }
-  for (uint32_t batch = 1; status == DSM_OK;) {
+  if (stores_value(request)) DSM_TRY(admit(&self, call, cache, key));
+  for (unsigned failures = 0; status == DSM_OK;) {
     if (self.needed) {
       status = dsm_cache_evict_for(call, cache, self.needed, key->hash, &self.spare);
       self.overdraw = status == DSM_NOT_FOUND;
@@ -353,9 +372,9 @@ dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,
     status = attempt(&self, call, cache, key);
     if (status == DSM_RETRY) {
       status = DSM_OK;
-    } else if (DSM_UNLIKELY(status == DSM_STORE_FULL)) {
-      status = yield(&self, call, key, batch);
-      if (batch < YIELD_BATCH_MAX) batch *= 2;
+    } else if (DSM_UNLIKELY(status == DSM_STORE_FULL) &&
+               dsm_cache_evict_for_fault(call, failures++, request->optional, key->hash)) {
+      status = DSM_OK;
     } else {
       break;
     }

@@ -39,6 +39,7 @@ typedef struct dsm_cache_request {
   int64_t now;         /* on the cache clock, for operations that check expiry */
   bool unexpired;      /* an expired value matches no `if_version` */
   bool fills;          /* hint: the put replaces a placeholder, so it will need space */
+  bool optional;       /* the caller can do without storing the value, so little is evicted */
   uint64_t version;    /* out: the new or conflicting version; 0: the value exceeds the bound */
   int64_t counter;     /* out */
   uint32_t backlog_ms; /* out: see dsm_placement */
@@ -46,7 +47,7 @@ typedef struct dsm_cache_request {
 
 /* Besides DSM_OVERFLOW, DSM_VERSION_CONFLICT and DSM_NOT_FOUND, the errors are:
  *   DSM_WRONG_TYPE    the entry has holders or is not a 64-bit counter; the caller must handle it
- *   DSM_STORE_FULL    eviction could not free enough space
+ *   DSM_STORE_FULL    eviction could not free enough space (pressure.h)
  *   DSM_LOCK_TIMEOUT  the entry is unchanged; call again
  */
 dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,

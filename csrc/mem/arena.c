@@ -7,11 +7,13 @@
 #include "pin.h"
 #include "backing.h"
 #include "run.h"
+#include "window.h"
 
 #define RECLAIM_TRIES 3
 #define CHUNK_PAGES_MIN 256u  /* a small arena grows by 256 KiB at a time */
 #define CHUNK_PAGES_MAX 8192u /* at most 8 MiB; longer runs are backed without the lock */
 #define CHUNK_FRACTION 32u    /* chunk as a fraction of the backed pages; bounds the waste */
+#define OUTSIDE_STEPS 32u     /* runs examined per bin for one outside a window */
 #define LIMBO_STEPS 64        /* runs examined per reclaim */
 #define LIMBO_PINS 262144u    /* pins examined per reclaim; many pins mean fewer runs */
 
@@ -36,8 +38,9 @@ static dsm_status back_pages(dsm_call *call, unsigned node, uint64_t page, uint6
                              pages * DSM_ARENA_PAGE_BYTES);
 }
 
-/* First unbacked run of at least `pages`; 0 if none. */
-static uint64_t find_unbacked(dsm_log *log, unsigned node, uint64_t pages, uint64_t *found) {
+/* First unbacked run that starts with `pages` outside the window, which may be NULL; 0 if none. */
+static uint64_t find_unbacked(dsm_log *log, unsigned node, uint64_t pages, const dsm_window *avoid,
+                              uint64_t *found) {
   uint64_t page = dsm_log_get_sealed(log, node + 1, &dsm_arena_of(log, node)->unbacked);
   for (uint64_t steps = 0; page && steps < log->call->space->layout.page_count; steps++) {
     dsm_run run = dsm_run_get(log, node, page);
@@ -48,7 +51,7 @@ static uint64_t find_unbacked(dsm_log *log, unsigned node, uint64_t pages, uint6
       return 0;
     }
     *found = run.pages;
-    if (run.pages >= pages) return page;
+    if (run.pages >= pages && !dsm_window_overlaps(avoid, page, pages)) return page;
     page = dsm_run_list_next(log, node, page);
   }
   return 0;
@@ -66,12 +69,12 @@ static void carve(dsm_log *log, unsigned node, uint64_t page, uint64_t found, ui
 }
 
 /* Turns unbacked pages into free ones, a chunk at a time. */
-static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages) {
+static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages, const dsm_window *avoid) {
   dsm_log log = dsm__arena_log(call, node);
   dsm_arena_usage usage;
   DSM_TRY(dsm_arena_usage_read(call, node, &usage));
   uint64_t found = 0, chunk = (usage.total_pages - usage.unbacked_pages) / CHUNK_FRACTION;
-  uint64_t page = find_unbacked(&log, node, pages, &found);
+  uint64_t page = find_unbacked(&log, node, pages, avoid, &found);
   if (log.status != DSM_OK) return log.status;
   if (page == 0) return full(call, node, pages);
   if (chunk < CHUNK_PAGES_MIN) chunk = CHUNK_PAGES_MIN;
@@ -136,17 +139,41 @@ static dsm_status reclaim(dsm_call *call, unsigned node) {
   return log.status;
 }
 
+/* A short free run that starts or ends with `pages` outside the window; 0 if none is found. */
+static uint64_t find_outside(dsm_log *log, const dsm_window *avoid, uint64_t pages) {
+  unsigned node = avoid->node;
+  for (unsigned bin = dsm_run_bin(pages); bin < DSM_BIN_COUNT; bin++) {
+    uint64_t page = dsm_log_get_sealed(log, node + 1, &dsm_arena_of(log, node)->bins[bin]);
+    for (unsigned step = 0; page && step < OUTSIDE_STEPS; step++) {
+      dsm_run run = dsm_run_get(log, node, page);
+      if (log->status == DSM_OK && run.kind != DSM_RUN_FREE)
+        dsm_log_corrupt(log, "a run in a free list is not free", node + 1, page, run.kind);
+      if (log->status != DSM_OK) return 0;
+      if (run.pages >= pages && (!dsm_window_overlaps(avoid, page, pages) ||
+                                 !dsm_window_overlaps(avoid, page + run.pages - pages, pages)))
+        return page;
+      page = dsm_run_list_next(log, node, page);
+    }
+  }
+  return 0;
+}
+
 /* Splits a free run to size and assigns it to the target. Returns DSM_NOT_FOUND if none fits. */
 static dsm_status take_free(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
-                            uint64_t pages, dsm_atomic_u64 *target) {
+                            uint64_t pages, const dsm_window *avoid, dsm_atomic_u64 *target) {
   dsm_log log = dsm__arena_log(call, node);
-  uint64_t page = dsm_run_find(&log, node, pages);
+  uint64_t page = avoid ? find_outside(&log, avoid, pages) : dsm_run_find(&log, node, pages);
   if (log.status != DSM_OK) return log.status;
   if (page == 0) return DSM_NOT_FOUND;
   dsm_run run = dsm_run_get(&log, node, page);
   if (log.status == DSM_OK) {
     dsm_run_bin_remove(&log, node, page, run.pages);
-    if (run.pages > pages) dsm_run_bin_insert(&log, node, page + pages, run.pages - pages);
+    if (dsm_window_overlaps(avoid, page, pages)) {
+      dsm_run_bin_insert(&log, node, page, run.pages - pages);
+      page += run.pages - pages;
+    } else if (run.pages > pages) {
+      dsm_run_bin_insert(&log, node, page + pages, run.pages - pages);
+    }
     dsm_run_set(&log, node, page, kind, pages);
     dsm_run_set_stripe(&log, node, page, stripe);
     dsm_log_set_sealed(&log, node + 1, target, page);
@@ -159,7 +186,7 @@ static dsm_status take_cold(dsm_call *call, unsigned node, uint32_t stripe, uint
                             dsm_atomic_u64 *target, uint64_t *page) {
   dsm_log log = dsm__arena_log(call, node);
   uint64_t found = 0;
-  *page = find_unbacked(&log, node, pages, &found);
+  *page = find_unbacked(&log, node, pages, NULL, &found);
   if (log.status != DSM_OK) return log.status;
   if (*page == 0) return full(call, node, pages);
   dsm_status status = back_entries(call, node, *page, pages);
@@ -189,12 +216,12 @@ static dsm_status warm(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_k
 static dsm_status take_once(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                             uint64_t pages, dsm_atomic_u64 *target, uint64_t *cold_page) {
   dsm_status status = reclaim(call, node);
-  if (status == DSM_OK) status = take_free(call, node, stripe, kind, pages, target);
+  if (status == DSM_OK) status = take_free(call, node, stripe, kind, pages, NULL, target);
   if (status == DSM_NOT_FOUND && pages > CHUNK_PAGES_MAX) {
     status = take_cold(call, node, stripe, pages, target, cold_page);
   } else if (status == DSM_NOT_FOUND) {
-    status = grow(call, node, pages);
-    if (status == DSM_OK) status = take_free(call, node, stripe, kind, pages, target);
+    status = grow(call, node, pages, NULL);
+    if (status == DSM_OK) status = take_free(call, node, stripe, kind, pages, NULL, target);
   }
   return status;
 }
@@ -230,6 +257,19 @@ dsm_status dsm_arena_take(dsm_call *call, unsigned node, uint32_t stripe, dsm_ru
   if (status == DSM_OK && cold_page)
     status = warm(call, node, stripe, kind, cold_page, pages, target);
   return status;
+}
+
+dsm_status dsm_arena_take_outside(dsm_call *call, const dsm_window *window, bool may_grow,
+                                  uint32_t stripe, dsm_run_kind kind, uint64_t pages,
+                                  dsm_atomic_u64 *target) {
+  unsigned node = window->node;
+  DSM_TRY(dsm__arena_lock(call, node));
+  dsm_status status = take_free(call, node, stripe, kind, pages, window, target);
+  if (status == DSM_NOT_FOUND && may_grow && (status = grow(call, node, pages, window)) == DSM_OK)
+    status = take_free(call, node, stripe, kind, pages, window, target);
+  if (DSM_UNLIKELY(status == DSM_CORRUPT)) DSM_TRY(dsm__arena_rebuild(call, node));
+  dsm__arena_unlock(call, node);
+  return status == DSM_NOT_FOUND ? full(call, node, pages) : status;
 }
 
 static dsm_status give_locked(dsm_call *call, unsigned node, uint32_t stripe,

@@ -2,10 +2,12 @@
 #include "backing.h"
 
 #include "../base/crash.h"
+#include "eviction.h"
 #include "run.h"
 
 #define PAGES_MIN 16u          /* shorter runs are not worth two system calls */
 #define BYTES_MIN (256u << 10) /* minimum to reclaim at a time */
+#define SPARE_BYTES (1u << 20) /* at most this much of the free memory is never granted */
 #define TRIES 4                /* other processes may take the reclaimed memory */
 
 /* Releases up to `pages` of a free run. Returns about how many bytes the kernel received. */
@@ -16,11 +18,16 @@ static uint64_t give(dsm_call *call, unsigned node, uint64_t page, uint64_t page
   if (pages > run.pages || run.pages - pages < PAGES_MIN) pages = run.pages;
   dsm_run_bin_remove(&log, node, page, run.pages);
   if (run.pages > pages) dsm_run_bin_insert(&log, node, page + pages, run.pages - pages);
-  dsm_run_merge(&log, node, page, pages, DSM_RUN_UNBACKED);
+  uint64_t first = dsm_run_merge(&log, node, page, pages, DSM_RUN_UNBACKED);
+  uint64_t end = first + dsm_run_get(&log, node, first).pages;
   if (dsm_log_commit(&log) != DSM_OK) return 0;
   DSM_CRASH_POINT("room.given");
-  dsm_os_segment_discard(&call->space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
-                         pages * DSM_ARENA_PAGE_BYTES);
+  /* A kernel page that the run shares with an unbacked neighbor can go too. */
+  uint64_t mask = DSM_PAGE_BYTES / DSM_ARENA_PAGE_BYTES - 1;
+  if (first < (page & ~mask)) first = page & ~mask;
+  if (end > ((page + pages + mask) & ~mask)) end = (page + pages + mask) & ~mask;
+  dsm_os_segment_discard(&call->space->nodes[node], first * DSM_ARENA_PAGE_BYTES,
+                         (end - first) * DSM_ARENA_PAGE_BYTES);
   return pages * DSM_ARENA_PAGE_BYTES;
 }
 
@@ -73,12 +80,35 @@ uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held) {
   return given;
 }
 
-dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
-                               uint64_t bytes) {
+static dsm_status back_reclaiming(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
+                                  uint64_t bytes) {
   dsm_status status = dsm_os_segment_back(segment, offset, bytes);
   for (int tries = 0; status == DSM_STORE_FULL && tries < TRIES; tries++) {
     if (dsm_backing_reclaim(call, bytes, -1) == 0) break;
     status = dsm_os_segment_back(segment, offset, bytes);
   }
   return status;
+}
+
+/* The bytes that the kernel lacks for a request. */
+static uint64_t shortfall(uint64_t bytes) {
+  uint64_t available = dsm_os_available_bytes();
+  return bytes + SPARE_BYTES > available ? bytes + SPARE_BYTES - available : 0;
+}
+
+dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
+                               uint64_t bytes) {
+  dsm_status status = back_reclaiming(call, segment, offset, bytes);
+  for (unsigned attempt = 0; status == DSM_STORE_FULL && attempt < DSM_EVICTION_ATTEMPTS;
+       attempt++) {
+    if (!dsm_evict_memory(call, -1, shortfall(bytes))) break;
+    status = back_reclaiming(call, segment, offset, bytes);
+  }
+  return status;
+}
+
+void dsm_backing_prepare(dsm_call *call, uint64_t bytes) {
+  for (int tries = 0; tries < TRIES && shortfall(bytes); tries++)
+    if (!dsm_backing_reclaim(call, bytes, -1) && !dsm_evict_memory(call, -1, shortfall(bytes)))
+      return;
 }

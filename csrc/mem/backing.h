@@ -2,7 +2,8 @@
  *
  * The memory of deleted objects stays backed in its node's arena, so that the next object needs no
  * system call. If the kernel cannot serve a request for another node or another kind of object,
- * some of that memory is returned to the kernel and the request is retried.
+ * some of that memory is returned to the kernel and the request is retried. If that is not enough,
+ * cache entries are evicted (eviction.h).
  *
  *   I  one intent marks a free run as unbacked, and its memory is released only afterwards. A kill
  *      in between leaves the memory with the run, where the next allocation uses it
@@ -21,6 +22,8 @@
 /* Like dsm_os_segment_back, but reclaims memory if needed. No arena lock may be held. */
 dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
                                uint64_t bytes);
+/* Makes the kernel able to grant `bytes` for a new file, if possible. No arena lock may be held. */
+void dsm_backing_prepare(dsm_call *call, uint64_t bytes);
 /* Returns free runs to the kernel until `bytes` are released or none are left. Returns the bytes
  * released. `held` is the node whose arena lock the caller holds, or -1. */
 uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held);

@@ -53,7 +53,15 @@ uint64_t dsm_cache_directory_add(const dsm_space *space, uint32_t region, uint64
   }
 }
 
-bool dsm_region_is_disposable(const dsm_space *space, uint32_t region) {
+static uint64_t traits_of(const dsm_space *space, uint32_t region) {
   uint64_t page = dsm_cache_directory_find(space, region);
-  return page && dsm_cache_word(space, &dsm_cache_link(space, page)->traits) & DSM_CACHE_DISPOSABLE;
+  return page ? dsm_cache_word(space, &dsm_cache_link(space, page)->traits) : 0;
+}
+
+bool dsm_region_is_disposable(const dsm_space *space, uint32_t region) {
+  return traits_of(space, region) & DSM_CACHE_DISPOSABLE;
+}
+
+bool dsm_region_yields(const dsm_space *space, uint32_t region) {
+  return traits_of(space, region) & DSM_CACHE_YIELDS;
 }

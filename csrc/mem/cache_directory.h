@@ -49,5 +49,6 @@ uint64_t dsm_cache_directory_find(const dsm_space *space, uint32_t region);
 uint64_t dsm_cache_directory_add(const dsm_space *space, uint32_t region, uint64_t page);
 
 bool dsm_region_is_disposable(const dsm_space *space, uint32_t region);
+bool dsm_region_yields(const dsm_space *space, uint32_t region);
 
 #endif

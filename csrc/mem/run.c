@@ -199,7 +199,8 @@ static void extract(dsm_log *log, unsigned node, uint64_t page, uint64_t pages, 
   dsm_run_count(log, node, &arena->unbacked_pages, -(int64_t)pages);
 }
 
-void dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages, dsm_run_kind kind) {
+uint64_t dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages,
+                       dsm_run_kind kind) {
   const dsm_layout *layout = &log->call->space->layout;
   if (page > layout->data_page) {
     dsm_run left = dsm_run_get(log, node, page - 1);
@@ -208,7 +209,7 @@ void dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages, d
       if (left.pages < 2 || left.pages > page - layout->data_page) {
         dsm_log_corrupt(log, "a run's tail entry points outside the segment", node + 1, page,
                         left.pages);
-        return;
+        return page;
       }
       start = page - left.pages;
       uint64_t length = left.pages;
@@ -217,7 +218,7 @@ void dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages, d
         dsm_log_corrupt(log, "a run's first and last page map entries disagree", node + 1,
                         left.pages, length);
     }
-    if (log->status != DSM_OK) return;
+    if (log->status != DSM_OK) return page;
     if (left.kind == kind) {
       extract(log, node, start, left.pages, kind);
       /* Clear the former head, so that a stale page number does not find a run in use. */
@@ -234,4 +235,5 @@ void dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages, d
     }
   }
   insert(log, node, page, pages, kind);
+  return page;
 }

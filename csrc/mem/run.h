@@ -29,8 +29,9 @@ uint64_t dsm_run_find(dsm_log *log, unsigned node, uint64_t pages);
 void dsm_run_bin_insert(dsm_log *log, unsigned node, uint64_t page, uint64_t pages);
 void dsm_run_bin_remove(dsm_log *log, unsigned node, uint64_t page, uint64_t pages);
 
-/* Frees the run as FREE or UNBACKED, and merges it with neighbors of the same kind. */
-void dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages, dsm_run_kind kind);
+/* Frees the run as FREE or UNBACKED, and merges it with neighbors of the same kind. Returns the first page of the merged run. */
+uint64_t dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages,
+                       dsm_run_kind kind);
 /* The bin in which a free run of that length belongs. */
 unsigned dsm_run_bin(uint64_t pages);
 

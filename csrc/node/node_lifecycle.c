@@ -49,6 +49,7 @@ dsm_status dsm_node_make(dsm_call *call, unsigned node, uint32_t segment_number)
   dsm_space *space = call->space;
   char name[DSM_SEGMENT_NAME_BYTES];
   dsm_space_segment_name(name, space, (int)node);
+  dsm_backing_prepare(call, DSM_PAGE_BYTES);
   dsm_status status = dsm_os_segment_create(name, space->layout.node_bytes, DSM_MAKING_MAGIC, false,
                                             &space->nodes[node]);
   DSM_TRY(store_full(call, status, node, DSM_PAGE_BYTES));
@@ -57,6 +58,7 @@ dsm_status dsm_node_make(dsm_call *call, unsigned node, uint32_t segment_number)
   DSM_CRASH_POINT("create.node");
   status = dsm_backing_acquire(call, &space->nodes[node], 0, space->layout.pages);
   DSM_TRY(store_full(call, status, node, space->layout.pages));
+  dsm_backing_prepare(call, 2 * DSM_PAGE_BYTES); /* both ends of the page map */
   return fill(call, node, segment_number);
 }
 

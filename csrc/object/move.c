@@ -3,6 +3,7 @@
 
 #include <stdlib.h>
 
+#include "../mem/eviction.h"
 #include "../base/crash.h"
 #include "../mem/cache_directory.h"
 #include "../mem/nodes.h"
@@ -255,7 +256,7 @@ static dsm_status step(dsm_call *call, dsm_move *self, const dsm_route *route, b
   return DSM_OK;
 }
 
-dsm_status dsm_move_step(dsm_call *call, dsm_move *self, bool *done) {
+static dsm_status try_step(dsm_call *call, dsm_move *self, bool *done) {
   dsm_route route;
   *done = false;
   DSM_TRY(dsm_stripe_take_as_mover(call, self->stripe, self->lost, &route));
@@ -269,4 +270,8 @@ dsm_status dsm_move_step(dsm_call *call, dsm_move *self, bool *done) {
   dsm_stripe_drop_despite(call, self->stripe, self->lost, &now);
   call->fault = fault;
   return status;
+}
+
+dsm_status dsm_move_step(dsm_call *call, dsm_move *self, bool *done) {
+  DSM_RETURN_EVICTING(call, try_step(call, self, done));
 }

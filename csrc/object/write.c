@@ -3,6 +3,7 @@
  */
 #include "write.h"
 
+#include "../mem/eviction.h"
 #include "../repair/repair.h"
 #include "../stripe/losses.h"
 #include "../stripe/put.h"
@@ -55,8 +56,8 @@ static inline dsm_status begin_put(dsm_putting *self, dsm_call *call, const dsm_
   return begin(&self->change, call, key, replicas);
 }
 
-dsm_status dsm_put(dsm_call *call, const dsm_key *key, const dsm_value *value,
-                   dsm_condition condition, uint64_t *version) {
+static inline dsm_status try_put(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                                 dsm_condition condition, uint64_t *version) {
   dsm_putting self;
   DSM_TRY(begin_put(&self, call, key, value, condition.replicas));
   dsm_status status;
@@ -66,6 +67,11 @@ dsm_status dsm_put(dsm_call *call, const dsm_key *key, const dsm_value *value,
   } while (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(&self.change));
   if (status == DSM_OK) *version = self.change.gen;
   return end(&self.change, status);
+}
+
+dsm_status dsm_put(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                   dsm_condition condition, uint64_t *version) {
+  DSM_RETURN_EVICTING(call, try_put(call, key, value, condition, version));
 }
 
 dsm_status dsm_delete(dsm_call *call, const dsm_key *key, dsm_condition condition,
@@ -119,8 +125,8 @@ static dsm_status add_locked(dsm_putting *self, int64_t difference, int64_t *res
   return DSM_OK;
 }
 
-dsm_status dsm_add(dsm_call *call, const dsm_key *key, int64_t difference, uint32_t replicas,
-                   int64_t *result, uint64_t *version) {
+static inline dsm_status try_add(dsm_call *call, const dsm_key *key, int64_t difference,
+                                 uint32_t replicas, int64_t *result, uint64_t *version) {
   dsm_putting self;
   ask_ahead(call, key);
   DSM_TRY(begin(&self.change, call, key, replicas));
@@ -131,8 +137,13 @@ dsm_status dsm_add(dsm_call *call, const dsm_key *key, int64_t difference, uint3
   return end(&self.change, status);
 }
 
-dsm_status dsm_put_back(dsm_call *call, const dsm_key *key, const dsm_value *value,
-                        uint64_t version, uint32_t replicas, bool *stored) {
+dsm_status dsm_add(dsm_call *call, const dsm_key *key, int64_t difference, uint32_t replicas,
+                   int64_t *result, uint64_t *version) {
+  DSM_RETURN_EVICTING(call, try_add(call, key, difference, replicas, result, version));
+}
+
+static inline dsm_status try_put_back(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                                      uint64_t version, uint32_t replicas, bool *stored) {
   dsm_putting self;
   *stored = false;
   DSM_TRY(begin_put(&self, call, key, value, replicas));
@@ -141,6 +152,11 @@ dsm_status dsm_put_back(dsm_call *call, const dsm_key *key, const dsm_value *val
   dsm_status status = *stored ? dsm_put_locked(&self) : DSM_OK;
   *stored &= status == DSM_OK;
   return end(&self.change, status);
+}
+
+dsm_status dsm_put_back(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                        uint64_t version, uint32_t replicas, bool *stored) {
+  DSM_RETURN_EVICTING(call, try_put_back(call, key, value, version, replicas, stored));
 }
 
 /* Checks whether the key is lost, so that an older value may be put. */
@@ -154,8 +170,8 @@ static dsm_status check_for_loss(dsm_change *self, bool *lost) {
   return DSM_OK;
 }
 
-dsm_status dsm_put_lost(dsm_call *call, const dsm_key *key, const dsm_value *value,
-                        uint32_t replicas, bool *stored) {
+static inline dsm_status try_put_lost(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                                      uint32_t replicas, bool *stored) {
   dsm_putting self;
   *stored = false;
   DSM_TRY(begin_put(&self, call, key, value, replicas));
@@ -166,6 +182,11 @@ dsm_status dsm_put_lost(dsm_call *call, const dsm_key *key, const dsm_value *val
   } while (status == DSM_CORRUPT && repair(&self.change));
   *stored &= status == DSM_OK;
   return end(&self.change, status);
+}
+
+dsm_status dsm_put_lost(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                        uint32_t replicas, bool *stored) {
+  DSM_RETURN_EVICTING(call, try_put_lost(call, key, value, replicas, stored));
 }
 
 /* Reads and verifies the primary's object, and sets *there if it exists. A lost object counts as
@@ -194,8 +215,8 @@ static dsm_status decide_locked(dsm_putting *self, dsm_decide *decide, void *con
   return dsm_put_locked(self);
 }
 
-dsm_status dsm_put_decided(dsm_call *call, const dsm_key *key, uint32_t replicas,
-                           dsm_decide *decide, void *context) {
+static inline dsm_status try_put_decided(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                                         dsm_decide *decide, void *context) {
   dsm_putting self;
   self.source_object = NULL;
   ask_ahead(call, key);
@@ -204,6 +225,11 @@ dsm_status dsm_put_decided(dsm_call *call, const dsm_key *key, uint32_t replicas
   do status = decide_locked(&self, decide, context);
   while (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(&self.change));
   return end(&self.change, status);
+}
+
+dsm_status dsm_put_decided(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                           dsm_decide *decide, void *context) {
+  DSM_RETURN_EVICTING(call, try_put_decided(call, key, replicas, decide, context));
 }
 
 dsm_status dsm_delete_if(dsm_call *call, const dsm_key *key, uint32_t replicas,

@@ -241,11 +241,12 @@ dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *seg
  * a reader for which it has no page. */
 static bool has_space(uint64_t bytes) {
   struct statvfs info;
-  if (bytes > dsm_os_linux_memory_available(bytes)) return false;
-  if (statvfs(SHM_FOLDER, &info) < 0 || info.f_blocks == 0) return true;
-  uint64_t spare = (uint64_t)info.f_blocks * info.f_frsize / 64;
-  if (spare > SHM_SPARE_BYTES_MAX) spare = SHM_SPARE_BYTES_MAX;
-  return (uint64_t)info.f_bavail * info.f_frsize >= bytes + spare;
+  if (statvfs(SHM_FOLDER, &info) == 0 && info.f_blocks != 0) {
+    uint64_t spare = (uint64_t)info.f_blocks * info.f_frsize / 64;
+    if (spare > SHM_SPARE_BYTES_MAX) spare = SHM_SPARE_BYTES_MAX;
+    if ((uint64_t)info.f_bavail * info.f_frsize < bytes + spare) return false;
+  }
+  return bytes <= dsm_os_linux_memory_available(bytes); /* slower, because it reads files */
 }
 
 dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {

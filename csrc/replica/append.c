@@ -1,6 +1,7 @@
 /* Checks for log space and validates a record before it is written. */
 #include "append.h"
 
+#include "../mem/eviction.h"
 #include "../base/crash.h"
 #include "../mem/arena.h"
 #include "../stripe/new_object.h"
@@ -194,5 +195,13 @@ dsm_status dsm_oplog_append(dsm_call *call, const dsm_group *group, unsigned log
 dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t tail,
                              uint64_t waiting, const dsm_op *record) {
   DSM_TRY(can_be_applied(call, group, record));
-  return has_memory(call, group, tail, waiting, record);
+  dsm_status status = has_memory(call, group, tail, waiting, record);
+  for (unsigned attempt = 0; status == DSM_STORE_FULL && attempt < DSM_EVICTION_ATTEMPTS;
+       attempt++) {
+    /* The fault names a node only if its segment, rather than the kernel, lacks the space. */
+    const dsm_fault *fault = &call->fault;
+    if (!dsm_evict_memory(call, fault->right ? fault->node : -1, fault->left / 2)) break;
+    status = has_memory(call, group, tail, waiting, record);
+  }
+  return status;
 }

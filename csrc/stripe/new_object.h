@@ -13,6 +13,7 @@ typedef struct dsm_new_object {
   uint64_t value_offset;
   uint64_t value_hash; /* 0: unknown, or computed later */
   uint32_t key_offset;
+  uint32_t budget; /* 0, or the bytes that objects like this one may take in a stripe copy */
   uint8_t flags;
 } dsm_new_object;
 

@@ -36,8 +36,8 @@ static dsm_status reserve(dsm_putting *self) {
                                      (wanted->bytes + DSM_ARENA_PAGE_BYTES - 1) /
                                          DSM_ARENA_PAGE_BYTES));
     else
-      DSM_TRY(dsm_stripe_reserve_extent(change->call, node, change->stripe, wanted->bytes,
-                                        &self->places[i].slab));
+      DSM_TRY(dsm_stripe_reserve_within(change->call, node, change->stripe, wanted->bytes,
+                                        wanted->budget, &self->places[i].slab));
   }
   return any_moved ? dsm_change_find(change) : DSM_OK;
 }

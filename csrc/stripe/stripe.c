@@ -25,6 +25,11 @@ dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned
 
 dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
                                      uint64_t *slab) {
+  return dsm_stripe_reserve_within(call, node, stripe, bytes, 0, slab);
+}
+
+dsm_status dsm_stripe_reserve_within(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
+                                     uint32_t budget, uint64_t *slab) {
   dsm_log log = dsm_stripe_log(call, stripe);
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   *slab = dsm_slab_find(&log, node, stripe, bytes);
@@ -36,7 +41,9 @@ dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t str
   }
   uint64_t live = dsm_log_read_sealed(&log, node + 1, &copy->used) / DSM_LIVE_ONE;
   if (log.status != DSM_OK) return log.status;
-  unsigned pages = dsm_slab_choose_pages(bytes, live), least = dsm_slab_least_pages(bytes);
+  unsigned pages =
+      budget ? dsm_slab_pages_within(bytes, budget) : dsm_slab_choose_pages(bytes, live);
+  unsigned least = dsm_slab_least_pages(bytes);
   dsm_status status = dsm_stripe_reserve_run(call, node, stripe, DSM_RUN_SLAB, pages);
   if (status != DSM_STORE_FULL || pages == least) return status;
   return dsm_stripe_reserve_run(call, node, stripe, DSM_RUN_SLAB, least);

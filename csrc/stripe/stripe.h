@@ -14,6 +14,9 @@
  * dsm_slab_take. A new wide slab is held in copy->reserved. */
 dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
                                      uint64_t *slab);
+/* As above, but a new slab suits a copy whose extents take about `budget` bytes, unless that is 0. */
+dsm_status dsm_stripe_reserve_within(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
+                                     uint32_t budget, uint64_t *slab);
 /* Ensures that copy->reserved holds a run of exactly `pages`. */
 dsm_status dsm_stripe_reserve_run(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                                   uint64_t pages);

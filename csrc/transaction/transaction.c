@@ -3,6 +3,7 @@
 
 #include <stdlib.h>
 
+#include "../mem/eviction.h"
 #include "../base/crash.h"
 #include "../repair/repair.h"
 #include "transaction_steps.h"
@@ -186,10 +187,15 @@ static bool repair(dsm_call *call, dsm_access **accesses, uint32_t count) {
   return repaired;
 }
 
-dsm_status dsm_transaction_commit(dsm_call *call, dsm_access **accesses, uint32_t count,
-                                  dsm_access **culprit) {
+static dsm_status try_commit(dsm_call *call, dsm_access **accesses, uint32_t count,
+                             dsm_access **culprit) {
   dsm_status status = commit(call, accesses, count, culprit);
   if (DSM_UNLIKELY(status == DSM_CORRUPT) && repair(call, accesses, count))
     status = commit(call, accesses, count, culprit);
   return status;
+}
+
+dsm_status dsm_transaction_commit(dsm_call *call, dsm_access **accesses, uint32_t count,
+                                  dsm_access **culprit) {
+  DSM_RETURN_EVICTING(call, try_commit(call, accesses, count, culprit));
 }

@@ -47,6 +47,7 @@ cdef extern from "cache/tickets.h" nogil:
     enum:
         DSM_CACHE_DISPOSABLE
         DSM_CACHE_YIELDS
+        DSM_CACHE_RESTORING
     ctypedef enum dsm_queue:
         DSM_QUEUE_DIRTY
         DSM_QUEUE_RETRY
@@ -64,6 +65,7 @@ cdef extern from "cache/tickets.h" nogil:
                               dsm_cache *out) noexcept
     void dsm_cache_set_traits(const dsm_space *space, const dsm_cache *cache,
                               uint32_t traits) noexcept
+    void dsm_cache_set_shift(const dsm_space *space, dsm_cache *cache, int64_t shift) noexcept
     cbool dsm_cache_yields(const dsm_space *space, const dsm_cache *cache) noexcept
     cbool dsm_cache_listened(const dsm_space *space, const dsm_cache *cache) noexcept
     void dsm_cache_listen(const dsm_space *space, const dsm_cache *cache) noexcept
@@ -116,7 +118,7 @@ cdef extern from "cache/write.h" nogil:
         int64_t delta
         int64_t now
         cbool unexpired
-        cbool fills
+        cbool fills, optional
         uint64_t version
         int64_t counter
         uint32_t backlog_ms

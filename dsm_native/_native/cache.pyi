@@ -47,7 +47,14 @@ class CacheCore:
     _abandoned: list[tuple[Any, _Holder]]
     _shift: float
     def __init__(
-        self, handle: Handle, name: str, index: int, replicas: int, disposable: bool, yields: bool
+        self,
+        handle: Handle,
+        name: str,
+        index: int,
+        replicas: int,
+        disposable: bool,
+        yields: bool,
+        restoring: bool = False,
     ) -> None: ...
     @property
     def _handle(self) -> Handle: ...

@@ -256,9 +256,10 @@ cdef class CacheCore:
     cdef uint64_t copied_bytes
 
     def __init__(self, Handle handle, str name, uint16_t index, uint32_t replicas,
-                 bint disposable, bint yields):
+                 bint disposable, bint yields, bint restoring=False):
         cdef Call call = Call(handle)
         cdef uint32_t traits = disposable * DSM_CACHE_DISPOSABLE | yields * DSM_CACHE_YIELDS
+        traits |= restoring * DSM_CACHE_RESTORING
         self.handle, self.name, self.index, self.replication_factor = handle, name, index, replicas
         self.ttl_ns = self.fresh_ns = DSM_CACHE_NEVER
         self.copies = OrderedDict()
@@ -295,7 +296,8 @@ cdef class CacheCore:
 
     @_shift.setter
     def _shift(self, double seconds):
-        self.cache.shift = nanoseconds(seconds)
+        handle_ready(self.handle)
+        dsm_cache_set_shift(self.handle.space, &self.cache, nanoseconds(seconds))
 
     def _set_lifetimes(self, double ttl, double fresh):
         self.ttl_ns, self.fresh_ns = nanoseconds(ttl), nanoseconds(fresh)
@@ -793,6 +795,7 @@ cdef class CacheCore:
             request.trailer.flags = DSM_ENTRY_DIRTY
         elif if_version is None and dsm_cache_yields(self.handle.space, &self.cache):
             expected |= 1 << DSM_STORE_FULL
+            request.optional = True
         self.set_times(&request, ttl_ns, self.fresh_ns, ttl is not None)
         status = self.write_value(key, value, &request, timeout, expected)
         if status == DSM_WRONG_TYPE:
@@ -1032,7 +1035,7 @@ cdef class CacheCore:
                 PyContextVar_Reset(enclosing, token)
             handle_ready(self.handle)
             prepare(&request, DSM_CACHE_PUT, request.version, NULL)
-            request.fills = True
+            request.fills = request.optional = True
             self.set_times(&request, ttl_ns, fresh_ns, ttl is not None)
             status = self.write_value(key, value, &request, None,
                                       1 << DSM_VERSION_CONFLICT | 1 << DSM_STORE_FULL)

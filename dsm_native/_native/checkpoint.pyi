@@ -8,6 +8,8 @@ from dsm_native._native.handle import Handle
 BUSY_PAUSE_S: float
 
 @disjoint_base
+def is_evictable(handle: Handle, region: int) -> bool: ...
+
 class Cut:
     """One checkpoint being taken: `begin`, `open`, `fill` until done, `end`."""
 

@@ -17,6 +17,9 @@ import time
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
 
 
+cdef extern from "mem/cache_directory.h" nogil:
+    bint dsm_region_yields(const dsm_space *space, uint32_t region) noexcept
+
 cdef extern from "checkpoint/snapshot_point.h" nogil:
     dsm_status dsm_snapshot_begin(dsm_call *call, uint64_t *number) noexcept
     dsm_status dsm_snapshot_open(dsm_call *call, uint64_t number, uint64_t arrays_sum) noexcept
@@ -45,6 +48,12 @@ cdef extern from "checkpoint/scan.h" nogil:
 
 
 BUSY_PAUSE_S = 0.005
+
+
+def is_evictable(Handle handle, uint32_t region):
+    """Return whether the region holds a cache whose entries are evicted when the store is full."""
+    handle_ready(handle)
+    return dsm_region_yields(handle.space, region)
 
 
 cdef class Cut:

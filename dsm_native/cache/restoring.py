@@ -7,6 +7,7 @@ and its new trailer says that the value is item 1.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import pickle
 import struct
@@ -15,7 +16,8 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import SAVED_REGIONS
-from dsm_native._native.cache import PRESENT, UNKNOWN
+from dsm_native._native.cache import PRESENT, UNKNOWN, CacheCore
+from dsm_native._native.checkpoint import is_evictable
 from dsm_native._native.handle import Handle
 from dsm_native._native.keys import EncodedKey
 from dsm_native._native.region import RegionCore
@@ -23,12 +25,15 @@ from dsm_native.cache.contents import (
     BACKED,
     BOUNDS,
     CLOCK,
+    ENTRIES,
+    EXPIRING,
     FAILURES,
     Entries,
     cache_names,
     clock_shift,
     lookup,
 )
+from dsm_native.exceptions import KeyNotFoundError, StoreFullError
 from dsm_native.regions.hidden import cached_region
 
 # Format 1 has a region of eviction queues for each bounded cache. Two of its keys hold the bound.
@@ -49,6 +54,22 @@ class Saved(NamedTuple):
     held: bool = False
     dirty: bool = False
     wrapped: bool = False
+
+
+def allow_eviction(handle: Handle, marked: list[str]) -> None:
+    """Let a restore that runs out of memory drop the clean entries that it has loaded.
+
+    Args:
+        handle: The cluster, whose regions exist but are still empty.
+        marked: The regions that the checkpoint marks as evictable. Earlier releases mark none, but
+            all of their caches are evictable unless some were opened as regions.
+    """
+    regions = handle.region_numbers()
+    for name in regions if EXPIRING not in regions else marked:
+        if name.startswith(ENTRIES):
+            region = cached_region(handle, name)
+            replicas = region.replication_factor
+            CacheCore(handle, name, region._index, replicas, False, True, restoring=True)
 
 
 def resume_caches(handle: Handle, taken_at: float, monotonic: float, file_format: int) -> None:
@@ -78,20 +99,30 @@ def _resume(handle: Handle, name: str, file_format: int) -> None:
     writes_back = FAILURES + name in handle.region_numbers()
     marks = cached_region(handle, FAILURES + name) if writes_back else None
     for key in _encoded_keys(entries._objects):
-        if file_format == 1:  # its marks list every dirty key
-            saved = _read_format_1(*entries._raw(key))
-            saved = saved._replace(dirty=marks is not None and key in marks)
-        else:
-            saved = _read_trailer(entries._raw(key, TRAILER.size)[1])
-        if saved.state == UNKNOWN or (not saved.dirty and (backed or saved.held)):
-            entries._drop(key, None)
-        else:
-            entries._adopt(key, saved.state, saved.fresh, saved.expires, saved.dirty, saved.wrapped)
+        with contextlib.suppress(KeyNotFoundError):  # evicted to make space for another entry
+            if file_format == 1:  # its marks list every dirty key
+                saved = _read_format_1(*entries._raw(key))
+                saved = saved._replace(dirty=marks is not None and key in marks)
+            else:
+                saved = _read_trailer(entries._raw(key, TRAILER.size)[1])
+            _resume_entry(entries, key, saved, backed)
     if marks is not None:
         _clear(marks)
     if bound := lookup(handle, BOUNDS, name):
         entries._set_bound(*bound)
         entries._trim()
+
+
+def _resume_entry(entries: Entries, key: EncodedKey, saved: Saved, backed: bool) -> None:
+    if saved.state == UNKNOWN or (not saved.dirty and (backed or saved.held)):
+        entries._drop(key, None)
+        return
+    try:
+        entries._adopt(key, saved.state, saved.fresh, saved.expires, saved.dirty, saved.wrapped)
+    except StoreFullError:  # adopting writes the entry again
+        if saved.dirty or not is_evictable(entries._handle, entries._index):
+            raise
+        entries._drop(key, None)
 
 
 def _encoded_keys(region: RegionCore) -> Iterator[EncodedKey]:

@@ -21,7 +21,7 @@ from typing import Any
 
 from dsm_native._base.aliases.names import public
 from dsm_native._native.anti_entropy import read_interval, read_totals, run_round
-from dsm_native._native.checkpoint import Cut
+from dsm_native._native.checkpoint import Cut, is_evictable
 from dsm_native._native.groups import clock_now, open_group
 from dsm_native._native.handle import Handle
 from dsm_native._native.nodes import get_virtual_nodes, node_table
@@ -84,6 +84,8 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
             handle, name, 1, True, 0, (), 0, ""
         )
         entry = {"name": name, "replicas": replicas, "allow_pickle": bool(pickles)}
+        if is_evictable(handle, number):
+            entry["evictable"] = True
         if level:  # the clock is read after the snapshot: no saved stamp is later
             entry |= {"level": level, "copies": copies, "conflict": choice}
             entry |= {"protocol": protocol, "learners": learners}

@@ -22,7 +22,7 @@ from dsm_native._native.parsing import AnyPath, Count, Duration, Size, as_intege
 from dsm_native._native.reader import LEVELS
 from dsm_native._native.reload import Reloader
 from dsm_native._native.replica_reader import ReplicaReader
-from dsm_native.cache.restoring import resume_caches
+from dsm_native.cache.restoring import allow_eviction, resume_caches
 from dsm_native.checkpoints.chain import each_opened, numbers_of, opened
 from dsm_native.checkpoints.directory import path_of
 from dsm_native.checkpoints.frames import (
@@ -159,6 +159,7 @@ class Loader:
             if index != number:
                 raise reader.damaged(f"two regions are named {name!r}")
             self._replica_counts.append(replicas)
+        allow_eviction(self._handle, [entry["name"] for entry in table if entry.get("evictable")])
         self._reloader = Reloader(self._handle, self._replica_counts)
 
     def _create_replicated(

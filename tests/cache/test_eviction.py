@@ -45,28 +45,50 @@ def hits_of_lru(keys, room):
 
 
 def hits_of_s3_fifo(keys, room):
-    """The naive twin of the native queues, with an exact ghost queue."""
-    small, main, ghosts, reads, hits = deque(), deque(), OrderedDict(), {}, 0
+    """The naive twin of the native queues, with exact ghost queues. Index 0 is SMALL."""
+    queues, ghosts = (deque(), deque()), (OrderedDict(), OrderedDict())
+    reads, hits, share = {}, 0, room / 10
     for key in keys:
         if key in reads:
             hits += 1
             reads[key] = min(3, reads[key] + 1)
             continue
         while len(reads) == room:
-            queue = small if 10 * len(small) >= room else main
-            victim = queue.popleft()
+            side = int(len(queues[0]) < share)
+            victim = queues[side].popleft()
             if reads[victim]:
-                reads[victim] = 0 if queue is small else reads[victim] - 1
-                main.append(victim)
+                reads[victim] = side * (reads[victim] - 1)
+                queues[1].append(victim)
                 continue
             del reads[victim]
-            if queue is small:
-                ghosts[victim] = True
-                if len(ghosts) > room:
-                    ghosts.popitem(last=False)
-        (main if ghosts.pop(key, False) else small).append(key)
+            ghosts[side][victim] = True
+            if len(ghosts[side]) > room:
+                ghosts[side].popitem(last=False)
+        returned = [side for side in (0, 1) if ghosts[side].pop(key, False)]
+        for side in returned:
+            step = max(1, len(ghosts[1 - side]) / (len(ghosts[side]) + 1))
+            share = min(room, max(room / 10, share + (-step if side else step)))
+        queues[bool(returned)].append(key)
         reads[key] = 0
     return hits
+
+
+def moving_keys(pattern, room):
+    draw, steps = random.Random(SEED), range(40 * room)
+    if pattern == "shifting":
+        return [step // (3 * room) * room + draw.randrange(room * 4 // 5) for step in steps]
+    if pattern == "sliding":
+        return [step // 4 + draw.randrange(room // 2) for step in steps]
+    return 3 * [*range(-room, 0)] + [step // 2 - step % 2 * room // 4 for step in steps]
+
+
+@pytest.mark.parametrize("pattern", ["shifting", "sliding", "read once"])
+def test_a_moving_working_set_gets_about_the_hits_of_lru(shared, label, pattern):
+    keys = moving_keys(pattern, 500)
+    cache = shared.cache(label, maxsize=500, load=str)
+    for key in keys:
+        cache[key]
+    assert cache.cache_info().hits > hits_of_lru(keys, 500) - len(keys) * 0.03
 
 
 @pytest.mark.parametrize("handles", [1, 30])

@@ -1,4 +1,5 @@
-/* Kills at every instruction of a cache's evicting put, expiry, write-back put and flush.
+/* Kills at every instruction of a cache's evicting put, expiry, write-back put and flush, and
+ * of vacating a window that also holds a plain region's objects.
  *
  * A child is single-stepped through one operation. Each distinct state of the segments is laid into
  * a second cluster as the child's death would leave it, and a survivor verifies it there: the bound
@@ -13,11 +14,13 @@
 #include <unistd.h>
 
 #include "../../csrc/cache/reclaim.h"
+#include "../../csrc/cache/vacate.h"
 #include "../../csrc/cache/write.h"
 #include "../../csrc/mem/arena.h"
 #include "../../csrc/node/registry.h"
 #include "../../csrc/object/check.h"
 #include "../../csrc/object/read.h"
+#include "../../csrc/object/write.h"
 #include "trace.h"
 
 #define STRIPES 2u
@@ -26,6 +29,8 @@
 #define VALUE_BYTES 40u
 #define WEIGHT (VALUE_BYTES + DSM_CACHE_ENTRY_BYTES)
 #define NEW_KEY CAPACITY
+#define PLAIN_KEYS 12u /* enough for a table outside the stripe copy */
+#define PLAIN_BYTES_MAX 4400u
 #define FUTEX_OWNER_DIED 0x40000000u
 #define FUTEX_THREAD_MASK 0x3fffffffu
 #define REQUIRE(condition)                                                                         \
@@ -33,7 +38,17 @@
     if (!(condition)) return #condition;                                                           \
   } while (0)
 
-typedef enum operation { EVICTING_PUT, EXPIRY, DIRTY_PUT, DIRTY_OVERWRITE, FLUSH } operation;
+typedef enum operation {
+  EVICTING_PUT,
+  EXPIRY,
+  DIRTY_PUT,
+  DIRTY_OVERWRITE,
+  FLUSH,
+  RETURNING_PUT,
+  PUT_IN_FULL_STORE,
+  VACATE,
+  COMPACT
+} operation;
 
 /* Before each, the cache is full with keys 0 to 3. Key 0 is dirty, and key 1 has been read. */
 typedef struct scenario {
@@ -47,20 +62,77 @@ static const scenario scenarios[] = {
     {"evicting put, maxsize", EVICTING_PUT, DSM_BOUND_ENTRIES, 1},
     {"expiry", EXPIRY, DSM_BOUND_BYTES, 1},
     {"flush", FLUSH, DSM_BOUND_BYTES, 2},
+    {"put of a key that returns", RETURNING_PUT, DSM_BOUND_ENTRIES, 1},
+    {"put in a full store", PUT_IN_FULL_STORE, DSM_BOUND_ENTRIES, 1},
+    {"vacating a window", VACATE, DSM_BOUND_ENTRIES, 2},
+    {"compacting a window", COMPACT, DSM_BOUND_BYTES, 1},
     {"evicting put, max_bytes", EVICTING_PUT, DSM_BOUND_BYTES, 2},
     {"write-back put that evicts", DIRTY_PUT, DSM_BOUND_ENTRIES, 2},
     {"write-back overwrite", DIRTY_OVERWRITE, DSM_BOUND_BYTES, 1},
 };
-#define QUICK_SCENARIOS 3u
+#define QUICK_SCENARIOS 5u
 
 static const uint8_t key_bytes[KEYS] = {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15};
-static uint32_t region;
+static uint32_t region, plain_region;
+static dsm_window window; /* everything that node 0 holds before the operation */
 static char victim_name[DSM_CLUSTER_NAME_BYTES], copy_name[DSM_CLUSTER_NAME_BYTES];
 
 static dsm_key key_of(const dsm_space *space, unsigned index) {
   dsm_key key = {&key_bytes[index], 1, DSM_KEY_BYTES, (uint16_t)region, 0};
   key.hash = dsm_key_hash(space, key.bytes, 1, key.kind, key.region);
   return key;
+}
+
+static bool has_plain_objects(const scenario *plan) {
+  return plan->operation == VACATE || plan->operation == COMPACT;
+}
+
+static dsm_key plain_key_of(const dsm_space *space, unsigned index) {
+  dsm_key key = {&key_bytes[index], 1, DSM_KEY_BYTES, (uint16_t)plain_region, 0};
+  key.hash = dsm_key_hash(space, key.bytes, 1, key.kind, key.region);
+  return key;
+}
+
+/* One object has its own run, one is in a wide slab, and the others are in narrow ones. */
+static unsigned plain_bytes(unsigned index) {
+  return index == 0 ? PLAIN_BYTES_MAX : index == 1 ? 300 : 8;
+}
+
+static void put_plain_objects(dsm_call *call, const scenario *plan) {
+  dsm_region_settings settings = {.replicas = plan->replicas, .allow_pickle = 1}, actual;
+  static uint8_t bytes[PLAIN_BYTES_MAX];
+  if (dsm_region_open(call, "plain", 5, &settings, true, &plain_region, &actual) != DSM_OK)
+    give_up("cannot create the region");
+  for (unsigned i = 0; i < PLAIN_KEYS; i++) {
+    dsm_key key = plain_key_of(call->space, i);
+    dsm_part part = {memset(bytes, 'a' + (int)i, sizeof bytes), plain_bytes(i)};
+    dsm_value value = {&part, 1, DSM_CODEC_BYTES, part.length};
+    uint64_t version;
+    if (dsm_put(call, &key, &value, (dsm_condition){plan->replicas, DSM_ANY_VERSION}, &version) !=
+        DSM_OK)
+      give_up("cannot fill the region");
+  }
+  uint64_t page = call->space->layout.data_page;
+  dsm_window all = {0, page, call->space->layout.page_count, NULL};
+  dsm_run run;
+  for (window = all; dsm_window_next_run(call->space, &all, &page, &run);)
+    window.end = page += run.pages;
+}
+
+static const char *verify_and_delete_plain_objects(dsm_call *call, const scenario *plan) {
+  static uint8_t bytes[PLAIN_BYTES_MAX];
+  for (unsigned i = 0; i < PLAIN_KEYS; i++) {
+    dsm_key key = plain_key_of(call->space, i);
+    dsm_read read;
+    uint64_t version;
+    REQUIRE(dsm_read_begin(call, &key, &read) == DSM_OK &&
+            read.header.value_bytes == plain_bytes(i));
+    REQUIRE(dsm_read_copy(call, &read, bytes) == DSM_OK);
+    REQUIRE(bytes[0] == 'a' + i && !memcmp(bytes, bytes + 1, plain_bytes(i) - 1));
+    REQUIRE(dsm_delete(call, &key, (dsm_condition){plan->replicas, DSM_ANY_VERSION}, &version) ==
+            DSM_OK);
+  }
+  return NULL;
 }
 
 static dsm_status change(dsm_call *call, dsm_cache *cache, unsigned index, dsm_cache_operation what,
@@ -114,6 +186,15 @@ static dsm_status operate(dsm_call *call, const void *context) {
   DSM_TRY(dsm_cache_open(call, region, plan->replicas, 0, &cache));
   cache.inserts = 1; /* no sweep after the put */
   switch (plan->operation) {
+  case VACATE:
+    return dsm_vacate(call, &window, DSM_VACATE_EVICT, key_of(call->space, 1).hash);
+  case COMPACT:
+    return dsm_vacate(call, &window, DSM_VACATE_MOVE_FIRST, 0);
+  case PUT_IN_FULL_STORE:
+    cache.pressure =
+        (dsm_pressure){.credit = UINT32_MAX, .free_pages = UINT32_MAX, .source = cache.page};
+    return put(call, &cache, NEW_KEY, 'n', 0);
+  case RETURNING_PUT:
   case EVICTING_PUT:
     return put(call, &cache, NEW_KEY, 'n', 0);
   case DIRTY_PUT:
@@ -185,10 +266,21 @@ static const char *verify(dsm_call *call, const scenario *plan, bool *finished) 
   REQUIRE(dsm_tickets_check(call, &cache, &used) == DSM_OK);
   REQUIRE(at_once.present & found.present & 1 && found.present & 2);
   REQUIRE(plan->operation == FLUSH || found.dirty & 1);
-  REQUIRE(plan->operation == EVICTING_PUT || (found.dirty & found.changed) == found.changed);
+  bool writes_back = plan->operation == DIRTY_PUT || plan->operation == DIRTY_OVERWRITE;
+  REQUIRE((found.dirty & found.changed) == (writes_back ? found.changed : 0));
+  REQUIRE(plan->operation != COMPACT || found.present == 15);
   *finished = plan->operation == FLUSH    ? !found.dirty
               : plan->operation == EXPIRY ? found.present == 3
                                           : found.changed != 0;
+  if (has_plain_objects(plan)) {
+    uint64_t page = window.first;
+    dsm_run run;
+    *finished = !dsm_window_next_run(call->space, &window, &page, &run);
+    REQUIRE(!*finished || plan->operation != VACATE || found.present == 3);
+    if ((wrong = verify_and_delete_plain_objects(call, plan))) return wrong;
+  }
+  if (plan->operation == PUT_IN_FULL_STORE)
+    REQUIRE(dsm_cache_set_bound(call, &cache, (dsm_bound){plan->kind, CAPACITY}) == DSM_OK);
   sweep(call, &cache);
   REQUIRE(flush(call, &cache, &saved) == DSM_OK && saved == found.dirty);
   if ((wrong = take_census(call, &cache, &after))) return wrong;
@@ -214,8 +306,9 @@ static uint64_t fill(dsm_call *call, const scenario *plan) {
   dsm_region_settings settings = {.replicas = plan->replicas, .allow_pickle = 1}, actual;
   dsm_bound bound = {plan->kind, CAPACITY * (plan->kind == DSM_BOUND_BYTES ? WEIGHT : 1)};
   dsm_cache cache;
+  if (plan->operation == PUT_IN_FULL_STORE) bound.limit = KEYS;
   if (dsm_region_open(call, "cache", 5, &settings, true, &region, &actual) != DSM_OK ||
-      dsm_cache_open(call, region, plan->replicas, 0, &cache) != DSM_OK ||
+      dsm_cache_open(call, region, plan->replicas, DSM_CACHE_YIELDS, &cache) != DSM_OK ||
       dsm_cache_set_bound(call, &cache, bound) != DSM_OK)
     give_up("cannot create the cache");
   for (unsigned i = 0; i < CAPACITY; i++) {
@@ -224,6 +317,11 @@ static uint64_t fill(dsm_call *call, const scenario *plan) {
       give_up("cannot fill the cache");
   }
   if (put(call, &cache, 1, 'o', 0) != DSM_OK) give_up("cannot overwrite");
+  if (has_plain_objects(plan)) put_plain_objects(call, plan);
+  if (plan->operation == RETURNING_PUT) {
+    dsm_store_relaxed_u32(&dsm_cache_record(call->space, &cache)->ghosts, CAPACITY - 1);
+    dsm_tickets_remember(call->space, &cache, key_of(call->space, NEW_KEY).hash, true);
+  }
   return (uint64_t)((uint8_t *)&dsm_cache_record(call->space, &cache)->lock -
                     call->space->control.base);
 }
@@ -245,6 +343,9 @@ static unsigned run(const scenario *plan) {
   uint64_t lock = fill(&call, plan);
   outside_open(&victim, victim_name, plan->replicas);
   touch(&victim, 0, 0, layout->arena_intents + 2 * DSM_PAGE_BYTES);
+  if (has_plain_objects(plan)) /* the trace watches only pages that are in memory */
+    touch(&victim, 1, window.first * DSM_ARENA_PAGE_BYTES,
+          2 * (window.end - window.first) * DSM_ARENA_PAGE_BYTES + 4 * DSM_PAGE_BYTES);
   outside_make(&copy, copy_name, &victim);
   trace_start(&child, &victim, operate, plan);
   while (trace_step(&child)) {

@@ -1,0 +1,34 @@
+/* Evicting cache entries for an allocation that found the store full.
+ *
+ * This is the only call from a lower layer to a higher one. Every layer allocates, but only the
+ * cache layer knows which objects may go, so cache/pressure.c defines these functions. Each returns
+ * whether the allocation is worth another attempt, and leaves call->fault as it was. A request that
+ * could not be met even without the caches evicts nothing.
+ *
+ *   operation             locks that the caller may hold  waits for a stripe
+ *   dsm_evict_memory      any except an arena's           no
+ *   dsm_evict_for_fault   no stripe's and no arena's      briefly
+ *
+ * Both may be killed anywhere.
+ */
+#ifndef DSM_MEM_EVICTION_H
+#define DSM_MEM_EVICTION_H
+
+#include "space.h"
+
+#define DSM_EVICTION_ATTEMPTS 12u
+
+/* Frees about `bytes` in long runs of the node's arena, or of any arena if `node` is -1. */
+bool dsm_evict_memory(dsm_call *call, int node, uint64_t bytes);
+/* Frees the run that dsm_arena_take could not find, according to call->fault. */
+bool dsm_evict_for_fault(dsm_call *call, unsigned attempt);
+
+/* Returns the status of `operation`, which is repeated while eviction can make space for it. */
+#define DSM_RETURN_EVICTING(call, operation)                                                       \
+  for (unsigned attempt_ = 0;; attempt_++) {                                                       \
+    dsm_status status_ = (operation);                                                              \
+    if (DSM_LIKELY(status_ != DSM_STORE_FULL) || !dsm_evict_for_fault(call, attempt_))             \
+      return status_;                                                                              \
+  }
+
+#endif
