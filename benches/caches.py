@@ -1,8 +1,7 @@
-"""Cache benchmarks: hits, evictions, misses, counters, write-back, scaling and the hit ratio.
+"""Cache benchmarks: hits, evictions, misses, counters, write-back and scaling.
 
 Contenders take turns in one run. The hit rows read the same 64 bytes under 1,000 keys, and the
-other rows store a record that pickles to about 300 bytes. DSM_TRACE names an xz file of big-endian
-32-bit keys for the hit ratio, such as a cache2k trace from Caffeine's simulator.
+other rows store a record that pickles to about 300 bytes.
 
 Run this file to measure only the rows that write.
 """
@@ -10,18 +9,17 @@ Run this file to measure only the rows that write.
 import functools
 import glob
 import itertools
-import lzma
 import multiprocessing
 import os
 import pickle
 import random
 import signal
-import struct
 import tempfile
 import threading
 import time
 from contextlib import ExitStack
 
+import hit_ratios
 from peers import PeerAbsentError, open_peer
 from rounds import Findings, Measurement, interleave, one_round, ratio, spread
 
@@ -30,13 +28,13 @@ import dsm_native
 KEYS = 1000
 VALUE = b"v" * 64
 LARGE = list(range(10_000))
-ENTRIES = 1024
 RIVAL_KEYS = 100  # they take a hundred times as long
 RECORD = {"id": 7, "name": "Ada Lovelace", "tags": ["a", "b", "c"], "score": 1.5, "text": "x" * 200}
 CAPACITY = 5000
 TTL_S = 300
 OPERATIONS = 5000  # of one pass
 ZIPF_KEYS, ZIPF_EXPONENT = 25_000, 1.15  # about 90 % hits
+FULL_STORE_BYTES, FULL_BOUND_BYTES = 32 << 20, 24 << 20
 SCALING_S = 0.1  # of one round
 
 
@@ -91,19 +89,6 @@ def loader_killed(cache, key: int) -> float:
     waiter.join()
     loader.join()
     return 1e3 * (cache[key] - killed)
-
-
-def beyond_lru(cluster, path: str) -> Measurement:
-    """Points of hit ratio."""
-    with lzma.open(path) as file:
-        keys = [key for (key,) in struct.iter_unpack(">i", file.read())]
-    cache = cluster.cache("bench trace", load=compute, maxsize=ENTRIES)
-    lru = functools.lru_cache(ENTRIES)(compute)
-    call_each(cache.get, keys)
-    call_each(lru, keys)
-    ours, theirs = (100 * each.cache_info().hits / len(keys) for each in (cache, lru))
-    note = f"{os.path.basename(path)}: {ours:.2f} % against {theirs:.2f} %"
-    return Measurement(*[ours - theirs] * 3, 1, note)
 
 
 def call_each(function, keys) -> None:
@@ -221,8 +206,36 @@ def writing_rows(cluster, rounds: int) -> Findings:
                 note += f", {hits / (hits + misses):.0%} hits"
             found.figures[name] = ratio(taken["dsm_native"], taken["peer"], note)
     back.flush()
+    found.figures["cache_full_store"] = full_store(rounds)
     found.figures["cache_scaling"] = evicting_processes(cluster, rounds)
     return found
+
+
+def put_pages(cache, keys, pages) -> None:
+    for key, page in zip(keys, pages, strict=True):
+        cache[key] = page
+
+
+def full_store(rounds: int) -> Measurement:
+    """Return the cost of a put that evicts in a full store, relative to one at the bound."""
+    draw, keys = random.Random(1), new_keys()
+    pages = [bytes(draw.randint(1000, 3000)) for _ in range(OPERATIONS)]
+
+    def contender(cache):
+        for _ in range(2 * FULL_STORE_BYTES // sum(map(len, pages))):
+            put_pages(cache, keys(), pages)
+        return one_round(lambda: (cache, keys(), pages), put_pages, OPERATIONS)
+
+    with (
+        dsm_native.Cluster(1, segment_bytes=FULL_STORE_BYTES) as small,
+        dsm_native.Cluster(1) as large,
+    ):
+        contenders = {
+            "full": contender(small.cache("pages")),
+            "bound": contender(large.cache("pages", max_bytes=FULL_BOUND_BYTES)),
+        }
+        taken = interleave(contenders, rounds)
+    return ratio(taken["full"], taken["bound"])
 
 
 def evict_on_request(cache, number: int, pipe) -> None:
@@ -304,10 +317,7 @@ def caches(cluster, rounds: int) -> Findings:
         found.figures[f"memoize_{label}"] = ratio(taken[label], taken["memoize"])
     killed = [loader_killed(stores["hit"], key) for key in range(rounds)]
     found.figures["loader_killed"] = spread(killed)
-    if "DSM_TRACE" in os.environ:
-        found.figures["hit_ratio"] = beyond_lru(cluster, os.environ["DSM_TRACE"])
-    else:
-        found.unmeasured["hit_ratio"] = "a trace is not installed: see benches/caches.py"
+    found.merge(hit_ratios.measure(cluster))
     found.merge(writing_rows(cluster, rounds))
     return found
 

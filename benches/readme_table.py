@@ -129,6 +129,15 @@ def format_targets(result: dict, _: dict) -> str:
     )
 
 
+def format_hit_ratios(result: dict, _: dict) -> str:
+    """Return the hit ratios of a cache and of LRU for each trace."""
+    lines = [
+        (name.replace("_", " "), f"{ours:.1f} %", f"{lru:.1f} %")
+        for name, (ours, lru) in result["raw"].get("hit_ratios", {}).items()
+    ]
+    return format_table(("Trace", "dsm_native", "LRU"), lines) if lines else "Not measured.\n"
+
+
 def format_instructions(_: dict, instructions: dict) -> str:
     """Return the instruction count of each basic call."""
     counts = instructions.get("each", {})
@@ -144,6 +153,7 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "machine": format_machine,
     "stores": format_stores,
     "targets": format_targets,
+    "hit_ratios": format_hit_ratios,
     "instructions": format_instructions,
 }
 

@@ -240,12 +240,23 @@ TARGETS = (
     Target("memoize_django", "Django Redis backend hit / dsm_native", 20.0, None, at_least=True),
     Target("cache_bounded", "bounded cache with a TTL, Zipf keys / warp_cache, shared", 1.0, 0.5),
     Target("cache_evict", "cache put of a record that evicts / warp_cache, shared", 2.0, 1.0),
+    Target("cache_full_store", "cache put that evicts in a full store / at the bound", 2.0, None),
     Target("cache_scaling", "2 processes that both evict / 1 process", 1.3, None, at_least=True),
     Target("memoize_miss", "bounded memoize miss / cachetools TTLCache", 1.5, 0.5),
     Target("cache_counter", "counter with a TTL / add of a region", 1.5, 1.1),
     Target("cache_write_back", "write-back put of a record / Redis SET", 0.06, 0.03),
     Target("loader_killed", "SIGKILL of a loader until the next one starts", 1.0, None, "ms"),
     Target("hit_ratio", "hit ratio at 1,024 entries, gain over LRU", 2.0, None, "points", True),
+    *(
+        Target(f"hit_ratio_{name}", f"hit ratio, {what}, gain over LRU", None, None, "points", True)
+        for name, what in {
+            "zipf": "Zipf keys",
+            "scans": "Zipf keys and scans",
+            "shifting": "shifting working set",
+            "sliding": "sliding window",
+            "read_once": "entries that are read once",
+        }.items()
+    ),
     Target("lock_alone", "named lock, uncontended / multiprocessing.Lock", None, None),
     Target("lock_contended", "named lock, 2 processes / multiprocessing.Lock", None, None),
     Target("lock_handoff", "named lock, handover to a waiter / multiprocessing.Lock", None, None),
