@@ -79,7 +79,7 @@ static uint64_t reclaimable_bytes(const dsm_survey *survey) {
 /* Whether a run could be allocated without the caches. One that cannot must not empty them. */
 static bool could_fit(dsm_space *space, const dsm_survey *survey, unsigned node, uint64_t bytes) {
   uint64_t freed = reclaimable_bytes(survey), idle = idle_bytes(space, node);
-  if (bytes <= SURE_BYTES && freed) return true;
+  if (freed && bytes <= most(SURE_BYTES, freed / survey->nodes)) return true;
   return bytes <= idle + freed && bytes <= survey->free + freed + kernel_bytes();
 }
 
@@ -274,6 +274,9 @@ static uint64_t compact(dsm_call *call, dsm_cache *cache, const dsm_survey *surv
   dsm_store_relaxed_u64(&state->backed, backed);
   if (before && backed > before && backed > limit + limit / 8)
     debt = least(debt + COMPACTION_FACTOR * (backed - before), 4 * limit);
+  /* Close to 1.5 times the bound, the next growth must be prevented in advance. */
+  if (backed > limit + limit / 3 && backed < 2 * limit && survey->free < limit / 32)
+    debt = most(debt, limit / 16);
   if (debt) {
     uint64_t pages = most(pages_of(put->bytes), PUT_WINDOW_PAGES), live;
     dsm_window window = dsm_window_sparsest(call->space, random_node(call->space), pages, &live);
@@ -331,6 +334,10 @@ static void prepare_node(evictor *self, const dsm_cache *cache, unsigned node,
   uint64_t weight = put->bytes + DSM_CACHE_ENTRY_BYTES / 2, wanted = 0;
   dsm_arena_usage usage;
   if (dsm_arena_usage_read(self->call, node, &usage) != DSM_OK) return;
+  dsm_survey survey;
+  if (put->bytes > SURE_BYTES &&
+      (!survey_for_eviction(space, &survey) || !could_fit(space, &survey, node, put->bytes)))
+    return;
   if (put->adds && dsm_load_relaxed_u32(&state->shrinks))
     wanted = 2 * weight;
   else if (put->adds && usage.free_pages < dsm_load_relaxed_u64(&state->free_pages))
@@ -338,10 +345,6 @@ static void prepare_node(evictor *self, const dsm_cache *cache, unsigned node,
   while (self->freed < wanted && evict_next(self)) {
   }
   if (DSM_LIKELY(dsm_arena_has_free(space, node, pages))) return;
-  dsm_survey survey;
-  if (put->bytes > SURE_BYTES &&
-      (!survey_for_eviction(space, &survey) || !could_fit(space, &survey, node, put->bytes)))
-    return;
   wanted = least(EVICTION_FACTOR * weight, weight + CREDIT_BYTES_MIN);
   while (self->freed < wanted && evict_next(self))
     if (dsm_arena_has_free(space, node, pages)) return;

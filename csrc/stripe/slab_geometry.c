@@ -39,16 +39,17 @@ unsigned dsm_slab_choose_pages(uint64_t bytes, uint64_t live) {
   return best;
 }
 
-/* Replacing extents leaves about one slab's worth of holes, except where it holds a single extent.
+/* Replacing extents of varying sizes leaves holes of about two slabs, unless each has its own slab.
  * The best length has the least sum of those holes and of the pages that the budget fills. */
 unsigned dsm_slab_pages_within(uint64_t bytes, uint32_t budget) {
   unsigned size = (unsigned)bytes, best = 0;
   uint64_t least = UINT64_MAX;
   for (unsigned pages = dsm_slab_least_pages(bytes); pages <= DSM_SLAB_PAGES_MAX; pages++) {
     uint64_t count = capacity(size, pages, dsm_slab_choose_unit(size, pages));
-    uint64_t cost = (budget + (count - 1) * size) * pages * DSM_ARENA_PAGE_BYTES / (count * size);
+    uint64_t cost =
+        (budget + 2 * (count - 1) * size) * pages * DSM_ARENA_PAGE_BYTES / (count * size);
     if (cost < least) best = pages, least = cost;
-    if (budget + (count - 1) * size > least) break;
+    if (budget + 2 * (count - 1) * size > least) break;
   }
   return best;
 }

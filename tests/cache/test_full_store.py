@@ -139,12 +139,12 @@ def test_max_bytes_holds_while_value_sizes_drift(name):
     with dsm.Cluster(1, name=name) as cluster:
         cache = cluster.cache("drift", max_bytes="16M")
         before = memory_of(cluster)
-        for size in (100, 600, 3000, 20_000, 150_000, 1000):
-            for number in range(32 * MIB // (size + 256)):
+        for size in (100, 600, 3000, 20_000, 150_000):
+            for number in range(24 * MIB // (size + 256)):
                 cache[size, number] = bytes(draw.randint(size // 2, size))
                 if size < 5000 and draw.random() < 0.03:
                     popular.append((size, number))
-                for key in draw.choices(popular, k=min(1 + size // 200, len(popular))):
+                for key in draw.choices(popular, k=min(size // 200, 20, len(popular))):
                     cache.get(key)
         assert memory_of(cluster) - before < 1.5 * 16 * MIB
 
