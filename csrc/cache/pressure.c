@@ -353,7 +353,7 @@ static void prepare_node(evictor *self, const dsm_cache *cache, unsigned node,
   dsm_window window;
   uint64_t source = self->source->page;
   if (dsm_window_at_entry(space, source, (int)node, true, most(pages, PUT_WINDOW_PAGES), &window))
-    dsm_vacate_for_cache(self->call, &window, DSM_VACATE_MOVE_FIRST, put->hash, source);
+    dsm_vacate_for_cache(self->call, &window, DSM_VACATE_EVICT, put->hash, source);
 }
 
 void dsm_cache_admit(dsm_call *call, dsm_cache *cache, const dsm_admission *put) {

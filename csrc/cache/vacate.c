@@ -26,6 +26,18 @@ static bool open_cache(vacating *self, uint32_t region) {
   return false;
 }
 
+/* Whether the entry has been read, or is among the newest objects of its stripe. */
+static bool is_valuable(vacating *self, const dsm_found *found) {
+  const dsm_space *space = self->relocation.call->space;
+  const dsm_stripe_copy_shm *copy =
+      dsm_space_stripe_copy(space, self->relocation.window->node, self->relocation.stripe);
+  const dsm_ticket_shm *ticket = dsm_ticket(space, &self->cache, self->access.ticket);
+  uint64_t gen = dsm_load_relaxed_u64(&copy->gen) & DSM_SEAL_VALUE_MASK;
+  uint64_t live = (dsm_load_relaxed_u64(&copy->used) & DSM_SEAL_VALUE_MASK) / DSM_LIVE_ONE;
+  return dsm_load_relaxed_u32(&ticket->usage) & DSM_READS_MASK ||
+         gen - found->header.version <= live / 2;
+}
+
 /* Deletes the object at all replicas. DSM_NOT_FOUND if it must stay. */
 static dsm_status evict(vacating *self, const dsm_found *found, const dsm_key *key) {
   dsm_space *space = self->relocation.call->space;
@@ -39,6 +51,8 @@ static dsm_status evict(vacating *self, const dsm_found *found, const dsm_key *k
   change->replicas = cache->replicas < change->route.count ? cache->replicas : change->route.count;
   DSM_TRY(dsm_access_find(access));
   if (!access->is_entry || !dsm_access_may_delete(access, dsm_cache_yields(space, cache)))
+    return DSM_NOT_FOUND;
+  if (self->only && self->mode == DSM_VACATE_EVICT_ONLY && is_valuable(self, found))
     return DSM_NOT_FOUND;
   change->copies = true; /* no pre-image */
   DSM_TRY(dsm_access_delete(access, 0));
@@ -127,14 +141,15 @@ dsm_status dsm_vacate(dsm_call *call, const dsm_window *window, dsm_vacate_mode 
 dsm_status dsm_vacate_for_cache(dsm_call *call, const dsm_window *window, dsm_vacate_mode mode,
                                 uint64_t keep, uint64_t cache_page) {
   dsm_call own = dsm_call_make(call->space, call->wait_ms);
-  vacating self = {
-      .relocation = {.call = &own, .window = window, .may_grow = mode == DSM_VACATE_EVICT},
-      .keep = keep,
-      .only = cache_page};
+  vacating self = {.relocation = {.call = &own,
+                                  .window = window,
+                                  .may_grow = mode == DSM_VACATE_EVICT && !cache_page},
+                   .keep = keep,
+                   .only = cache_page};
   if (mode == DSM_VACATE_EVICT) {
     self.mode = DSM_VACATE_EVICT_ONLY;
     visit_stripes(&self);
-    mode = DSM_VACATE_MOVE_ONLY;
+    mode = cache_page ? DSM_VACATE_MOVE_FIRST : DSM_VACATE_MOVE_ONLY;
   }
   self.mode = mode;
   visit_stripes(&self);
