@@ -116,6 +116,19 @@ with gevent.Timeout(30), dsm.open(sys.argv[1], linger=0) as cluster:
         gevent.joinall(others, raise_error=True)
         assert order == [1, 1, 2, 2, 3, 3], (gate, order)
 
+    # A waiter that is killed while it acquires the lock again releases no other greenlet's lock,
+    # and passes its notification on.
+    condition = cluster.condition("guarded", cluster.lock("guard"))
+    killed, second = started(notified, notified)
+    with condition:
+        condition.notify()
+        while not any(waker.lines for waker in event_loops._wakers.values()):
+            gevent.sleep(0.001)
+        killed.kill(block=False)
+        gevent.idle()
+        assert condition.lock.owned()
+    assert second.get() is True and isinstance(killed.get(), gevent.GreenletExit)
+
     array = cluster.array("tiles", (4,), "int64")
 
     def write(number):

@@ -98,13 +98,18 @@ class _Waker:
 
 
 class _AsyncioWaker(_Waker):
+    _inherited: tuple[Wait, ...] = ()  # waits from before a fork, which must arm again
+
     def _start(self, descriptor: int, period: float) -> None:
         if descriptor >= 0:
             self.loop.add_reader(descriptor, self._collect)
         self.loop.call_later(period, self._tick, period)
 
     def _tick(self, period: float) -> None:
+        inherited, self._inherited = self._inherited, ()
         try:
+            for wait in inherited:
+                wait.wake()
             self._audit()
         finally:
             if self.listener is not None:
@@ -115,10 +120,18 @@ class _AsyncioWaker(_Waker):
             self.loop.remove_reader(descriptor)
 
     def forked(self) -> None:
-        # The child cannot run the loop, and `remove_reader` would change the parent's selector.
+        # Most children never run the loop. One that does, such as a daemon, wakes the waits in the
+        # next tick.
+        self._inherited = tuple(self.waits)
         listener, self.listener = self.listener, None
-        if listener is not None:
-            listener.close()
+        if listener is None:
+            return
+        descriptor = listener.descriptor
+        listener.close()
+        # The selector must forget the number, or it would never poll the next socket that gets it.
+        # Removing a closed descriptor leaves the epoll set unchanged, which the parent shares.
+        if isinstance(self.loop, sys.modules["asyncio"].SelectorEventLoop):
+            self._stop(descriptor)
 
 
 class _GeventWaker(_Waker):

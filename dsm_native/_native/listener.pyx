@@ -11,6 +11,7 @@ from dsm_native._native.core cimport (
     dsm_status, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.sync cimport DSM_SYNC_BARRIER, DSM_SYNC_LOCK, DSM_SYNC_SEMAPHORE, SyncCore
 
 from dsm_native.exceptions import DSMError
 
@@ -70,6 +71,7 @@ cdef class Watch:
     cdef dsm_topic topic
     cdef uint32_t awaited  # the entry for the participant's `awaits`, or 0
     cdef bint reported
+    cdef bint awaits_holder  # whether the death of a process is a usual way for the wait to end
 
     cdef void arm(self, uint32_t flag) noexcept:
         self.armed = dsm_wake_word_arm(self.word, flag)
@@ -85,10 +87,12 @@ cdef class ObjectWatch(Watch):
 
     cdef object core  # keeps the record open
 
-    def __init__(self, core, unsigned which):
-        cdef uint32_t index = core._index
-        self.core, self.handle, self.awaited = core, core._handle, index + 1
+    def __init__(self, SyncCore core not None, unsigned which):
+        self.core, self.handle = core, core.handle
         handle_ready(self.handle)
+        cdef uint32_t index = core.sync.index
+        self.awaited = index + 1
+        self.awaits_holder = core.sync.kind in (DSM_SYNC_LOCK, DSM_SYNC_SEMAPHORE, DSM_SYNC_BARRIER)
         self.word = &dsm_space_sync_records(self.handle.space)[index].sleep[which & 1]
         self.topic = dsm_topic_of_object(index, which & 1)
 
@@ -112,6 +116,7 @@ cdef class KeyWatch(Watch):
         handle_ready(self.handle)
         self.key_memory = key, encode_key(key, self.scratch, self.handle, region._index, &self.key)
         self.compares, self.newer_than = newer_than is not None, newer_than or 0
+        self.awaits_holder = not self.compares
         self.stripe = dsm_key_stripe(self.handle.space, self.key.hash)
         self.word = dsm_space_change_notify(self.handle.space, self.stripe)
         self.topic = dsm_topic_of_stripe(self.stripe, dsm_topic_key_bit(self.key.hash))
@@ -149,6 +154,7 @@ cdef class Listener:
     cdef uint32_t participant, flag
     cdef list slots  # per slot: None, or {watch: its waiter}
     cdef dict topic_counts  # (slot, bit) -> number of watches
+    cdef Py_ssize_t holder_watches  # the number of watches with `awaits_holder`
     cdef uint32_t next_slot, next_participant
 
     def __cinit__(self, Handle handle not None):
@@ -201,6 +207,7 @@ cdef class Listener:
         topic = watch.topic.slot, watch.topic.bits
         self.topic_counts[topic] = self.topic_counts.get(topic, 0) + 1
         watches[watch] = waiter
+        self.holder_watches += watch.awaits_holder
         if self.shared != NULL:
             dsm_listener_subscribe(self.shared, watch.topic, True)
         watch.reported = (watch.awaited != 0
@@ -216,6 +223,7 @@ cdef class Listener:
         watches = self.slots[watch.topic.slot]
         if watches is None or watches.pop(watch, None) is None:
             return
+        self.holder_watches -= watch.awaits_holder
         if not watches:
             self.slots[watch.topic.slot] = None
         topic = watch.topic.slot, watch.topic.bits
@@ -264,20 +272,30 @@ cdef class Listener:
                 self.check_slot(ready[i], True, waiters)
         return waiters
 
+    cdef void retire_dead(self) noexcept:
+        cdef dsm_cluster *cluster = self.handle.cluster
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        cdef uint32_t cursor = 0, previous
+        dsm_cluster_enter(cluster)
+        if not self.holder_watches:
+            dsm_sweep_dead(&call, &self.next_participant)
+        while self.holder_watches:
+            previous = cursor
+            dsm_sweep_dead(&call, &cursor)
+            if cursor <= previous:  # it has passed all processes
+                break
+        dsm_cluster_exit(cluster)
+
     def audit(self):
         """Like `collect`, and also find the changes whose writers were killed before signaling.
 
-        Each call checks some of the processes and some of the watches.
+        Each call checks some of the watches and some of the processes. It checks all processes
+        while a watch awaits a holder, so that idle ones do not delay a takeover.
         """
-        cdef dsm_cluster *cluster = self.handle.cluster
-        cdef dsm_call call
         cdef Py_ssize_t checked = 0
         cdef uint32_t _step
         if self.is_running():
-            call = dsm_call_make(self.handle.space, 0)
-            dsm_cluster_enter(cluster)
-            dsm_sweep_dead(&call, &self.next_participant)
-            dsm_cluster_exit(cluster)
+            self.retire_dead()
         cdef list waiters = self.collect()
         if not self.is_running():
             return waiters

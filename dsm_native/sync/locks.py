@@ -13,16 +13,18 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
 from dsm_native._base.deadline import time_left
+from dsm_native._native.event_loops import current_hub
 from dsm_native._native.handle import Handle
 from dsm_native._native.lock import Guarded, LockCore, SemaphoreCore
 from dsm_native._native.parsing import Count, Duration, deadline_of, optional_timeout, parse_count
 from dsm_native._native.rendezvous import ConditionCore, EventCore
 from dsm_native._native.sync_limit import read_limit
 from dsm_native.attached import reattach_object
-from dsm_native.exceptions import NotOwnerError, UsageError
+from dsm_native.exceptions import DSMError, NotOwnerError, UsageError
 from dsm_native.sync import waiting
 
 EVERYONE = (1 << 32) - 1
+_NOT_DEFERRED = DSMError, KeyboardInterrupt, SystemExit, MemoryError, RecursionError
 
 
 @public
@@ -45,8 +47,9 @@ class Lock(LockCore):
     Waiters get the lock in turn. Any thread of the holding process can release it, unless it is
     reentrant.
 
-    If the holder is killed, the next waiter gets the lock within about a millisecond and finds
-    `previous_owner_died` set. If only the holding thread exits, the lock stays held.
+    If the holder is killed, the next waiter gets the lock and finds `previous_owner_died` set. That
+    takes about a millisecond, or up to 0.1 s in a cluster with neither an owner nor a node. If only
+    the holding thread exits, the lock stays held.
     """
 
     __slots__ = ()
@@ -159,9 +162,9 @@ class Event(EventCore):
 class Condition(Guarded):
     """A named condition variable with the interface of `threading.Condition`.
 
-    Waiters are notified in the order in which they started waiting. If a notified process dies
-    before it continues, its notification passes to the next waiter. At most 1,024 threads can wait
-    at once.
+    Waiters are notified in the order in which they started waiting. If a notified waiter dies or is
+    cancelled before it continues, its notification passes to the next waiter. At most 1,024 threads
+    can wait at once.
     """
 
     __slots__ = ("__weakref__", "_list")
@@ -219,17 +222,36 @@ class Condition(Guarded):
         """
         timeout = optional_timeout(timeout)
         self._owned("wait")
-        entry = self._list.enlist()
+        entry, interrupted = self._list.enlist(), True
         try:
             depth = self.lock._release_all("wait")
             try:
                 self._list.await_entry(entry, timeout)
             finally:
-                self.lock.acquire()
-                self.lock._reacquire(depth)
+                self._restore_lock(depth)
+            interrupted = False
         finally:
             notified = self._list.leave(entry)
+            if notified and interrupted:
+                self._list.wake(1)
         return bool(notified)
+
+    def _restore_lock(self, depth: int) -> None:
+        # A greenlet that left the wait without the lock would release another greenlet's lock, so
+        # a kill or a `gevent.Timeout` takes effect after the acquisition.
+        deferred: BaseException | None = None
+        while True:
+            try:
+                self.lock.acquire()
+            except BaseException as error:
+                if isinstance(error, _NOT_DEFERRED) or current_hub() is None:
+                    raise
+                deferred = error
+                continue
+            break
+        self.lock._reacquire(depth)
+        if deferred is not None:
+            raise deferred
 
     def wait_for(self, predicate: Callable[[], Any], timeout: Duration | None = None) -> Any:
         """Wait at most `timeout` seconds until `predicate()` is true; return its last result."""
@@ -259,15 +281,18 @@ class Condition(Guarded):
         """
         timeout = optional_timeout(timeout)
         self._owned("wait")
-        entry = self._list.enlist()
+        entry, interrupted = self._list.enlist(), True
         try:
             self.lock._release_all("wait")
             try:
                 await waiting.until(self._list, 0, lambda: self._list.notified(entry), timeout)
             finally:
                 await self._take_again()
+            interrupted = False
         finally:
             notified = self._list.leave(entry)
+            if notified and interrupted:
+                self._list.wake(1)
         return bool(notified)
 
     async def _take_again(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import gc
 import itertools
@@ -335,6 +336,73 @@ def test_killed_holder_is_noticed_in_a_cluster_without_owner(name, open_gate):
     with dsm.open(name, linger=0) as cluster, Child(hold) as child:
         assert child.hears() is True
         assert asyncio.run(main()) is True
+
+
+def test_one_audit_finds_killed_holders_behind_many_idle_processes(name):
+    def idle(say):
+        say(cluster.counter("joined").add() > 0)
+        signal.pause()
+
+    with dsm.open(name, linger=0) as cluster, contextlib.ExitStack() as stack:
+        for _ in range(9):
+            assert stack.enter_context(Child(idle)).hears()
+        for gate in [open_gate(cluster) for open_gate in GATES.values()]:
+            with Child(lambda say, gate=gate: (say(gate.acquire()), signal.pause())) as holder:
+                assert holder.hears() is True
+                if isinstance(gate, dsm.KeyLock):
+                    assert gate.locked()
+                    watch = KeyWatch(gate._table.region, gate._name)
+                else:
+                    watch = ObjectWatch(gate, 0)
+                listener = Listener(watch.handle)
+                listener.add(watch, "waiter")
+                listener.arm(watch)
+                holder.kill()
+            assert "waiter" in listener.audit(), gate
+            listener.close()
+
+
+def test_cancelled_waiter_passes_its_notification_on(corner, run_loop):
+    condition = corner.cluster.condition(f"{corner.prefix} changed", corner.lock("guard"))
+
+    async def wait():
+        async with condition:
+            return await condition.wait_async()
+
+    async def main():
+        first, second = await started(wait(), wait())
+        async with condition:
+            condition.notify()
+            first.cancel()
+        return await second, first.cancelled()
+
+    assert run_loop(main()) == (True, True)
+
+
+def test_forked_child_continues_the_loop_of_its_parent(corner):
+    event, own = corner.event("go"), corner.event("awaited only by the child")
+
+    async def finish():
+        waker = event_loops._wakers[id(loop), event._handle]
+        while (spare := os.dup(0)) < descriptor:  # the new socket gets the old one's number
+            continue
+        os.close(spare)
+        while waker.listener is None:
+            await asyncio.sleep(0.01)
+        waker._audit = lambda: None  # only a signal ends the wait
+        assert waker.listener.descriptor == descriptor
+        loop.call_soon(own.set)
+        async with asyncio.timeout(PATIENCE_S / 4):
+            await own.wait_async()
+        event.set()
+        return await asyncio.wait_for(task, PATIENCE_S)
+
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        (task,) = loop.run_until_complete(started(event.wait_async()))
+        descriptor = event_loops._wakers[id(loop), event._handle].listener.descriptor
+        with Child(lambda say: say(loop.run_until_complete(finish()))) as child:
+            assert child.hears() is True
+        assert loop.run_until_complete(task) is True
 
 
 @each_gate
