@@ -50,6 +50,7 @@ from sync import synchronisation
 from transactions import transactions
 from vector_clocks import vector_clocks
 from waiters import waiters
+from workers import workers
 from workload import KEY_COUNT, Population, value_of
 
 RESULTS = Path(__file__).parent / "results"
@@ -62,6 +63,7 @@ PARTS = (
     "agreement",
     "sync",
     "waiters",
+    "workers",
     "scale_out",
     "vector_clocks",
     "anti_entropy",
@@ -106,6 +108,7 @@ class Effort:
     scale_out: tuple[int, int, int] = (12, 30, 100_000)
     sync_rounds: int = 30
     waiters: tuple[int, int] = (40, 10_000)
+    workers: tuple[int, tuple[int, ...]] = (5, (8, 64, 256))
     queue_items: int = 20_000
     lifetimes: int = 15
     frames: tuple[int, int] = (9, 6_000_000)
@@ -137,6 +140,7 @@ QUICK = Effort(
     window_ms=5.0,
     kills=3,
     waiters=(2, 100),
+    workers=(2, (2, 4)),
     seen=20,
     anti_entropy=(4_000, 2, 0.1),
     agreement=(50, 2_000, 2, 0.2),
@@ -256,6 +260,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "scale_out": lambda effort: scale_out(*effort.scale_out),
         "sync": locks_and_queues,
         "waiters": lambda effort: waiters(*effort.waiters),
+        "workers": lambda effort: workers(*effort.workers),
         "caches": cached_values,
         "rebuild": lambda effort: recoveries(*effort.rebuild),
         "rebalance": lambda effort: rebalances(*effort.rebalance),

@@ -264,6 +264,9 @@ TARGETS = (
     Target("waiters_redis", "delay of a message, 1,000 idle waiters / Redis pub/sub", 0.5, 0.2),
     Target("waiters_crowded", "delay of a message, 10,000 idle waiters / one waiter", 2.0, 1.2),
     Target("waiters_cpu", "CPU use of 10,000 idle waiters", 2.0, 0.2, "% of a core"),
+    Target("workers_memory", "memory per worker, 256 workers / 8 (oversubscribed)", 1.25, 1.0),
+    Target("workers_idle", "idle CPU per worker, 256 workers / 8 (oversubscribed)", 1.25, 1.0),
+    Target("workers_task", "time of a task per worker, 256 workers / 8 (oversubscribed)", 1.0, 0.1),
     Target("list_keys_beside", "list 100 keys beside a region of 1,000,000 / alone", 3.0, 1.2),
     Target("list_items_beside", "list 100 items beside a region of 1,000,000 / alone", 3.0, 1.2),
     Target(

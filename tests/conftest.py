@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import resource
 import signal
 import time
 from collections.abc import Iterator
@@ -142,3 +143,11 @@ def watched(name: str, detection: dsm.Detection) -> Iterator[dsm.Cluster]:
 def label(request: pytest.FixtureRequest) -> str:
     """A name for an array, a cache or a region of one test."""
     return f"a{abs(hash(request.node.name)) % 10**12}"
+
+
+@pytest.fixture
+def many_descriptors():
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+    yield
+    resource.setrlimit(resource.RLIMIT_NOFILE, limits)

@@ -19,7 +19,7 @@ static dsm_status borrow(dsm_call *call, dsm_array *out, uint32_t copy) {
   char name[DSM_ARRAY_SEGMENT_NAME_BYTES];
   bool hidden = false;
   dsm_array_segment_name(name, space, out->number, copy);
-  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
+  for (uint32_t i = 0; i < dsm_space_slots(space); i++) {
     dsm_os_process process;
     if (!dsm_space_living(space, i, &process)) continue;
     dsm_status status = dsm_os_segment_borrow(name, &process, 0, &out->segments[copy]);

@@ -12,9 +12,11 @@
 #define DSM_ALLOC_UNIT_BYTES 16u   /* unit of an extent's offset in a slot */
 #define DSM_NODES_MAX 63u          /* 6 bits in a route, one value means "none" */
 #define DSM_REPLICAS_MAX 5u        /* preference list that fits a route word */
-#define DSM_PARTICIPANTS_MAX 264u  /* slots for the owner, nodes, clients and observers */
-#define DSM_CLIENTS_END 256u       /* slots from here on are reserved for observers */
-#define DSM_CLIENTS_FIRST 64u      /* lower slots belong to the owner and the nodes */
+#define DSM_WORKERS_MAX 256u       /* nodes, and after them the workers without a segment */
+#define DSM_CLIENTS_MAX 1024u      /* attached processes besides the owner and the workers */
+#define DSM_CLIENTS_BACKED 192u    /* clients whose slots have memory from the start */
+#define DSM_OBSERVERS_MAX 8u       /* slots that are reserved for observers */
+#define DSM_PARTICIPANTS_MAX 1289u /* slots for the owner and all of these */
 #define DSM_REGIONS_MIN 512u       /* regions in any cluster, including replica regions */
 #define DSM_REGIONS_MAX 65536u     /* 16 bits in the object header; needs 1 GiB segments */
 #define DSM_FIRST_COPY 2u          /* index of a region's first replica, relative to the region */

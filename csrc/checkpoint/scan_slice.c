@@ -177,7 +177,7 @@ static dsm_status write_object(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sl
     uint32_t pin = dsm_pin_claim(call->space, node, dsm_slot_offset(slot) / DSM_ARENA_PAGE_BYTES);
     if (pin == DSM_PIN_NONE)
       return dsm_fail(call, DSM_TOO_MANY, "pinned values per process", -1, scan->stripe,
-                      DSM_PINS_MAX, 0);
+                      call->space->layout.pin_max, 0);
     begin_large(scan, &object, pin);
     scan->large.node = node;
     scan->large.slot = slot;

@@ -6,6 +6,12 @@
 #include "mailbox.h"
 #include "turn.h"
 
+/* The limits of DSM_TABLES_COMPACT and DSM_TABLES_SMALLEST. */
+#define COMPACT_PINS 8192u
+#define COMPACT_SYNCS 65534u
+#define COMPACT_AREA_BYTES_MIN (16u << 20)
+#define SMALLEST_SENDING_CLIENTS 32u
+
 static uint64_t take(uint64_t *end, uint64_t bytes) {
   uint64_t start = *end;
   *end = (start + bytes + DSM_PAGE_BYTES - 1) & ~(uint64_t)(DSM_PAGE_BYTES - 1);
@@ -17,6 +23,8 @@ static bool configuration_fits(const dsm_config_shm *config) {
   return stripes >= 1 && stripes <= DSM_STRIPES_MAX && (stripes & (stripes - 1)) == 0 &&
          config->node_count >= 1 && config->node_count <= DSM_NODES_MAX && config->replicas >= 1 &&
          config->replicas <= DSM_REPLICAS_MAX && config->replicas <= config->node_count &&
+         config->tables <= DSM_TABLES_SMALLEST && config->worker_max <= DSM_WORKERS_MAX &&
+         (config->worker_max == 0 || config->worker_max >= config->node_count) &&
          config->node_segment_bytes % DSM_PAGE_BYTES == 0 &&
          config->node_segment_bytes <= (uint64_t)DSM_ARENA_PAGE_BYTES << 28;
 }
@@ -26,6 +34,35 @@ static uint32_t region_max(uint64_t node_bytes) {
   return (uint32_t)(fit < DSM_REGIONS_MIN   ? DSM_REGIONS_MIN
                     : fit > DSM_REGIONS_MAX ? DSM_REGIONS_MAX
                                             : fit);
+}
+
+static bool is_compact(const dsm_config_shm *config) {
+  return config->tables >= DSM_TABLES_COMPACT;
+}
+
+/* The size of an area that may grow as large as a node's segment, which by default is all memory.
+ * With compact tables it gets only a fraction of that. */
+static uint64_t area_bytes(const dsm_config_shm *config, uint64_t least, unsigned divisor) {
+  uint64_t bytes = config->node_segment_bytes;
+  if (is_compact(config)) {
+    bytes = bytes / divisor / DSM_PAGE_BYTES * DSM_PAGE_BYTES;
+    least = COMPACT_AREA_BYTES_MIN;
+  }
+  return bytes > least ? bytes : least;
+}
+
+static void set_limits(const dsm_config_shm *config, dsm_layout *out) {
+  out->worker_max = config->worker_max ? config->worker_max : DSM_NODES_MAX;
+  out->clients_first = 1 + (out->worker_max > DSM_NODES_MAX ? out->worker_max : DSM_NODES_MAX);
+  out->observers_first = out->clients_first + DSM_CLIENTS_BACKED;
+  out->backed_slots = out->observers_first + DSM_OBSERVERS_MAX;
+  out->slot_max = out->clients_first + DSM_CLIENTS_MAX + DSM_OBSERVERS_MAX;
+  out->sender_max = config->tables == DSM_TABLES_FULL ? out->slot_max : out->observers_first;
+  if (config->tables == DSM_TABLES_SMALLEST)
+    out->sender_max = out->clients_first + SMALLEST_SENDING_CLIENTS;
+  out->pin_max = is_compact(config) ? COMPACT_PINS : DSM_PINS_MAX;
+  out->sync_max = is_compact(config) ? COMPACT_SYNCS : DSM_SYNCS_MAX;
+  out->region_max = region_max(area_bytes(config, 0, 4));
 }
 
 static dsm_status lay_out_node(const dsm_config_shm *config, dsm_layout *out) {
@@ -48,6 +85,7 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   if (!configuration_fits(config)) return DSM_USAGE;
   uint64_t stripes = config->stripe_count, end = 0;
   *out = (dsm_layout){0};
+  set_limits(config, out);
   take(&end, sizeof(dsm_control_shm));
   out->participants = take(&end, DSM_PARTICIPANTS_MAX * sizeof(dsm_participant_shm));
   out->routes = take(&end, stripes * 8);
@@ -68,22 +106,20 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   out->sync_names = take(&end, DSM_SYNC_CHAINS * 8);
   /* The following areas are backed on demand. Pending extents are in the range that intents may
    * write. */
-  out->region_max = region_max(config->node_segment_bytes);
   out->region_counts = take(&end, out->region_max * stripes * 8);
   out->regions = take(&end, out->region_max * sizeof(dsm_region_shm));
   out->pending_extents = take(&end, (uint64_t)DSM_DECISIONS_MAX * DSM_PENDING_EXTENTS_MAX *
                                         sizeof(dsm_pending_extent_shm));
   out->decision_logs = take(&end, (uint64_t)DSM_DECISIONS_MAX * DSM_PENDING_EXTENTS_MAX *
                                       DSM_PENDING_EXTENT_ENTRIES * sizeof(dsm_intent_entry_shm));
-  out->pins = take(&end, (uint64_t)DSM_PARTICIPANTS_MAX * (DSM_PINS_BLOCK + DSM_PINS_MAX) * 8);
-  out->syncs = take(&end, DSM_SYNCS_MAX * sizeof(dsm_sync_shm) + sizeof(dsm_listeners_shm));
-  out->sync_heap_bytes = config->node_segment_bytes > DSM_SYNC_HEAP_BYTES_MIN
-                             ? config->node_segment_bytes
-                             : DSM_SYNC_HEAP_BYTES_MIN;
+  out->pins = take(&end, (DSM_PINS_FIRST_WORDS + (uint64_t)out->slot_max * out->pin_max) * 8);
+  out->listeners = take(&end, DSM_LISTENERS_BYTES); /* directly before the records */
+  out->syncs = take(&end, out->sync_max * sizeof(dsm_sync_shm));
+  out->sync_openers = take(&end, (uint64_t)out->sync_max * DSM_SYNC_MORE_OPENERS * 8);
+  out->sync_heap_bytes = area_bytes(config, DSM_SYNC_HEAP_BYTES_MIN, 4);
   out->sync_heap = take(&end, out->sync_heap_bytes);
-  /* Queues may use as much as a node's segment, which by default is all memory. */
-  uint64_t blocks = config->node_segment_bytes / DSM_SYNC_BLOCK_BYTES;
-  if (blocks < DSM_SYNC_BLOCKS_MIN) blocks = DSM_SYNC_BLOCKS_MIN;
+  uint64_t blocks =
+      area_bytes(config, DSM_SYNC_BLOCKS_MIN * DSM_SYNC_BLOCK_BYTES, 4) / DSM_SYNC_BLOCK_BYTES;
   out->sync_block_count = (uint32_t)(blocks < DSM_SYNC_BLOCKS_MAX ? blocks : DSM_SYNC_BLOCKS_MAX);
   out->sync_blocks = take(&end, (out->sync_block_count + 1ull) * 8);
   out->sync_block_data = take(&end, (uint64_t)out->sync_block_count * DSM_SYNC_BLOCK_BYTES);
@@ -94,11 +130,12 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
   /* Address space only. It is backed as writers replace objects during a checkpoint. */
   out->saved_bytes = config->node_segment_bytes;
   out->saved = take(&end, out->saved_bytes);
-  out->cache_pool_pages = out->sync_heap_bytes / DSM_PAGE_BYTES;
+  out->cache_pool_pages = area_bytes(config, DSM_SYNC_HEAP_BYTES_MIN, 2) / DSM_PAGE_BYTES;
   out->cache_pool = take(&end, out->cache_pool_pages * DSM_PAGE_BYTES);
   out->key_locks = take(&end, stripes * (sizeof(dsm_key_lock_shm) + sizeof(dsm_turn_shm)));
   /* The last area. It is mostly unused address space, with a mailbox for every possible sender. */
-  out->mailboxes = take(&end, sizeof(dsm_mailboxes_shm));
+  uint64_t mailboxes = (uint64_t)out->sender_max * out->worker_max;
+  out->mailboxes = take(&end, sizeof(dsm_mailboxes_shm) + mailboxes * sizeof(dsm_mailbox_shm));
   out->control_bytes = end;
   return lay_out_node(config, out);
 }

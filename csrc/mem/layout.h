@@ -47,6 +47,14 @@ typedef enum dsm_on_node_death {
   DSM_ON_DEATH_NOTHING = 3,  /* the death is only reported */
 } dsm_on_node_death;
 
+/* How much address space the control segment's tables reserve (node/fitting.h). */
+typedef enum dsm_tables {
+  DSM_TABLES_FULL = 0,
+  DSM_TABLES_FEWER_SENDERS = 1, /* only the first DSM_CLIENTS_BACKED clients have mailboxes */
+  DSM_TABLES_COMPACT = 2,       /* there are also fewer pins, regions and named objects */
+  DSM_TABLES_SMALLEST = 3,      /* still fewer clients have mailboxes */
+} dsm_tables;
+
 typedef struct dsm_config_shm {
   uint64_t cluster_id;         /* random; repeated in every segment of the cluster */
   uint64_t hash_seed;          /* random, so that keys cannot be chosen to collide */
@@ -55,7 +63,9 @@ typedef struct dsm_config_shm {
   uint64_t node_segment_bytes; /* reserved size of each node's segment */
   uint32_t node_count;
   uint32_t stripe_count;    /* power of two */
-  uint32_t replicas;        /* replication factor */
+  uint8_t replicas;         /* replication factor */
+  uint8_t tables;           /* dsm_tables */
+  uint16_t worker_max;      /* worker ids; 0: DSM_NODES_MAX. All ids above that are in use */
   uint32_t scrub_kib_per_s; /* rate limit of each node's scrubber; 0 disables it */
   char name[DSM_CLUSTER_NAME_BYTES];
   dsm_detection_shm detection;
@@ -154,6 +164,8 @@ typedef struct dsm_participant_shm {
   /* For monitoring: per sleeping thread, 1 + the index of the primitive that it waits for. */
   dsm_atomic_u32 awaits[DSM_AWAITS_MAX];
 } dsm_participant_shm;
+_Static_assert(DSM_PARTICIPANTS_MAX == 1 + DSM_WORKERS_MAX + DSM_CLIENTS_MAX + DSM_OBSERVERS_MAX,
+               "a slot for every process");
 _Static_assert(sizeof(dsm_participant_shm) == 128, "participants do not share lines");
 _Static_assert(offsetof(dsm_participant_shm, died_ns) == 56, "judging takes the first line alone");
 
@@ -198,7 +210,10 @@ typedef enum dsm_sync_kind {
 #define DSM_SYNC_WORDS 6u
 
 #define DSM_SYNC_OPENERS 6u
-_Static_assert(DSM_SYNC_OPENERS * 44 >= DSM_PARTICIPANTS_MAX, "a bit for everybody");
+#define DSM_SYNC_MORE_OPENERS 24u /* words per record in `sync_openers`; 0 is an empty word */
+#define DSM_SYNC_OPENERS_INLINE (DSM_SYNC_OPENERS * 44u) /* slots with a bit in the record itself */
+_Static_assert((DSM_SYNC_OPENERS + DSM_SYNC_MORE_OPENERS) * 44 >= DSM_PARTICIPANTS_MAX,
+               "a bit for every participant");
 
 /* A synchronization primitive (sync/sync.h). The first three cache lines are written when the
  * record is named. */
@@ -418,11 +433,11 @@ typedef struct dsm_events_shm {
   dsm_atomic_u64 head;   /* sealed: sequence of the latest record; 0 before the first */
   dsm_atomic_u32 wakeup; /* futex word for subscribers; incremented with each record */
   uint32_t reserved[13];
-  /* Sealed: the highest recorded value of each fact. It prevents duplicate events. */
-  dsm_atomic_u64 facts[DSM_FACTS_MAX][DSM_PARTICIPANTS_MAX];
   dsm_event_record_shm ring[DSM_EVENTS_MAX];
+  /* 0, or sealed: the highest recorded value of each fact. It prevents duplicate events. */
+  dsm_atomic_u64 facts[DSM_PARTICIPANTS_MAX][DSM_FACTS_MAX];
 } dsm_events_shm;
-_Static_assert(offsetof(dsm_events_shm, facts) == 128, "a lock and a line, then the facts");
+_Static_assert(offsetof(dsm_events_shm, ring) == 128, "a lock and a line, then the ring");
 
 /* The thread that holds a key lock. */
 typedef struct dsm_key_holder_shm {
@@ -451,7 +466,7 @@ typedef struct dsm_layout {
   uint64_t recovery, losses;
   uint64_t events;
   uint64_t region_counts, pending_extents, decision_logs, pins, syncs, sync_heap, mailboxes;
-  uint64_t sync_names, sync_heap_bytes;
+  uint64_t listeners, sync_openers, sync_names, sync_heap_bytes;
   uint64_t sync_blocks, sync_block_data; /* metadata of queue blocks, and their data */
   uint64_t links;
   uint64_t cache_pool, cache_pool_pages;
@@ -460,7 +475,11 @@ typedef struct dsm_layout {
   uint64_t node_checksums_owed, node_routes, node_regions, node_table_copy, stripe_copies, pages,
       data;
   uint64_t node_bytes;
-  uint32_t sync_block_count, region_max;
+  uint32_t sync_block_count, region_max, sync_max, pin_max, worker_max;
+  /* The slots are, in order: the owner, the workers, DSM_CLIENTS_BACKED clients, the observers, and
+   * the other clients. Those last slots are backed when they are first taken. */
+  uint32_t clients_first, observers_first, backed_slots, slot_max;
+  uint32_t sender_max;            /* slots below this have mailboxes */
   uint64_t page_count, data_page; /* pages per node segment; first allocatable page */
 } dsm_layout;
 

@@ -31,7 +31,7 @@
 #define DSM_WAKE_LISTENERS 2u
 #define DSM_WAKE_FLAGS 3u
 
-#define DSM_LISTENERS_MAX (4 * DSM_PARTICIPANTS_MAX) /* further loops poll */
+#define DSM_LISTENERS_MAX DSM_PARTICIPANTS_MAX /* further loops poll */
 #define DSM_TOPIC_STRIPE_SLOTS 4096u
 #define DSM_TOPIC_OBJECT_SLOTS 1024u
 #define DSM_TOPIC_SLOTS (DSM_TOPIC_STRIPE_SLOTS + DSM_TOPIC_OBJECT_SLOTS)
@@ -57,9 +57,11 @@ typedef struct dsm_listeners_shm {
   dsm_listener_shm listeners[DSM_LISTENERS_MAX];
 } dsm_listeners_shm;
 
-/* The table directly follows the synchronization records, so that a record leads to it. */
-static inline dsm_listeners_shm *dsm_listeners_after(dsm_sync_shm *first_record) {
-  return (dsm_listeners_shm *)(void *)(first_record + DSM_SYNCS_MAX);
+#define DSM_LISTENERS_BYTES ((sizeof(dsm_listeners_shm) / DSM_PAGE_BYTES + 1) * DSM_PAGE_BYTES)
+
+/* The table directly precedes the synchronization records, so that a record leads to it. */
+static inline dsm_listeners_shm *dsm_listeners_before(dsm_sync_shm *first_record) {
+  return (dsm_listeners_shm *)(void *)((uint8_t *)first_record - DSM_LISTENERS_BYTES);
 }
 
 static inline dsm_sync_shm *dsm_space_sync_records(const dsm_space *space) {
@@ -67,7 +69,7 @@ static inline dsm_sync_shm *dsm_space_sync_records(const dsm_space *space) {
 }
 
 static inline dsm_listeners_shm *dsm_space_listeners(const dsm_space *space) {
-  return dsm_listeners_after(dsm_space_sync_records(space));
+  return (dsm_listeners_shm *)(void *)(space->control.base + space->layout.listeners);
 }
 
 /* A key's bit in the topic of its stripe. The stripe itself comes from the top of the hash. */

@@ -141,18 +141,21 @@ void dsm_wakeup_pass(dsm_wakeup_shm *wakeup) {
 
 /* A mailbox of another session has no input until the sender opens it. */
 static bool has_input(const dsm_mailbox_end *end, int sender) {
-  const dsm_mailbox_shm *box = &end->all->boxes[sender][end->node];
+  const dsm_mailbox_shm *box =
+      dsm_mailbox_at(end->all, end->columns, (uint32_t)sender, (uint32_t)end->node);
   return (uint32_t)dsm_load_acquire_u64(&box->session) == end->incarnation &&
          dsm_ring_has_input(&box->to_node);
 }
 
 int dsm_mailbox_sender(const dsm_mailbox_end *end, int last) {
   const dsm_worker_shm *worker = &end->all->workers[end->node];
+  uint32_t words = dsm_load_acquire_u32(&worker->sender_words);
   int first = -1;
-  for (unsigned word = 0; word < DSM_SENDER_WORDS; word++) {
+  for (unsigned word = 0; word < words && word < DSM_SENDER_WORDS; word++) {
     uint64_t senders = dsm_load_acquire_u64(&worker->senders[word]);
     for (; senders; senders &= senders - 1) {
       int sender = (int)(word * 64) + __builtin_ctzll(senders);
+      if (sender >= (int)end->rows) break; /* a corrupt bit */
       if ((sender <= last && first >= 0) || !has_input(end, sender)) continue;
       if (sender > last) return sender;
       first = sender;
@@ -163,8 +166,9 @@ int dsm_mailbox_sender(const dsm_mailbox_end *end, int last) {
 
 bool dsm_mailbox_has_input(const dsm_mailbox_end *end) {
   if (end->sender < 0) return dsm_mailbox_sender(end, -1) >= 0;
+  const dsm_mailbox_shm *row = dsm_mailbox_at(end->all, end->columns, (uint32_t)end->sender, 0);
   for (uint32_t i = 0; i < end->nodes; i++)
-    if (dsm_ring_has_input(&end->all->boxes[end->sender][i].to_sender)) return true;
+    if (dsm_ring_has_input(&row[i].to_sender)) return true;
   return dsm_load_acquire_u32(&end->all->wakeups[end->sender].changes) != end->changes;
 }
 
@@ -257,7 +261,9 @@ static void notify_senders(dsm_mailboxes_shm *all, bool changed) {
   for (unsigned word = 0; word < DSM_SENDER_WORDS; word++) {
     uint64_t senders = dsm_load_acquire_u64(&all->senders[word]);
     for (; senders; senders &= senders - 1) {
-      dsm_wakeup_shm *wakeup = &all->wakeups[word * 64 + (unsigned)__builtin_ctzll(senders)];
+      unsigned sender = word * 64 + (unsigned)__builtin_ctzll(senders);
+      if (sender >= DSM_PARTICIPANTS_MAX) break; /* a corrupt bit */
+      dsm_wakeup_shm *wakeup = &all->wakeups[sender];
       if (changed) dsm_fetch_add_relaxed_u32(&wakeup->changes, 1);
       if (changed) dsm_wakeup_signal(wakeup);
       dsm_wakeup_signal_second(wakeup);
@@ -279,17 +285,22 @@ static void empty(dsm_ring_shm *ring) {
 
 static void announce(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node) {
   uint64_t bit = 1ull << (sender % 64);
+  dsm_atomic_u32 *words = &all->workers[node].sender_words;
+  for (uint32_t seen = dsm_load_relaxed_u32(words);
+       seen <= sender / 64 && !dsm_cas_acq_rel_u32(words, &seen, sender / 64 + 1);) {
+  }
   dsm_fetch_or_acq_rel_u64(&all->workers[node].senders[sender / 64], bit);
   dsm_fetch_or_acq_rel_u64(&all->senders[sender / 64], bit);
 }
 
-bool dsm_mailbox_valid(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, uint64_t session) {
+bool dsm_mailbox_valid(dsm_mailboxes_shm *all, const dsm_mailbox_shm *box, uint32_t sender,
+                       uint32_t node, uint64_t session) {
   announce(all, sender, node);
-  return dsm_load_acquire_u64(&all->boxes[sender][node].session) == session;
+  return dsm_load_acquire_u64(&box->session) == session;
 }
 
-void dsm_mailbox_open(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, uint64_t session) {
-  dsm_mailbox_shm *box = &all->boxes[sender][node];
+void dsm_mailbox_open(dsm_mailboxes_shm *all, dsm_mailbox_shm *box, uint32_t sender, uint32_t node,
+                      uint64_t session) {
   bool read_by_it = (uint32_t)dsm_load_relaxed_u64(&box->session) == (uint32_t)session;
   for (unsigned slot = 0; slot < DSM_MAILBOX_SLOTS; slot++)
     dsm_store_relaxed_u64(&box->claims[slot], 0);
@@ -304,15 +315,14 @@ void dsm_mailbox_open(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, ui
   announce(all, sender, node);
 }
 
-void dsm_mailboxes_forget(dsm_mailboxes_shm *all, uint32_t sender) {
-  if (sender >= DSM_CLIENTS_END) return;
+void dsm_mailboxes_forget(dsm_mailboxes_shm *all, uint32_t columns, uint32_t sender) {
   uint64_t others = ~(1ull << (sender % 64));
   dsm_fetch_and_acq_rel_u64(&all->senders[sender / 64], others);
   dsm_store_relaxed_u32(&all->wakeups[sender].map_items, 0);
   /* It may have been killed while listening. */
   dsm_store_relaxed_u32(&all->wakeups[sender].leading, 0);
   dsm_store_relaxed_u32(&all->wakeups[sender].asleep, 0);
-  for (unsigned node = 0; node < DSM_NODES_MAX; node++)
+  for (unsigned node = 0; node < columns; node++)
     dsm_fetch_and_acq_rel_u64(&all->workers[node].senders[sender / 64], others);
 }
 

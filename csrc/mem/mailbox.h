@@ -74,7 +74,7 @@ typedef struct dsm_mailbox_shm {
   dsm_ring_shm to_node, to_sender;
 } dsm_mailbox_shm;
 
-#define DSM_SENDER_WORDS (DSM_CLIENTS_END / 64)
+#define DSM_SENDER_WORDS ((DSM_PARTICIPANTS_MAX + 63) / 64)
 
 /* The per-node state that all senders share. */
 typedef struct dsm_worker_shm {
@@ -84,9 +84,10 @@ typedef struct dsm_worker_shm {
   dsm_atomic_u32 running;           /* hint: running tasks that are not waiting for other tasks */
   dsm_atomic_u32 traced;            /* long tasks written to the node's trace */
   dsm_atomic_u64 main_task;         /* serial of the task in the process's main thread, or 0 */
+  dsm_atomic_u32 sender_words;      /* later words of `senders` were never used */
   dsm_atomic_u64 senders[DSM_SENDER_WORDS]; /* a bit per participant that may have sent a record */
 } dsm_worker_shm;
-_Static_assert(sizeof(dsm_worker_shm) == 128, "a wakeup, and a line of counts");
+_Static_assert(sizeof(dsm_worker_shm) == 320, "a wakeup, the counts and the senders");
 
 #define DSM_TRACE_TASKS 64u
 #define DSM_TRACE_NS_MIN 1000000u /* shorter tasks are only counted */
@@ -110,17 +111,23 @@ typedef struct dsm_task_trace {
 
 typedef struct dsm_mailboxes_shm {
   dsm_atomic_u64 senders[DSM_SENDER_WORDS]; /* a bit for each participant that sends tasks */
-  uint64_t reserved[8 - DSM_SENDER_WORDS];
-  dsm_wakeup_shm wakeups[DSM_PARTICIPANTS_MAX]; /* one per sender */
-  dsm_worker_shm workers[DSM_NODES_MAX];
-  /* Reserved address space. A mailbox is backed at its sender's first task (node/sender.h). */
-  dsm_mailbox_shm boxes[DSM_CLIENTS_END][DSM_NODES_MAX];
-  dsm_task_trace_shm traces[DSM_NODES_MAX][DSM_TRACE_TASKS]; /* rings; backed on demand */
+  _Alignas(64) dsm_wakeup_shm wakeups[DSM_PARTICIPANTS_MAX]; /* backed with the sender's slot */
+  dsm_worker_shm workers[DSM_WORKERS_MAX];
+  dsm_task_trace_shm traces[DSM_WORKERS_MAX][DSM_TRACE_TASKS]; /* rings; backed on demand */
+  /* A row per sender, with a column per node. A mailbox is backed at its sender's first task
+   * (node/sender.h). */
+  dsm_mailbox_shm boxes[];
 } dsm_mailboxes_shm;
+
+static inline dsm_mailbox_shm *dsm_mailbox_at(dsm_mailboxes_shm *all, uint32_t columns,
+                                              uint32_t sender, uint32_t node) {
+  return &all->boxes[sender * columns + node];
+}
 
 /* The receiving end: a sender that listens to all nodes below `nodes`, or a node (sender < 0). */
 typedef struct dsm_mailbox_end {
   dsm_mailboxes_shm *all;
+  uint32_t rows, columns; /* of all->boxes */
   uint32_t nodes;
   int sender, node;
   uint32_t changes;     /* sender: the changes of its wakeup that it has processed */
@@ -218,19 +225,20 @@ void dsm_wakeup_pass(dsm_wakeup_shm *wakeup);
 
 /* Starts a session. The sender calls it before its first record, and again when the node has a new
  * process. Tasks that an earlier sender in this slot had queued never start. */
-void dsm_mailbox_open(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, uint64_t session);
+void dsm_mailbox_open(dsm_mailboxes_shm *all, dsm_mailbox_shm *box, uint32_t sender, uint32_t node,
+                      uint64_t session);
 /* The sender calls this periodically to restore its bits if corruption has cleared them. Returns
  * false if the stored session differs from `session`, in which case the node reads nothing. */
-bool dsm_mailbox_valid(dsm_mailboxes_shm *all, uint32_t sender, uint32_t node, uint64_t session);
+bool dsm_mailbox_valid(dsm_mailboxes_shm *all, const dsm_mailbox_shm *box, uint32_t sender,
+                       uint32_t node, uint64_t session);
 /* Unregisters a departed sender, so that no node reads its records. Call it before the participant
  * slot is reused. */
-void dsm_mailboxes_forget(dsm_mailboxes_shm *all, uint32_t sender);
+void dsm_mailboxes_forget(dsm_mailboxes_shm *all, uint32_t columns, uint32_t sender);
 /* True if the sender still receives the node's results in that session. */
-static inline bool dsm_mailbox_heard(const dsm_mailboxes_shm *all, uint32_t sender, uint32_t node,
-                                     uint64_t session) {
+static inline bool dsm_mailbox_heard(const dsm_mailboxes_shm *all, const dsm_mailbox_shm *box,
+                                     uint32_t sender, uint32_t node, uint64_t session) {
   uint64_t senders = dsm_load_acquire_u64(&all->workers[node].senders[sender / 64]);
-  return (senders >> (sender % 64) & 1) &&
-         dsm_load_acquire_u64(&all->boxes[sender][node].session) == session;
+  return (senders >> (sender % 64) & 1) && dsm_load_acquire_u64(&box->session) == session;
 }
 /* Returns the next sender after `last`, in round-robin order, that has input for this node's
  * process. Returns -1 if there is none. */

@@ -72,7 +72,7 @@ dsm_status dsm_nodes_read(dsm_call *call, unsigned node, dsm_node_entry *out) {
 
 bool dsm_nodes_has_left(dsm_call *call, unsigned node) {
   dsm_node_entry entry;
-  return dsm_nodes_read(call, node, &entry) == DSM_OK &&
+  return node < DSM_NODES_MAX && dsm_nodes_read(call, node, &entry) == DSM_OK &&
          (entry.state == DSM_NODE_LEAVING || entry.state == DSM_NODE_FREE);
 }
 
@@ -144,7 +144,7 @@ static bool is_being_created(const dsm_os_segment *segment) {
  * through a participant that has it mapped. */
 static dsm_status borrow_segment(dsm_call *call, const char *name, unsigned node,
                                  uint32_t segment_number, dsm_os_segment *out) {
-  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
+  for (uint32_t i = 0; i < dsm_space_slots(call->space); i++) {
     dsm_os_process process;
     if (!dsm_space_living(call->space, i, &process)) continue;
     for (uint32_t nth = 0; dsm_os_segment_borrow(name, &process, nth, out) == DSM_OK; nth++) {

@@ -14,12 +14,12 @@ static bool back(dsm_space *space, uint32_t participant, uint32_t first, uint32_
   dsm_call call = dsm_call_make(space, 0);
   uint64_t pins = space->layout.pins;
   if (end <= DSM_PINS_BLOCK) return true;
-  if (first > DSM_PINS_BLOCK && dsm_space_pin_index(participant, first - 1) / PINS_OF_PAGE ==
-                                    dsm_space_pin_index(participant, end - 1) / PINS_OF_PAGE)
+  if (first > DSM_PINS_BLOCK && dsm_space_pin_index(space, participant, first - 1) / PINS_OF_PAGE ==
+                                    dsm_space_pin_index(space, participant, end - 1) / PINS_OF_PAGE)
     return true;
-  uint64_t offset = pins + dsm_space_pin_index(participant, DSM_PINS_BLOCK) * 8;
-  if (first > DSM_PINS_BLOCK) offset = pins + dsm_space_pin_index(participant, first) * 8;
-  uint64_t last = pins + dsm_space_pin_index(participant, end - 1) * 8;
+  uint64_t offset = pins + dsm_space_pin_index(space, participant, DSM_PINS_BLOCK) * 8;
+  if (first > DSM_PINS_BLOCK) offset = pins + dsm_space_pin_index(space, participant, first) * 8;
+  uint64_t last = pins + dsm_space_pin_index(space, participant, end - 1) * 8;
   return dsm_backing_acquire(&call, &space->control, offset, last + 8 - offset) == DSM_OK;
 }
 
@@ -42,9 +42,10 @@ uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
   uint64_t segment_number = (uint64_t)space->segment_numbers[node] << DSM_PIN_SEGMENT_SHIFT;
   if (first > high) first = high;
   if (first < floor) first = floor;
-  for (uint32_t visited = 0, i = first; visited < DSM_PINS_MAX; visited++, i++) {
+  for (uint32_t visited = 0, i = first; visited < space->layout.pin_max; visited++, i++) {
     high = dsm_load_relaxed_u32(&self->pins_high);
-    if (i >= DSM_PINS_MAX || (i >= high && !back(space, space->participant, high, i + 1))) {
+    if (i >= space->layout.pin_max ||
+        (i >= high && !back(space, space->participant, high, i + 1))) {
       if (first == floor) return DSM_PIN_NONE;
       i = first = floor; /* the hint may have skipped a free pin */
     }
@@ -118,7 +119,7 @@ static bool snapshot_holds(const dsm_space *space, uint64_t word, uint64_t mask)
 
 static uint32_t participants_of(const dsm_space *space) {
   uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
-  return high < DSM_PARTICIPANTS_MAX ? high : DSM_PARTICIPANTS_MAX;
+  return high < space->layout.slot_max ? high : space->layout.slot_max;
 }
 
 /* True if any participant holds a pin that equals `word` under `mask`. */

@@ -16,7 +16,7 @@ static inline uint64_t dsm_pin_word(unsigned node, uint64_t page) {
 /* All pins of the participant have an index below this. */
 static inline uint32_t dsm_pin_high_of(const dsm_space *space, uint32_t participant) {
   uint32_t high = dsm_load_acquire_u32(&dsm_space_participant(space, participant)->pins_high);
-  return high < DSM_PINS_MAX ? high : DSM_PINS_MAX;
+  return high < space->layout.pin_max ? high : space->layout.pin_max;
 }
 
 /* Whether this process may have a view into that segment of the node. */

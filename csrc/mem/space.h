@@ -220,22 +220,42 @@ static inline dsm_atomic_u64 *dsm_space_region_count(const dsm_space *space, uin
          (uint64_t)region * space->stripe_count + stripe;
 }
 
-/* The first pins of all participants are contiguous, so that they are backed from the start. The
+/* The slots that may be in use. Later slots may have no memory, and must not be read. */
+static inline uint32_t dsm_space_slots(const dsm_space *space) {
+  uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
+  if (high < space->layout.backed_slots) return space->layout.backed_slots;
+  return high < space->layout.slot_max ? high : space->layout.slot_max;
+}
+
+/* Whether the id belongs to a worker that runs tasks like a node, but has no segment. */
+static inline bool dsm_space_storeless(const dsm_space *space, int worker) {
+  return worker >= (int)DSM_NODES_MAX && worker < (int)space->layout.worker_max;
+}
+
+#define DSM_PINS_FIRST_WORDS (DSM_PARTICIPANTS_MAX * DSM_PINS_BLOCK)
+
+/* The first pins of all participants are contiguous, so that they are backed with the slots. The
  * remaining pins are in one table per participant. */
-static inline uint64_t dsm_space_pin_index(uint32_t participant, uint32_t pin) {
+static inline uint64_t dsm_space_pin_index(const dsm_space *space, uint32_t participant,
+                                           uint32_t pin) {
   return pin < DSM_PINS_BLOCK
              ? (uint64_t)participant * DSM_PINS_BLOCK + pin
-             : DSM_PARTICIPANTS_MAX * DSM_PINS_BLOCK + (uint64_t)participant * DSM_PINS_MAX + pin;
+             : DSM_PINS_FIRST_WORDS + (uint64_t)participant * space->layout.pin_max + pin;
 }
 
 static inline dsm_atomic_u64 *dsm_space_pin(const dsm_space *space, uint32_t participant,
                                             uint32_t pin) {
   return (dsm_atomic_u64 *)(void *)(space->control.base + space->layout.pins) +
-         dsm_space_pin_index(participant, pin);
+         dsm_space_pin_index(space, participant, pin);
 }
 
 static inline dsm_mailboxes_shm *dsm_space_mailboxes(const dsm_space *space) {
   return (dsm_mailboxes_shm *)(void *)(space->control.base + space->layout.mailboxes);
+}
+
+static inline dsm_mailbox_shm *dsm_space_mailbox(const dsm_space *space, uint32_t sender,
+                                                 uint32_t node) {
+  return dsm_mailbox_at(dsm_space_mailboxes(space), space->layout.worker_max, sender, node);
 }
 
 static inline dsm_snapshot_shm *dsm_space_snapshot(const dsm_space *space) {

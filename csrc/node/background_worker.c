@@ -66,7 +66,7 @@ static void reap(dsm_background_worker *self, uint32_t participant) {
   DSM_CRASH_POINT("worker.retired");
   /* Make the senders check their tasks. The owner does so even if another process retired the
    * node. */
-  if (participant <= DSM_NODES_MAX && (retired || self->node < 0))
+  if (participant < space->layout.clients_first && (retired || self->node < 0))
     dsm_mailboxes_notify(dsm_space_mailboxes(space));
   if (unreaped(space, participant))
     dsm_fetch_or_acq_rel_u64(&self->dead[participant / 64], 1ull << (participant % 64));

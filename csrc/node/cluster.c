@@ -66,7 +66,7 @@ static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char
 /* Takes a participant slot. If none is free, the slots of exited processes are reclaimed first. */
 static dsm_status join(dsm_call *call, dsm_participant_kind kind, int node, uint32_t *slot) {
   dsm_status status = dsm_registry_join(call, kind, node, slot);
-  if (status != DSM_TOO_MANY) return status;
+  if (status != DSM_TOO_MANY && status != DSM_STORE_FULL) return status;
   DSM_TRY(dsm_registry_retire_dead(call));
   return dsm_registry_join(call, kind, node, slot);
 }
@@ -120,7 +120,9 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
                       DSM_STATE_RUNNING);
     dsm_header_guard_state(&cluster->guard, call->space);
   }
-  if (node >= (int)DSM_NODES_MAX || (node >= 0 && !dsm_space_present(call->space, (unsigned)node)))
+  bool stores =
+      node >= 0 && node < (int)DSM_NODES_MAX && dsm_space_present(call->space, (unsigned)node);
+  if (node >= 0 && !stores && !dsm_space_storeless(call->space, node))
     return dsm_fail(call, DSM_USAGE, "the node does not exist", node, -1, 0, 0);
   dsm_participant_kind kind = node < 0 ? DSM_PARTICIPANT_CLIENT : DSM_PARTICIPANT_NODE;
   uint32_t participant;

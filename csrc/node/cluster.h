@@ -22,7 +22,8 @@
 typedef struct dsm_options {
   const char *name;
   uint32_t node_count, replicas, stripe_count;
-  uint64_t node_segment_bytes; /* reserved address space; 0: the size of the file system */
+  uint32_t worker_count; /* above DSM_NODES_MAX: ids from there on run tasks but store nothing */
+  uint64_t node_segment_bytes; /* reserved address space; 0: the file system's size, if it fits */
   dsm_detection_shm detection; /* zeros: 100 ms heartbeats, suspected after 1 s, hung after 3 s */
   uint32_t scrub_kib_per_s;    /* rate of each node's scrubber; 0: disabled */
   uint64_t hash_seed;          /* the seed of a cluster that is being restored; 0: random */

@@ -14,6 +14,7 @@
 #include "node_lifecycle.h"
 #include "cluster.h"
 #include "event.h"
+#include "fitting.h"
 #include "lifetime.h"
 #include "registry.h"
 
@@ -45,19 +46,30 @@ static dsm_status init_locks(const dsm_space *space) {
 static dsm_status reserve(dsm_call *call) {
   const dsm_layout *layout = &call->space->layout;
   uint64_t stripes = call->space->stripe_count;
-  DSM_TRY(back(call, layout->pins, (uint64_t)DSM_PARTICIPANTS_MAX * DSM_PINS_BLOCK * 8));
   DSM_TRY(back(call, layout->snapshot, sizeof(dsm_snapshot_shm)));
   DSM_TRY(back(call, layout->snapshot_stripes, stripes * sizeof(dsm_snapshot_stripe_shm)));
   DSM_TRY(back(call, layout->snapshot_pins, (uint64_t)DSM_SNAPSHOT_PINS_MAX * 8));
   return store_full(call, dsm_commit_slot_reserve(call), sizeof(dsm_decision_shm));
 }
 
+/* Backs the tables that every cluster uses, but of the slots only the first ones. */
+static dsm_status back_tables(dsm_call *call) {
+  const dsm_layout *layout = &call->space->layout;
+  uint64_t facts = layout->events + offsetof(dsm_events_shm, facts);
+  DSM_TRY(back(call, 0, layout->participants));
+  DSM_TRY(back(call, layout->routes, facts - layout->routes));
+  DSM_TRY(back(call, layout->sync_names, layout->region_counts - layout->sync_names));
+  DSM_TRY(back(call, layout->mailboxes, offsetof(dsm_mailboxes_shm, wakeups)));
+  DSM_TRY(back(call, layout->mailboxes + offsetof(dsm_mailboxes_shm, workers),
+               layout->worker_max * sizeof(dsm_worker_shm)));
+  return dsm_registry_back(call, 0, layout->backed_slots);
+}
+
 static dsm_status create_control(dsm_call *call, const dsm_config_shm *config,
                                  const dsm_options *options) {
   dsm_space *space = call->space;
   dsm_control_shm *control = dsm_space_control(space);
-  DSM_TRY(back(call, 0, space->layout.region_counts));
-  DSM_TRY(back(call, space->layout.mailboxes, offsetof(dsm_mailboxes_shm, boxes)));
+  DSM_TRY(back_tables(call));
   control->layout_version = DSM_LAYOUT_VERSION;
   control->word_bytes = sizeof(void *);
   control->config = *config;
@@ -141,7 +153,8 @@ static void configure(dsm_config_shm *config, const dsm_options *options) {
       .node_segment_bytes = (bytes + DSM_PAGE_BYTES - 1) & ~(uint64_t)(DSM_PAGE_BYTES - 1),
       .node_count = options->node_count,
       .stripe_count = options->stripe_count,
-      .replicas = options->replicas,
+      .replicas = options->replicas <= DSM_REPLICAS_MAX ? (uint8_t)options->replicas : 0,
+      .worker_max = options->worker_count > DSM_NODES_MAX ? (uint16_t)options->worker_count : 0,
       .virtual_nodes =
           options->virtual_nodes ? options->virtual_nodes : DSM_HASH_RING_VIRTUAL_NODES,
       .scrub_kib_per_s = options->scrub_kib_per_s};
@@ -176,7 +189,9 @@ dsm_status dsm_cluster_create(const dsm_options *options, dsm_cluster **out, dsm
   dsm_status status = dsm_cluster_clear(config.name, DSM_CLEAR_UNUSED);
   if (status == DSM_EXISTS)
     dsm_fail(&call, status, "another process is using a segment of that name", -1, -1, 0, 0);
-  if (status == DSM_OK || status == DSM_NO_CLUSTER) {
+  if (status == DSM_OK || status == DSM_NO_CLUSTER)
+    status = dsm_config_fit(&call, &config, options->node_segment_bytes != 0);
+  if (status == DSM_OK) {
     cluster->fork_flag = dsm_os_fork_flag_open();
     status = cluster->fork_flag ? create(&call, cluster, &config, options) : DSM_OS;
   }

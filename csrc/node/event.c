@@ -64,16 +64,13 @@ dsm_status dsm_event_init(const dsm_space *space) {
   dsm_events_shm *events = dsm_space_events(space);
   DSM_TRY(dsm_os_mutex_init(&events->lock.mutex));
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &events->head, 0);
-  for (unsigned fact = 0; fact < DSM_FACTS_MAX; fact++)
-    for (unsigned subject = 0; subject < DSM_PARTICIPANTS_MAX; subject++)
-      dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &events->facts[fact][subject], 0);
   return DSM_OK;
 }
 
 uint64_t dsm_event_known(const dsm_space *space, dsm_fact fact, uint32_t subject) {
   bool ok;
-  /* A corrupt word counts as no fact. A duplicate event is better than a missing one. */
-  return dsm_sealed_load(space, DSM_CONTROL_SEGMENT, &dsm_space_events(space)->facts[fact][subject],
+  /* A corrupt or unused word counts as no fact. A duplicate event is better than a missing one. */
+  return dsm_sealed_load(space, DSM_CONTROL_SEGMENT, &dsm_space_events(space)->facts[subject][fact],
                          &ok);
 }
 
@@ -86,7 +83,7 @@ static void note_fact(const dsm_space *space, const dsm_event *event) {
   if (!has_fact(event) || dsm_event_known(space, event->fact, event->subject) >= event->value)
     return;
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT,
-                   &dsm_space_events(space)->facts[event->fact][event->subject], event->value);
+                   &dsm_space_events(space)->facts[event->subject][event->fact], event->value);
 }
 
 static void post_locked(dsm_call *call, dsm_event *event, uint64_t sequence) {

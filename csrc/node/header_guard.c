@@ -60,8 +60,8 @@ static void check_epoch(dsm_header_guard *self, const dsm_space *space) {
 static void check_high(const dsm_space *space) {
   dsm_atomic_u32 *word = &dsm_space_control(space)->participants_high;
   uint32_t seen = dsm_load_acquire_u32(word);
-  if (seen > DSM_PARTICIPANTS_MAX)
-    dsm_cas_acq_rel_u32(word, &seen, DSM_PARTICIPANTS_MAX);
+  if (seen > space->layout.slot_max)
+    dsm_cas_acq_rel_u32(word, &seen, space->layout.slot_max);
   else if (seen <= space->participant)
     dsm_cas_acq_rel_u32(word, &seen, space->participant + 1);
 }

@@ -63,12 +63,18 @@ dsm_status dsm_node_make(dsm_call *call, unsigned node, uint32_t segment_number)
 }
 
 static dsm_status find_free(dsm_call *call, unsigned *node, dsm_node_entry *entry) {
-  for (*node = 0; *node < DSM_NODES_MAX; ++*node) {
+  uint32_t most = call->space->layout.worker_max;
+  if (most > DSM_NODES_MAX) most = DSM_NODES_MAX;
+  for (*node = 0; *node < most; ++*node) {
     DSM_TRY(dsm_nodes_read(call, *node, entry));
     if (entry->state == DSM_NODE_FREE && entry->segment_number < DSM_SEGMENT_NUMBERS_MAX)
       return DSM_OK;
   }
-  return dsm_fail(call, DSM_TOO_MANY, "nodes per cluster", -1, -1, DSM_NODES_MAX, 0);
+  return dsm_fail(call, DSM_TOO_MANY,
+                  most < DSM_NODES_MAX
+                      ? "nodes (the cluster was created under an address space limit)"
+                      : "nodes per cluster",
+                  -1, -1, most, 0);
 }
 
 /* Creates the id's next segment completely, and then publishes `entry`. It uses a scratch space,

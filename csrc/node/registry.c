@@ -5,6 +5,7 @@
 #include "../base/crash.h"
 #include "../checkpoint/snapshot_point.h"
 #include "../mem/arena.h"
+#include "../mem/backing.h"
 #include "../mem/nodes.h"
 #include "../mem/pin.h"
 #include "../stripe/table.h"
@@ -57,16 +58,47 @@ static void raise_high(dsm_space *space, uint32_t participant) {
   if (dsm_load_relaxed_u32(high) < participant + 1) dsm_store_release_u32(high, participant + 1);
 }
 
+static dsm_status back(dsm_call *call, const void *start, uint64_t bytes) {
+  const dsm_os_segment *control = &call->space->control;
+  uint64_t offset = (uint64_t)((const uint8_t *)start - control->base);
+  dsm_status status = dsm_backing_acquire(call, control, offset, bytes);
+  return dsm_fail_if_full(call, status, "no space for the tables of a process", -1, bytes);
+}
+
+dsm_status dsm_registry_back(dsm_call *call, uint32_t first, uint32_t count) {
+  const dsm_space *space = call->space;
+  DSM_TRY(back(call, dsm_space_participant(space, first), count * sizeof(dsm_participant_shm)));
+  DSM_TRY(back(call, dsm_space_events(space)->facts[first], count * DSM_FACTS_MAX * 8));
+  DSM_TRY(back(call, dsm_space_pin(space, first, 0), count * DSM_PINS_BLOCK * 8));
+  return back(call, &dsm_space_mailboxes(space)->wakeups[first], count * sizeof(dsm_wakeup_shm));
+}
+
+/* Backs a slot that was never used. The first such slot also needs the records' further openers. */
+static dsm_status extend(dsm_call *call, uint32_t participant) {
+  uint32_t records = 0;
+  if (participant == DSM_SYNC_OPENERS_INLINE) DSM_TRY(dsm_sync_count(call, &records));
+  const uint8_t *openers = call->space->control.base + call->space->layout.sync_openers;
+  if (records) DSM_TRY(back(call, openers, (uint64_t)records * DSM_SYNC_MORE_OPENERS * 8));
+  return dsm_registry_back(call, participant, 1);
+}
+
 /* Finds the lowest free slot for a client. */
 static dsm_status find_slot(dsm_call *call, bool observer, uint32_t *participant) {
-  for (uint32_t i = DSM_CLIENTS_FIRST; i < (observer ? DSM_PARTICIPANTS_MAX : DSM_CLIENTS_END); i++)
-    if (dsm_load_acquire_u32(&dsm_space_participant(call->space, i)->kind) ==
-        DSM_PARTICIPANT_FREE) {
-      *participant = i;
-      return DSM_OK;
-    }
-  return dsm_fail(call, DSM_TOO_MANY, "attached processes", -1, -1,
-                  DSM_CLIENTS_END - DSM_CLIENTS_FIRST, 0);
+  const dsm_layout *layout = &call->space->layout;
+  uint32_t used = dsm_space_slots(call->space);
+  for (uint32_t i = layout->clients_first; i < layout->slot_max; i++) {
+    if (!observer && i >= layout->observers_first && i < layout->backed_slots) continue;
+    if (i >= used) DSM_TRY(extend(call, i));
+    const dsm_participant_shm *slot = dsm_space_participant(call->space, i);
+    if (dsm_load_acquire_u32(&slot->kind) != DSM_PARTICIPANT_FREE) continue;
+    *participant = i;
+    return DSM_OK;
+  }
+  return dsm_fail(call, DSM_TOO_MANY, "attached processes", -1, -1, DSM_CLIENTS_MAX, 0);
+}
+
+static void forget_sender(const dsm_space *space, uint32_t participant) {
+  dsm_mailboxes_forget(dsm_space_mailboxes(space), space->layout.worker_max, participant);
 }
 
 /* A restarted node takes the slot of its dead process, whether or not that was retired. The old
@@ -80,7 +112,7 @@ static dsm_status take_over(dsm_call *call, uint32_t participant, int node) {
     return dsm_fail(call, DSM_USAGE, "the node already has a running process (pid {left})", node,
                     -1, process.pid, 0);
   dsm_report_death(call, participant, dsm_load_relaxed_u32(&slot->incarnation), 0);
-  dsm_mailboxes_forget(dsm_space_mailboxes(call->space), participant);
+  forget_sender(call->space, participant);
   DSM_CRASH_POINT("registry.taking");
   dsm_pin_clear(call->space, participant);
   /* Waiters reclaim anything that cannot be reaped now (dsm_sync_watch). */
@@ -129,7 +161,7 @@ dsm_status dsm_registry_leave(dsm_call *call) {
   dsm_sync_close_all(call, self);
   dsm_sync_release_all_deleted(call);
   DSM_CRASH_POINT("registry.leave");
-  dsm_mailboxes_forget(dsm_space_mailboxes(call->space), self);
+  forget_sender(call->space, self);
   bool failed = deserts(call, slot);
   if (failed) dsm_report_death(call, self, dsm_load_relaxed_u32(&slot->incarnation), 0);
   dsm_store_release_u32(&dsm_space_participant(call->space, self)->kind,
@@ -186,7 +218,7 @@ dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retir
       dsm_load_relaxed_u32(&slot->incarnation) == incarnation) {
     dsm_pin_clear(call->space, participant);
     dsm_sync_close_all(call, participant);
-    dsm_mailboxes_forget(dsm_space_mailboxes(call->space), participant);
+    forget_sender(call->space, participant);
     DSM_CRASH_POINT("registry.unpinned");
     bool retains_slot = kind == DSM_PARTICIPANT_NODE || kind == DSM_PARTICIPANT_OWNER;
     dsm_store_release_u32(&slot->kind, retains_slot ? DSM_PARTICIPANT_DEAD : DSM_PARTICIPANT_FREE);
@@ -198,7 +230,7 @@ dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retir
 }
 
 dsm_status dsm_registry_retire_dead(dsm_call *call) {
-  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
+  for (uint32_t i = 0, slots = dsm_space_slots(call->space); i < slots; i++) {
     bool retired;
     DSM_TRY(dsm_registry_retire(call, i, &retired));
   }
@@ -220,7 +252,7 @@ bool dsm_registry_ended(const dsm_space *space, uint32_t participant) {
 }
 
 bool dsm_participant_read(const dsm_space *space, uint32_t index, dsm_participant_info *out) {
-  if (index >= DSM_PARTICIPANTS_MAX) return false;
+  if (index >= dsm_space_slots(space)) return false;
   const dsm_participant_shm *slot = dsm_space_participant(space, index);
   *out = (dsm_participant_info){.kind = dsm_load_acquire_u32(&slot->kind),
                                 .incarnation = dsm_load_relaxed_u32(&slot->incarnation),

@@ -76,4 +76,7 @@ bool dsm_region_name(const dsm_space *space, uint32_t region, char *name, uint32
 /* Counts a region's objects. Returns DSM_CORRUPT if a counter is corrupt. */
 dsm_status dsm_region_length(dsm_call *call, uint32_t region, uint64_t *length);
 
+/* Backs everything that `count` slots from `first` on use without checking for space. */
+dsm_status dsm_registry_back(dsm_call *call, uint32_t first, uint32_t count);
+
 #endif

@@ -6,7 +6,7 @@
 static dsm_event new_event(const dsm_space *space, dsm_event_kind kind, dsm_fact fact,
                            uint32_t participant, uint32_t incarnation) {
   const dsm_participant_shm *slot = dsm_space_participant(space, participant);
-  bool node = participant >= 1 && participant <= DSM_NODES_MAX;
+  bool node = participant >= 1 && participant < space->layout.clients_first;
   return (dsm_event){.kind = kind,
                      .fact = fact,
                      .subject = participant,
@@ -42,7 +42,8 @@ static bool has_left(dsm_call *call, uint32_t participant) {
 #define CLOSED 2u /* value of a client's `ready` */
 
 void dsm_report_closed(const dsm_space *space) {
-  if (space->participant >= DSM_CLIENTS_FIRST && space->participant < DSM_PARTICIPANTS_MAX)
+  if (space->participant >= space->layout.clients_first &&
+      space->participant < DSM_PARTICIPANTS_MAX)
     dsm_store_release_u32(&dsm_space_participant(space, space->participant)->ready, CLOSED);
 }
 
@@ -64,10 +65,10 @@ dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incar
   if (dsm_report_dead(space, participant, incarnation) || is_no_member(slot, incarnation))
     return DSM_OK;
   if (dsm_load_relaxed_u32(&dsm_space_control(space)->state) == DSM_STATE_STOPPING) return DSM_OK;
-  dsm_event_kind reported = participant == 0              ? DSM_EVENT_OWNER_DEAD
-                            : participant > DSM_NODES_MAX ? DSM_EVENT_CLIENT_DEAD
-                            : has_left(call, participant) ? DSM_EVENT_LEFT
-                                                          : DSM_EVENT_DEAD;
+  dsm_event_kind reported = participant == 0                             ? DSM_EVENT_OWNER_DEAD
+                            : participant >= space->layout.clients_first ? DSM_EVENT_CLIENT_DEAD
+                            : has_left(call, participant)                ? DSM_EVENT_LEFT
+                                                                         : DSM_EVENT_DEAD;
   dsm_event event = new_event(space, reported, DSM_FACT_DEATH, participant, incarnation);
   find(slot, noticed_ns, &event);
   /* Service stops now. A process that never served leaves its predecessor's time unchanged. */

@@ -19,11 +19,16 @@ uint32_t dsm_sender_serving(dsm_call *call, uint32_t node) {
 
 dsm_status dsm_sender_back(dsm_call *call, uint32_t node) {
   const dsm_space *space = call->space;
-  if (space->participant >= DSM_CLIENTS_END) /* a reserved slot has no mailboxes */
-    return dsm_fail(call, DSM_TOO_MANY, "attached processes", -1, -1,
-                    DSM_CLIENTS_END - DSM_CLIENTS_FIRST, 0);
+  const dsm_layout *layout = &space->layout;
+  if (space->participant >= layout->observers_first && space->participant < layout->backed_slots)
+    return dsm_fail(call, DSM_TOO_MANY, "attached processes", -1, -1, DSM_CLIENTS_MAX, 0);
+  if (space->participant >= layout->sender_max)
+    return dsm_fail(call, DSM_TOO_MANY,
+                    "attached processes that submit tasks (the cluster was created under an "
+                    "address space limit)",
+                    -1, -1, layout->sender_max - layout->clients_first, 0);
   const dsm_mailboxes_shm *all = dsm_space_mailboxes(space);
-  const dsm_mailbox_shm *box = &all->boxes[space->participant][node];
+  const dsm_mailbox_shm *box = dsm_space_mailbox(space, space->participant, node);
   uint64_t offset = (uint64_t)((const uint8_t *)box - space->control.base);
   dsm_status status = dsm_backing_acquire(call, &space->control, offset, sizeof *box);
   offset = (uint64_t)((const uint8_t *)&all->traces[node] - space->control.base);
@@ -39,12 +44,13 @@ static uint64_t session_with(const dsm_space *space, uint32_t incarnation) {
 
 void dsm_sender_open(dsm_call *call, uint32_t node, uint32_t incarnation) {
   const dsm_space *space = call->space;
-  dsm_mailbox_open(dsm_space_mailboxes(space), space->participant, node,
-                   session_with(space, incarnation));
+  dsm_mailbox_open(dsm_space_mailboxes(space), dsm_space_mailbox(space, space->participant, node),
+                   space->participant, node, session_with(space, incarnation));
 }
 
 bool dsm_sender_valid(dsm_call *call, uint32_t node, uint32_t incarnation) {
   const dsm_space *space = call->space;
-  return dsm_mailbox_valid(dsm_space_mailboxes(space), space->participant, node,
-                           session_with(space, incarnation));
+  return dsm_mailbox_valid(dsm_space_mailboxes(space),
+                           dsm_space_mailbox(space, space->participant, node), space->participant,
+                           node, session_with(space, incarnation));
 }

@@ -16,6 +16,7 @@
 #include "spawner.h"
 
 #define POST_WAIT_MS 1u
+#define DESERTION_CHECK_ROUNDS 10u
 
 struct dsm_service {
   dsm_cluster *cluster;
@@ -117,6 +118,43 @@ static bool dismissed(const struct dsm_service *self) {
          dsm_load_acquire_u32(&dsm_space_participant(space, 0)->kind) != DSM_PARTICIPANT_OWNER;
 }
 
+static void signal_stop(struct dsm_service *self, bool due) {
+  if (due && !self->stop_signaled) {
+    self->stop_signaled = true;
+    dsm_os_event_set(self->stopping);
+  }
+  /* Python code may be asleep on the mailbox, and must learn that no more tasks will come. */
+  if (self->stop_signaled && self->node >= 0) {
+    dsm_wakeup_shm *wakeup =
+        &dsm_space_mailboxes(&self->cluster->space)->workers[self->node].wakeup;
+    dsm_wakeup_signal(wakeup);
+    dsm_wakeup_signal_second(wakeup);
+  }
+}
+
+/* Whether neither the owner nor a node is left to stop the cluster. */
+static bool deserted(const dsm_space *space) {
+  dsm_os_process process;
+  for (uint32_t i = 0; i <= DSM_NODES_MAX; i++)
+    if (dsm_space_living(space, i, &process)) return false;
+  return true;
+}
+
+/* A worker without a segment watches no other process, so its idle cost is constant. */
+static void run_storeless(void *argument) {
+  struct dsm_service *self = argument;
+  dsm_space *space = &self->cluster->space;
+  uint32_t round = 0;
+  do {
+    uint64_t now_ns = dsm_os_monotonic_ns();
+    self->check_at_ns = now_ns + self->period_ns;
+    send_heartbeat(self, now_ns);
+    dsm_header_guard_check(&self->cluster->guard, space);
+    if (++round % DESERTION_CHECK_ROUNDS == 0 && deserted(space)) dsm_cluster_stop(self->cluster);
+    signal_stop(self, dsm_cluster_stopping(self->cluster));
+  } while (wait_for_input(self));
+}
+
 static void run(void *argument) {
   struct dsm_service *self = argument;
   dsm_space *space = &self->cluster->space;
@@ -130,16 +168,7 @@ static void run(void *argument) {
     if (now_ns >= self->check_at_ns) check_peers(self, now_ns);
     replace(self, now_ns);
     drive(self);
-    if (!self->stop_signaled && (dsm_cluster_stopping(self->cluster) || dismissed(self))) {
-      self->stop_signaled = true;
-      dsm_os_event_set(self->stopping);
-    }
-    /* Python code may be asleep on the mailbox, and must learn that no more tasks will come. */
-    if (self->stop_signaled && self->node >= 0) {
-      dsm_wakeup_shm *wakeup = &dsm_space_mailboxes(space)->workers[self->node].wakeup;
-      dsm_wakeup_signal(wakeup);
-      dsm_wakeup_signal_second(wakeup);
-    }
+    signal_stop(self, dsm_cluster_stopping(self->cluster) || dismissed(self));
   } while (wait_for_input(self));
   dsm_registry_rests(space, 0);
 }
@@ -156,6 +185,15 @@ static void dispose(struct dsm_service *self) {
   free(self);
 }
 
+/* Starts what a process needs to take part in failure detection and storage. */
+static bool open_helpers(struct dsm_service *self) {
+  self->liveness = dsm_liveness_open(&self->cluster->space, dsm_os_monotonic_ns());
+  self->worker = dsm_background_worker_open(self->cluster, self->node);
+  self->integrity = dsm_integrity_worker_open(self->cluster, self->node);
+  if (self->node >= 0) self->follower = dsm_follower_open(self->cluster);
+  return self->liveness && self->worker && self->integrity && (self->node < 0 || self->follower);
+}
+
 dsm_status dsm_service_start(dsm_cluster *cluster, int node, int *stopping) {
   struct dsm_service *self = calloc(1, sizeof *self);
   if (!self) return DSM_OS;
@@ -163,18 +201,14 @@ dsm_status dsm_service_start(dsm_cluster *cluster, int node, int *stopping) {
   self->cluster = cluster;
   self->node = node;
   self->period_ns = (uint64_t)space->config.detection.heartbeat_ms * 1000000u;
-  self->liveness = dsm_liveness_open(space, dsm_os_monotonic_ns());
   self->stopping = dsm_os_event_open();
   dsm_status status = dsm_watch_open(&self->watch, space);
-  self->worker = dsm_background_worker_open(cluster, node);
-  self->integrity = dsm_integrity_worker_open(cluster, node);
-  if (node >= 0) self->follower = dsm_follower_open(cluster);
-  if (!self->liveness || self->stopping < 0 || !self->worker || !self->integrity ||
-      (node >= 0 && !self->follower))
-    status = DSM_OS;
+  bool storeless = dsm_space_storeless(space, node);
+  if (self->stopping < 0 || (!storeless && !open_helpers(self))) status = DSM_OS;
   /* Heartbeats are expected from now on, even if the thread never gets to run. */
   if (status == DSM_OK) send_heartbeat(self, dsm_os_monotonic_ns());
-  if (status == DSM_OK) status = dsm_os_thread_start(run, self, &self->thread);
+  if (status == DSM_OK)
+    status = dsm_os_thread_start(storeless ? run_storeless : run, self, &self->thread);
   if (status != DSM_OK) {
     dispose(self);
     return status;

@@ -8,8 +8,9 @@
 
 void dsm_sweep_dead(dsm_call *call, uint32_t *cursor) {
   const dsm_space *space = call->space;
-  for (uint32_t step = 0, checks = 0; step < DSM_PARTICIPANTS_MAX && checks < CHECKS_MAX; step++) {
-    uint32_t participant = *cursor = (*cursor + 1) % DSM_PARTICIPANTS_MAX;
+  uint32_t slots = dsm_space_slots(space);
+  for (uint32_t step = 0, checks = 0; step < slots && checks < CHECKS_MAX; step++) {
+    uint32_t participant = *cursor = (*cursor + 1) % slots;
     uint32_t kind = dsm_load_acquire_u32(&dsm_space_participant(space, participant)->kind);
     if (participant == space->participant || kind == DSM_PARTICIPANT_FREE ||
         kind == DSM_PARTICIPANT_DEAD)

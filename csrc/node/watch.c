@@ -7,10 +7,19 @@
 #define WAKEUP_TAG (DSM_PARTICIPANTS_MAX + 1)
 #define THREADS_TAG (DSM_PARTICIPANTS_MAX + 2)
 #define TAGS_MAX 64u
+#define DESCRIPTORS_END 256u /* clients in later slots are polled */
+#define POLLS_PER_REFRESH 32u
+
+/* Initializes entries as slots come into use, so that a small cluster touches few of them. */
+static void cover(dsm_watch *watch, uint32_t slots) {
+  for (; watch->used < slots; watch->used++)
+    watch->participants[watch->used] = (dsm_watched){.descriptor = -1, .threads = {-1, -1}};
+}
 
 dsm_status dsm_watch_open(dsm_watch *watch, const dsm_space *space) {
-  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++)
-    watch->participants[i] = (dsm_watched){.descriptor = -1, .threads = {-1, -1}};
+  watch->used = 0;
+  watch->turn = space->participant; /* service threads start with different clients */
+  cover(watch, 1 + DSM_NODES_MAX);
   watch->stop = dsm_os_event_open();
   watch->poller = dsm_os_poller_open();
   /* Without a wakeup socket, new participants are noticed at the next heartbeat. */
@@ -32,17 +41,18 @@ static void let_go(dsm_watch *watch, uint32_t participant) {
 }
 
 void dsm_watch_close(dsm_watch *watch) {
-  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX && watch->poller >= 0; i++) let_go(watch, i);
+  for (uint32_t i = 0; i < watch->used && watch->poller >= 0; i++) let_go(watch, i);
   dsm_os_close(watch->poller);
   dsm_os_close(watch->wakeup);
   dsm_os_close(watch->stop);
 }
 
-static void begin(dsm_watch *watch, const dsm_participant_shm *slot, uint32_t participant) {
+static void begin(dsm_watch *watch, const dsm_participant_shm *slot, uint32_t participant,
+                  bool polled) {
   dsm_watched *entry = &watch->participants[participant];
   dsm_os_process process = dsm_participant_process(slot);
   entry->process = process;
-  entry->descriptor = dsm_os_process_watch(&process);
+  entry->descriptor = polled ? -1 : dsm_os_process_watch(&process);
   if (entry->descriptor >= 0 && dsm_os_poller_add(watch->poller, entry->descriptor, participant))
     return;
   /* The process has exited or no descriptor is available. Poll it at each heartbeat instead. */
@@ -71,7 +81,14 @@ static void meet_threads(dsm_watch *watch, const dsm_participant_shm *slot, uint
 void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death *on_death,
                        void *context) {
   uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
-  for (uint32_t i = 0; i < high && i < DSM_PARTICIPANTS_MAX; i++) {
+  if (high > space->layout.slot_max) high = space->layout.slot_max;
+  cover(watch, high);
+  uint32_t groups =
+      high > DESCRIPTORS_END ? (high - DESCRIPTORS_END - 1) / POLLS_PER_REFRESH + 1 : 1;
+  uint32_t group = watch->turn++ % groups;
+  for (uint32_t i = 0; i < high; i++) {
+    bool polled = i >= DESCRIPTORS_END && i >= space->layout.clients_first;
+    if (polled && (i - DESCRIPTORS_END) / POLLS_PER_REFRESH != group) continue;
     const dsm_participant_shm *slot = dsm_space_participant(space, i);
     dsm_watched *entry = &watch->participants[i];
     uint32_t kind = dsm_load_acquire_u32(&slot->kind);
@@ -82,7 +99,7 @@ void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death
     if (!known || !wanted || entry->incarnation != incarnation) {
       if (known) let_go(watch, i);
       *entry = (dsm_watched){.descriptor = -1, .threads = {-1, -1}, .incarnation = incarnation};
-      if (wanted) begin(watch, slot, i);
+      if (wanted) begin(watch, slot, i, polled);
       if (entry->over) on_death(context, i, incarnation, DSM_ENDING_OVER, dsm_os_monotonic_ns());
     }
     meet_threads(watch, slot, i);

@@ -10,6 +10,9 @@
  * thread, so the other signals the start of the exit, however much memory there is. This early
  * signal is only informational. A takeover waits for the descriptor of the process.
  *
+ * Only the workers and the first clients get descriptors, because a process often may open only
+ * 1,024. The other clients are polled, a few at each refresh.
+ *
  *   I  a service thread that stops normally first removes its thread id from the slot
  *
  * Private to one service thread. Callbacks run in that thread, with no lock held.
@@ -30,6 +33,8 @@ typedef struct dsm_watched {
 
 typedef struct dsm_watch {
   dsm_watched participants[DSM_PARTICIPANTS_MAX];
+  uint32_t used; /* entries from this index on are not initialized */
+  uint32_t turn; /* selects the clients that are polled next */
   int poller, wakeup, stop;
 } dsm_watch;
 

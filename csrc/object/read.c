@@ -89,8 +89,8 @@ dsm_status dsm_read_pin(dsm_call *call, dsm_read *read) {
   if (!(read->header.flags & DSM_OBJECT_ALIGNED)) return DSM_USAGE;
   uint32_t pin = dsm_pin_claim(space, read->node, read->offset / DSM_ARENA_PAGE_BYTES);
   if (pin == DSM_PIN_NONE)
-    return dsm_fail(call, DSM_TOO_MANY, "pinned values per process", -1, read->stripe, DSM_PINS_MAX,
-                    0);
+    return dsm_fail(call, DSM_TOO_MANY, "pinned values per process", -1, read->stripe,
+                    call->space->layout.pin_max, 0);
   if (!dsm_read_valid(space, read)) {
     dsm_pin_release(space, pin);
     return DSM_RETRY;

@@ -113,6 +113,8 @@ dsm_status dsm_os_segment_sweep(const char *name, bool *removed);
 uint64_t dsm_os_available_bytes(void);
 /* The size of the segments' file system, or of the machine's memory if that is less. */
 uint64_t dsm_os_capacity_bytes(void);
+/* The bytes that this process may still map under RLIMIT_AS, or UINT64_MAX if it has no limit. */
+uint64_t dsm_os_address_space_left(void);
 /* The effective user id, the real user id and the effective group id of this process. */
 unsigned dsm_os_user(void);
 unsigned dsm_os_real_user(void);

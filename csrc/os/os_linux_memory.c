@@ -8,11 +8,14 @@
 #define _GNU_SOURCE
 #include "os_linux_memory.h"
 
+#include "os.h"
+
 #include <fcntl.h>
 #include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/resource.h>
 #include <unistd.h>
 
 #define SPARE_BYTES (64ull << 20) /* never allocated, as a margin before the OOM killer */
@@ -114,4 +117,13 @@ uint64_t dsm_os_linux_memory_available(uint64_t wanted) {
 
 uint64_t dsm_os_linux_memory_total(void) {
   return machine_bytes("MemTotal:");
+}
+
+uint64_t dsm_os_address_space_left(void) {
+  struct rlimit limit;
+  char text[TEXT_BYTES];
+  if (getrlimit(RLIMIT_AS, &limit) < 0 || limit.rlim_cur == RLIM_INFINITY) return UINT64_MAX;
+  uint64_t pages = read_text("/proc/self/statm", text) ? number_after(text, "\n", 0) : 0;
+  uint64_t mapped = pages * (uint64_t)sysconf(_SC_PAGESIZE);
+  return limit.rlim_cur > mapped ? limit.rlim_cur - mapped : 0;
 }

@@ -64,6 +64,6 @@ void dsm_sync_wake_ordered(const dsm_sync *sync, unsigned which, uint32_t waiter
     waiters = DSM_SYNC_EVERYONE;
   if (flags & DSM_WAKE_THREADS) dsm_os_word_wake(word, waiters);
   if (flags & DSM_WAKE_LISTENERS)
-    dsm_listeners_signal(dsm_listeners_after(sync->record - sync->index),
+    dsm_listeners_signal(dsm_listeners_before(sync->record - sync->index),
                          dsm_topic_of_object(sync->index, which));
 }

@@ -72,7 +72,7 @@ dsm_status dsm_sync_reap(dsm_call *call, const dsm_sync *sync, uint32_t particip
 dsm_status dsm_sync_reap_all(dsm_call *call, uint32_t participant, uint32_t incarnation,
                              bool killed);
 /* A waiter calls this after an idle time slice. It reaps any dead holder of this record, so waits
- * end even without a service thread. */
+ * end even without a service thread. With many processes, successive calls check different ones. */
 dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync);
 
 /* Announces a possible sleeper and returns the value for dsm_sync_sleep. Retry the operation once
@@ -90,13 +90,16 @@ void dsm_sync_wake(const dsm_sync *sync, unsigned which, uint32_t waiters);
 /* Like dsm_sync_wake, after a change that was itself sequentially consistent. */
 void dsm_sync_wake_ordered(const dsm_sync *sync, unsigned which, uint32_t waiters);
 
-/* Identifies a holder: incarnation (20 bits) and participant + 1 (9 bits). It is never 0. */
+/* Identifies a holder: incarnation (20 bits) and participant + 1 (11 bits). It is never 0. */
 typedef uint32_t dsm_sync_party;
+#define DSM_SYNC_SLOT_BITS 11u
+#define DSM_SYNC_SLOT_MASK ((1u << DSM_SYNC_SLOT_BITS) - 1)
+_Static_assert(DSM_PARTICIPANTS_MAX < DSM_SYNC_SLOT_MASK, "a party can name every slot");
 #define DSM_SYNC_INCARNATION_BITS 20u
 #define DSM_SYNC_INCARNATION_MASK ((1u << DSM_SYNC_INCARNATION_BITS) - 1)
 
 static inline dsm_sync_party dsm_sync_party_make(uint32_t participant, uint32_t incarnation) {
-  return (incarnation & DSM_SYNC_INCARNATION_MASK) << 9 | (participant + 1);
+  return (incarnation & DSM_SYNC_INCARNATION_MASK) << DSM_SYNC_SLOT_BITS | (participant + 1);
 }
 
 static inline dsm_sync_party dsm_sync_party_self(const dsm_space *space) {
@@ -105,7 +108,7 @@ static inline dsm_sync_party dsm_sync_party_self(const dsm_space *space) {
 }
 
 static inline uint32_t dsm_sync_party_participant(dsm_sync_party party) {
-  return (party & 511u) - 1;
+  return (party & DSM_SYNC_SLOT_MASK) - 1;
 }
 
 /* True if the incarnation is at most `last`. The numbers have `bits` bits and wrap around. */

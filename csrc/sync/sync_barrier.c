@@ -72,7 +72,7 @@ static dsm_status arrive_locked(dsm_call *call, const dsm_sync *sync, bool acts,
                                 uint32_t *generation) {
   uint64_t state, waiting, cell;
   uint32_t self = call->space->participant;
-  uint64_t incarnation = dsm_sync_party_self(call->space) >> 9 & INCARNATION_MASK;
+  uint64_t incarnation = dsm_sync_party_self(call->space) >> DSM_SYNC_SLOT_BITS & INCARNATION_MASK;
   DSM_TRY(read_word(call, sync, &sync->record->words[STATE], &state));
   DSM_TRY(read_word(call, sync, &sync->record->words[WAITING], &waiting));
   DSM_TRY(read_word(call, sync, cell_of(sync, self), &cell));

@@ -13,8 +13,8 @@
 #define TICKET_BITS 20
 #define TICKET_MASK ((1u << TICKET_BITS) - 1)
 #define PARTICIPANT_SHIFT 22
-#define INCARNATION_SHIFT 31
-#define INCARNATION_BITS 13
+#define INCARNATION_SHIFT 33
+#define INCARNATION_BITS 11
 #define INCARNATION_MASK ((1u << INCARNATION_BITS) - 1)
 
 static dsm_atomic_u64 *entry_of(const dsm_sync *sync, uint32_t entry) {
@@ -51,8 +51,9 @@ static dsm_status enlist_locked(dsm_call *call, const dsm_sync *sync, uint32_t *
   for (*entry = 0; *entry < DSM_SYNC_WAITERS_MAX; ++*entry) {
     DSM_TRY(read_word(call, sync, entry_of(sync, *entry), &value));
     if (state_of(value) != FREE) continue;
-    value = (uint64_t)(self >> 9 & INCARNATION_MASK) << INCARNATION_SHIFT |
-            (uint64_t)(self & 511) << PARTICIPANT_SHIFT | ticket << TICKET_SHIFT | WAITING;
+    value = (uint64_t)(self >> DSM_SYNC_SLOT_BITS & INCARNATION_MASK) << INCARNATION_SHIFT |
+            (uint64_t)(self & DSM_SYNC_SLOT_MASK) << PARTICIPANT_SHIFT | ticket << TICKET_SHIFT |
+            WAITING;
     dsm_sync_set(call->space, &sync->record->words[TICKETS], (ticket + 1) & TICKET_MASK);
     DSM_CRASH_POINT("sync.condition.ticket");
     dsm_sync_set(call->space, entry_of(sync, *entry), value);
@@ -128,7 +129,8 @@ dsm_status dsm_sync_condition_notify(dsm_call *call, const dsm_sync *sync, uint3
 }
 
 static bool is_dead(uint64_t value, uint32_t participant, uint32_t incarnation) {
-  return state_of(value) != FREE && (value >> PARTICIPANT_SHIFT & 511) == participant + 1 &&
+  return state_of(value) != FREE &&
+         (value >> PARTICIPANT_SHIFT & DSM_SYNC_SLOT_MASK) == participant + 1 &&
          dsm_sync_up_to((uint32_t)(value >> INCARNATION_SHIFT), incarnation, INCARNATION_BITS);
 }
 

@@ -11,7 +11,7 @@
 #define DEPTH 2
 #define ABANDONED (1u << 31)
 #define SPIN_ROUNDS 100
-#define PARTY_MASK ((1u << 29) - 1)
+#define PARTY_MASK ((1u << 31) - 1)
 
 static uint64_t word_of(const dsm_space *space, uint32_t thread) {
   return (uint64_t)thread << 32 | dsm_sync_party_self(space);
@@ -107,10 +107,10 @@ dsm_status dsm__sync_lock_reap(dsm_call *call, const dsm_sync *sync, uint32_t pa
   if (dsm_sync_party_participant(party) >= DSM_PARTICIPANTS_MAX)
     return dsm_sync_fail_corrupt(call, sync, "the lock's owner is invalid");
   if (dsm_sync_party_participant(party) != participant ||
-      !dsm_sync_up_to(party >> 9, incarnation, DSM_SYNC_INCARNATION_BITS))
+      !dsm_sync_up_to(party >> DSM_SYNC_SLOT_BITS, incarnation, DSM_SYNC_INCARNATION_BITS))
     return DSM_OK;
   const dsm_participant_shm *slot = dsm_space_participant(call->space, participant);
-  uint64_t pid = (party >> 9) == (incarnation & DSM_SYNC_INCARNATION_MASK)
+  uint64_t pid = (party >> DSM_SYNC_SLOT_BITS) == (incarnation & DSM_SYNC_INCARNATION_MASK)
                      ? dsm_load_relaxed_u32(&slot->pid)
                      : 0;
   if (sync->borrowed) DSM_TRY(dsm_sync_take(call, sync)); /* keeps the record from being reused */

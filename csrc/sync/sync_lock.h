@@ -1,6 +1,6 @@
 /* A lock that reports the death of its previous owner.
  *
- * The lock is one word: thread (32) | abandoned (1) | party (29). It is free if the word is 0, or
+ * The lock is one word: thread (32) | abandoned (1) | party (31). It is free if the word is 0, or
  * if the abandoned bit is set, in which case the word identifies the dead owner. Acquiring and
  * releasing are one exchange each, and do not use the record's mutex. Only the owner accesses the
  * depth of a reentrant lock. Concurrent operations are resolved as follows:

@@ -352,8 +352,8 @@ static uint32_t find_spare(const dsm_space *space, const dsm_sync_request *reque
 /* Appends an empty record. It belongs to no process until the count includes it. */
 static dsm_status append(dsm_call *call, uint32_t index) {
   const dsm_space *space = call->space;
-  if (index >= DSM_SYNCS_MAX)
-    return dsm_fail(call, DSM_TOO_MANY, "named objects", -1, -1, DSM_SYNCS_MAX, 0);
+  if (index >= space->layout.sync_max)
+    return dsm_fail(call, DSM_TOO_MANY, "named objects", -1, -1, space->layout.sync_max, 0);
   DSM_TRY(dsm__sync_back_record(call, index));
   dsm_sync_shm *record = dsm_space_sync(space, index);
   memset(record, 0, sizeof *record);
@@ -368,7 +368,8 @@ static dsm_status append(dsm_call *call, uint32_t index) {
 
 static dsm_status create(dsm_call *call, const dsm_sync_request *request, uint32_t *count,
                          uint32_t *index) {
-  *index = find_spare(call->space, request, *count, *count < DSM_SYNCS_MAX ? PROBES_MAX : *count);
+  *index = find_spare(call->space, request, *count,
+                      *count < call->space->layout.sync_max ? PROBES_MAX : *count);
   dsm_status status = *index == DSM_NOBODY ? DSM_RETRY : assign(call, request, *count, *index);
   while (status == DSM_RETRY) {
     DSM_TRY(append(call, *count));

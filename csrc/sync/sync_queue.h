@@ -39,7 +39,7 @@ _Static_assert(sizeof(dsm_sync_slot_shm) == 256, "four lines");
 
 /* A place holds an item that was delivered but not yet acknowledged. */
 typedef struct dsm_sync_place_shm {
-  dsm_atomic_u64 state;    /* sealed: state 2 | party 9 + 13 | serial 20 */
+  dsm_atomic_u64 state;    /* sealed: state 2 | party 11 + 11 | serial 20 */
   dsm_atomic_u64 position; /* sealed */
   dsm_atomic_u64 times;    /* sealed: the delivery count */
   dsm_atomic_u64 child;    /* sealed: first child in the redelivery heap */

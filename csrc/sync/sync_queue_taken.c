@@ -8,8 +8,8 @@
 
 #define STATE_MASK 3u
 #define PARTICIPANT_SHIFT 2
-#define INCARNATION_SHIFT 11
-#define INCARNATION_BITS 13
+#define INCARNATION_SHIFT 13
+#define INCARNATION_BITS 11
 #define INCARNATION_MASK ((1u << INCARNATION_BITS) - 1)
 #define SERIAL_MASK ((1u << 20) - 1)
 #define TIMES_MAX UINT32_MAX
@@ -23,8 +23,8 @@ static uint64_t serial_of(uint64_t state) {
 static uint64_t taken_state(const dsm_space *space, uint64_t before) {
   dsm_sync_party self = dsm_sync_party_self(space);
   return ((serial_of(before) + 1) & SERIAL_MASK) << DSM__PLACE_SERIAL_SHIFT |
-         (uint64_t)(self >> 9 & INCARNATION_MASK) << INCARNATION_SHIFT |
-         (uint64_t)(self & 511) << PARTICIPANT_SHIFT | DSM__PLACE_TAKEN;
+         (uint64_t)(self >> DSM_SYNC_SLOT_BITS & INCARNATION_MASK) << INCARNATION_SHIFT |
+         (uint64_t)(self & DSM_SYNC_SLOT_MASK) << PARTICIPANT_SHIFT | DSM__PLACE_TAKEN;
 }
 
 static uint64_t with_state(uint64_t before, uint64_t state) {
@@ -232,7 +232,7 @@ dsm_status dsm_sync_queue_give_back(dsm_call *call, const dsm_sync *sync, uint32
 
 static bool is_dead(uint64_t state, uint32_t participant, uint32_t incarnation) {
   return (state & STATE_MASK) == DSM__PLACE_TAKEN &&
-         (state >> PARTICIPANT_SHIFT & 511) == participant + 1 &&
+         (state >> PARTICIPANT_SHIFT & DSM_SYNC_SLOT_MASK) == participant + 1 &&
          dsm_sync_up_to((uint32_t)(state >> INCARNATION_SHIFT), incarnation, INCARNATION_BITS);
 }
 

@@ -5,6 +5,12 @@
 #include "../mem/turn.h"
 #include "sync.h"
 #include "sync_kind.h"
+#include "sync_lock.h"
+
+/* Each live process costs system calls, and every waiter pays them. A waiter in a large cluster
+ * therefore checks only one group of slots per call. */
+#define SMALL_CLUSTER_SLOTS 264u
+#define WATCHED_SLOTS 8u
 
 /* A dead process's claim would delay the next waiter. A live claimant posts its claim again. */
 static void drop_claim(dsm_call *call, const dsm_sync *sync) {
@@ -49,10 +55,24 @@ dsm_status dsm_sync_reap_all(dsm_call *call, uint32_t participant, uint32_t inca
   return worst;
 }
 
+/* A slot that is worth checking: that of a lock's holder, or else any. */
+static uint32_t choose_slot(const dsm_space *space, const dsm_sync *sync, uint32_t high) {
+  dsm_sync_holder holder = {0};
+  if (sync->kind == DSM_SYNC_LOCK) dsm_sync_lock_holder(space, sync, &holder);
+  if (holder.party) return dsm_sync_party_participant(holder.party);
+  return high ? (uint32_t)(dsm_os_random_u64() % high) : 0;
+}
+
 dsm_status dsm_sync_watch(dsm_call *call, const dsm_sync *sync) {
   dsm_space *space = call->space;
   uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
-  for (uint32_t i = 0; i < high && i < DSM_PARTICIPANTS_MAX; i++) {
+  if (high > space->layout.slot_max) high = space->layout.slot_max;
+  uint32_t first = 0;
+  if (high > SMALL_CLUSTER_SLOTS || space->layout.worker_max > DSM_NODES_MAX) {
+    first = choose_slot(space, sync, high) / WATCHED_SLOTS * WATCHED_SLOTS;
+    if (high > first + WATCHED_SLOTS) high = first + WATCHED_SLOTS;
+  }
+  for (uint32_t i = first; i < high; i++) {
     const dsm_participant_shm *slot = dsm_space_participant(space, i);
     /* The order matters. The identity is stored before the incarnation, and that before the
      * kind. */

@@ -47,8 +47,16 @@ dsm_status dsm__sync_back(dsm_call *call, uint64_t offset, uint64_t bytes) {
   return dsm_fail_if_full(call, status, "no space for a named object", -1, bytes);
 }
 
+/* The offset of the words with the bits of the slots from DSM_SYNC_OPENERS_INLINE on. They are
+ * backed only once such a slot may be in use (node/registry.c). */
+static uint64_t more_openers_of(const dsm_space *space, uint32_t index) {
+  return space->layout.sync_openers + (uint64_t)index * DSM_SYNC_MORE_OPENERS * 8;
+}
+
 /* Backs a record's 16 KiB chunk, if it is the first record to reach into it. */
 dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index) {
+  if (dsm_space_slots(call->space) > DSM_SYNC_OPENERS_INLINE)
+    DSM_TRY(dsm__sync_back(call, more_openers_of(call->space, index), DSM_SYNC_MORE_OPENERS * 8));
   uint64_t end = (index + 1ull) * sizeof(dsm_sync_shm) - 1, before = end - sizeof(dsm_sync_shm);
   if (index && end / BACKED_BYTES == before / BACKED_BYTES) return DSM_OK;
   return dsm__sync_back(call, call->space->layout.syncs + end / BACKED_BYTES * BACKED_BYTES,
@@ -59,7 +67,7 @@ dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index) {
 static dsm_status recount_all(dsm_call *call, uint64_t corrupt, uint32_t *count) {
   const dsm_space *space = call->space;
   dsm_atomic_u64 *word = &dsm_space_control(space)->sync_count;
-  for (*count = 0; *count < DSM_SYNCS_MAX; ++*count) {
+  for (*count = 0; *count < call->space->layout.sync_max; ++*count) {
     DSM_TRY(dsm__sync_back_record(call, *count));
     if (!dsm__sync_record_holds(space, *count)) break;
   }
@@ -74,7 +82,8 @@ dsm_status dsm_sync_count(dsm_call *call, uint32_t *count) {
   dsm_atomic_u64 *word = &dsm_space_control(call->space)->sync_count;
   uint64_t raw = dsm_load_acquire_u64(word);
   uint64_t value = dsm_unseal(raw, dsm_space_locator(call->space, DSM_CONTROL_SEGMENT, word), &ok);
-  if (DSM_UNLIKELY(!ok || value > DSM_SYNCS_MAX)) return recount_all(call, raw, count);
+  if (DSM_UNLIKELY(!ok || value > call->space->layout.sync_max))
+    return recount_all(call, raw, count);
   *count = (uint32_t)value;
   return DSM_OK;
 }
@@ -113,15 +122,22 @@ dsm_status dsm_sync_at(dsm_call *call, uint32_t index, dsm_sync *out) {
 
 /* ---- openers ---- */
 
+static dsm_atomic_u64 *opener_word(const dsm_space *space, uint32_t index, uint32_t word) {
+  if (word < DSM_SYNC_OPENERS) return &dsm_space_sync(space, index)->openers[word];
+  uint8_t *more = space->control.base + more_openers_of(space, index);
+  return (dsm_atomic_u64 *)(void *)more + (word - DSM_SYNC_OPENERS);
+}
+
 /* A corrupt word counts as open in all participants. */
 static void open_bit(const dsm_space *space, uint32_t index, uint32_t participant, bool set) {
   dsm_sync_shm *record = dsm_space_sync(space, index);
-  dsm_atomic_u64 *word = &record->openers[participant / OPENER_BITS];
+  dsm_atomic_u64 *word = opener_word(space, index, participant / OPENER_BITS);
   uint64_t salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, word);
   uint64_t raw = dsm_load_relaxed_u64(word), bit = 1ull << participant % OPENER_BITS, wanted;
   do {
     bool ok;
     uint64_t value = dsm_unseal(raw, salt, &ok);
+    ok = ok || (raw == 0 && participant >= DSM_SYNC_OPENERS_INLINE);
     if (!ok) value = DSM_SEAL_VALUE_MASK;
     if (ok && !!(value & bit) == set) return;
     if (ok && !set && record->kind == DSM_SYNC_CHANNEL)
@@ -131,10 +147,11 @@ static void open_bit(const dsm_space *space, uint32_t index, uint32_t participan
 }
 
 bool dsm__sync_is_open(const dsm_space *space, uint32_t index) {
-  const dsm_sync_shm *record = dsm_space_sync(space, index);
-  for (uint32_t i = 0; i < DSM_SYNC_OPENERS; i++) {
+  for (uint32_t i = 0, slots = dsm_space_slots(space); i * OPENER_BITS < slots; i++) {
     bool ok;
-    if (dsm_sync_get(space, &record->openers[i], &ok) || !ok) return true;
+    const dsm_atomic_u64 *word = opener_word(space, index, i);
+    if (i >= DSM_SYNC_OPENERS && dsm_load_acquire_u64(word) == 0) continue;
+    if (dsm_sync_get(space, word, &ok) || !ok) return true;
   }
   return false;
 }

@@ -54,7 +54,7 @@ dsm_status dsm__sync_semaphore_repair(dsm_call *call, const dsm_sync *sync) {
 /* Reads this process's cell. Permits left by an earlier process in the slot are returned first. */
 static dsm_status own_cell(dsm_call *call, const dsm_sync *sync, uint64_t *cell) {
   uint32_t self = call->space->participant;
-  uint64_t incarnation = dsm_sync_party_self(call->space) >> 9;
+  uint64_t incarnation = dsm_sync_party_self(call->space) >> DSM_SYNC_SLOT_BITS;
   DSM_TRY(read_cell(call, sync, self, cell));
   if (*cell >> COUNT_BITS == incarnation) return DSM_OK;
   bool stale = *cell & COUNT_MASK;

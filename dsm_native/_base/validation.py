@@ -30,6 +30,7 @@ from dsm_native.exceptions import UsageError
 STRIPES = 1024
 SCRUB_BYTES_PER_S = 16 << 20  # per node
 NODES_MAX = 63
+WORKERS_MAX = 256  # of a pool; those beyond NODES_MAX store no data
 THREADS_MAX = 4096  # of a numeric library in one node
 OWN_REGIONS = "\0"  # the prefix of hidden regions
 SAVED_REGIONS = OWN_REGIONS + "+"  # the prefix of the hidden regions that checkpoints include

@@ -5,7 +5,7 @@ Cluster:
     nodes             the node table, stripe placement and rebalancing
     members           events, and starting and signaling node processes
     check             verification, repair and losses
-    faults            conversion of core statuses to exceptions
+    faults            conversion of core statuses to exceptions, with address_space.py
     waiting           timeouts, waits for keys and process liveness
     listener          waits in event loops, with event_loops.py
 

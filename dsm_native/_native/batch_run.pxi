@@ -254,7 +254,7 @@ cdef class BatchRun:
         cdef dsm_record_shm record
         cdef dsm_mailbox_shm *box = self.box
         cdef uint64_t at = dsm_ring_tail(&box.to_sender)
-        if not dsm_mailbox_heard(self.all, self.message.sender, self.endpoint.node,
+        if not dsm_mailbox_heard(self.all, self.box, self.message.sender, self.endpoint.node,
                                  self.message.session):
             return DSM_NOT_FOUND
         record.kind, record.codec, record.bytes = kind, item.codec, <uint32_t>item.length

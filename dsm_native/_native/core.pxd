@@ -37,7 +37,6 @@ cdef extern from "base/status.h" nogil:
 cdef extern from "base/limits.h" nogil:
     enum:
         DSM_NODES_MAX
-        DSM_PARTICIPANTS_MAX
         DSM_REGIONS_MAX
         DSM_ARENA_PAGE_BYTES
         DSM_LOCK_SLICE_MS
@@ -88,6 +87,9 @@ cdef extern from "mem/layout.h" nogil:
         uint64_t pages
         uint64_t data
         uint64_t node_bytes
+        uint32_t worker_max
+        uint32_t clients_first
+        uint32_t sender_max
 
 
 cdef extern from "mem/space.h" nogil:
@@ -113,6 +115,8 @@ cdef extern from "mem/space.h" nogil:
         uint32_t wait_ms
         cbool prefetched
         dsm_fault fault
+    uint32_t dsm_space_slots(const dsm_space *space) noexcept
+    cbool dsm_space_storeless(const dsm_space *space, int worker) noexcept
     dsm_call dsm_call_make(dsm_space *space, uint32_t wait_ms) noexcept
     uint32_t DSM_NOBODY
 
@@ -256,6 +260,7 @@ cdef extern from "node/cluster.h" nogil:
     ctypedef struct dsm_options:
         const char *name
         uint32_t node_count
+        uint32_t worker_count
         uint32_t replicas
         uint32_t stripe_count
         uint64_t node_segment_bytes

@@ -12,7 +12,6 @@ from dsm_native._native.core cimport (
 )
 from libc.errno cimport ENOMEM, errno
 from libc.stdint cimport int64_t, uint64_t
-from posix.resource cimport RLIM_INFINITY, RLIMIT_AS, getrlimit, rlimit
 
 import os
 
@@ -149,23 +148,26 @@ cdef object lost_error(str array):
     )
 
 
-cdef str system_text(int number):
-    cdef rlimit limit
+cdef object system_error(const dsm_fault *fault, object subject, int number):
+    cdef bint too_large = fault.what != NULL and <bytes>fault.what == b"address space"
+    if too_large:
+        number = ENOMEM
     text = os.strerror(number)
-    if number == ENOMEM and getrlimit(RLIMIT_AS, &limit) == 0 and limit.rlim_cur != RLIM_INFINITY:
-        text += (
-            " within the address space limit (`ulimit -v`); raise it to 3 GiB more than the "
-            "total segment_bytes of all nodes"
-        )
-    return text
+    if number == ENOMEM:
+        from dsm_native._native.address_space import explain_refusal
+
+        text += explain_refusal(str(subject), fault.left if too_large else 0)
+    return exceptions.SystemCallError(number, text, str(subject))
 
 
 cdef object state_error(dsm_status status, const dsm_fault *fault, object subject, int number):
     # The errors about limits, ownership and the cluster's state. `number` is the saved errno.
     if status == DSM_TOO_MANY:
         what = fault.what.decode() if fault.what != NULL else "entries"
+        remedy = ("; close a handle that is no longer needed, or use threads, which share one"
+                  if what == "attached processes" else "")
         return exceptions.LimitError(
-            f"limit reached for {subject!r}: at most {fault.left} {what} are possible"
+            f"limit reached for {subject!r}: at most {fault.left} {what} are possible{remedy}"
         )
     if status == DSM_USAGE:
         return exceptions.UsageError(usage_text(fault, subject))
@@ -198,7 +200,7 @@ cdef object state_error(dsm_status status, const dsm_fault *fault, object subjec
             "to use it again"
         )
     if status == DSM_OS:
-        return exceptions.SystemCallError(number, system_text(number), str(subject))
+        return system_error(fault, subject, number)
     return exceptions.DSMError(f"{subject!r}: {dsm_status_message(status).decode()}")
 
 

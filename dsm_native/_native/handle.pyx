@@ -4,7 +4,7 @@
 # Methods release the GIL only while they wait. Any number of threads may share a handle.
 from dsm_native._native.core cimport (
     DSM_ARENA_PAGE_BYTES, DSM_CORRUPT, DSM_LINGER_FOREVER, DSM_NOBODY, DSM_NODES_MAX, DSM_OK,
-    DSM_PARTICIPANTS_MAX, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE,
+    dsm_space_slots, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE,
     DSM_PARTICIPANT_OWNER, DSM_REGIONS_MAX, DSM_RETRY, DSM_VISITOR, dsm_arena_usage,
     dsm_arena_usage_read, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_attach,
     dsm_cluster_create, dsm_cluster_detach, dsm_cluster_enter, dsm_cluster_exit,
@@ -167,12 +167,13 @@ cdef class Handle:
     @staticmethod
     def create(str name, uint32_t nodes, uint32_t replicas, uint32_t stripes,
                uint64_t segment_bytes, watching, uint64_t hash_seed=0, uint32_t scrub_kib_per_s=0,
-               linger_ms=None, uint32_t virtual_nodes=0):
+               linger_ms=None, uint32_t virtual_nodes=0, uint32_t workers=0):
         """Create all segments, with the caller as the owner. This takes a few milliseconds.
 
         With `linger_ms`, the cluster has no owner, and stops that long after its last process has
         left. `watching` holds the numbers of `packed` in health/detection.py. With the seed of an
-        earlier cluster, no process can attach until `reveal` is called.
+        earlier cluster, no process can attach until `reveal` is called. If `workers` exceeds the
+        limit of nodes, the further ids belong to workers that store nothing.
         """
         cdef Handle self = Handle()
         cdef dsm_options options
@@ -181,6 +182,7 @@ cdef class Handle:
         encoded = name.encode()
         options.name = encoded
         options.node_count = nodes
+        options.worker_count = workers
         options.replicas = replicas
         options.stripe_count = stripes
         options.node_segment_bytes = segment_bytes
@@ -323,6 +325,13 @@ cdef class Handle:
         return self.space.node_count
 
     @property
+    def worker_count(self):
+        """The number of node ids, including those of workers that store nothing."""
+        self.refuse()
+        cdef uint32_t most = self.space.layout.worker_max
+        return most if most > DSM_NODES_MAX else self.space.node_count
+
+    @property
     def epoch(self):
         """The version of the node table, which grows by one with each change."""
         self.refuse()
@@ -441,7 +450,7 @@ cdef class Handle:
         kinds = {DSM_PARTICIPANT_OWNER: "owner", DSM_PARTICIPANT_NODE: "node",
                  DSM_PARTICIPANT_FORKING: "client", DSM_PARTICIPANT_DEAD: "dead"}
         found = []
-        for i in range(DSM_PARTICIPANTS_MAX if clients else 1 + DSM_NODES_MAX):
+        for i in range(dsm_space_slots(self.space) if clients else self.space.layout.clients_first):
             if not dsm_participant_read(self.space, i, &info):
                 continue
             kind = kinds.get(info.kind, "client")

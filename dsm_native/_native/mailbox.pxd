@@ -8,7 +8,6 @@ from libcpp cimport bool as cbool
 
 cdef extern from "mem/space.h" nogil:
     enum:
-        DSM_SENDER_WORDS
         DSM_MAILBOX_SLOTS
         DSM_MAILBOX_RECORD_BYTES_MAX
     uint64_t DSM_CLAIM_STARTED
@@ -40,7 +39,7 @@ cdef extern from "mem/space.h" nogil:
         dsm_atomic_u32 running
         dsm_atomic_u32 traced
         dsm_atomic_u64 main_task
-        dsm_atomic_u64 senders[4]
+        dsm_atomic_u64 senders[21]
     enum:
         DSM_TRACE_TASKS
         DSM_TRACE_NS_MIN
@@ -52,12 +51,13 @@ cdef extern from "mem/space.h" nogil:
         cbool failed
         char name[32]
     ctypedef struct dsm_mailboxes_shm:
-        dsm_atomic_u64 senders[4]
-        dsm_wakeup_shm wakeups[256]
-        dsm_worker_shm workers[63]
-        dsm_mailbox_shm boxes[256][63]
+        dsm_atomic_u64 senders[21]
+        dsm_wakeup_shm wakeups[1289]
+        dsm_worker_shm workers[256]
     ctypedef struct dsm_mailbox_end:
         dsm_mailboxes_shm *all
+        uint32_t rows
+        uint32_t columns
         uint32_t nodes
         int sender
         int node
@@ -76,6 +76,8 @@ cdef extern from "mem/space.h" nogil:
     cbool dsm_task_trace_read(const dsm_mailboxes_shm *all, uint32_t node, uint32_t number,
                               dsm_task_trace *out) noexcept
     dsm_mailboxes_shm *dsm_space_mailboxes(const dsm_space *space) noexcept
+    dsm_mailbox_shm *dsm_space_mailbox(const dsm_space *space, uint32_t sender,
+                                       uint32_t node) noexcept
     uint32_t dsm_load_acquire_u32(const dsm_atomic_u32 *word) noexcept
     uint32_t dsm_load_relaxed_u32(const dsm_atomic_u32 *word) noexcept
     uint64_t dsm_load_acquire_u64(const dsm_atomic_u64 *word) noexcept
@@ -106,8 +108,8 @@ cdef extern from "mem/space.h" nogil:
     void dsm_wakeup_signal_second(dsm_wakeup_shm *wakeup) noexcept
     void dsm_wakeup_lead(dsm_wakeup_shm *wakeup) noexcept
     void dsm_wakeup_leave(const dsm_mailbox_end *end) noexcept
-    cbool dsm_mailbox_heard(const dsm_mailboxes_shm *all, uint32_t sender, uint32_t node,
-                            uint64_t session) noexcept
+    cbool dsm_mailbox_heard(const dsm_mailboxes_shm *all, const dsm_mailbox_shm *box,
+                            uint32_t sender, uint32_t node, uint64_t session) noexcept
     void dsm_mailboxes_call(dsm_mailboxes_shm *all) noexcept
     int dsm_mailbox_sender(const dsm_mailbox_end *end, int last) noexcept
     cbool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_t *spin_ns,

@@ -8,6 +8,7 @@ from cpython.exc cimport PyErr_CheckSignals
 from cpython.pythread cimport PyThread_get_thread_ident
 from dsm_native._native.codec cimport Encoded, decode_plain, encode_plain
 from dsm_native._native.core cimport (
+    dsm_space_slots,
     DSM_LOCK_SLICE_MS, DSM_PARTICIPANT_DEAD, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit,
     dsm_cluster_running, dsm_os_monotonic_ns, dsm_participant_info, dsm_participant_read,
 )
@@ -45,10 +46,10 @@ cdef class Mailbox:
     """The base class of a mailbox's two ends, `WorkerChannel` and `WorkerEndpoint`."""
 
     def __cinit__(self, Handle handle, int node, *_):
-        if not 0 <= node < handle.node_count:
+        if not 0 <= node < handle.worker_count:
             raise UsageError(
                 f"cannot open the mailbox of node {node}: the node does not exist; the cluster "
-                f"has {handle.node_count}")
+                f"has {handle.worker_count}")
         self.handle = handle
         self.node = node
 
@@ -72,8 +73,8 @@ cdef class Mailbox:
     cpdef int function_begins(self, int sender, uint32_t slot) except -1:
         """Start a task's timeout. The node calls this once the task's inputs are ready."""
         handle_ready(self.handle)
-        cdef dsm_mailboxes_shm *all = dsm_space_mailboxes(self.handle.space)
-        dsm_store_relaxed_u64(&all.boxes[sender][self.node].started_ns[slot], dsm_os_monotonic_ns())
+        cdef dsm_mailbox_shm *box = dsm_space_mailbox(self.handle.space, sender, self.node)
+        dsm_store_relaxed_u64(&box.started_ns[slot], dsm_os_monotonic_ns())
         return 0
 
     cdef uint64_t processor_ns(self, uint64_t now) except? 0:
@@ -142,12 +143,12 @@ cdef class Mailbox:
         cdef uint32_t sender
         handle_ready(self.handle)
         found = []
-        for sender in range(DSM_SENDER_WORDS * 64):
+        for sender in range(self.handle.space.layout.sender_max):
             senders = dsm_load_relaxed_u64(&self.worker().senders[sender // 64])
             if not senders >> (sender % 64) & 1 or not dsm_participant_read(
                     self.handle.space, sender, &info):
                 continue
-            box = &dsm_space_mailboxes(self.handle.space).boxes[sender][self.node]
+            box = dsm_space_mailbox(self.handle.space, sender, self.node)
             for slot in range(DSM_MAILBOX_SLOTS):
                 word = dsm_load_relaxed_u64(&box.claims[slot])
                 if word & DSM_CLAIM_STARTED:
@@ -162,13 +163,14 @@ cdef class Mailbox:
         cdef int queued = 0, started = 0, sender
         handle_ready(self.handle)
         cdef dsm_worker_shm *worker = self.worker()
-        cdef dsm_mailboxes_shm *all = dsm_space_mailboxes(self.handle.space)
-        for sender in range(DSM_SENDER_WORDS * 64):
+        cdef dsm_mailbox_shm *box
+        for sender in range(<int>self.handle.space.layout.sender_max):
             senders = dsm_load_relaxed_u64(&worker.senders[sender // 64])
             if not senders >> (sender % 64) & 1:
                 continue
+            box = dsm_space_mailbox(self.handle.space, sender, self.node)
             for slot in range(DSM_MAILBOX_SLOTS):
-                word = dsm_load_relaxed_u64(&all.boxes[sender][self.node].claims[slot])
+                word = dsm_load_relaxed_u64(&box.claims[slot])
                 if word & DSM_CLAIM_STARTED:
                     started += 1
                 elif word & DSM_CLAIM_UNWANTED:
@@ -187,7 +189,7 @@ def progress(Handle handle):
     cdef uint32_t sender, items
     handle_ready(handle)
     found = {}
-    for sender in range(DSM_SENDER_WORDS * 64):
+    for sender in range(dsm_space_slots(handle.space)):
         wakeup = &dsm_space_mailboxes(handle.space).wakeups[sender]
         items = dsm_load_relaxed_u32(&wakeup.map_items)
         if items and dsm_participant_read(handle.space, sender, &info):

@@ -6,12 +6,12 @@
 from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
     DSM_CLEAR_ANY, DSM_CLEAR_EXPIRED, DSM_CLEAR_UNUSED, DSM_EXISTS, DSM_LOCK_SLICE_MS,
-    DSM_NODES_MAX, DSM_NOT_FOUND, DSM_OK, DSM_OS, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_NODE,
+    DSM_NOT_FOUND, DSM_OK, DSM_OS, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_NODE,
     dsm_call, dsm_call_make, dsm_clearing, dsm_cluster, dsm_cluster_clear, dsm_cluster_enter,
     dsm_cluster_exit, dsm_cluster_ref, dsm_cluster_running, dsm_cluster_unref, dsm_config_shm,
     dsm_detection_shm, dsm_fast_read, dsm_fast_read_find, dsm_fault, dsm_key, dsm_layout,
     dsm_os_segment_alone, dsm_os_segment_sweep, dsm_os_user, dsm_participant_info,
-    dsm_participant_read, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t,
+    dsm_participant_read, dsm_space, dsm_space_slots, dsm_status, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.handle cimport Handle, handle_ready
@@ -42,7 +42,7 @@ cdef extern from "object/fast_read.h" nogil:
 
 
 cdef extern from "node/registry.h" nogil:
-    enum: DSM_CLIENTS_FIRST, DSM_PARTICIPANTS_MAX, DSM_PARTICIPANT_CLIENT
+    enum: DSM_PARTICIPANT_CLIENT
     dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, cbool *retired) noexcept
 
 cdef extern from "mem/user.h" nogil:
@@ -57,13 +57,14 @@ cdef uint32_t watch_client(dsm_space *space, uint32_t before) noexcept nogil:
     # returns it. Checking one at a time keeps the cost independent of the number of processes.
     cdef dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS)
     cdef dsm_participant_info info
-    cdef uint32_t i, slot, clients = DSM_PARTICIPANTS_MAX - DSM_CLIENTS_FIRST
+    cdef uint32_t i, slot, first = space.layout.clients_first
+    cdef uint32_t clients = dsm_space_slots(space) - first
     cdef cbool retired
-    for i in range(DSM_CLIENTS_FIRST):
+    for i in range(first):
         if dsm_participant_read(space, i, &info) and info.kind != DSM_PARTICIPANT_DEAD:
             return before
     for i in range(before + 1, before + 1 + clients):
-        slot = DSM_CLIENTS_FIRST + i % clients
+        slot = first + i % clients
         if slot != space.participant and dsm_participant_read(space, slot, &info):
             if info.kind == DSM_PARTICIPANT_CLIENT:  # skips a slot that is reserved for a fork
                 dsm_registry_retire(&call, slot, &retired)
@@ -309,8 +310,9 @@ def signal_node(Handle handle, node, str what, bint injected=False):
     cdef dsm_os_signal number = {"kill": DSM_OS_SIGNAL_KILL, "stop": DSM_OS_SIGNAL_STOP,
                                  "continue": DSM_OS_SIGNAL_CONTINUE,
                                  "interrupt": DSM_OS_SIGNAL_INTERRUPT}[what]
-    if as_integer(node) not in range(DSM_NODES_MAX):
-        raise UsageError(f"node must be an int from 0 to {DSM_NODES_MAX - 1}, not {node!r}")
+    cdef uint32_t ids = handle.space.layout.clients_first - 1
+    if as_integer(node) not in range(ids):
+        raise UsageError(f"node must be an int from 0 to {ids - 1}, not {node!r}")
     node = as_integer(node)
     if (not dsm_participant_read(handle.space, 1 + node, &info)
             or info.kind != DSM_PARTICIPANT_NODE):

@@ -7,6 +7,7 @@ from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.codec cimport encode_key
 from dsm_native._native.core cimport (
     DSM_NODES_MAX, DSM_OK, DSM_USAGE, dsm_nodes_catch_up, dsm_os_process_state, dsm_status,
+    dsm_space_storeless,
     dsm_call, dsm_key, dsm_key_stripe, dsm_space, dsm_status_name, uint16_t, uint32_t,
 )
 from dsm_native._native.handle cimport Handle, handle_ready
@@ -72,6 +73,13 @@ def node_table(Handle handle):
     return found
 
 
+def worker_table(Handle handle):
+    """Return `node_table` with the workers that run tasks but store nothing."""
+    found = node_table(handle)
+    found.update(dict.fromkeys(range(DSM_NODES_MAX, handle.space.layout.worker_max), ("up", 0, 0)))
+    return found
+
+
 def get_virtual_nodes(Handle handle):
     """Return the cluster's number of ring points per unit of weight."""
     handle_ready(handle)
@@ -125,7 +133,7 @@ def node_state(Handle handle, int node):
     cdef Call call = Call(handle)
     cdef dsm_node_entry entry
     if not 0 <= node < DSM_NODES_MAX:
-        return ""
+        return "up" if dsm_space_storeless(handle.space, node) else ""
     if dsm_nodes_read(&call.raw, <unsigned>node, &entry) != DSM_OK:
         return ""
     return NAMES.get(entry.state, "")

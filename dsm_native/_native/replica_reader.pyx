@@ -7,7 +7,7 @@
 # repeats the checks before each key, because a repair may start during the call.
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
-    DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_PARTICIPANTS_MAX, DSM_RETRY,
+    DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, dsm_space_slots, DSM_RETRY,
     dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_os_monotonic_ns,
     dsm_os_pause, dsm_os_process, dsm_os_process_state, dsm_space, dsm_status, uint16_t, uint32_t,
     uint64_t,
@@ -319,7 +319,7 @@ cdef class ReplicaReader(RegionReader):
         cdef uint32_t index
         handle_ready(self.handle)
         pids = set()
-        for index in range(DSM_PARTICIPANTS_MAX):
+        for index in range(dsm_space_slots(self.handle.space)):
             if (dsm_space_living(self.handle.space, index, &process)
                     and chr(dsm_os_process_state(&process)) in "Tt"):
                 pids.add(process.pid)

@@ -11,7 +11,8 @@ from cpython.ref cimport Py_INCREF
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster,
     dsm_cluster_unref, dsm_cluster_ref, dsm_cluster_running, dsm_os_monotonic_ns,
-    dsm_participant_info, dsm_participant_read, dsm_status, uint8_t, uint32_t, uint64_t,
+    dsm_participant_info, dsm_participant_read, dsm_space_slots,
+    dsm_status, uint8_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport raise_for
 from dsm_native._native.handle cimport Handle, handle_ready
@@ -21,7 +22,7 @@ from dsm_native._native.mailbox cimport (
     DSM_LISTENER_SECOND, dsm_load_acquire_u32, dsm_load_acquire_u64, dsm_load_relaxed_u64,
     dsm_mailbox_disown, dsm_mailbox_end, dsm_mailbox_revoke, dsm_mailbox_shm, DSM_MAILBOX_SLOTS,
     dsm_mailbox_wait, dsm_mailboxes_shm, dsm_record_shm, dsm_ring_consume, dsm_ring_head,
-    dsm_ring_has_input, dsm_ring_next, dsm_ring_publish, dsm_ring_tail, DSM_SENDER_WORDS,
+    dsm_ring_has_input, dsm_ring_next, dsm_ring_publish, dsm_ring_tail, dsm_space_mailbox,
     dsm_sender_back, dsm_sender_valid, dsm_sender_open, dsm_sender_serving, dsm_space_mailboxes,
     dsm_store_relaxed_u64, dsm_store_release_u64, listen, Mailbox, PAYLOAD_PICKLE,
     RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO, RECORD_REFUSED,
@@ -189,7 +190,7 @@ cdef class WorkerChannel(Mailbox):
         self.forget_all()
 
     cdef dsm_mailbox_shm *box(self):
-        return &dsm_space_mailboxes(self.handle.space).boxes[self.sender][self.node]
+        return dsm_space_mailbox(self.handle.space, self.sender, self.node)
 
     def serving(self):
         """The incarnation of the node's process if it accepts tasks, otherwise 0."""
@@ -704,6 +705,8 @@ cdef class Wakeup:
     cdef dsm_mailbox_end end(self, uint32_t changes):
         cdef dsm_mailbox_end end
         end.all = dsm_space_mailboxes(&self.cluster.space)
+        end.rows = self.cluster.space.layout.sender_max
+        end.columns = self.cluster.space.layout.worker_max
         end.nodes = self.nodes
         end.sender = self.sender
         end.node = -1
@@ -728,10 +731,11 @@ cdef class Wakeup:
         """Whether other processes also submit tasks."""
         cdef dsm_mailboxes_shm *all
         cdef uint64_t senders
+        cdef int word
         if self.cluster == NULL:
             return False
         all = self.end(0).all
-        for word in range(DSM_SENDER_WORDS):
+        for word in range(<int>(dsm_space_slots(&self.cluster.space) + 63) >> 6):
             senders = dsm_load_relaxed_u64(&all.senders[word])
             if word == self.sender // 64:
                 senders &= ~(<uint64_t>1 << (self.sender % 64))

@@ -20,6 +20,7 @@ from dsm_native._native.mailbox cimport (
     dsm_fetch_add_relaxed_u32, DSM_LISTENER_FIRST, dsm_load_acquire_u64, dsm_mailbox_claim,
     dsm_mailbox_end, dsm_mailbox_heard, dsm_mailbox_sender, dsm_mailbox_shm, dsm_mailbox_unwanted,
     dsm_record_shm, dsm_ring_consume, dsm_ring_head, dsm_ring_next, dsm_ring_publish, dsm_ring_tail,
+    dsm_space_mailbox,
     dsm_space_mailboxes, dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain,
     listen, Mailbox, PAYLOAD_ARRAY, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET,
     RECORD_HELLO, RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_load_relaxed_u32,
@@ -130,6 +131,8 @@ cdef class WorkerEndpoint(Mailbox):
     cdef dsm_mailbox_end end(self):
         cdef dsm_mailbox_end end
         end.all = dsm_space_mailboxes(self.handle.space)
+        end.rows = self.handle.space.layout.sender_max
+        end.columns = self.handle.space.layout.worker_max
         end.nodes = end.changes = 0
         end.sender = -1
         end.node = self.node
@@ -137,7 +140,12 @@ cdef class WorkerEndpoint(Mailbox):
         return end
 
     cdef dsm_mailbox_shm *box(self, int sender):
-        return &dsm_space_mailboxes(self.handle.space).boxes[sender][self.node]
+        return dsm_space_mailbox(self.handle.space, sender, self.node)
+
+    cdef inline bint is_heard(self, int sender, uint64_t session) noexcept:
+        return dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space),
+                                 dsm_space_mailbox(self.handle.space, sender, self.node), sender,
+                                 self.node, session)
 
     # ---- answers -------------------------------------------------------------------------------
 
@@ -149,8 +157,7 @@ cdef class WorkerEndpoint(Mailbox):
         cdef dsm_mailbox_shm *box
         cdef uint64_t at
         handle_ready(self.handle)
-        if not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), to.sender, self.node,
-                                 to.session):
+        if not self.is_heard(to.sender, to.session):
             return DSM_NOT_FOUND
         box = self.box(to.sender)
         record.kind = kind
@@ -364,14 +371,12 @@ cdef class WorkerEndpoint(Mailbox):
     def orphaned(self):
         """Whether the main thread is running a task whose sender has left or died."""
         return (self.inside > 0 and not self.handle.closed
-                and not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), self.sender,
-                                          self.node, self.session))
+                and not self.is_heard(self.sender, self.session))
 
     cdef int begin(self, TaskMessage *message, object value) except -1:
         cdef uint64_t started = dsm_os_monotonic_ns(), spent = self.processor_ns(started)
         cdef dsm_worker_shm *worker = self.worker()
-        if not dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space), message.sender, self.node,
-                                 message.session):
+        if not self.is_heard(message.sender, message.session):
             return 0  # the sender left while the task was deferred
         if message.sender != self.served:
             self.served = -1  # if the claim fails, the previous sender must be admitted again

@@ -1,21 +1,23 @@
 """Access to an array through standard POSIX objects, for programs that do not use dsm_native.
 
-`Array.shared_memory` and `Array.notifier` import this module, and with it `posix_ipc`, on first
-use. The cluster creates and removes every name; this module only opens them.
+The cluster creates and removes every name; this module only opens them. Only a notifier imports
+`posix_ipc`, because that import turns the GIL on in a free-threaded build.
 """
 
 from __future__ import annotations
 
 import mmap
+import os
 from dataclasses import dataclass
+from functools import cache
 from multiprocessing.shared_memory import SharedMemory
 from operator import methodcaller
 from typing import Any, Literal
 
 import numpy as np
-import posix_ipc  # type: ignore[import-not-found, unused-ignore]
 
 from dsm_native._base.aliases.names import public
+from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native.array_notifier import Registration
 from dsm_native.exceptions import ClosedError, KeyNotFoundError, SystemCallError, UsageError
 
@@ -30,15 +32,15 @@ class UntrackedSharedMemory(SharedMemory):
     def __init__(self, location: ArraySegment) -> None:
         self._location, name = location, location.name
         try:
-            segment = posix_ipc.SharedMemory(f"/{name}")
-        except posix_ipc.ExistentialError:
+            descriptor = os.open(f"{FOLDER}/{name}", os.O_RDWR | os.O_NOFOLLOW)
+        except FileNotFoundError:
             raise KeyNotFoundError(
                 f"cannot open segment {name!r}: the array was resized, repaired or deleted, or the "
                 f"cluster has stopped; call shared_memory() again"
             ) from None
-        self._name, self._fd, self._track = segment.name, segment.fd, False
+        self._name, self._fd, self._track = f"/{name}", descriptor, False
         try:
-            self._size = segment.size
+            self._size = os.fstat(descriptor).st_size
             self._mmap = mmap.mmap(self._fd, self._size)
         except BaseException:
             self.close()
@@ -89,16 +91,22 @@ class ArraySegment:
         return UntrackedSharedMemory(self)
 
 
-class _Semaphore(posix_ipc.Semaphore):  # type: ignore[misc]
-    """A semaphore that is unmapped when it is collected, which the base class does not do."""
+@cache
+def _define_semaphore() -> Any:
+    import posix_ipc  # type: ignore[import-not-found, unused-ignore]
 
-    _closed_error = posix_ipc.ExistentialError  # module globals are gone at interpreter exit
+    class Semaphore(posix_ipc.Semaphore):  # type: ignore[misc]
+        """A semaphore that is unmapped when it is collected, which the base class does not do."""
 
-    def __del__(self) -> None:
-        try:  # noqa: SIM105
-            self.close()
-        except self._closed_error:  # already closed, or never opened
-            pass
+        _missing_error = posix_ipc.ExistentialError  # modules are gone at interpreter exit
+
+        def __del__(self) -> None:
+            try:  # noqa: SIM105
+                self.close()
+            except self._missing_error:  # already closed, or never opened
+                pass
+
+    return Semaphore
 
 
 @public
@@ -115,9 +123,10 @@ class Notifier:
     def __init__(self, registration: Registration) -> None:
         self._registration = registration
         self.name = registration.name
+        semaphore_type = _define_semaphore()
         try:
-            self.semaphore: posix_ipc.Semaphore = _Semaphore(self.name)
-        except posix_ipc.ExistentialError:
+            self.semaphore: Any = semaphore_type(self.name)
+        except semaphore_type._missing_error:
             registration.close()
             raise ClosedError(
                 f"cannot open notifier {self.name!r}: its array was deleted or its cluster stopped"
@@ -135,7 +144,7 @@ class Notifier:
         """
         self._registration.close()
 
-    def __enter__(self) -> posix_ipc.Semaphore:
+    def __enter__(self) -> Any:
         return self.semaphore
 
     def __exit__(self, *exception: object) -> None:

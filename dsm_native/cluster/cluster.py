@@ -160,6 +160,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         _fill: Callable[[Handle], None] | None = None,
         _private: bool = False,
         _template: object = None,
+        _workers: int = 0,
     ) -> None:
         name = cluster_name_of(name)
         existing = import_guard.existing(name, attached.own(), attached.reattach)
@@ -189,7 +190,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         schedule = check_saving(checkpoint_interval, checkpoint_path)
         source = _recovery_source(recover_from, checkpoint_path, settings.recovery)
         name = check_name(import_guard.new_name(_private) if name is None else name)
-        handle = settings.create(name, owned=True, hash_seed=_seed)
+        handle = settings.create(name, owned=True, hash_seed=_seed, workers=_workers)
         if _fill is not None:
             handle.lock_timeout = lock_timeout
             _fill_hidden(handle, _fill)
@@ -210,7 +211,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         try:
             self._handle.start_service()
             self._start_filler(recover_from)
-            self._start_nodes(settings.nodes, settings.recovery != "none", threads_per_node)
+            count = self._handle.worker_count
+            self._start_nodes(count, settings.recovery != "none", threads_per_node)
             if self._detached:
                 self._handle.detach()
             if schedule is not None:
@@ -472,7 +474,7 @@ def attach(name: str | Cluster, *, lock_timeout: Duration = 10.0) -> Cluster:
     Raises:
         ClusterNotFoundError: If no cluster of that name is running.
         CorruptError: If its segments are corrupt.
-        LimitError: If 192 processes are already attached.
+        LimitError: If 1,024 processes are already attached.
     """
     name = check_name(name)
     lock_timeout = check_lock_timeout(lock_timeout)

@@ -261,7 +261,7 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
             `linger` can change: the newest value wins and is logged.
         StoreFullError: If /dev/shm has no space for a new cluster.
         CorruptError: If the existing segments are corrupt.
-        LimitError: If 192 processes are already attached.
+        LimitError: If 1,024 processes are already attached.
     """
     name = cluster_name_of(name)
     lock_timeout = check_lock_timeout(lock_timeout)

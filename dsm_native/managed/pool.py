@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import resource
 import threading
 import warnings
 import weakref
@@ -17,6 +18,7 @@ from typing import Any, cast
 
 from dsm_native._base.validation import (
     NODES_MAX,
+    WORKERS_MAX,
     check_count,
     check_name,
     check_seconds,
@@ -27,6 +29,7 @@ from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
+from dsm_native.health.log import WARNING, get_logger
 from dsm_native.managed import forking
 from dsm_native.managed.logs import LogServer, LogSettings
 from dsm_native.managed.mapping import PoolCalls
@@ -47,6 +50,8 @@ from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.memory_limit import check_memory_limit
 
 STRIPES = 64  # a pool's cluster stores little
+DESCRIPTORS_USUAL = 1024  # the usual soft limit, which stays available to the program
+DESCRIPTORS_PER_WORKER = 4
 
 
 class Pool(PoolCalls):
@@ -58,7 +63,7 @@ class Pool(PoolCalls):
     that creates the pool under its main guard.
 
     Args:
-        processes: The number of workers, at most 63. Defaults to the number of CPUs.
+        processes: The number of workers, at most 256. Defaults to the number of CPUs.
         initializer: Runs once in each worker.
         initargs: The arguments of `initializer`.
         maxtasksperchild: The number of tasks after which a worker is replaced.
@@ -108,10 +113,10 @@ class Pool(PoolCalls):
         first, arguments = initializer, () if initializer is None else tuple(initargs)
         self._logs = LogServer()
         if cluster is None:
-            count = min(processes or processors(), NODES_MAX)
+            count = _count_workers(processes or processors())
             cluster, first, arguments = self._start(count, start_method, initializer, arguments)
             self._own = cluster
-        self._processes = processes or cluster.node_count
+        self._processes = processes or (cluster.node_count if self._own is None else count)
         self._executor = ClusterExecutor(
             cluster._get_scheduler(),
             task_timeout=task_timeout,
@@ -146,7 +151,10 @@ class Pool(PoolCalls):
         fork = forking.fork_if_safe(method, guarded, count, call)
         with contextlib.ExitStack() as on_failure:
             template = fork and on_failure.enter_context(contextlib.closing(fork.template))
-            cluster = Cluster(count, 1, stripes=STRIPES, _private=True, _template=template)
+            nodes = min(count, NODES_MAX)
+            cluster = Cluster(
+                nodes, 1, stripes=STRIPES, _private=True, _template=template, _workers=count
+            )
             on_failure.callback(cluster.close)
             on_failure.callback(self._logs.close)
             if fork is None:
@@ -196,6 +204,21 @@ class Pool(PoolCalls):
         return _same_pool, (self._executor, self._processes)
 
 
+def _count_workers(requested: int) -> int:
+    """Cap the number of workers, and let this process open the descriptors for them."""
+    count = min(requested, WORKERS_MAX)
+    if count < requested and (logger := get_logger(WARNING)):
+        logger.warning(
+            "the pool starts %d workers instead of %d, which is its limit", count, requested
+        )
+    if count > NODES_MAX:
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        wanted = min(DESCRIPTORS_USUAL + count * DESCRIPTORS_PER_WORKER, hard)
+        if 0 <= soft < wanted:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    return count
+
+
 def _check_start_method(method: Any, context: BaseContext | None, cluster: object) -> str | None:
     if context is not None:
         if method not in (None, context.get_start_method()):
@@ -237,7 +260,7 @@ def _run_top_level(
     guarded.reseeds = reseeds
     executor = ClusterExecutor(scheduler, 0, at_exit=False)
     arguments = guarded, upstream.is_measuring_coverage()
-    nodes = range(cluster.node_count)
+    nodes = range(cluster._handle.worker_count)
     starts = [executor._submit_to(node, start_worker, arguments, {}) for node in nodes]
     errors = [error for start in starts if (error := start.exception()) is not None]
     if not errors:

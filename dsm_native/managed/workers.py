@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dsm_native._native import upstream
+from dsm_native._native.address_space import exempting_segments
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.attached import current, own
 from dsm_native.exceptions import UsageError
@@ -85,6 +86,10 @@ class Preparation:
 
     def __call__(self, /, *arguments: Any) -> None:
         self._logs.apply(is_fork=_inherited is not None)
+        with exempting_segments():
+            self._initialize(arguments)
+
+    def _initialize(self, arguments: tuple[Any, ...]) -> None:
         if _inherited is not None:
             if (initializer := _inherited[1]) is not None:
                 with script_globals.initializing(initializer):

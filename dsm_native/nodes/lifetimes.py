@@ -25,7 +25,7 @@ from dsm_native._native.members import (
     sizes,
     start_guard,
 )
-from dsm_native._native.nodes import node_table
+from dsm_native._native.nodes import node_table, worker_table
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.launch import command, environment, interpreter
 
@@ -62,7 +62,9 @@ def note_command(handle: Handle, variables: Mapping[str, str]) -> str:
 
 def environment_of(handle: Handle) -> dict[str, str]:
     """Return the environment with which this process would start a node now."""
-    variables = environment(handle.name, len(node_table(handle)), handle.kept.get(THREADS_PER_NODE))
+    variables = environment(
+        handle.name, len(worker_table(handle)), handle.kept.get(THREADS_PER_NODE)
+    )
     return variables | {RECOVER_FROM: handle.kept.get(RECOVER_FROM, "")}
 
 

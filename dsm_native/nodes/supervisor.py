@@ -14,7 +14,7 @@ from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native.handle import Handle
 from dsm_native._native.mailbox import Mailbox
 from dsm_native._native.members import report_exit, report_kill
-from dsm_native._native.nodes import node_state, node_table
+from dsm_native._native.nodes import node_state, worker_table
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.ended import NOT_REPLACED, Ended
 from dsm_native.nodes.lifetimes import TEMPLATE
@@ -155,7 +155,7 @@ class Supervisor:
         """Update `workers` after any process has added or removed nodes."""
         if self._handle.epoch == self._epoch:
             return
-        epoch, table = self._handle.epoch, node_table(self._handle)
+        epoch, table = self._handle.epoch, worker_table(self._handle)
         for node in range(max([len(self.workers) - 1, *table]) + 1):
             up = table.get(node, ("",))[0] == "up"
             if node == len(self.workers):

@@ -11,7 +11,7 @@ from collections import deque
 
 from dsm_native._native.completion import complete_task
 from dsm_native._native.handle import Handle
-from dsm_native._native.nodes import node_table
+from dsm_native._native.nodes import worker_table
 from dsm_native._native.payload import Tally
 from dsm_native._native.worker_channel import Task, Wakeup, WorkerChannel
 from dsm_native.exceptions import DSMError
@@ -45,9 +45,9 @@ class Dispatcher:
         epoch = handle.epoch
         if epoch == self._epoch:
             return
-        table, gone = node_table(handle), self._backlog.gone
+        table, gone = worker_table(handle), self._backlog.gone
         id_count = max(table, default=-1) + 1
-        while len(self._channels) < min(id_count, handle.node_count):
+        while len(self._channels) < min(id_count, handle.worker_count):
             self._backlog.bound.append(deque())
             self._channels.append(WorkerChannel(handle, len(self._channels)))
             self._wakeup.nodes = len(self._channels)

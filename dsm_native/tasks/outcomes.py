@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable
 from types import TracebackType
 from typing import Any
 
+from dsm_native._native.address_space import explain_memory_error
 from dsm_native.shipping.pickling import Extension, pickled
 
 _CALLERS = {
@@ -66,6 +67,8 @@ def _rebuild_exception(
 
 def failure(error: BaseException, extension: Extension | None = None) -> tuple[bytes, str]:
     """Return the pickled exception and its traceback as text. Never raises."""
+    if type(error) is MemoryError:
+        explain_memory_error(error)
     trace = "".join(_describe(_format_traceback, error))
     for form in (error, _WithoutInit(error)):
         try:

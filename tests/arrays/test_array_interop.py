@@ -191,3 +191,17 @@ module.update(dict.fromkeys(module))  # as the interpreter does at exit
 del notifier
 """)
     assert (result.returncode, result.stderr) == (0, "")
+
+
+def test_only_a_notifier_imports_posix_ipc():
+    found = run(
+        "import sys, dsm_native as dsm\n"
+        "from dsm_native import *\n"
+        "with dsm.Cluster(nodes=1, stripes=1) as cluster:\n"
+        "    array = cluster.array('a', 4)\n"
+        "    array.shared_memory().open().close()\n"
+        "    print('posix_ipc' in sys.modules)\n"
+        "    array.notifier().close()\n"
+        "    print('posix_ipc' in sys.modules)"
+    )
+    assert found.stdout.split() == ["False", "True"], found.stderr

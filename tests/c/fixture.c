@@ -244,7 +244,7 @@ uint64_t fixture_limbo_pages(fixture *self) {
 }
 
 void fixture_retire_dead(fixture *self) {
-  for (uint32_t i = 0; i < DSM_PARTICIPANTS_MAX; i++) {
+  for (uint32_t i = 0; i < dsm_space_slots(self->call.space); i++) {
     bool retired;
     must(dsm_registry_retire(&self->call, i, &retired), self, "retire");
   }

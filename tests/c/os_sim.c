@@ -308,6 +308,10 @@ uint64_t dsm_os_capacity_bytes(void) {
   return 1ull << 30;
 }
 
+uint64_t dsm_os_address_space_left(void) {
+  return UINT64_MAX;
+}
+
 /* All simulated processes and files belong to root, and stay that way. */
 unsigned dsm_os_user(void) {
   return 0;

@@ -9,30 +9,46 @@
 #include "crash_hook.h"
 #include "fixture.h"
 
-enum { QUEUE_MAX = 4096, NODES = 4 };
+enum { QUEUE_MAX = 4096, NODES = 4, SENDERS = 2 };
 
 static dsm_mailboxes_shm *boxes;
+
+static dsm_mailbox_shm *box_of(uint32_t sender, uint32_t node) {
+  return dsm_mailbox_at(boxes, NODES, sender, node);
+}
 
 /* The end of sender 0, for two nodes, that knows of so many changes. */
 static dsm_mailbox_end *sender_end(uint32_t changes) {
   static dsm_mailbox_end end;
-  end = (dsm_mailbox_end){.all = boxes, .nodes = 2, .sender = 0, .node = -1, .changes = changes};
+  end = (dsm_mailbox_end){.all = boxes,
+                          .rows = SENDERS,
+                          .columns = NODES,
+                          .nodes = 2,
+                          .sender = 0,
+                          .node = -1,
+                          .changes = changes};
   return &end;
 }
 
 static dsm_mailbox_end *node_end(int node) {
   static dsm_mailbox_end end;
-  end = (dsm_mailbox_end){.all = boxes, .sender = -1, .node = node, .incarnation = 1};
+  end = (dsm_mailbox_end){.all = boxes,
+                          .rows = SENDERS,
+                          .columns = NODES,
+                          .sender = -1,
+                          .node = node,
+                          .incarnation = 1};
   return &end;
 }
 static uint8_t payload[DSM_MAILBOX_RECORD_BYTES_MAX];
 
 static void begin(void) {
-  size_t bytes = offsetof(dsm_mailboxes_shm, boxes) + 2 * sizeof boxes->boxes[0];
+  size_t bytes = sizeof *boxes + SENDERS * NODES * sizeof *boxes->boxes;
   dsm_sim_start(31);
   if (!boxes) boxes = aligned_alloc(64, bytes);
   memset(boxes, 0, bytes);
-  for (uint32_t node = 0; node < NODES; node++) dsm_mailbox_open(boxes, 0, node, 1ull << 32 | 1);
+  for (uint32_t node = 0; node < NODES; node++)
+    dsm_mailbox_open(boxes, box_of(0, node), 0, node, 1ull << 32 | 1);
 }
 
 static dsm_status append(dsm_ring_shm *ring, uint64_t serial, uint32_t bytes) {
@@ -63,7 +79,7 @@ static void test_random_runs_equal_a_naive_queue(void) {
   static uint32_t queue[QUEUE_MAX];
   uint64_t random = 5, first = 0, next = 0;
   begin();
-  dsm_ring_shm *ring = &boxes->boxes[0][3].to_node;
+  dsm_ring_shm *ring = &box_of(0, 3)->to_node;
   dsm_record_shm record;
   unsigned refused = 0;
   for (unsigned step = 0; step < 60000; step++) {
@@ -90,7 +106,7 @@ static void test_random_runs_equal_a_naive_queue(void) {
 
 static void test_records_have_a_largest_size_that_fits_wherever_the_ring_stands(void) {
   begin();
-  dsm_ring_shm *ring = &boxes->boxes[0][0].to_sender;
+  dsm_ring_shm *ring = &box_of(0, 0)->to_sender;
   dsm_record_shm record;
   for (unsigned i = 0; i < 50; i++) {
     CHECK_EQUAL(append(ring, i, DSM_MAILBOX_RECORD_BYTES_MAX - 24), DSM_OK);
@@ -107,8 +123,8 @@ static void test_corruption_is_reported(void) {
   unsigned reported = 0;
   begin();
   for (unsigned round = 0; round < 3000; round++) {
-    dsm_ring_shm *ring = &boxes->boxes[0][1].to_node;
-    dsm_mailbox_open(boxes, 0, 1, 1ull << 32 | (2 + round));
+    dsm_ring_shm *ring = &box_of(0, 1)->to_node;
+    dsm_mailbox_open(boxes, box_of(0, 1), 0, 1, 1ull << 32 | (2 + round));
     dsm_record_shm record;
     for (uint64_t i = 0; i < 4; i++) CHECK_EQUAL(append(ring, i, 16 + 24 * (uint32_t)i), DSM_OK);
     uint64_t used = dsm_ring_tail(ring);
@@ -138,7 +154,7 @@ static void test_a_killed_producer_leaves_whole_records(void) {
   unsigned deaths = 0;
   for (unsigned at = 1; left; at++) {
     begin();
-    dsm_ring_shm *ring = &boxes->boxes[0][2].to_sender;
+    dsm_ring_shm *ring = &box_of(0, 2)->to_sender;
     dsm_record_shm record;
     CHECK_EQUAL(append(ring, 1, 20000), DSM_OK);
     CHECK_EQUAL(take(ring, &record), DSM_OK);
@@ -148,7 +164,7 @@ static void test_a_killed_producer_leaves_whole_records(void) {
     dsm_status status;
     while ((status = take(ring, &record)) == DSM_OK) CHECK_EQUAL(record.serial, expected++);
     CHECK_EQUAL(status, DSM_NOT_FOUND);
-    dsm_mailbox_open(boxes, 0, 2, 1ull << 32 | 2);
+    dsm_mailbox_open(boxes, box_of(0, 2), 0, 2, 1ull << 32 | 2);
     CHECK(!dsm_ring_has_input(ring));
     CHECK_EQUAL(append(ring, 5, 64), DSM_OK);
     CHECK_EQUAL(take(ring, &record), DSM_OK);
@@ -158,7 +174,7 @@ static void test_a_killed_producer_leaves_whole_records(void) {
 
 static void test_a_task_is_started_or_taken_back_but_not_both(void) {
   begin();
-  dsm_mailbox_shm *box = &boxes->boxes[0][0];
+  dsm_mailbox_shm *box = box_of(0, 0);
   dsm_store_release_u64(&box->claims[9], 41);
   CHECK(!dsm_mailbox_claim(box, 9, 40, 1));
   CHECK(dsm_mailbox_claim(box, 9, 41, 5));
@@ -179,7 +195,7 @@ static void test_the_listener_on_duty_is_woken(void) {
   CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[0]), 0);
   dsm_wakeup_lead(wakeup);
   dsm_wakeup_leave(sender_end(0));
-  CHECK_EQUAL(append(&boxes->boxes[0][1].to_sender, 3, 16), DSM_OK);
+  CHECK_EQUAL(append(&box_of(0, 1)->to_sender, 3, 16), DSM_OK);
   dsm_wakeup_signal(wakeup);
   dsm_wakeup_signal(wakeup);
   CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[0]), 0);
@@ -192,7 +208,7 @@ static void test_the_listener_on_duty_is_woken(void) {
   dsm_wakeup_leave(sender_end(0)); /* … and to the second again */
   CHECK_EQUAL(dsm_load_relaxed_u32(&wakeup->rung[1]), 2);
   dsm_record_shm record;
-  CHECK_EQUAL(take(&boxes->boxes[0][1].to_sender, &record), DSM_OK);
+  CHECK_EQUAL(take(&box_of(0, 1)->to_sender, &record), DSM_OK);
   CHECK(!dsm_mailbox_has_input(sender_end(0)));
   dsm_mailboxes_notify(boxes);
   CHECK(dsm_mailbox_has_input(sender_end(0)));
@@ -202,7 +218,7 @@ static void test_the_listener_on_duty_is_woken(void) {
 /* A task comes after *ns of the node's sleep, and the kernel takes long to wake the node. */
 static void send_and_wake_late(void *ns) {
   dsm_sim_clock_advance(*(uint64_t *)ns);
-  CHECK_EQUAL(append(&boxes->boxes[0][1].to_node, 9, 16), DSM_OK);
+  CHECK_EQUAL(append(&box_of(0, 1)->to_node, 9, 16), DSM_OK);
   dsm_wakeup_signal(&boxes->workers[1].wakeup);
   dsm_sim_clock_advance(400000);
 }
@@ -212,7 +228,7 @@ static uint32_t spin_after(uint64_t ns, uint32_t spin_ns) {
   dsm_record_shm record;
   dsm_sim_while_waiting(send_and_wake_late, &ns);
   CHECK(dsm_mailbox_wait(node_end(1), DSM_LISTENER_FIRST, &spin_ns, 50000));
-  CHECK_EQUAL(take(&boxes->boxes[0][1].to_node, &record), DSM_OK);
+  CHECK_EQUAL(take(&box_of(0, 1)->to_node, &record), DSM_OK);
   return spin_ns;
 }
 
@@ -230,7 +246,7 @@ static void test_spinning_is_for_short_waits(void) {
 /* When the sleep began, and what came then. */
 static void note_and_send(void *began_ns) {
   *(uint64_t *)began_ns = dsm_os_monotonic_ns();
-  CHECK_EQUAL(append(&boxes->boxes[0][1].to_node, 9, 16), DSM_OK);
+  CHECK_EQUAL(append(&box_of(0, 1)->to_node, 9, 16), DSM_OK);
 }
 
 /* The nanoseconds that the listener at `node` spun before sleeping, with a spin limit of 64,000. */
@@ -240,7 +256,7 @@ static uint64_t spun(int node, dsm_listener listener) {
   uint64_t start = dsm_os_monotonic_ns(), slept = 0;
   dsm_sim_while_waiting(note_and_send, &slept);
   dsm_mailbox_wait(node < 0 ? sender_end(0) : node_end(node), listener, &spin_ns, 50000);
-  while (take(&boxes->boxes[0][1].to_node, &record) == DSM_OK) {
+  while (take(&box_of(0, 1)->to_node, &record) == DSM_OK) {
   }
   return slept - start;
 }
@@ -274,8 +290,8 @@ static void test_who_shares_a_processor_with_the_other_does_not_spin(void) {
 static void test_a_session_ends_with_either_process(void) {
   begin();
   dsm_record_shm record;
-  dsm_ring_shm *first = &boxes->boxes[0][1].to_node, *second = &boxes->boxes[1][1].to_node;
-  dsm_mailbox_open(boxes, 1, 1, 5ull << 32 | 1);
+  dsm_ring_shm *first = &box_of(0, 1)->to_node, *second = &box_of(1, 1)->to_node;
+  dsm_mailbox_open(boxes, box_of(1, 1), 1, 1, 5ull << 32 | 1);
   CHECK_EQUAL(dsm_mailbox_sender(node_end(1), -1), -1);
   CHECK_EQUAL(append(first, 1, 16), DSM_OK);
   CHECK_EQUAL(append(second, 2, 16), DSM_OK);
@@ -285,21 +301,21 @@ static void test_a_session_ends_with_either_process(void) {
   dsm_mailbox_end next = *node_end(1); /* the node's next process finds nothing of its own yet */
   next.incarnation = 2;
   CHECK(!dsm_mailbox_has_input(&next));
-  dsm_mailbox_open(boxes, 0, 1, 1ull << 32 | 2);
+  dsm_mailbox_open(boxes, box_of(0, 1), 0, 1, 1ull << 32 | 2);
   CHECK(!dsm_mailbox_has_input(&next));
   CHECK_EQUAL(append(first, 3, 16), DSM_OK);
   CHECK_EQUAL(dsm_mailbox_sender(&next, 0), 0);
-  CHECK(dsm_mailbox_heard(boxes, 0, 1, 1ull << 32 | 2));
+  CHECK(dsm_mailbox_heard(boxes, box_of(0, 1), 0, 1, 1ull << 32 | 2));
   /* Sender 1 is gone and its slot is reused. Its queued tasks must not start. */
-  dsm_store_release_u64(&boxes->boxes[1][1].claims[7], 2);
-  dsm_mailboxes_forget(boxes, 1);
+  dsm_store_release_u64(&box_of(1, 1)->claims[7], 2);
+  dsm_mailboxes_forget(boxes, NODES, 1);
   CHECK_EQUAL(dsm_mailbox_sender(node_end(1), -1), -1);
-  CHECK(!dsm_mailbox_heard(boxes, 1, 1, 5ull << 32 | 1));
-  dsm_mailbox_open(boxes, 1, 1, 6ull << 32 | 1);
+  CHECK(!dsm_mailbox_heard(boxes, box_of(1, 1), 1, 1, 5ull << 32 | 1));
+  dsm_mailbox_open(boxes, box_of(1, 1), 1, 1, 6ull << 32 | 1);
   CHECK_EQUAL(append(second, 4, 16), DSM_OK);
   CHECK_EQUAL(take(second, &record), DSM_OK);
   CHECK_EQUAL(record.serial, 2);
-  CHECK(!dsm_mailbox_claim(&boxes->boxes[1][1], 7, 2, 1));
+  CHECK(!dsm_mailbox_claim(box_of(1, 1), 7, 2, 1));
   CHECK_EQUAL(take(second, &record), DSM_OK);
   CHECK_EQUAL(record.serial, 4);
 }

@@ -218,16 +218,17 @@ def test_attached_handles_learn_that_the_cluster_stopped(name):
     other.close()
 
 
+@pytest.mark.usefixtures("many_descriptors")
 def test_participant_table_has_a_limit(name, tmp_path):
-    with dsm.Cluster(nodes=1, name=name, stripes=1) as cluster:
-        handles = [dsm.attach(name) for _ in range(192)]
-        with pytest.raises(dsm.LimitError, match="192"):
+    with dsm.Cluster(nodes=1, name=name, stripes=1, segment_bytes="64m") as cluster:
+        handles = [dsm.attach(name) for _ in range(1024)]
+        with pytest.raises(dsm.LimitError, match="1024"):
             dsm.attach(name)
         with visit(name) as observer:  # the commands of `dsm` use reserved slots
-            assert len(observer.stats()["participants"]) == 2 + 192 + 1
+            assert len(observer.stats()["participants"]) == 2 + 1024 + 1
             assert observer.check().clean
             assert observer.checkpoint(tmp_path).objects == 0
-            with pytest.raises(dsm.LimitError, match="192"):
+            with pytest.raises(dsm.LimitError, match="1024"):
                 observer.submit(int).result()
         handles.pop().close()
         again = dsm.attach(name)

@@ -105,7 +105,7 @@ for spare in range(12):  # until it suffices
 def test_a_bounded_address_space_is_named():
     found = run(
         "import dsm_native as dsm, resource\n"
-        "resource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 << 30))\n"
+        "resource.setrlimit(resource.RLIMIT_AS, (1 << 29, 1 << 29))\n"
         "dsm.Cluster(nodes=1)"
     )
     assert "ulimit -v" in found.stderr.splitlines()[-1]
