@@ -334,6 +334,7 @@ TARGETS = (
     ),
     Target("task_asleep_ray", "task round trip, worker asleep / Ray", None, None),
     Target("task_spinning_ray", "task round trip, worker spins / Ray", None, None),
+    Target("actor_call_ray", "actor call / Ray", 0.15, None),
     Target("tasks_ray", "tiny tasks per second / Ray", None, None, at_least=True),
     Target(
         "task_array_ray", "task with a 1 MiB array: Ray / dsm_native", None, None, at_least=True
