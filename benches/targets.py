@@ -336,6 +336,7 @@ TARGETS = (
     Target("task_spinning_ray", "task round trip, worker spins / Ray", None, None),
     Target("actor_call_ray", "actor call / Ray", 0.15, None),
     Target("tasks_ray", "tiny tasks per second / Ray", None, None, at_least=True),
+    Target("task_chain_ray", "chain of 1,000 dependent tasks / Ray", 0.15, None),
     Target(
         "task_array_ray", "task with a 1 MiB array: Ray / dsm_native", None, None, at_least=True
     ),
