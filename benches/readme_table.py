@@ -1,4 +1,4 @@
-"""Write the benchmark results into the README and docs/performance.md.
+"""Write the benchmark results into the README, docs/performance.md and benches/targets.md.
 
 Each document has marked blocks:
 
@@ -15,16 +15,18 @@ import json
 import re
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import machine
+from comparisons import find_timings
 from peers import OURS
 from table import cells
 from targets import BY_NAME, number
 
 ROOT = Path(__file__).parent.parent
 RESULTS = Path(__file__).parent / "results"
-DOCUMENTS = ("README.md", "docs/performance.md")
+DOCUMENTS = ("README.md", "docs/performance.md", "benches/targets.md")
 MARKED_BLOCK = re.compile(r"(<!-- figures:(\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
 # Sections in page order, each with a pattern for the start of the names of its targets.
 TOPICS = {
@@ -114,6 +116,13 @@ def format_stores(result: dict, _: dict) -> str:
     return format_table(("Store", "get p50 / p99", "put p50 / p99", "Configuration"), lines)
 
 
+def format_comparisons(result: dict, _: dict, *, faster: bool) -> str:
+    """Return the comparisons that we win, or those that we lose."""
+    timings = [row for row in find_timings(result["raw"]) if (row.ours < row.peer) == faster]
+    heading = ("Workload", "dsm_native", "Fastest peer", "Its time", "Ours / peer")
+    return format_table(heading, [row.cells() for row in timings])
+
+
 def format_targets(result: dict, _: dict) -> str:
     """Return one section per topic. Every row of the run appears in exactly one of them."""
     sections: dict[str, list[tuple[str, ...]]] = {topic: [] for topic in TOPICS}
@@ -123,7 +132,7 @@ def format_targets(result: dict, _: dict) -> str:
         sections[topic].append(cells(row | {"what": target.what} if target else row))
     heading = ("Measurement", "Result", "Spread", "Target", "Aim", "Verdict")
     return "\n".join(
-        f"### {topic}\n\n{format_table(heading, lines)}"
+        f"## {topic}\n\n{format_table(heading, lines)}"
         for topic, lines in sections.items()
         if lines
     )
@@ -152,6 +161,8 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "headlines": format_headlines,
     "machine": format_machine,
     "stores": format_stores,
+    "faster": partial(format_comparisons, faster=True),
+    "slower": partial(format_comparisons, faster=False),
     "targets": format_targets,
     "hit_ratios": format_hit_ratios,
     "instructions": format_instructions,

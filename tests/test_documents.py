@@ -27,6 +27,7 @@ from dsm_native.regions.region import DirectRegion
 README = ROOT / "README.md"
 PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/**/*.md")]}
 METRIC = ("docs/metrics.md", "Counter")  # there it is the metric, not the named counter
+TARGETS = "benches/targets.md"
 README_LINES_MAX = 200
 ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
 
@@ -184,11 +185,11 @@ def test_the_published_measurements_are_those_of_the_last_run():
     printed = subprocess.run(called, capture_output=True, text=True, check=True).stdout
     published = {
         (page, name): block
-        for page, path in PAGES.items()
+        for page, path in (PAGES | {TARGETS: ROOT / TARGETS}).items()
         for name, block in re.findall(
             r"<!-- figures:(\w+) -->\n(.*?)<!-- /figures -->", path.read_text(), re.S
         )
     }
-    assert {page for page, _ in published} == {"README.md", "docs/performance.md"}
+    assert {page for page, _ in published} == {"README.md", "docs/performance.md", TARGETS}
     for (page, name), block in published.items():
         assert f"== {name}\n{block}\n" in printed, f"{page}: run benches/readme_table.py"
