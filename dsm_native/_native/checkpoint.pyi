@@ -7,9 +7,9 @@ from dsm_native._native.handle import Handle
 
 BUSY_PAUSE_S: float
 
-@disjoint_base
 def is_evictable(handle: Handle, region: int) -> bool: ...
 
+@disjoint_base
 class Cut:
     """One checkpoint being taken: `begin`, `open`, `fill` until done, `end`."""
 
