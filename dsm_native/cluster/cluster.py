@@ -261,6 +261,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         self._executors = {}
         self._regions = {}
         self._caches = {}
+        self._region_ttls = {}
         self._refusals = Refusals(handle)
         self._dashboard: Dashboard | None = None
         self._subscriptions = weakref.WeakSet()

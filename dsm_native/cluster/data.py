@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import warnings
 from collections.abc import Callable, Iterable, Iterator
 
@@ -126,8 +127,9 @@ class Data(ClusterState):
             anti_entropy_interval: Seconds between background rounds of anti-entropy at the weaker
                 levels, or with a `protocol`. Defaults to 10. None disables the rounds.
             ttl: Seconds after which objects expire. The region is then the `cache` of the same
-                name, and accepts no other setting except `max_bytes`. Another value than before
-                applies to the writes of this process and of those that open the region later.
+                name, and accepts no other setting except `max_bytes`. A new value applies to the
+                writes of this process and of those that open the region later. One process cannot
+                pass two values.
             max_bytes: The size above which objects are evicted. Like `ttl`, it makes the region a
                 cache.
 
@@ -164,17 +166,31 @@ class Data(ClusterState):
                     f"cannot open region {name!r}: ttl and max_bytes cannot be combined with "
                     "other settings; omit the others"
                 )
-            from dsm_native.cache.opening import expiring_settings
-
-            with self._recording_refusal():
-                cache_settings = expiring_settings(handle, name, ttl, max_bytes)
-            region = self._regions[name] = self.cache(name, **cache_settings)
+            region = self._regions[name] = self._open_expiring(name, ttl, max_bytes)
         elif region is None or any(given is not None for given in settings) or handle.closed:
             with self._recording_refusal():
                 region = self._regions[name] = open_region(handle, name, *settings)
             if not isinstance(region, DirectRegion):
                 self._prepare_replicated(region)
         return region
+
+    def _open_expiring(self, name: str, ttl: Duration | None, max_bytes: Size | None) -> Cache:
+        """Open a region as a cache. A new `ttl` must come from another process, as in a deploy."""
+        from dsm_native.cache.opening import expiring_settings
+        from dsm_native.cache.settings import optional_seconds
+
+        seconds, key = optional_seconds("ttl", ttl), (os.getpid(), name)
+        with self._recording_refusal():
+            if seconds is not None and self._region_ttls.get(key, seconds) != seconds:
+                raise UsageError(
+                    f"cannot open region {name!r} with ttl={seconds!r}: this process has opened it "
+                    f"with ttl={self._region_ttls[key]!r}; use one value, or pass ttl= to put"
+                )
+            settings = expiring_settings(self._handle, name, ttl, max_bytes)
+        if seconds is not None:
+            self._region_ttls[key] = seconds
+        cache: Cache = self.cache(name, **settings)
+        return cache
 
     @contextlib.contextmanager
     def _recording_refusal(self) -> Iterator[None]:

@@ -30,6 +30,7 @@ class ClusterState:
     _is_observer: bool  # an observer starts no nodes and keeps no ownerless cluster alive
     _regions: dict[str, Region]
     _caches: dict[str, Cache]
+    _region_ttls: dict[tuple[int, str], float]  # the `ttl` that was passed, by pid and region
     _refusals: Refusals
     _subscriptions: weakref.WeakSet[Subscription]
     _supervisor: Supervisor | None  # only in the owner

@@ -97,7 +97,8 @@ class TaskFuture(futures.Future[Result]):
 
     def _complete_interrupted(self) -> bool:
         notifications.start()
-        if not call_holding(self._condition._lock, self._mark_cancelled):  # type: ignore[attr-defined]
+        lock = self._condition._lock  # type: ignore[attr-defined]
+        if not call_holding(lock, self._mark_cancelled):
             return False
         self._task = self._shared = None
         vars(self).pop("_held", None)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 import pickle
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -89,12 +91,20 @@ def test_old_pickle_does_not_undo_a_change(shared, kind, setting):
 
 
 def test_changed_ttl_of_a_region_keeps_its_objects(shared, caplog):
-    shared.region("logins", ttl=900)["old"] = 1
+    old_release = "import sys, dsm_native; dsm_native.attach(sys.argv[1]).region('logins', ttl=900)"
+    subprocess.run([sys.executable, "-c", f"{old_release}['old'] = 1", shared.name], check=True)
     logins = shared.region("logins", ttl=1800)
     logins["new"] = 2
     assert logins.remaining("old") <= 900 < logins.remaining("new")
     assert shared.region("logins").ttl == 1800
     assert changes(caplog) == ["the ttl of region 'logins' changed from 900.0 to 1800.0"]
+
+
+def test_one_process_cannot_open_a_region_with_two_ttls(shared):
+    shared.region("tokens", ttl=900)
+    with pytest.raises(dsm.UsageError, match="this process has opened it with ttl=900"):
+        shared.region("tokens", ttl=1800)
+    assert shared.region("tokens").ttl == shared.region("tokens", ttl=900).ttl == 900
 
 
 def test_refused_open_changes_no_limit(shared):
