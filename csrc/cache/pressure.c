@@ -137,7 +137,7 @@ static bool drain(dsm_call *call, const dsm_survey *first_survey, int node, uint
   return freed > 0;
 }
 
-bool dsm_evict_memory(dsm_call *call, int node, uint64_t bytes) {
+static bool evict_memory(dsm_call *call, int node, uint64_t bytes) {
   dsm_call own = dsm_call_make(call->space, 0);
   dsm_survey survey;
   if (!survey_for_eviction(call->space, &survey)) return false;
@@ -214,9 +214,12 @@ bool dsm_cache_evict_for_fault(dsm_call *call, unsigned attempt, bool optional, 
   return true;
 }
 
-bool dsm_evict_for_fault(dsm_call *call, unsigned attempt) {
+static bool evict_for_fault(dsm_call *call, unsigned attempt) {
   return dsm_cache_evict_for_fault(call, attempt, false, 0);
 }
+
+bool (*const dsm_evict_memory)(dsm_call *, int, uint64_t) = evict_memory;
+bool (*const dsm_evict_for_fault)(dsm_call *, unsigned) = evict_for_fault;
 
 /* ---- before a put ---- */
 

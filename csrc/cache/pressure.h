@@ -26,7 +26,7 @@ typedef struct dsm_admission {
   uint32_t *spare; /* as for dsm_cache_evict_for */
 } dsm_admission;
 
-/* Returns whether the put needs dsm_cache_admit. If not, counts it against this process's credit. */
+/* Returns whether the put needs dsm_cache_admit. If not, spends this process's credit. */
 static inline bool dsm_cache_spend(dsm_cache *cache, uint64_t bytes) {
   uint64_t credit = dsm_load_relaxed_u64(&cache->pressure.credit);
   if (DSM_UNLIKELY(credit < bytes || dsm_load_relaxed_u64(&cache->pressure.free_pages)))
@@ -35,7 +35,7 @@ static inline bool dsm_cache_spend(dsm_cache *cache, uint64_t bytes) {
   return false;
 }
 
-/* Frees space for the put as described above. It cannot fail, because the put may succeed anyway. */
+/* Frees space for the put as described above. It never fails, as the put may succeed anyway. */
 void dsm_cache_admit(dsm_call *call, dsm_cache *cache, const dsm_admission *put);
 
 /* Like dsm_evict_for_fault, for a write to a cache. If the value is `optional`, little is evicted,

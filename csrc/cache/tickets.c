@@ -313,8 +313,8 @@ static dsm_queue find_ghost(const dsm_space *space, dsm_cache *cache, uint64_t h
   return ghost_of(word, DSM_QUEUE_MAIN) == fingerprint(hash) ? DSM_QUEUE_MAIN : DSM_QUEUE_FREE;
 }
 
-/* Forgets a ghost that has returned, and enlarges the queue that it left by one entry. If that queue
- * has fewer ghosts than the other, each return means more, and the step is their ratio. */
+/* Forgets a ghost that has returned, and enlarges the queue that it left by one entry. If that
+ * queue has fewer ghosts than the other, each return means more, and the step is their ratio. */
 static void adapt(const locked *self, uint64_t hash, dsm_queue left) {
   dsm_queue other = left == DSM_QUEUE_SMALL ? DSM_QUEUE_MAIN : DSM_QUEUE_SMALL;
   uint32_t size = dsm_load_relaxed_u32(&self->record->ghosts), own = 1, others = 0;

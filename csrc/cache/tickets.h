@@ -15,7 +15,7 @@
  *   I  An evicted entry's ticket is RESERVED and keeps its position and weight. The evicting call
  *      hands it to its new key by one compare-and-swap, so most evicting puts need no cache lock.
  *      Any other process that meets a reserved ticket revokes the reservation and may free it.
- *   I  `due`, `usage`, `paused_until` and the sweep words are hints that any process stores without a lock.
+ *   I  `due`, `usage`, `paused_until` and the sweep words are hints, stored without a lock.
  *   I  Ticket numbers are input (I-10). A number out of range means the spare ticket 0.
  */
 #ifndef DSM_CACHE_TICKETS_H
@@ -288,7 +288,7 @@ dsm_status dsm_tickets_choose(dsm_call *call, dsm_cache *cache, uint64_t needed,
                               uint32_t *spare, dsm_victim *out);
 /* The key hash of the victim that this process will probably evict next, or 0. */
 uint64_t dsm_tickets_next_victim(const dsm_space *space, dsm_cache *cache);
-/* Records that a key was evicted from SMALL or MAIN. If it returns soon, it goes straight to MAIN. */
+/* Records that a key was evicted from SMALL or MAIN. If it returns soon, it enters MAIN. */
 void dsm_tickets_remember(const dsm_space *space, dsm_cache *cache, uint64_t hash, bool from_small);
 
 /* Lists up to `capacity` dirty tickets: those in DIRTY for at least `delay_ms`, oldest first, and

@@ -28,7 +28,9 @@ typedef enum dsm_vacate_mode {
 dsm_status dsm_vacate(dsm_call *call, const dsm_window *window, dsm_vacate_mode mode,
                       uint64_t keep);
 
-/* As above, but the entries of all caches except the one at `cache_page` are only moved. With DSM_VACATE_EVICT, that cache's recent and popular entries are moved too if they fit, and the arena does not grow. */
+/* As above, but the entries of all caches except the one at `cache_page` are only moved. With
+ * DSM_VACATE_EVICT, that cache's recent and popular entries are moved too if they fit, and the
+ * arena does not grow. */
 dsm_status dsm_vacate_for_cache(dsm_call *call, const dsm_window *window, dsm_vacate_mode mode,
                                 uint64_t keep, uint64_t cache_page);
 

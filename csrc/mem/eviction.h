@@ -1,9 +1,12 @@
 /* Evicting cache entries for an allocation that found the store full.
  *
- * This is the only call from a lower layer to a higher one. Every layer allocates, but only the
- * cache layer knows which objects may go, so cache/pressure.c defines these functions. Each returns
- * whether the allocation is worth another attempt, and leaves call->fault as it was. A request that
- * could not be met even without the caches evicts nothing.
+ * Every layer allocates, but only the cache layer knows which objects may go. These two hooks are
+ * the only way from a lower layer to a higher one. cache/pressure.c sets them at link time, because
+ * each binding has its own copy of the core. Eviction uses the lower layers in turn, so a caller
+ * must expect them to be reentered.
+ *
+ * Each hook returns whether the allocation is worth another attempt, and leaves call->fault as it
+ * was. A request that could not be met even without the caches evicts nothing.
  *
  *   operation             locks that the caller may hold  waits for a stripe
  *   dsm_evict_memory      any except an arena's           no
@@ -19,9 +22,9 @@
 #define DSM_EVICTION_ATTEMPTS 12u
 
 /* Frees about `bytes` in long runs of the node's arena, or of any arena if `node` is -1. */
-bool dsm_evict_memory(dsm_call *call, int node, uint64_t bytes);
+extern bool (*const dsm_evict_memory)(dsm_call *call, int node, uint64_t bytes);
 /* Frees the run that dsm_arena_take could not find, according to call->fault. */
-bool dsm_evict_for_fault(dsm_call *call, unsigned attempt);
+extern bool (*const dsm_evict_for_fault)(dsm_call *call, unsigned attempt);
 
 /* Returns the status of `operation`, which is repeated while eviction can make space for it. */
 #define DSM_RETURN_EVICTING(call, operation)                                                       \

@@ -29,7 +29,7 @@ uint64_t dsm_run_find(dsm_log *log, unsigned node, uint64_t pages);
 void dsm_run_bin_insert(dsm_log *log, unsigned node, uint64_t page, uint64_t pages);
 void dsm_run_bin_remove(dsm_log *log, unsigned node, uint64_t page, uint64_t pages);
 
-/* Frees the run as FREE or UNBACKED, and merges it with neighbors of the same kind. Returns the first page of the merged run. */
+/* Frees the run as FREE or UNBACKED. Merges neighbors of that kind, and returns the first page. */
 uint64_t dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t pages,
                        dsm_run_kind kind);
 /* The bin in which a free run of that length belongs. */

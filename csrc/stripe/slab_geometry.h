@@ -136,7 +136,7 @@ static inline unsigned dsm_slab_least_pages(uint64_t bytes) {
 
 /* The pages of a new wide slab for this extent, in a copy that has `live` objects. */
 unsigned dsm_slab_choose_pages(uint64_t bytes, uint64_t live);
-/* The pages of a new wide slab in a copy whose extents take `budget` bytes and are replaced all the time. */
+/* The pages of a new wide slab in a copy whose short-lived extents take `budget` bytes. */
 unsigned dsm_slab_pages_within(uint64_t bytes, uint32_t budget);
 /* The unit size at which a wide slab of `pages` pages holds the most extents of this size. It is at
  * least 16 bytes per page. */

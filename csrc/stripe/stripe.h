@@ -14,7 +14,7 @@
  * dsm_slab_take. A new wide slab is held in copy->reserved. */
 dsm_status dsm_stripe_reserve_extent(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
                                      uint64_t *slab);
-/* As above, but a new slab suits a copy whose extents take about `budget` bytes, unless that is 0. */
+/* As above, but a new slab suits a copy with about `budget` bytes of extents, unless that is 0. */
 dsm_status dsm_stripe_reserve_within(dsm_call *call, unsigned node, uint32_t stripe, uint64_t bytes,
                                      uint32_t budget, uint64_t *slab);
 /* Ensures that copy->reserved holds a run of exactly `pages`. */
