@@ -27,6 +27,9 @@ class Journal:
         while label not in self.cluster:
             time.sleep(0.01)
 
+    def echo(self, *args, **kwargs):
+        return args, kwargs
+
     def pid(self):
         return os.getpid()
 

@@ -15,6 +15,7 @@ import _queue
 import _thread
 import contextlib
 import os
+import pickle
 import time
 from collections import deque
 from concurrent import futures
@@ -39,6 +40,8 @@ from dsm_native.residents.actor_records import CALL, PID_BITS, PROGRESS, REPLY
 from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture
 from dsm_native.residents.registry import Resident
 from dsm_native.tasks.callbacks import Calls
+from dsm_native.tasks.dependencies import Sources, take_futures
+from dsm_native.tasks.future import TaskFuture
 
 Result = TypeVar("Result")
 
@@ -110,7 +113,7 @@ class Link:
         self._number = 0
         self.sent: deque[ActorFuture[Any]] = deque()
         # Calls that wait for a future among their arguments, and the calls that follow them.
-        self._held: deque[tuple[ActorFuture[Any], Any, Any, messages.Body | None]] = deque()
+        self._held: deque[tuple[ActorFuture[Any], Sources, messages.Body]] = deque()
         self._starts = 0  # of the actor, when the last empty call was sent
         self._fields: Any = None  # the actor's record, when it was last found usable
 
@@ -122,18 +125,31 @@ class Link:
             self._fields = fields
         future: ActorFuture[Any] = ActorFuture(self, method)
         values = (*args, *kwargs.values()) if kwargs else args
-        inputs = [value for value in values if isinstance(value, futures.Future)]
-        body = None if inputs else messages.encode(self._handle, (method, args, kwargs), *values)
+        sources: Sources = {}
+        if any(isinstance(value, futures.Future) for value in values):
+            sources, args, kwargs = take_futures(args, kwargs)
+        body = messages.encode(self._handle, (method, args, kwargs), *values)
         with self._lock:
-            if body is not None and not self._held:
+            if not sources and not self._held:
                 self._send(future, body)
                 return future
-            if body is not None:  # the caller may change its arrays meanwhile
-                body = body[0], [bytearray(buffer) for buffer in body[1]]
-            self._held.append((future, args, kwargs, body))
-        for value in inputs:
-            value.add_done_callback(self._send_held)
+            # The caller may change its arrays meanwhile.
+            self._held.append((future, sources, (body[0], [bytearray(one) for one in body[1]])))
+        try:
+            for source in sources:
+                if type(source) is TaskFuture and not source.done():
+                    source._scheduler.check_process()
+                source.add_done_callback(self._send_held)
+        except BaseException as error:  # otherwise all later calls would wait behind this one
+            future._settle(ERROR, error)
+            self._send_held()
+            raise
         return future
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether any call is held or unanswered."""
+        return bool(self._held or self.sent)
 
     def _send(self, future: ActorFuture[Any], body: messages.Body) -> None:
         self._number = future._number = self._number + 1
@@ -148,16 +164,16 @@ class Link:
         """Send the held calls in order, up to the first one that still lacks an argument."""
         while True:
             try:
-                entry = future, args, kwargs, body = self._held[0]
+                entry = future, sources, body = self._held[0]
             except IndexError:
                 return
             try:
-                if body is None and future._state == "PENDING":
-                    if not all(one.done() for one in (*args, *kwargs.values()) if _is_future(one)):
+                if sources and future._state == "PENDING":
+                    # A failure counts at once, even if another argument is unfinished.
+                    inputs = [(one.result(), sources[one]) for one in sources if one.done()]
+                    if len(inputs) < len(sources):
                         return
-                    args = tuple(map(_value_of, args))
-                    kwargs = {name: _value_of(value) for name, value in kwargs.items()}
-                    call = future._method, args, kwargs
+                    call = _CallWithInputs(body, inputs)
                     body = messages.encode(self._handle, call, call)
             except futures.CancelledError:
                 future._settle(CANCELLED)
@@ -166,7 +182,7 @@ class Link:
             with self._lock, contextlib.suppress(DSMError):  # the future reports it
                 if self._held and self._held[0] is entry:
                     self._held.popleft()
-                    if body is not None and future._state == "PENDING":
+                    if future._state == "PENDING":
                         self._send(future, body)
 
     def started(self) -> tuple[int, int]:
@@ -257,12 +273,23 @@ class Link:
             future._settle(ERROR, error)
 
 
-def _is_future(value: Any) -> bool:
-    return isinstance(value, futures.Future)
+class _CallWithInputs:
+    """Unpickles as a call that was pickled earlier, with the results of its futures inserted."""
+
+    def __init__(self, body: messages.Body, inputs: list[tuple[Any, Any]]) -> None:
+        self._arguments = *body, inputs
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _insert_inputs, self._arguments
 
 
-def _value_of(value: Any) -> Any:
-    return value.result() if _is_future(value) else value
+def _insert_inputs(data: bytes, buffers: Any, inputs: list[tuple[Any, Any]]) -> tuple[Any, ...]:
+    method, args, kwargs = pickle.loads(data, buffers=buffers)
+    args = list(args)
+    for value, positions in inputs:
+        for position in positions:
+            (args if type(position) is int else kwargs)[position] = value
+    return method, args, kwargs
 
 
 class Caller:
@@ -326,7 +353,7 @@ class Caller:
     def _check_links(self) -> None:
         for link in list(self.links.values()):
             try:
-                if link.sent:
+                if link.has_calls:
                     link.check()
             except ClosedError:
                 raise
@@ -365,7 +392,8 @@ class Caller:
                 future = self._watched.get(timeout=0 if is_closed else IDLE_S)
             if future is not None and future._state != "PENDING":
                 continue
-            if future is not None or is_closed or any(one.sent for one in [*self.links.values()]):
+            links = list(self.links.values())
+            if future is not None or is_closed or any(link.has_calls for link in links):
                 with self._receiving, contextlib.suppress(DSMError):
                     self.receive(future, 0.0 if future is None else time.monotonic() + IDLE_S)
             if future is not None:
@@ -383,7 +411,7 @@ def link_to(handle: Handle, key: str, actor_id: str, title: str) -> Link:
         link = caller.links.get(actor_id)
         if link is None:
             for other in list(caller.links.values()):
-                if not other.sent and other.key not in other._records:
+                if not other.has_calls and other.key not in other._records:
                     caller.links.pop(other.id, None)  # its actor was removed
             link = caller.links[actor_id] = Link(caller, key, actor_id, title)
         return link

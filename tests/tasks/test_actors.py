@@ -85,6 +85,51 @@ def test_future_as_an_argument_holds_later_calls(journal):
     assert journal.take().result() == ["first", "last"]
 
 
+def test_held_call_has_the_arguments_of_its_submission(journal):
+    argument, words, array = futures.Future(), ["first"], np.zeros(100_000)
+    call = journal.echo(argument, words, array, again=argument)
+    words.append("late")
+    array += 1
+    argument.set_result(7)
+    (number, seen_words, seen_array), keywords = call.result(PATIENCE_S)
+    assert (number, seen_words, seen_array.sum(), keywords) == (7, ["first"], 0, {"again": 7})
+    assert seen_array.flags.writeable
+
+
+def test_held_call_fails_with_one_argument_while_another_is_unfinished(journal):
+    failing = futures.Future()
+    call, later = journal.echo(futures.Future(), failing), journal.echo(1)
+    failing.set_exception(KeyError("input"))
+    assert isinstance(call.exception(PATIENCE_S), KeyError)
+    assert later.result(PATIENCE_S) == ((1,), {})
+
+
+def test_unfinished_future_of_the_parent_is_refused_in_a_fork(one, journal):
+    blocked = one.submit(abs, futures.Future())
+    held = journal.echo(blocked)
+    if (child := os.fork()) == 0:
+        try:
+            for inherited in (blocked, held):
+                with pytest.raises(dsm.ForkedError):
+                    journal.echo(inherited)
+            os._exit(journal.echo(1).result(PATIENCE_S) != ((1,), {}))
+        finally:
+            os._exit(2)
+    status = os.waitpid(child, 0)[1]
+    assert blocked.cancel()
+    with pytest.raises(futures.CancelledError):
+        held.result(PATIENCE_S)
+    assert status == 0
+
+
+def test_stopping_an_actor_fails_its_held_calls(one):
+    actor = one.actor(Journal, ("held",))
+    calls = [actor.add(futures.Future()), actor.add("behind")]
+    one.stop_actor(actor)
+    for call in calls:
+        assert isinstance(call.exception(PATIENCE_S), dsm.ClosedError)
+
+
 def test_only_a_queued_call_can_be_cancelled(one, journal):
     running, queued = journal.hold("cancelled"), journal.add("never")
     eventually(running.running, "the call has started")
