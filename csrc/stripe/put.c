@@ -2,8 +2,11 @@
 #include "put.h"
 
 #include "../base/crash.h"
+#include "../mem/cache_directory.h"
 #include "stripe.h"
 #include "summary.h"
+
+#define CHECKED_BYTES_MIN (1u << 20) /* a smaller value cannot evict much in vain */
 
 /* True if the new object fits in the old one's slab, so that no reservation is needed. */
 static bool fits_beside(dsm_putting *self, uint32_t replica, dsm_log *log) {
@@ -17,6 +20,27 @@ static bool fits_beside(dsm_putting *self, uint32_t replica, dsm_log *log) {
   return self->places[replica].overwrite.offset != 0;
 }
 
+/* Refuses a value whose replicas would not fit even into empty arenas. The first replica might fit,
+ * and would empty the caches for nothing. */
+__attribute__((noinline)) static dsm_status check_capacity(const dsm_putting *self) {
+  dsm_call *call = self->change.call;
+  uint64_t bytes = self->wanted.bytes, replicas = self->change.replicas, capacity = 0;
+  if (replicas == 1 || !dsm_cache_directory_next(call->space, 0)) return DSM_OK;
+  for (unsigned node = 0; node < call->space->node_count; node++) {
+    dsm_call own = dsm_call_make(call->space, 0);
+    dsm_arena_usage usage;
+    if (!dsm_space_present(call->space, node)) continue;
+    if (dsm_space_node(call->space, node)->magic != DSM_NODE_MAGIC ||
+        dsm_arena_usage_read(&own, node, &usage) != DSM_OK)
+      return DSM_OK;
+    capacity += (usage.total_pages - usage.unbacked_pages) * DSM_ARENA_PAGE_BYTES;
+  }
+  if (capacity < bytes * replicas) capacity += dsm_os_available_bytes();
+  if (capacity >= bytes * replicas) return DSM_OK;
+  return dsm_fail(call, DSM_STORE_FULL, "no space for all replicas of the value", -1, -1, bytes,
+                  capacity / replicas);
+}
+
 static dsm_status reserve(dsm_putting *self) {
   dsm_change *change = &self->change;
   const dsm_new_object *wanted = &self->wanted;
@@ -26,6 +50,7 @@ static dsm_status reserve(dsm_putting *self) {
     unsigned node = change->route.nodes[i];
     if (DSM_LIKELY(fits_beside(self, i, &log))) continue;
     if (log.status != DSM_OK) return log.status;
+    if (DSM_UNLIKELY(wanted->bytes >= CHECKED_BYTES_MIN) && i == 0) DSM_TRY(check_capacity(self));
     if (!change->found[i].offset && change->found[i].slot_word != DSM_SLOT_TOMBSTONE) {
       bool moved;
       DSM_TRY(dsm_table_reserve(change->call, node, change->stripe, 1, &moved));

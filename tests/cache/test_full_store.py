@@ -83,6 +83,21 @@ def test_a_hopeless_request_evicts_nothing(small):
     assert len(pages) == before > 1000
 
 
+def test_a_value_whose_replicas_exceed_shared_memory_evicts_nothing():
+    source = """if True:
+        import pytest, dsm_native as dsm
+        with dsm.Cluster(2) as cluster:
+            pages = cluster.cache("pages")
+            pages.put_many(dict.fromkeys(range(15_000), bytes(3000)))
+            before = len(pages)
+            with pytest.raises(dsm.StoreFullError, match="size of /dev/shm"):
+                cluster.default["too large"] = bytes(36 << 20)
+            assert len(pages) == before > 10_000
+            cluster.default["large"] = bytes(20 << 20)
+    """
+    assert in_full_house(source) == ""
+
+
 def test_other_calls_take_expired_entries_but_no_live_or_dirty_ones(small):
     logins = small.region("logins", ttl=600)
     back = small.cache("back", store={}, write="back", flush_delay=600)
