@@ -43,7 +43,8 @@ def test_stubs_agree_with_the_extensions(tmp_path):
         # The stubs are then compared by name only; `make types` runs the whole comparison.
         for module in MODULES:
             stub = (ROOT / (module.replace(".", "/") + ".pyi")).read_text()
-            assert [name for name in _classes(module) if f"class {name}" not in stub] == []
+            public = [name for name in _classes(module) if name[0] != "_"]  # as in stubtest
+            assert [name for name in public if f"class {name}" not in stub] == []
         return
     allowed = tmp_path / "allowed"
     allowed.write_text("\n".join(ADDED))
