@@ -327,6 +327,10 @@ uint64_t dsm_os_monotonic_ns(void) {
   return ++world->now_ns;
 }
 
+uint64_t dsm_os_recent_ns(void) {
+  return world->now_ns;
+}
+
 uint64_t dsm_os_realtime_ns(void) {
   return dsm_os_monotonic_ns() + 1700000000000000000u;
 }
