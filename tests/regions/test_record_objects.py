@@ -6,6 +6,7 @@ import collections
 import copyreg
 import datetime
 import gc
+import itertools
 import os
 import pickle
 import random
@@ -226,8 +227,9 @@ def test_writing_and_reading_leak_nothing_and_leave_the_collector_on(draw):
         gc.collect()
         return sys.getallocatedblocks()
 
-    before = [convert_all() for _ in range(2)][-1]
-    assert [convert_all() for _ in range(4)][-1] - before < 20
+    # A leak shows in every round, unlike the allocations of other threads. Each count is one block.
+    counts = [convert_all() for _ in range(8)]
+    assert min(after - before for before, after in itertools.pairwise(counts)) <= 1
     assert gc.isenabled()
 
 
