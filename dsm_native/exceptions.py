@@ -311,6 +311,10 @@ def _define_executor_errors() -> None:
     class TaskTimeoutError(WorkerLostError, TimeoutError):
         """A task ran for longer than `task_timeout` on its last attempt. Its worker was killed."""
 
+        def __new__(cls, *args, **kwargs):
+            # The inherited method is that of RuntimeError, which cannot allocate an OSError.
+            return TimeoutError.__new__(cls, *args[:1])
+
     class InitializerError(DSMError, BrokenExecutor):
         """An executor's initializer failed on a node. The executor accepts no more tasks."""
 

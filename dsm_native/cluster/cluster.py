@@ -255,6 +255,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         self._owner_pid = os.getpid() if handle.owner else 0
         self._detached = False
         self._is_observer = False
+        self._is_exiting = False
         self._scheduler = None
         self._supervisor = None
         self._subtasks = None
@@ -394,7 +395,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         handle, scheduler, supervisor = self._handle, self._scheduler, self._supervisor
         if scheduler is not None and not scheduler.foreign:
             scheduler.stop()
-            self._log_unfinished(is_owner)
+            self._log_unfinished(on_purpose=is_owner or not self._is_exiting)
         if is_owner and not self._detached:
             handle.stop()
         if supervisor is not None and is_owner:
@@ -512,6 +513,7 @@ def _close_all() -> None:
             cluster._end_caches()  # cache standbys must not inherit the cluster
             if not cluster._detached:
                 cluster._detached = cluster._handle.hand_over()  # attached processes may keep it
+        cluster._is_exiting = True
         cluster._shut_down()
     close_all()
 

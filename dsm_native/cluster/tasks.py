@@ -305,13 +305,14 @@ class Tasks(Data):
         except BaseException as error:
             errors.append(error)
 
-    def _log_unfinished(self, is_owner: bool) -> None:
+    def _log_unfinished(self, on_purpose: bool) -> None:
         """Log the tasks of `submit` that end because this process leaves the cluster.
 
-        The owner ends all work on purpose, so it logs only if the program has configured a handler.
+        An owner or a caller of `close` ends them on purpose, so it logs only if the program has
+        configured a handler.
         """
         count = sum(len(executor._futures) for executor in list(self._executors.values()))
-        if count and not (is_owner and get_logger(WARNING) is None):
+        if count and not (on_purpose and get_logger(WARNING) is None):
             import logging
 
             logging.getLogger("dsm_native").warning(
