@@ -225,6 +225,8 @@ def test_writing_and_reading_leak_nothing_and_leave_the_collector_on(draw):
         for data in filter(None, map(dumps, values)):
             loads(data)
         gc.collect()
+        # Python's cache of attribute lookups retains the names that pickle has looked up.
+        getattr(sys, "_clear_internal_caches", getattr(sys, "_clear_type_cache", None))()
         return sys.getallocatedblocks()
 
     # A leak shows in every round, unlike the allocations of other threads. Each count is one block.

@@ -155,6 +155,7 @@ with dsm.attach(sys.argv[1]) as cluster:
 """
 
 
-def test_a_child_never_writes_into_the_successor_of_an_inherited_object(small):
-    result = run(ORPHAN, small.name)
+def test_a_child_never_writes_into_the_successor_of_an_inherited_object(name):
+    with dsm.open(name, stripes=16):  # without other spare records, the successor gets this one
+        result = run(ORPHAN, name)
     assert (result.stdout, result.stderr) == ("True\n1 (1000,)\n0\n", "")

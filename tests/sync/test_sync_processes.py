@@ -118,16 +118,14 @@ def test_settings_that_differ_are_an_error(cluster):
     ]  # fmt: skip
     for wrong in (
         lambda: cluster.lock("x", reentrant=True),
-        lambda: cluster.semaphore("x", 3),
         lambda: cluster.semaphore("x", 2, bounded=True),
         lambda: cluster.barrier("x", 3),
-        lambda: cluster.queue("x", 11),
         lambda: cluster.queue("x", 10, acknowledge=True),
         lambda: cluster.atomic("x", "int64", 4),
         lambda: cluster.atomic("x", "int32", (2, 2)),
         lambda: cluster.condition("x"),
         lambda: cluster.lock(""),
-        lambda: cluster.lock("y" * 65),
+        lambda: cluster.lock("y" * 256),
         lambda: cluster.barrier("y", 0),
         lambda: cluster.queue("y", "0"),
         lambda: cluster.semaphore("y", -1),

@@ -47,7 +47,7 @@ def test_results_replace_futures_in_any_position(shared, state, size):
             gate.set_result(None)
         np.testing.assert_equal(alone.result(WAIT_S), value)
         first, is_same, third, last = among.result(WAIT_S)
-        assert is_same
+        assert is_same or type(value) is int  # pickle does not preserve the identity of integers
         assert third == 3
         for found in (first, last, source.result()):
             assert type(found) is type(value)
