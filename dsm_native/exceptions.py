@@ -311,7 +311,7 @@ def _define_executor_errors() -> None:
     class TaskTimeoutError(WorkerLostError, TimeoutError):
         """A task ran for longer than `task_timeout` on its last attempt. Its worker was killed."""
 
-        def __new__(cls, *args, **kwargs):
+        def __new__(cls, *args: object, **kwargs: object) -> TaskTimeoutError:
             # The inherited method is that of RuntimeError, which cannot allocate an OSError.
             return TimeoutError.__new__(cls, *args[:1])
 
