@@ -14,6 +14,7 @@ SystemCallError is raised. Such a segment never counts as stale.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -106,7 +107,7 @@ def _clean(expired: bool) -> list[str]:
     names = _clusters(found)
     if expired:  # the linger time of another layout cannot be read, so its data is kept
         names = [name for name in names if not (other_layout(name) and detached(name))]
-    cleared = [name for name in names if clear(name, expired=expired)]
+    cleared = [name for name in names if (_clear_expired(name) if expired else clear(name))]
     removed = [segment for segment in found if belongs(segment, cleared)]
     for segment in removed:  # `clear` cannot find the arrays of another layout
         if re.fullmatch(ARRAY, segment) and not is_retained(segment):
@@ -114,6 +115,16 @@ def _clean(expired: bool) -> list[str]:
     others = [segment for segment in found if segment not in removed and not _clusters([segment])]
     others += _semaphores()  # the process that opened a notifier holds its presence lock
     return removed + [one for one in others if not is_retained(one) and segment_sweep("/" + one)]
+
+
+def _clear_expired(name: str) -> bool:
+    """Remove an expired cluster. One that this process cannot map is left to another process."""
+    try:
+        return clear(name, expired=True)
+    except OSError as error:
+        if error.errno != errno.ENOMEM:  # it exceeds this process's limit on address space
+            raise
+        return False
 
 
 def is_retained(segment: str) -> bool:

@@ -78,3 +78,12 @@ with Pool(1, resource.setrlimit, (resource.RLIMIT_AS, (1 << 30, {hard}))) as poo
 """
     found = run(source)
     assert found.stdout.split() == expected.split(), found.stderr
+
+
+def test_larger_cluster_that_lingers_does_not_keep_a_limited_program_from_starting(name):
+    with dsm.open(name, segment_bytes="8g", linger=3600) as cluster:
+        cluster["kept"] = 1
+    found = run(LIMITED + "Pool(1).terminate()", FOUR_GIB)
+    with dsm.open(name, linger=0) as cluster:
+        assert cluster["kept"] == 1
+    assert found.returncode == 0, found.stderr
