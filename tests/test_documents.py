@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import builtins
 import code
+import concurrent.futures
 import contextlib
 import multiprocessing.pool
 import re
@@ -124,7 +125,9 @@ def test_files_that_the_documents_name_exist():
 @pytest.mark.parametrize("page", ["architecture", "development", "one-call", "segment-format"])
 def test_sources_that_a_page_names_without_their_folder_exist(page):
     named = re.findall(r"\b(?!test_)\w+\.(?:[ch]|pyx?|pxd)\b", PAGES[f"docs/{page}.md"].read_text())
-    there = {path.name for top in ("csrc", "dsm_native") for path in (ROOT / top).rglob("*.*")}
+    there = {
+        path.name for top in ("csrc", "dsm_native", "tests") for path in (ROOT / top).rglob("*.*")
+    }
     assert set(named) <= there
 
 
@@ -142,7 +145,7 @@ def test_names_that_the_documents_use_exist():
                 fields = getattr(found, "__dataclass_fields__", ())
                 assert name in fields or hasattr(found, name), f"{page}: {owner}.{name}"
         for name in re.findall(r"\b[A-Z]\w+Error\b", spans):
-            places = (dsm, builtins, testing, multiprocessing.pool)
+            places = (dsm, builtins, testing, multiprocessing.pool, concurrent.futures)
             assert any(hasattr(place, name) for place in places), f"{page}: {name}"
 
 

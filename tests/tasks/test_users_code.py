@@ -244,10 +244,10 @@ def test_a_waiting_thread_wakes_if_the_collector_takes_its_result(shared, monkey
         def __getattr__(self, name):
             return getattr(wakeup, name)
 
-        def listen_first(self, handle, changes, _slices):
+        def listen_first(self, handle, changes, _slices, channels):
             gate.set()
             eventually(future.done, "the collector has delivered the result")
-            woken.append(wakeup.listen_first(handle, changes, 600))
+            woken.append(wakeup.listen_first(handle, changes, 600, channels))
 
     monkeypatch.setattr(pump, "_wakeup", LateListener())
     future = shared.submit(type(gate).wait, gate)
