@@ -28,6 +28,8 @@ CHANGED_OUTPUT = {
     "77410fc:docs/agreement.md": ("'colour': no", "cannot write 'colour': no"),  # error wording
     "77410fc:docs/watching.md": ('"fr"} 2\n', '"fr"} 2.0\n'),  # counters are doubles
 }
+# Some pages exit without waiting for a task. The task ends as it always did, and that is logged.
+UNFINISHED_TASKS = re.compile(r"^cluster .*: \d+ unfinished tasks end with their .*\n", re.M)
 STARTS_SERVERS = re.compile(r"^\s*(from|import) (dask|distributed|ray)\b", re.M)
 LOOPBACK = ('host="127.0.0.1"', 'dashboard_address="127.0.0.1:')
 
@@ -138,7 +140,7 @@ def test_released_page_prints_what_it_says(source, pattern, name, tmp_path):
             source = source.replace(ETCD_ADDRESS, members.address).replace("/shop", f"/{name}")
         (tmp_path / "program.py").write_text(source.replace('"shop"', f'"{name}"'))
         result = run_python(tmp_path, "program.py")
-    assert result.stderr == ""
+    assert UNFINISHED_TASKS.sub("", result.stderr) == ""
     assert re.fullmatch(pattern, result.stdout), result.stdout
     gone(name)
 
