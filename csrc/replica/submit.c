@@ -254,6 +254,7 @@ static dsm_status submit(dsm_call *call, const dsm_group *group, unsigned home, 
     return call->wait_ms ? dsm_submit_done(call, group, home, record, result) : DSM_RETRY;
   }
   record->home = (uint8_t)home;
+  record->log = 0; /* dsm_op_is_awaited reads it before the record is appended */
   do {
     DSM_TRY(dsm_replica_lock(call, group, home));
     status = submit_locked(call, group, record, result);
