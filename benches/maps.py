@@ -7,6 +7,7 @@ whole script. A figure is our time divided by a peer's, as the median over rotat
 import argparse
 import json
 import multiprocessing
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -17,7 +18,7 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
-from rounds import Findings, ratio, spread
+from rounds import Findings, ratio
 
 import dsm_native as dsm
 
@@ -181,7 +182,7 @@ def maps(rounds: int, scale: float) -> Findings:
         command = [sys.executable, __file__, name, str(rounds), str(scale)]
         taken = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
         found.raw[f"seconds_{name}"] = taken
-        medians = {side: spread(seconds).value * 1e3 for side, seconds in taken.items()}
+        medians = {side: statistics.median(seconds) * 1e3 for side, seconds in taken.items()}
         mpire = f"{medians['mpire']:.0f} ms" if "mpire" in taken else "not installed"
         peers = f"the standard Pool {medians['standard']:.0f} ms, mpire {mpire}"
         for row, side in ((name, "pool"), ("map_cluster_integers", "cluster")):
