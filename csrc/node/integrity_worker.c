@@ -85,6 +85,13 @@ static uint64_t rate_of(const dsm_integrity_worker *self) {
   return (rate > URGENT_BYTES_MIN ? rate : URGENT_BYTES_MIN) * URGENT;
 }
 
+/* Whether a step of scrubbing can be made. Only then may its due time shorten the thread's sleep,
+ * because only a step advances that time. */
+static bool can_scrub(const dsm_integrity_worker *self) {
+  return rate_of(self) > 0 && !stopped(self) &&
+         dsm_space_present(space_of(self), (unsigned)self->node);
+}
+
 /* A node that is stopped with a stripe's lock would block the clients of consensus regions. While
  * there are such regions, the owner does the part of scrubbing that takes locks. */
 static bool owner_verifies_structure(dsm_integrity_worker *self) {
@@ -119,7 +126,6 @@ static void scrub(dsm_integrity_worker *self, uint64_t now_ns) {
   uint64_t rate = rate_of(self);
   unsigned node = (unsigned)self->node;
   dsm_scrub_shm *record = &dsm_space_repair_counts(space)->scrubs[node];
-  if (!dsm_space_present(space, node)) return;
   dsm_call call = dsm_call_make(space, 0);
   bool corrupt, values_only = owner_verifies_structure(self);
   uint64_t bytes = dsm_scrub_stripe(&call, node, self->next,
@@ -141,7 +147,7 @@ static void scrub(dsm_integrity_worker *self, uint64_t now_ns) {
 }
 
 /* Handles repair requests, and then the periodic work. */
-static void attend(dsm_integrity_worker *self, bool scrubs) {
+static void attend(dsm_integrity_worker *self) {
   uint32_t asked = dsm_load_acquire_u32(&dsm_space_repair_counts(space_of(self))->asked);
   uint64_t now_ns = dsm_os_monotonic_ns();
   if (asked != self->asked) {
@@ -159,7 +165,7 @@ static void attend(dsm_integrity_worker *self, bool scrubs) {
     dsm_report_repairs(&call, self->node);
     self->report_ns = now_ns + CHECK_NS;
   }
-  if (scrubs && now_ns >= self->scrub_at_ns) scrub(self, now_ns);
+  if (now_ns >= self->scrub_at_ns && can_scrub(self)) scrub(self, now_ns);
   if (self->node < 0 && now_ns >= self->scrub_at_ns && owner_verifies_structure(self))
     verify_structure(self, now_ns);
 }
@@ -169,10 +175,9 @@ static void run(void *argument) {
   self->scrub_at_ns = dsm_os_monotonic_ns() + (self->urgent ? 0 : ROUND_PAUSE_NS / 10);
   while (!dsm_background_stopping(&self->background)) {
     uint32_t heard = dsm_background_listen(&self->background);
-    bool scrubs = rate_of(self) > 0;
-    if (!stopped(self)) attend(self, scrubs);
+    if (!stopped(self)) attend(self);
     uint64_t now_ns = dsm_os_monotonic_ns(), wait_ns = CHECK_NS;
-    if (rate_of(self) && self->scrub_at_ns < now_ns + wait_ns)
+    if (can_scrub(self) && self->scrub_at_ns < now_ns + wait_ns)
       wait_ns = self->scrub_at_ns > now_ns ? self->scrub_at_ns - now_ns : 0;
     if (wait_ns >= 1000) dsm_background_sleep(&self->background, heard, (uint32_t)(wait_ns / 1000));
   }

@@ -4,12 +4,24 @@ from __future__ import annotations
 
 import datetime
 import os
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import psutil
 import pytest
-from processes import await_exit, collected, eventually, gone, run, said, segments_of, started
+from processes import (
+    PATIENCE_S,
+    await_exit,
+    collected,
+    eventually,
+    gone,
+    run,
+    said,
+    segments_of,
+    started,
+)
 
 import dsm_native as dsm
 
@@ -222,3 +234,29 @@ with dsm.Cluster({SMALL}, name={name!r}) as cluster:
     assert resource_tracker._resource_tracker._fd is None
 """
     assert run(source).stderr == ""
+
+
+def outlive_the_cluster():
+    """A task that keeps its node's process and threads alive after the cluster has stopped."""
+    sys.modules["__main__"].GRACE_S = PATIENCE_S
+    dsm.current().counter("waiting").add(1)
+    time.sleep(PATIENCE_S)
+
+
+def test_threads_of_a_node_do_not_spin_after_the_cluster_has_stopped(name):
+    # At this rate a round of scrubbing lasts for minutes, so the next step is always due soon.
+    with dsm.Cluster(nodes=3, name=name, stripes=4096, scrub_bytes_per_s=1024) as cluster:
+        cluster.region("eventual", consistency="eventual")["key"] = 1
+        cluster.region("raft", protocol="raft")["key"] = 1
+        waiting = cluster.counter("waiting")
+        nodes = [psutil.Process(node.pid) for node in cluster.nodes]
+        for node in range(3):
+            cluster.submit(outlive_the_cluster, node=node)
+        eventually(lambda: waiting.get() == 3, "all nodes run the task")
+        cluster._handle.stop()
+        before = sum(sum(node.cpu_times()[:2]) for node in nodes)
+        time.sleep(2)  # the window of the measurement
+        used = sum(sum(node.cpu_times()[:2]) for node in nodes) - before
+        for node in nodes:
+            node.kill()
+    assert used < 0.2
