@@ -1,10 +1,11 @@
 """Plants each bug in a copy of the built checkout, and reports which test catches it.
 
-    python tests/mutations/plant.py [--area AREA] [--sample COUNT] [--write] [part of a name ...]
+    python tests/mutations/plant.py [--area AREA] [--sample COUNT] [--resume] [--write] [NAME ...]
 
 The tests of a bug's area run until one fails. That test must then pass without the bug, or the run
 stops with an error. The exit status is 1 if a bug survives. --write replaces docs/mutations.md
-with the results of this run.
+with the results of this run. --resume continues the previous run: it plants only the bugs that
+were not caught there, for example after an interruption or a new test.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import argparse
 import functools
 import importlib
+import json
 import shutil
 import subprocess
 import sys
@@ -26,6 +28,7 @@ from checkout import Checkout, ToolError
 FOLDER = Path(__file__).resolve().parent
 ROOT = FOLDER.parents[1]
 PAGE = ROOT / "docs" / "mutations.md"
+JOURNAL = ROOT / "build" / "mutations.json"
 BUGS: list[Bug] = [
     bug
     for module in sorted(FOLDER.glob("*_bugs.py"))
@@ -56,12 +59,32 @@ class Experiment:
         return failed
 
 
+class Journal:
+    """The catcher and the commit of each caught bug. The file is rewritten after each of them."""
+
+    def __init__(self, path: Path, resume: bool) -> None:
+        self._path = path
+        self.caught: dict[str, list[str]] = {}
+        if resume and path.exists():
+            self.caught = json.loads(path.read_text())
+
+    def find_catcher(self, experiment: Experiment, bug: Bug, commit: str) -> str | None:
+        """Return the recorded catcher, or else plant the bug."""
+        if bug.name not in self.caught:
+            if (catcher := experiment.find_catcher(bug)) is None:
+                return None
+            self.caught[bug.name] = [catcher, commit]
+            self._path.parent.mkdir(exist_ok=True)
+            self._path.write_text(json.dumps(self.caught))
+        return self.caught[bug.name][0]
+
+
 def format_row(bug: Bug, catcher: str | None) -> str:
     caught_by = f"`{catcher}`" if catcher else "**nothing**"
     return f"| {bug.area} | {bug.name} (`{bug.file}`) | {caught_by} |"
 
 
-def format_page(catchers: dict[Bug, str | None], commit: str) -> str:
+def format_page(catchers: dict[Bug, str | None], commits: list[str]) -> str:
     """Return docs/mutations.md. It reports only the bugs of one run."""
     caught = sum(catcher is not None for catcher in catchers.values())
     defined = ", ".join(f"{area} {n}" for area, n in Counter(bug.area for bug in BUGS).items())
@@ -79,7 +102,7 @@ one file of `csrc/`, defined in `tests/mutations/*_bugs.py`. The areas have thes
 area until one fails. The bug counts as caught only if the same test passes without it. The command
 is part of `make test-long`, and it generates this page.
 
-The last run, on commit {commit}, planted **{scope}**, and the tests caught **{caught}**.
+The last run, on {" and ".join(commits)}, planted **{scope}**, and the tests caught **{caught}**.
 
 | Area | Bug | Caught by |
 | --- | --- | --- |
@@ -99,6 +122,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--area", action="append", choices=AREAS)
     parser.add_argument("--sample", type=int, help="plant only the first bugs of each area")
+    parser.add_argument("--resume", action="store_true", help="skip the bugs that were caught")
     parser.add_argument("--write", action="store_true", help=f"write {PAGE.relative_to(ROOT)}")
     parser.add_argument("parts", nargs="*", help="plant only bugs whose name has one of these")
     options = parser.parse_args()
@@ -106,17 +130,18 @@ def main() -> int:
     if not bugs:
         parser.error("no bug matches")
     describe = ["git", "describe", "--always", "--exclude=*"]
-    commit = subprocess.check_output(describe, cwd=ROOT, text=True).strip() if options.write else ""
-    catchers = {}
+    commit = subprocess.check_output(describe, cwd=ROOT, text=True).strip()
+    journal, catchers = Journal(JOURNAL, options.resume), {}
     with tempfile.TemporaryDirectory() as work:
         experiment = Experiment(ROOT, Path(work))
         for bug in bugs:
-            catchers[bug] = experiment.find_catcher(bug)
+            catchers[bug] = journal.find_catcher(experiment, bug, commit)
             print(format_row(bug, catchers[bug]), flush=True)
     survivors = list(catchers.values()).count(None)
     print(f"\n{len(bugs) - survivors} of {len(bugs)} bugs caught")
     if options.write:
-        PAGE.write_text(format_page(catchers, commit))
+        commits = [journal.caught.get(bug.name, [None, commit])[1] for bug in bugs]
+        PAGE.write_text(format_page(catchers, list(dict.fromkeys(commits))))
     return 1 if survivors else 0
 
 

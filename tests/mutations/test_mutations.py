@@ -1,6 +1,7 @@
 """Every bug applies to today's code, and the runner distinguishes caught bugs from survivors."""
 
 import subprocess
+from unittest import mock
 
 import plant
 import pytest
@@ -88,8 +89,19 @@ def test_failure_with_another_cause_is_not_a_catch(experiment, area, new, messag
         experiment.find_catcher(Bug("bug", area, "sign.c", "? 1", new))
 
 
+def test_resumed_run_plants_only_the_bugs_that_were_not_caught(tmp_path):
+    experiment = mock.Mock(**{"find_catcher.side_effect": ["first", None, "second", "third"]})
+    journal = plant.Journal(tmp_path / "journal", resume=True)
+    assert [journal.find_catcher(experiment, bug, "abc") for bug in BUGS[:2]] == ["first", None]
+    journal = plant.Journal(tmp_path / "journal", resume=True)
+    assert [journal.find_catcher(experiment, bug, "def") for bug in BUGS[:2]] == ["first", "second"]
+    assert list(journal.caught.values()) == [["first", "abc"], ["second", "def"]]
+    journal = plant.Journal(tmp_path / "journal", resume=False)
+    assert journal.find_catcher(experiment, BUGS[0], "def") == "third"
+
+
 def test_page_reports_only_the_bugs_that_were_run():
-    page = plant.format_page({BUGS[0]: "c/test_sign", BUGS[1]: None}, "abc")
+    page = plant.format_page({BUGS[0]: "c/test_sign", BUGS[1]: None}, ["abc"])
     assert f"**a sample of 2 of the {len(BUGS)} bugs**, and the tests caught **1**" in page
     assert page.count("**nothing**") == 1
     assert BUGS[2].name not in page
