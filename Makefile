@@ -3,7 +3,8 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 PROCESSORS := $(shell nproc)
-SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* tests/protocols/*.pyx) setup.py
+SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* dsm_native/_native/*/*.p[yx][xdi] \
+	tests/protocols/*.pyx) setup.py
 # One worker more than CPUs, because the tests spend much of their time waiting.
 PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist worksteal -m "not sweep"
 
@@ -238,5 +239,5 @@ release-fixtures: build $(VENV)/test
 ## clean: Remove the build products and the virtual environment
 clean:
 	rm -rf build dist *.egg-info $(VENV) .pytest_cache .hypothesis .mypy_cache .ruff_cache
-	rm -f dsm_native/_native/*.so dsm_native/_native/*.c tests/protocols/*.so tests/protocols/*.c
+	find dsm_native/_native tests/protocols \( -name '*.so' -o -name '*.c' \) -delete
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -15,6 +15,7 @@ from setuptools.command.build_ext import build_ext
 
 NATIVE = "dsm_native._native"
 SHARED = f"{NATIVE}._cyutility"  # Cython's utility code, shared by all bindings
+BINDINGS = glob("dsm_native/_native/**/*.pyx", recursive=True)
 CORE = sorted(glob("csrc/*/*.c"))
 # These modules let tests call the protocol cores. An installed package does not contain them.
 IN_PLACE = {"--inplace", "editable_wheel", "develop"} & {*sys.argv}
@@ -95,6 +96,20 @@ class Build(build_ext):
         return library
 
 
+def remove_orphans() -> None:
+    """Delete the build products of bindings that were moved or removed.
+
+    Python would import such a module in place of its alias, and a wheel would contain it.
+    """
+    for root in ("", *glob("build/lib*/")):
+        for folder in ("dsm_native/_native", "tests/protocols"):
+            for path in glob(f"{root}{folder}/**/*.*", recursive=True):
+                module = path.removeprefix(root).partition(".")[0]
+                has_source = os.path.exists(f"{module}.pyx") or module.replace("/", ".") == SHARED
+                if path.endswith((".c", ".so")) and not has_source:
+                    os.remove(path)
+
+
 def binding(path: str) -> Extension:
     return Extension(
         path[:-4].replace("/", "."),
@@ -108,11 +123,12 @@ def binding(path: str) -> Extension:
 
 # From Python 3.14 on, Cython's worker processes import this file.
 if __name__ == "__main__":
+    remove_orphans()
     setup(
         cmdclass={"build_ext": Build},
         ext_modules=cythonize(
             [
-                *map(binding, sorted(glob("dsm_native/_native/*.pyx") + FOR_TESTS)),
+                *map(binding, sorted(BINDINGS + FOR_TESTS)),
                 Extension(
                     SHARED, [SHARED.replace(".", "/") + ".c"], extra_compile_args=BINDING_FLAGS
                 ),

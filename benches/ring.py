@@ -10,7 +10,7 @@ from rounds import Findings, interleave, one_round, ratio, spread
 from workload import Population
 
 import dsm_native as dsm
-from dsm_native._native.nodes import VIRTUAL_NODES, WEIGHT_ONE, plan_placement
+from dsm_native._native.cluster.nodes import VIRTUAL_NODES, WEIGHT_ONE, plan_placement
 
 NODES = [f"node-{number}" for number in range(16)]
 PLAN_STRIPES, PLAN_NODES = 65_536, 60

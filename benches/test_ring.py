@@ -4,7 +4,7 @@ import pytest
 from ring import NODES, PLAN_NODES, PLAN_STRIPES, look_up_each
 
 import dsm_native as dsm
-from dsm_native._native.nodes import VIRTUAL_NODES, WEIGHT_ONE, plan_placement
+from dsm_native._native.cluster.nodes import VIRTUAL_NODES, WEIGHT_ONE, plan_placement
 
 GROUP = f"ring lookup, {len(NODES)} nodes"
 

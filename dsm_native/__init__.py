@@ -78,8 +78,8 @@ from dsm_native.regions.transaction import Transaction, TransactionRegion
 
 if TYPE_CHECKING:
     from dsm_native import stores
-    from dsm_native._native.ring import HashRing
-    from dsm_native._native.vector_clock import VectorClock
+    from dsm_native._native.cluster.ring import HashRing
+    from dsm_native._native.replication.vector_clock import VectorClock
     from dsm_native.arrays.array import Array
     from dsm_native.arrays.geometry import Tile
     from dsm_native.arrays.interop import ArraySegment, Notifier
@@ -260,7 +260,7 @@ _LATE = {
     "Event": "sync.locks",
     "Failure": "health.failures",
     "FillReport": "checkpoints.filling",
-    "HashRing": "_native.ring",
+    "HashRing": "_native.cluster.ring",
     "Holder": "sync.locks",
     "InitializerError": "exceptions",
     "KeyLock": "regions.key_lock",
@@ -282,7 +282,7 @@ _LATE = {
     "Sibling": "regions.replicated",
     "Tile": "arrays.geometry",
     "TracedMessage": "regions.trace",
-    "VectorClock": "_native.vector_clock",
+    "VectorClock": "_native.replication.vector_clock",
     "VerifyReport": "cluster.restore",
     "TaskTimeoutError": "exceptions",
     "WorkerLostError": "exceptions",

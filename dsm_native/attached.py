@@ -10,14 +10,14 @@ import os
 import weakref
 
 from dsm_native._native.hooks import resolve
-from dsm_native._native.script_names import published
+from dsm_native._native.values.script_names import published
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:
     from typing import Protocol
 
-    from dsm_native._native.handle import Handle
+    from dsm_native._native.cluster.handle import Handle
 
     class ClusterLike(Protocol):
         """The part of `Cluster` that lower layers use."""

@@ -15,7 +15,7 @@ from typing import Any
 from dogpile.cache.api import NO_VALUE, BytesBackend, CacheMutex
 
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.region import RegionCore
+from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.cache.batches import await_batch, delete_batch, put_batch, read_batch, read_key
 from dsm_native.cache.cache import Cache

@@ -32,9 +32,9 @@ from joblib.parallel import (
 
 from dsm_native._base.validation import NODES_MAX, check_name
 from dsm_native._native import upstream
-from dsm_native._native.payload import address
-from dsm_native._native.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults, Supply
-from dsm_native._native.worker_endpoint import BatchRun
+from dsm_native._native.tasks.payload import address
+from dsm_native._native.tasks.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults, Supply
+from dsm_native._native.tasks.worker_endpoint import BatchRun
 from dsm_native.attached import only, own, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError

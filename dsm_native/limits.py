@@ -25,7 +25,7 @@ from limits.errors import ConfigurationError
 from limits.storage.base import TimestampedSlidingWindow
 
 from dsm_native._base.validation import check_name, redact
-from dsm_native._native.cache import PRESENT
+from dsm_native._native.caches.cache import PRESENT
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.writes import until_unchanged
 from dsm_native.cluster.adapters import CacheOfFramework, cache_name, open_cache_of

@@ -26,13 +26,13 @@ from types import FrameType
 from typing import Any
 
 from dsm_native._base.threads import Thread
-from dsm_native._native.custom import drive_custom
-from dsm_native._native.handle import Handle
-from dsm_native._native.item_pickles import ItemPickler
-from dsm_native._native.mailbox import ERROR, PICKLE, REFUSED, RESULT
-from dsm_native._native.members import Reader, report_restart, watching
-from dsm_native._native.nodes import node_state
-from dsm_native._native.worker_endpoint import WorkerEndpoint
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import Reader, report_restart, watching
+from dsm_native._native.cluster.nodes import node_state
+from dsm_native._native.replication.custom import drive_custom
+from dsm_native._native.tasks.item_pickles import ItemPickler
+from dsm_native._native.tasks.mailbox import ERROR, PICKLE, REFUSED, RESULT
+from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native.attached import PRIVATE, clusters, set_current
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.residents import Caretaker

@@ -11,7 +11,7 @@ import os
 import sys
 from types import ModuleType
 
-from dsm_native._native.handle import VISITOR, Handle
+from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native.attached import set_current
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError

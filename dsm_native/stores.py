@@ -17,10 +17,10 @@ from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
 from typing import Any
 
 from dsm_native._base.validation import check_lock_timeout
-from dsm_native._native.mapping_arguments import iterate_pairs
-from dsm_native._native.mirror import encoded_key
+from dsm_native._native.checkpoints.reload import key_of
 from dsm_native._native.parsing import AnyPath, Duration, as_text, parse_path
-from dsm_native._native.reload import key_of
+from dsm_native._native.regions.mapping_arguments import iterate_pairs
+from dsm_native._native.regions.mirror import encoded_key
 from dsm_native.exceptions import UsageError
 
 _PLAIN = (str, int, float, bytes, type(None))

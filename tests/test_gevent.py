@@ -58,7 +58,7 @@ def test_other_greenlets_run_while_one_waits_for_a_task(name):
 WAITS = """
 from gevent import monkey; monkey.patch_all()
 import os, sys, gevent, dsm_native as dsm
-from dsm_native._native import event_loops
+from dsm_native._native.primitives import event_loops
 
 def started(*calls):
     count = lambda: sum(len(waker.waits) for waker in event_loops._wakers.values())

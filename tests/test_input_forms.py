@@ -59,7 +59,7 @@ def opened(read, **settings):
 
 
 def stored(name):
-    from dsm_native._native.members import sizes
+    from dsm_native._native.cluster.members import sizes
 
     return lambda cluster: sizes(cluster._handle)[name]
 

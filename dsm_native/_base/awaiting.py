@@ -1,6 +1,6 @@
 """The coroutines through which keys, locks and all other objects are awaited.
 
-They build on the waits of _native/event_loops.py.
+They build on the waits of _native/primitives/event_loops.py.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ import math
 import time
 from collections.abc import Callable, Hashable
 
-from dsm_native._native.event_loops import RUN_S, TaskWait, running
-from dsm_native._native.listener import KeyWatch, Watch
+from dsm_native._native.primitives.event_loops import RUN_S, TaskWait, running
+from dsm_native._native.primitives.listener import KeyWatch, Watch
 from dsm_native._native.waiting import wait_version
 from dsm_native._typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from dsm_native._native.turns import Turn
+    from dsm_native._native.primitives.turns import Turn
 
 
 async def give_way() -> None:

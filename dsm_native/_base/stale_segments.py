@@ -19,8 +19,8 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 
-from dsm_native._native.handle import find_user
-from dsm_native._native.members import (
+from dsm_native._native.cluster.handle import find_user
+from dsm_native._native.cluster.members import (
     LAYOUT_VERSION,
     clear,
     segment_alone,

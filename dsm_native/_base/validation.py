@@ -12,8 +12,8 @@ import sys
 import threading
 
 from dsm_native._base import cgroups, stale_segments
-from dsm_native._native.handle import Handle
-from dsm_native._native.nodes import node_table
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.parsing import (
     as_count,
     as_integer,
@@ -23,7 +23,7 @@ from dsm_native._native.parsing import (
     parse_seconds,
     parse_size,
 )
-from dsm_native._native.reader import LEVELS
+from dsm_native._native.regions.reader import LEVELS
 from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 

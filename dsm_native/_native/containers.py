@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from weakref import WeakValueDictionary, finalize
 
-from dsm_native._native.view import PinnedBuffer, PrivateBuffer, offset_of, private
+from dsm_native._native.values.view import PinnedBuffer, PrivateBuffer, offset_of, private
 from dsm_native._typing import Any
 
 COPIED_BYTES_MAX = 32768  # a smaller tensor or frame is copied faster than it is shared

@@ -8,5 +8,5 @@ cdef object greenlet_waits():
     # Returns the class GreenletWait if a wait must let other greenlets run, and otherwise None.
     if "gevent" not in loaded_modules:
         return None
-    from dsm_native._native.event_loops import GreenletWait, current_hub
+    from dsm_native._native.primitives.event_loops import GreenletWait, current_hub
     return None if current_hub() is None else GreenletWait

@@ -3,7 +3,7 @@
 from dsm_native._native.core cimport (
     dsm_call, dsm_cluster, dsm_fault, dsm_status, uint32_t, uint64_t,
 )
-from dsm_native._native.handle cimport Handle
+from dsm_native._native.cluster.handle cimport Handle
 
 
 cdef class Call:

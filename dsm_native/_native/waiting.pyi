@@ -2,7 +2,7 @@ from typing import Any, Self
 
 from typing_extensions import disjoint_base
 
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 
 @disjoint_base
 class Call:

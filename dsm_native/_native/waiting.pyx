@@ -3,7 +3,7 @@
 # A wait sleeps on a word of the key's stripe without the GIL. After each slice it checks for
 # signals, a stopped cluster and a change of the object. A greenlet waits in its hub instead.
 from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
-from dsm_native._native.codec cimport encode_key, encode_sought_key
+from dsm_native._native.values.codec cimport encode_key, encode_sought_key
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, dsm_call, dsm_call_make,
     dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_fault, dsm_key, dsm_key_stripe,
@@ -11,7 +11,7 @@ from dsm_native._native.core cimport (
     dsm_read_version, dsm_space, dsm_status, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error, lock_error, raise_for
-from dsm_native._native.handle cimport Handle, handle_ready
+from dsm_native._native.cluster.handle cimport Handle, handle_ready
 
 import os
 
@@ -178,7 +178,7 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
 
 
 cdef object wait_version_green(green_wait, region, key, newer_than, double seconds, bint once):
-    from dsm_native._native.listener import KeyWatch
+    from dsm_native._native.primitives.listener import KeyWatch
     cdef uint64_t start = dsm_os_monotonic_ns()
     with green_wait(KeyWatch(region, key, None if once else newer_than)) as wait:
         while True:

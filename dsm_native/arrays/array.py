@@ -13,14 +13,14 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native.array import ArrayCore, ArrayMap, keeping_axes, locate
-from dsm_native._native.array_directory import find_array, replace_array
-from dsm_native._native.check import check_mapping, inspect_array, repair_array
-from dsm_native._native.dtypes import dtype_of
-from dsm_native._native.handle import Handle
-from dsm_native._native.nodes import node_state, node_table
-from dsm_native._native.pages import copy_pages
+from dsm_native._native.arrays.array import ArrayCore, ArrayMap, keeping_axes, locate
+from dsm_native._native.arrays.array_directory import find_array, replace_array
+from dsm_native._native.arrays.pages import copy_pages
+from dsm_native._native.cluster.check import check_mapping, inspect_array, repair_array
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.nodes import node_state, node_table
 from dsm_native._native.parsing import Count, Duration
+from dsm_native._native.values.dtypes import dtype_of
 from dsm_native._typing import defer_imports
 from dsm_native.arrays.blocks import Reading, Writing
 from dsm_native.arrays.geometry import Tile, checked_shape, geometry_of, rows_of
@@ -205,7 +205,7 @@ class Array(ArrayCore):
             LimitError: If the array already has 64 notifiers.
             StoreFullError: If /dev/shm has no space for the semaphore.
         """
-        from dsm_native._native.array_notifier import register_notifier
+        from dsm_native._native.arrays.array_notifier import register_notifier
         from dsm_native.arrays.interop import Notifier
 
         while (registration := register_notifier(self._mapping())) is None:

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.aliases.names import public
-from dsm_native._native.dtypes import text_of
 from dsm_native._native.parsing import Count, as_integer
+from dsm_native._native.values.dtypes import text_of
 from dsm_native.exceptions import UsageError
 
 if TYPE_CHECKING:

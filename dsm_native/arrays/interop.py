@@ -18,7 +18,7 @@ import numpy as np
 
 from dsm_native._base.aliases.names import public
 from dsm_native._base.stale_segments import FOLDER
-from dsm_native._native.array_notifier import Registration
+from dsm_native._native.arrays.array_notifier import Registration
 from dsm_native.exceptions import ClosedError, KeyNotFoundError, SystemCallError, UsageError
 
 

@@ -7,8 +7,8 @@ from contextlib import suppress
 from typing import Any
 
 from dsm_native._base.validation import check_count, check_region_name
-from dsm_native._native.array_directory import create_array
-from dsm_native._native.handle import Handle
+from dsm_native._native.arrays.array_directory import create_array
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count
 from dsm_native.arrays.array import Array
 from dsm_native.arrays.geometry import checked_dtype, checked_shape, geometry_of, rows_of

@@ -1,6 +1,7 @@
 """The reading half of a cache, and the callbacks of its native base class.
 
-`CacheCore` (`_native/cache.pyx`) serves hits and uncontended misses. Every other read comes here.
+`CacheCore` (`_native/caches/cache.pyx`) serves hits and uncontended misses. Every other read
+comes here.
 """
 
 from __future__ import annotations
@@ -12,9 +13,9 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base.validation import check_level, check_seconds
-from dsm_native._native.cache import PRESENT, Entry
-from dsm_native._native.handle import Handle
-from dsm_native._native.prefixes import Prefix
+from dsm_native._native.caches.cache import PRESENT, Entry
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.regions.prefixes import Prefix
 from dsm_native.cache.contents import Entries
 from dsm_native.cache.entry import Times
 from dsm_native.cache.loading import Request, obtain, obtain_many

@@ -27,9 +27,9 @@ from numbers import Number
 from typing import Any
 
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.cache import PRESENT, Entry
-from dsm_native._native.mirror import encoded_key
-from dsm_native._native.region import RegionCore
+from dsm_native._native.caches.cache import PRESENT, Entry
+from dsm_native._native.regions.mirror import encoded_key
+from dsm_native._native.regions.region import RegionCore
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.storage import NO_VALUE
 from dsm_native.cache.waiting import run_locked

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar, cast, over
 from dsm_native import attached
 from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import check_count, check_level, check_lock_timeout
-from dsm_native._native.cache import PRESENT
-from dsm_native._native.codec import copy_as_stored
-from dsm_native._native.mapping_arguments import iterate_pairs
+from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.parsing import Count, Duration, optional_timeout
-from dsm_native._native.prefixes import Prefix
+from dsm_native._native.regions.mapping_arguments import iterate_pairs
+from dsm_native._native.regions.prefixes import Prefix
+from dsm_native._native.values.codec import copy_as_stored
 from dsm_native._typing import defer_imports
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from typing import Any
 
 from dsm_native._base.validation import SAVED_REGIONS
-from dsm_native._native.cache import PRESENT, CacheCore
-from dsm_native._native.handle import Handle
-from dsm_native._native.region import RegionCore
+from dsm_native._native.caches.cache import PRESENT, CacheCore
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.regions.region import RegionCore
 from dsm_native.exceptions import UsageError
 from dsm_native.regions.hidden import cached_region
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
-from dsm_native._native.cache import Entry
+from dsm_native._native.caches.cache import Entry
 
 Holder: TypeAlias = tuple[int, int, int, int]
 Times: TypeAlias = tuple[float, float, bool]  # fresh until, expires, whether a call gave the ttl

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.awaiting import recheck_after
-from dsm_native._native.cache import Entry, enclosing_loads
+from dsm_native._native.caches.cache import Entry, enclosing_loads
 from dsm_native._native.parsing import Duration
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.cache.entry import CHANGE, LOAD, PID, PURPOSE, SERIAL, START_TICKS, Holder

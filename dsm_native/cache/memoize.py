@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
 from dsm_native import attached
 from dsm_native._base.validation import check_name
-from dsm_native._native.cache import Calls, call_key
+from dsm_native._native.caches.cache import Calls, call_key
 from dsm_native._native.parsing import Count, Duration, Size
-from dsm_native._native.reader import missing
+from dsm_native._native.regions.reader import missing
 from dsm_native._typing import defer_imports
 from dsm_native.cache.cache import Cache, CacheInfo
 from dsm_native.cache.loading import Request, obtain_async

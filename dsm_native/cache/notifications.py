@@ -17,7 +17,7 @@ from dsm_native._base.threads import Thread
 from dsm_native.exceptions import ClosedError, DSMError
 
 if TYPE_CHECKING:
-    from dsm_native._native.cache import CacheCore
+    from dsm_native._native.caches.cache import CacheCore
     from dsm_native.sync.channels import Channel
 
 _SLICE_S = 0.5

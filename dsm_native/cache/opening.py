@@ -6,8 +6,8 @@ import contextlib
 from typing import Any
 
 from dsm_native._base.validation import check_count
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import watching
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import watching
 from dsm_native._native.parsing import Duration, Size
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import BACKED, BOUNDS, ENTRIES, EXPIRING, FAILURES, lookup

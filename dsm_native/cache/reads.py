@@ -10,7 +10,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native.exceptions import DSMError
 from dsm_native.regions.hidden import cached_region
 

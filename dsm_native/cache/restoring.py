@@ -16,11 +16,11 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import SAVED_REGIONS
-from dsm_native._native.cache import PRESENT, UNKNOWN, CacheCore
-from dsm_native._native.checkpoint import is_evictable
-from dsm_native._native.handle import Handle
-from dsm_native._native.keys import EncodedKey
-from dsm_native._native.region import RegionCore
+from dsm_native._native.caches.cache import PRESENT, UNKNOWN, CacheCore
+from dsm_native._native.checkpoints.checkpoint import is_evictable
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.values.keys import EncodedKey
 from dsm_native.cache.contents import (
     BACKED,
     BOUNDS,

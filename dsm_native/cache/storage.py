@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from dsm_native._native.reader import missing
+from dsm_native._native.regions.reader import missing
 from dsm_native.exceptions import UsageError
 
 NO_VALUE: Any = missing()  # loaded for a missing key, and saved to delete a key

@@ -9,8 +9,8 @@ from dsm_native._base.deadline import SLICE_S
 from dsm_native._native.waiting import wait_version
 
 if TYPE_CHECKING:
-    from dsm_native._native.cache import CacheCore
-    from dsm_native._native.region import RegionCore
+    from dsm_native._native.caches.cache import CacheCore
+    from dsm_native._native.regions.region import RegionCore
     from dsm_native.sync.locks import Lock
 
 # Changes and deaths wake a waiter. It checks this often for a death that it has missed.

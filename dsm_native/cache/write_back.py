@@ -19,8 +19,8 @@ import warnings
 from typing import Any, NamedTuple, NoReturn
 
 from dsm_native._base.deadline import SLICE_S
-from dsm_native._native.cache import Entry
-from dsm_native._native.handle import Handle
+from dsm_native._native.caches.cache import Entry
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import FAILURES

@@ -12,7 +12,7 @@ import contextlib
 import time
 from typing import Any
 
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.entry import PID, PURPOSE, STORE, Holder, Times, writers_of

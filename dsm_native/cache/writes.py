@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from dsm_native._native.cache import UNKNOWN, Entry
+from dsm_native._native.caches.cache import UNKNOWN, Entry
 from dsm_native._native.parsing import Count
 from dsm_native.cache.entry import LOAD, PURPOSE, Holder, writers_of
 from dsm_native.exceptions import (

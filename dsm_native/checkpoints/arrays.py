@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import importing
-from dsm_native._native.array import ArrayMap
-from dsm_native._native.array_directory import array_names, find_array
-from dsm_native._native.checkpoint import Cut
-from dsm_native._native.frames import FRAME_PAYLOAD_MAX
-from dsm_native._native.handle import Handle
+from dsm_native._native.arrays.array import ArrayMap
+from dsm_native._native.arrays.array_directory import array_names, find_array
+from dsm_native._native.checkpoints.checkpoint import Cut
+from dsm_native._native.checkpoints.frames import FRAME_PAYLOAD_MAX
+from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.frames import ARRAY, TILE, TILES, FrameWriter
 from dsm_native.exceptions import LockTimeoutError
 

@@ -20,12 +20,12 @@ from operator import index
 from typing import Any
 
 from dsm_native._base.aliases.names import public
-from dsm_native._native.anti_entropy import read_interval, read_totals, run_round
-from dsm_native._native.checkpoint import Cut, is_evictable
-from dsm_native._native.groups import clock_now, open_group
-from dsm_native._native.handle import Handle
-from dsm_native._native.nodes import get_virtual_nodes, node_table
-from dsm_native._native.replica import ReplicaCore
+from dsm_native._native.checkpoints.checkpoint import Cut, is_evictable
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.nodes import get_virtual_nodes, node_table
+from dsm_native._native.replication.anti_entropy import read_interval, read_totals, run_round
+from dsm_native._native.replication.groups import clock_now, open_group
+from dsm_native._native.replication.replica import ReplicaCore
 from dsm_native.checkpoints.arrays import ArraysSaver, SavedArray
 from dsm_native.checkpoints.frames import BEGIN, END, FORMAT, GENS, REGIONS, FrameWriter
 from dsm_native.checkpoints.losses import describe_losses, find_losses

@@ -24,10 +24,10 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from dsm_native._native.checkpoint import Cut
-from dsm_native._native.file_holders import describe_holders
-from dsm_native._native.frames import hash64
-from dsm_native._native.handle import Handle
+from dsm_native._native.checkpoints.checkpoint import Cut
+from dsm_native._native.checkpoints.frames import hash64
+from dsm_native._native.cluster.file_holders import describe_holders
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import is_path, parse_path
 from dsm_native.checkpoints.arrays import SavedArray
 from dsm_native.checkpoints.checkpoint import Before, CheckpointReport, write_checkpoint

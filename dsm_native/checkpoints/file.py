@@ -13,7 +13,7 @@ import fcntl
 import os
 from typing import Any
 
-from dsm_native._native.frames import DISK_BLOCK_BYTES
+from dsm_native._native.checkpoints.frames import DISK_BLOCK_BYTES
 
 FLAGS = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
 

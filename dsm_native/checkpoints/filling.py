@@ -11,9 +11,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dsm_native._base.aliases.names import public
-from dsm_native._native.check import lost_stripes
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import report_filled
+from dsm_native._native.cluster.check import lost_stripes
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import report_filled
 from dsm_native.checkpoints.chain import numbers_of
 from dsm_native.checkpoints.saved import SavedCheckpoint
 from dsm_native.exceptions import DSMError

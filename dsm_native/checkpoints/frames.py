@@ -15,8 +15,8 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from dsm_native._native.checkpoint import Cut
-from dsm_native._native.frames import (
+from dsm_native._native.checkpoints.checkpoint import Cut
+from dsm_native._native.checkpoints.frames import (
     FRAME_HEAD_BYTES,
     FRAME_PAYLOAD_MAX,
     FrameBuffer,
@@ -26,7 +26,7 @@ from dsm_native._native.frames import (
     random_number,
     record_at,
 )
-from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX
+from dsm_native._native.cluster.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX
 from dsm_native.exceptions import CorruptError, NewerFormatError
 
 FORMAT = 2

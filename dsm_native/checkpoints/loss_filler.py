@@ -12,9 +12,9 @@ import time
 import warnings
 from typing import Any
 
-from dsm_native._native.check import counters, lost_stripes
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import report_unfilled
+from dsm_native._native.cluster.check import counters, lost_stripes
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import report_unfilled
 from dsm_native._native.parsing import is_path, parse_path
 from dsm_native.checkpoints.filling import fill_lost
 from dsm_native.exceptions import (

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsm_native._native.check import lost_stripes, unknown_losses
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.check import lost_stripes, unknown_losses
+from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.frames import Frame, FrameReader
 
 COUNTS_BYTES_MAX = 200_000  # leaves space in a frame for the other fields

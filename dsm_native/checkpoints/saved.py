@@ -12,18 +12,25 @@ from typing import IO, Any, NamedTuple, Protocol
 
 from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_count
-from dsm_native._native.codec import without_stamp
-from dsm_native._native.frames import (
+from dsm_native._native.checkpoints.frames import (
     FRAME_HEAD_BYTES,
     frame_bytes_padded,
     frame_head,
     record_at,
     sorted_marks,
 )
-from dsm_native._native.groups import FIRST_COPY
-from dsm_native._native.handle import Handle
+from dsm_native._native.checkpoints.reload import (
+    SKIPPED,
+    Reloader,
+    key_of,
+    place_of,
+    seed_of,
+    value_of,
+)
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import AnyPath, Count
-from dsm_native._native.reload import SKIPPED, Reloader, key_of, place_of, seed_of, value_of
+from dsm_native._native.replication.groups import FIRST_COPY
+from dsm_native._native.values.codec import without_stamp
 from dsm_native.checkpoints.chain import open_latest, open_numbered, reader_of
 from dsm_native.checkpoints.directory import ChainFile, path_of
 from dsm_native.checkpoints.frames import (

@@ -17,8 +17,8 @@ import psutil
 
 from dsm_native._base import other_releases
 from dsm_native._base.validation import START_TIMEOUT_S, check_name
-from dsm_native._native.handle import VISITOR, Handle
-from dsm_native._native.members import clear
+from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native._native.cluster.members import clear
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.opening import open as join
 from dsm_native.cluster.settings import keep_until_stopped

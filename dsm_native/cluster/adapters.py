@@ -24,9 +24,9 @@ from typing import Any, NamedTuple
 
 from dsm_native._base import stale_segments
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_name, redact
-from dsm_native._native.cache import PRESENT
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import LAYOUT_VERSION, sizes
+from dsm_native._native.caches.cache import PRESENT
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import LAYOUT_VERSION, sizes
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import Entries, cache_names
 from dsm_native.cache.opening import check_write_strategy, record_setting

@@ -32,9 +32,9 @@ from dsm_native._base.validation import (
     check_size,
     cluster_name_of,
 )
-from dsm_native._native.handle import VISITOR, Handle, close_all, end_with_interpreter
-from dsm_native._native.members import sizes
-from dsm_native._native.nodes import VIRTUAL_NODES, node_table, set_pace
+from dsm_native._native.cluster.handle import VISITOR, Handle, close_all, end_with_interpreter
+from dsm_native._native.cluster.members import sizes
+from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, Self, cast, defer_imports
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
@@ -305,7 +305,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
             Plain data about each node, region, cache, array and attached process, the lengths of
             queues, the holders of locks, the actors and the detached tasks.
         """
-        from dsm_native._native.check import counters
+        from dsm_native._native.cluster.check import counters
         from dsm_native.cache.contents import cache_sizes
         from dsm_native.health.figures import shared_by_name
         from dsm_native.regions.replicated import ReplicatedRegion

@@ -12,9 +12,9 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_level, check_region_name
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, Size
-from dsm_native._native.reader import RegionReader
+from dsm_native._native.regions.reader import RegionReader
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import (
@@ -364,7 +364,7 @@ class Data(ClusterState):
     @property
     def arrays(self) -> list[str]:
         """The names of the arrays, sorted."""
-        from dsm_native._native.array_directory import array_names
+        from dsm_native._native.arrays.array_directory import array_names
 
         return array_names(self._handle)
 

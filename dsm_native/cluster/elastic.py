@@ -23,9 +23,9 @@ from dsm_native._base.validation import (
     check_seconds,
     check_size,
 )
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import report_kill, signal_node, watching
-from dsm_native._native.nodes import (
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import report_kill, signal_node, watching
+from dsm_native._native.cluster.nodes import (
     WEIGHT_MAX,
     WEIGHT_ONE,
     add_node,
@@ -44,7 +44,7 @@ from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTi
 from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, record_environment
 
 if TYPE_CHECKING:
-    from dsm_native._native.ring import HashRing
+    from dsm_native._native.cluster.ring import HashRing
     from dsm_native.health.reports import Rebalance
 else:
     defer_imports(globals(), "HashRing Rebalance")
@@ -66,7 +66,7 @@ class Elastic(Tasks):
         Stripe `s` prefers the nodes `ring.nodes_for(s)` in that order, and skips those that have
         reached their load bound. Use `region.nodes_for(key)` to find where a key is stored.
         """
-        from dsm_native._native.ring import HashRing, make_read_only
+        from dsm_native._native.cluster.ring import HashRing, make_read_only
 
         table = node_table(self._handle).items()
         weights = {node: entry[1] / WEIGHT_ONE for node, entry in table if entry[0] == "up"}

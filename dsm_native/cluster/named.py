@@ -20,7 +20,7 @@ from dsm_native.exceptions import UsageError
 from dsm_native.health.log import log_setting
 
 if TYPE_CHECKING:
-    from dsm_native._native.sync import SyncCore
+    from dsm_native._native.primitives.sync import SyncCore
     from dsm_native.sync.atomics import AtomicArray, Counter
     from dsm_native.sync.barriers import Barrier
     from dsm_native.sync.channels import Channel
@@ -46,7 +46,7 @@ class NamedObjects(ClusterState):
             raise
 
     def _retune(self, opened: SyncCore, setting: str, limit: int) -> None:
-        from dsm_native._native.sync_limit import set_limit
+        from dsm_native._native.primitives.sync_limit import set_limit
 
         if (previous := set_limit(opened, limit)) != limit:
             log_setting(self._handle.name, f"the {setting} {opened.name!r}", previous, limit)
@@ -91,7 +91,7 @@ class NamedObjects(ClusterState):
         Raises:
             UsageError: If an argument is invalid, or the existing semaphore differs in `bounded`.
         """
-        from dsm_native._native.lock import PERMITS_MAX
+        from dsm_native._native.primitives.lock import PERMITS_MAX
 
         permits = 1 if value is None else check_count("value", value, 0, PERMITS_MAX)
         opened = self._open_semaphore(name, permits, bounded)
@@ -127,7 +127,7 @@ class NamedObjects(ClusterState):
         Raises:
             UsageError: If an argument is invalid, or the existing barrier has other `parties`.
         """
-        from dsm_native._native.rendezvous import PARTIES_MAX
+        from dsm_native._native.primitives.rendezvous import PARTIES_MAX
         from dsm_native.sync.barriers import Barrier
 
         parties = check_count("parties", parties, 1, PARTIES_MAX)

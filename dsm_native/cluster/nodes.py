@@ -6,9 +6,9 @@ import contextlib
 from collections.abc import Callable
 
 from dsm_native._base.aliases import with_former
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import suspected, watching
-from dsm_native._native.nodes import WEIGHT_ONE, node_table
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import suspected, watching
+from dsm_native._native.cluster.nodes import WEIGHT_ONE, node_table
 from dsm_native._native.parsing import Count
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.state import ClusterState
@@ -80,8 +80,8 @@ class Nodes(ClusterState):
 
     def _node_stats(self) -> dict[int, dict[str, object]]:
         """Return each node's process, memory, task and scrubber counts. Skip nodes that leave."""
-        from dsm_native._native.check import scrubbed
-        from dsm_native._native.mailbox import Mailbox
+        from dsm_native._native.cluster.check import scrubbed
+        from dsm_native._native.tasks.mailbox import Mailbox
 
         results = {}
         for info in self.nodes:

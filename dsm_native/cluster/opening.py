@@ -24,8 +24,8 @@ from dsm_native._base.validation import (
     check_saving,
     cluster_name_of,
 )
-from dsm_native._native.handle import VISITOR, Handle
-from dsm_native._native.members import clear
+from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native._native.cluster.members import clear
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports, overload
 from dsm_native.cluster.cluster import Cluster

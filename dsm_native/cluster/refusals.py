@@ -12,8 +12,8 @@ import sys
 import time
 from types import FrameType
 
-from dsm_native._native import members
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster import members
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from dsm_native._base.threads import Thread, importing
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import ClosedError, DSMError

@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from dsm_native._base.aliases.names import public, with_aliases
-from dsm_native._native.anti_entropy import DEFAULT_INTERVAL_US, set_interval
-from dsm_native._native.frames import record_at, sorted_marks
-from dsm_native._native.groups import GROUP_SIZE_MAX, open_group, remake_copies
-from dsm_native._native.handle import Handle
+from dsm_native._native.checkpoints.frames import record_at, sorted_marks
+from dsm_native._native.checkpoints.reload import Reloader
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size, as_integer, parse_count
-from dsm_native._native.reader import LEVELS
-from dsm_native._native.reload import Reloader
-from dsm_native._native.replica_reader import ReplicaReader
+from dsm_native._native.regions.reader import LEVELS
+from dsm_native._native.replication.anti_entropy import DEFAULT_INTERVAL_US, set_interval
+from dsm_native._native.replication.groups import GROUP_SIZE_MAX, open_group, remake_copies
+from dsm_native._native.replication.replica_reader import ReplicaReader
 from dsm_native.cache.restoring import allow_eviction, resume_caches
 from dsm_native.checkpoints.chain import each_opened, numbers_of, opened
 from dsm_native.checkpoints.directory import path_of

@@ -24,9 +24,9 @@ from dsm_native._base.validation import (
     processors,
     scrub_pace,
 )
-from dsm_native._native.handle import FOREVER_MS, VISITOR, Handle
-from dsm_native._native.members import set_linger, sizes, watching
-from dsm_native._native.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
+from dsm_native._native.cluster.handle import FOREVER_MS, VISITOR, Handle
+from dsm_native._native.cluster.members import set_linger, sizes, watching
+from dsm_native._native.cluster.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
 from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 from dsm_native.health.log import WARNING, get_logger, log_setting

@@ -7,7 +7,7 @@ from dsm_native._typing import TYPE_CHECKING, defer_imports
 if TYPE_CHECKING:
     import weakref
 
-    from dsm_native._native.handle import Handle
+    from dsm_native._native.cluster.handle import Handle
     from dsm_native.cache.cache import Cache
     from dsm_native.cluster.refusals import Refusals
     from dsm_native.health.subscription import Subscription

@@ -12,8 +12,8 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dsm_native._native.mailbox import Mailbox, progress
-from dsm_native._native.members import available_bytes
+from dsm_native._native.cluster.members import available_bytes
+from dsm_native._native.tasks.mailbox import Mailbox, progress
 from dsm_native.cache.base import MAINTENANCE
 from dsm_native.cache.contents import BOUNDS, cache_names, lookup
 from dsm_native.cache.reads import read_totals
@@ -23,7 +23,7 @@ from dsm_native.tasks.scheduler import workload_of
 from dsm_native.tasks.workload import Progress, read_workloads
 
 if TYPE_CHECKING:
-    from dsm_native._native.handle import Handle
+    from dsm_native._native.cluster.handle import Handle
     from dsm_native.attached import ClusterLike
     from dsm_native.health.failures import Failure
 

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlsplit
 
 # `Cluster.stats` needs these. A fork must not find one of the server's threads importing them.
-import dsm_native._native.check
+import dsm_native._native.cluster.check
 import dsm_native.health.links
 import dsm_native.health.reports
 import dsm_native.regions.replicated  # noqa: F401

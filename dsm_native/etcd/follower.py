@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 
 import dsm_native.sync.locks  # noqa: F401 - a fork must not find the thread importing it
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
-from dsm_native._native.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
+from dsm_native._native.regions.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
 from dsm_native._typing import defer_imports
 from dsm_native.etcd.access import AccessDeniedError
 from dsm_native.etcd.expiry import Pair, read_clock, read_deadline, remove_overdue

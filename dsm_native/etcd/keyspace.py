@@ -15,16 +15,16 @@ from binascii import a2b_base64, b2a_base64
 from typing import Any
 from urllib.parse import quote, unquote
 
-from dsm_native._native.mirror import check_pickle, encoded_key, encoded_value
+from dsm_native._native.checkpoints.reload import key_of, value_of
 from dsm_native._native.parsing import as_integer
-from dsm_native._native.reload import key_of, value_of
+from dsm_native._native.regions.mirror import check_pickle, encoded_key, encoded_value
 from dsm_native.exceptions import CorruptError, LimitError, UsageError
 
 ETCD_ID_KEY = b"dsm_native.id"
 VALUE_BYTES_MAX = 1 << 20  # etcd accepts requests of up to 1.5 MiB
 KEY_BYTES_MAX = 1 << 16  # including the type byte, as in shared memory
 OPERATIONS_MAX = 128  # per transaction, with etcd's default settings
-# These keys may name a class (_native/keys.py) that this process lacks or should not import.
+# These keys may name a class (_native/values/keys.py) that this process lacks or should not import.
 _NAMES_A_CLASS = re.compile(rb"[\x04\x06].*(Enum|Flag|datetime64|timedelta64) ", re.DOTALL)
 
 

@@ -14,8 +14,8 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native.completion import Taken
 from dsm_native._native.parsing import Duration, parse_seconds
+from dsm_native._native.tasks.completion import Taken
 from dsm_native._typing import defer_imports
 from dsm_native.etcd.gateway import REQUEST_S, GoneError, seconds_left
 from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from dsm_native._native.mirror import MirrorReader
+from dsm_native._native.regions.mirror import MirrorReader
 from dsm_native.etcd.region import EtcdRegion
 from dsm_native.regions.region import Region
 from dsm_native.regions.stamped_wait import StampedWait

@@ -6,8 +6,8 @@ from collections.abc import ItemsView, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from dsm_native._native.parsing import Duration
-from dsm_native._native.pending_writes import complete_pending
-from dsm_native._native.prefixes import Prefix
+from dsm_native._native.regions.pending_writes import complete_pending
+from dsm_native._native.regions.prefixes import Prefix
 from dsm_native._typing import defer_imports
 from dsm_native.etcd.expiry import read_unexpired, remove_overdue
 from dsm_native.etcd.gateway import CompactedError

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from dsm_native._base.validation import check_level, check_lock_timeout, redact
-from dsm_native._native.mapping_arguments import ONE, choose_amount
 from dsm_native._native.parsing import Count, Duration
-from dsm_native._native.pending_writes import complete_pending, watch_reads
-from dsm_native._native.prefixes import Prefix
+from dsm_native._native.regions.mapping_arguments import ONE, choose_amount
+from dsm_native._native.regions.pending_writes import complete_pending, watch_reads
+from dsm_native._native.regions.prefixes import Prefix
 from dsm_native.etcd.expiry import grant_lease, list_pairs, overdue_conditions, remove_overdue
 from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, seconds_left
 from dsm_native.etcd.keyspace import (

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
-from dsm_native._native.check import check_segments
-from dsm_native._native.handle import Handle
-from dsm_native._native.sync import check_named
+from dsm_native._native.cluster.check import check_segments
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.primitives.sync import check_named
 from dsm_native.health.reports import CheckReport
 
 POLL_S = 0.05

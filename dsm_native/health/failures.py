@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from dsm_native._base.aliases.names import current_value, public
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import Reader, oldest
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import Reader, oldest
 
 KINDS = dict(enumerate((  # dsm_event_kind in csrc/node/event.h
     "joined", "suspected", "cleared", "fenced", "dead", "repaired", "exited", "replaced",

@@ -11,7 +11,7 @@ from dataclasses import asdict, is_dataclass
 from typing import Any
 
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.sync import named_objects
+from dsm_native._native.primitives.sync import named_objects
 from dsm_native.regions.key_lock import held_locks
 from dsm_native.regions.region import Region
 from dsm_native.regions.replicated import Lag

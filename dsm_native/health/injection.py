@@ -16,8 +16,8 @@ from typing import Any
 from dsm_native._base.aliases.names import current_name, current_value, public
 from dsm_native._base.stale_segments import FOLDER, segment_of
 from dsm_native._base.validation import check_count, check_flag, check_node
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import areas, place_of, signal_node, watching
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import areas, place_of, signal_node, watching
 from dsm_native._native.parsing import Count, as_choice, as_integer, parse_count, parse_size
 from dsm_native.exceptions import KeyNotFoundError, NodeLostError, UsageError
 from dsm_native.regions.region import Region
@@ -235,7 +235,7 @@ class Faults:
         Raises:
             UsageError: If an argument is invalid, or the cluster does not allow faults.
         """
-        from dsm_native._native.anti_entropy import drop_updates
+        from dsm_native._native.replication.anti_entropy import drop_updates
         from dsm_native.regions.replicated import ReplicatedRegion
 
         self._check_enabled()

@@ -13,10 +13,10 @@ from typing import Any
 
 from dsm_native._base.aliases.names import with_aliases
 from dsm_native._base.validation import check_node
-from dsm_native._native.groups import DELAY_US_MAX, heal_links, link_of, set_link
-from dsm_native._native.handle import Handle
-from dsm_native._native.nodes import node_table
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.parsing import Count, Duration, Size, as_milliseconds, parse_size
+from dsm_native._native.replication.groups import DELAY_US_MAX, heal_links, link_of, set_link
 from dsm_native.exceptions import UsageError
 from dsm_native.health.injection import Faults
 

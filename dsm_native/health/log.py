@@ -16,7 +16,7 @@ import weakref
 from dsm_native._base.stale_segments import control_of
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import DSMError
 from dsm_native.health.subscription import Subscription

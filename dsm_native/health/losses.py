@@ -13,9 +13,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from dsm_native._native.array_directory import array_is_lost, array_names, give_up_array
-from dsm_native._native.check import accept_losses, counters, unknown_losses
-from dsm_native._native.handle import Handle
+from dsm_native._native.arrays.array_directory import array_is_lost, array_names, give_up_array
+from dsm_native._native.cluster.check import accept_losses, counters, unknown_losses
+from dsm_native._native.cluster.handle import Handle
 from dsm_native.exceptions import DSMError, KeyNotFoundError, NoReplicasAvailableError
 from dsm_native.regions.region import Region
 from dsm_native.regions.replicated import ReplicatedRegion

@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable
 
 from dsm_native._base.threads import Thread, guarded
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import Reader
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import Reader
 from dsm_native._native.parsing import Count, parse_count
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.exceptions import UsageError

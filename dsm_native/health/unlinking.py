@@ -16,7 +16,7 @@ import weakref
 
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import green, importing
-from dsm_native._native.handle import ON_REJOIN, Handle
+from dsm_native._native.cluster.handle import ON_REJOIN, Handle
 from dsm_native._typing import Any
 
 POLL_S = 0.5

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator, MutableMapping
 from functools import partial
 from typing import Any
 
-from dsm_native._native.mirror import encoded_key
+from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.waiting import version_of
 from dsm_native.exceptions import (
     CorruptError,

@@ -10,7 +10,7 @@ from pickle import PicklingError
 from typing import Any, TypeVar
 
 from dsm_native._native.parsing import Count, parse_count
-from dsm_native._native.worker_channel import MapResults, Supply
+from dsm_native._native.tasks.worker_channel import MapResults, Supply
 from dsm_native.exceptions import DSMError
 from dsm_native.managed.results import AsyncResult, ResultIterator
 from dsm_native.shipping.functions import has_state

@@ -19,7 +19,7 @@ from dsm_native.regions.region import DirectRegion
 from dsm_native.regions.transaction import Transaction, transact
 
 if TYPE_CHECKING:
-    from dsm_native._native.handle import Handle
+    from dsm_native._native.cluster.handle import Handle
 
 REGION = OWN_REGIONS + "managed"
 NUMBER_MIN = 1 << 62

@@ -16,7 +16,7 @@ from typing import Any
 
 from dsm_native._base.deadline import SLICE_S, time_left
 from dsm_native._native.parsing import Duration, deadline_of
-from dsm_native._native.worker_channel import ALL, MISSING, Outcome, Supply
+from dsm_native._native.tasks.worker_channel import ALL, MISSING, Outcome, Supply
 from dsm_native.exceptions import ClosedError
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.maps import MapFuture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dsm_native._native.worker_channel import DISOWNED, Function, MapResults, Task
+from dsm_native._native.tasks.worker_channel import DISOWNED, Function, MapResults, Task
 from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
 
 NOT_REPLACED = "is not replaced, because the cluster was created with recovery='none'"

@@ -14,8 +14,8 @@ import weakref
 from collections.abc import Mapping
 
 from dsm_native import attached
-from dsm_native._native.handle import VISITOR, Handle
-from dsm_native._native.members import (
+from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native._native.cluster.members import (
     ABANDONED_S,
     LOCK_DESCRIPTOR,
     begin_nodes,
@@ -25,7 +25,7 @@ from dsm_native._native.members import (
     sizes,
     start_guard,
 )
-from dsm_native._native.nodes import node_table, worker_table
+from dsm_native._native.cluster.nodes import node_table, worker_table
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.launch import command, environment, interpreter
 
@@ -129,8 +129,9 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S) -> None:
     """
     if sizes(handle)["linger"] / 1000 > LINGER_MAX_S or has_guard(handle):
         return
-    remove = f"from dsm_native._native.members import clear; clear({handle.name!r})"
-    serve = f"import dsm_native._native.handle as h; h.Handle.attach({handle.name!r}, {VISITOR})"
+    remove = f"from dsm_native._native.cluster.members import clear; clear({handle.name!r})"
+    attach = f"Handle.attach({handle.name!r}, {VISITOR})"
+    serve = f"from dsm_native._native.cluster.handle import Handle; {attach}"
     program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")
     words = [
         interpreter(),

@@ -10,9 +10,9 @@ import contextlib
 import time
 
 from dsm_native._base.validation import START_TIMEOUT_S
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import report_kill, signal_node, watching
-from dsm_native._native.nodes import node_table
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import report_kill, signal_node, watching
+from dsm_native._native.cluster.nodes import node_table
 from dsm_native.exceptions import NodeLostError
 from dsm_native.health.detection import unpacked
 from dsm_native.nodes.ended import NOT_REPLACED, Ended

@@ -11,10 +11,10 @@ import time
 from collections import deque
 
 from dsm_native._base.validation import START_TIMEOUT_S
-from dsm_native._native.handle import Handle
-from dsm_native._native.mailbox import Mailbox
-from dsm_native._native.members import report_exit, report_kill
-from dsm_native._native.nodes import node_state, worker_table
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import report_exit, report_kill
+from dsm_native._native.cluster.nodes import node_state, worker_table
+from dsm_native._native.tasks.mailbox import Mailbox
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.ended import NOT_REPLACED, Ended
 from dsm_native.nodes.lifetimes import TEMPLATE

@@ -21,7 +21,7 @@ from typing import Any
 
 from dsm_native._base.threads import green
 from dsm_native._base.validation import START_TIMEOUT_S
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native.health.failures import signal_name
 from dsm_native.nodes.launch import command
 from dsm_native.nodes.lifetimes import TEMPLATE, environment_of

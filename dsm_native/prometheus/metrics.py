@@ -1,4 +1,7 @@
-"""The metric classes. They validate definitions and labels; _native/series.pyx updates values."""
+"""The metric classes, which validate definitions and labels.
+
+_native/regions/series.pyx updates the values.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 from dsm_native import attached
 from dsm_native._base.validation import check_name
-from dsm_native._native.region import RegionCore
-from dsm_native._native.series import SeriesCore
+from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.regions.series import SeriesCore
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import KeyTooLongError, StoreFullError, UsageError
 from dsm_native.prometheus import registry as registries

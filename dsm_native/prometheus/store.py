@@ -3,7 +3,7 @@
 All metrics of a cluster share one hidden region:
 
     ("", name)             the definition and its time, as JSON
-    (name, mark, *labels)  one series, in the format of _native/series.pyx; JSON for an Info
+    (name, mark, *labels)  one series, in the format of _native/regions/series.pyx; JSON for an Info
 
 The mark is a checksum of the definition. Old and new workers can define a metric differently
 during a deployment. They then write to different keys, and only the newer definition is reported.
@@ -21,8 +21,8 @@ from functools import cache, cached_property
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.handle import Handle
-from dsm_native._native.region import RegionCore
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.waiting import process_alive
 from dsm_native.exceptions import (
     CorruptError,

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import SAVED_REGIONS
-from dsm_native._native.groups import open_group
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, optional_timeout, parse_count, parse_seconds
-from dsm_native._native.pending_writes import watch_reads
-from dsm_native._native.prefixes import Prefix
+from dsm_native._native.regions.pending_writes import watch_reads
+from dsm_native._native.regions.prefixes import Prefix
+from dsm_native._native.replication.groups import open_group
 from dsm_native.exceptions import (
     DSMError,
     KeyNotFoundError,

@@ -16,10 +16,10 @@ from typing import Any, NamedTuple, cast
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Duration
-from dsm_native._native.region import RegionCore
-from dsm_native._native.replica import ReplicaCore
+from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.replication.replica import ReplicaCore
 from dsm_native._native.waiting import version_of
 from dsm_native.exceptions import (
     KeyNotFoundError,

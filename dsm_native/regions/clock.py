@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from dsm_native._native.groups import clock_now
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.replication.groups import clock_now
 
 LOGICAL_BITS = 12
 

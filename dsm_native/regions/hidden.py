@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsm_native._native.handle import Handle
-from dsm_native._native.region import RegionCore
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.regions.region import RegionCore
 from dsm_native.exceptions import KeyNotFoundError
 
 

@@ -12,7 +12,7 @@ import os
 import select
 
 from dsm_native._base.threads import Thread
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import pidfd_open, wake_all
 from dsm_native.exceptions import DSMError
 

@@ -14,10 +14,10 @@ from dsm_native._base.aliases.names import public
 from dsm_native._base.awaiting import acquire_in_turn
 from dsm_native._base.deadline import deadline_after
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
-from dsm_native._native.event_loops import has_line
-from dsm_native._native.key_lock import KeyLockCore, KeyLockTable, KeyTurn, inline_methods
-from dsm_native._native.listener import KeyWatch
 from dsm_native._native.parsing import Duration, optional_timeout, parse_seconds
+from dsm_native._native.primitives.event_loops import has_line
+from dsm_native._native.primitives.listener import KeyWatch
+from dsm_native._native.regions.key_lock import KeyLockCore, KeyLockTable, KeyTurn, inline_methods
 from dsm_native._native.waiting import Awaited, process_alive, process_state
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
@@ -25,7 +25,7 @@ from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.holders import watch_holder
 
 if TYPE_CHECKING:
-    from dsm_native._native.handle import Handle
+    from dsm_native._native.cluster.handle import Handle
     from dsm_native.regions.region import Region
 else:
     defer_imports(globals(), "Region")

@@ -9,11 +9,11 @@ strong, with a protocol         ConsensusRegion   a majority agrees on the order
 from __future__ import annotations
 
 from dsm_native._base.validation import check_count, check_level
-from dsm_native._native.groups import GROUP_SIZE_MAX, open_group
-from dsm_native._native.handle import Handle
-from dsm_native._native.nodes import node_table
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.nodes import node_table
 from dsm_native._native.parsing import as_choice, as_text, parse_count
-from dsm_native._native.reader import LEVELS
+from dsm_native._native.regions.reader import LEVELS
+from dsm_native._native.replication.groups import GROUP_SIZE_MAX, open_group
 from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import UsageError
 from dsm_native.regions.region import DirectRegion, Region
@@ -164,14 +164,14 @@ def _check_learners(name: str, learners: int | None, protocol: Any, replicas: in
 
 
 def _interval_microseconds(interval: float | None) -> int | None:
-    from dsm_native._native.anti_entropy import DEFAULT_INTERVAL_US
+    from dsm_native._native.replication.anti_entropy import DEFAULT_INTERVAL_US
     from dsm_native.regions.replicated import interval_microseconds
 
     return DEFAULT_INTERVAL_US if interval is None else interval_microseconds(interval)
 
 
 def _set_interval(region: ReplicatedRegion, interval_us: int | None, given: bool) -> None:
-    from dsm_native._native.anti_entropy import read_interval, set_interval
+    from dsm_native._native.replication.anti_entropy import read_interval, set_interval
 
     set_interval(region, interval_us)
     if given and read_interval(region) != interval_us:

@@ -22,12 +22,12 @@ from collections.abc import (
 )
 
 from dsm_native._base.validation import check_level
-from dsm_native._native.mapping_arguments import iterate_pairs
-from dsm_native._native.nodes import locate_key
+from dsm_native._native.cluster.nodes import locate_key
 from dsm_native._native.parsing import Count, Duration
-from dsm_native._native.prefixes import Prefix, check_prefix, has_prefix
-from dsm_native._native.reader import adopt_native_methods
-from dsm_native._native.region import RegionCore
+from dsm_native._native.regions.mapping_arguments import iterate_pairs
+from dsm_native._native.regions.prefixes import Prefix, check_prefix, has_prefix
+from dsm_native._native.regions.reader import adopt_native_methods
+from dsm_native._native.regions.region import RegionCore
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.attached import reattach_region
 from dsm_native.exceptions import DSMError, KeyNotFoundError, VersionConflictError
@@ -36,7 +36,7 @@ from dsm_native.regions.transaction import RETRIES, Result, Transaction, pause, 
 if TYPE_CHECKING:
     import typing_extensions
 
-    from dsm_native._native.handle import Handle
+    from dsm_native._native.cluster.handle import Handle
     from dsm_native.regions.key_lock import KeyLock
 
     # The defaults let a bare `Region` pass strict checks. `typing` has them only from Python 3.13.

@@ -29,16 +29,16 @@ from dsm_native._base.validation import (
     check_node,
     check_seconds,
 )
-from dsm_native._native.anti_entropy import read_interval, read_totals, run_round
-from dsm_native._native.groups import FIRST_COPY, GROUP_SIZE_MAX, link_of
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, as_choice, as_text
-from dsm_native._native.prefixes import Prefix
-from dsm_native._native.reader import LEVELS
-from dsm_native._native.region import RegionCore
-from dsm_native._native.replica import ReplicaCore
-from dsm_native._native.replica_reader import note_shown
-from dsm_native._native.vector_clock import VectorClock, from_stamps
+from dsm_native._native.regions.prefixes import Prefix
+from dsm_native._native.regions.reader import LEVELS
+from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.replication.anti_entropy import read_interval, read_totals, run_round
+from dsm_native._native.replication.groups import FIRST_COPY, GROUP_SIZE_MAX, link_of
+from dsm_native._native.replication.replica import ReplicaCore
+from dsm_native._native.replication.replica_reader import note_shown
+from dsm_native._native.replication.vector_clock import VectorClock, from_stamps
 from dsm_native.exceptions import ConflictError, KeyNotFoundError, StoreFullError, UsageError
 from dsm_native.regions.agreed_transaction import ConsensusTransaction
 from dsm_native.regions.region import Region

@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 from dsm_native._base.aliases.names import pickled_as
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import OWN_REGIONS, check_node
-from dsm_native._native.groups import any_stamps, open_group
-from dsm_native._native.handle import Handle, handles
-from dsm_native._native.mailbox import SEEN
-from dsm_native._native.members import sizes
+from dsm_native._native.cluster.handle import Handle, handles
+from dsm_native._native.cluster.members import sizes
 from dsm_native._native.parsing import Count, Duration, Size
-from dsm_native._native.reader import LEVELS
-from dsm_native._native.sync import BINARY_SEMAPHORE, on_handover
-from dsm_native._native.vector_clock import merge_stamps
+from dsm_native._native.primitives.sync import BINARY_SEMAPHORE, on_handover
+from dsm_native._native.regions.reader import LEVELS
+from dsm_native._native.replication.groups import any_stamps, open_group
+from dsm_native._native.replication.vector_clock import merge_stamps
+from dsm_native._native.tasks.mailbox import SEEN
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import (
     KeyNotFoundError,

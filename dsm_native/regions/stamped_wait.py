@@ -12,10 +12,10 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.deadline import SLICE_S, deadline_after
-from dsm_native._native.event_loops import TaskWait
-from dsm_native._native.listener import KeyWatch
 from dsm_native._native.parsing import Count, Duration, optional_timeout
-from dsm_native._native.replica_reader import note_shown, shown
+from dsm_native._native.primitives.event_loops import TaskWait
+from dsm_native._native.primitives.listener import KeyWatch
+from dsm_native._native.replication.replica_reader import note_shown, shown
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, WaitTimeoutError
 from dsm_native.regions.key_wait import check_newer_than, timeout_error, wait_deadline

@@ -12,9 +12,9 @@ from dsm_native._base.aliases.names import public
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.printable import escape_markup
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.handle import Handle
-from dsm_native._native.queue import QueueCore
-from dsm_native._native.replica_reader import ReplicaReader
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.primitives.queue import QueueCore
+from dsm_native._native.replication.replica_reader import ReplicaReader
 from dsm_native.exceptions import QueueEmptyError
 
 SLOTS = 4096  # DSM_TRACE_SLOTS in csrc/consensus/trace.h

@@ -10,9 +10,9 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 
 from dsm_native._base.deadline import deadline_after, time_left
-from dsm_native._native.mapping_arguments import ONE, choose_amount, iterate_pairs
 from dsm_native._native.parsing import Count, Duration, parse_count
-from dsm_native._native.transaction import TransactionView
+from dsm_native._native.regions.mapping_arguments import ONE, choose_amount, iterate_pairs
+from dsm_native._native.regions.transaction import TransactionView
 from dsm_native._typing import TYPE_CHECKING, Any, Self, TypeVar, defer_imports
 from dsm_native.exceptions import (
     KeyNotFoundError,
@@ -22,7 +22,7 @@ from dsm_native.exceptions import (
 from dsm_native.regions.counters import add_to_counter
 
 if TYPE_CHECKING:
-    from dsm_native._native.region import RegionCore
+    from dsm_native._native.regions.region import RegionCore
     from dsm_native.regions.region import Region
 else:
     defer_imports(globals(), "Region")

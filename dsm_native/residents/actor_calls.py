@@ -23,7 +23,7 @@ from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.threads import Thread, green
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive
 from dsm_native.exceptions import (
     ClosedError,

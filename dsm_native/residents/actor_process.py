@@ -17,7 +17,7 @@ from typing import Any
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_self
 from dsm_native.exceptions import (
     ClosedError,

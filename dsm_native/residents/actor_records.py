@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import DSMError, WorkerLostError
 from dsm_native.regions.hidden import cached_region

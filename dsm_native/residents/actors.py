@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 
 from dsm_native import attached
 from dsm_native._base.validation import check_object_name
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_self
 from dsm_native.exceptions import ClosedError, KeyNotFoundError, UsageError
 from dsm_native.nodes.output import share_output_files

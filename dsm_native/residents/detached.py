@@ -20,7 +20,7 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 from dsm_native import attached
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import check_flag
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.nodes.lifetimes import ensure_nodes

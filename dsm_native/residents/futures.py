@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 
 from dsm_native._base.deadline import deadline_after, time_left
 from dsm_native._base.threads import guarded
-from dsm_native._native.completion import Condition
 from dsm_native._native.parsing import Duration
+from dsm_native._native.tasks.completion import Condition
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.outcomes import failure, failure_of
 

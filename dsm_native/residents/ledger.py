@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive
 from dsm_native.exceptions import DSMError, KeyNotFoundError, WorkerLostError
 from dsm_native.regions.hidden import cached_region, versioned

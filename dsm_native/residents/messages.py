@@ -10,7 +10,7 @@ import pickle
 import time
 from typing import Any
 
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native.regions.sessions import handed
 from dsm_native.shipping.pickling import pickled
 from dsm_native.sync.queues import Queue

@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.handle import Handle
-from dsm_native._native.region import RegionCore
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
 from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock

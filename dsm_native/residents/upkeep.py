@@ -9,8 +9,8 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-from dsm_native._native.handle import Handle
-from dsm_native._native.sync import named_objects
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.primitives.sync import named_objects
 from dsm_native._native.waiting import process_alive
 from dsm_native.exceptions import DSMError
 from dsm_native.residents import actor_records, registry

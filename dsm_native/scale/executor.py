@@ -20,8 +20,8 @@ from typing import Any, NoReturn, TypeVar
 from dsm_native._base.deadline import time_left
 from dsm_native._base.progress import Bar
 from dsm_native._base.validation import check_count, check_name, check_seconds
-from dsm_native._native.mirror import encoded_key
 from dsm_native._native.parsing import Count, Duration, deadline_of
+from dsm_native._native.regions.mirror import encoded_key
 from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.engines import Engine, engine_of

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from dsm_native import attached
-from dsm_native._native.handle import Handle
-from dsm_native._native.region import RegionCore
-from dsm_native._native.script_names import published
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.values.script_names import published
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError, VersionConflictError
 from dsm_native.regions.hidden import hidden_region, versioned
 from dsm_native.shipping import pickling, script

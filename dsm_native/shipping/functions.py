@@ -15,8 +15,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dsm_native._native.payload import living
-from dsm_native._native.worker_channel import Function
+from dsm_native._native.tasks.payload import living
+from dsm_native._native.tasks.worker_channel import Function
 from dsm_native.regions.region import Region
 from dsm_native.shipping.namespaces import Afresh, globals_of, name_of
 from dsm_native.shipping.pickling import Encoded, is_importable, tasks_are_submitted

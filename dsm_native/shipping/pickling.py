@@ -26,7 +26,7 @@ from weakref import WeakKeyDictionary
 import cloudpickle  # type: ignore[import-untyped]
 
 from dsm_native._native import containers, upstream
-from dsm_native._native.pickles import (
+from dsm_native._native.values.pickles import (
     is_read_only,
     needs_reducers,
     plain_pickle_may_copy,

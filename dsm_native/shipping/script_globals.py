@@ -31,7 +31,7 @@ from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from dsm_native._native import upstream
-from dsm_native._native.payload import checksum
+from dsm_native._native.tasks.payload import checksum
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import inheritance, libraries, namespaces, script
 from dsm_native.shipping.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled

@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import Any
 
 from dsm_native._base.validation import check_count, check_object_name
-from dsm_native._native.atomics import DTYPES, NDIM_MAX, AtomicCore, CounterCore
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, parse_count
+from dsm_native._native.primitives.atomics import DTYPES, NDIM_MAX, AtomicCore, CounterCore
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import UsageError
 from dsm_native.sync.locks import agree

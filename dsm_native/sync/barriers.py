@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Duration, deadline_of, optional_timeout
-from dsm_native._native.rendezvous import BarrierCore
+from dsm_native._native.primitives.rendezvous import BarrierCore
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import BrokenBarrierError
 from dsm_native.sync import waiting

@@ -17,10 +17,10 @@ from dsm_native._base.awaiting import give_way
 from dsm_native._base.deadline import time_left
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name, check_seconds
-from dsm_native._native.channel import HISTORY, SWEEP_S, ChannelCore, sweep
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, deadline_of
-from dsm_native._native.sync_limit import set_limit
+from dsm_native._native.primitives.channel import HISTORY, SWEEP_S, ChannelCore, sweep
+from dsm_native._native.primitives.sync_limit import set_limit
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import DSMError, UsageError
 from dsm_native.regions.hidden import cached_region

@@ -13,12 +13,12 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
 from dsm_native._base.deadline import time_left
-from dsm_native._native.event_loops import current_hub
-from dsm_native._native.handle import Handle
-from dsm_native._native.lock import Guarded, LockCore, SemaphoreCore
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, deadline_of, optional_timeout, parse_count
-from dsm_native._native.rendezvous import ConditionCore, EventCore
-from dsm_native._native.sync_limit import read_limit
+from dsm_native._native.primitives.event_loops import current_hub
+from dsm_native._native.primitives.lock import Guarded, LockCore, SemaphoreCore
+from dsm_native._native.primitives.rendezvous import ConditionCore, EventCore
+from dsm_native._native.primitives.sync_limit import read_limit
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import DSMError, NotOwnerError, UsageError
 from dsm_native.sync import waiting

@@ -20,9 +20,9 @@ from dsm_native._base.aliases.names import with_aliases
 from dsm_native._base.awaiting import give_way
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.parsing import Duration
-from dsm_native._native.queue import QueueCore
-from dsm_native._native.region import RegionCore
-from dsm_native._native.sync import give_by
+from dsm_native._native.primitives.queue import QueueCore
+from dsm_native._native.primitives.sync import give_by
+from dsm_native._native.regions.region import RegionCore
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import (
     DSMError,
@@ -44,7 +44,7 @@ else:
 MAXSIZE_MAX = 1 << 40
 REGION = OWN_REGIONS + "queues"  # holds the items that are too large for the queue's own slots
 
-_KEY_START = struct.Struct("II")  # queue and pid of ItemKey in _native/queue.pyx
+_KEY_START = struct.Struct("II")  # queue and pid of ItemKey in _native/primitives/queue.pyx
 _MISSING = object()
 
 

@@ -6,11 +6,11 @@ from collections.abc import Callable
 
 from dsm_native._base import awaiting
 from dsm_native._base.deadline import deadline_after
-from dsm_native._native.event_loops import has_line
-from dsm_native._native.listener import ObjectWatch
-from dsm_native._native.lock import LockCore, ObjectTurn, SemaphoreCore
 from dsm_native._native.parsing import Duration
-from dsm_native._native.sync import SyncCore
+from dsm_native._native.primitives.event_loops import has_line
+from dsm_native._native.primitives.listener import ObjectWatch
+from dsm_native._native.primitives.lock import LockCore, ObjectTurn, SemaphoreCore
+from dsm_native._native.primitives.sync import SyncCore
 
 
 async def until(

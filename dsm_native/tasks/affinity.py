@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsm_native._native.handle import Handle
-from dsm_native._native.nodes import node_state, node_table
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.nodes import node_state, node_table
 from dsm_native._native.parsing import Count, parse_count
-from dsm_native._native.payload import primary_node
+from dsm_native._native.tasks.payload import primary_node
 from dsm_native.exceptions import UsageError
 from dsm_native.regions.region import Region
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 
-from dsm_native._native.worker_channel import Task, first_task
+from dsm_native._native.tasks.worker_channel import Task, first_task
 
 
 class Lane:

@@ -14,9 +14,9 @@ import time
 from collections import deque
 from typing import Any
 
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import signal_node
-from dsm_native._native.worker_channel import MapResults, Task, WorkerChannel
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import signal_node
+from dsm_native._native.tasks.worker_channel import MapResults, Task, WorkerChannel
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.ended import interrupted, name_of_task
 from dsm_native.tasks.backlog import Backlog

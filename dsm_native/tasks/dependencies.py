@@ -18,9 +18,9 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Any
 
-from dsm_native._native.completion import complete_task
-from dsm_native._native.mailbox import ENDED, PICKLE, PLAIN, RESULT, plain
-from dsm_native._native.worker_channel import Task
+from dsm_native._native.tasks.completion import complete_task
+from dsm_native._native.tasks.mailbox import ENDED, PICKLE, PLAIN, RESULT, plain
+from dsm_native._native.tasks.worker_channel import Task
 from dsm_native.exceptions import DSMError
 from dsm_native.tasks.backlog import Backlog, Lane
 from dsm_native.tasks.cancellation import RETRY_INTERVAL_S

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections import deque
 
-from dsm_native._native.completion import complete_task
-from dsm_native._native.handle import Handle
-from dsm_native._native.nodes import worker_table
-from dsm_native._native.payload import Tally
-from dsm_native._native.worker_channel import Task, Wakeup, WorkerChannel
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.nodes import worker_table
+from dsm_native._native.tasks.completion import complete_task
+from dsm_native._native.tasks.payload import Tally
+from dsm_native._native.tasks.worker_channel import Task, Wakeup, WorkerChannel
 from dsm_native.exceptions import DSMError
 from dsm_native.tasks.backlog import Backlog
 from dsm_native.tasks.task_payloads import STORED_BYTES_MAX, store_deferred

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from dsm_native._base.validation import check_count, check_seconds
 from dsm_native._native import upstream
-from dsm_native._native.mailbox import plain
-from dsm_native._native.members import watching
+from dsm_native._native.cluster.members import watching
 from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
-from dsm_native._native.worker_channel import Function, MapResults, Outcome, Task
+from dsm_native._native.tasks.mailbox import plain
+from dsm_native._native.tasks.worker_channel import Function, MapResults, Outcome, Task
 from dsm_native._typing import defer_imports
 from dsm_native.attached import reattach_scheduler
 from dsm_native.exceptions import ClosedError, InitializerError, UsageError

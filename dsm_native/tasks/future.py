@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 from dsm_native._base.threads import guarded
 from dsm_native._base.validation import check_flag
-from dsm_native._native.completion import Condition, call_holding, complete, keep
-from dsm_native._native.mailbox import RESULT
 from dsm_native._native.parsing import Duration, optional_timeout
-from dsm_native._native.worker_channel import DISOWNED, Task
+from dsm_native._native.tasks.completion import Condition, call_holding, complete, keep
+from dsm_native._native.tasks.mailbox import RESULT
+from dsm_native._native.tasks.worker_channel import DISOWNED, Task
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import UsageError
 from dsm_native.tasks.callbacks import notifications

@@ -14,14 +14,21 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._native.worker_channel import ALL, MISSING, MapResults, Outcome, Supply, Wakeup
+from dsm_native._native.tasks.worker_channel import (
+    ALL,
+    MISSING,
+    MapResults,
+    Outcome,
+    Supply,
+    Wakeup,
+)
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.tasks.outcomes import RemoteTraceback
 
 if TYPE_CHECKING:
-    from dsm_native._native.worker_endpoint import BatchRun
+    from dsm_native._native.tasks.worker_endpoint import BatchRun
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.scheduler import Scheduler
 else:

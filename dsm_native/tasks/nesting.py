@@ -24,8 +24,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from dsm_native._base.threads import Thread
-from dsm_native._native.worker_channel import Task
-from dsm_native._native.worker_endpoint import WorkerEndpoint
+from dsm_native._native.tasks.worker_channel import Task
+from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native.exceptions import ClosedError, UsageError
 from dsm_native.tasks import memory_limit
 

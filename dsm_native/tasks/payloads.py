@@ -23,9 +23,10 @@ from collections.abc import Callable, Container, Iterable
 from typing import Any
 
 from dsm_native._base.stale_segments import FOLDER
-from dsm_native._native.handle import Handle
-from dsm_native._native.item_pickles import ItemPickler
-from dsm_native._native.mailbox import (
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.tasks.item_pickles import ItemPickler
+from dsm_native._native.tasks.mailbox import (
     ARRAY,
     CALL,
     CALL_ARRAYS,
@@ -38,7 +39,7 @@ from dsm_native._native.mailbox import (
     SPLIT_CALL,
     SPLIT_PICKLE,
 )
-from dsm_native._native.payload import (
+from dsm_native._native.tasks.payload import (
     ARRAYS_HEAD_BYTES,
     READ_ONLY,
     Arrays,
@@ -47,8 +48,7 @@ from dsm_native._native.payload import (
     checksum,
     store,
 )
-from dsm_native._native.region import RegionCore
-from dsm_native._native.worker_channel import Outcome, Task
+from dsm_native._native.tasks.worker_channel import Outcome, Task
 from dsm_native.exceptions import (
     CorruptError,
     InitializerError,

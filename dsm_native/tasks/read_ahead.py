@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsm_native._native.worker_channel import AHEAD_BYTES
+from dsm_native._native.tasks.worker_channel import AHEAD_BYTES
 
 
 class ReadAhead:

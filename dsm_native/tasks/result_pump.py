@@ -26,9 +26,9 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.threads import green
-from dsm_native._native.completion import call_holding
-from dsm_native._native.handle import Handle
-from dsm_native._native.worker_channel import Wakeup
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.tasks.completion import call_holding
+from dsm_native._native.tasks.worker_channel import Wakeup
 
 if TYPE_CHECKING:
     from dsm_native.tasks.scheduler import Scheduler

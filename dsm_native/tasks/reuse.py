@@ -20,8 +20,8 @@ from typing import Any
 
 from dsm_native._base.threads import Thread
 from dsm_native._native import upstream
-from dsm_native._native.payload import address
-from dsm_native._native.view import private
+from dsm_native._native.tasks.payload import address
+from dsm_native._native.values.view import private
 from dsm_native.tasks import garbage
 
 MAPPED_BYTES_MIN = 1 << 22  # a smaller argument is copied

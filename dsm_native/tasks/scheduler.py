@@ -24,11 +24,11 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import Thread
-from dsm_native._native.completion import complete_task
-from dsm_native._native.handle import Handle
-from dsm_native._native.mailbox import PICKLE, SETTING
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count
-from dsm_native._native.worker_channel import (
+from dsm_native._native.tasks.completion import complete_task
+from dsm_native._native.tasks.mailbox import PICKLE, SETTING
+from dsm_native._native.tasks.worker_channel import (
     Function,
     MapResults,
     Supply,

@@ -24,7 +24,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from dsm_native._native.payload import checksum
+from dsm_native._native.tasks.payload import checksum
 from dsm_native.exceptions import CorruptError
 
 _HEADER = struct.Struct("<QQ")  # length, checksum

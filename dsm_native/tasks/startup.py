@@ -14,7 +14,7 @@ from dsm_native.nodes.output import share_output_files
 from dsm_native.tasks.scheduler import Scheduler
 
 if TYPE_CHECKING:
-    from dsm_native._native.handle import Handle
+    from dsm_native._native.cluster.handle import Handle
     from dsm_native.nodes.supervisor import Supervisor
     from dsm_native.tasks.nesting import Subtasks
 

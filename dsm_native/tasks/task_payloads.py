@@ -23,9 +23,9 @@ from typing import Any
 
 from dsm_native._base import cgroups
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._native.handle import Handle
-from dsm_native._native.mailbox import ARRAY, PICKLE, SEEN, SPLIT_PICKLE
-from dsm_native._native.payload import (
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.tasks.mailbox import ARRAY, PICKLE, SEEN, SPLIT_PICKLE
+from dsm_native._native.tasks.payload import (
     READ_ONLY,
     Snapshot,
     StoredBuffer,

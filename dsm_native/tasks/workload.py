@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native.handle import Handle
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.tasks.worker_channel import MapResults, Task, WorkerChannel
 from dsm_native._native.waiting import process_alive, process_self
-from dsm_native._native.worker_channel import MapResults, Task, WorkerChannel
 from dsm_native.exceptions import DSMError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.tasks.backlog import Backlog

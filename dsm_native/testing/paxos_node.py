@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple, TypeAlias
 
-from dsm_native._native.paxos import (
+from dsm_native._native.testing.paxos import (
     Acceptor,
     Collector,
     Config,

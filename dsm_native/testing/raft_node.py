@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import Any, cast
 
-from dsm_native._native.raft import (
+from dsm_native._native.testing.raft import (
     Raft,
     RaftApplied,
     RaftEntry,

@@ -15,7 +15,7 @@ from collections.abc import Hashable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Any, cast
 
-from dsm_native._native.replicas import DigestTree, Exchange, Item, Version, repair_set
+from dsm_native._native.testing.replicas import DigestTree, Exchange, Item, Version, repair_set
 from dsm_native.testing.protocol import CLIENT, NOTHING, Message, Outputs, Write
 
 Key = tuple[int, int]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Mapping, MutableMapping
 from typing import Any, cast
 
-from dsm_native._native.two_phase import (
+from dsm_native._native.testing.two_phase import (
     Coordinator,
     DecisionWord,
     Options,

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsm_native._native.pages import copy_pages, count_differing_pages
+from dsm_native._native.arrays.pages import copy_pages, count_differing_pages
 
 PAGE = 4096
 

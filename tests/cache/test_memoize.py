@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from processes import eventually, run, said, started
 
 import dsm_native as dsm
-from dsm_native._native.cache import call_key
+from dsm_native._native.caches.cache import call_key
 
 calls = []
 

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import dsm_native as dsm
-from dsm_native._native.frames import frame_bytes_padded, frame_head
+from dsm_native._native.checkpoints.frames import frame_bytes_padded, frame_head
 from dsm_native.checkpoints import chain, directory
 
 SEED = 20261

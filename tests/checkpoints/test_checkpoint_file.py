@@ -8,7 +8,7 @@ import os
 import pytest
 
 import dsm_native as dsm
-from dsm_native._native.frames import DISK_BLOCK_BYTES, FrameBuffer
+from dsm_native._native.checkpoints.frames import DISK_BLOCK_BYTES, FrameBuffer
 from dsm_native.checkpoints.file import CheckpointFile
 from dsm_native.checkpoints.frames import GENS, FrameReader, FrameWriter
 

@@ -13,7 +13,7 @@ from processes import environment, eventually, gone, node_pids, segments_of, sto
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
-from dsm_native._native.frames import hash64
+from dsm_native._native.checkpoints.frames import hash64
 from dsm_native.checkpoints import checkpoint, directory, frames
 from dsm_native.cli import service
 

@@ -14,7 +14,7 @@ from members import kinds
 from processes import eventually, said, started, stop
 
 import dsm_native as dsm
-from dsm_native._native.worker_channel import Wakeup
+from dsm_native._native.tasks.worker_channel import Wakeup
 
 HEAVY = ("asyncio", "numpy", "ssl", "subprocess", "multiprocessing", "psutil")
 HEAVY += ("sqlite3", "_hashlib", "html", "dsm_native.checkpoints.frames")

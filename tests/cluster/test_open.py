@@ -18,8 +18,8 @@ from children import Child
 from processes import environment, eventually, gone, node_pids, run, segments_of, started
 
 import dsm_native as dsm
-from dsm_native._native.handle import Handle
-from dsm_native._native.members import sizes
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import sizes
 from dsm_native.cli import service
 from dsm_native.cluster import opening
 from dsm_native.nodes import lifetimes

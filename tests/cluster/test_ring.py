@@ -16,7 +16,7 @@ import pytest
 from xxhash import xxh3_64_intdigest
 
 import dsm_native as dsm
-from dsm_native._native.nodes import locate_key, plan_placement
+from dsm_native._native.cluster.nodes import locate_key, plan_placement
 
 KEYS = [f"user:{number}" for number in range(2000)]
 KINDS = [

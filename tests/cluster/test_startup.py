@@ -13,7 +13,7 @@ import dsm_native as dsm
 SLOW_IMPORTS = {
     "asyncio", "cloudpickle", "concurrent.futures", "dataclasses", "inspect", "logging", "numpy",
     "ast", "datetime", "pickle", "queue", "random", "subprocess", "typing", "uuid", "zlib",
-    "dsm_native._native.mailbox", "dsm_native._native.replica_reader",
+    "dsm_native._native.tasks.mailbox", "dsm_native._native.replication.replica_reader",
     "dsm_native.nodes.guard", "dsm_native.nodes.preparation",
     "dsm_native.arrays.array", "dsm_native.cache.cache",
     "dsm_native.regions.replicated", "dsm_native.sync.queues", "dsm_native.tasks",

@@ -22,7 +22,7 @@ from children import Child
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native._native.mailbox import Mailbox, progress
+from dsm_native._native.tasks.mailbox import Mailbox, progress
 from dsm_native.dashboard.history import Bar, Lane, Load
 from dsm_native.dashboard.server import CONNECTIONS_MAX, Dashboard
 from dsm_native.dashboard.stream import Stream

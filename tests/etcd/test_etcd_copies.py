@@ -11,7 +11,7 @@ from etcd_members import etcd, free_ports
 from processes import eventually, fresh_name, gone, said, started
 
 import dsm_native as dsm
-from dsm_native._native.mirror import encoded_key
+from dsm_native._native.regions.mirror import encoded_key
 from dsm_native.etcd.follower import replica_name
 from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 

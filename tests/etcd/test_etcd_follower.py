@@ -14,7 +14,7 @@ import pytest
 from processes import fresh_name
 
 import dsm_native as dsm
-from dsm_native._native.mirror import PARTIAL
+from dsm_native._native.regions.mirror import PARTIAL
 from dsm_native.etcd import follower
 from dsm_native.etcd.application import observe_revisions
 from dsm_native.etcd.gateway import Gateway
@@ -33,7 +33,7 @@ def test_keys_of_classes_that_the_follower_does_not_have(shop, monkeypatch):
     colour = module.Colour = enum.Enum("Colour", "RED BLUE", module="paints")
     region, near = shop.region("paints"), shop.region("paints", consistency="causal")
     imported = []
-    monkeypatch.setattr("dsm_native._native.keys.import_module", imported.append)
+    monkeypatch.setattr("dsm_native._native.values.keys.import_module", imported.append)
     for anew in (False, True):
         shop._follower.close()
         monkeypatch.setitem(sys.modules, "paints", module)

@@ -7,7 +7,8 @@ OUT := $(ROOT)/build/fuzz
 PYTHON ?= $(ROOT)/.venv/bin/python
 FUZZ_SECONDS ?= 60
 TARGETS := key record checkpoint
-MODULES := array_directory codec frames record_codec reload
+MODULES := arrays/array_directory checkpoints/frames checkpoints/reload \
+  values/codec values/record_codec
 
 ask = $(shell $(PYTHON) -c 'import $(1); print($(2))')
 SUFFIX := $(call ask,sysconfig,sysconfig.get_config_var("EXT_SUFFIX"))
@@ -32,7 +33,7 @@ $(OUT)/modules/%$(SUFFIX): $(ROOT)/dsm_native/_native/%.c $(OUT)/core.a
 
 package: $(MODULES:%=$(OUT)/modules/%$(SUFFIX))
 	rm -rf $(OUT)/dsm_native && cp -R $(ROOT)/dsm_native $(OUT)/
-	cp $^ $(OUT)/dsm_native/_native/
+	cp -R $(OUT)/modules/. $(OUT)/dsm_native/_native/
 	$(PYTHON) fuzz.py --samples $(OUT)/corpus
 
 # With PYTHONMALLOC=malloc, the sanitizer also guards the buffers of Python objects.

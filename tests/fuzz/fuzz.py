@@ -31,10 +31,10 @@ def fuzz(target, options):
     from readers import TARGETS
 
     from dsm_native import DSMError
-    from dsm_native._native import keys
+    from dsm_native._native.values import keys
 
     keys.import_module = import_only_loaded
-    for name in ("_native.keys", "_native.dtypes", "cluster.restore", "checkpoints."):
+    for name in ("_native.values.keys", "_native.values.dtypes", "cluster.restore", "checkpoints."):
         for module in [each for each in sys.modules if each.startswith(f"dsm_native.{name}")]:
             instrument(atheris, sys.modules[module])
     reader = TARGETS[target][0]

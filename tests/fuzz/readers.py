@@ -21,11 +21,11 @@ import uuid
 import numpy as np
 
 import dsm_native as dsm
-from dsm_native._native.frames import FRAME_PAYLOAD_MAX, FrameBuffer, frame_bytes_padded
-from dsm_native._native.handle import Handle
-from dsm_native._native.mirror import encoded_key
-from dsm_native._native.record_codec import dumps, loads
-from dsm_native._native.reload import key_of
+from dsm_native._native.checkpoints.frames import FRAME_PAYLOAD_MAX, FrameBuffer, frame_bytes_padded
+from dsm_native._native.checkpoints.reload import key_of
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.regions.mirror import encoded_key
+from dsm_native._native.values.record_codec import dumps, loads
 from dsm_native.checkpoints.frames import FrameReader
 from dsm_native.checkpoints.saved import SavedCheckpoint
 from dsm_native.cluster.restore import Loader

@@ -14,7 +14,7 @@ from campaigns import length
 from readers import join_frames, read_checkpoint, sample_checkpoints, split_frames
 
 import dsm_native as dsm
-from dsm_native._native.frames import hash64
+from dsm_native._native.checkpoints.frames import hash64
 from dsm_native.checkpoints.directory import read_manifest
 
 SEED = int(os.environ.get("DSM_SEED", "27"))

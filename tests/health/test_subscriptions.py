@@ -12,7 +12,7 @@ from members import beside_the_exit, kinds, serving
 from processes import eventually, said, started
 
 import dsm_native as dsm
-from dsm_native._native.members import report_exit
+from dsm_native._native.cluster.members import report_exit
 
 DEATH = ["dead", "repaired", "replaced"]
 

@@ -14,7 +14,7 @@ from processes import eventually
 from segments import KEYS, Segment, filled, is_whole, needle, value_of
 
 import dsm_native as dsm
-from dsm_native._native.members import areas
+from dsm_native._native.cluster.members import areas
 
 # Only the segment that is taken over is scrubbed.
 OPTIONS = {"stripes": 64, "scrub_bytes_per_s": 0, "faults": True}

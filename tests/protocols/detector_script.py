@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsm_native._native.detector import Detector, LocalHealth, MembershipNode, Observer
+from dsm_native._native.testing.detector import Detector, LocalHealth, MembershipNode, Observer
 from dsm_native.testing.node_script import NodeScript
 
 _MS = 1_000

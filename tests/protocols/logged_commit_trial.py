@@ -13,7 +13,7 @@ from typing import Any
 from logged_commit_invariants import Atomicity, NonBlocking, TransactionClient
 from trial import Finally, Outcome, Trial, outcome_of
 
-from dsm_native._native.two_phase import DecisionWord, Options
+from dsm_native._native.testing.two_phase import DecisionWord, Options
 from dsm_native.testing.faults import Fault, random_plan
 from dsm_native.testing.invariants import Invariant
 from dsm_native.testing.network import Conditions

@@ -8,7 +8,7 @@ from typing import Any
 
 from trial import Finally, Outcome, Trial, outcome_of
 
-from dsm_native._native.detector import MembershipNode
+from dsm_native._native.testing.detector import MembershipNode
 from dsm_native.testing.faults import Fault, random_plan
 from dsm_native.testing.invariants import Invariant
 from dsm_native.testing.network import Conditions

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from dsm_native._native.paxos import Step, expand, majority, shrink
+from dsm_native._native.testing.paxos import Step, expand, majority, shrink
 from dsm_native.testing.node_script import NodeScript
 from dsm_native.testing.paxos_node import PaxosNode, RegisterNode
 

@@ -13,7 +13,7 @@ from typing import Any
 from paxos_invariants import CHANGES, LinearizableLists, PromiseKept, RegisterClient
 from trial import Finally, Outcome, Trial, outcome_of
 
-from dsm_native._native.paxos import majority
+from dsm_native._native.testing.paxos import majority
 from dsm_native.testing.faults import Fault, random_plan
 from dsm_native.testing.network import Conditions
 from dsm_native.testing.paxos_node import RegisterNode

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from typing import Any
 
-from dsm_native._native.raft import Raft, RaftApplied, RaftSnapshot
+from dsm_native._native.testing.raft import Raft, RaftApplied, RaftSnapshot
 from dsm_native.testing.invariants import Invariant
 from dsm_native.testing.protocol import Outputs
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsm_native._native.raft import Raft, RaftEntry, RaftRefusedError
+from dsm_native._native.testing.raft import Raft, RaftEntry, RaftRefusedError
 from dsm_native.testing.node_script import NodeScript
 from dsm_native.testing.protocol import Outputs
 

@@ -6,7 +6,7 @@ by one election timeout.
 
 from __future__ import annotations
 
-from dsm_native._native.raft import Raft, RaftApplied, RaftEntry, RaftMessage
+from dsm_native._native.testing.raft import Raft, RaftApplied, RaftEntry, RaftMessage
 
 ELECTION = 10
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dsm_native._native.replicas import Item, Version
+from dsm_native._native.testing.replicas import Item, Version
 from dsm_native.testing.node_script import NodeScript
 from dsm_native.testing.protocol import Message
 from dsm_native.testing.replica_node import ReplicaNode

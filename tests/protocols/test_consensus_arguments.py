@@ -6,9 +6,9 @@ import pytest
 from two_phase import Coordinator, Options, Participant, TwoPhaseMessage
 
 import dsm_native as dsm
-from dsm_native._native.paxos import Acceptor, Identity, PaxosMessage, Register, majority
-from dsm_native._native.paxos import Options as PaxosOptions
-from dsm_native._native.raft import (
+from dsm_native._native.testing.paxos import Acceptor, Identity, PaxosMessage, Register, majority
+from dsm_native._native.testing.paxos import Options as PaxosOptions
+from dsm_native._native.testing.raft import (
     Raft,
     RaftEntry,
     RaftMembership,

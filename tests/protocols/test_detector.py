@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsm_native._native.detector import (
+from dsm_native._native.testing.detector import (
     Detector,
     LocalHealth,
     Observer,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsm_native._native.two_phase import (
+from dsm_native._native.testing.two_phase import (
     Coordinator,
     DecisionWord,
     Options,

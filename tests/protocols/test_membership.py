@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from membership_trial import FAST, MS, cluster, states
 
-from dsm_native._native.detector import MembershipMessage, MembershipNode, MemberUpdate
+from dsm_native._native.testing.detector import MembershipMessage, MembershipNode, MemberUpdate
 from dsm_native.testing.faults import Fault
 from dsm_native.testing.protocol import CLIENT, Message
 

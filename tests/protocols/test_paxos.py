@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dsm_native._native.paxos import (
+from dsm_native._native.testing.paxos import (
     Acceptor,
     Ballot,
     Identity,

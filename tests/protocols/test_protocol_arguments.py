@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import dsm_native as dsm
-from dsm_native._native.detector import Detector, LocalHealth, Observer
+from dsm_native._native.testing.detector import Detector, LocalHealth, Observer
 
 NAN = float("nan")
 # For a number, each of these is wrong in every place below.

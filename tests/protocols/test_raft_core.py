@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from raft_stepping import Stepper, accept, deliver, log_of
 
-from dsm_native._native.raft import Raft, RaftEntry, RaftMessage, RaftRefusedError
+from dsm_native._native.testing.raft import Raft, RaftEntry, RaftMessage, RaftRefusedError
 
 
 def leader(voters=(0, 1, 2), **settings):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 from raft_stepping import ELECTION, Stepper, accept, deliver, log_of, terms_of
 
-from dsm_native._native.raft import RaftEntry
+from dsm_native._native.testing.raft import RaftEntry
 
 
 def in_role(role):

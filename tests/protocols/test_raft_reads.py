@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from raft_stepping import Stepper
 
-from dsm_native._native.raft import RaftRead, RaftRefusedError
+from dsm_native._native.testing.raft import RaftRead, RaftRefusedError
 
 PROMISING = {"election_timeout_us": 1000, "heartbeat_us": 100, "check_quorum": True}
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dsm_native._native.replicas import (
+from dsm_native._native.testing.replicas import (
     DigestTree,
     Exchange,
     Item,

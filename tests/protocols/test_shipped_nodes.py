@@ -9,7 +9,7 @@ from logged_commit_trial import TwoPhaseTrial
 from membership_trial import MembershipTrial
 from replica_trial import ReplicaTrial
 
-from dsm_native._native.paxos import majority
+from dsm_native._native.testing.paxos import majority
 from dsm_native.testing import CLIENT, NOTHING, Conditions, Message, Simulation, random_plan
 from dsm_native.testing.paxos_node import PaxosNode, RegisterNode
 from dsm_native.testing.raft_node import RaftNode

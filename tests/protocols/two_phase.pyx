@@ -8,7 +8,7 @@ are microseconds. Errors: UsageError (a ValueError) for an argument out of its r
 that does not fit the state; TypeError for one of another type.
 """
 
-include "../../dsm_native/_native/arguments.pxi"
+include "../../dsm_native/_native/testing/arguments.pxi"
 
 KINDS = ("", "prepare", "vote", "commit", "abort", "acknowledge")
 VOTES = ("", "yes", "no")

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from processes import run
 
 import dsm_native as dsm
-from dsm_native._native.dtypes import dtype_of, text_of
-from dsm_native._native.reload import key_of, place_of
+from dsm_native._native.checkpoints.reload import key_of, place_of
+from dsm_native._native.values.dtypes import dtype_of, text_of
 
 
 class Text(str):

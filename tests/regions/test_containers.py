@@ -8,8 +8,8 @@ import tracemalloc
 import numpy as np
 import pytest
 
-from dsm_native._native.members import sizes
-from dsm_native._native.payload import address
+from dsm_native._native.cluster.members import sizes
+from dsm_native._native.tasks.payload import address
 from dsm_native.shipping.pickling import pickled
 
 ROWS = 1 << 18

@@ -12,7 +12,7 @@ from children import Child
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native._native.mailbox import plain
+from dsm_native._native.tasks.mailbox import plain
 from dsm_native.regions import sessions
 from dsm_native.regions.hidden import cached_region
 

@@ -16,7 +16,7 @@ from children import Child
 from processes import eventually, run, said, started
 
 import dsm_native as dsm
-from dsm_native._native import event_loops
+from dsm_native._native.primitives import event_loops
 from dsm_native._native.waiting import pidfd_open
 
 

@@ -15,8 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import dsm_native as dsm
-from dsm_native._native.mirror import encoded_key
-from dsm_native._native.reload import key_of, place_of
+from dsm_native._native.checkpoints.reload import key_of, place_of
+from dsm_native._native.regions.mirror import encoded_key
 
 Point = namedtuple("Point", "x y")  # noqa: PYI024
 UTC = datetime.UTC

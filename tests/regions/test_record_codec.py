@@ -16,10 +16,10 @@ import uuid
 import pytest
 
 import dsm_native as dsm
-from dsm_native._native.keys import encoded
-from dsm_native._native.mirror import encoded_key
-from dsm_native._native.record_codec import dumps, loads
-from dsm_native._native.reload import key_of
+from dsm_native._native.checkpoints.reload import key_of
+from dsm_native._native.regions.mirror import encoded_key
+from dsm_native._native.values.keys import encoded
+from dsm_native._native.values.record_codec import dumps, loads
 
 SEED = int(os.environ.get("DSM_SEED", "23"))
 ROUNDS = 100_000 if os.environ.get("DSM_LONG") else 2_000

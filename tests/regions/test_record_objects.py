@@ -21,9 +21,9 @@ from processes import run
 from value_kinds import describe, random_value, through_pickle
 
 import dsm_native as dsm
-from dsm_native._native.keys import encoded
-from dsm_native._native.mirror import encoded_key, encoded_value
-from dsm_native._native.record_codec import dumps, loads
+from dsm_native._native.regions.mirror import encoded_key, encoded_value
+from dsm_native._native.values.keys import encoded
+from dsm_native._native.values.record_codec import dumps, loads
 
 SEED = int(os.environ.get("DSM_SEED", "32"))
 ROUNDS = 100_000 if os.environ.get("DSM_LONG") else 1_000

@@ -12,7 +12,7 @@ from processes import eventually
 from segments import SMALL, Segment
 
 import dsm_native as dsm
-from dsm_native._native.region import RegionCore
+from dsm_native._native.regions.region import RegionCore
 from dsm_native.regions.agreed_transaction import decisions
 
 NEEDLE = b"too long for a slot"

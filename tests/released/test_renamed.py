@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import pickle
+import pkgutil
 import typing
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -161,3 +162,16 @@ def test_a_dropped_delivery_is_requeued_with_a_warning(shared):
     queue.take(block=False).nack()
     with queue.take(block=False) as item:
         assert item == "job"
+
+
+@pytest.mark.parametrize(
+    ("former", "current", "name"),
+    [
+        ("reader", "regions.reader", "missing"),
+        ("cache", "caches.cache", "Calls"),
+        ("raft", "testing.raft", "RaftSnapshot"),
+    ],
+)
+def test_pickle_that_names_a_former_binding_is_loaded(former, current, name):
+    loaded = pickle.loads(f"cdsm_native._native.{former}\n{name}\n.".encode())
+    assert loaded is pkgutil.resolve_name(f"dsm_native._native.{current}:{name}")

@@ -62,7 +62,7 @@ def python() -> list[Path]:
 
 
 def skins() -> list[Path]:
-    return found("dsm_native/_native/*.p[yx][xdi]")
+    return found("dsm_native/_native/**/*.p[yx][xdi]")
 
 
 def tests() -> list[Path]:

@@ -88,8 +88,8 @@ def test_plain_assert_is_not_used_in_c(path):
 
 
 def test_every_extension_has_a_stub():
-    compiled = {path.stem for path in skins() if path.suffix == ".pyx"}
-    assert {path.stem for path in skins() if path.suffix == ".pyi"} == compiled
+    compiled = {path.with_suffix("") for path in skins() if path.suffix == ".pyx"}
+    assert {path.with_suffix("") for path in skins() if path.suffix == ".pyi"} == compiled
 
 
 def test_the_license_is_there():

@@ -97,7 +97,7 @@ def test_bindings_import_only_lower_layers(path):
             assert below or (module == "dsm_native" and rest.strip() == "import exceptions"), line
 
 
-@each([path for path in [*skins(), *python()] if path.parent.name == "_native"])
+@each([path for path in [*skins(), *python()] if "/_native/" in relative(path)])
 def test_the_bindings_call_upward_only_through_hooks(path):
     assert not re.search(r"""import_module\(\s*f?["'](?:dsm_native|\.)""", text(path))
 

@@ -21,8 +21,8 @@ from children import Child
 from corners import Corner
 
 import dsm_native as dsm
-from dsm_native._native import event_loops
-from dsm_native._native.listener import KeyWatch, Listener, ObjectWatch
+from dsm_native._native.primitives import event_loops
+from dsm_native._native.primitives.listener import KeyWatch, Listener, ObjectWatch
 from dsm_native.regions.stamped_wait import StampedWait
 
 PATIENCE_S = 20

@@ -16,7 +16,7 @@ from members import await_idle_nodes
 from processes import PATIENCE_S, eventually
 
 import dsm_native as dsm
-from dsm_native._native.worker_channel import AHEAD_BYTES
+from dsm_native._native.tasks.worker_channel import AHEAD_BYTES
 from dsm_native.joblib_backend import ClusterBackend
 from dsm_native.managed.results import AsyncResult
 from dsm_native.tasks import dispatcher, task_payloads

@@ -16,7 +16,7 @@ from journal import Journal
 from processes import eventually, node_pids, started
 
 import dsm_native as dsm
-from dsm_native._native.sync import named_objects
+from dsm_native._native.primitives.sync import named_objects
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, ledger, registry
 from dsm_native.sync import queues

@@ -20,7 +20,7 @@ from members import await_idle_nodes
 from processes import PATIENCE_S, eventually, started
 
 import dsm_native as dsm
-from dsm_native._native.worker_channel import Task
+from dsm_native._native.tasks.worker_channel import Task
 from dsm_native.tasks.payloads import Payloads
 
 

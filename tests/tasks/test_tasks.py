@@ -14,7 +14,7 @@ import pytest
 from processes import eventually, run
 
 import dsm_native as dsm
-from dsm_native._native.payload import arrays_again
+from dsm_native._native.tasks.payload import arrays_again
 from dsm_native.tasks.outcomes import RemoteTraceback
 
 

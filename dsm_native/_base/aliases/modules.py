@@ -119,6 +119,25 @@ MODULES = {
     "tasks.script_globals": "shipping.script_globals",
 }
 
+# Releases up to ee7526e2 had all bindings directly in `_native`. Pickles name some of them.
+_BINDINGS = {
+    "cluster": "check fork_holds handle members nodes ring",
+    "values": "codec dtypes keys pickles record_codec view",
+    "regions": "mirror reader region series transaction",
+    "caches": "cache",
+    "replication": "anti_entropy custom groups replica replica_reader vector_clock",
+    "arrays": "array array_directory array_notifier pages",
+    "primitives": "atomics lock queue rendezvous sync",
+    "tasks": "completion mailbox payload worker_channel worker_endpoint",
+    "checkpoints": "checkpoint frames reload",
+    "testing": "detector paxos raft replicas two_phase",
+}
+MODULES |= {
+    f"_native.{name}": f"_native.{package}.{name}"
+    for package, names in _BINDINGS.items()
+    for name in names.split()
+}
+
 # Single names that have left a module: "module:name" -> "module:name". An empty module is the root.
 MOVED = {
     "arrays:Array": ":Array",

@@ -1,0 +1,192 @@
+# The snapshot point of a checkpoint, and the scan that fills buffers with frames.
+#
+# All work per object runs in C without the GIL. Python handles only complete buffers.
+from cpython.bytes cimport PyBytes_AS_STRING
+from dsm_native._native.core cimport (
+    DSM_LOCK_SLICE_MS, DSM_RETRY, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_unref,
+    dsm_cluster_forked, dsm_cluster_ref, dsm_space, dsm_status, uint32_t, uint64_t,
+)
+from dsm_native._native.checkpoints.frames cimport FrameBuffer, dsm_frames
+from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.waiting cimport TimedCall
+from libc.stdlib cimport calloc, free
+from libcpp cimport bool as cbool
+
+import time
+
+from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
+
+
+cdef extern from "mem/cache_directory.h" nogil:
+    bint dsm_region_yields(const dsm_space *space, uint32_t region) noexcept
+
+cdef extern from "checkpoint/snapshot_point.h" nogil:
+    dsm_status dsm_snapshot_begin(dsm_call *call, uint64_t *number) noexcept
+    dsm_status dsm_snapshot_open(dsm_call *call, uint64_t number, uint64_t arrays_sum) noexcept
+    void dsm_preimage_reserve(dsm_call *call) noexcept
+    void dsm_snapshot_end(dsm_call *call, cbool clean) noexcept
+    cbool dsm_snapshot_invalid(const dsm_space *space, uint64_t number) noexcept
+
+
+cdef extern from "array/array_directory.h" nogil:
+    uint64_t dsm_array_directory_sum(const dsm_space *space) noexcept
+
+
+cdef extern from "checkpoint/scan.h" nogil:
+    ctypedef struct dsm_checkpoint_scan:
+        uint32_t stripe
+        uint64_t objects
+        uint64_t value_bytes
+        uint64_t stripes
+    void dsm_checkpoint_scan_init(const dsm_space *space, dsm_checkpoint_scan *scan,
+                                  uint64_t number,
+                                  const uint64_t *gens_before, uint64_t *gens) noexcept
+    dsm_status dsm_checkpoint_scan_fill(dsm_call *call, dsm_checkpoint_scan *scan,
+                                        dsm_frames *frames,
+                                        cbool *done) noexcept
+    void dsm_checkpoint_scan_drop(dsm_space *space, dsm_checkpoint_scan *scan) noexcept
+
+
+BUSY_PAUSE_S = 0.005
+
+
+def is_evictable(Handle handle, uint32_t region):
+    """Return whether the region holds a cache whose entries are evicted when the store is full."""
+    handle_ready(handle)
+    return dsm_region_yields(handle.space, region)
+
+
+cdef class Cut:
+    """A checkpoint in progress. Call `begin`, `open`, `fill` until it is done, and `end`."""
+
+    cdef Handle handle
+    cdef dsm_cluster *cluster
+    cdef dsm_checkpoint_scan *scan
+    cdef uint64_t *gens
+    cdef object before
+    cdef readonly uint64_t number
+    cdef bint taken, done
+
+    def __cinit__(self, Handle handle):
+        handle_ready(handle)
+        self.handle = handle
+        self.cluster = handle.cluster
+        dsm_cluster_ref(self.cluster)
+        self.scan = <dsm_checkpoint_scan *>calloc(1, sizeof(dsm_checkpoint_scan))
+        self.gens = <uint64_t *>calloc(handle.space.stripe_count, sizeof(uint64_t))
+        if self.scan == NULL or self.gens == NULL:
+            raise MemoryError
+
+    def __dealloc__(self):
+        if self.cluster != NULL:
+            self.end()
+            dsm_cluster_unref(self.cluster)
+        free(self.scan)
+        free(self.gens)
+
+    def begin(self, timeout=None):
+        """Claim the right to take a checkpoint. Waits while another one is in progress."""
+        cdef TimedCall timed_call = TimedCall(self.handle, timeout)
+        cdef dsm_call *call = &timed_call.raw
+        cdef dsm_status status
+        while True:
+            call.wait_ms = timed_call.slice_ms()
+            with nogil:
+                status = dsm_snapshot_begin(call, &self.number)
+            try:
+                if timed_call.done(status, "checkpoint"):
+                    self.taken = True
+                    return
+            except LockTimeoutError:
+                if call.fault.stripe >= 0:
+                    raise
+                raise LockTimeoutError(
+                    f"cannot start a checkpoint of cluster {self.handle.name!r}: pid "
+                    f"{call.fault.process.pid} is taking a checkpoint and did not "
+                    f"finish within {timed_call.limit:.3g} s; retry later or with a "
+                    "longer timeout") from None
+            time.sleep(BUSY_PAUSE_S)
+
+    @property
+    def arrays_sum(self):
+        """Return a value for `open` that changes when any array is created, resized or deleted."""
+        return dsm_array_directory_sum(&self.cluster.space)
+
+    def open(self, uint64_t arrays_sum, before=None):
+        """Set the snapshot point. Return False if the arrays have changed since `arrays_sum`.
+
+        `before` holds the packed generations of the previous checkpoint, or is None.
+        """
+        cdef TimedCall timed_call = TimedCall(self.handle)
+        cdef dsm_status status
+        cdef uint64_t *gens_before = NULL
+        if before is not None:
+            if len(before) != 8 * self.cluster.space.stripe_count:
+                raise UsageError(
+                    "cannot take an incremental checkpoint: the previous generations have "
+                    f"{len(before)} bytes, which does not match the number of stripes")
+            self.before = bytes(before)
+            gens_before = <uint64_t *>PyBytes_AS_STRING(self.before)
+        while True:
+            with nogil:
+                status = dsm_snapshot_open(&timed_call.raw, self.number, arrays_sum)
+            if status == DSM_RETRY:
+                return False
+            if timed_call.done(status, "checkpoint"):
+                break
+        # Every region that was created before the snapshot point is visible now.
+        dsm_checkpoint_scan_init(&self.cluster.space, self.scan, self.number, gens_before,
+                                 self.gens)
+        return True
+
+    def fill(self, FrameBuffer buffer):
+        """Add frames to the buffer. Return True when all stripes are done."""
+        cdef TimedCall timed_call = TimedCall(self.handle)
+        cdef dsm_status status
+        cdef cbool done = False
+        while True:
+            with nogil:
+                dsm_preimage_reserve(&timed_call.raw)
+                status = dsm_checkpoint_scan_fill(&timed_call.raw, self.scan, &buffer.frames, &done)
+            if timed_call.done(status, "checkpoint"):
+                break
+        self.check()
+        self.done = done
+        return done
+
+    @property
+    def identity(self):
+        """Return the cluster's identifying number and its hash seed."""
+        return self.cluster.space.config.cluster_id, self.cluster.space.config.hash_seed
+
+    def check(self):
+        """Raise StoreFullError if a value that a writer replaced could not be preserved."""
+        if dsm_snapshot_invalid(&self.cluster.space, self.number):
+            raise StoreFullError(
+                f"checkpoint of cluster {self.handle.name!r} failed: /dev/shm or the reserved "
+                "segment has no space for the values that writers replaced meanwhile. The "
+                "cluster is unchanged; add memory, or take checkpoints when fewer writes occur"
+            )
+
+    @property
+    def generations(self):
+        """Return the packed generations of all stripes at the snapshot point."""
+        return (<char *>self.gens)[:8 * self.cluster.space.stripe_count]
+
+    @property
+    def totals(self):
+        """Return the numbers of objects, value bytes and stripes that were written."""
+        return self.scan.objects, self.scan.value_bytes, self.scan.stripes
+
+    def end(self):
+        """End the checkpoint and free the preserved values. Calling this again does nothing."""
+        cdef dsm_call call
+        if not self.taken:
+            return
+        self.taken = False
+        if dsm_cluster_forked(self.cluster):
+            return  # the checkpoint continues in the parent process
+        call = dsm_call_make(&self.cluster.space, DSM_LOCK_SLICE_MS)
+        with nogil:
+            dsm_checkpoint_scan_drop(&self.cluster.space, self.scan)
+            dsm_snapshot_end(&call, self.done)

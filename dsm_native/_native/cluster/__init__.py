@@ -1,0 +1,9 @@
+"""Bindings for a cluster as a whole: its handle, processes and health.
+
+Modules:
+    handle            creating, attaching to and closing a cluster
+    nodes             the node table, stripe placement and rebalancing
+    members           events, and starting and signaling node processes
+    check             verification, repair and losses
+    ring              the consistent hash ring
+"""

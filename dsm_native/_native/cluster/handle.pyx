@@ -1,0 +1,507 @@
+# A process's handle on a cluster: create, attach, close, fork and status queries.
+#
+# The handle holds one reference to the C cluster. Views hold others, so mappings outlive close().
+# Methods release the GIL only while they wait. Any number of threads may share a handle.
+from dsm_native._native.core cimport (
+    DSM_ARENA_PAGE_BYTES, DSM_CORRUPT, DSM_LINGER_FOREVER, DSM_NOBODY, DSM_NODES_MAX, DSM_OK,
+    dsm_space_slots, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE,
+    DSM_PARTICIPANT_OWNER, DSM_REGIONS_MAX, DSM_RETRY, DSM_VISITOR, dsm_arena_usage,
+    dsm_arena_usage_read, dsm_call, dsm_call_make, dsm_cluster, dsm_cluster_attach,
+    dsm_cluster_create, dsm_cluster_detach, dsm_cluster_enter, dsm_cluster_exit,
+    dsm_cluster_fork_end, dsm_cluster_fork_join, dsm_cluster_fork_prepare, dsm_cluster_forked,
+    dsm_cluster_ready, dsm_cluster_reveal, dsm_cluster_running, dsm_cluster_stop,
+    dsm_cluster_stopping, dsm_cluster_unlink_own, dsm_fault, dsm_node_objects, dsm_nodes_catch_up,
+    dsm_nodes_epoch, dsm_options, dsm_os_monotonic_ns, dsm_os_process_alive, dsm_os_process_state,
+    dsm_participant_info, dsm_participant_read, dsm_region_name, dsm_region_open,
+    dsm_region_settings, dsm_service_start, dsm_space, dsm_space_present, dsm_status,
+    uint32_t, uint64_t,
+)
+from dsm_native._native.faults cimport fault_error
+from dsm_native._native.cluster.members cimport dsm_lifetime_hand_over
+from libc.stdlib cimport atexit
+from libc.string cimport memset
+import os
+import threading
+import time
+import weakref
+
+from dsm_native._native.cluster.fork_holds import ForkHolds
+from dsm_native._native.upstream import call_before_immediate_exit
+from dsm_native.exceptions import ClosedError, CorruptError, LockTimeoutError, UsageError
+
+cdef extern from "mem/user.h" nogil:
+    unsigned dsm_user_claim(const dsm_space *space) noexcept
+    unsigned dsm_user_find(const char *cluster) noexcept
+
+# The clusters that this process is a client of, for an exit that does not close them. The C library
+# may call `announce_exit` without the GIL, so no cluster is freed once that has started.
+cdef extern from * nogil:
+    """
+    #include "node/report.h"
+    #define DSM__JOINED_MAX 256
+    static _Atomic(dsm_cluster *) dsm__joined[DSM__JOINED_MAX];
+    static atomic_bool dsm__exiting;
+
+    static void dsm__replace_joined(dsm_cluster *before, dsm_cluster *after) {
+      for (int i = 0; i < DSM__JOINED_MAX; i++) {
+        dsm_cluster *expected = before;
+        if (atomic_compare_exchange_strong(&dsm__joined[i], &expected, after)) return;
+      }
+    }
+
+    static void dsm__announce_exit(void) {
+      atomic_store(&dsm__exiting, true);
+      for (int i = 0; i < DSM__JOINED_MAX; i++) {
+        dsm_cluster *cluster = atomic_load(&dsm__joined[i]);
+        if (cluster && !dsm_cluster_forked(cluster)) dsm_report_closed(&cluster->space);
+      }
+    }
+
+    static void dsm__leave(dsm_cluster *cluster) {
+      dsm__replace_joined(cluster, NULL);
+      if (!atomic_load(&dsm__exiting)) dsm_cluster_leave(cluster);
+    }
+    """
+    void replace_joined "dsm__replace_joined"(dsm_cluster *before, dsm_cluster *after) noexcept
+    void announce_exit "dsm__announce_exit"() noexcept
+    void leave_cluster "dsm__leave"(dsm_cluster *cluster) noexcept
+
+handles = weakref.WeakSet()  # those of this process that are open
+cdef bint ending = False
+cdef bint exits_are_announced = False
+cdef object reopen_named = None
+cdef object close_named = None
+cdef double TIMEOUT_S = 30
+cdef double POLL_S = 0.001
+
+VISITOR = DSM_VISITOR
+FOREVER_MS = DSM_LINGER_FOREVER
+cdef str FORK_HOLDS = ForkHolds.KEY
+ON_REJOIN = "on rejoin"  # in `Handle.kept`: a forked child calls it with the handle
+
+
+def end_with_interpreter():
+    """From now on, block daemon threads that use a closed handle instead of raising in them."""
+    global ending
+    ending = True
+
+
+def on_fork(reopen, close):
+    """Register the functions that reopen a handle's named objects and close its dropped ones."""
+    global reopen_named, close_named
+    reopen_named, close_named = reopen, close
+
+
+def _announce_exit():
+    announce_exit()
+
+
+cdef int announce_exits_of(Handle handle) except -1:
+    # Arranges that `exit` and `os._exit` are not recorded as the death of this client.
+    global exits_are_announced
+    replace_joined(handle.cluster, NULL)
+    replace_joined(NULL, handle.cluster)
+    if not exits_are_announced:
+        exits_are_announced = True
+        atexit(announce_exit)
+        call_before_immediate_exit(_announce_exit)
+    return 0
+
+
+def find_user(str name):
+    """Return the user id in the file names of the cluster of that name.
+
+    A process that has the cluster open and has dropped root first obtains its files (mem/user.h).
+    """
+    cdef Handle handle
+    for reference in list(handles.data):
+        handle = reference()
+        if handle is not None and handle.name == name and handle.cluster != NULL:
+            if dsm_cluster_running(handle.cluster):
+                dsm_user_claim(handle.space)
+    encoded = os.fsencode(name)
+    return dsm_user_find(encoded)
+
+
+cdef int wait_for_maker(str name, double began) except -1:
+    # Another process is creating or stopping a cluster of that name, which takes milliseconds.
+    if time.monotonic() - began > TIMEOUT_S:
+        from dsm_native._native.cluster.file_holders import describe_holders
+
+        control = f"/dev/shm/dsm-{find_user(name)}-{name.replace('-', '+')}"
+        raise LockTimeoutError(
+            f"cannot open cluster {name!r}: it has been starting or stopping for {TIMEOUT_S:g} "
+            "s; if the process that does this is stopped, continue or kill it"
+            + describe_holders(control)
+        )
+    time.sleep(POLL_S)
+    return 0
+
+
+cdef int hold_daemon() except -1:
+    # Python freezes daemon threads at exit, but handles are closed slightly earlier. A daemon
+    # thread that used one would print a traceback during an orderly exit. The package's own threads
+    # exit by themselves and are joined.
+    cdef object thread = threading.current_thread()
+    while ending and thread.daemon and not getattr(thread, "ends_with_cluster", False):
+        time.sleep(1)
+    return 0
+
+
+cdef class Handle:
+    """A process's attachment to one cluster. Use `dsm_native.Cluster` and `attach` instead."""
+
+    def __cinit__(self):
+        self.fork_slot, self.regions = DSM_NOBODY, {}
+        self.lock_timeout, self.named, self.dropped, self.kept = 10.0, {}, [], {}
+
+    def __dealloc__(self):
+        if self.cluster == NULL:
+            return
+        # Stops the cluster of an owner that forgot to close it, or was interrupted first.
+        if self.owner and not dsm_cluster_forked(self.cluster) and not self.detached:
+            dsm_cluster_stop(self.cluster)
+            dsm_cluster_unlink_own(self.cluster)
+        leave_cluster(self.cluster)
+
+    @staticmethod
+    def create(str name, uint32_t nodes, uint32_t replicas, uint32_t stripes,
+               uint64_t segment_bytes, watching, uint64_t hash_seed=0, uint32_t scrub_kib_per_s=0,
+               linger_ms=None, uint32_t virtual_nodes=0, uint32_t workers=0):
+        """Create all segments, with the caller as the owner. This takes a few milliseconds.
+
+        With `linger_ms`, the cluster has no owner, and stops that long after its last process has
+        left. `watching` holds the numbers of `packed` in health/detection.py. With the seed of an
+        earlier cluster, no process can attach until `reveal` is called. If `workers` exceeds the
+        limit of nodes, the further ids belong to workers that store nothing.
+        """
+        cdef Handle self = Handle()
+        cdef dsm_options options
+        cdef dsm_fault fault
+        cdef dsm_status status
+        encoded = name.encode()
+        options.name = encoded
+        options.node_count = nodes
+        options.worker_count = workers
+        options.replicas = replicas
+        options.stripe_count = stripes
+        options.node_segment_bytes = segment_bytes
+        options.hash_seed = hash_seed
+        options.virtual_nodes = virtual_nodes
+        options.scrub_kib_per_s = scrub_kib_per_s
+        (options.detection.heartbeat_ms, options.detection.suspect_ms,
+         options.detection.timeout_ms, options.detection.accrual,
+         options.detection.phi_suspect_milli, options.detection.phi_dead_milli,
+         options.detection.pause_ms, options.detection.recovery,
+         options.detection.faults) = watching
+        options.ownerless = linger_ms is not None
+        options.linger_ms = linger_ms or 0
+        began = time.monotonic()
+        while True:
+            with nogil:
+                status = dsm_cluster_create(&options, &self.cluster, &fault)
+            if status != DSM_RETRY:
+                break
+            wait_for_maker(name, began)
+        if status != DSM_OK:
+            self.cluster = NULL
+            raise fault_error(status, &fault, name, 0)
+        self.owner = linger_ms is None
+        self.detached = not self.owner
+        self.set_up(name)
+        if not self.owner:
+            announce_exits_of(self)
+        return self
+
+    @staticmethod
+    def attach(str name, int node=-1):
+        """Map the segments of a running cluster. Waits while the cluster is being created.
+
+        A node's own process passes its id as `node`. A VISITOR does not keep the cluster alive.
+        """
+        cdef Handle self = Handle()
+        cdef dsm_fault fault
+        cdef dsm_status status
+        encoded = name.encode()
+        cdef const char *text = encoded
+        find_user(name)
+        began = time.monotonic()
+        while True:
+            with nogil:
+                status = dsm_cluster_attach(text, node, &self.cluster, &fault)
+            if status != DSM_RETRY:
+                break
+            wait_for_maker(name, began)
+        if status != DSM_OK:
+            self.cluster = NULL
+            raise fault_error(status, &fault, name, 2.0)
+        self.set_up(name)
+        if node < 0:
+            announce_exits_of(self)
+        return self
+
+    def set_up(self, str name):
+        self.name = name
+        self.space = &self.cluster.space
+        handles.add(self)
+
+    cdef int refuse(self) except -1:
+        if self.cluster == NULL or not dsm_cluster_running(self.cluster):
+            hold_daemon()
+        if self.cluster == NULL:
+            raise ClosedError(f"cluster {self.name!r} is closed in this process")
+        if dsm_cluster_forked(self.cluster):
+            self.rejoin()
+        if dsm_cluster_stopping(self.cluster):
+            raise ClosedError(f"cluster {self.name!r} has stopped")
+        if not dsm_cluster_running(self.cluster):
+            raise CorruptError(
+                f"cannot use cluster {self.name!r}: its control segment is corrupt; close it in "
+                "the process that created it, and create it again"
+            )
+        return 0
+
+    def rejoin(self):
+        """In a forked child, join under a new identity and reuse the inherited mappings."""
+        cdef dsm_fault fault
+        cdef uint32_t slot = self.fork_slot
+        if self.cluster == NULL or not dsm_cluster_forked(self.cluster):
+            return
+        self.fork_slot = DSM_NOBODY
+        self.owner = False
+        cdef dsm_status status = dsm_cluster_fork_join(self.cluster, slot, &fault)
+        if status != DSM_OK:
+            raise fault_error(status, &fault, self.name, 2.0)
+        self.opening = 0  # the threads that were opening an object are the parent's
+        if self.named:
+            reopen_named(self)
+        self.dropped = []
+        if FORK_HOLDS in self.kept:
+            self.kept.pop(FORK_HOLDS).close()
+        announce_exits_of(self)
+        if ON_REJOIN in self.kept:
+            self.kept[ON_REJOIN](self)
+
+    def prepare_fork(self):
+        if self.cluster == NULL:
+            return
+        if self.named and not dsm_cluster_forked(self.cluster):
+            close_named(self)
+            self.kept.setdefault(FORK_HOLDS, ForkHolds()).add(list(self.named))
+        self.fork_slot = dsm_cluster_fork_prepare(self.cluster)
+
+    def inherit_pins(self):
+        if self.cluster != NULL:
+            dsm_cluster_fork_end(self.cluster)
+        if self.fork_slot != DSM_NOBODY:
+            self.rejoin()
+
+    def forget_fork(self):
+        if self.cluster != NULL:
+            dsm_cluster_fork_end(self.cluster)
+        self.fork_slot = DSM_NOBODY
+        if FORK_HOLDS in self.kept:
+            self.kept[FORK_HOLDS].finish_fork()
+
+    def close(self):
+        """Leave the cluster. Existing views stay valid. Calling this again does nothing."""
+        cdef dsm_cluster *cluster = self.cluster
+        if cluster == NULL:
+            return
+        self.cluster = NULL
+        handles.discard(self)
+        with nogil:
+            leave_cluster(cluster)
+        if FORK_HOLDS in self.kept:
+            self.kept.pop(FORK_HOLDS).close()
+
+    @property
+    def closed(self):
+        return self.cluster == NULL or dsm_cluster_stopping(self.cluster)
+
+    @property
+    def node_count(self):
+        self.refuse()
+        return self.space.node_count
+
+    @property
+    def worker_count(self):
+        """The number of node ids, including those of workers that store nothing."""
+        self.refuse()
+        cdef uint32_t most = self.space.layout.worker_max
+        return most if most > DSM_NODES_MAX else self.space.node_count
+
+    @property
+    def epoch(self):
+        """The version of the node table, which grows by one with each change."""
+        self.refuse()
+        return dsm_nodes_epoch(self.space)
+
+    @property
+    def replicas(self):
+        self.refuse()
+        return self.space.replicas
+
+    @property
+    def stripes(self):
+        self.refuse()
+        return self.space.stripe_count
+
+    @property
+    def participant(self):
+        """This process's slot in the participant table. A forked child gets its own."""
+        self.refuse()
+        return self.space.participant
+
+    def incarnation(self):
+        """The number of processes that have used this participant slot, including this one."""
+        self.refuse()
+        cdef dsm_participant_info info
+        dsm_participant_read(self.space, self.space.participant, &info)
+        return info.incarnation
+
+    @property
+    def forked(self):
+        """Whether this handle was inherited through a fork and has not been used since."""
+        return self.cluster != NULL and dsm_cluster_forked(self.cluster)
+
+    def start_service(self, int node=-1):
+        """Start the native service thread. Return a descriptor that signals when to stop."""
+        cdef int stopping = -1
+        cdef dsm_fault fault
+        cdef dsm_status status = dsm_service_start(self.cluster, node, &stopping)
+        if status != DSM_OK:
+            fault = dsm_call_make(self.space, 0).fault
+            raise fault_error(status, &fault, self.name, 0)
+        return stopping
+
+    def ready(self):
+        dsm_cluster_ready(self.cluster)
+
+    def reveal(self):
+        """Allow other processes to attach."""
+        self.refuse()
+        dsm_cluster_reveal(self.cluster)
+
+    def stop(self):
+        if self.cluster != NULL:
+            dsm_cluster_stop(self.cluster)
+
+    def hand_over(self):
+        """Hand the cluster over to its other processes, if any, when the owner exits unclosed."""
+        self.detached |= self.cluster != NULL and dsm_lifetime_hand_over(self.cluster)
+        return bool(self.detached)
+
+    def detach(self):
+        self.refuse()
+        dsm_cluster_detach(self.cluster)
+        self.detached = True
+
+    def unlink(self):
+        if self.cluster != NULL:
+            dsm_cluster_unlink_own(self.cluster)
+
+    def open_region(self, str name, uint32_t replicas, bint allow_pickle, bint match):
+        """Open or create a region, and return (index, replicas, allow_pickle)."""
+        self.refuse()
+        cdef dsm_call call = dsm_call_make(self.space, <uint32_t>(self.lock_timeout * 1000))
+        cdef dsm_region_settings settings, actual
+        cdef dsm_status status
+        encoded = name.encode()
+        cdef const char *text = encoded
+        cdef uint32_t length = <uint32_t>len(encoded), region = 0
+        memset(&settings, 0, sizeof(settings))
+        settings.first = self.region_numbers().get(name, len(self.regions))
+        settings.replicas = replicas
+        settings.allow_pickle = allow_pickle
+        cdef dsm_cluster *cluster = self.cluster
+        dsm_cluster_enter(cluster)
+        with nogil:
+            status = dsm_region_open(&call, text, length, &settings, match, &region, &actual)
+            dsm_cluster_exit(cluster)
+        if status != DSM_OK:
+            raise fault_error(status, &call.fault, name, self.lock_timeout)
+        return region, actual.replicas, bool(actual.allow_pickle)
+
+    def region_numbers(self):
+        """Return the shared dict from region names to numbers, which any thread may extend."""
+        self.refuse()
+        cdef char text[64]
+        cdef uint32_t length = 0, i
+        for i in range(len(self.regions), DSM_REGIONS_MAX):
+            if not dsm_region_name(self.space, i, text, &length):
+                break
+            self.regions[text[:length].decode()] = i
+        return self.regions
+
+    def region_names(self):
+        """Return the names of all regions, in order of creation."""
+        return list(self.region_numbers())
+
+    def participants(self, bint clients=True):
+        """Return one dict per attached process, with its index, kind, node, pid and state.
+
+        Each process costs about 50 µs of system calls, so callers that poll should omit clients.
+        """
+        self.refuse()
+        cdef dsm_participant_info info
+        cdef uint32_t i
+        cdef uint64_t now = dsm_os_monotonic_ns()
+        kinds = {DSM_PARTICIPANT_OWNER: "owner", DSM_PARTICIPANT_NODE: "node",
+                 DSM_PARTICIPANT_FORKING: "client", DSM_PARTICIPANT_DEAD: "dead"}
+        found = []
+        for i in range(dsm_space_slots(self.space) if clients else self.space.layout.clients_first):
+            if not dsm_participant_read(self.space, i, &info):
+                continue
+            kind = kinds.get(info.kind, "client")
+            if kind == "dead":
+                kind = "owner" if i == 0 else "node"
+            alive = info.kind != DSM_PARTICIPANT_DEAD and dsm_os_process_alive(&info.process)
+            found.append({
+                "index": i, "kind": kind, "pid": info.process.pid, "incarnation": info.incarnation,
+                "node": info.node if kind == "node" else None, "alive": bool(alive),
+                "process_state": chr(dsm_os_process_state(&info.process)), "pins": info.pins,
+                "ready": bool(info.ready), "unserved": not info.ready and info.died_ns == 0,
+                "awaits": [word - 1 for word in info.awaits if word],
+                "beat_age_s": max(0, <double>now - <double>info.heartbeat_ns) / 1e9,
+            })
+        return found
+
+    def usage(self, uint32_t node):
+        """Return the approximate numbers of objects and bytes in a node's segment."""
+        self.refuse()
+        cdef dsm_call call = dsm_call_make(self.space, 0)
+        cdef dsm_arena_usage pages
+        dsm_nodes_catch_up(&call)
+        if node >= DSM_NODES_MAX or not dsm_space_present(self.space, node):
+            raise UsageError(f"cluster {self.name!r} has no node {node}")
+        cdef dsm_status status = dsm_arena_usage_read(&call, node, &pages)
+        if status == DSM_CORRUPT:  # until it is repaired or replaced
+            memset(&pages, 0, sizeof(pages))
+        elif status != DSM_OK:
+            raise fault_error(status, &call.fault, self.name, 0)
+        used = pages.total_pages - pages.free_pages - pages.unbacked_pages
+        return {"objects": dsm_node_objects(self.space, node),
+                "used_bytes": used * DSM_ARENA_PAGE_BYTES,
+                "free_bytes": pages.free_pages * DSM_ARENA_PAGE_BYTES,
+                "limbo_bytes": pages.limbo_pages * DSM_ARENA_PAGE_BYTES,
+                "reserved_bytes": pages.total_pages * DSM_ARENA_PAGE_BYTES}
+
+
+def close_all():
+    """At exit, leave each cluster that this process keeps alive, so that the last one is known.
+
+    A cluster that its owner did not close stops when its handle is freed.
+    """
+    for handle in list(handles):
+        if handle.detached or not handle.owner:
+            handle.close()
+
+
+def _for_each(method):
+    return lambda: [method(handle) for handle in list(handles)]
+
+
+os.register_at_fork(before=_for_each(Handle.prepare_fork),
+                    after_in_child=_for_each(Handle.inherit_pins),
+                    after_in_parent=_for_each(Handle.forget_fork))

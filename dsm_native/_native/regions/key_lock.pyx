@@ -1,0 +1,484 @@
+# Acquires and releases key locks: a binding of csrc/object/key_lock.h.
+#
+# An attempt holds the GIL unless another writer has the stripe's lock. Callers that are willing
+# to wait take turns (turns.pyx). dsm_native.regions.key_lock adds the wait of an asyncio task.
+cimport cython
+from cpython.exc cimport PyErr_CheckSignals
+from cpython.object cimport PyObject
+from dsm_native._native.values.codec cimport decode_key, encode_key
+from dsm_native._native.core cimport (
+    DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_VERSION_CONFLICT,
+    cbool, dsm_call, dsm_call_make, dsm_key, dsm_key_stripe, dsm_os_monotonic_ns, dsm_os_pause,
+    dsm_repair_request, dsm_space, dsm_status, uint8_t, uint16_t, uint32_t, uint64_t,
+)
+from dsm_native._native.faults cimport fault_error, raise_for
+from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.regions.region cimport RegionCore
+from dsm_native._native.primitives.turns cimport Turn, dsm_turn_claimed, dsm_turn_shm
+from dsm_native._native.waiting cimport Call, TimedCall
+from libc.math cimport INFINITY
+
+import os
+import sys
+import threading
+
+from dsm_native._native.primitives.sync import give_by, take_by
+from dsm_native._native.waiting import Awaited, process_alive, process_self
+from dsm_native.exceptions import DSMError, ForkedError, NotOwnerError, UsageError
+
+include "../greenlets.pxi"
+include "../thread_identity.pxi"
+
+
+cdef extern from "object/key_lock.h" nogil:
+    enum:
+        DSM_KEY_LOCK_KEY_BYTES
+    ctypedef struct dsm_key_holder_shm:
+        uint64_t pid
+        uint64_t start_ticks
+        uint64_t thread
+    dsm_status dsm_key_locks_open(dsm_call *call) noexcept
+    dsm_turn_shm *dsm_key_lock_turn(const dsm_space *space, uint32_t stripe) noexcept
+    dsm_status dsm_key_lock_holder(dsm_call *call, const dsm_key *key,
+                                   dsm_key_holder_shm *out) noexcept
+    dsm_status dsm_key_lock_take(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                                 const dsm_key_holder_shm *previous,
+                                 const dsm_key_holder_shm *self) noexcept
+    dsm_status dsm_key_lock_release(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                                    const dsm_key_holder_shm *self) noexcept
+    cbool dsm_key_lock_spin(const dsm_space *space, const dsm_key *key) noexcept
+    cbool dsm_key_lock_placed(const dsm_space *space, uint16_t region, uint32_t stripe,
+                              uint8_t *bytes, dsm_key *out) noexcept
+
+cdef extern from "stripe/change_notify.h" nogil:
+    void dsm_change_notify(dsm_space *space, uint32_t stripe) noexcept
+    uint32_t dsm_change_notify_arm(dsm_space *space, uint32_t stripe) noexcept
+    void dsm_change_notify_wait(dsm_space *space, uint32_t stripe, uint32_t armed,
+                                uint32_t wait_us) noexcept
+
+cdef extern from *:
+    """
+    static inline bool dsm__has_stamps(const dsm_space *space) {
+      return dsm_load_acquire_u64(&dsm_space_control(space)->clock) != 0;
+    }
+    """
+    bint dsm__has_stamps(const dsm_space *space) noexcept nogil
+
+cdef extern from *:
+    """
+    #define dsm__current_context() (PyThreadState_Get()->context)
+    """
+    PyObject *current_context "dsm__current_context"() noexcept  # of `contextvars`, or NULL
+
+cdef enum:
+    SPINS = 4  # lost races after which a waiter goes to sleep
+    RECHECK_S = 1  # how often a greenlet checks a holder that may have left the cluster
+    REPLACING_S = 2  # how long a change waits for a segment that is being replaced
+
+
+cdef dsm_key_holder_shm own_process  # its pid is 0 until first needed, and again after a fork
+cdef object plain_acquire = None, plain_release = None
+
+
+def inline_methods(acquire, release):
+    """Let `with` skip these two methods, which only call the core, unless they are replaced."""
+    global plain_acquire, plain_release
+    plain_acquire, plain_release = acquire, release
+
+
+def _forget_identity():
+    own_process.pid = 0
+
+
+os.register_at_fork(after_in_child=_forget_identity)
+
+
+cdef inline int identify(dsm_key_holder_shm *out) except -1:
+    if own_process.pid == 0:
+        pid, own_process.start_ticks = process_self()
+        own_process.pid = pid
+    out[0] = own_process
+    out.thread = thread_ident()
+    return 0
+
+
+cdef inline bint same_holder(const dsm_key_holder_shm *one,
+                             const dsm_key_holder_shm *other) noexcept:
+    return (one.pid == other.pid and one.thread == other.thread
+            and one.start_ticks == other.start_ticks)
+
+
+cdef inline object as_tuple(const dsm_key_holder_shm *holder):
+    return (holder.pid, holder.start_ticks, holder.thread) if holder.pid else None
+
+
+cdef inline dsm_status apply(dsm_call *call, const dsm_key *key, uint32_t replicas,
+                             const dsm_key_holder_shm *previous,
+                             const dsm_key_holder_shm *caller) noexcept nogil:
+    if previous == NULL:
+        return dsm_key_lock_release(call, key, replicas, caller)
+    return dsm_key_lock_take(call, key, replicas, previous, caller)
+
+
+@cython.final
+cdef class KeyLockTable:
+    """All key locks of a cluster. A lock's name is (number of its region, key)."""
+
+    cdef readonly RegionCore region  # its keys are the names
+    cdef Handle handle
+    cdef dict contexts  # hash of a lock that this process holds -> the context that acquired it
+
+    def __cinit__(self, RegionCore region not None):
+        cdef Call call = Call(region.handle)
+        call.check(dsm_key_locks_open(&call.raw), region.name)
+        self.region = region
+        self.handle = region.handle
+        self.contexts = {}
+
+    def names(self):
+        """Return the names of the locks that have a holder, whether it is alive or not."""
+        cdef uint8_t text[DSM_KEY_LOCK_KEY_BYTES]
+        cdef dsm_key key
+        cdef uint32_t stripe
+        names = list(self.region)
+        for stripe in range(self.handle.stripes):
+            handle_ready(self.handle)
+            if dsm_key_lock_placed(self.handle.space, self.region.index, stripe, text, &key):
+                names.append(decode_key(key.kind, text, key.length))
+        return names
+
+    def holder(self, tuple name):
+        """Return the (pid, start in clock ticks, thread) of a lock's holder, or None."""
+        cdef dsm_key key
+        cdef dsm_key_holder_shm holder
+        _keep = self.encode(name, &key)
+        self.read(&key, name, &holder)
+        return as_tuple(&holder)
+
+    cdef object encode(self, tuple name, dsm_key *key):
+        # Returns the object that owns the key's bytes.
+        cdef unsigned char scratch[8]  # tuple keys do not use it
+        handle_ready(self.handle)
+        return encode_key(name, scratch, self.handle, self.region.index, key)
+
+    cdef int read(self, const dsm_key *key, tuple name, dsm_key_holder_shm *out) except -1:
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        cdef dsm_status status = dsm_key_lock_holder(&call, key, out)
+        return 0 if status == DSM_OK else raise_for(status, &call, name)
+
+    cdef bint change(self, const dsm_key *key, tuple name, const dsm_key_holder_shm *previous,
+                     const dsm_key_holder_shm *caller) except -1:
+        # Takes the lock from `previous`, or releases it if that is NULL. Returns False if the lock
+        # has another holder.
+        cdef uint32_t replicas = self.region.replication_factor
+        cdef TimedCall timed_call = None
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        cdef dsm_status status = apply(&call, key, replicas, previous, caller)
+        if status == DSM_LOCK_TIMEOUT or status == DSM_CORRUPT:
+            timed_call = TimedCall(self.handle)
+        while timed_call is not None:
+            with nogil:
+                status = apply(&timed_call.raw, key, replicas, previous, caller)
+            if status == DSM_CORRUPT and timed_call.passed() < min(REPLACING_S, timed_call.limit):
+                with nogil:  # the coordinator is giving the node a new segment
+                    dsm_repair_request(timed_call.raw.space,
+                                       dsm_key_stripe(timed_call.raw.space, key.hash))
+                    dsm_os_pause(5000)
+                status = DSM_LOCK_TIMEOUT
+            if (status == DSM_VERSION_CONFLICT or status == DSM_NOT_FOUND
+                    or timed_call.done(status, name)):
+                break
+        if status != DSM_OK and status != DSM_VERSION_CONFLICT and status != DSM_NOT_FOUND:
+            raise fault_error(status, &call.fault, name, 0)
+        return status == DSM_OK
+
+
+@cython.final
+cdef class KeyTurn(Turn):
+    """A waiter's turn at a key lock."""
+
+    cdef uint32_t stripe
+
+    def __init__(self, KeyLockCore lock not None):
+        cdef Handle handle = lock.bind().handle
+        handle_ready(handle)
+        self.stripe = dsm_key_stripe(handle.space, lock.encoded.hash)
+        self.begin(handle, dsm_key_lock_turn(handle.space, self.stripe), lock.encoded.hash)
+
+    cdef void wake_others(self, bint acquired) noexcept:
+        if not acquired:
+            dsm_change_notify(self.handle.space, self.stripe)
+
+
+cdef class KeyLockCore:
+    """The native part of `dsm_native.KeyLock`.
+
+    Subclasses provide `acquire`, `release`, `_open_table` and `_watch_holder`. The `with` statement
+    is compiled, so that no exception from a signal handler leaves the lock held.
+    """
+
+    cdef readonly object _region
+    cdef readonly object _key
+    cdef public object owner_died
+    cdef readonly KeyLockTable _table  # None until the first use
+    cdef readonly tuple _name
+    cdef object key_memory
+    cdef dsm_key encoded
+    # The thread that acquired the lock through this object.
+    cdef dsm_key_holder_shm held
+    cdef uint64_t acquisitions
+
+    def __init__(self, region, key):
+        self._region = region
+        self._key = key
+
+    def _holder(self):
+        """Return the (pid, start in clock ticks, thread) of the holder, or None."""
+        return self.bind().holder(self._name)
+
+    cdef KeyLockTable bind(self):
+        # Encodes the lock's name on first use.
+        cdef KeyLockTable table = self._table
+        cdef dsm_key encoded
+        if table is not None:
+            return table
+        table = (<Handle?>self._region._handle).kept.get("key locks")
+        if table is None:
+            table = self._open_table()
+        name = self._region._number, self._key
+        memory = table.encode(name, &encoded)
+        with cython.critical_section(self):
+            if self._table is None:
+                self.encoded, self.key_memory, self._name = encoded, memory, name
+                self._table = table
+        return table
+
+    cdef bint attempt(self, const dsm_key_holder_shm *caller, bint spins,
+                      dsm_key_holder_shm *holder) except -1:
+        # Takes the lock if it is free or its holder is dead. Otherwise sets `holder`.
+        cdef KeyLockTable table = self.bind()
+        cdef int spins_left = SPINS if spins else 0
+        while True:
+            table.read(&self.encoded, self._name, holder)
+            if holder.pid == caller.pid and holder.start_ticks == caller.start_ticks:
+                return False
+            if holder.pid and spins_left:
+                spins_left -= 1
+                if dsm_key_lock_spin(table.handle.space, &self.encoded):
+                    continue
+            if holder.pid and process_alive(holder.pid, holder.start_ticks):
+                return False
+            if table.change(&self.encoded, self._name, holder, caller):
+                break
+        self.held = caller[0]
+        self.acquisitions += 1
+        if current_context() != NULL:
+            table.contexts[self.encoded.hash] = <object>current_context()
+        self.owner_died = holder.pid or None
+        if table.handle.cluster != NULL and dsm__has_stamps(table.handle.space):
+            try:
+                take_by(table.handle, holder.pid != 0, "key", *self._name)
+            except BaseException:
+                self.undo(caller)
+                raise
+        return True
+
+    cdef bint attempt_in_turn(self, const dsm_key_holder_shm *caller, Turn turn,
+                              dsm_key_holder_shm *holder, bint spins=False) except -1:
+        # Like `attempt`, unless an older waiter has a claim. `turn` is None before the wait.
+        cdef KeyLockTable table = self.bind()
+        cdef bint available
+        handle_ready(table.handle)
+        cdef dsm_space *space = table.handle.space
+        cdef uint64_t hash = self.encoded.hash
+        if not dsm_turn_claimed(dsm_key_lock_turn(space, dsm_key_stripe(space, hash)), hash):
+            return self.attempt(caller, spins, holder)
+        table.read(&self.encoded, self._name, holder)
+        if turn is None:
+            return False
+        available = not holder.pid or not process_alive(holder.pid, holder.start_ticks)
+        return turn.allows(available) and available and self.attempt(caller, False, holder)
+
+    def _try_acquire(self):
+        """Acquire the lock if it has no live holder, even if other callers wait."""
+        cdef dsm_key_holder_shm caller, holder
+        identify(&caller)
+        return self.attempt(&caller, False, &holder)
+
+    def _try_in_turn(self, Turn turn):
+        """Acquire the lock if it has no live holder and no older waiter has a claim."""
+        cdef dsm_key_holder_shm caller, holder
+        identify(&caller)
+        return self.attempt_in_turn(&caller, turn, &holder)
+
+    @property
+    def _line(self):
+        """The name of the line in which the lock's waiters stand."""
+        self.bind()
+        return "key lock", self.encoded.hash
+
+    def _acquire(self, double seconds):
+        """Acquire the lock and return None, or return its holder after `seconds`."""
+        return self.take(seconds)
+
+    cdef object take(self, double seconds):
+        cdef dsm_key_holder_shm caller, holder
+        cdef bint acquired = False
+        identify(&caller)
+        if self.attempt_in_turn(&caller, None, &holder, seconds > 0):
+            return None
+        if same_holder(&holder, &caller) and not self.serves_another_caller():
+            raise UsageError(
+                f"cannot acquire the lock of {self._key!r}: this thread already holds it, and "
+                "it is not reentrant")
+        if seconds > 0:
+            turn = KeyTurn(self)
+            try:
+                with Awaited(self._table.region, self._name):
+                    if (green_wait := greenlet_waits()) is None:
+                        acquired = self.blocks_thread(&caller, turn, seconds)
+                    else:
+                        acquired = self.blocks_greenlet(green_wait, &caller, turn, seconds)
+            finally:
+                turn.end(acquired)
+        return None if acquired or self.attempt(&caller, False, &holder) else as_tuple(&holder)
+
+    cdef bint serves_another_caller(self) except -1:
+        # A pool's thread can acquire the lock for one request and then run the next, as FastAPI's
+        # do. Each request has its own context, and the first one releases in any thread.
+        context = self._table.contexts.get(self.encoded.hash)
+        if context is None or <PyObject *>context == current_context():
+            return False
+        if "asyncio" in sys.modules and sys.modules["asyncio"]._get_running_loop() is not None:
+            return False
+        return threading.current_thread() is not threading.main_thread()
+
+    cdef bint blocks_thread(self, const dsm_key_holder_shm *caller, KeyTurn turn,
+                            double seconds) except -1:
+        cdef uint64_t start = dsm_os_monotonic_ns()
+        cdef dsm_key_holder_shm holder
+        cdef uint32_t armed = 0, wait_us
+        cdef bint is_first
+        cdef double left
+        cdef Call call
+        turn.join_line(self._line)
+        while True:
+            handle_ready(turn.handle)
+            is_first = turn.is_first()
+            if is_first:
+                armed = dsm_change_notify_arm(turn.handle.space, turn.stripe)
+                if self.attempt_in_turn(caller, turn, &holder):
+                    return True
+            left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
+            if left <= 0:
+                return False
+            if not is_first:
+                turn.sleep_in_line(left, 0)
+                continue
+            if holder.pid:
+                self._watch_holder(holder.pid)
+            wait_us = <uint32_t>min(min(left, turn.claim()) * 1e6 + 1, DSM_LOCK_SLICE_MS * 1e3)
+            call = Call(turn.handle, 0)
+            with nogil:
+                dsm_change_notify_wait(call.raw.space, turn.stripe, armed, wait_us)
+            call.leave()
+            PyErr_CheckSignals()
+
+    cdef bint blocks_greenlet(self, green_wait, const dsm_key_holder_shm *caller, KeyTurn turn,
+                              double seconds) except -1:
+        from dsm_native._native.primitives.listener import KeyWatch
+        cdef uint64_t start = dsm_os_monotonic_ns()
+        cdef dsm_key_holder_shm holder
+        cdef bint is_first
+        with green_wait(KeyWatch(self._table.region, self._name), self._line) as wait:
+            while True:
+                is_first = wait.arm()
+                if is_first and self.attempt_in_turn(caller, turn, &holder):
+                    return True
+                left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
+                if left <= 0:
+                    return False
+                wait.block(min(left, turn.claim(), RECHECK_S) if is_first else left)
+
+    def _release(self):
+        """Release the lock and wake its waiters."""
+        self.give()
+
+    cdef int give(self) except -1:
+        cdef dsm_key_holder_shm caller
+        identify(&caller)
+        if self.held.pid == 0:
+            raise NotOwnerError(
+                f"cannot release the lock of {self._key!r}: it is not held through this handle")
+        if self.held.pid != caller.pid:
+            raise ForkedError(
+                f"cannot release the lock of {self._key!r} in a forked child: it is held by the "
+                f"parent process {self.held.pid}")
+        cdef Handle handle = self._table.handle
+        caller.thread = self.held.thread  # any thread may release
+        try:
+            if handle.cluster != NULL and dsm__has_stamps(handle.space):
+                give_by(handle, "key", *self._name)
+        finally:
+            self.free(&caller)
+        return 0
+
+    cdef int free(self, const dsm_key_holder_shm *caller) except -1:
+        cdef bint freed
+        self.held.pid = 0  # first, because the next thread may acquire before the release returns
+        if self._table.contexts:
+            self._table.contexts.pop(self.encoded.hash, None)
+        try:
+            freed = self._table.change(&self.encoded, self._name, NULL, caller)
+        except BaseException:
+            self.held.pid = caller.pid
+            raise
+        if not freed:
+            raise DSMError(
+                f"cannot release the lock of {self._key!r}: its record was changed while it was "
+                "held, so another process may hold it")
+        return 0
+
+    cdef int undo(self, const dsm_key_holder_shm *caller) except -1:
+        # Releases the lock while another exception is being raised.
+        try:
+            self.free(caller)
+        except DSMError:
+            pass
+        return 0
+
+    cdef int release_if_held(self, uint64_t acquisition) except -1:
+        # Releases the lock unless that has happened, or another thread has acquired it since.
+        if self.held.pid and self.acquisitions == acquisition:
+            try:
+                self.give()
+            except Exception:
+                pass
+        return 0
+
+    def __enter__(self):
+        cdef uint64_t before = self.acquisitions
+        try:
+            if type(self).acquire is plain_acquire:
+                self.take(INFINITY)
+            else:
+                self.acquire()
+        except BaseException:
+            # It may have been interrupted after the acquisition.
+            if self.acquisitions != before and self.held.thread == thread_ident():
+                self.release_if_held(self.acquisitions)
+            raise
+        return self
+
+    def __exit__(self, *exception):
+        cdef uint64_t acquisition = self.acquisitions
+        try:
+            if type(self).release is plain_release:
+                self.give()
+            else:
+                self.release()
+        except BaseException:
+            self.release_if_held(acquisition)  # it may have been interrupted before the release
+            raise

@@ -1,0 +1,34 @@
+# The RegionReader class of reader.pyx, which the other region classes extend.
+from dsm_native._native.core cimport (
+    dsm_call, dsm_key, dsm_read, dsm_status, uint8_t, uint16_t, uint32_t, uint64_t,
+)
+from dsm_native._native.cluster.handle cimport Handle
+
+cdef enum:
+    BATCH = 16  # keys whose cache lines are prefetched together
+
+
+cdef int level_of(object consistency) except -1
+
+
+cdef class RegionReader:
+    cdef Handle handle
+    cdef readonly str name
+    cdef uint16_t index
+    cdef readonly uint32_t replication_factor
+    cdef readonly bint allow_pickle
+    cdef uint32_t stamp_bytes  # the trailer of each value: 0, or 8 in a replicated region
+
+    cdef object look_up(self, object key, object default)
+    cdef object item(self, object key)
+    cdef object fetch(self, const dsm_key *encoded, object key, uint64_t *version)
+    cdef object fetch_long(self, const dsm_key *encoded, object key, uint64_t *version)
+    cdef int get_batch(self, list asked, list result, Py_ssize_t first, Py_ssize_t count) except -1
+    cdef int await_next_read(self) except -1
+    cdef object fetch_large(self, dsm_call *call, dsm_read *found, dsm_status *outcome,
+                            uint64_t *version)
+    cdef object fetch_small(self, dsm_call *call, dsm_read *found, dsm_status *outcome,
+                            uint64_t *version)
+    cdef object decode_copy(self, dsm_read *found, bytearray copy, uint64_t *version)
+    cdef object decode(self, uint8_t codec, object buffer)
+    cdef object view_of(self, uint8_t codec, object buffer)

@@ -1,0 +1,441 @@
+# Changes the objects of one region: put, delete and add.
+#
+# A change first tries with the GIL held, which succeeds unless another writer holds the stripe.
+# It then waits without the GIL, in slices, so that it honors Ctrl-C and the timeout. No Python
+# code runs while a stripe is locked.
+from cpython.list cimport PyList_GET_ITEM
+from cpython.mem cimport PyMem_Free, PyMem_Malloc
+from cpython.ref cimport PyObject
+from dsm_native._native.values.codec cimport (
+    CODEC_PICKLE, Encoded, encode_ascii_key, encode_key, encode_object, encode_plain,
+    encode_sought_key,
+)
+from dsm_native._native.core cimport (
+    DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_OK, dsm_add, dsm_ahead, dsm_ahead_heads,
+    dsm_ahead_slots, dsm_call, dsm_call_make, dsm_delete, dsm_key,
+    dsm_key_stripe, dsm_os_pause, dsm_part, dsm_put, dsm_repair_request, dsm_space, dsm_status,
+    dsm_value, uint32_t, uint64_t, uint8_t,
+)
+from dsm_native._native.faults cimport fault_error
+from dsm_native._native.gil cimport is_long_work
+from dsm_native._native.cluster.handle cimport handle_ready
+from dsm_native._native.regions.reader cimport BATCH, RegionReader, level_of
+from dsm_native._native.values.record_codec cimport RECORD_BYTES_MAX, encode_record
+from dsm_native._native.waiting cimport TimedCall
+
+from dsm_native._native.regions import mapping_arguments
+from dsm_native._native.regions.mapping_arguments import (
+    choose_amount, iterate_pairs, may_read_ahead,
+)
+from dsm_native._native.parsing import as_integer
+from dsm_native.exceptions import DSMError, UsageError, ValueTypeError
+
+include "../durations.pxi"
+
+
+cdef extern from "stripe/prefetch.h":
+    void dsm_ahead_slabs(const dsm_ahead *ahead, const dsm_space *space, uint64_t length) noexcept
+
+cdef extern from "Python.h":
+    bint PyTuple_CheckExact(PyObject *value)
+    Py_ssize_t PyTuple_GET_SIZE(PyObject *pair)
+    PyObject *PyTuple_GET_ITEM(PyObject *pair, Py_ssize_t index)
+
+cdef extern from *:
+    void prefetch "__builtin_prefetch"(const void *address)
+
+cdef enum:
+    USUAL_RECORD_BYTES = 300
+    HEADER_BYTES = 24  # of an object (csrc/stripe/object.h)
+    REPLACING_S = 2  # how long a change waits for a segment that is being replaced
+
+cdef object ONE = mapping_arguments.ONE
+
+
+cdef struct Ahead:
+    dsm_key key
+    dsm_ahead ahead
+    unsigned char scratch[8]
+
+
+cdef dsm_status carry_out(dsm_call *call, Change *change) noexcept nogil:
+    if change.kind == OP_PUT:
+        return dsm_put(call, change.key, change.value, change.condition, &change.version)
+    if change.kind == OP_DELETE:
+        return dsm_delete(call, change.key, change.condition, &change.version)
+    return dsm_add(call, change.key, change.difference, change.condition.replicas,
+                   &change.counter, &change.version)
+
+
+cdef list lay_parts(list buffers, dsm_part *parts, uint64_t *length):
+    cdef const unsigned char[::1] window
+    cdef Py_ssize_t i
+    windows = []
+    length[0] = 0
+    for i in range(len(buffers)):
+        buffer = buffers[i]
+        if type(buffer) is bytes:
+            windows.append(buffer)
+            parts[i].bytes = <const char *><bytes>buffer
+            parts[i].length = len(<bytes>buffer)
+            length[0] += parts[i].length
+            continue
+        window = memoryview(buffer).cast("B")
+        windows.append(window)
+        parts[i].length = <uint64_t>window.shape[0]
+        parts[i].bytes = <const void *>parts  # an empty part is never read
+        if window.shape[0]:
+            parts[i].bytes = &window[0]
+        length[0] += parts[i].length
+    return windows
+
+
+cdef uint64_t estimate_length(object value) noexcept:
+    # A guess at the encoded length, for prefetching. Runs no Python code.
+    if type(value) is bytes:
+        return len(<bytes>value)
+    if type(value) is str:
+        return len(<str>value)
+    return USUAL_RECORD_BYTES if type(value) is dict else 8
+
+
+cdef inline void prefetch_pairs(list pairs, Py_ssize_t first) noexcept:
+    # The objects of a long list are rarely in the cache. Prefetches the keys and values of the
+    # batch at `first`, and the pairs of the batch after it.
+    cdef Py_ssize_t i
+    cdef PyObject *pair
+    for i in range(first, min(first + <Py_ssize_t>BATCH, len(pairs))):
+        pair = PyList_GET_ITEM(pairs, i)
+        if PyTuple_CheckExact(pair) and PyTuple_GET_SIZE(pair) == 2:
+            prefetch(PyTuple_GET_ITEM(pair, 0))
+            prefetch(PyTuple_GET_ITEM(pair, 1))
+        if i + BATCH < len(pairs):
+            prefetch(PyList_GET_ITEM(pairs, i + BATCH))
+
+
+cdef class RegionCore(RegionReader):
+    """Reads and changes of one region's objects. See `dsm_native.Region`."""
+
+    cdef int change_patiently(self, Change *change, object key, object timeout) except -1:
+        # Waits for the stripe without the GIL, in slices that check for signals and the timeout.
+        cdef TimedCall timed_call = TimedCall(self.handle,
+                                              None if timeout is None else seconds_of(timeout))
+        cdef dsm_call *call = &timed_call.raw
+        cdef dsm_status status
+        while True:
+            with nogil:
+                status = carry_out(call, change)
+            if status == DSM_CORRUPT and timed_call.passed() < min(REPLACING_S, timed_call.limit):
+                # Beyond repair in place: the coordinator is giving the node another segment.
+                with nogil:
+                    dsm_repair_request(call.space, dsm_key_stripe(call.space, change.key.hash))
+                    dsm_os_pause(5000)
+                status = DSM_LOCK_TIMEOUT
+            if timed_call.done(status, key):
+                return 0
+
+    cdef int change(self, Change *change, object key, object timeout) except -1:
+        cdef dsm_call call
+        cdef dsm_status status = DSM_LOCK_TIMEOUT
+        if change.kind != OP_PUT or not is_long_work(change.value.length):
+            call = dsm_call_make(self.handle.space, 0)
+            call.prefetched = change.prefetched
+            status = carry_out(&call, change)
+            if status == DSM_OK:
+                return 0
+            if status != DSM_LOCK_TIMEOUT and status != DSM_CORRUPT:
+                raise fault_error(status, &call.fault, key, 0)
+        return self.change_patiently(change, key, timeout)
+
+    cdef uint64_t store(self, object key, object value, uint64_t if_version,
+                        object timeout) except 0:
+        cdef dsm_key encoded
+        cdef unsigned char scratch[8]
+        handle_ready(self.handle)
+        if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
+            _keep = encode_key(key, scratch, self.handle, self.index, &encoded)
+        return self.store_encoded(&encoded, key, value, if_version, timeout, False)
+
+    cdef uint64_t store_encoded(self, const dsm_key *encoded, object key, object value,
+                                uint64_t if_version, object timeout,
+                                bint prefetched) except 0:
+        cdef Encoded plain
+        cdef dsm_value parts
+        cdef Change change
+        cdef unsigned char record[RECORD_BYTES_MAX]
+        keep_value = encode_plain(value, &plain)
+        change.kind = OP_PUT
+        change.prefetched = prefetched
+        change.key = encoded
+        change.value = &parts
+        change.condition.replicas = self.replication_factor
+        change.condition.if_version = if_version
+        if keep_value is NotImplemented:
+            plain.length = encode_record(value, record) if self.allow_pickle else 0
+            if plain.length == 0:
+                self.store_object(&change, &parts, key, value, timeout)
+                return change.version
+            plain.codec = CODEC_PICKLE
+            plain.parts[0].bytes = record
+            plain.parts[0].length = plain.length
+        parts.parts = plain.parts
+        parts.part_count = 1
+        parts.codec = plain.codec
+        parts.length = plain.length
+        self.change(&change, key, timeout)
+        return change.version
+
+    cdef int store_object(self, Change *change, dsm_value *parts, object key, object value,
+                          object timeout) except -1:
+        cdef list buffers
+        cdef int codec
+        cdef Py_ssize_t count
+        buffers, codec = encode_object(value, self.allow_pickle)
+        handle_ready(self.handle)
+        count = len(buffers)
+        cdef dsm_part *laid = <dsm_part *>PyMem_Malloc(count * sizeof(dsm_part))
+        if laid == NULL:
+            raise MemoryError()
+        try:
+            _windows = lay_parts(buffers, laid, &parts.length)
+            parts.parts = laid
+            parts.part_count = <uint32_t>count
+            parts.codec = <uint8_t>codec
+            self.change(change, key, timeout)
+        finally:
+            PyMem_Free(laid)
+        return 0
+
+    def put(self, key, value, *, if_version=None, timeout=None, consistency=None):
+        """Store a value. The call returns once every replica has it.
+
+        After any of the errors below, nothing was changed.
+
+        Args:
+            key: The key to write.
+            value: The value to store.
+            if_version: Write only if the key has this version. 0 means only if it is absent.
+            timeout: Seconds to wait for the stripe's lock. Defaults to `lock_timeout`.
+            consistency: Validated, but every write to a strong region is strong.
+
+        Returns:
+            The new version, which is never reused for this key.
+
+        Raises:
+            VersionConflictError: If the key does not have `if_version`.
+            LockTimeoutError: If the timeout expires.
+            StoreFullError: If there is not enough shared memory.
+            KeyTypeError: If the key's type is not supported.
+            ValueTypeError: If the value needs pickle and the region does not allow it.
+        """
+        if timeout is not None:
+            seconds_of(timeout)
+        if consistency is not None:
+            level_of(consistency)
+        return self.store(key, value, condition_of(if_version), timeout)
+
+    def __setitem__(self, key, value):
+        self.store(key, value, DSM_ANY_VERSION, None)
+
+    cdef int put_batch(self, list keys, list values, Py_ssize_t first, Py_ssize_t count,
+                       object timeout) except -1:
+        # Each step runs for all keys before the next one, so that their cache misses overlap.
+        cdef Ahead encoded[BATCH]
+        cdef const dsm_space *space
+        cdef Py_ssize_t i
+        cdef list keep = []
+        cdef object failure = None
+        cdef bint stored = False
+        handle_ready(self.handle)  # the iteration, or another thread, may have closed it
+        space = self.handle.space
+        for i in range(count):
+            key = keys[first + i]
+            if not encode_ascii_key(key, space, self.index, &encoded[i].key):
+                try:
+                    keep.append(encode_key(key, encoded[i].scratch, self.handle, self.index,
+                                           &encoded[i].key))
+                except Exception as error:  # store the earlier items first
+                    handle_ready(self.handle)
+                    failure = error
+                    count = i
+                    break
+            dsm_ahead_heads(&encoded[i].ahead, space, encoded[i].key.hash)
+        for i in range(count):
+            dsm_ahead_slots(&encoded[i].ahead, space)
+        for i in range(count):
+            dsm_ahead_slabs(&encoded[i].ahead, space, HEADER_BYTES + encoded[i].key.length
+                            + estimate_length(values[first + i]))
+        try:
+            for i in range(count):
+                handle_ready(self.handle)
+                self.store_encoded(&encoded[i].key, keys[first + i], values[first + i],
+                                   DSM_ANY_VERSION, timeout, True)
+                stored = True
+            if failure is not None:
+                raise failure
+        except DSMError as error:
+            error._in_batch(stored)
+            raise
+        return 0
+
+    def put_many(self, items, *, timeout=None, consistency=None):
+        """Store several values. Each write is atomic by itself.
+
+        If one fails, the earlier ones stay stored, and the error of `put` is raised. Its `outcome`
+        is then "partial".
+
+        Args:
+            items: A mapping, or an iterable of (key, value) pairs. A generator may reuse its value.
+            timeout: Seconds to wait for a stripe's lock. Defaults to `lock_timeout`.
+            consistency: Validated, but every write to a strong region is strong.
+        """
+        cdef list keys, values
+        cdef Py_ssize_t first
+        cdef bint stored = False
+        if timeout is not None:
+            seconds_of(timeout)
+        if consistency is not None:
+            level_of(consistency)
+        try:
+            if type(items) is dict:  # a snapshot, because other threads may change the dict
+                keys = list(items)
+                values = list(items.values())
+                for first in range(0, len(keys), BATCH):
+                    self.put_batch(keys, values, first, min(len(keys) - first, <Py_ssize_t>BATCH),
+                                   timeout)
+                    stored = True
+                return
+            if type(items) is list:
+                pairs = iter(items)
+            else:
+                pairs = iter(iterate_pairs(items))
+                if not may_read_ahead(pairs):  # it may reuse a value, or read the earlier items
+                    handle_ready(self.handle)
+                    for key, value in pairs:
+                        self.store(key, value, DSM_ANY_VERSION, timeout)
+                        stored = True
+                    return
+            failure = None
+            first = 0
+            while failure is None:
+                first += BATCH
+                if type(items) is list:
+                    prefetch_pairs(items, first)
+                keys = []
+                values = []
+                try:
+                    for key, value in pairs:
+                        keys.append(key)
+                        values.append(value)
+                        if len(keys) == BATCH:
+                            break
+                except BaseException as error:  # store the earlier items first
+                    failure = error
+                self.put_batch(keys, values, 0, len(keys), timeout)
+                stored |= len(keys) > 0
+                if len(keys) < BATCH:
+                    break
+            if failure is not None:
+                raise failure
+        except DSMError as error:
+            error._in_batch(stored)
+            raise
+
+    def delete(self, key, *, if_version=None, timeout=None, consistency=None):
+        """Remove a key.
+
+        Args:
+            key: The key to remove.
+            if_version: Remove it only if it has this version.
+            timeout: Seconds to wait for the stripe's lock. Defaults to `lock_timeout`.
+            consistency: Validated, but every write to a strong region is strong.
+
+        Returns:
+            The version of the deletion.
+
+        Raises:
+            KeyNotFoundError: If the key is absent.
+            VersionConflictError: If the key does not have `if_version`.
+            LockTimeoutError: If the timeout expires.
+        """
+        cdef dsm_key encoded
+        cdef unsigned char scratch[8]
+        cdef Change change
+        if timeout is not None:
+            seconds_of(timeout)
+        if consistency is not None:
+            level_of(consistency)
+        handle_ready(self.handle)
+        _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
+        change.kind = OP_DELETE
+        change.prefetched = False
+        change.key = &encoded
+        change.condition.replicas = self.replication_factor
+        change.condition.if_version = condition_of(if_version)
+        self.change(&change, key, timeout)
+        return change.version
+
+    def __delitem__(self, key):
+        self.delete(key)
+
+    def add(self, key, difference=ONE, *, delta=None, timeout=None, consistency=None):
+        """Add to a counter atomically. An absent key counts as 0.
+
+        Args:
+            key: The counter's key.
+            difference: The former name of `delta`, and its positional form.
+            delta: The amount to add. Defaults to 1.
+            timeout: Seconds to wait for the stripe's lock. Defaults to `lock_timeout`.
+            consistency: Validated, but every write to a strong region is strong.
+
+        Returns:
+            The new value.
+
+        Raises:
+            CounterOverflowError: If the sum leaves the signed 64-bit range. Nothing was changed.
+            ValueTypeError: If the stored value is not such an int. Nothing was changed.
+            UsageError: If two different amounts are given.
+        """
+        if delta is not None:
+            difference = choose_amount(difference, delta)
+        elif difference is ONE:
+            difference = 1
+        elif type(difference) is not int:
+            difference = choose_amount(difference, None)
+        cdef dsm_key encoded
+        cdef unsigned char scratch[8]
+        cdef Change change
+        if timeout is not None:
+            seconds_of(timeout)
+        if consistency is not None:
+            level_of(consistency)
+        if type(difference) is not int:
+            raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
+        if not -(1 << 63) <= difference < 1 << 63:
+            raise UsageError(f"cannot add {difference}: it does not fit a signed 64-bit counter")
+        handle_ready(self.handle)
+        _keep = encode_key(key, scratch, self.handle, self.index, &encoded)
+        change.kind = OP_ADD
+        change.prefetched = False
+        change.key = &encoded
+        change.difference = difference
+        change.condition.replicas = self.replication_factor
+        self.change(&change, key, timeout)
+        return change.counter
+
+
+cdef double seconds_of(object timeout) except? -1:
+    cdef double seconds = timeout_seconds(timeout)
+    if not seconds >= 0:
+        raise UsageError(f"timeout must be a number of seconds, 0 or more, not {timeout!r}")
+    return seconds
+
+
+cdef uint64_t condition_of(object if_version) except? 1:
+    if if_version is None:
+        return DSM_ANY_VERSION
+    version = if_version if type(if_version) is int else as_integer(if_version)
+    if version is None or not 0 <= version < 1 << 44:
+        raise UsageError(f"if_version must be a version that put() returned, or 0, "
+                         f"not {if_version!r}")
+    return version

@@ -1,0 +1,10 @@
+"""Bindings that carry tasks and results between processes.
+
+Modules:
+    mailbox           records between a submitter and a node
+    worker_channel    the submitter's end of a mailbox
+    worker_endpoint   the node's end of all mailboxes
+    payload           large arguments and results
+    completion        interrupt-safe completion of futures
+    item_pickles      pickles of the small items of a batch
+"""

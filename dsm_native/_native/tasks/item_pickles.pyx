@@ -1,0 +1,213 @@
+# Pickles the small items and results of a batch one by one, and their classes only once.
+#
+# A pickle refers to each class by its index in a table. The table is pickled like any other value
+# of a task, so the script's classes are sent by value. Pickles share no other object.
+#
+# The pickle module handles the first instance of a class, which adds the class to the table. Later
+# values are records (record_codec.pyx) if possible, which is several times faster.
+cimport cython
+from dsm_native._native.values.record_codec cimport is_record
+
+import io
+import pickle
+from types import BuiltinFunctionType, FunctionType, ModuleType
+
+from dsm_native._native.values.record_codec import dump_indexed, load_indexed
+
+cdef enum:
+    BYTES_MAX = 8192     # of one pickle
+    OBJECTS_MAX = 1024   # in one pickle
+    REFUSALS_MAX = 4     # in a row, after which only one value in RETRY_INTERVAL is tried
+    RETRY_INTERVAL = 64
+    SAMPLE_ITEMS = 8     # of the first group, which fill the table
+
+cdef object BytesIO = io.BytesIO
+
+
+class _Pickler(pickle.Pickler):
+    """A subclass, whose instances accept `persistent_id` in all Python versions."""
+
+
+class _Unpickler(pickle.Unpickler):
+    """A subclass, whose instances accept `persistent_load` in all Python versions."""
+
+
+cdef class _Table:
+    """The classes and functions that the pickles refer to."""
+
+    cdef list definitions
+    cdef list ordinary  # the same, with None for all but the classes whose instances need no check
+    cdef dict indexes  # by id
+    cdef dict checks   # by type
+    cdef object check_for
+    cdef Py_ssize_t listed_count  # of definitions and checks, when `ordinary` was built
+    cdef Py_ssize_t budget  # of objects in the current pickle
+
+    def identify(self, value):
+        """Return the value's index, or None to pickle it. Raise if it needs the general pickler."""
+        kind = type(value)
+        self.budget -= 1
+        if self.budget < 0:
+            raise pickle.PicklingError("the value has too many objects")
+        if kind is str or kind is bytes or kind is bytearray:
+            if len(value) > BYTES_MAX:
+                raise pickle.PicklingError("the value is too large")
+            return None
+        if kind is int or kind is float or kind is tuple or kind is dict or kind is list:
+            return None
+        index = self.indexes.get(id(value))
+        if index is not None:
+            return index
+        is_definition = isinstance(value, type) or (
+            kind is BuiltinFunctionType and isinstance(value.__self__, (ModuleType, type)))
+        if not is_definition:
+            check = self.checks.get(kind)
+            if check is None:
+                check = self.checks[kind] = self.check_for(kind)
+            if check is False or (check is not True and not check(value)):
+                raise pickle.PicklingError("the value needs the general pickler")
+            if kind is not FunctionType:
+                return None
+        index = self.indexes[id(value)] = len(self.definitions)
+        self.definitions.append(value)
+        return index
+
+    cdef list_ordinary(self):
+        if self.listed_count == len(self.definitions) + len(self.checks):
+            return
+        self.listed_count = len(self.definitions) + len(self.checks)
+        self.ordinary = [
+            one if isinstance(one, type) and self.checks.get(one) is True else None
+            for one in self.definitions
+        ]
+
+
+@cython.final
+cdef class ItemPickler:
+    """Pickles small values. `definitions` is the pickled table for all pickles so far.
+
+    Args:
+        encode: Pickles the table. It returns None if the table is too large.
+        check_for: Returns whether the instances of a type can be pickled here, or a function that
+            decides this for one instance.
+    """
+
+    cdef readonly bytes definitions
+    cdef _Table table
+    cdef object encode, pickler, clear_memo, dump_value
+    cdef list written
+    cdef Py_ssize_t encoded_count, refusals
+
+    def __cinit__(self, encode, check_for):
+        self.table = _Table()
+        self.table.definitions, self.table.indexes, self.table.checks = [], {}, {}
+        self.table.ordinary = []
+        self.table.check_for, self.encode, self.encoded_count = check_for, encode, -1
+
+    def dump(self, value):
+        """Return the value's pickle, or None if the value is large or needs the general pickler."""
+        self.refusals += 1
+        if self.encode is None or (self.refusals > REFUSALS_MAX and self.refusals % RETRY_INTERVAL):
+            return None
+        try:
+            data = dump_indexed(value, self.table.ordinary, False)
+            if data is None:
+                data = self.pickled(value)
+                # Only the general pickler finds an object that reduces to a name in the script.
+                if data is None or b"main__" in data:
+                    return None
+                self.table.list_ordinary()
+            if self.encoded_count != len(self.table.definitions):
+                encode, self.encode = self.encode, None
+                definitions = encode(self.table.definitions)
+                if definitions is None:
+                    return None
+                self.encode, self.definitions = encode, definitions
+                self.encoded_count = len(self.table.definitions)
+        except Exception:  # the general pickler either succeeds or reports the error
+            self.pickler = None
+            return None
+        self.refusals = 0
+        return data
+
+    def dump_group(self, list values):
+        """Return an object that unpickles as the list, or None if it needs the general pickler."""
+        try:
+            if not self.table.definitions:
+                self.pickle_group(values[:SAMPLE_ITEMS])
+            data = dump_indexed(values, self.table.ordinary, True) or self.pickle_group(values)
+        except Exception:
+            return None
+        return None if data is None else _Group(self.table.definitions[:], data)
+
+    cdef bytes pickle_group(self, list values):
+        file = BytesIO()
+        pickler = _Pickler(file, 5)
+        pickler.persistent_id = self.table.identify
+        self.table.budget = OBJECTS_MAX * len(values)
+        pickler.dump(values)
+        self.table.list_ordinary()
+        data = file.getvalue()
+        return None if b"main__" in data else data
+
+    cdef bytes pickled(self, value):
+        if self.pickler is None:
+            self.written = []
+            self.pickler = _Pickler(_File(self.written.append), 5)
+            self.pickler.persistent_id = self.table.identify
+            self.clear_memo, self.dump_value = self.pickler.clear_memo, self.pickler.dump
+        self.table.budget = OBJECTS_MAX
+        try:
+            self.dump_value(value)
+            if len(self.written) == 1 and len(self.written[0]) <= BYTES_MAX:
+                return self.written[0]
+            return None
+        finally:
+            self.clear_memo()
+            del self.written[:]
+
+
+class _Group:
+    def __init__(self, definitions, data):
+        self.arguments = definitions, data
+
+    def __reduce__(self):
+        return load_group, self.arguments
+
+
+def load_group(list definitions, bytes data):
+    """Return the list that `ItemPickler.dump_group` has pickled."""
+    return unpickle(data, definitions)
+
+
+cdef object unpickle(bytes data, list definitions):
+    if is_record(data, len(data)):
+        return load_indexed(data, definitions)
+    unpickler = _Unpickler(BytesIO(data))
+    unpickler.persistent_load = definitions.__getitem__
+    return unpickler.load()
+
+
+cdef class _File:
+    cdef readonly object write
+
+    def __cinit__(self, write):
+        self.write = write
+
+
+@cython.final
+cdef class ItemUnpickler:
+    """Unpickles the values of an `ItemPickler`. `decode(definitions)` runs at the first use."""
+
+    cdef readonly bytes definitions
+    cdef object decode
+    cdef list table
+
+    def __cinit__(self, bytes definitions, decode):
+        self.definitions, self.decode = definitions, decode
+
+    def load(self, bytes data):
+        """Return the value. Unpickling may run any code and raise any exception."""
+        if self.table is None:
+            self.table = self.decode(self.definitions)
+        return unpickle(data, self.table)

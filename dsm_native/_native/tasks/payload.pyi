@@ -1,0 +1,73 @@
+from collections.abc import Callable
+from typing import Any, Self, final
+
+from typing_extensions import disjoint_base
+
+from dsm_native._native.cluster.handle import Handle
+
+@disjoint_base
+class Noted: ...
+
+@disjoint_base
+class Tally:
+    @property
+    def bytes(self) -> int: ...
+
+@disjoint_base
+class Charged(Noted):
+    check: int | None
+    source: Any
+    def charge(self, tally: Tally, size: int) -> None: ...
+
+@disjoint_base
+class Snapshot(Charged):
+    def __new__(
+        cls, data: Any, store: Any, known: dict[Any, int] | None = None, place: Any = None
+    ) -> Self: ...
+    @property
+    def data(self) -> Any: ...
+    @property
+    def store(self) -> Any: ...
+    @property
+    def stored(self) -> Any: ...
+    def settle(self, stored: StoredBuffer) -> None: ...
+
+class StoredBuffer(Charged):
+    def __new__(
+        cls,
+        key: bytes,
+        gone: list[bytes],
+        known: dict[Any, int] | None = None,
+        place: Any = None,
+    ) -> Self: ...
+    @property
+    def key(self) -> bytes: ...
+
+def living(known: dict[Any, int], place: Any) -> Any: ...
+def store(handle: Handle, region: int, key: bytes, buffers: list[Any]) -> None: ...
+def address(data: Any) -> int: ...
+def checksum(data: Any) -> int: ...
+def primary_node(handle: Handle, region: int, key: Any) -> int: ...
+
+ARRAYS_HEAD_BYTES: int
+READ_ONLY: str
+
+@final
+class Arrays:
+    def without(self, values: tuple[Any, ...]) -> tuple[Any, ...]: ...
+    def bytes_of(self, values: tuple[Any, ...]) -> list[memoryview]: ...
+    def description(self, key: bytes, rest: bytes) -> bytes: ...
+
+def arrays_among(values: tuple[Any, ...], above: int) -> Arrays | None: ...
+def store_new_array(
+    value: Any,
+    above: int,
+    handle: Handle,
+    region: int,
+    new_key: Callable[[], bytes],
+    gone: list[bytes],
+    known: dict[Any, int],
+    tally: Tally,
+) -> tuple[bytes, StoredBuffer, int] | None: ...
+def arrays_again(described: bytes, stored: list[Any]) -> tuple[list[tuple[int, Any]], bytes]: ...
+def load_array(description: bytes, region: Any, make_private: Any) -> Any: ...

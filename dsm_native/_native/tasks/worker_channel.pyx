@@ -1,0 +1,880 @@
+# The submitter's end of a node's mailbox: tasks in flight and their results.
+#
+# A Task is in exactly one place: a scheduler queue, a channel slot, or finished. Each move is one
+# call without a thread switch, so it is atomic with respect to other threads and Ctrl-C. Tasks,
+# channels and map results share this module so that the hot path can call between them in C.
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
+from cpython.list cimport PyList_SetItem
+from cpython.mem cimport PyMem_Free, PyMem_Realloc
+from cpython.ref cimport Py_INCREF
+from dsm_native._native.core cimport (
+    DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster,
+    dsm_cluster_unref, dsm_cluster_ref, dsm_cluster_running, dsm_os_monotonic_ns,
+    dsm_participant_info, dsm_participant_read, dsm_space_slots,
+    dsm_status, uint8_t, uint32_t, uint64_t,
+)
+from dsm_native._native.faults cimport raise_for
+from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.tasks.mailbox cimport (
+    dsm_wakeup_calls, dsm_wakeup_lead, dsm_wakeup_leave, dsm_wakeup_pass,
+    dsm_wakeup_signal, dsm_wakeup_signal_second, DSM_CLAIM_STARTED, DSM_LISTENER_FIRST,
+    DSM_LISTENER_SECOND, dsm_load_acquire_u32, dsm_load_acquire_u64, dsm_load_relaxed_u64,
+    dsm_mailbox_disown, dsm_mailbox_end, dsm_mailbox_revoke, dsm_mailbox_shm, DSM_MAILBOX_SLOTS,
+    dsm_mailbox_wait, dsm_mailboxes_shm, dsm_record_shm, dsm_ring_consume, dsm_ring_head,
+    dsm_ring_has_input, dsm_ring_next, dsm_ring_publish, dsm_ring_tail, dsm_space_mailbox,
+    dsm_sender_back, dsm_sender_valid, dsm_sender_open, dsm_sender_serving, dsm_space_mailboxes,
+    dsm_store_relaxed_u64, dsm_store_release_u64, listen, Mailbox, PAYLOAD_PICKLE,
+    RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO, RECORD_REFUSED,
+    RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm, dsm_fetch_add_relaxed_u32,
+)
+from dsm_native._native.tasks.payload cimport Noted
+from dsm_native._native.waiting cimport Call
+
+import os
+import weakref
+from collections import deque
+from itertools import islice
+from pickle import loads
+
+from dsm_native._native.tasks.item_pickles import ItemUnpickler
+from dsm_native.exceptions import CorruptError
+
+include "batch_format.pxi"
+
+
+cdef extern from "mem/space.h" nogil:
+    bint dsm_mailbox_has_input(const dsm_mailbox_end *end) noexcept
+    ctypedef struct Listeners "dsm_wakeup_shm":
+        dsm_atomic_u32 asleep
+        dsm_atomic_u32 rung[2]
+
+cdef extern from "Python.h":
+    int PyGC_Disable() noexcept
+    int PyGC_Enable() noexcept
+
+# Serials do not start at 0, so that a slot's next participant cannot match its predecessor's
+# replies.
+cdef uint64_t first_serial = dsm_os_monotonic_ns()
+cdef uint64_t serials = first_serial
+cdef uint64_t NEVER = <uint64_t>-1
+cdef Py_ssize_t ALL_ITEMS = <Py_ssize_t>1 << 60
+DISOWNED = -1  # the `retries` of an abandoned task
+cdef enum:
+    WINDOW_MAX = 192  # the other slots are reserved for subtasks, which the window never blocks
+
+
+cdef class Function(Noted):
+    """A serialized function and its number. The bytes are sent to each node once.
+
+    `setup` is the initializer that must run in the node's process first, or None.
+    """
+
+    cdef readonly uint32_t number
+    cdef readonly object payload
+    cdef readonly uint8_t codec
+    cdef readonly Function setup
+    cdef readonly str name
+    cdef readonly object payloads  # objects that must outlive this function
+
+    def __cinit__(self, uint32_t number, tuple encoded, Function setup, str name, list gone,
+                  dict known):
+        self.note, self.gone, self.known = number, gone, known
+        self.place = (encoded[0], None if setup is None else setup.number)
+        known[self.place] = <size_t><void *>self
+        self.number = number
+        self.payload, self.codec, self.payloads = encoded
+        self.setup = setup
+        self.name = name
+
+
+cdef class Outcome:
+    """The undecoded result of a task, until `Payloads.read` decodes it."""
+
+    cdef public uint8_t kind      # of the reply record; 0 before the reply
+    cdef public uint8_t outcome_codec
+    cdef public int channel          # of the node that last received the task
+    cdef public object outcome    # as received; no user code has run on it
+    cdef readonly object unpickler_of_item  # for PAYLOAD_ITEM_PICKLE
+
+
+cdef class Task(Outcome):
+    """One call, with its function, argument, receiver and retry count.
+
+    Once it is answered, the task also serves as its outcome.
+    """
+
+    cdef public Function function
+    cdef public object receiver  # gets ._complete(task) when answered; None if abandoned
+    cdef public Py_ssize_t index  # the receiver's; how many there were here, if it has none
+    cdef public object body       # bytes, or with codec 0 the plain argument itself
+    cdef public uint8_t codec
+    cdef readonly uint64_t serial
+    cdef public int tries
+    cdef public int retries
+    cdef public int node          # the required node, or -1 for any
+    cdef public uint8_t depth     # 0, or one more than the depth of the submitting task
+    cdef public double timeout    # seconds from the function's start; 0 for none
+    cdef uint64_t ends_ns         # the deadline of an abandoned task, otherwise 0
+    cdef public object payloads    # objects that must live as long as the task may run
+    cdef int slot
+    cdef Py_ssize_t weight        # bytes stored for the task, if it belongs to a map
+    cdef readonly Py_ssize_t count  # of items; more than 1 only in a batch
+    cdef Py_ssize_t answered      # items of a batch in flight that have a reply
+    cdef bint is_settled          # whether its map has the outcomes of all its items
+    cdef public object siblings   # a deque to which the pieces of a batch are appended, or None
+
+    def __cinit__(self, Function function, object receiver, Py_ssize_t index, object body,
+                  uint8_t codec, int retries, int node, double timeout):
+        global serials
+        serials += 1
+        self.serial = serials
+        self.function = function
+        self.receiver = receiver
+        self.index = index if index >= 0 else <Py_ssize_t>(serials - first_serial)
+        self.body = body
+        self.codec = codec
+        self.retries = retries
+        self.node = node
+        self.timeout = timeout
+        self.slot = -1
+        self.count = 1
+
+    cdef bint is_deferred(self) noexcept:
+        # Whether its buffers are not stored yet. The body then starts with an empty list of keys.
+        if self.codec <= PAYLOAD_PICKLE or type(self.body) is not bytes:
+            return False
+        cdef const char *body = PyBytes_AS_STRING(self.body)
+        return body[0] == 0 and body[1] == 0
+
+    def replace_body(self, old, new):
+        """Replace the body, unless another thread has done so or has finished the task."""
+        if self.body is old:
+            self.body = new
+
+    def completed(self):
+        """Mark the task as no longer wanted and release its inputs, wherever it is."""
+        self.receiver = self.function = self.body = self.payloads = self.siblings = None
+
+    def end(self, error):
+        """Complete the task with an error that the pool itself raises."""
+        self.outcome = error
+        self.outcome_codec = 0
+        self.kind = RECORD_ENDED
+        return self
+
+
+cdef class WorkerChannel(Mailbox):
+    """The tasks that this process has sent to one node and that are still unanswered."""
+
+    cdef list tasks
+    cdef set known                # numbers of functions that the node has
+    cdef list surplus             # numbers of functions that the node must still drop
+    cdef readonly int in_flight
+    cdef readonly list batches    # the tasks in flight that are batches
+    cdef readonly uint32_t incarnation  # of the node's process, or 0 if there is none
+    cdef readonly uint32_t pid          # of the node's process
+    cdef int sender
+    cdef int free_count
+    cdef uint8_t free[256]
+    cdef public int window        # the maximum number of tasks in flight
+    cdef public int timed         # the number of tasks in flight that have a timeout
+    cdef uint64_t done_seen, busy_seen
+    cdef uint64_t done_then       # the node's task count at the last reclaim, or NEVER
+
+    def __init__(self, Handle handle, node):
+        handle_ready(handle)
+        self.sender = handle.space.participant
+        cdef dsm_call call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
+        raise_for(dsm_sender_back(&call, self.node), &call, handle.name)
+        self.forget_all()
+
+    cdef dsm_mailbox_shm *box(self):
+        return dsm_space_mailbox(self.handle.space, self.sender, self.node)
+
+    def serving(self):
+        """The incarnation of the node's process if it accepts tasks, otherwise 0."""
+        cdef Call call = Call(self.handle, DSM_LOCK_SLICE_MS)
+        cdef uint32_t incarnation
+        with nogil:
+            incarnation = dsm_sender_serving(&call.raw, self.node)
+        return incarnation
+
+    def open(self, uint32_t incarnation, uint8_t codec, payload):
+        """Start a session with the node's process. Tasks of an earlier one were already abandoned.
+
+        The payload introduces this process and voids the slot's previous sender. It must precede
+        all tasks, because other threads send as soon as this returns. Return False if it does not
+        fit.
+        """
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, DSM_LOCK_SLICE_MS)
+        dsm_sender_open(&call, self.node, incarnation)
+        if not self.send_record(RECORD_HELLO, codec, 0, 0, payload):
+            # The previous sender's records are void, but the node has yet to consume them.
+            dsm_wakeup_signal(&self.worker().wakeup)
+            dsm_wakeup_signal_second(&self.worker().wakeup)
+            return False
+        cdef dsm_participant_info info
+        dsm_participant_read(self.handle.space, 1 + self.node, &info)
+        self.pid = info.process.pid
+        self.incarnation = incarnation
+        return True
+
+    def intact(self):
+        """Whether the node's process still reads this channel. False after corruption."""
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        for batch in self.batches:
+            if not belongs_to(dsm_load_acquire_u64(self.progress_of(batch)), (<Batch>batch).serial):
+                return False
+        return bool(dsm_sender_valid(&call, self.node, self.incarnation))
+
+    cpdef bint idle(self) except -1:
+        """A hint that the node runs no task, or only tasks that wait for other tasks."""
+        handle_ready(self.handle)
+        return dsm_load_acquire_u32(&self.worker().running) == 0
+
+    cpdef bint stands(self) except -1:
+        """Whether the node still runs the task that it ran when tasks were last reclaimed."""
+        handle_ready(self.handle)
+        return (self.done_then == dsm_load_relaxed_u64(&self.worker().done)
+                and dsm_load_acquire_u32(&self.worker().running) != 0)
+
+    cdef void forget_all(self):
+        self.tasks = [None] * DSM_MAILBOX_SLOTS
+        self.known = set()
+        self.surplus = []
+        self.batches = []
+        self.in_flight = self.timed = 0
+        self.done_then = NEVER
+        self.window = 2
+        self.free_count = DSM_MAILBOX_SLOTS
+        for slot in range(DSM_MAILBOX_SLOTS):
+            self.free[slot] = <uint8_t>(DSM_MAILBOX_SLOTS - 1 - slot)
+
+    cdef void release(self, Task task):
+        if type(task) is Batch:
+            dsm_store_relaxed_u64(self.progress_of(<Batch>task), 0)
+            self.free[self.free_count] = <uint8_t>(<Batch>task).progress_slot
+            self.free_count += 1
+            self.batches.remove(task)
+        self.tasks[task.slot] = None
+        self.free[self.free_count] = <uint8_t>task.slot
+        self.free_count += 1
+        self.in_flight -= 1
+        self.timed -= task.timeout > 0 or task.ends_ns > 0
+        task.slot = -1
+
+    cdef dsm_status define(self, dsm_mailbox_shm *box, uint64_t *at, Function function) except *:
+        cdef dsm_record_shm record
+        cdef dsm_status status
+        if function.setup is not None and function.setup.number not in self.known:
+            status = self.define(box, at, function.setup)
+            if status != DSM_OK:
+                return status
+        record.kind = RECORD_DEFINE
+        record.codec = function.codec
+        record.slot = record.depth = 0
+        record.function = function.number
+        record.serial = 0 if function.setup is None else function.setup.number
+        status = self.put(&box.to_node, at, &record, function.payload)
+        if status == DSM_OK:
+            self.known.add(function.number)
+        return status
+
+    cdef dsm_status send_task(self, dsm_mailbox_shm *box, uint64_t *at, Task task) except *:
+        cdef dsm_record_shm record
+        cdef dsm_status status
+        cdef Function function = task.function
+        cdef int slot
+        cdef Batch batch = task if type(task) is Batch else None
+        global serials
+        if function.number not in self.known:
+            status = self.define(box, at, function)
+            if status != DSM_OK:
+                return status
+        slot = self.free[self.free_count - 1]
+        record.kind = RECORD_TASK
+        record.codec = task.codec
+        record.slot = <uint8_t>slot
+        record.depth = task.depth
+        record.function = function.number
+        body = task.body
+        if batch is not None:
+            serials += 1  # the record of an earlier attempt may hold other items
+            batch.serial, batch.progress_slot = serials, self.free[self.free_count - 2]
+            record.codec, body = PAYLOAD_BATCH, batch.record()
+        record.serial = task.serial
+        status = self.put(&box.to_node, at, &record, body)
+        if status == DSM_OK:
+            if batch is not None:
+                dsm_store_relaxed_u64(&box.started_ns[batch.progress_slot], 0)
+                dsm_store_relaxed_u64(self.progress_of(batch),
+                                      progress_word(batch.serial, 0, batch.count))
+                batch.is_open, batch.late = False, 0
+                self.free_count -= 1
+                self.batches.append(batch)
+            dsm_store_release_u64(&box.claims[slot], task.serial)
+            self.free_count -= 1
+            self.tasks[slot] = task
+            self.in_flight += 1
+            self.timed += task.timeout > 0
+            task.slot = slot
+            task.channel = self.node
+        return status
+
+    def offer_nested(self, queue):
+        """Send the first task regardless of the window, if it is a subtask. Return as `offer` does.
+
+        No subtask is sent while another waits to start here. The node runs each on top of its
+        current task, so its stacks stay only as deep as the tasks are nested.
+        """
+        cdef Task task
+        if not queue or not (<Task?>queue[0]).depth:
+            return
+        for task in self.tasks:
+            if task is not None and task.depth and not self.has_started(task):
+                return
+        deferred = self.send_from(queue, self.in_flight + 1)
+        dsm_wakeup_signal_second(&self.worker().wakeup)  # its first listener may be inside a task
+        return deferred
+
+    def offer(self, queue, int limit):
+        """Send tasks from the front of a deque while the window and the ring have space.
+
+        Returns:
+            The next task, if only its unstored buffers kept it from being sent. Otherwise None.
+        """
+        return self.send_from(queue, min(self.window, limit))
+
+    cdef Task send_from(self, object queue, int limit):
+        cdef dsm_status status = DSM_OK
+        cdef Task task, front, deferred = None
+        cdef uint64_t at, first
+        handle_ready(self.handle)
+        if not self.incarnation:  # its process has exited since the caller checked
+            return None
+        cdef dsm_mailbox_shm *box = self.box()
+        first = at = dsm_ring_tail(&box.to_node)
+        while queue and self.in_flight < limit and self.free_count > 1:
+            front = task = queue[0]
+            if type(task) is Batch and task.receiver is not None:
+                if not (<Batch>task).skip_unwanted() and not task.depth and (
+                        len(self.batches) >= BATCHES_MAX):
+                    break
+            if task.receiver is not None:
+                if task.is_deferred():
+                    deferred = task
+                    break
+                if type(task) is Batch:
+                    front = cut_front(<Batch>task)
+                status = self.send_task(box, &at, front)
+                if status != DSM_OK:
+                    if front is not task:
+                        front.completed()
+                    break
+                if front is not task:
+                    commit_front(<Batch>task, <Batch>front)
+                    continue
+            queue.popleft()
+        if at != first:
+            dsm_ring_publish(&box.to_node, at)
+            dsm_wakeup_signal(&self.worker().wakeup)
+        if status != DSM_OK and status != DSM_TOO_MANY:
+            raise CorruptError(f"cannot send a task to node {self.node}: its mailbox is corrupt")
+        return deferred
+
+    def send_record(self, uint8_t kind, uint8_t codec, uint32_t function, uint64_t serial, payload):
+        """Send a record other than a task. Return False if there is no space now."""
+        cdef dsm_record_shm record
+        cdef dsm_status status
+        handle_ready(self.handle)
+        cdef dsm_mailbox_shm *box = self.box()
+        cdef uint64_t at = dsm_ring_tail(&box.to_node)
+        record.kind = kind
+        record.codec = codec
+        record.slot = record.depth = 0
+        record.function = function
+        record.serial = serial
+        status = self.put(&box.to_node, &at, &record, payload)
+        if status == DSM_TOO_MANY:
+            return False
+        if status != DSM_OK:
+            raise CorruptError(f"cannot send a record to node {self.node}: its mailbox is corrupt")
+        dsm_ring_publish(&box.to_node, at)
+        dsm_wakeup_signal(&self.worker().wakeup)
+        return True
+
+    def take(self, arrived):
+        """Append answered tasks to the deque, and (codec, payload) for unwanted replies.
+
+        The small results of a batch go to its map at once. Return the number of replies.
+        """
+        handle_ready(self.handle)
+        cdef dsm_mailbox_shm *box = self.box()
+        if not dsm_ring_has_input(&box.to_sender):
+            return 0
+        cdef uint64_t first = dsm_ring_head(&box.to_sender)
+        # A finalizer must not run here, because it may wait for a task and read the next record.
+        cdef int collects = PyGC_Disable()
+        try:
+            return self.read_replies(box, arrived)
+        finally:
+            if self.batches:
+                if dsm_ring_head(&box.to_sender) - first >= DSM_MAILBOX_RING_BYTES // 4:
+                    dsm_os_word_wake(<dsm_atomic_u32 *>&box.to_sender, 1)  # it may wait for space
+                for batch in self.batches[:]:
+                    self.settle(batch)
+            if collects:
+                PyGC_Enable()
+
+    cdef int read_replies(self, dsm_mailbox_shm *box, object arrived) except -1:
+        cdef dsm_record_shm record
+        cdef const uint8_t *payload = NULL
+        cdef dsm_status status = DSM_OK
+        cdef Task task
+        cdef int count = 0
+        cdef uint64_t first = dsm_ring_head(&box.to_sender)
+        cdef uint64_t at = first, read = first
+        try:
+            while read - first < DSM_MAILBOX_RING_BYTES:
+                status = dsm_ring_next(&box.to_sender, &at, &record, &payload)
+                if status != DSM_OK:
+                    break
+                value = decode_item(record.codec, payload, record.bytes)
+                read = at
+                count += 1
+                task = <Task>self.tasks[record.slot % DSM_MAILBOX_SLOTS]
+                if task is None or task.serial != record.serial:
+                    # A reply to the slot's previous sender, or to an abandoned task.
+                    arrived.append((record.codec, value))
+                elif type(task) is Batch:
+                    (<Batch>task).receive(&record, value, arrived)
+                elif RECORD_RESULT <= record.kind <= RECORD_REFUSED:
+                    dsm_store_relaxed_u64(&box.claims[task.slot], 0)
+                    self.release(task)
+                    task.kind = record.kind
+                    task.outcome_codec = record.codec
+                    task.outcome = value
+                    arrived.append(task)
+        finally:
+            dsm_ring_consume(&box.to_sender, read)
+        if status != DSM_OK and status != DSM_NOT_FOUND:
+            raise CorruptError(
+                f"cannot receive results from node {self.node}: its mailbox is corrupt")
+        return count
+
+    cdef inline dsm_atomic_u64 *progress_of(self, Batch batch) noexcept:
+        return &self.box().claims[batch.progress_slot]
+
+    cdef int settle(self, Batch batch) except -1:
+        # Requeues the items that were cut off, and finishes the batch if all others have a reply.
+        cdef dsm_mailbox_shm *box = self.box()
+        cdef uint64_t word = dsm_load_acquire_u64(self.progress_of(batch))
+        if belongs_to(word, batch.serial):
+            batch.requeue_from(max(end_of(word), batch.answered, 1))
+        if batch.answered and batch.receiver is not None:
+            batch.map.each_ns = dsm_load_relaxed_u64(&box.started_ns[batch.progress_slot])
+        if batch.answered >= batch.count:
+            dsm_store_relaxed_u64(&box.claims[batch.slot], 0)
+            self.release(batch)
+            if batch.receiver is not None and not batch.is_settled:
+                batch.map.ahead_bytes -= batch.weight
+            batch.is_settled = True
+            batch.completed()
+        return 0
+
+    def cut_short(self, Task task):
+        """Take back the unstarted items of a task, if it is a batch that this node has started."""
+        if type(task) is Batch and task in self.batches and self.has_started(task):
+            lower_end(self.progress_of(<Batch>task), task.serial, 0)
+            self.settle(<Batch>task)
+
+    def share(self, int rank):
+        """Requeue half of a running batch's unstarted items, if that saves time.
+
+        Args:
+            rank: The position of the first idle node among those that serve.
+
+        Returns:
+            Whether items were requeued.
+        """
+        cdef Batch batch
+        cdef uint64_t word, since, work_ns, now = dsm_os_monotonic_ns()
+        cdef uint32_t unstarted
+        handle_ready(self.handle)
+        cdef dsm_mailbox_shm *box = self.box()
+        for batch in self.batches:
+            if batch.receiver is None or batch.map.flags & FLAG_WHOLE:
+                continue
+            if batch.map.lane is not None and (
+                    batch.map.lane.waiting or rank >= batch.map.lane.width):
+                continue
+            word = dsm_load_acquire_u64(self.progress_of(batch))
+            since = dsm_load_relaxed_u64(&box.started_ns[batch.slot])
+            unstarted = end_of(word) - min(end_of(word), max(started_of(word), <uint32_t>1))
+            if not unstarted or since == NEVER or not self.has_started(batch):
+                continue
+            work_ns = now - min(now, since & ~DSM_STARTED_PREPARES) + unstarted * (
+                dsm_load_relaxed_u64(&box.started_ns[batch.progress_slot]))
+            if work_ns > 2 * (BATCH_NS_MIN + batch.cost_ns):
+                lower_end(self.progress_of(batch), batch.serial,
+                          end_of(word) - (unstarted + 1) // 2)
+                self.done_then = dsm_load_relaxed_u64(&self.worker().done)
+                self.settle(batch)
+                return True
+        return False
+
+    def adapt(self, double target_s):
+        """Size the window to keep the node busy for `target_s` seconds at its recent rate."""
+        cdef uint64_t done = dsm_load_relaxed_u64(&self.worker().done)
+        cdef uint64_t busy = dsm_load_relaxed_u64(&self.worker().busy_ns)
+        cdef double each
+        if done == self.done_seen:
+            return
+        each = <double>(busy - self.busy_seen) / <double>(done - self.done_seen) * 1e-9 + 1e-6
+        self.done_seen, self.busy_seen = done, busy
+        self.window = max(2, min(<int>(target_s / each), <int>WINDOW_MAX))
+
+    def revoke(self, Task task):
+        """Revoke a task. Return False if its node has already started it."""
+        handle_ready(self.handle)
+        if task.slot < 0 or self.tasks[task.slot] is not task:
+            return False
+        if not dsm_mailbox_revoke(self.box(), task.slot, task.serial):
+            return False
+        self.release(task)
+        return True
+
+    def withdraw(self, Task task):
+        """Prevent a sent or queued task from starting. Return whether that succeeded."""
+        if task.kind or task.receiver is None or (task.slot >= 0 and not self.revoke(task)):
+            return False
+        task.completed()
+        return True
+
+    def has_started(self, Task task):
+        """Return whether the node has started the task."""
+        return (task.slot >= 0 and not self.handle.closed and bool(
+            dsm_load_acquire_u64(&self.box().claims[task.slot]) & DSM_CLAIM_STARTED))
+
+    def disown(self, Task task, double grace_s):
+        """Abandon a task that has started, so that it is never retried.
+
+        Return True if signaling the node's process stops it now. If it still runs after `grace_s`
+        seconds, it is overdue. A task outside the main thread cannot be stopped by itself.
+        """
+        cdef dsm_mailbox_shm *box
+        if not self.has_started(task):
+            return False
+        box = self.box()
+        task.retries = DISOWNED
+        if (not dsm_mailbox_disown(box, task.slot, task.serial)
+                or dsm_load_acquire_u64(&self.worker().main_task) != task.serial):
+            return False
+        self.timed += task.timeout <= 0
+        task.ends_ns = dsm_os_monotonic_ns() + <uint64_t>(grace_s * 1e9)
+        return True
+
+    cdef int forget(self, number) except -1:
+        # Asks the node to drop a function, now or as soon as the ring has space.
+        if number in self.known:
+            self.known.discard(number)
+            self.surplus.append(number)
+        while self.surplus and self.send_record(
+                RECORD_FORGET, PAYLOAD_PICKLE, self.surplus[len(self.surplus) - 1], 0, b""):
+            self.surplus.pop()
+        return 0
+
+    def reclaim(self, int at_most, queue):
+        """Move the newest unstarted tasks that may run elsewhere back to the queue."""
+        cdef Task task
+        taken = []
+        waiting = [entry for entry in self.tasks if entry is not None and entry.node < 0]
+        waiting.sort(key=serial_of, reverse=True)
+        for task in waiting:
+            if len(taken) >= at_most:
+                break
+            if self.revoke(task):
+                taken.append(task)
+        queue.extend(taken[::-1])
+        if taken:
+            self.done_then = dsm_load_relaxed_u64(&self.worker().done)
+
+    def abandon(self):
+        """Empty the channel after the node's exit, and return (started tasks, unstarted tasks).
+
+        The caller must have received the node's remaining replies first.
+        """
+        cdef Task task
+        cdef dsm_mailbox_shm *box
+        handle_ready(self.handle)
+        box = self.box()
+        running, queued = [], []
+        for task in sorted((entry for entry in self.tasks if entry is not None), key=serial_of):
+            started = dsm_load_acquire_u64(&box.claims[task.slot]) & DSM_CLAIM_STARTED
+            if started and type(task) is Batch:
+                started = self.reduce_to_running(<Batch>task)
+            (running if started else queued).append(task)
+            task.slot = -1
+        self.incarnation = 0
+        self.forget_all()
+        return running, queued
+
+    cdef bint reduce_to_running(self, Batch batch) except -1:
+        # Removes the answered items of a dead node's batch. If an item is to blame for the exit,
+        # the batch is reduced to that item and the result is True. The first item answers for the
+        # time before it, as a single task does for its imports.
+        cdef uint64_t word = dsm_load_acquire_u64(self.progress_of(batch))
+        cdef bint is_running = not batch.answered or not belongs_to(word, batch.serial) or (
+            started_of(word) > batch.answered)
+        if batch.receiver is None:
+            return False
+        if batch.late and batch.late != batch.answered + 1:
+            is_running = False  # the overdue item finished just before the kill
+        batch.drop_front(batch.answered)
+        batch.answered = 0
+        if is_running:
+            batch.requeue_from(1)
+        return is_running
+
+    def overdue(self):
+        """Return a task that has exceeded its timeout, or None."""
+        cdef Task task
+        cdef uint64_t now = dsm_os_monotonic_ns(), since
+        cdef uint32_t item = 0
+        if not self.timed:
+            return None
+        cdef dsm_mailbox_shm *box = self.box()
+        for task in self.tasks:
+            if task is None or not (task.timeout > 0 or task.ends_ns) or not (
+                    dsm_load_acquire_u64(&box.claims[task.slot]) & DSM_CLAIM_STARTED):
+                continue
+            if type(task) is Batch:  # read first, so that a later item is never blamed
+                item = started_of(dsm_load_acquire_u64(self.progress_of(<Batch>task)))
+            since = dsm_load_relaxed_u64(&box.started_ns[task.slot])
+            if since != NEVER and 0 < task.ends_ns < now:
+                return task
+            # The start time of a task that is still being prepared lies in the future.
+            if task.timeout > 0 and now > since and (now - since) * 1e-9 > task.timeout:
+                if type(task) is Batch:
+                    (<Batch>task).late = item
+                return task
+        return None
+
+    def under_way(self):
+        """Return the tasks that were sent and are not answered."""
+        return [task for task in self.tasks if task is not None]
+
+
+def forget(list gone, list channels):
+    """Ask the nodes to drop the functions with these numbers, and empty the list."""
+    cdef WorkerChannel channel
+    while gone:
+        number = gone.pop()
+        for channel in channels:
+            channel.forget(number)
+
+
+cdef class Wakeup:
+    """The object on which this process waits for replies from nodes.
+
+    It holds the mapping but not the handle. A cluster that its owner has dropped therefore stops
+    even while the collector thread waits here.
+    """
+
+    cdef dsm_cluster *cluster
+    cdef int sender
+    cdef public uint32_t nodes  # the number of open channels, counted from the first
+    cdef public bint over       # ends the current wait, and all later ones at once
+    cdef uint32_t answered      # the count of wake-up calls when the last wait ended
+    cdef uint32_t spin_ns
+    cdef object __weakref__
+
+    def __cinit__(self, Handle handle):
+        handle_ready(handle)
+        self.cluster = handle.cluster
+        self.sender = handle.space.participant
+        dsm_cluster_ref(self.cluster)
+        wakeups.add(self)
+
+    def __dealloc__(self):
+        self.release()
+
+    cdef dsm_mailbox_end end(self, uint32_t changes):
+        cdef dsm_mailbox_end end
+        end.all = dsm_space_mailboxes(&self.cluster.space)
+        end.rows = self.cluster.space.layout.sender_max
+        end.columns = self.cluster.space.layout.worker_max
+        end.nodes = self.nodes
+        end.sender = self.sender
+        end.node = -1
+        end.changes = changes
+        end.incarnation = 0
+        return end
+
+    def release(self):
+        """Release the mapping in a forked child, which has no collector thread."""
+        cdef dsm_cluster *cluster = self.cluster
+        self.cluster = NULL
+        if cluster != NULL:
+            dsm_cluster_unref(cluster)
+
+    def changes(self):
+        """The number of reported starts and exits of node processes, and of `interrupt_first`."""
+        if self.cluster == NULL:
+            return 0
+        return dsm_load_acquire_u32(&self.end(0).all.wakeups[self.sender].changes)
+
+    cpdef bint others(self) except -1:
+        """Whether other processes also submit tasks."""
+        cdef dsm_mailboxes_shm *all
+        cdef uint64_t senders
+        cdef int word
+        if self.cluster == NULL:
+            return False
+        all = self.end(0).all
+        for word in range(<int>(dsm_space_slots(&self.cluster.space) + 63) >> 6):
+            senders = dsm_load_relaxed_u64(&all.senders[word])
+            if word == self.sender // 64:
+                senders &= ~(<uint64_t>1 << (self.sender % 64))
+            if senders:
+                return True
+        return False
+
+    def report_progress(self, uint32_t done, uint32_t items):
+        """Publish the progress of this process's maps for monitoring. 0 items means no map."""
+        cdef dsm_wakeup_shm *wakeup
+        if self.cluster != NULL:
+            wakeup = &self.end(0).all.wakeups[self.sender]
+            dsm_store_relaxed_u32(&wakeup.map_done, done)
+            dsm_store_relaxed_u32(&wakeup.map_items, items)
+
+    def lead(self):
+        """Make the calling thread the first listener."""
+        if self.cluster != NULL:
+            dsm_wakeup_lead(&self.end(0).all.wakeups[self.sender])
+
+    def leave(self, uint32_t changes):
+        """Stop being the first listener, so that the second one takes over."""
+        cdef dsm_mailbox_end end
+        if self.cluster != NULL:
+            end = self.end(changes)
+            dsm_wakeup_leave(&end)
+
+    def listen_first(self, Handle handle, uint32_t changes, uint32_t slices, list channels):
+        """Wait for input from any node, for at most `slices` times 50 ms.
+
+        A steady flow of replies would keep the caller in small rounds, on a CPU that a node needs.
+        It therefore first sleeps briefly, or until a signal, even if there is input.
+        """
+        handle_ready(handle)
+        cdef dsm_mailbox_end end = self.end(changes)
+        cdef Listeners *own = <Listeners *>&end.all.wakeups[self.sender]
+        cdef uint32_t rung = dsm_load_acquire_u32(&own.rung[0])
+        if expects_many_replies(channels):
+            dsm_store_relaxed_u32(&own.asleep, 1 + <uint32_t>DSM_LISTENER_FIRST)
+            with nogil:
+                dsm_os_word_wait(&own.rung[0], rung, NAP_NS // 1000)
+                dsm_store_relaxed_u32(&own.asleep, 0)
+        return listen(handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)
+
+    def wake_first(self):
+        """Wake the first listener."""
+        if self.cluster != NULL:
+            dsm_wakeup_pass(&self.end(0).all.wakeups[self.sender])
+
+    def interrupt_first(self, uint32_t changes):
+        """End the first listener's wait, even if it is not asleep yet, by reporting a change.
+
+        Return the caller's count of processed changes, with this one added.
+        """
+        cdef dsm_wakeup_shm *wakeup
+        if self.cluster != NULL:
+            wakeup = &self.end(0).all.wakeups[self.sender]
+            dsm_fetch_add_relaxed_u32(&wakeup.changes, 1)
+            dsm_wakeup_signal(wakeup)
+            changes += 1
+        return changes
+
+    def wake_second(self):
+        """Wake the second listener."""
+        if self.cluster != NULL:
+            dsm_wakeup_signal_second(&self.end(0).all.wakeups[self.sender])
+
+    def wait(self, uint32_t changes, uint32_t slices):
+        """Wait as the second listener, for at most `slices` times 50 ms.
+
+        The wait ends at once after a wake-up since the previous wait, such as for a node's start or
+        exit. Return False once the cluster has stopped.
+        """
+        cdef dsm_cluster *cluster = self.cluster
+        cdef dsm_mailbox_end end
+        cdef uint32_t unused = 0
+        cdef uint32_t calls
+        cdef uint64_t now = dsm_os_monotonic_ns()
+        cdef uint64_t until = now + <uint64_t>slices * DSM_LOCK_SLICE_MS * 1000000
+        cdef bint has_input = False
+        if cluster == NULL:
+            return False
+        end = self.end(changes)
+        while True:
+            with nogil:
+                calls = dsm_wakeup_calls(&end.all.wakeups[end.sender])
+                while (now < until and not has_input and not self.over and calls == self.answered
+                        and dsm_cluster_running(cluster)):
+                    has_input = dsm_mailbox_wait(
+                        &end, DSM_LISTENER_SECOND, &unused,
+                        <uint32_t>min((until - now) // 1000 + 1, DSM_LOCK_SLICE_MS * 1000))
+                    now = dsm_os_monotonic_ns()
+                    calls = dsm_wakeup_calls(&end.all.wakeups[end.sender])
+            # A caller may have taken the input while this thread waited for the GIL. A round of the
+            # collector would then only delay that caller.
+            if not has_input or dsm_mailbox_has_input(&end):
+                break
+            has_input = False
+        self.answered = calls
+        return not self.over and bool(dsm_cluster_running(cluster))
+
+
+def send_lone_task(backlog, list channels, Wakeup wakeup):
+    """Send the backlog's only task to the first free node. Return whether it was sent.
+
+    `Dispatcher.feed` would choose the same node. If the result is False, that method must follow.
+    """
+    cdef WorkerChannel channel
+    queue = backlog.common
+    if len(queue) != 1 or backlog.lanes or backlog._nested:
+        return False
+    for bound in <list?>backlog.bound:
+        if bound:
+            return False
+    cdef set gone = backlog.gone
+    cdef bint others = wakeup.others()
+    for channel in channels:
+        if channel.in_flight or not channel.incarnation or channel.node in gone:
+            continue
+        if channel.idle() if others else not channel.stands():
+            channel.send_from(queue, 1)
+            return not queue
+    return False
+
+
+cdef object wakeups = weakref.WeakSet()
+
+
+def _release_all():
+    for wakeup in list(wakeups):
+        wakeup.release()
+
+
+os.register_at_fork(after_in_child=_release_all)
+
+
+cdef object serial_of(Task task):
+    return task.serial
+
+
+include "batches.pxi"
+include "map_results.pxi"

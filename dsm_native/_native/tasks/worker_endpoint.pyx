@@ -1,0 +1,498 @@
+# The node's end of all mailboxes: it claims, runs and answers tasks from any process.
+#
+# This module handles plain and pickled arguments and results. It passes large values, errors and
+# functions to dsm_native.node. Each result is published before the next task starts, so a kill
+# loses at most the running task. Replies to a submitter that is stopped or busy are deferred, so
+# that it delays no other process.
+#
+# Between tasks (`inside` is 0), only the main thread reads. During a task, another thread may read,
+# so that subtasks can start (dsm_native.tasks.nesting). Checking `inside`, reading and deferring
+# form one step without a thread switch.
+cimport cython
+from dsm_native._native.core cimport (
+    DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_cluster, dsm_cluster_enter,
+    dsm_cluster_exit, dsm_os_monotonic_ns, dsm_status, uint32_t, uint64_t,
+    uint8_t,
+)
+from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.tasks.mailbox cimport (
+    decoded, dsm_wakeup_await_call, dsm_wakeup_signal, dsm_wakeup_signal_second, dsm_wakeup_shm,
+    dsm_fetch_add_relaxed_u32, DSM_LISTENER_FIRST, dsm_load_acquire_u64, dsm_mailbox_claim,
+    dsm_mailbox_end, dsm_mailbox_heard, dsm_mailbox_sender, dsm_mailbox_shm, dsm_mailbox_unwanted,
+    dsm_record_shm, dsm_ring_consume, dsm_ring_head, dsm_ring_next, dsm_ring_publish, dsm_ring_tail,
+    dsm_space_mailbox,
+    dsm_space_mailboxes, dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain,
+    listen, Mailbox, PAYLOAD_ARRAY, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET,
+    RECORD_HELLO, RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_load_relaxed_u32,
+    DSM_LISTENER_SECOND, DSM_TRACE_NS_MIN, dsm_load_relaxed_u64, RECORD_REFUSED, dsm_mailboxes_shm,
+)
+
+import os
+import pickle
+import time
+from collections import deque
+from functools import partial
+from types import FunctionType
+
+from dsm_native._native.tasks.item_pickles import ItemUnpickler
+from dsm_native._native.tasks.payload import load_array
+from dsm_native.exceptions import CorruptError
+
+include "batch_format.pxi"
+
+
+cdef extern from "mem/space.h" nogil:
+    ctypedef struct Listeners "dsm_wakeup_shm":
+        dsm_atomic_u32 asleep
+        dsm_atomic_u32 leading
+        dsm_atomic_u32 rung_on
+    void dsm_cpu_relax() noexcept
+    uint32_t dsm_os_processor() noexcept
+
+cdef enum:
+    GRACE_NS = 20000      # for a caller to get from `submit` to its wait for the result
+    GRACE_MISSES_MAX = 4  # after this many grace periods in a row without a caller,
+    GRACE_RETRY = 64      # only one of this many replies gets one
+
+cdef object loads = pickle.loads
+cdef double SPACE_WAIT_S = 0.0005
+cdef int SPACE_POLLS = 20
+cdef uint64_t NEVER = <uint64_t>-1
+cdef object NOTHING = object()
+cdef object TAKEN = object()
+cdef bytes INTERRUPTED = pickle.dumps((pickle.dumps(KeyboardInterrupt()), ""))  # see outcomes.py
+
+cdef bint forked = False
+
+
+def _in_child():
+    global forked
+    forked = True
+
+
+os.register_at_fork(after_in_child=_in_child)
+
+
+cdef struct TaskMessage:  # a record and its origin
+    dsm_record_shm record
+    uint64_t session
+    int sender
+
+
+cdef inline uint64_t key_of(int sender, uint32_t function) noexcept:
+    # Each sender numbers its own functions.
+    return (<uint64_t>sender << 32) | function
+
+
+cdef inline bint wakes_collector(Listeners *listeners) noexcept:
+    return dsm_load_relaxed_u32(&listeners.asleep) == 1 + <uint32_t>DSM_LISTENER_SECOND
+
+
+cdef class WorkerEndpoint(Mailbox):
+    """Receives tasks and sends replies. `functions` maps keys to loaded callables."""
+
+    cdef readonly dict functions
+    cdef readonly dict defined   # key → (codec, payload, key of the initializer or 0)
+    cdef readonly dict set_up    # key of an initializer that has run → its error, or ""
+    cdef readonly dict settings  # sender → (codec, payload) of its settings
+    cdef readonly object slow    # the object of dsm_native.node that handles uncommon cases
+    cdef readonly object aside   # tasks that arrived while a task was running
+    cdef readonly list nested    # subtasks that have not started
+    cdef readonly list deferred  # tasks that `slow.admit` has not let start, unclaimed
+    cdef readonly int inside     # whether the main thread is inside a task
+    cdef readonly uint64_t task  # the serial of its innermost task
+    cdef readonly int depth      # the depth of that task
+    cdef int slot, sender        # the location of that task's claim
+    cdef uint64_t session
+    cdef uint32_t incarnation, spin_ns
+    cdef uint32_t answered       # wake-up calls that the subtask thread has handled
+    cdef int last                # the sender that was read last, for round-robin
+    cdef int stuck               # the sender whose ring was full, or -1
+    cdef int served              # the sender whose settings are active (slow.serve)
+    cdef object last_batch       # the last task, if it was a batch with pickled items or results
+    cdef uint32_t misses         # consecutive replies for which no caller came to wait
+
+    def __init__(self, handle, node, slow):
+        global forked
+        forked = False  # the node itself may be a fork
+        handle_ready(self.handle)
+        self.functions = {}
+        self.defined = {}
+        self.set_up = {}
+        self.settings = {}
+        self.aside = deque()
+        self.nested = []
+        self.deferred = []
+        self.slow = slow
+        self.incarnation = self.handle.incarnation()
+        self.last = self.served = self.stuck = -1
+        dsm_store_relaxed_u32(&self.worker().running, 0)
+
+    cdef dsm_mailbox_end end(self):
+        cdef dsm_mailbox_end end
+        end.all = dsm_space_mailboxes(self.handle.space)
+        end.rows = self.handle.space.layout.sender_max
+        end.columns = self.handle.space.layout.worker_max
+        end.nodes = end.changes = 0
+        end.sender = -1
+        end.node = self.node
+        end.incarnation = self.incarnation
+        return end
+
+    cdef dsm_mailbox_shm *box(self, int sender):
+        return dsm_space_mailbox(self.handle.space, sender, self.node)
+
+    cdef inline bint is_heard(self, int sender, uint64_t session) noexcept:
+        return dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space),
+                                 dsm_space_mailbox(self.handle.space, sender, self.node), sender,
+                                 self.node, session)
+
+    # ---- answers -------------------------------------------------------------------------------
+
+    cdef dsm_status publish(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
+        # Appends one record and wakes its receiver. Returns DSM_NOT_FOUND if the receiver has left,
+        # and DSM_TOO_MANY if the ring is full.
+        cdef dsm_record_shm record
+        cdef dsm_status status
+        cdef dsm_mailbox_shm *box
+        cdef uint64_t at
+        handle_ready(self.handle)
+        if not self.is_heard(to.sender, to.session):
+            return DSM_NOT_FOUND
+        box = self.box(to.sender)
+        record.kind = kind
+        record.codec = codec
+        record.slot = to.record.slot
+        record.depth = 0
+        record.function = 0
+        record.serial = to.record.serial
+        at = dsm_ring_tail(&box.to_sender)
+        status = self.put(&box.to_sender, &at, &record, payload)
+        if status == DSM_OK:
+            dsm_ring_publish(&box.to_sender, at)
+            self.await_caller(to.sender)
+            dsm_wakeup_signal(&dsm_space_mailboxes(self.handle.space).wakeups[to.sender])
+            if self.stuck == to.sender:
+                self.stuck = -1
+        elif status != DSM_TOO_MANY:
+            raise CorruptError(f"node {self.node} cannot send a reply: its mailbox is corrupt")
+        return status
+
+    cdef int await_caller(self, int sender) except -1:
+        # A short task can finish before its caller has started to wait. The signal would then wake
+        # the collector thread, which competes with the caller for a CPU and the GIL. An idle node
+        # therefore delays the signal briefly. This affects only the speed.
+        cdef dsm_mailbox_end end = self.end()
+        cdef Listeners *listeners = <Listeners *>&end.all.wakeups[sender]
+        cdef Listeners *own = <Listeners *>&self.worker().wakeup
+        if not wakes_collector(listeners):
+            if dsm_load_relaxed_u32(&listeners.leading):
+                self.misses = 0
+            return 0
+        if dsm_load_relaxed_u32(&own.rung_on) == dsm_os_processor() + 1:
+            return 0  # the caller needs this CPU
+        self.misses += 1
+        if self.misses > GRACE_MISSES_MAX and self.misses % GRACE_RETRY:
+            return 0
+        cdef uint64_t until = dsm_os_monotonic_ns() + GRACE_NS
+        while dsm_mailbox_sender(&end, -1) < 0 and dsm_os_monotonic_ns() < until:
+            if not wakes_collector(listeners):
+                self.misses = 0
+                break
+            dsm_cpu_relax()
+        return 0
+
+    cdef bint send(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
+        # Sends a reply, or returns False if the receiver has left. A receiver with a full ring may
+        # be stopped or in a long call. Another thread then sends the reply, so that no other task
+        # waits.
+        cdef int attempts = SPACE_POLLS
+        cdef dsm_status status = self.publish(to, kind, codec, payload)
+        while status == DSM_TOO_MANY:
+            if not attempts or self.stuck == to.sender:
+                self.stuck = to.sender
+                # The task is done, so it must not become overdue.
+                dsm_store_relaxed_u64(&self.box(to.sender).started_ns[to.record.slot], NEVER)
+                self.slow.answer_later(origin_of(to), kind, codec, payload)
+                return True
+            attempts -= 1
+            time.sleep(SPACE_WAIT_S)
+            status = self.publish(to, kind, codec, payload)
+        return status == DSM_OK
+
+    def post(self, origin, uint8_t kind, uint8_t codec, payload):
+        """Send a reply like `answer`, but return None at once if the ring is full."""
+        cdef TaskMessage to
+        to.sender, to.session, to.record.slot, to.record.serial = origin
+        cdef dsm_status status = self.publish(&to, kind, codec, payload)
+        return None if status == DSM_TOO_MANY else status == DSM_OK
+
+    def answer_plain(self, origin, result):
+        """Send a result that needs no pickle. Return False, and send nothing, for any other."""
+        if not is_plain(self.handle, result):
+            return False
+        self.answer(origin, RECORD_RESULT, 0, result)
+        return True
+
+    def answer(self, origin, uint8_t kind, uint8_t codec, payload):
+        """Reply to the task with this origin, for `slow`. Return False if it is not wanted."""
+        cdef TaskMessage to
+        to.sender, to.session, to.record.slot, to.record.serial = origin
+        self.failed = kind == RECORD_ERROR
+        return self.send(&to, kind, codec, payload)
+
+    # ---- tasks ---------------------------------------------------------------------------------
+
+    def step(self):
+        """Handle the next record, and run it if it is a task. Return False if there is none.
+
+        Only the main thread calls this, between tasks.
+        """
+        cdef TaskMessage message
+        handle_ready(self.handle)
+        entry = self.deepest()
+        if entry is None and self.aside:
+            entry = self.aside.popleft()
+        if entry is not None:
+            value = unpacked(&message, entry)
+            self.begin_inside(&message, value)
+            return True
+        value = self.read(&message)
+        if value is NOTHING:
+            return False
+        if message.record.kind == RECORD_TASK:
+            self.begin_inside(&message, value)
+        return True
+
+    def deepest(self):
+        """Remove and return the deepest pending subtask, which others wait for, or None."""
+        cdef Py_ssize_t best = 0, index
+        cdef int depth = 0
+        if not self.nested:
+            return None
+        for index, entry in enumerate(self.nested):
+            if <int>entry[0] >= depth:
+                best, depth = index, entry[0]
+        return self.nested.pop(best)
+
+    def receive(self):
+        """Handle the next record in another thread, while the main thread runs a task.
+
+        Return False if there is none, or if the main thread is reading. Tasks are deferred without
+        being claimed, so that their senders can still move them to another node.
+        """
+        cdef TaskMessage message
+        handle_ready(self.handle)
+        if not self.inside:
+            return False
+        value = self.read(&message)
+        if value is NOTHING:
+            return False
+        if message.record.kind == RECORD_TASK:
+            entry = packed(&message, value)
+            if message.record.depth:
+                self.nested.append(entry)
+            else:
+                self.aside.append(entry)
+        return True
+
+    cdef object read(self, TaskMessage *message):
+        # Consumes the next record. Returns a task's payload, NOTHING, or TAKEN for any other
+        # record. Other records are handled at once, because another thread may read the next one.
+        cdef const uint8_t *payload = NULL
+        cdef dsm_mailbox_end end = self.end()
+        cdef dsm_mailbox_shm *box
+        cdef dsm_record_shm *record = &message.record
+        cdef uint64_t key
+        message.sender = dsm_mailbox_sender(&end, self.last)
+        if message.sender < 0:
+            return NOTHING
+        self.last = message.sender
+        box = self.box(message.sender)
+        message.session = dsm_load_acquire_u64(&box.session)
+        cdef uint64_t at = dsm_ring_head(&box.to_node)
+        cdef dsm_status status = dsm_ring_next(&box.to_node, &at, record, &payload)
+        if status == DSM_NOT_FOUND:
+            return NOTHING
+        if status != DSM_OK:
+            raise CorruptError(f"node {self.node} cannot receive a task: its mailbox is corrupt")
+        value = decoded(record.codec, payload, record.bytes)
+        dsm_ring_consume(&box.to_node, at)
+        key = key_of(message.sender, record.function)
+        if record.kind == RECORD_DEFINE:
+            setup = key_of(message.sender, <uint32_t>record.serial) if record.serial else 0
+            self.defined[key] = (record.codec, value, setup)
+            return TAKEN
+        if record.kind == RECORD_FORGET:
+            self.defined.pop(key, None)
+            self.functions.pop(key, None)
+            self.set_up.pop(key, None)
+            self.last_batch = None
+            return TAKEN
+        if record.kind == RECORD_HELLO:
+            self.forget_all(message.sender)
+        if record.kind == RECORD_HELLO or record.kind == RECORD_SETTING:
+            self.settings[message.sender] = (record.codec, value)
+            if self.served == message.sender:
+                self.served = -1
+            return TAKEN
+        return value
+
+    cdef int forget_all(self, int sender) except -1:
+        # A new process uses this slot, so its predecessor's functions are void.
+        for known in (self.functions, self.defined, self.set_up):
+            for key in [key for key in known if key >> 32 == sender]:
+                del known[key]
+        return 0
+
+    def run_now(self, entry):
+        """Run a deferred task in the calling thread."""
+        cdef TaskMessage message
+        value = unpacked(&message, entry)
+        self.begin(&message, value)
+
+    cdef int begin_inside(self, TaskMessage *message, object value) except -1:
+        self.inside += 1
+        self.task, self.depth = message.record.serial, message.record.depth
+        self.slot, self.sender, self.session = message.record.slot, message.sender, message.session
+        dsm_store_relaxed_u64(&self.worker().main_task, self.task)
+        try:
+            self.begin(message, value)
+        finally:
+            self.inside -= 1
+        return 0
+
+    def unwanted(self):
+        """Whether the main thread is running a task that was abandoned."""
+        return self.orphaned() or (
+            self.inside > 0 and not self.handle.closed
+            and bool(dsm_mailbox_unwanted(self.box(self.sender), self.slot, self.task)))
+
+    def orphaned(self):
+        """Whether the main thread is running a task whose sender has left or died."""
+        return (self.inside > 0 and not self.handle.closed
+                and not self.is_heard(self.sender, self.session))
+
+    cdef int begin(self, TaskMessage *message, object value) except -1:
+        cdef uint64_t started = dsm_os_monotonic_ns(), spent = self.processor_ns(started)
+        cdef dsm_worker_shm *worker = self.worker()
+        if not self.is_heard(message.sender, message.session):
+            return 0  # the sender left while the task was deferred
+        if message.sender != self.served:
+            self.served = -1  # if the claim fails, the previous sender must be admitted again
+            if not self.slow.admit(message.sender):
+                self.deferred.append(packed(message, value))
+                return 0
+        if not dsm_mailbox_claim(self.box(message.sender), message.record.slot,
+                                 message.record.serial,
+                                 started):
+            return 0  # revoked: it runs on another node, or not at all
+        dsm_fetch_add_relaxed_u32(&worker.running, 1)
+        try:
+            if message.record.codec == PAYLOAD_BATCH:
+                return run_batch(self, message, value)
+            self.last_batch = None
+            try:
+                self.run(message, value)
+            except KeyboardInterrupt:  # it may have prevented the reply; a second one is ignored
+                self.send(message, RECORD_ERROR, PAYLOAD_PICKLE, INTERRUPTED)
+        finally:
+            handle_ready(self.handle)
+            worker = self.worker()
+            dsm_fetch_add_relaxed_u32(&worker.running, <uint32_t>-1)
+        if self.account(started):
+            self.trace(self.functions.get(key_of(message.sender, message.record.function)), started,
+                       spent)
+        return 0
+
+    def call(self):
+        """Wake the thread that starts subtasks."""
+        if not self.handle.closed:
+            dsm_wakeup_signal_second(&self.worker().wakeup)
+
+    def await_call(self, uint32_t slices):
+        """Wait for subtasks, at most `slices` times 50 ms. Raises ClosedError after a stop."""
+        handle_ready(self.handle)
+        cdef dsm_cluster *cluster = self.handle.cluster
+        cdef dsm_wakeup_shm *wakeup = &self.worker().wakeup
+        cdef uint32_t calls = self.answered
+        dsm_cluster_enter(cluster)
+        with nogil:
+            calls = dsm_wakeup_await_call(wakeup, calls, slices * DSM_LOCK_SLICE_MS * 1000)
+            dsm_cluster_exit(cluster)
+        self.answered = calls
+
+    def pause(self, bint paused):
+        """Publish to the senders whether a task of this node is waiting for other tasks."""
+        if not self.handle.closed:
+            dsm_fetch_add_relaxed_u32(&self.worker().running, <uint32_t>-1 if paused else 1)
+
+    cdef int run(self, TaskMessage *message, object value) except -1:
+        cdef dsm_record_shm *record = &message.record
+        cdef uint64_t key = key_of(message.sender, record.function)
+        if message.sender != self.served:
+            try:
+                self.slow.serve(message.sender)
+            except BaseException as error:  # the next task tries again
+                self.slow.fail(origin_of(message), error)
+                return 0
+            self.served = message.sender
+        function = self.functions.get(key)  # after an initializer, namespaces.py loads all pickles
+        array = None
+        if record.codec == PAYLOAD_ARRAY and function is not None:
+            try:
+                array = load_array(value, self.slow.payloads.region, self.slow.map_argument)
+            except BaseException as error:
+                self.slow.fail(origin_of(message), error)
+                return 0
+        if array is not None:
+            value, array = array, None
+        elif function is None or record.codec >= PAYLOAD_PICKLE + (0 if self.set_up else 1):
+            self.slow.run(origin_of(message), record.codec, key, value)
+            return 0
+        try:
+            if record.codec == PAYLOAD_PICKLE:
+                value = loads(value)
+            self.function_begins(message.sender, record.slot)
+            result = function(value)
+        except BaseException as error:  # includes SystemExit, which belongs to the task
+            self.returned()
+            self.slow.fail(origin_of(message), error)
+            return 0
+        del value
+        self.returned()
+        if is_plain(self.handle, result):
+            self.send(message, RECORD_RESULT, 0, result)
+        else:
+            self.slow.answer(origin_of(message), result)
+        return 0
+
+    cpdef int returned(self) except -1:
+        """Exit this process if it is a child that a task forked and that has returned from it."""
+        if forked:
+            self.slow.end_fork()
+        return 0
+
+    def wait(self, uint32_t slices):
+        """Wait for a record, at most `slices` times 50 ms. Raises ClosedError after a stop."""
+        handle_ready(self.handle)
+        cdef dsm_mailbox_end end = self.end()
+        return listen(self.handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)
+
+
+include "batch_run.pxi"
+
+
+cdef object origin_of(TaskMessage *message):
+    return message.sender, message.session, message.record.slot, message.record.serial
+
+
+cdef tuple packed(TaskMessage *message, value):
+    return (message.record.depth, message.sender, message.session, message.record.codec,
+            message.record.slot, message.record.function, message.record.serial, value)
+
+
+cdef object unpacked(TaskMessage *message, entry):
+    (message.record.depth, message.sender, message.session, message.record.codec,
+     message.record.slot, message.record.function, message.record.serial, value) = entry
+    return value

@@ -1,0 +1,208 @@
+# Records: values that are pickled and unpickled without the pickle module.
+#
+# A record is a valid pickle, so `pickle.loads` reads it too, and with it every earlier release. It
+# starts with PROTO 5 twice, which distinguishes it from the pickles of pickles.pyx. Earlier
+# releases started theirs with PROTO 4. It uses only the opcodes below.
+#
+# The writer accepts a value only if it can tell, without running Python code, what pickle would do
+# with each part. It leaves any other value to pickle as a whole. Only the outermost object may have
+# its own reducer, which then runs before the writer starts.
+#
+# The items of a map refer to their classes by index instead of by name (item_pickles.pyx). Such
+# records are never stored in a region.
+#
+#   record_names.pxi      strings, and the names of classes
+#   record_writer.pxi     built-in types and shared references
+#   record_objects.pxi    instances of classes
+#   record_reader.pxi     the opcodes
+#
+# All state of a call is on its stack, except for the cache of names.
+from cpython.mem cimport PyMem_Calloc, PyMem_Free, PyMem_Malloc
+from cpython.ref cimport PyObject
+from dsm_native._native.core cimport int64_t, uint32_t, uint64_t
+from dsm_native._native.values.cpython_api cimport *
+from dsm_native._native.values.pickles cimport is_published, may_have_reducer, unpickled
+from libc.stdint cimport int32_t, uintptr_t
+from libc.string cimport memchr, memcmp, memcpy, memset, strchr, strcmp, strlen, strrchr
+
+import copyreg
+
+from dsm_native.exceptions import CorruptError, NestingTooDeepError
+
+
+cdef extern from *:
+    """
+    /* gcc exhausts its inlining budget before it reaches the steps that run for each item. Without
+       optimization, inlined steps share no stack space, and deep nesting would overflow it. */
+    #ifdef __OPTIMIZE__
+    #undef CYTHON_INLINE
+    #define CYTHON_INLINE inline __attribute__((always_inline))
+    #endif
+    """
+    uint64_t swap_bytes "__builtin_bswap64"(uint64_t word)
+    int PySys_Audit(const char *event, const char *format, ...) except -1
+
+cdef enum:  # opcodes, named as in pickletools
+    MARK = 0x28
+    EMPTY_TUPLE = 0x29
+    STOP = 0x2E
+    BINBYTES = 0x42
+    SHORT_BINBYTES = 0x43
+    BINFLOAT = 0x47
+    BININT = 0x4A
+    BININT1 = 0x4B
+    BININT2 = 0x4D
+    NONE = 0x4E
+    BINPERSID = 0x51
+    REDUCE = 0x52
+    BINUNICODE = 0x58
+    EMPTY_LIST = 0x5D
+    BUILD = 0x62
+    GLOBAL = 0x63
+    APPENDS = 0x65
+    BINGET = 0x68
+    LONG_BINGET = 0x6A
+    LIST = 0x6C
+    TUPLE = 0x74
+    SETITEMS = 0x75
+    EMPTY_DICT = 0x7D
+    NEWOBJ = 0x81
+    NEWTRUE = 0x88
+    NEWFALSE = 0x89
+    LONG1 = 0x8A
+    SHORT_BINUNICODE = 0x8C
+    EMPTY_SET = 0x8F
+    ADDITEMS = 0x90
+    FROZENSET = 0x91
+    MEMOIZE = 0x94
+    BYTEARRAY8 = 0x96
+
+cdef bytes HEADER = b"\x80\x05\x80\x05"
+
+include "record_names.pxi"
+include "record_writer.pxi"
+include "record_objects.pxi"
+include "record_reader.pxi"
+
+
+cdef inline bint is_container(PyObject *value) noexcept:
+    return PyDict_CheckExact(value) or PyTuple_CheckExact(value) or PyList_CheckExact(value)
+
+
+cdef inline bint write_pass(Writer *writer, object value, object reduction) except -1:
+    cdef PyObject *root = <PyObject *>value
+    if reduction is not None:
+        return write_reduction(writer, value, reduction) and write_opcode(writer, STOP)
+    if not writer.memoizes and is_container(root):
+        # Most records then need no memo. A cycle through the root is found in its second round.
+        return write_compound(writer, root, NULL, 1) and write_opcode(writer, STOP)
+    return write_value(writer, root, 0) and write_opcode(writer, STOP)
+
+
+cdef bint write_record(Writer *writer, object value, object reduction, unsigned char *buffer,
+                       bint can_grow, PyObject *classes) except -1:
+    writer.classes = classes
+    start_writer(writer, buffer, can_grow, False)
+    if (reduction is None and not is_container(<PyObject *>value)
+            and is_unsupported_instance(writer, <PyObject *>value)):
+        return False
+    try:
+        if write_pass(writer, value, reduction):
+            return True
+        if not writer.needs_second_pass:
+            return False
+        finish_writer(writer)
+        start_writer(writer, buffer, can_grow, True)
+        return write_pass(writer, value, reduction)
+    except NestingTooDeepError:
+        raise NestingTooDeepError(
+            f"cannot store the {type(value).__name__}: it is nested more than {NESTING_MAX:,} "
+            f"levels deep; flatten it") from None
+    finally:
+        finish_writer(writer)
+
+
+cdef Py_ssize_t encode_record(object value, unsigned char *buffer) except -1:
+    cdef Writer writer
+    return writer.at - buffer if write_record(&writer, value, None, buffer, False, NULL) else 0
+
+
+cdef bytes record_bytes(object value):
+    return reduced_record_bytes(value, None)
+
+
+cdef object own_reduction(object value):
+    cdef Class *kind = Py_TYPE(<PyObject *>value)
+    if (kind.tp_flags & Py_TPFLAGS_IMMUTABLETYPE or PyType_Check(<PyObject *>value)
+            or (inherits_default(kind, "__reduce_ex__") and inherits_default(kind, "__reduce__")
+                and inherits_default(kind, "__getstate__")
+                and class_attribute(kind, "__getnewargs__") == NULL)
+            or not is_unregistered(kind) or may_have_reducer(kind)):
+        return None
+    return value.__reduce_ex__(5)
+
+
+cdef bytes reduced_record_bytes(object value, object reduction):
+    return write_bytes(value, reduction, True, NULL)
+
+
+cdef bytes write_bytes(object value, object reduction, bint can_grow, PyObject *classes):
+    cdef unsigned char buffer[RECORD_BYTES_MAX]
+    cdef Writer writer
+    try:
+        if not write_record(&writer, value, reduction, buffer, can_grow, classes):
+            return None
+        if writer.grown == NULL:
+            return buffer[:writer.at - writer.start]
+        resize_bytes(&writer.grown, writer.at - writer.start)
+        return <bytes>writer.grown
+    finally:
+        Py_XDECREF(writer.grown)
+
+
+cdef object read_record(const unsigned char *data, uint64_t length, object find_class,
+                        PyObject *classes):
+    cdef Reader reader
+    start_reader(&reader, data, length, find_class)
+    reader.classes = classes
+    try:
+        if is_record(data, length) and data[length - 1] == STOP and read_opcodes(&reader):
+            return <object>reader.stack.items[0]
+    except (TypeError, UnicodeDecodeError, RecursionError):  # unusable keys, or invalid UTF-8
+        if reader.ran_python:
+            raise
+    finally:
+        finish_reader(&reader)
+    raise CorruptError(f"cannot decode a record of {length} bytes: the bytes are malformed; "
+                       f"store the value again or delete its key")
+
+
+cdef object decode_record(const unsigned char *data, uint64_t length):
+    return read_record(data, length, None, NULL)
+
+
+def dumps(value):
+    """Return the value as a record, or None if it needs pickle."""
+    return record_bytes(value)
+
+
+def loads(bytes data not None, find_class=None):
+    """Return the value of a record. Raises CorruptError for any other bytes.
+
+    `find_class(module, name)` replaces the import of classes, as in `pickle.Unpickler`.
+    """
+    return read_record(data, len(data), find_class, NULL)
+
+
+def dump_indexed(value, list classes not None, bint can_grow):
+    """Return a record that refers to each class by its index in the list, or None.
+
+    The result is None if the value needs pickle, holds a function or an unlisted class, or exceeds
+    RECORD_BYTES_MAX without `can_grow`.
+    """
+    return write_bytes(value, None, can_grow, <PyObject *>classes)
+
+
+def load_indexed(bytes data not None, list classes not None):
+    """Return the value of a record from `dump_indexed`. Raises CorruptError for any other bytes."""
+    return read_record(data, len(data), None, <PyObject *>classes)
