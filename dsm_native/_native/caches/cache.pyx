@@ -23,10 +23,9 @@ from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_NO_REPLICAS, DSM_NOT_FOUND, DSM_OK,
     DSM_OVERFLOW, DSM_RETRY, DSM_STORE_FULL, DSM_VERSION_CONFLICT, DSM_WRONG_TYPE, dsm_call_make,
     dsm_cluster, dsm_cluster_enter, dsm_cluster_exit, dsm_cluster_running, dsm_copy_out,
-    dsm_fast_read, dsm_fast_read_codec, dsm_fast_read_find, dsm_fast_read_valid, dsm_key_stripe,
-    dsm_os_monotonic_ns, dsm_os_pause, dsm_os_process_alive, dsm_os_recent_ns, dsm_read,
-    dsm_read_again, dsm_read_begin, dsm_read_copy, dsm_read_pin, dsm_read_unpin, dsm_read_value,
-    dsm_repair_request,
+    dsm_fast_read, dsm_fast_read_codec, dsm_fast_read_find, dsm_fast_read_valid,
+    dsm_os_monotonic_ns, dsm_os_process_alive, dsm_os_recent_ns, dsm_read, dsm_read_again,
+    dsm_read_begin, dsm_read_copy, dsm_read_pin, dsm_read_unpin, dsm_read_value,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
@@ -56,6 +55,7 @@ from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import KeyTypeError, UsageError
 
 include "../durations.pxi"
+include "../regions/repair_wait.pxi"
 
 
 cdef extern from "Python.h":
@@ -69,7 +69,6 @@ cdef extern from "Python.h":
 cdef enum:
     SMALL_BYTES = 4096  # larger values are pinned and copied without the GIL
     CALL_COPIES_MAX = 4096  # of one memoized function
-    REPLACING_S = 2  # how long a change waits for a segment that is being replaced
     RECENT_NS = 10_000_000  # how far dsm_os_recent_ns may lag
     COPY_BYTES = 256  # about what a process-local copy takes beside its value
     COPIES_BYTES_MAX = 64 << 20
@@ -692,12 +691,8 @@ cdef class CacheCore:
             request.now = self.now()
             with nogil:
                 status = dsm_cache_write(call, &self.cache, encoded, request)
-            if status == DSM_CORRUPT and timed_call.passed() < min(REPLACING_S, timed_call.limit):
-                # Beyond repair in place: the coordinator is giving the node another segment.
-                with nogil:
-                    dsm_repair_request(call.space, dsm_key_stripe(call.space, encoded.hash))
-                    dsm_os_pause(5000)
-            elif status != DSM_LOCK_TIMEOUT:
+            status = await_repair(timed_call, encoded, status)
+            if status != DSM_LOCK_TIMEOUT:
                 outcome[0] = call[0]
                 return status
             timed_call.again(DSM_LOCK_TIMEOUT, &call.fault, key)

@@ -8,8 +8,8 @@ from cpython.object cimport PyObject
 from dsm_native._native.values.codec cimport decode_key, encode_key
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NOT_FOUND, DSM_OK, DSM_VERSION_CONFLICT,
-    cbool, dsm_call, dsm_call_make, dsm_key, dsm_key_stripe, dsm_os_monotonic_ns, dsm_os_pause,
-    dsm_repair_request, dsm_space, dsm_status, uint8_t, uint16_t, uint32_t, uint64_t,
+    cbool, dsm_call, dsm_call_make, dsm_key, dsm_key_stripe, dsm_os_monotonic_ns, dsm_space,
+    dsm_status, uint8_t, uint16_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
@@ -28,6 +28,7 @@ from dsm_native.exceptions import DSMError, ForkedError, NotOwnerError, UsageErr
 
 include "../greenlets.pxi"
 include "../thread_identity.pxi"
+include "repair_wait.pxi"
 
 
 cdef extern from "object/key_lock.h" nogil:
@@ -73,7 +74,6 @@ cdef extern from *:
 cdef enum:
     SPINS = 4  # lost races after which a waiter goes to sleep
     RECHECK_S = 1  # how often a greenlet checks a holder that may have left the cluster
-    REPLACING_S = 2  # how long a change waits for a segment that is being replaced
 
 
 cdef dsm_key_holder_shm own_process  # its pid is 0 until first needed, and again after a fork
@@ -181,12 +181,7 @@ cdef class KeyLockTable:
         while timed_call is not None:
             with nogil:
                 status = apply(&timed_call.raw, key, replicas, previous, caller)
-            if status == DSM_CORRUPT and timed_call.passed() < min(REPLACING_S, timed_call.limit):
-                with nogil:  # the coordinator is giving the node a new segment
-                    dsm_repair_request(timed_call.raw.space,
-                                       dsm_key_stripe(timed_call.raw.space, key.hash))
-                    dsm_os_pause(5000)
-                status = DSM_LOCK_TIMEOUT
+            status = await_repair(timed_call, key, status)
             if (status == DSM_VERSION_CONFLICT or status == DSM_NOT_FOUND
                     or timed_call.done(status, name)):
                 break

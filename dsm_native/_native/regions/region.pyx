@@ -12,9 +12,8 @@ from dsm_native._native.values.codec cimport (
 )
 from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_OK, dsm_add, dsm_ahead, dsm_ahead_heads,
-    dsm_ahead_slots, dsm_call, dsm_call_make, dsm_delete, dsm_key,
-    dsm_key_stripe, dsm_os_pause, dsm_part, dsm_put, dsm_repair_request, dsm_space, dsm_status,
-    dsm_value, uint32_t, uint64_t, uint8_t,
+    dsm_ahead_slots, dsm_call, dsm_call_make, dsm_delete, dsm_key, dsm_part, dsm_put, dsm_space,
+    dsm_status, dsm_value, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
@@ -31,6 +30,7 @@ from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import DSMError, UsageError, ValueTypeError
 
 include "../durations.pxi"
+include "repair_wait.pxi"
 
 
 cdef extern from "stripe/prefetch.h":
@@ -47,7 +47,6 @@ cdef extern from *:
 cdef enum:
     USUAL_RECORD_BYTES = 300
     HEADER_BYTES = 24  # of an object (csrc/stripe/object.h)
-    REPLACING_S = 2  # how long a change waits for a segment that is being replaced
 
 cdef object ONE = mapping_arguments.ONE
 
@@ -125,12 +124,7 @@ cdef class RegionCore(RegionReader):
         while True:
             with nogil:
                 status = carry_out(call, change)
-            if status == DSM_CORRUPT and timed_call.passed() < min(REPLACING_S, timed_call.limit):
-                # Beyond repair in place: the coordinator is giving the node another segment.
-                with nogil:
-                    dsm_repair_request(call.space, dsm_key_stripe(call.space, change.key.hash))
-                    dsm_os_pause(5000)
-                status = DSM_LOCK_TIMEOUT
+            status = await_repair(timed_call, change.key, status)
             if timed_call.done(status, key):
                 return 0
 

@@ -11,8 +11,7 @@ from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.values.codec cimport CODEC_BYTES, encode_key
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_OK, dsm_call, dsm_call_make, dsm_cluster_running, dsm_key,
-    dsm_key_stripe, dsm_os_monotonic_ns, dsm_os_pause, dsm_part, dsm_repair_request, dsm_status,
-    dsm_value, uint8_t, uint32_t, uint64_t,
+    dsm_os_monotonic_ns, dsm_part, dsm_status, dsm_value, uint8_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.cluster.handle cimport handle_ready
@@ -23,6 +22,8 @@ from libc.string cimport memcpy, memset
 import os
 
 from dsm_native._native.waiting import process_self
+
+include "repair_wait.pxi"
 
 
 cdef extern from "object/decide.h" nogil:
@@ -63,7 +64,6 @@ cdef enum:
 
 cdef enum:
     STACK_FIELDS = 512
-    REPLACING_S = 2  # how long an update waits for a segment that is being replaced
 
 
 cdef struct Update:
@@ -214,12 +214,7 @@ cdef class SeriesCore:
             with nogil:
                 status = dsm_put_decided(&timed_call.raw, &key, region.replication_factor, decide,
                                          update)
-            if status == DSM_CORRUPT and timed_call.passed() < min(REPLACING_S, timed_call.limit):
-                with nogil:  # the coordinator is giving the node a new segment
-                    dsm_repair_request(timed_call.raw.space,
-                                       dsm_key_stripe(timed_call.raw.space, key.hash))
-                    dsm_os_pause(5000)
-                status = DSM_LOCK_TIMEOUT
+            status = await_repair(timed_call, &key, status)
             if timed_call.done(status, self.key):
                 return 0
 
