@@ -30,7 +30,7 @@ static uint64_t name_check(const dsm_array_entry_shm *entry) {
   return dsm_hash64(entry->name, sizeof entry->name, 0x4E414D45ull + entry->name_bytes);
 }
 
-static bool name_holds(const dsm_array_entry_shm *entry) {
+static bool name_is_valid(const dsm_array_entry_shm *entry) {
   return entry->name_bytes > 0 && entry->name_bytes <= sizeof entry->name &&
          entry->check == name_check(entry);
 }
@@ -145,7 +145,7 @@ static dsm_status find_locked(dsm_call *call, const char *name, uint32_t name_by
       if (*entry == high) *entry = i;
       continue;
     }
-    if (!name_holds(candidate)) return fail_corrupt(call, i);
+    if (!name_is_valid(candidate)) return fail_corrupt(call, i);
     if (candidate->name_bytes != name_bytes || memcmp(candidate->name, name, name_bytes) != 0)
       continue;
     *entry = i;
@@ -271,7 +271,7 @@ uint64_t dsm_array_current(const dsm_space *space, uint32_t entry) {
 bool dsm_array_entry_name(const dsm_space *space, uint32_t entry, char *name,
                           uint32_t *name_bytes) {
   const dsm_array_entry_shm *found = entry_of(space, entry);
-  if (!dsm_array_current(space, entry) || !name_holds(found)) return false;
+  if (!dsm_array_current(space, entry) || !name_is_valid(found)) return false;
   memcpy(name, found->name, found->name_bytes);
   *name_bytes = found->name_bytes;
   return true;

@@ -42,7 +42,7 @@ dsm_status dsm_array_complete(dsm_call *call, uint32_t entry);
 /* The entry's current segment number, or 0 if it has none or the word is corrupt. */
 uint64_t dsm_array_current(const dsm_space *space, uint32_t entry);
 /* True if the entry still refers to the mapped array, or if the mapping has no entry. */
-static inline bool dsm_array_meant(const dsm_space *space, const dsm_array *array) {
+static inline bool dsm_array_is_current(const dsm_space *space, const dsm_array *array) {
   return array->entry >= DSM_ARRAYS_MAX || dsm_array_current(space, array->entry) == array->number;
 }
 /* Reads an entry's name. False if the entry has no array or is corrupt. */

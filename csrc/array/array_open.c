@@ -122,7 +122,7 @@ dsm_status dsm_array_notifier_open(dsm_call *call, const dsm_array *array,
                                    dsm_array_notifier *out) {
   *out = (dsm_array_notifier){.file.handle = -1};
   DSM_TRY(dsm_registry_take(call));
-  bool current = array->entry < DSM_ARRAYS_MAX && dsm_array_meant(call->space, array);
+  bool current = array->entry < DSM_ARRAYS_MAX && dsm_array_is_current(call->space, array);
   dsm_status status = current ? dsm_array_notifier_create(call, array->entry, out) : DSM_RETRY;
   dsm_registry_drop(call);
   return status;

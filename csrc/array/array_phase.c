@@ -223,7 +223,7 @@ static void mark_torn(const dsm_array *array, uint32_t session, uint64_t first, 
 static bool may_publish(const dsm_call *call, const dsm_array *array,
                         const dsm_array_block *block) {
   uint64_t state;
-  return dsm_array_trusted(array) && dsm_array_meant(call->space, array) &&
+  return dsm_array_trusted(array) && dsm_array_is_current(call->space, array) &&
          dsm_array_phase_read(array, block->session, &state) == DSM_ARRAY_WRITING &&
          dsm_load_relaxed_u64(&dsm_array_session(array, block->session)->owner) == block->owner;
 }
@@ -313,7 +313,7 @@ dsm_status dsm_array_replay(dsm_call *call, const dsm_array *array, uint32_t ses
   if (seen == 0 || dsm_array_alive(call->space, seen, &process)) return DSM_OK;
   if (!dsm_cas_acq_rel_u64(owner, &seen, dsm_array_self(call->space))) return DSM_OK;
   DSM_CRASH_POINT("session.inherited");
-  if (dsm_array_meant(call->space, array)) return finish(call, array, session);
+  if (dsm_array_is_current(call->space, array)) return finish(call, array, session);
   /* The array was repaired after it was mapped here, so these copies are outdated. No repair was
    * possible while a dead process held tiles, so it is safe to leave this session to others. */
   uint64_t mine = dsm_array_self(call->space);

@@ -89,7 +89,7 @@ static dsm_status copy_tiles(dsm_call *call, const dsm_array *array, uint64_t lo
  * lost primary has lost its magic or its words. */
 static dsm_status check_trusted(dsm_call *call, const dsm_array *array, uint64_t first,
                                 uint64_t last) {
-  if (!dsm_array_meant(call->space, array)) return DSM_RETRY;
+  if (!dsm_array_is_current(call->space, array)) return DSM_RETRY;
   bool ok = dsm_array_trusted(array);
   for (uint64_t tile = first; tile <= last && ok; tile++) dsm_array_sequence(array, tile, &ok);
   return ok ? DSM_OK

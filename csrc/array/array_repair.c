@@ -213,7 +213,7 @@ static void clear_marks(const repair *self) {
 
 /* Transfers the old primary's words to the new one. A sequence number never decreases, so no
  * version repeats. */
-static void carry_words(const repair *self) {
+static void transfer_words(const repair *self) {
   const dsm_array *old = &self->old, *new = &self->new;
   bool image_stays = !(self->fresh & 2);
   for (uint64_t tile = 0; tile < old->geometry.tile_count; tile++) {
@@ -274,7 +274,7 @@ static dsm_status replace(repair *self) {
   DSM_CRASH_POINT("repair.held");
   repair_sequences(self);
   if (!self->fresh) return DSM_OK;
-  if (self->holds) carry_words(self);
+  if (self->holds) transfer_words(self);
   repair_blocks(self);
   fill(self, UINT32_MAX);
   DSM_TRY(compare(self));

@@ -149,9 +149,9 @@ static dsm_status check_torn(dsm_call *call, const dsm_array *array, const dsm_a
 
 /* With the tiles held, checks that the block may start. A block that only excludes others does not
  * need a trusted primary. */
-static dsm_status check_meant(dsm_call *call, const dsm_array *array,
-                              const dsm_array_block *block) {
-  if (!dsm_array_meant(call->space, array)) return DSM_RETRY;
+static dsm_status check_current(dsm_call *call, const dsm_array *array,
+                                const dsm_array_block *block) {
+  if (!dsm_array_is_current(call->space, array)) return DSM_RETRY;
   if (block->holds || dsm_array_trusted(array)) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "the array's primary replica is corrupt", -1, -1,
                   array->number, 0);
@@ -188,14 +188,14 @@ static dsm_status write_begin(dsm_call *call, const dsm_array *array, dsm_array_
   DSM_TRY(claim(call, array, block));
   for (; block->taken <= block->last - block->first; block->taken++)
     DSM_TRY(take_tile(call, array, block, block->first + block->taken));
-  DSM_TRY(check_meant(call, array, block));
+  DSM_TRY(check_current(call, array, block));
   DSM_TRY(await_readers(call, array, block));
   DSM_TRY(check_torn(call, array, block));
   return block->holds ? DSM_OK : dsm_array_image(call, array, block);
 }
 
 dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
-  if (block->first > block->last) return check_meant(call, array, block);
+  if (block->first > block->last) return check_current(call, array, block);
   dsm_status status = write_begin(call, array, block);
   if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) dsm_array_cancel(array, block);
   return status;
@@ -242,14 +242,14 @@ static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_b
     DSM_CRASH_POINT("session.reading");
     dsm_fence_seq_cst();
     status = check_tiles(call, array, block, &until);
-  } while (status == DSM_RETRY && dsm_array_meant(call->space, array));
+  } while (status == DSM_RETRY && dsm_array_is_current(call->space, array));
   DSM_TRY(status);
-  DSM_TRY(check_meant(call, array, block));
+  DSM_TRY(check_current(call, array, block));
   return check_torn(call, array, block);
 }
 
 dsm_status dsm_array_read_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
-  if (block->first > block->last) return check_meant(call, array, block);
+  if (block->first > block->last) return check_current(call, array, block);
   dsm_status status = read_begin(call, array, block);
   if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) dsm_array_cancel(array, block);
   return status;

@@ -332,7 +332,7 @@ dsm_status dsm_slice_preimage(dsm_call *call, dsm_checkpoint_scan *scan, dsm_sli
 }
 
 /* Whether the pinned value matches its checksum. True if that is not computed yet. */
-static bool value_holds(const dsm_scan_value *large) {
+static bool value_is_valid(const dsm_scan_value *large) {
   const dsm_atomic_u64 *checksum = large->checksum;
   uint64_t expected = checksum ? dsm_load_acquire_u64(checksum) : 0;
   return expected == 0 || expected == dsm_value_hash(large->value, large->record.value_bytes);
@@ -340,7 +340,7 @@ static bool value_holds(const dsm_scan_value *large) {
 
 dsm_status dsm_slice_value_verify(dsm_call *call, dsm_checkpoint_scan *scan) {
   dsm_scan_value *large = &scan->large;
-  if (value_holds(large)) return DSM_OK;
+  if (value_is_valid(large)) return DSM_OK;
   dsm_route route;
   dsm_header header;
   dsm_key key;

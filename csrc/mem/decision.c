@@ -76,7 +76,8 @@ void dsm_decision_make(dsm_call *call, uint32_t record, uint64_t number) {
   DSM_CRASH_POINT("decision.made");
 }
 
-static void carry_out(const dsm_space *space, const dsm_intent_entry_shm *entries, uint64_t count) {
+static void apply_entries(const dsm_space *space, const dsm_intent_entry_shm *entries,
+                          uint64_t count) {
   for (uint64_t i = 0; i < count; i++) {
     dsm_locator locator = dsm_load_relaxed_u64(&entries[i].locator);
     uint8_t *base = dsm_space_base(space, dsm_locator_segment(locator));
@@ -96,9 +97,9 @@ static void clear(dsm_intent_shm *intent) {
   dsm_store_release_u64(&intent->count, 0);
 }
 
-void dsm_decision_carry(dsm_call *call, const dsm_decision_part *part) {
+void dsm_decision_apply(dsm_call *call, const dsm_decision_part *part) {
   const dsm_space *space = call->space;
-  carry_out(space, dsm_space_decision_log(space, part->record) + part->first, part->count);
+  apply_entries(space, dsm_space_decision_log(space, part->record) + part->first, part->count);
   clear(dsm_space_intent(space, part->stripe));
 }
 
@@ -155,7 +156,7 @@ dsm_status dsm_decision_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t 
     DSM_TRY(
         verify_entries(call, log + first, count, dsm_load_relaxed_u64(&intent->entries[0].value)));
     DSM_CRASH_POINT("decision.verified");
-    carry_out(space, log + first, count);
+    apply_entries(space, log + first, count);
   }
   clear(intent);
   return DSM_OK;

@@ -15,7 +15,7 @@
  *   operation            needs                       may be killed
  *   dsm_decision_arm     record and stripe's lock    anywhere; undecided, so nothing is applied
  *   dsm_decision_make    record, all stripes' locks  before: nothing is applied; after: everything
- *   dsm_decision_carry   stripe's lock               anywhere; the next holder repeats all stores
+ *   dsm_decision_apply   stripe's lock               anywhere; the next holder repeats all stores
  *   dsm_decision_replay  stripe's lock               anywhere; as above
  */
 #ifndef DSM_MEM_DECISION_H
@@ -43,7 +43,7 @@ dsm_status dsm_decision_word(dsm_call *call, const dsm_atomic_u64 *word, uint64_
 void dsm_decision_arm(dsm_call *call, const dsm_decision_part *part, uint64_t number);
 void dsm_decision_make(dsm_call *call, uint32_t record, uint64_t number);
 /* Stores the words of one stripe and clears its intent. */
-void dsm_decision_carry(dsm_call *call, const dsm_decision_part *part);
+void dsm_decision_apply(dsm_call *call, const dsm_decision_part *part);
 
 /* The part of dsm_intent_replay that handles an intent that refers to a decision. */
 dsm_status dsm_decision_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t salt);

@@ -21,7 +21,7 @@ bool dsm_headers_control_valid(const dsm_control_shm *control) {
          dsm_config_checksum(&control->config) == control->config_check;
 }
 
-static bool node_config_holds(const dsm_node_shm *header, uint32_t node) {
+static bool node_config_is_valid(const dsm_node_shm *header, uint32_t node) {
   return header->magic == DSM_NODE_MAGIC && header->layout_version == DSM_LAYOUT_VERSION &&
          header->node == node && dsm_config_checksum(&header->config) == header->config_check;
 }
@@ -35,7 +35,7 @@ static bool read_node_config(const char *cluster, uint32_t node, dsm_config_shm 
   const dsm_node_shm *header = (const dsm_node_shm *)(const void *)segment.base;
   bool valid = segment.bytes >= DSM_PAGE_BYTES &&
                dsm_os_segment_back(&segment, 0, DSM_PAGE_BYTES) == DSM_OK &&
-               node_config_holds(header, node) &&
+               node_config_is_valid(header, node) &&
                strncmp(header->config.name, cluster, sizeof header->config.name) == 0;
   if (valid) *out = header->config;
   dsm_os_segment_close(&segment);
@@ -80,7 +80,7 @@ uint32_t dsm_headers_segment_number_read(dsm_node_shm *header, uint32_t expected
 }
 
 bool dsm_headers_node_valid(const dsm_space *space, const dsm_node_shm *header, uint32_t node) {
-  return node_config_holds(header, node) &&
+  return node_config_is_valid(header, node) &&
          header->config_check == dsm_config_checksum(&space->config);
 }
 

@@ -17,7 +17,7 @@ static inline uint64_t checksum(const dsm_intent_shm *intent, uint64_t count, ui
   return sum | 1;
 }
 
-static void carry_out(const dsm_space *space, const dsm_intent_shm *intent, uint64_t count) {
+static void apply_entries(const dsm_space *space, const dsm_intent_shm *intent, uint64_t count) {
   for (uint64_t i = 0; i < count; i++) {
     dsm_locator locator = dsm_load_relaxed_u64(&intent->entries[i].locator);
     uint8_t *base = dsm_space_base(space, dsm_locator_segment(locator));
@@ -36,7 +36,7 @@ dsm_status dsm_log_commit(dsm_log *log) {
   dsm_store_release_u64(&intent->armed, checksum(intent, log->count, log->salt, 0, 0));
   dsm_fence_release();
   DSM_CRASH_POINT("intent.armed");
-  carry_out(log->call->space, intent, log->count);
+  apply_entries(log->call->space, intent, log->count);
   dsm_store_release_u64(&intent->armed, 0);
   DSM_CRASH_POINT("intent.cleared");
   log->count = log->first = 0;
@@ -61,7 +61,7 @@ dsm_status dsm_intent_replay(dsm_call *call, dsm_intent_shm *intent, uint64_t sa
                       count);
   }
   DSM_CRASH_POINT("replay.verified");
-  carry_out(space, intent, count);
+  apply_entries(space, intent, count);
   dsm_store_release_u64(&intent->armed, 0);
   DSM_CRASH_POINT("replay.cleared");
   return DSM_OK;

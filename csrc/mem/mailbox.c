@@ -40,7 +40,7 @@ static uint64_t padded_bytes(uint32_t payload_bytes) {
   return sizeof(dsm_record_shm) + (((uint64_t)payload_bytes + 7) & ~7ull);
 }
 
-static void write_record(dsm_ring_shm *ring, uint64_t at, const dsm_record_shm *record,
+static void write_record(dsm_mailbox_ring_shm *ring, uint64_t at, const dsm_record_shm *record,
                          const void *payload) {
   uint64_t words[3];
   uint8_t *place = ring->bytes + at % DSM_MAILBOX_RING_BYTES;
@@ -55,8 +55,8 @@ static void write_record(dsm_ring_shm *ring, uint64_t at, const dsm_record_shm *
   for (unsigned i = 0; i < 3; i++) memcpy(place + i * sizeof *words, &words[i], sizeof *words);
 }
 
-dsm_status dsm_ring_append(dsm_ring_shm *ring, uint64_t *at, const dsm_record_shm *record,
-                           const void *payload) {
+dsm_status dsm_mailbox_ring_append(dsm_mailbox_ring_shm *ring, uint64_t *at,
+                                   const dsm_record_shm *record, const void *payload) {
   uint64_t need = padded_bytes(record->bytes), start = *at % DSM_MAILBOX_RING_BYTES;
   uint64_t used = *at - dsm_load_acquire_u64(&ring->head);
   if (need > DSM_MAILBOX_RECORD_BYTES_MAX) return DSM_USAGE;
@@ -77,8 +77,8 @@ dsm_status dsm_ring_append(dsm_ring_shm *ring, uint64_t *at, const dsm_record_sh
   return DSM_OK;
 }
 
-dsm_status dsm_ring_next(const dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
-                         const uint8_t **payload) {
+dsm_status dsm_mailbox_ring_next(const dsm_mailbox_ring_shm *ring, uint64_t *at,
+                                 dsm_record_shm *record, const uint8_t **payload) {
   uint64_t left = dsm_load_acquire_u64(&ring->tail) - *at;
   for (;;) {
     if (left == 0) return DSM_NOT_FOUND;
@@ -144,7 +144,7 @@ static bool has_input(const dsm_mailbox_end *end, int sender) {
   const dsm_mailbox_shm *box =
       dsm_mailbox_at(end->all, end->columns, (uint32_t)sender, (uint32_t)end->node);
   return (uint32_t)dsm_load_acquire_u64(&box->session) == end->incarnation &&
-         dsm_ring_has_input(&box->to_node);
+         dsm_mailbox_ring_has_input(&box->to_node);
 }
 
 int dsm_mailbox_sender(const dsm_mailbox_end *end, int last) {
@@ -168,7 +168,7 @@ bool dsm_mailbox_has_input(const dsm_mailbox_end *end) {
   if (end->sender < 0) return dsm_mailbox_sender(end, -1) >= 0;
   const dsm_mailbox_shm *row = dsm_mailbox_at(end->all, end->columns, (uint32_t)end->sender, 0);
   for (uint32_t i = 0; i < end->nodes; i++)
-    if (dsm_ring_has_input(&row[i].to_sender)) return true;
+    if (dsm_mailbox_ring_has_input(&row[i].to_sender)) return true;
   return dsm_load_acquire_u32(&end->all->wakeups[end->sender].changes) != end->changes;
 }
 
@@ -212,8 +212,8 @@ static bool spin(const dsm_mailbox_end *end, uint64_t until_ns) {
 }
 
 /* Sleeps once. True if it slept as the listener to be woken. *ended_ns is the end of the wait. */
-static bool doze(const dsm_mailbox_end *end, dsm_listener listener, uint32_t wait_us,
-                 uint64_t *ended_ns) {
+static bool sleep_once(const dsm_mailbox_end *end, dsm_listener listener, uint32_t wait_us,
+                       uint64_t *ended_ns) {
   dsm_wakeup_shm *wakeup = wakeup_of(end);
   uint32_t seen = dsm_load_acquire_u32(&wakeup->rung[listener]);
   bool second = listener == DSM_LISTENER_SECOND;
@@ -239,7 +239,7 @@ bool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_
   uint64_t start = dsm_os_monotonic_ns(), ended;
   if (listener == DSM_LISTENER_FIRST && *spin_ns && spin(end, start + *spin_ns)) return true;
   /* Input that stays unread for a time slice means that the first listener is blocked elsewhere. */
-  if (doze(end, listener, wait_us, &ended))
+  if (sleep_once(end, listener, wait_us, &ended))
     *spin_ns = next_spin_ns(end, *spin_ns, ended > start ? ended - start : 0);
   return dsm_mailbox_has_input(end);
 }
@@ -278,7 +278,7 @@ void dsm_mailboxes_call(dsm_mailboxes_shm *all) {
   notify_senders(all, false);
 }
 
-static void empty(dsm_ring_shm *ring) {
+static void empty(dsm_mailbox_ring_shm *ring) {
   dsm_store_relaxed_u64(&ring->head, 0);
   dsm_store_release_u64(&ring->tail, 0);
 }

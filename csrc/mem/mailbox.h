@@ -37,12 +37,13 @@
 #define DSM_CLAIM_UNWANTED (1ull << 62)
 #define DSM_STARTED_PREPARES (1ull << 63)
 
-typedef struct dsm_ring_shm {
+typedef struct dsm_mailbox_ring_shm {
   _Alignas(64) dsm_atomic_u64 head; /* bytes consumed since the ring was emptied */
   _Alignas(64) dsm_atomic_u64 tail; /* bytes published */
   _Alignas(64) uint8_t bytes[DSM_MAILBOX_RING_BYTES];
-} dsm_ring_shm;
-_Static_assert(sizeof(dsm_ring_shm) == 128 + DSM_MAILBOX_RING_BYTES, "two lines and the bytes");
+} dsm_mailbox_ring_shm;
+_Static_assert(sizeof(dsm_mailbox_ring_shm) == 128 + DSM_MAILBOX_RING_BYTES,
+               "two lines and the bytes");
 
 /* A mailbox end has one or two listening threads. The second takes over while the first is busy. */
 typedef enum dsm_listener { DSM_LISTENER_FIRST = 0, DSM_LISTENER_SECOND = 1 } dsm_listener;
@@ -71,7 +72,7 @@ typedef struct dsm_mailbox_shm {
    * that, it is the time of the claim with DSM_STARTED_PREPARES set. All ones means that the task
    * is done, but the ring has no space for its result. */
   dsm_atomic_u64 started_ns[DSM_MAILBOX_SLOTS];
-  dsm_ring_shm to_node, to_sender;
+  dsm_mailbox_ring_shm to_node, to_sender;
 } dsm_mailbox_shm;
 
 #define DSM_SENDER_WORDS ((DSM_PARTICIPANTS_MAX + 63) / 64)
@@ -150,31 +151,31 @@ _Static_assert(sizeof(dsm_record_shm) == 24, "records begin at multiples of eigh
 /* Appends a record at *at, which starts as the tail, without publishing it. Returns DSM_TOO_MANY if
  * the ring is currently full, DSM_USAGE if the payload is too large for any ring, or DSM_CORRUPT if
  * the head or tail is corrupt. */
-dsm_status dsm_ring_append(dsm_ring_shm *ring, uint64_t *at, const dsm_record_shm *record,
-                           const void *payload);
+dsm_status dsm_mailbox_ring_append(dsm_mailbox_ring_shm *ring, uint64_t *at,
+                                   const dsm_record_shm *record, const void *payload);
 /* Reads the record at *at, which starts as the head. The payload stays in the ring until it is
  * consumed. Returns DSM_NOT_FOUND at the end, or DSM_CORRUPT if the record is invalid. */
-dsm_status dsm_ring_next(const dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
-                         const uint8_t **payload);
+dsm_status dsm_mailbox_ring_next(const dsm_mailbox_ring_shm *ring, uint64_t *at,
+                                 dsm_record_shm *record, const uint8_t **payload);
 
-static inline uint64_t dsm_ring_tail(const dsm_ring_shm *ring) {
+static inline uint64_t dsm_mailbox_ring_tail(const dsm_mailbox_ring_shm *ring) {
   return dsm_load_relaxed_u64(&ring->tail);
 }
 
-static inline uint64_t dsm_ring_head(const dsm_ring_shm *ring) {
+static inline uint64_t dsm_mailbox_ring_head(const dsm_mailbox_ring_shm *ring) {
   return dsm_load_relaxed_u64(&ring->head);
 }
 
-static inline void dsm_ring_publish(dsm_ring_shm *ring, uint64_t at) {
+static inline void dsm_mailbox_ring_publish(dsm_mailbox_ring_shm *ring, uint64_t at) {
   dsm_store_release_u64(&ring->tail, at);
 }
 
-static inline void dsm_ring_consume(dsm_ring_shm *ring, uint64_t at) {
+static inline void dsm_mailbox_ring_consume(dsm_mailbox_ring_shm *ring, uint64_t at) {
   dsm_store_release_u64(&ring->head, at);
 }
 
 /* A stale answer is harmless, because a reader that finds nothing polls again. */
-static inline bool dsm_ring_has_input(const dsm_ring_shm *ring) {
+static inline bool dsm_mailbox_ring_has_input(const dsm_mailbox_ring_shm *ring) {
   return dsm_load_acquire_u64(&ring->tail) != dsm_load_relaxed_u64(&ring->head);
 }
 

@@ -10,7 +10,7 @@
 
 /* Backs the pins up to `end`. The pins before `first`, and thus their last page, are already
  * backed. */
-static bool back(dsm_space *space, uint32_t participant, uint32_t first, uint32_t end) {
+static bool back_pins(dsm_space *space, uint32_t participant, uint32_t first, uint32_t end) {
   dsm_call call = dsm_call_make(space, 0);
   uint64_t pins = space->layout.pins;
   if (end <= DSM_PINS_BLOCK) return true;
@@ -45,7 +45,7 @@ uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
   for (uint32_t visited = 0, i = first; visited < space->layout.pin_max; visited++, i++) {
     high = dsm_load_relaxed_u32(&self->pins_high);
     if (i >= space->layout.pin_max ||
-        (i >= high && !back(space, space->participant, high, i + 1))) {
+        (i >= high && !back_pins(space, space->participant, high, i + 1))) {
       if (first == floor) return DSM_PIN_NONE;
       i = first = floor; /* the hint may have skipped a free pin */
     }
@@ -96,7 +96,7 @@ void dsm_pin_clear(dsm_space *space, uint32_t participant) {
 
 uint32_t dsm_pin_copy(dsm_space *space, uint32_t to) {
   uint32_t high = dsm_pin_high_of(space, space->participant);
-  if (to == DSM_NOBODY || (high && !back(space, to, 0, high))) return high;
+  if (to == DSM_NOBODY || (high && !back_pins(space, to, 0, high))) return high;
   dsm_store_release_u32(&dsm_space_participant(space, to)->pins_high, high);
   for (uint32_t i = 0; i < high; i++)
     dsm_store_relaxed_u64(dsm_space_pin(space, to, i),
@@ -107,7 +107,7 @@ uint32_t dsm_pin_copy(dsm_space *space, uint32_t to) {
 
 /* Checks the runs that writers have pinned for the running checkpoint
  * (checkpoint/snapshot_point.h). */
-static bool snapshot_holds(const dsm_space *space, uint64_t word, uint64_t mask) {
+static bool is_pinned_by_snapshot(const dsm_space *space, uint64_t word, uint64_t mask) {
   if (dsm_load_seq_cst_u64(&dsm_space_control(space)->snapshot) == 0) return false;
   uint64_t count = dsm_load_acquire_u64(&dsm_space_snapshot(space)->pin_count);
   if (count > DSM_SNAPSHOT_PINS_MAX) count = DSM_SNAPSHOT_PINS_MAX;
@@ -125,12 +125,12 @@ static uint32_t participants_of(const dsm_space *space) {
 /* True if any participant holds a pin that equals `word` under `mask`. */
 static bool held(const dsm_space *space, uint64_t word, uint64_t mask) {
   dsm_fence_seq_cst();
-  if (snapshot_holds(space, word, mask)) return true;
+  if (is_pinned_by_snapshot(space, word, mask)) return true;
   uint32_t participants = participants_of(space);
-  for (uint32_t who = 0; who < participants; who++) {
-    uint32_t high = dsm_pin_high_of(space, who);
+  for (uint32_t participant = 0; participant < participants; participant++) {
+    uint32_t high = dsm_pin_high_of(space, participant);
     for (uint32_t i = 0; i < high; i++)
-      if ((dsm_load_seq_cst_u64(dsm_space_pin(space, who, i)) & mask) == word) return true;
+      if ((dsm_load_seq_cst_u64(dsm_space_pin(space, participant, i)) & mask) == word) return true;
   }
   return false;
 }
@@ -152,6 +152,7 @@ uint32_t dsm_pin_count(const dsm_space *space, uint32_t participant) {
 
 uint32_t dsm_pin_high(const dsm_space *space) {
   uint32_t participants = participants_of(space), high = 0;
-  for (uint32_t who = 0; who < participants; who++) high += dsm_pin_high_of(space, who);
+  for (uint32_t participant = 0; participant < participants; participant++)
+    high += dsm_pin_high_of(space, participant);
   return high;
 }

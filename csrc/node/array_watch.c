@@ -12,14 +12,14 @@
 
 static void repair(dsm_array_seen *seen, dsm_call *call, uint32_t entry, uint64_t number) {
   dsm_array_repaired done;
-  uint64_t began_ns = dsm_os_monotonic_ns();
-  if (began_ns < seen->again_ns || call->space->config.detection.recovery == DSM_ON_DEATH_NOTHING)
+  uint64_t started_ns = dsm_os_monotonic_ns();
+  if (started_ns < seen->again_ns || call->space->config.detection.recovery == DSM_ON_DEATH_NOTHING)
     return;
   dsm_status status = dsm_array_repair(call, entry, number, &done);
   uint64_t now_ns = dsm_os_monotonic_ns();
   if (status == DSM_NO_REPLICAS) *seen = (dsm_array_seen){.number = number};
   if (status == DSM_OK || status == DSM_RETRY || status == DSM_NO_REPLICAS) return;
-  seen->again_ns = now_ns + PAUSE_NS + PAUSE_FACTOR * (now_ns - began_ns);
+  seen->again_ns = now_ns + PAUSE_NS + PAUSE_FACTOR * (now_ns - started_ns);
 }
 
 static void check_array(dsm_array_seen *seen, dsm_call *call, uint32_t entry) {

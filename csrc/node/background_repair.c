@@ -27,21 +27,21 @@ dsm_status dsm_background_follow(dsm_call *call, const dsm_group *group, unsigne
 }
 
 static bool step(dsm_call *call, const dsm_group *group, dsm_background_repair *self,
-                 dsm_repair_run *run, uint32_t *wait_us) {
+                 dsm_reconcile_run *run, uint32_t *wait_us) {
   uint64_t *failing_ns = &self->failing_ns[run->is_round];
-  if (run->phase == DSM_REPAIR_DONE) return false;
-  dsm_status status = dsm_repair_step(call, group, run);
+  if (run->phase == DSM_RECONCILE_DONE) return false;
+  dsm_status status = dsm_reconcile_step(call, group, run);
   bool failed = status != DSM_OK && run->due_ns == UINT64_MAX;
   if (status == DSM_STORE_FULL) {
     if (!run->is_round) self->resync_due_ns = retry_time(self->resync_ns);
-    dsm_repair_stop(run);
+    dsm_reconcile_stop(run);
     *failing_ns = 0;
   } else if (!failed) {
     *failing_ns = 0;
   } else if (!*failing_ns) {
     *failing_ns = dsm_os_monotonic_ns();
   } else if (dsm_os_monotonic_ns() - *failing_ns > STALLED_NS) {
-    dsm_repair_stop(run);
+    dsm_reconcile_stop(run);
     *failing_ns = 0;
   }
   if (status != DSM_OK && *wait_us > RETRY_US) *wait_us = RETRY_US;
@@ -64,13 +64,13 @@ bool dsm_background_repair_step(dsm_space *space, const dsm_group *group,
   dsm_call call = dsm_call_make(space, REPAIR_WAIT_MS);
   uint64_t now_ns = dsm_os_monotonic_ns();
   if (!self->audit_ns) self->audit_ns = now_ns;
-  for (unsigned replica = 0; self->resync.phase == DSM_REPAIR_DONE &&
+  for (unsigned replica = 0; self->resync.phase == DSM_RECONCILE_DONE &&
                              now_ns >= self->resync_due_ns && replica < group->replica_count;
        replica++)
-    if (dsm_repair_start_resync(&call, group, replica, false, &self->resync))
+    if (dsm_reconcile_start_resync(&call, group, replica, false, &self->resync))
       self->resync_ns = now_ns;
-  if (self->round.phase == DSM_REPAIR_DONE && dsm_repair_claim_round(group, now_ns)) {
-    dsm_repair_start_round(&self->round, false);
+  if (self->round.phase == DSM_RECONCILE_DONE && dsm_reconcile_claim_round(group, now_ns)) {
+    dsm_reconcile_start_round(&self->round, false);
     self->audits = AUDIT_BLOCKS;
   }
   bool progress = audit(&call, group, self, now_ns);
@@ -80,6 +80,6 @@ bool dsm_background_repair_step(dsm_space *space, const dsm_group *group,
 }
 
 void dsm_background_repair_stop(dsm_background_repair *self) {
-  dsm_repair_stop(&self->resync);
-  dsm_repair_stop(&self->round);
+  dsm_reconcile_stop(&self->resync);
+  dsm_reconcile_stop(&self->round);
 }

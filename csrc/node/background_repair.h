@@ -12,7 +12,7 @@
 #include "../replica/anti_entropy.h"
 
 typedef struct dsm_background_repair {
-  dsm_repair_run resync, round;
+  dsm_reconcile_run resync, round;
   uint64_t failing_ns[2]; /* when the steps of each run started failing; 0: not failing */
   uint64_t audit_ns;      /* time spent on audits so far */
   uint32_t audits;        /* blocks still to be audited after the latest round */

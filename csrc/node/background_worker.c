@@ -13,7 +13,7 @@
 #include "registry.h"
 
 /* A fallback for a lost wake-up. The thread is normally woken explicitly. */
-#define NAP_US 10000000u
+#define IDLE_SLEEP_US 10000000u
 #define BALANCE_WAIT_MS DSM_LOCK_SLICE_MS /* wait for a busy stripe before trying another */
 #define SWEEP_BATCHES 16u                 /* of messages, between two checks for other work */
 #define WORDS ((DSM_PARTICIPANTS_MAX + 63) / 64)
@@ -91,10 +91,10 @@ static bool sweep_channels(dsm_background_worker *self) {
 static uint32_t serve(dsm_background_worker *self) {
   dsm_call call = dsm_call_make(&self->cluster->space, BALANCE_WAIT_MS);
   if (dsm_load_acquire_u32(&self->serving) == 0 || !dsm_cluster_running(self->cluster))
-    return NAP_US;
+    return IDLE_SLEEP_US;
   uint32_t pause = dsm_balancer_step(&call, &self->balancer);
   if (sweep_channels(self)) return 0;
-  return pause < NAP_US ? pause : NAP_US;
+  return pause < IDLE_SLEEP_US ? pause : IDLE_SLEEP_US;
 }
 
 static void run(void *argument) {
@@ -113,8 +113,8 @@ static void run(void *argument) {
     dsm_call call = dsm_call_make(&self->cluster->space, 0);
     dsm_nodes_catch_up(&call);
     if (!last && self->node >= 0) dsm_fill_checksum_node(&call, (unsigned)self->node);
-    uint32_t nap_us = last ? 0 : serve(self);
-    if (nap_us) dsm_background_sleep(&self->background, heard, nap_us);
+    uint32_t sleep_us = last ? 0 : serve(self);
+    if (sleep_us) dsm_background_sleep(&self->background, heard, sleep_us);
   } while (!last);
   dsm_registry_rests(&self->cluster->space, 1);
 }

@@ -81,7 +81,7 @@ static void take_up(dsm_call *call) {
 
 /* If there is a coordinator, it is replacing any unlinked segment, so wait for the table to
  * change. */
-static dsm_status follow_patiently(dsm_call *call) {
+static dsm_status follow_with_retries(dsm_call *call) {
   dsm_status status = dsm_nodes_follow(call);
   for (int attempts = 0;
        status == DSM_RETRY && attempts < FOLLOW_POLLS && !dsm_spawner_due(call->space);
@@ -108,7 +108,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   dsm_cluster_state state = dsm_cluster_state_read(cluster);
   if (state == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_NO_CLUSTER, "the cluster is stopping", -1, -1, 0, 0);
-  DSM_TRY(follow_patiently(call));
+  DSM_TRY(follow_with_retries(call));
   if (dsm_lifetime_orphaned(cluster)) {
     dsm_cluster_stop(cluster);
     dsm_cluster_unlink_own(cluster);
@@ -220,7 +220,7 @@ static dsm_status remove_incomplete(const dsm_space *space, const char *name) {
   return dsm_os_segment_unlink_own(segment, &space->control);
 }
 
-static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, bool deserted,
+static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, bool abandoned,
                         dsm_clearing which) {
   const dsm_space *space = call->space;
   bool exclusive = dsm_os_file_lock(&space->control, 0, DSM_OS_EXCLUSIVE);
@@ -231,7 +231,7 @@ static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, 
      * use. */
     if (which == DSM_CLEAR_ANY) dsm_cluster_unlink(name);
     if (which == DSM_CLEAR_ANY) return DSM_OK;
-    return deserted ? remove_incomplete(space, name) : DSM_EXISTS;
+    return abandoned ? remove_incomplete(space, name) : DSM_EXISTS;
   }
   DSM_TRY(status); /* a local failure says nothing about the cluster */
   bool runs = dsm_cluster_running(cluster) && !dsm_lifetime_orphaned(cluster);
@@ -248,16 +248,16 @@ static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, 
 
 dsm_status dsm_cluster_clear(const char *name, dsm_clearing which) {
   char segment[DSM_SEGMENT_NAME_BYTES];
-  bool deserted, removed = false;
+  bool abandoned, removed = false;
   dsm_segment_name(segment, name, -1);
-  DSM_TRY(dsm_os_segment_alone(segment, &deserted));
+  DSM_TRY(dsm_os_segment_alone(segment, &abandoned));
   dsm_cluster *cluster = dsm__cluster_new();
   if (!cluster) return DSM_OS;
   dsm_call call = dsm_call_make(&cluster->space, UNLINK_WAIT_MS);
   cluster->space.user = dsm_user_find(name);
   dsm_status status = dsm_os_segment_open(segment, &cluster->space.control);
   if (status == DSM_OK) {
-    status = clear(&call, cluster, name, deserted, which);
+    status = clear(&call, cluster, name, abandoned, which);
   } else if (status == DSM_CORRUPT) { /* truncated */
     dsm_os_segment_sweep(segment, &removed);
     status = removed ? DSM_OK : DSM_EXISTS;
@@ -279,9 +279,9 @@ static uint32_t take_over(dsm_space *space) {
     return 0;
   dsm_scrub_shm *record = &dsm_space_repair_counts(space)->scrubs[node];
   dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
-  uint64_t began_ns = dsm_os_monotonic_ns();
+  uint64_t started_ns = dsm_os_monotonic_ns();
   uint32_t repaired = dsm_takeover(&call, node);
-  dsm_store_relaxed_u64(&record->takeover_ns, dsm_os_monotonic_ns() - began_ns);
+  dsm_store_relaxed_u64(&record->takeover_ns, dsm_os_monotonic_ns() - started_ns);
   dsm_store_relaxed_u32(&record->takeover_repaired, repaired);
   dsm_fetch_add_relaxed_u64(&record->takeovers, 1);
   return repaired;

@@ -7,7 +7,7 @@
 #include "../mem/region_record.h"
 #include "../replica/link.h"
 #include "background.h"
-#include "post.h"
+#include "transport.h"
 
 #define MEMBERS_MAX DSM_REGIONS_MAX
 #define POLL_US 20000u   /* interval for rechecking which members belong to this node */
@@ -21,7 +21,7 @@
 #define BUSY_ROUNDS 64u
 #define MESSAGES_AT_ONCE 256u
 
-#define SOCKET (DSM_POST_INBOX + 1u) /* the socket's poller tag */
+#define SOCKET (DSM_TRANSPORT_INBOX + 1u) /* the socket's poller tag */
 
 struct dsm_driver {
   dsm_cluster *cluster;
@@ -32,7 +32,7 @@ struct dsm_driver {
   uint64_t self; /* the `driver` word of the members that this thread drives */
   int socket, poller;
   uint64_t poll_us, alert_us;
-  dsm_post *post;
+  dsm_transport *transport;
   uint32_t member_count;
   dsm_member *members[MEMBERS_MAX];
 };
@@ -56,8 +56,8 @@ bool dsm_driver_wanted(const dsm_space *space, bool custom, uint64_t *regions) {
   return false;
 }
 
-static bool post(void *context, dsm_member *member, dsm_message *message) {
-  return dsm_post_send(((dsm_driver *)context)->post, member, message);
+static bool transport(void *context, dsm_member *member, dsm_message *message) {
+  return dsm_transport_send(((dsm_driver *)context)->transport, member, message);
 }
 
 static dsm_member *member_at(dsm_driver *self, uint16_t region, unsigned replica) {
@@ -80,7 +80,8 @@ static void deliver(dsm_driver *self, const dsm_message *message) {
 static bool read_messages(dsm_driver *self) {
   dsm_message message;
   bool has_input = false;
-  for (unsigned i = 0; i < MESSAGES_AT_ONCE && dsm_post_take(self->post, &message); i++) {
+  for (unsigned i = 0; i < MESSAGES_AT_ONCE && dsm_transport_receive(self->transport, &message);
+       i++) {
     deliver(self, &message);
     has_input = true;
   }
@@ -133,7 +134,7 @@ static void start_member(dsm_driver *self, const dsm_group *group, unsigned repl
   }
   *member = (dsm_member){.protocol = protocol,
                          .space = self->space,
-                         .send = post,
+                         .send = transport,
                          .driver = self,
                          .stopping = &self->background.stop,
                          .group = *group,
@@ -262,7 +263,7 @@ static void set_asleep(dsm_driver *self, uint32_t value) {
  */
 
 static void report_death(dsm_driver *self, uint32_t participant) {
-  uint64_t ended = dsm_post_forget(self->post, participant);
+  uint64_t ended = dsm_transport_forget(self->transport, participant);
   /* A stale notification: a new process has the slot. */
   if (!ended || !is_gone(self->space, ended)) return;
   self->poll_us = now_us() + TAKE_OVER_US;
@@ -290,7 +291,7 @@ static uint32_t sleep_ms(const dsm_driver *self) {
           member->proposed_us[replica] + AGAIN_US < until)
         until = member->proposed_us[replica] + AGAIN_US;
   }
-  uint64_t due = dsm_post_due_ns(self->post) / 1000;
+  uint64_t due = dsm_transport_due_ns(self->transport) / 1000;
   if (due < until) until = due;
   return until > now ? (uint32_t)((until - now + 999) / 1000) : 0;
 }
@@ -313,9 +314,9 @@ static void run(void *argument) {
     if (!busy) {
       unsigned count = dsm_os_poller_wait(self->poller, tags, DSM_NODES_MAX, sleep_ms(self));
       for (unsigned i = 0; i < count; i++) {
-        if (tags[i] != DSM_POST_INBOX) self->alert_us = now_us() + ALERT_US;
+        if (tags[i] != DSM_TRANSPORT_INBOX) self->alert_us = now_us() + ALERT_US;
         if (tags[i] == SOCKET) dsm_os_wakeup_socket_clear(self->socket);
-        if (tags[i] >= DSM_POST_PEERS) report_death(self, tags[i] - DSM_POST_PEERS);
+        if (tags[i] >= DSM_TRANSPORT_PEERS) report_death(self, tags[i] - DSM_TRANSPORT_PEERS);
       }
     }
     set_asleep(self, 0);
@@ -324,7 +325,7 @@ static void run(void *argument) {
 }
 
 static void dispose(dsm_driver *self) {
-  dsm_post_close(self->post);
+  dsm_transport_close(self->transport);
   dsm_os_close(self->socket);
   dsm_os_close(self->poller);
   free(self);
@@ -340,11 +341,11 @@ dsm_driver *dsm_driver_open(dsm_cluster *cluster, unsigned node, bool custom) {
   self->poller = dsm_os_poller_open();
   self->socket =
       dsm_os_wakeup_socket_open(dsm_driver_socket(self->space, self->space->participant, custom));
-  if (self->poller >= 0) self->post = dsm_post_open(self->space, node, self->poller);
-  if (self->post) self->self = dsm_post_address(self->post);
+  if (self->poller >= 0) self->transport = dsm_transport_open(self->space, node, self->poller);
+  if (self->transport) self->self = dsm_transport_address(self->transport);
   /* A forked child of the previous process may still hold the socket. The driver then polls. */
   if (self->socket >= 0) dsm_os_poller_add(self->poller, self->socket, SOCKET);
-  if (self->post && dsm_background_start(&self->background, run, self) == DSM_OK) return self;
+  if (self->transport && dsm_background_start(&self->background, run, self) == DSM_OK) return self;
   dispose(self);
   return NULL;
 }

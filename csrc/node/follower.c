@@ -13,8 +13,8 @@
 
 #define BATCH 128u      /* records applied under one hold of a replica's lock */
 #define SPIN_ROUNDS 400 /* about 20 microseconds, so that a busy writer need not wake anyone */
-#define NAP_US DSM_RECHECK_US
-#define LONG_NAP_US 10000000u
+#define SLEEP_US DSM_RECHECK_US
+#define IDLE_SLEEP_US 10000000u
 #define BUSY_US 200u  /* retry delay for a locked replica */
 #define HELD_US 5000u /* retry delay for a replica blocked by a cut link or a full store */
 #define CLOSE_US 100u
@@ -149,18 +149,18 @@ static void run(void *argument) {
   dsm_store_relaxed_u32(&self->running, 1);
   dsm_fence_seq_cst(); /* either this thread sees `stop`, or the closer sees `running` */
   while (!dsm_background_stopping(&self->background)) {
-    uint32_t wait_us = NAP_US;
+    uint32_t wait_us = SLEEP_US;
     bool was_busy = applied;
     find_groups(self);
     applied = dsm_cluster_running(self->cluster) && follow(self, &wait_us);
-    uint32_t repair_us = LONG_NAP_US;
+    uint32_t repair_us = IDLE_SLEEP_US;
     bool repaired = dsm_cluster_running(self->cluster) && repair(self, &repair_us);
     if (applied) continue;
     tidy(self);
     if (repaired) continue;
-    if (was_busy && wait_us == NAP_US && writers_go_on(self)) continue;
+    if (was_busy && wait_us == SLEEP_US && writers_go_on(self)) continue;
     dsm_followers_rest(space);
-    wait_us = self->count ? NAP_US : LONG_NAP_US;
+    wait_us = self->count ? SLEEP_US : IDLE_SLEEP_US;
     if (repair_us < wait_us) wait_us = repair_us;
     applied = dsm_cluster_running(self->cluster) && follow(self, &wait_us);
     if (applied) continue;

@@ -12,10 +12,10 @@
 
 static bool configuration_repaired(dsm_header_guard *self, const dsm_space *space) {
   dsm_control_shm *control = dsm_space_control(space);
-  bool holds = dsm_headers_control_valid(control) &&
+  bool valid = dsm_headers_control_valid(control) &&
                control->config_check == dsm_config_checksum(&space->config);
-  if (holds) dsm_store_relaxed_u32(&self->revealed, 1);
-  if (holds || dsm_load_relaxed_u32(&self->revealed) == 0) return false;
+  if (valid) dsm_store_relaxed_u32(&self->revealed, 1);
+  if (valid || dsm_load_relaxed_u32(&self->revealed) == 0) return false;
   dsm_headers_control_write(control, &space->config);
   return true;
 }

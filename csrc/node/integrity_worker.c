@@ -47,7 +47,7 @@ static bool stopped(const dsm_integrity_worker *self) {
 }
 
 /* Repairs the corruption that readers and writers had to defer. */
-static void repair_asked(dsm_integrity_worker *self) {
+static void repair_deferred(dsm_integrity_worker *self) {
   dsm_space *space = space_of(self);
   for (uint32_t stripe = 0; stripe < space->stripe_count && !stopped(self); stripe++) {
     if (!(dsm_load_relaxed_u32(&dsm_space_lock(space, stripe)->pending) & DSM_PENDING_CORRUPTION))
@@ -68,7 +68,7 @@ static void check_segments(dsm_integrity_worker *self) {
     if (loss == DSM_LOSS_NONE || space->config.detection.recovery == DSM_ON_DEATH_NOTHING) continue;
     intact = false;
     if (dsm_rebuild(&call, node, loss) != DSM_OK) self->deep |= deep; /* retry at the next check */
-    repair_asked(self);
+    repair_deferred(self);
   }
   dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
   if (intact && !stopped(self)) dsm_rebuild_dismiss(&call);
@@ -147,14 +147,14 @@ static void scrub(dsm_integrity_worker *self, uint64_t now_ns) {
 }
 
 /* Handles repair requests, and then the periodic work. */
-static void attend(dsm_integrity_worker *self) {
+static void do_pending_work(dsm_integrity_worker *self) {
   uint32_t asked = dsm_load_acquire_u32(&dsm_space_repair_counts(space_of(self))->asked);
   uint64_t now_ns = dsm_os_monotonic_ns();
   if (asked != self->asked) {
     self->asked = asked;
     self->deep = true;
     self->segments_ns = now_ns;
-    repair_asked(self);
+    repair_deferred(self);
   }
   if (dsm_load_relaxed_u32(&self->serves) && now_ns >= self->segments_ns) {
     check_segments(self);
@@ -175,7 +175,7 @@ static void run(void *argument) {
   self->scrub_at_ns = dsm_os_monotonic_ns() + (self->urgent ? 0 : ROUND_PAUSE_NS / 10);
   while (!dsm_background_stopping(&self->background)) {
     uint32_t heard = dsm_background_listen(&self->background);
-    if (!stopped(self)) attend(self);
+    if (!stopped(self)) do_pending_work(self);
     uint64_t now_ns = dsm_os_monotonic_ns(), wait_ns = CHECK_NS;
     if (can_scrub(self) && self->scrub_at_ns < now_ns + wait_ns)
       wait_ns = self->scrub_at_ns > now_ns ? self->scrub_at_ns - now_ns : 0;

@@ -16,7 +16,7 @@
 #include "spawner.h"
 
 #define POST_WAIT_MS 1u
-#define DESERTION_CHECK_ROUNDS 10u
+#define ABANDONMENT_CHECK_ROUNDS 10u
 
 struct dsm_service {
   dsm_cluster *cluster;
@@ -111,7 +111,7 @@ static bool wait_for_input(struct dsm_service *self) {
 }
 
 /* A node that has left exits by itself if there is no owner to stop it. */
-static bool dismissed(const struct dsm_service *self) {
+static bool must_exit(const struct dsm_service *self) {
   dsm_space *space = &self->cluster->space;
   dsm_call call = dsm_call_make(space, 0);
   return self->node >= 0 && dsm_nodes_has_left(&call, (unsigned)self->node) &&
@@ -133,7 +133,7 @@ static void signal_stop(struct dsm_service *self, bool due) {
 }
 
 /* Whether neither the owner nor a node is left to stop the cluster. */
-static bool deserted(const dsm_space *space) {
+static bool is_abandoned(const dsm_space *space) {
   dsm_os_process process;
   for (uint32_t i = 0; i <= DSM_NODES_MAX; i++)
     if (dsm_space_living(space, i, &process)) return false;
@@ -150,7 +150,8 @@ static void run_storeless(void *argument) {
     self->check_at_ns = now_ns + self->period_ns;
     send_heartbeat(self, now_ns);
     dsm_header_guard_check(&self->cluster->guard, space);
-    if (++round % DESERTION_CHECK_ROUNDS == 0 && deserted(space)) dsm_cluster_stop(self->cluster);
+    if (++round % ABANDONMENT_CHECK_ROUNDS == 0 && is_abandoned(space))
+      dsm_cluster_stop(self->cluster);
     signal_stop(self, dsm_cluster_stopping(self->cluster));
   } while (wait_for_input(self));
 }
@@ -168,7 +169,7 @@ static void run(void *argument) {
     if (now_ns >= self->check_at_ns) check_peers(self, now_ns);
     replace(self, now_ns);
     drive(self);
-    signal_stop(self, dsm_cluster_stopping(self->cluster) || dismissed(self));
+    signal_stop(self, dsm_cluster_stopping(self->cluster) || must_exit(self));
   } while (wait_for_input(self));
   dsm_registry_rests(space, 0);
 }

@@ -95,14 +95,14 @@ static bool joined(const dsm_space *space, uint32_t node, const successor *next)
 }
 
 /* Whether the process served and then exited to be replaced, which can be soon after its start. */
-static bool asked_for_restart(const dsm_space *space, uint32_t node, const successor *next) {
+static bool restart_requested(const dsm_space *space, uint32_t node, const successor *next) {
   const dsm_participant_shm *slot = dsm_space_participant(space, 1 + node);
   return dsm_load_acquire_u32(&slot->killed_why) == DSM_FINDING_RESTART &&
          dsm_load_relaxed_u32(&slot->pid) == next->process.pid;
 }
 
 /* Reaps a started process that has exited, and kills one that does not join in time. */
-static void tend(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns) {
+static void check_started_process(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns) {
   int32_t status;
   bool late = now_ns - next->started_ns > OVERDUE_NS && !joined(call->space, node, next);
   if (late) {
@@ -113,7 +113,7 @@ static void tend(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns
   if (now_ns - next->started_ns > STARTED_NS && joined(call->space, node, next)) next->tries = 0;
   if (!dsm_os_process_reap(&next->process, &status)) return;
   if (status != DSM_STATUS_UNKNOWN) dsm_report_exit(call, node, next->process.pid, status);
-  if (asked_for_restart(call->space, node, next)) next->tries = 0;
+  if (restart_requested(call->space, node, next)) next->tries = 0;
   next->process.pid = 0;
   uint32_t failed_starts = next->tries < PROMPT_TRIES ? 0 : next->tries - PROMPT_TRIES;
   if (failed_starts > BACK_OFF_DOUBLINGS) failed_starts = BACK_OFF_DOUBLINGS;
@@ -158,7 +158,7 @@ void dsm_spawner_replace(dsm_call *call, dsm_cluster *cluster, uint64_t now_ns) 
   if (!self) return;
   for (uint32_t node = 0; node < DSM_NODES_MAX; node++) {
     successor *next = &self->nodes[node];
-    if (next->process.pid) tend(call, node, next, now_ns);
+    if (next->process.pid) check_started_process(call, node, next, now_ns);
     if (!next->process.pid && now_ns >= next->start_at_ns && wanted(call, node) &&
         dsm_node_coordinator_absent(call->space, node) &&
         dsm_registry_ended(call->space, 1 + node) && dsm_lifetime_needs_nodes(cluster))
@@ -166,7 +166,7 @@ void dsm_spawner_replace(dsm_call *call, dsm_cluster *cluster, uint64_t now_ns) 
   }
 }
 
-static bool lives(const dsm_space *space, uint32_t participant) {
+static bool is_alive(const dsm_space *space, uint32_t participant) {
   uint32_t kind = dsm_load_acquire_u32(&dsm_space_participant(space, participant)->kind);
   return (kind == DSM_PARTICIPANT_OWNER || kind == DSM_PARTICIPANT_NODE) &&
          !dsm_registry_ended(space, participant);
@@ -174,7 +174,7 @@ static bool lives(const dsm_space *space, uint32_t participant) {
 
 bool dsm_spawner_due(const dsm_space *space) {
   for (uint32_t i = 0; i <= DSM_NODES_MAX; i++)
-    if (lives(space, i)) return false;
+    if (is_alive(space, i)) return false;
   return true;
 }
 

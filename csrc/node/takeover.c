@@ -12,9 +12,9 @@
 
 static bool header_repaired(const dsm_space *space, unsigned node) {
   dsm_node_shm *header = dsm_space_node(space, node);
-  bool holds = dsm_headers_node_valid(space, header, node);
+  bool valid = dsm_headers_node_valid(space, header, node);
   bool repaired =
-      !holds && dsm_headers_node_restore(space, header, node, space->segment_numbers[node]);
+      !valid && dsm_headers_node_restore(space, header, node, space->segment_numbers[node]);
   DSM_CRASH_POINT("takeover.header");
   return repaired;
 }
@@ -60,7 +60,7 @@ static bool copy_words_hold(const dsm_space *space, unsigned node, uint32_t stri
          dsm_seal((uint64_t)stripe << 8 | table.size, dsm_space_locator(space, node + 1, mark));
 }
 
-static bool copy_holds(const dsm_space *space, unsigned node, uint32_t stripe) {
+static bool route_matches(const dsm_space *space, unsigned node, uint32_t stripe) {
   return dsm_load_relaxed_u64(dsm_space_node_route(space, node, stripe)) ==
          dsm_load_relaxed_u64(dsm_space_route(space, stripe));
 }
@@ -68,12 +68,13 @@ static bool copy_holds(const dsm_space *space, unsigned node, uint32_t stripe) {
 static bool stripe_repaired(dsm_call *call, unsigned node, uint32_t stripe) {
   dsm_space *space = call->space;
   dsm_route route;
-  if (copy_holds(space, node, stripe) && copy_words_hold(space, node, stripe)) return false;
+  if (route_matches(space, node, stripe) && copy_words_hold(space, node, stripe)) return false;
   if (dsm_stripe_take(call, stripe, &route) != DSM_OK) {
     dsm_repair_request(space, stripe);
     return false;
   }
-  bool copied = !copy_holds(space, node, stripe), corrupt = !copy_words_hold(space, node, stripe);
+  bool copied = !route_matches(space, node, stripe),
+       corrupt = !copy_words_hold(space, node, stripe);
   if (copied) dsm_store_relaxed_u64(dsm_space_node_route(space, node, stripe), route.word);
   if (corrupt && dsm_stripe_repair_locked(call, stripe, &route) != DSM_OK)
     dsm_repair_request(space, stripe);
@@ -84,7 +85,7 @@ static bool stripe_repaired(dsm_call *call, unsigned node, uint32_t stripe) {
 
 uint32_t dsm_takeover(dsm_call *call, unsigned node) {
   dsm_space *space = call->space;
-  uint64_t began_ns = dsm_os_monotonic_ns();
+  uint64_t started_ns = dsm_os_monotonic_ns();
   uint32_t repaired = 0;
   bool beyond = false;
   dsm_nodes_catch_up(call);
@@ -96,7 +97,7 @@ uint32_t dsm_takeover(dsm_call *call, unsigned node) {
   repaired += header_repaired(space, node);
   repaired += arena_repaired(call, node, &beyond);
   for (uint32_t stripe = 0; stripe < space->stripe_count && !beyond; stripe++) {
-    if (dsm_os_monotonic_ns() - began_ns < DSM_TAKEOVER_NS)
+    if (dsm_os_monotonic_ns() - started_ns < DSM_TAKEOVER_NS)
       repaired += stripe_repaired(call, node, stripe);
     else if (!copy_words_hold(space, node, stripe))
       dsm_repair_request(space, stripe);

@@ -68,9 +68,9 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
   if (status == DSM_CORRUPT) return DSM_OK; /* reported by the walk over the stripes */
   DSM_TRY(status);
   uint32_t unsound;
-  dsm_verify_voice voice = dsm_verify_hush(verify);
+  dsm_verify_reporting reporting = dsm_verify_suspend_reports(verify);
   dsm_verify_stripe(verify, &unsound);
-  dsm_verify_unhush(verify, &voice);
+  dsm_verify_resume_reports(verify, &reporting);
   /* Outside the route, no one else releases the runs that a mover left while the arena was busy. */
   if (dsm_leftovers_read(verify->call->space, stripe) >> node & 1)
     status = dsm_stripe_release_reserved(verify->call, stripe, node);

@@ -37,7 +37,7 @@ static bool leftover(const dsm_space *space, uint64_t slot) {
 }
 
 /* Checks that another key's slot on the probe path refers to that key's object. */
-static bool others_slot_holds(const dsm_space *space, unsigned node, uint64_t slot) {
+static bool other_slot_is_valid(const dsm_space *space, unsigned node, uint64_t slot) {
   dsm_header header;
   uint64_t offset = dsm_slot_offset(slot);
   if (slot == DSM_SLOT_TOMBSTONE) return true;
@@ -57,7 +57,7 @@ static probe probe_table(const dsm_space *space, const dsm_key *key, const dsm_t
       probe result = candidate(space, key, slot, out);
       if (result != PROBE_MISS) return result;
     } else {
-      odd |= leftover(space, slot) || (alone && !others_slot_holds(space, out->node, slot));
+      odd |= leftover(space, slot) || (alone && !other_slot_is_valid(space, out->node, slot));
     }
     if (++at == table->capacity) at = 0;
   }
@@ -66,7 +66,7 @@ static probe probe_table(const dsm_space *space, const dsm_key *key, const dsm_t
 
 /* The caller allocates the length in the header, so a long value's header is verified first. A
  * short value's header is verified together with the value. */
-static bool length_holds(const dsm_read *read) {
+static bool length_is_valid(const dsm_read *read) {
   if (DSM_LIKELY(read->header.value_bytes < DSM_LAZY_BYTES_MIN)) return true;
   return read->header.flags & DSM_OBJECT_LAZY && dsm_read_header_valid(read, 0);
 }
@@ -83,7 +83,7 @@ dsm_status dsm_read_lookup_at_node(dsm_call *call, const dsm_key *key, bool alon
                                   dsm_load_acquire_u64(&out->copy->table), &table)))
     result = table.slots ? probe_table(space, key, &table, alone, out) : PROBE_MISS;
   if (DSM_UNLIKELY(!dsm_read_valid(space, out))) return DSM_RETRY;
-  if (DSM_LIKELY(result == PROBE_HIT && length_holds(out))) return DSM_OK;
+  if (DSM_LIKELY(result == PROBE_HIT && length_is_valid(out))) return DSM_OK;
   if (result == PROBE_MISS) return DSM_NOT_FOUND;
   return dsm_fail(call, DSM_CORRUPT, "a slot or the hash table of the stripe is corrupt",
                   (int)out->node, out->stripe, out->gen_word, out->offset);

@@ -129,8 +129,8 @@ static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t los
 
 /* Does the work that `pending` requests, with the lock held. A caller that skips lost nodes defers
  * repairs from replicas until those nodes have left the route. */
-static dsm_status attend(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_route *route,
-                         bool must_repair) {
+static dsm_status do_pending_work(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_route *route,
+                                  bool must_repair) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   dsm_route surviving = without(route, lost);
   DSM_TRY(dsm_nodes_require_mapped(call));
@@ -161,14 +161,14 @@ __attribute__((always_inline)) static inline dsm_status take(dsm_call *call, uin
   }
   status = read_route(call, stripe, lost, route);
   if (DSM_UNLIKELY(must_repair)) {
-    if (status == DSM_OK) status = attend(call, stripe, lost, route, true);
+    if (status == DSM_OK) status = do_pending_work(call, stripe, lost, route, true);
     dsm_lock_repaired(lock, status);
     /* The repair may have published a change of any key, and the unlock names only the caller's. */
     if (dsm_load_seq_cst_u32(&lock->pending) & DSM_PENDING_NOTIFY)
       dsm_change_notify(call->space, stripe);
   } else if (DSM_UNLIKELY(dsm_load_relaxed_u32(&lock->pending) & PENDING_WORK) &&
              status == DSM_OK) {
-    status = attend(call, stripe, lost, route, false);
+    status = do_pending_work(call, stripe, lost, route, false);
   }
   if (DSM_UNLIKELY(status != DSM_OK)) {
     if (call->fault.stripe < 0) call->fault.stripe = stripe;

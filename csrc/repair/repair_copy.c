@@ -159,7 +159,7 @@ static bool elsewhere(dsm_verify *verify, unsigned node, const dsm_key *key, uin
   return false;
 }
 
-static bool slot_holds(dsm_verify *verify, unsigned node, const dsm_atomic_u64 *slot_word) {
+static bool slot_is_valid(dsm_verify *verify, unsigned node, const dsm_atomic_u64 *slot_word) {
   dsm_header header;
   dsm_key key;
   dsm_found found;
@@ -208,7 +208,7 @@ static bool drop_bad_slots(dsm_repair *repair, unsigned node) {
   bool repaired = false;
   if (dsm_table_read(verify->call, node, verify->stripe, &table) != DSM_OK) return false;
   for (uint32_t i = 0; table.slots && i < table.capacity; i++) {
-    if (slot_holds(verify, node, &table.slots[i])) continue;
+    if (slot_is_valid(verify, node, &table.slots[i])) continue;
     verify->starved |= !remember_key(repair, node, dsm_load_relaxed_u64(&table.slots[i]));
     if (verify->starved) return repaired;
     remember_slab(repair, node, dsm_load_relaxed_u64(&table.slots[i]));
@@ -265,9 +265,9 @@ static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_or
                           uint64_t orphan_count) {
   dsm_space *space = verify->call->space;
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, verify->stripe);
-  dsm_verify_voice voice = dsm_verify_hush(verify);
+  dsm_verify_reporting reporting = dsm_verify_suspend_reports(verify);
   bool sound = dsm_verify_copy(verify, node);
-  dsm_verify_unhush(verify, &voice);
+  dsm_verify_resume_reports(verify, &reporting);
   if (sound && orphan_count == 0) return false;
   for (uint64_t i = 0; i < orphan_count; i++)
     if (!orphans[i].aligned) dsm_verify_remember(verify, orphans[i].offset, orphans[i].bytes);

@@ -43,20 +43,21 @@ void dsm_verify_report_repair(dsm_verify *verify, const char *what, int node, in
 bool dsm_verify_fault(dsm_verify *verify);
 
 /* Reporting and counting are suspended between the next two functions. */
-typedef struct dsm_verify_voice {
+typedef struct dsm_verify_reporting {
   dsm_check_callback *on_fault;
   dsm_check_report report;
-} dsm_verify_voice;
+} dsm_verify_reporting;
 
-static inline dsm_verify_voice dsm_verify_hush(dsm_verify *verify) {
-  dsm_verify_voice voice = {verify->on_fault, *verify->report};
+static inline dsm_verify_reporting dsm_verify_suspend_reports(dsm_verify *verify) {
+  dsm_verify_reporting reporting = {verify->on_fault, *verify->report};
   verify->on_fault = NULL;
-  return voice;
+  return reporting;
 }
 
-static inline void dsm_verify_unhush(dsm_verify *verify, const dsm_verify_voice *voice) {
-  verify->on_fault = voice->on_fault;
-  *verify->report = voice->report;
+static inline void dsm_verify_resume_reports(dsm_verify *verify,
+                                             const dsm_verify_reporting *reporting) {
+  verify->on_fault = reporting->on_fault;
+  *verify->report = reporting->report;
 }
 
 /* Returns the list, reallocated if it has no space for another item. If memory runs out, the list

@@ -113,11 +113,11 @@ static bool verify_leftover(dsm_verify *verify, unsigned node) {
  * during the check. A problem there counts only if the node still has that segment afterward. */
 static bool leftover_corrupt(dsm_verify *verify, unsigned node) {
   uint32_t segment_number = verify->call->space->segment_numbers[node];
-  dsm_verify_voice voice = dsm_verify_hush(verify);
+  dsm_verify_reporting reporting = dsm_verify_suspend_reports(verify);
   dsm_node_entry entry;
   dsm_fence_acquire();
   bool good = verify_leftover(verify, node);
-  dsm_verify_unhush(verify, &voice);
+  dsm_verify_resume_reports(verify, &reporting);
   dsm_fence_acquire();
   return !good && dsm_nodes_read(verify->call, node, &entry) == DSM_OK &&
          (entry.state == DSM_NODE_UP || entry.state == DSM_NODE_DRAINING) &&

@@ -16,7 +16,7 @@
  *   I  a vector clock never claims a write that a repair has yet to bring
  *   I  no lock is held between two steps, and any number of processes may repair at once
  *
- * A dsm_repair_run is private to one thread. Killed anywhere: the next process starts at step 1.
+ * A dsm_reconcile_run is private to one thread. After a kill, the next process starts at step 1.
  */
 #ifndef DSM_REPLICA_ANTI_ENTROPY_H
 #define DSM_REPLICA_ANTI_ENTROPY_H
@@ -24,56 +24,57 @@
 #include "difference.h"
 #include "apply.h"
 
-typedef enum dsm_repair_phase {
-  DSM_REPAIR_DONE = 0,
-  DSM_REPAIR_PREPARE, /* a round first applies the logs and checks each replica's digest */
-  DSM_REPAIR_COMPARE,
-  DSM_REPAIR_TRANSFER,
-} dsm_repair_phase;
+typedef enum dsm_reconcile_phase {
+  DSM_RECONCILE_DONE = 0,
+  DSM_RECONCILE_PREPARE, /* a round first applies the logs and checks each replica's digest */
+  DSM_RECONCILE_COMPARE,
+  DSM_RECONCILE_TRANSFER,
+} dsm_reconcile_phase;
 
-typedef struct dsm_repair_run {
-  dsm_repair_phase phase;
+typedef struct dsm_reconcile_run {
+  dsm_reconcile_phase phase;
   bool is_round, recompute;
   unsigned source, target;
-  uint32_t links_cut;   /* pulls of the round that were skipped because of cut links */
-  uint64_t compared_ns; /* when the digests were compared */
-  uint64_t due_ns;      /* after DSM_RETRY: when to step again; UINT64_MAX if that is unknown */
-  dsm_places places;    /* the source's log positions */
+  uint32_t links_cut;     /* pulls of the round that were skipped because of cut links */
+  uint64_t compared_ns;   /* when the digests were compared */
+  uint64_t due_ns;        /* after DSM_RETRY: when to step again; UINT64_MAX if that is unknown */
+  dsm_places source_logs; /* the source's log positions */
   dsm_difference difference;
-} dsm_repair_run;
+} dsm_reconcile_run;
 
 /* Starts a round. With `recompute`, all digests are first rebuilt from the objects. */
-void dsm_repair_start_round(dsm_repair_run *run, bool recompute);
+void dsm_reconcile_start_round(dsm_reconcile_run *run, bool recompute);
 /* Starts to resynchronize the replica. False if it does not need that or no source is reachable.
  * Unless `insist` is set, also false if another process is working on it. */
-bool dsm_repair_start_resync(dsm_call *call, const dsm_group *group, unsigned replica, bool insist,
-                             dsm_repair_run *run);
+bool dsm_reconcile_start_resync(dsm_call *call, const dsm_group *group, unsigned replica,
+                                bool force, dsm_reconcile_run *run);
 /* Does a bounded amount of work. Returns DSM_RETRY if a slow link or a closed replica delays it.
  * The step may be repeated after any error. Waits at most call->wait_ms for a lock. */
-dsm_status dsm_repair_step(dsm_call *call, const dsm_group *group, dsm_repair_run *run);
+dsm_status dsm_reconcile_step(dsm_call *call, const dsm_group *group, dsm_reconcile_run *run);
 /* Frees the run's memory, whether or not it is done. */
-void dsm_repair_stop(dsm_repair_run *run);
+void dsm_reconcile_stop(dsm_reconcile_run *run);
 
 /* Resynchronizes the replica in one call, if needed. Work over slow links is left to the
  * followers. */
-dsm_status dsm_repair_resync(dsm_call *call, const dsm_group *group, unsigned replica, bool insist);
+dsm_status dsm_reconcile_resync(dsm_call *call, const dsm_group *group, unsigned replica,
+                                bool force);
 
 /* The time between background rounds, or DSM_INTERVAL_NEVER. */
-uint64_t dsm_repair_interval_us(const dsm_group *group);
+uint64_t dsm_reconcile_interval_us(const dsm_group *group);
 /* Sets the interval, unless it is already set. */
-void dsm_repair_set_interval(const dsm_group *group, uint64_t interval_us);
+void dsm_reconcile_set_interval(const dsm_group *group, uint64_t interval_us);
 /* True if a background round is due and this thread has claimed it. */
-bool dsm_repair_claim_round(const dsm_group *group, uint64_t now_ns);
+bool dsm_reconcile_claim_round(const dsm_group *group, uint64_t now_ns);
 
 /* Cumulative repair statistics of the region. */
-typedef struct dsm_repair_totals {
+typedef struct dsm_reconcile_totals {
   uint64_t rounds, keys_compared, keys_repaired, bytes_copied, updates_dropped;
-} dsm_repair_totals;
-dsm_repair_totals dsm_repair_read_totals(const dsm_group *group);
+} dsm_reconcile_totals;
+dsm_reconcile_totals dsm_reconcile_read_totals(const dsm_group *group);
 
 /* Injects a fault: the replica applies the records that have arrived, and then drops the next
  * `count` remote updates (apply.h). */
-dsm_status dsm_repair_drop_updates(dsm_call *call, const dsm_group *group, unsigned replica,
-                                   uint64_t count);
+dsm_status dsm_reconcile_drop_updates(dsm_call *call, const dsm_group *group, unsigned replica,
+                                      uint64_t count);
 
 #endif

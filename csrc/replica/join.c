@@ -42,7 +42,8 @@ static dsm_status caught_up(dsm_call *call, const dsm_group *group, unsigned fro
   return DSM_OK;
 }
 
-static dsm_status take_places(dsm_call *call, const dsm_group *group, unsigned from, unsigned to) {
+static dsm_status copy_positions(dsm_call *call, const dsm_group *group, unsigned from,
+                                 unsigned to) {
   dsm_places theirs;
   DSM_TRY(dsm_replica_source_places(call, group, from, &theirs));
   for (unsigned log = 0; log < group->log_count; log++) {
@@ -93,7 +94,7 @@ static dsm_status join_sources(dsm_call *call, const dsm_group *group, unsigned 
     if (round == ROUNDS)
       return dsm_fail(call, DSM_RETRY, "the other replicas are still changing", -1, -1, replica, 0);
     for (unsigned from = 0; from < group->replica_count; from++)
-      if (sources >> from & 1) DSM_TRY(take_places(call, group, from, replica));
+      if (sources >> from & 1) DSM_TRY(copy_positions(call, group, from, replica));
     DSM_TRY(make_up(call, group, &sources, replica));
     DSM_CRASH_POINT("join.moved");
     dsm_follow all = DSM_FOLLOW_ALL;

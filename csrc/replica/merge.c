@@ -49,7 +49,7 @@ static bool put_object(dsm_op *record, dsm_merged *out) {
 /* ---- the ordered log ---------------------------------------------------------------------------
  */
 
-static bool say(dsm_merged *out, dsm_status outcome, uint64_t result) {
+static bool set_outcome(dsm_merged *out, dsm_status outcome, uint64_t result) {
   out->outcome = outcome;
   out->result = result;
   return outcome == DSM_OK;
@@ -59,30 +59,30 @@ static bool add_in_order(const dsm_op *record, const dsm_present *old, dsm_merge
   int64_t before = 0;
   if (is_there(old)) {
     if (old->codec != DSM_CODEC_INT64 || old->length != sizeof before + TRAILER)
-      return say(out, dsm_no_counter(old->codec), old->codec);
+      return set_outcome(out, dsm_no_counter(old->codec), old->codec);
     memcpy(&before, old->bytes, sizeof before);
   }
   if (__builtin_add_overflow(before, (int64_t)record->argument, &out->total))
-    return say(out, DSM_OVERFLOW, (uint64_t)before);
+    return set_outcome(out, DSM_OVERFLOW, (uint64_t)before);
   out->parts[0] = (dsm_part){&out->total, sizeof out->total};
   finish(out, out->parts, 1, DSM_CODEC_INT64, false, record->stamp);
-  return say(out, DSM_OK, (uint64_t)out->total);
+  return set_outcome(out, DSM_OK, (uint64_t)out->total);
 }
 
 static bool evaluate_conditions(dsm_op *record, const dsm_present *old, dsm_merged *out) {
   uint64_t before = dsm_present_stamp(old), version = is_there(old) ? before : 0;
   if (before >= record->stamp) { /* already applied, possibly followed by later records */
-    say(out, before == record->stamp ? DSM_OK : DSM_RETRY, before);
+    set_outcome(out, before == record->stamp ? DSM_OK : DSM_RETRY, before);
     if (before == record->stamp && record->operation == DSM_OP_ADD)
       memcpy(&out->result, old->bytes, sizeof out->result);
     return false;
   }
   if (record->flags & DSM_OP_CONDITION && record->argument != version)
-    return say(out, DSM_VERSION_CONFLICT, version);
+    return set_outcome(out, DSM_VERSION_CONFLICT, version);
   if (record->operation == DSM_OP_ADD) return add_in_order(record, old, out);
-  if (record->operation == DSM_OP_DELETE && !version) return say(out, DSM_NOT_FOUND, 0);
+  if (record->operation == DSM_OP_DELETE && !version) return set_outcome(out, DSM_NOT_FOUND, 0);
   put_object(record, out);
-  return say(out, DSM_OK, record->stamp);
+  return set_outcome(out, DSM_OK, record->stamp);
 }
 
 /* ---- sums --------------------------------------------------------------------------------------

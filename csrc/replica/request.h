@@ -73,7 +73,7 @@ dsm_status dsm_read_round(dsm_call *call, const dsm_group *group, unsigned home,
 /* Called by the member: reads with tickets up to `upto` must see that many ordered records. */
 void dsm_read_answer(const dsm_group *group, unsigned replica, uint64_t upto, uint64_t records);
 
-/* A member's `driver` word: a dsm_sync_party and the descriptor of its pipe (node/post.h). */
+/* A member's `driver` word: a dsm_sync_party and the descriptor of its pipe (node/transport.h). */
 static inline uint64_t dsm_driver_address(dsm_sync_party party, uint32_t pipe) {
   return (uint64_t)pipe << 32 | party;
 }

@@ -17,19 +17,19 @@
 #define BUSY_US 50u
 
 /* The parts of the key's state at the home replica that a record depends on. */
-typedef struct sight {
+typedef struct home_state {
   const dsm_group *group;
   dsm_sums_shm sums;
   uint64_t context[DSM_GROUP_SIZE_MAX]; /* the siblings' vector clock */
   int64_t total;
   uint8_t codec; /* codec of the user's value */
   bool there, counted;
-} sight;
+} home_state;
 
 static const dsm_value *see(void *context, const dsm_present *object) {
-  sight *self = context;
+  home_state *self = context;
   object = dsm_replica_unless_forgotten(self->group, object);
-  *self = (sight){.group = self->group, .there = object && object->codec != DSM_CODEC_ABSENT};
+  *self = (home_state){.group = self->group, .there = object && object->codec != DSM_CODEC_ABSENT};
   if (!object) return NULL;
   if (self->group->conflict == DSM_CONFLICT_SIBLINGS) dsm_present_context(object, self->context);
   self->counted = dsm_present_sums(object, &self->sums);
@@ -39,7 +39,8 @@ static const dsm_value *see(void *context, const dsm_present *object) {
 }
 
 /* An addition is logged as its replica's new sum. */
-static dsm_status prepare_sum(dsm_call *call, dsm_op *record, const sight *seen, uint64_t *result) {
+static dsm_status prepare_sum(dsm_call *call, dsm_op *record, const home_state *seen,
+                              uint64_t *result) {
   int64_t difference = (int64_t)record->argument, total, sum;
   if (seen->there && seen->codec != DSM_CODEC_INT64)
     return dsm_fail(call, dsm_no_counter(seen->codec), "counter", -1, -1, seen->codec,
@@ -64,7 +65,7 @@ static dsm_status prepare(dsm_call *call, const dsm_group *group, dsm_op *record
   if (!adds && !siblings && record->operation != DSM_OP_DELETE &&
       !dsm_load_relaxed_u32(&home->state->counted))
     return DSM_OK;
-  sight seen = {.group = group};
+  home_state seen = {.group = group};
   DSM_TRY(dsm_put_decided(call, &record->key, group->replication_factor, see, &seen));
   if (!adds && record->operation == DSM_OP_DELETE && !seen.there) return DSM_NOT_FOUND;
   /* A write supersedes only what its key shows. An eventual replica can have missed an update that
@@ -355,7 +356,7 @@ dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned replica,
   dsm_follow all = DSM_FOLLOW_ALL;
   DSM_TRY(dsm_replica_follow(call, group, replica, &all));
   if (call->wait_ms && !has_reached(call->space, group, replica, stamps))
-    DSM_TRY(dsm_repair_resync(call, group, replica, false));
+    DSM_TRY(dsm_reconcile_resync(call, group, replica, false));
   *due_ns = all.due_ns;
   return has_reached(call->space, group, replica, stamps)
              ? DSM_OK

@@ -88,7 +88,7 @@ static uint32_t claim(const dsm_space *space, const dsm_sync *sync, dsm_atomic_u
   return got;
 }
 
-static dsm_status back(dsm_call *call, uint32_t first, uint32_t count) {
+static dsm_status back_blocks(dsm_call *call, uint32_t first, uint32_t count) {
   const dsm_space *space = call->space;
   uint64_t offset = (uint64_t)(dsm_sync_block(space, first) - space->control.base);
   uint64_t bytes = (uint64_t)count * DSM_SYNC_BLOCK_BYTES;
@@ -101,11 +101,11 @@ static dsm_status back(dsm_call *call, uint32_t first, uint32_t count) {
 static dsm_status fill(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *note, uint32_t first,
                        uint32_t *count) {
   const dsm_space *space = call->space;
-  dsm_status status = back(call, first, *count);
+  dsm_status status = back_blocks(call, first, *count);
   while (status != DSM_OK && *count > 0) {
     uint32_t left = status == DSM_STORE_FULL ? *count / 2 : 0;
     while (*count > left) dsm_store_release_u64(word_of(space, first + --*count), 0);
-    if (left) status = back(call, first, left);
+    if (left) status = back_blocks(call, first, left);
   }
   if (status != DSM_OK) {
     dsm_sync_set(space, note, 0);

@@ -468,8 +468,8 @@ static bool has_structure(const dsm_sync *sync, const dsm_sync_request *request)
 
 /* The caller relies on the settings that it has, such as the shape of an array. If the name now has
  * others, the caller gets a new object that is already deleted. */
-static dsm_status open_alike(dsm_call *call, const dsm_sync_request *request, uint32_t count,
-                             dsm_sync *out) {
+static dsm_status open_with_same_settings(dsm_call *call, const dsm_sync_request *request,
+                                          uint32_t count, dsm_sync *out) {
   dsm_sync found;
   DSM_TRY(open_locked(call, request, count, &found));
   if (!has_structure(&found, request)) {
@@ -502,7 +502,7 @@ dsm_status dsm_sync_reopen(dsm_call *call, const char *name, uint32_t name_bytes
   if (dsm_sync_current(sync))
     dsm_sync_hold(call->space, sync->index);
   else
-    status = open_alike(call, &request, count, sync);
+    status = open_with_same_settings(call, &request, count, sync);
   dsm_registry_drop(call);
   return status;
 }

@@ -46,7 +46,7 @@ static dsm_status permits_add_up(dsm_call *call, const dsm_sync *sync) {
                                      "the held and available permits do not add up to the total");
 }
 
-static dsm_status places_hold(dsm_call *call, const dsm_sync *sync) {
+static dsm_status check_places(dsm_call *call, const dsm_sync *sync) {
   uint32_t place = 0;
   for (;;) {
     DSM_TRY(dsm__queue_place_next(call, sync, &place));
@@ -87,7 +87,7 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
     DSM_TRY(dsm__queue_slot_read(call, sync, slot, at->next, &item));
     at->next = (at->next + 1) & DSM_SEAL_VALUE_MASK;
   }
-  return dsm__queue_acknowledges(sync) ? places_hold(call, sync) : DSM_OK;
+  return dsm__queue_acknowledges(sync) ? check_places(call, sync) : DSM_OK;
 }
 
 static dsm_status verify_locked(dsm_call *call, const dsm_sync *sync, progress *at) {

@@ -147,16 +147,16 @@ static uint32_t transmit_limit(const dsm_membership *membership) {
   return membership->options.retell * (uint32_t)ceil(log10(members + 1.0));
 }
 
-static bool carried(const dsm_membership_message *message, uint32_t node) {
+static bool is_piggybacked(const dsm_membership_message *message, uint32_t node) {
   for (uint32_t i = 0; i < message->update_count; i++)
     if (message->updates[i].node == node) return true;
   return false;
 }
 
 /* A suspicion is gossiped with its latest accuser, so that each confirmation spreads. */
-static void carry(dsm_membership *membership, uint32_t node, dsm_membership_message *message) {
+static void piggyback(dsm_membership *membership, uint32_t node, dsm_membership_message *message) {
   const dsm_member_record *member = &membership->members[node];
-  if (member->state == DSM_MEMBER_UNKNOWN || carried(message, node)) return;
+  if (member->state == DSM_MEMBER_UNKNOWN || is_piggybacked(message, node)) return;
   uint32_t accuser =
       member->confirmer_count != 0 ? member->confirmers[member->confirmer_count - 1] : node;
   message->updates[message->update_count++] =
@@ -165,7 +165,7 @@ static void carry(dsm_membership *membership, uint32_t node, dsm_membership_mess
 }
 
 /* Selects the least transmitted updates in one pass, by insertion into a short list. */
-static void carry_least_sent(dsm_membership *membership, dsm_membership_message *message) {
+static void piggyback_least_sent(dsm_membership *membership, dsm_membership_message *message) {
   uint32_t limit = transmit_limit(membership), count = 0;
   uint32_t capacity = DSM_MEMBERSHIP_UPDATES_MAX - message->update_count;
   uint32_t best[DSM_MEMBERSHIP_UPDATES_MAX];
@@ -174,13 +174,13 @@ static void carry_least_sent(dsm_membership *membership, dsm_membership_message 
     if (member->state == DSM_MEMBER_UNKNOWN || member->transmits >= limit) continue;
     if (count == capacity && member->transmits >= membership->members[best[count - 1]].transmits)
       continue;
-    if (carried(message, node)) continue;
+    if (is_piggybacked(message, node)) continue;
     uint32_t place = count < capacity ? count++ : count - 1;
     for (; place > 0 && membership->members[best[place - 1]].transmits > member->transmits; place--)
       best[place] = best[place - 1];
     best[place] = node;
   }
-  for (uint32_t i = 0; i < count; i++) carry(membership, best[i], message);
+  for (uint32_t i = 0; i < count; i++) piggyback(membership, best[i], message);
 }
 
 /* A message first carries what its target needs to refute a claim, and then the least transmitted
@@ -196,11 +196,11 @@ void dsm__membership_compose(dsm_membership *membership, uint32_t kind, uint32_t
   message->from = membership->node;
   message->to = to;
   message->about = about;
-  if (membership->members[to].state > DSM_MEMBER_ALIVE) carry(membership, to, message);
-  carry_least_sent(membership, message);
+  if (membership->members[to].state > DSM_MEMBER_ALIVE) piggyback(membership, to, message);
+  piggyback_least_sent(membership, message);
   for (uint32_t i = 0;
        i < membership->capacity && message->update_count < DSM_MEMBERSHIP_UPDATES_MAX; i++) {
-    carry(membership, membership->next_filler, message);
+    piggyback(membership, membership->next_filler, message);
     membership->next_filler = (membership->next_filler + 1) % membership->capacity;
   }
 }

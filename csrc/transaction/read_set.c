@@ -15,7 +15,7 @@ static bool passing(const dsm_space *space, uint32_t stripe) {
   return true;
 }
 
-dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key, dsm_sight *out) {
+dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key, dsm_observation *out) {
   uint32_t stripe = dsm_key_stripe(call->space, key->hash);
   if (DSM_UNLIKELY(passing(call->space, stripe)))
     return dsm_fail(call, DSM_LOCK_TIMEOUT, "a transaction is committing to the stripe", -1, stripe,
@@ -25,23 +25,24 @@ dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key, dsm_sight *ou
   return status;
 }
 
-bool dsm_read_set_stands(const dsm_space *space, const dsm_sight *sight) {
-  return !passing(space, sight->read.stripe) && dsm_read_valid(space, &sight->read);
+bool dsm_read_set_is_current(const dsm_space *space, const dsm_observation *observation) {
+  return !passing(space, observation->read.stripe) && dsm_read_valid(space, &observation->read);
 }
 
-dsm_status dsm_read_set_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,
-                              uint64_t *present) {
-  if (DSM_UNLIKELY(passing(call->space, sight->read.stripe)))
+dsm_status dsm_read_set_revalidate(dsm_call *call, const dsm_key *key, dsm_observation *observation,
+                                   uint64_t *present) {
+  if (DSM_UNLIKELY(passing(call->space, observation->read.stripe)))
     return dsm_fail(call, DSM_LOCK_TIMEOUT, "a transaction is committing to the stripe", -1,
-                    sight->read.stripe, 0, 0);
-  if (DSM_LIKELY(dsm_read_valid(call->space, &sight->read))) return DSM_OK;
+                    observation->read.stripe, 0, 0);
+  if (DSM_LIKELY(dsm_read_valid(call->space, &observation->read))) return DSM_OK;
   dsm_read now;
   dsm_status status = dsm_read_begin(call, key, &now);
   if (status != DSM_OK && status != DSM_NOT_FOUND) return status;
   *present = status == DSM_OK ? now.header.version : 0;
-  if (*present != sight->version)
-    return dsm_fail(call, DSM_ABORTED, "version", -1, sight->read.stripe, sight->version, *present);
-  sight->read = now;
+  if (*present != observation->version)
+    return dsm_fail(call, DSM_ABORTED, "version", -1, observation->read.stripe,
+                    observation->version, *present);
+  observation->read = now;
   return DSM_OK;
 }
 

@@ -17,20 +17,20 @@
 
 #include "../object/read.h"
 
-typedef struct dsm_sight {
+typedef struct dsm_observation {
   dsm_read read;
   uint64_t version; /* 0: absent */
-} dsm_sight;
+} dsm_observation;
 
 /* Looks up the key. Returns DSM_OK, DSM_NOT_FOUND, DSM_CORRUPT, or DSM_LOCK_TIMEOUT if a commit is
  * in progress on its stripe. */
-dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key, dsm_sight *out);
+dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key, dsm_observation *out);
 /* True if the stripe copy is unchanged since the read and no commit is in progress on it. */
-bool dsm_read_set_stands(const dsm_space *space, const dsm_sight *sight);
+bool dsm_read_set_is_current(const dsm_space *space, const dsm_observation *observation);
 /* Revalidates an earlier read. Returns DSM_OK, DSM_ABORTED with the current version in *present, or
  * DSM_LOCK_TIMEOUT if a commit is in progress. */
-dsm_status dsm_read_set_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,
-                              uint64_t *present);
+dsm_status dsm_read_set_revalidate(dsm_call *call, const dsm_key *key, dsm_observation *observation,
+                                   uint64_t *present);
 /* Waits at most call->wait_ms for a commit on the stripe to finish. Repairs a dead committer's
  * work. */
 dsm_status dsm_read_set_wait(dsm_call *call, uint32_t stripe);

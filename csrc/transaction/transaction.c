@@ -149,7 +149,7 @@ static dsm_status locked(dsm_commit *self) {
   DSM_TRY(dsm_commit_prepare(self));
   if (DSM_UNLIKELY(snapshot != 0)) keep(self, snapshot);
   dsm_status status = dsm_commit_publish(self);
-  bool clean = dsm_commit_give_back(self);
+  bool clean = dsm_commit_free_pending(self);
   /* A failure before the decision leaves the new objects in the pending extents. Nothing fails
    * after it. */
   if (!clean) self->pending_count = UINT32_MAX;

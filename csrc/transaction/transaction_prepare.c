@@ -179,14 +179,14 @@ dsm_status dsm_commit_prepare(dsm_commit *self) {
     if (DSM_LIKELY(status == DSM_OK)) continue;
     /* Report the original failure, not one from the rollback. */
     dsm_fault fault = self->call->fault;
-    if (!dsm_commit_give_back(self)) self->pending_count = UINT32_MAX;
+    if (!dsm_commit_free_pending(self)) self->pending_count = UINT32_MAX;
     self->call->fault = fault;
     return status;
   }
   return DSM_OK;
 }
 
-static bool give_back_group(dsm_commit *self, uint32_t first) {
+static bool free_group(dsm_commit *self, uint32_t first) {
   const dsm_access_group *group = &self->accesses[first]->group;
   dsm_call own = *self->call;
   dsm_status status = DSM_OK;
@@ -205,9 +205,9 @@ static bool give_back_group(dsm_commit *self, uint32_t first) {
   return status == DSM_OK;
 }
 
-bool dsm_commit_give_back(dsm_commit *self) {
+bool dsm_commit_free_pending(dsm_commit *self) {
   bool clean = true;
   for (uint32_t i = 0; i < self->count; i += dsm_commit_members(self, i))
-    if (self->accesses[i]->group.writes) clean &= give_back_group(self, i);
+    if (self->accesses[i]->group.writes) clean &= free_group(self, i);
   return clean;
 }

@@ -172,7 +172,7 @@ dsm_status dsm_commit_publish(dsm_commit *self) {
   dsm_decision_make(self->call, self->slot.record, self->slot.number);
   for (uint32_t i = 0; i < self->count; i += dsm_commit_members(self, i))
     if (self->accesses[i]->group.writes) {
-      dsm_decision_carry(self->call, &self->accesses[i]->group.part);
+      dsm_decision_apply(self->call, &self->accesses[i]->group.part);
       finish_group(self, i);
     }
   return DSM_OK;

@@ -32,7 +32,7 @@ dsm_status dsm_commit_prepare(dsm_commit *self);
  * use. */
 dsm_status dsm_commit_find(dsm_commit *self, uint32_t first, uint32_t at);
 /* Frees all pending extents. False if some could not be freed (transaction_prepare.c). */
-bool dsm_commit_give_back(dsm_commit *self);
+bool dsm_commit_free_pending(dsm_commit *self);
 
 /* Lists the stores, arms the stripes, decides, and applies the stores (transaction_publish.c). */
 dsm_status dsm_commit_publish(dsm_commit *self);

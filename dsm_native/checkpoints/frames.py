@@ -22,7 +22,7 @@ from dsm_native._native.checkpoints.frames import (
     FrameBuffer,
     frame_bytes_padded,
     frame_head,
-    frame_holds,
+    frame_is_valid,
     random_number,
     record_at,
 )
@@ -190,7 +190,7 @@ class FrameReader:
         if len(rest) < padded_size:
             raise self.damaged(f"the file ends within a frame of {padded_size:,} bytes")
         data = head + rest
-        if not frame_holds(data):
+        if not frame_is_valid(data):
             raise self.damaged("frame checksum mismatch")
         if (kind == BEGIN) != self.begins:
             raise self.damaged("the begin frame is missing or misplaced")

@@ -145,7 +145,7 @@ class ResultIterator:
             is_measured = results.result_bytes >= 0 or self._ahead == ALL
             if is_measured:
                 results.unread_max = self._ahead
-            if results.hungry():
+            if results.needs_items():
                 break
             if results.created - results.taken >= self._ahead:
                 self._resume_at = results.created - self._ahead // 2

@@ -21,7 +21,7 @@ from dsm_native._base.awaiting import give_way
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.parsing import Duration
 from dsm_native._native.primitives.queue import QueueCore
-from dsm_native._native.primitives.sync import give_by
+from dsm_native._native.primitives.sync import publish_session_for
 from dsm_native._native.regions.region import RegionCore
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import (
@@ -144,7 +144,7 @@ class Queue(QueueCore, Generic[Item]):
         return cached_region(self._handle, REGION)
 
     def _acknowledge(self, place: int, receipt: int, key: bytes | None) -> None:
-        give_by(self._handle, "queue", self.name)
+        publish_session_for(self._handle, "queue", self.name)
         if key is not None:
             self._discard_large(key)
         self._complete(place, receipt, True)

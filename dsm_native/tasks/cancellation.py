@@ -104,6 +104,6 @@ class Cancellation:
         # Other threads send and requeue tasks meanwhile. The queues are read before and after the
         # channels, so that a task is listed whichever way it moves.
         queued = self._backlog.queued()
-        in_flight = [task for channel in self._channels for task in channel.under_way()]
+        in_flight = [task for channel in self._channels for task in channel.tasks_in_flight()]
         tasks = dict.fromkeys([*queued, *self._backlog.queued(), *in_flight])
         return [task for task in tasks if task.receiver in receivers]

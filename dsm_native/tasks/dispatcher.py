@@ -62,7 +62,7 @@ class Dispatcher:
 
     def _release(self, channel: WorkerChannel) -> None:
         """Requeue the unstarted tasks of a node that is being removed."""
-        for task in [*channel.under_way(), *self._backlog.bound[channel.node]]:
+        for task in [*channel.tasks_in_flight(), *self._backlog.bound[channel.node]]:
             task.node = -1
         self._backlog.common.extend(self._backlog.take_bound(channel.node))
         channel.reclaim(1 << 30, self._backlog.common)
@@ -196,4 +196,4 @@ def _unblocked(channels: list[WorkerChannel]) -> list[WorkerChannel]:
 
     That task may be long, and the reclaimed tasks must not return to its node repeatedly.
     """
-    return [channel for channel in channels if not channel.stands()] or channels
+    return [channel for channel in channels if not channel.is_on_same_task()] or channels

@@ -300,7 +300,7 @@ def _run(
     raises, decodes, reported, shown_at = on_failure == "raise", True, 0, time.monotonic()
 
     def has_work() -> bool:
-        if not map_results.missing or (supply.more and map_results.hungry()):
+        if not map_results.missing or (supply.more and map_results.needs_items()):
             return True
         if progress is not None and reported < map_results.created - map_results.missing:
             return True
@@ -309,7 +309,7 @@ def _run(
         return decodes and map_results.has_encoded()
 
     while supply.more or map_results.missing or (progress and reported < map_results.created):
-        if supply.more and map_results.hungry():
+        if supply.more and map_results.needs_items():
             scheduler.submit(supply, executor._lane)
             scheduler.pump()
         else:

@@ -43,9 +43,9 @@ from dsm_native._native.tasks.payload import (
     ARRAYS_HEAD_BYTES,
     READ_ONLY,
     Arrays,
-    arrays_again,
     arrays_among,
     checksum,
+    rebuild_arrays,
     store,
 )
 from dsm_native._native.tasks.worker_channel import Outcome, Task
@@ -399,7 +399,7 @@ class Payloads:
 
     def _decode(self, codec: int, payload: bytes, stored: list[memoryview]) -> Any:
         if codec in (ARRAY, CALL_ARRAYS):
-            arrays, rest = arrays_again(payload, stored)
+            arrays, rest = rebuild_arrays(payload, stored)
             if codec == ARRAY:
                 return arrays[0][1]
             args, kwargs = pickle.loads(rest)

@@ -174,7 +174,7 @@ class Scheduler:
         self.payloads.close()
 
     def _take_unfinished(self) -> list[Task]:
-        in_flight = [task for channel in self.channels for task in channel.under_way()]
+        in_flight = [task for channel in self.channels for task in channel.tasks_in_flight()]
         arrived = [entry for entry in self._arrived if isinstance(entry, Task)]
         return [*self._backlog.take_all(), *arrived, *in_flight]
 

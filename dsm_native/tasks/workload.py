@@ -55,7 +55,7 @@ class Workload:
         unsent: Counter[str] = Counter()
         futures: Counter[str] = Counter()
         maps: dict[MapResults, str] = {}
-        sent = [channel.under_way() for channel in self._channels]
+        sent = [channel.tasks_in_flight() for channel in self._channels]
         held: list[Collection[Task]] = [self._backlog.blocked, *self._backlog.queues()]
         for queues, is_sent in ((held, False), (sent, True)):
             for task, weight in itertools.chain.from_iterable(map(_sample, queues)):

@@ -37,11 +37,11 @@ static void collect(replica_fixture *feed) {
 }
 
 round_result divergence_round(replica_fixture *feed, bool recompute) {
-  dsm_repair_run run;
-  dsm_repair_totals before = dsm_repair_read_totals(&feed->group);
-  for (dsm_repair_start_round(&run, recompute); run.phase != DSM_REPAIR_DONE;)
-    fixture_require(dsm_repair_step(&feed->by->call, &feed->group, &run) == DSM_OK, "a step");
-  dsm_repair_totals after = dsm_repair_read_totals(&feed->group);
+  dsm_reconcile_run run;
+  dsm_reconcile_totals before = dsm_reconcile_read_totals(&feed->group);
+  for (dsm_reconcile_start_round(&run, recompute); run.phase != DSM_RECONCILE_DONE;)
+    fixture_require(dsm_reconcile_step(&feed->by->call, &feed->group, &run) == DSM_OK, "a step");
+  dsm_reconcile_totals after = dsm_reconcile_read_totals(&feed->group);
   return (round_result){after.keys_compared - before.keys_compared,
                         after.keys_repaired - before.keys_repaired};
 }
@@ -68,7 +68,7 @@ void divergence_create(const replica_kind *kind, fixture *by) {
   put(&feed, 0, GONE, 1, 64);
   add(&feed, 0, SPENT);
   replica_require_equal(&feed, KEYS);
-  fixture_require(dsm_repair_drop_updates(&by->call, &feed.group, 1, 4) == DSM_OK, "drop");
+  fixture_require(dsm_reconcile_drop_updates(&by->call, &feed.group, 1, 4) == DSM_OK, "drop");
   put(&feed, 0, DROPPED, 2, 64);
   remove_key(&feed, DROPPED_DELETE);
   remove_key(&feed, SPENT);

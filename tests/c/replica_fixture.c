@@ -168,7 +168,7 @@ bool replica_follow(replica_fixture *self) {
       dsm_follow all = DSM_FOLLOW_ALL;
       dsm_status status = dsm_replica_follow(&self->by->call, &self->group, replica, &all);
       if (status == DSM_OK)
-        status = dsm_repair_resync(&self->by->call, &self->group, replica, true);
+        status = dsm_reconcile_resync(&self->by->call, &self->group, replica, true);
       if (status != DSM_OK)
         fprintf(stderr, "%s: %s\n", dsm_status_name(status),
                 self->by->call.fault.what ? self->by->call.fault.what : "-");

@@ -5,7 +5,7 @@
 #include <string.h>
 
 #include "../../csrc/testing/anti_entropy.h"
-#include "../../csrc/testing/repair_set.h"
+#include "../../csrc/testing/diff_set.h"
 #include "check_main.h"
 
 enum { DEPTH = 3, BUCKETS = 4096, KEYS = 3000, REPLICAS = 3 };
@@ -216,18 +216,18 @@ static void test_messages_are_input(void) {
   free(one.words);
 }
 
-static size_t list_items(const replica *from, dsm_repair_item *items) {
+static size_t list_items(const replica *from, dsm_diff_item *items) {
   size_t count = 0;
   for (int key = 0; key < KEYS; key++)
     if (from->versions[key].stamp != 0)
-      items[count++] = (dsm_repair_item){key_hashes[key], key_checks[key], from->versions[key]};
+      items[count++] = (dsm_diff_item){key_hashes[key], key_checks[key], from->versions[key]};
   return count;
 }
 
 static void test_repair_moves_the_least_and_converges(dsm_conflict_policy policy) {
   static replica replicas[REPLICAS];
-  static dsm_repair_item items[REPLICAS][KEYS];
-  dsm_repair_list lists[REPLICAS];
+  static dsm_diff_item items[REPLICAS][KEYS];
+  dsm_diff_list lists[REPLICAS];
   for (int r = 0; r < REPLICAS; r++) make_replica(&replicas[r], DEPTH);
   for (int key = 0; key < KEYS; key++) {
     dsm_conflict_version shared = random_version();
@@ -248,11 +248,11 @@ static void test_repair_moves_the_least_and_converges(dsm_conflict_policy policy
       needed += dsm_conflict_compare(&replicas[r].versions[key], best) != 0;
   }
   for (int r = 0; r < REPLICAS; r++)
-    lists[r] = (dsm_repair_list){items[r], list_items(&replicas[r], items[r])};
-  dsm_repair_set set;
-  dsm_repair_move move;
-  CHECK_EQUAL(dsm_repair_set_start(&set, lists, REPLICAS, policy), DSM_OK);
-  while (dsm_repair_set_next(&set, &move)) {
+    lists[r] = (dsm_diff_list){items[r], list_items(&replicas[r], items[r])};
+  dsm_diff_set set;
+  dsm_diff_move move;
+  CHECK_EQUAL(dsm_diff_set_start(&set, lists, REPLICAS, policy), DSM_OK);
+  while (dsm_diff_set_next(&set, &move)) {
     int key = (int)move.item->key_check;
     CHECK_EQUAL(dsm_conflict_compare(&replicas[move.source].versions[key], &move.item->version), 0);
     for (uint32_t r = 0; r < REPLICAS; r++) {
@@ -269,14 +269,14 @@ static void test_repair_moves_the_least_and_converges(dsm_conflict_policy policy
 }
 
 static void test_repair_arguments(void) {
-  dsm_repair_item items[2] = {{5, 1, {0}}, {5, 1, {0}}};
-  dsm_repair_list list = {items, 2};
-  dsm_repair_set set;
-  CHECK_EQUAL(dsm_repair_set_start(&set, &list, 1, DSM_CONFLICT_LAST_WRITE_WINS), DSM_USAGE);
+  dsm_diff_item items[2] = {{5, 1, {0}}, {5, 1, {0}}};
+  dsm_diff_list list = {items, 2};
+  dsm_diff_set set;
+  CHECK_EQUAL(dsm_diff_set_start(&set, &list, 1, DSM_CONFLICT_LAST_WRITE_WINS), DSM_USAGE);
   items[1].key_check = 2;
-  CHECK_EQUAL(dsm_repair_set_start(&set, &list, 1, DSM_CONFLICT_LAST_WRITE_WINS), DSM_OK);
-  CHECK_EQUAL(dsm_repair_set_start(&set, &list, 1, DSM_CONFLICT_CUSTOM), DSM_USAGE);
-  CHECK_EQUAL(dsm_repair_set_start(&set, &list, 9, DSM_CONFLICT_LAST_WRITE_WINS), DSM_USAGE);
+  CHECK_EQUAL(dsm_diff_set_start(&set, &list, 1, DSM_CONFLICT_LAST_WRITE_WINS), DSM_OK);
+  CHECK_EQUAL(dsm_diff_set_start(&set, &list, 1, DSM_CONFLICT_CUSTOM), DSM_USAGE);
+  CHECK_EQUAL(dsm_diff_set_start(&set, &list, 9, DSM_CONFLICT_LAST_WRITE_WINS), DSM_USAGE);
 }
 
 int main(void) {

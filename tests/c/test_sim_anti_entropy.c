@@ -28,7 +28,7 @@ static void put_keys(replica_fixture *feed, unsigned replica, uint64_t count, ui
 }
 
 static void diverge(replica_fixture *feed, uint64_t count, uint64_t seed) {
-  CHECK_EQUAL(dsm_repair_drop_updates(&feed->by->call, &feed->group, 2, count), DSM_OK);
+  CHECK_EQUAL(dsm_reconcile_drop_updates(&feed->by->call, &feed->group, 2, count), DSM_OK);
   put_keys(feed, 0, count, seed);
   replica_follow(feed);
 }
@@ -112,7 +112,7 @@ static void a_tombstone_waits_for_a_replica_that_missed_it(uint8_t conflict, boo
   CHECK_EQUAL(counter ? replica_add(&feed, 0, 0, 1, &result)
                       : replica_put(&feed, 0, 0, 1, 64, &result),
               DSM_OK);
-  CHECK_EQUAL(dsm_repair_drop_updates(&owner.call, &feed.group, 2, 1), DSM_OK);
+  CHECK_EQUAL(dsm_reconcile_drop_updates(&owner.call, &feed.group, 2, 1), DSM_OK);
   CHECK_EQUAL(replica_delete(&feed, 0, 0), DSM_OK);
   replica_follow(&feed);
   for (int step = 0; step < 4; step++)
@@ -140,7 +140,7 @@ static void swept_tombstones_are_not_copied_back(uint64_t missed) {
   dsm_tombstones other = {0};
   fixture_key key;
   put_keys(&feed, 0, 2, 1);
-  CHECK_EQUAL(dsm_repair_drop_updates(&owner.call, &feed.group, 2, missed), DSM_OK);
+  CHECK_EQUAL(dsm_reconcile_drop_updates(&owner.call, &feed.group, 2, missed), DSM_OK);
   CHECK_EQUAL(replica_delete(&feed, 0, 1), DSM_OK);
   CHECK_EQUAL(dsm_tombstones_step(&owner.call, &feed.group, &other, true), DSM_OK);
   CHECK_EQUAL(replica_delete(&feed, 0, 0), DSM_OK);
@@ -162,9 +162,9 @@ static void a_needed_tombstone_spreads_around_a_cut_link(void) {
   fixture owner = begin(4);
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
   dsm_tombstones tombstones = {0};
-  CHECK_EQUAL(dsm_repair_drop_updates(&owner.call, &feed.group, 1, 2), DSM_OK);
+  CHECK_EQUAL(dsm_reconcile_drop_updates(&owner.call, &feed.group, 1, 2), DSM_OK);
   put_keys(&feed, 0, 1, 1);
-  CHECK_EQUAL(dsm_repair_drop_updates(&owner.call, &feed.group, 2, 1), DSM_OK);
+  CHECK_EQUAL(dsm_reconcile_drop_updates(&owner.call, &feed.group, 2, 1), DSM_OK);
   CHECK_EQUAL(replica_delete(&feed, 0, 0), DSM_OK);
   replica_follow(&feed);
   for (int step = 0; step < 2; step++)
@@ -183,20 +183,20 @@ static void an_eventual_replica_stays_open(void) {
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
   const dsm_replica *far = &feed.group.replicas[2];
   uint64_t stamp, steps = 0;
-  dsm_repair_run run;
+  dsm_reconcile_run run;
   for (unsigned node = 0; node < 2; node++)
     CHECK_EQUAL(dsm_link_set(&owner.call, node, 2, &cut), DSM_OK);
   put_keys(&feed, 0, 2000, 1);
-  CHECK(!dsm_repair_start_resync(&owner.call, &feed.group, 2, true, &run));
+  CHECK(!dsm_reconcile_start_resync(&owner.call, &feed.group, 2, true, &run));
   dsm_link_heal(owner.call.space);
-  CHECK(dsm_repair_start_resync(&owner.call, &feed.group, 2, true, &run));
-  for (; run.phase != DSM_REPAIR_DONE; steps++) {
+  CHECK(dsm_reconcile_start_resync(&owner.call, &feed.group, 2, true, &run));
+  for (; run.phase != DSM_RECONCILE_DONE; steps++) {
     CHECK(dsm_replica_is_usable(owner.call.space, far));
     CHECK_EQUAL(dsm_replica_applied(far, 0), 0);
     CHECK_EQUAL(replica_put(&feed, 2, 2000 + steps, 1, 16, &stamp), DSM_OK);
     CHECK_EQUAL(replica_put(&feed, 0, 3000 + steps, 1, 16, &stamp), DSM_OK);
     CHECK_EQUAL(dsm_replica_follow(&owner.call, &feed.group, 2, &DSM_FOLLOW_ALL), DSM_OK);
-    CHECK_EQUAL(dsm_repair_step(&owner.call, &feed.group, &run), DSM_OK);
+    CHECK_EQUAL(dsm_reconcile_step(&owner.call, &feed.group, &run), DSM_OK);
   }
   CHECK(steps > 10);
   CHECK_EQUAL(dsm_replica_applied(far, 0), stamp);

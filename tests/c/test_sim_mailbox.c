@@ -51,26 +51,26 @@ static void begin(void) {
     dsm_mailbox_open(boxes, box_of(0, node), 0, node, 1ull << 32 | 1);
 }
 
-static dsm_status append(dsm_ring_shm *ring, uint64_t serial, uint32_t bytes) {
+static dsm_status append(dsm_mailbox_ring_shm *ring, uint64_t serial, uint32_t bytes) {
   dsm_record_shm record = {.kind = 1, .slot = 7, .serial = serial, .bytes = bytes};
-  uint64_t at = dsm_ring_tail(ring);
+  uint64_t at = dsm_mailbox_ring_tail(ring);
   pattern_fill(payload, bytes, serial);
-  dsm_status status = dsm_ring_append(ring, &at, &record, payload);
-  if (status == DSM_OK) dsm_ring_publish(ring, at);
+  dsm_status status = dsm_mailbox_ring_append(ring, &at, &record, payload);
+  if (status == DSM_OK) dsm_mailbox_ring_publish(ring, at);
   return status;
 }
 
-static dsm_status take(dsm_ring_shm *ring, dsm_record_shm *record) {
+static dsm_status take(dsm_mailbox_ring_shm *ring, dsm_record_shm *record) {
   const uint8_t *found;
-  uint64_t at = dsm_ring_head(ring), seed;
-  dsm_status status = dsm_ring_next(ring, &at, record, &found);
+  uint64_t at = dsm_mailbox_ring_head(ring), seed;
+  dsm_status status = dsm_mailbox_ring_next(ring, &at, record, &found);
   if (status != DSM_OK) return status;
   if (record->bytes >= 16) {
     memcpy(payload, found, record->bytes);
     CHECK(pattern_holds(payload, record->bytes, &seed));
     CHECK_EQUAL(seed, record->serial);
   }
-  dsm_ring_consume(ring, at);
+  dsm_mailbox_ring_consume(ring, at);
   return DSM_OK;
 }
 
@@ -79,7 +79,7 @@ static void test_random_runs_equal_a_naive_queue(void) {
   static uint32_t queue[QUEUE_MAX];
   uint64_t random = 5, first = 0, next = 0;
   begin();
-  dsm_ring_shm *ring = &box_of(0, 3)->to_node;
+  dsm_mailbox_ring_shm *ring = &box_of(0, 3)->to_node;
   dsm_record_shm record;
   unsigned refused = 0;
   for (unsigned step = 0; step < 60000; step++) {
@@ -92,7 +92,7 @@ static void test_random_runs_equal_a_naive_queue(void) {
       refused += status == DSM_TOO_MANY;
       if (status == DSM_OK) queue[next++ % QUEUE_MAX] = bytes;
     } else if (first == next) {
-      CHECK(!dsm_ring_has_input(ring));
+      CHECK(!dsm_mailbox_ring_has_input(ring));
       CHECK_EQUAL(take(ring, &record), DSM_NOT_FOUND);
     } else {
       CHECK_EQUAL(take(ring, &record), DSM_OK);
@@ -106,7 +106,7 @@ static void test_random_runs_equal_a_naive_queue(void) {
 
 static void test_records_have_a_largest_size_that_fits_wherever_the_ring_stands(void) {
   begin();
-  dsm_ring_shm *ring = &box_of(0, 0)->to_sender;
+  dsm_mailbox_ring_shm *ring = &box_of(0, 0)->to_sender;
   dsm_record_shm record;
   for (unsigned i = 0; i < 50; i++) {
     CHECK_EQUAL(append(ring, i, DSM_MAILBOX_RECORD_BYTES_MAX - 24), DSM_OK);
@@ -123,11 +123,11 @@ static void test_corruption_is_reported(void) {
   unsigned reported = 0;
   begin();
   for (unsigned round = 0; round < 3000; round++) {
-    dsm_ring_shm *ring = &box_of(0, 1)->to_node;
+    dsm_mailbox_ring_shm *ring = &box_of(0, 1)->to_node;
     dsm_mailbox_open(boxes, box_of(0, 1), 0, 1, 1ull << 32 | (2 + round));
     dsm_record_shm record;
     for (uint64_t i = 0; i < 4; i++) CHECK_EQUAL(append(ring, i, 16 + 24 * (uint32_t)i), DSM_OK);
-    uint64_t used = dsm_ring_tail(ring);
+    uint64_t used = dsm_mailbox_ring_tail(ring);
     if (round % 10 == 0)
       dsm_store_relaxed_u64(&ring->tail, random_next(&random) >> random_below(&random, 60));
     else if (round % 10 == 1)
@@ -142,7 +142,7 @@ static void test_corruption_is_reported(void) {
 }
 
 static void act(void *context) {
-  dsm_ring_shm *ring = context;
+  dsm_mailbox_ring_shm *ring = context;
   append(ring, 77, 30000);
   append(ring, 78, 19000);
   append(ring, 79, 64);
@@ -154,7 +154,7 @@ static void test_a_killed_producer_leaves_whole_records(void) {
   unsigned deaths = 0;
   for (unsigned at = 1; left; at++) {
     begin();
-    dsm_ring_shm *ring = &box_of(0, 2)->to_sender;
+    dsm_mailbox_ring_shm *ring = &box_of(0, 2)->to_sender;
     dsm_record_shm record;
     CHECK_EQUAL(append(ring, 1, 20000), DSM_OK);
     CHECK_EQUAL(take(ring, &record), DSM_OK);
@@ -165,7 +165,7 @@ static void test_a_killed_producer_leaves_whole_records(void) {
     while ((status = take(ring, &record)) == DSM_OK) CHECK_EQUAL(record.serial, expected++);
     CHECK_EQUAL(status, DSM_NOT_FOUND);
     dsm_mailbox_open(boxes, box_of(0, 2), 0, 2, 1ull << 32 | 2);
-    CHECK(!dsm_ring_has_input(ring));
+    CHECK(!dsm_mailbox_ring_has_input(ring));
     CHECK_EQUAL(append(ring, 5, 64), DSM_OK);
     CHECK_EQUAL(take(ring, &record), DSM_OK);
   }
@@ -290,7 +290,7 @@ static void test_who_shares_a_processor_with_the_other_does_not_spin(void) {
 static void test_a_session_ends_with_either_process(void) {
   begin();
   dsm_record_shm record;
-  dsm_ring_shm *first = &box_of(0, 1)->to_node, *second = &box_of(1, 1)->to_node;
+  dsm_mailbox_ring_shm *first = &box_of(0, 1)->to_node, *second = &box_of(1, 1)->to_node;
   dsm_mailbox_open(boxes, box_of(1, 1), 1, 1, 5ull << 32 | 1);
   CHECK_EQUAL(dsm_mailbox_sender(node_end(1), -1), -1);
   CHECK_EQUAL(append(first, 1, 16), DSM_OK);

@@ -120,7 +120,7 @@ static void an_id_is_used_again(void) {
   dsm_sim_process_run(reader_pid);
   expect_keys(&reader, 0);
   fixture_key key;
-  dsm_sight sight;
+  dsm_observation sight;
   uint64_t present;
   fixture_key_make(&reader, &key, 0); /* 9,000 bytes: it can be pinned */
   CHECK_EQUAL(dsm_read_set_lookup(&reader.call, &key.key, &sight), DSM_OK);
@@ -141,7 +141,7 @@ static void an_id_is_used_again(void) {
   /* Reads, comparisons and scans must not trust the old segment, and pinned values must be
    * unchanged. */
   dsm_sim_process_run(reader_pid);
-  CHECK_EQUAL(dsm_read_set_again(&reader.call, &key.key, &sight, &present), DSM_ABORTED);
+  CHECK_EQUAL(dsm_read_set_revalidate(&reader.call, &key.key, &sight, &present), DSM_ABORTED);
   CHECK(item_equal(fixture_get(&reader, 0), (item){ITEM_VALUE, 9000, 500}));
   expect_keys(&reader, 1);
   CHECK_EQUAL(scan(&reader), KEYS);

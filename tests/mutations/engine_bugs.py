@@ -89,15 +89,15 @@ BUGS = (
         "engine",
         "mem/intent.c",
         "  dsm_store_release_u64(&intent->armed, checksum(intent, log->count, log->salt, 0, 0));",
-        "  carry_out(log->call->space, intent, log->count);\n"
+        "  apply_entries(log->call->space, intent, log->count);\n"
         "  dsm_store_release_u64(&intent->armed, checksum(intent, log->count, log->salt, 0, 0));",
     ),
     Bug(
         "recovery skips the last word of an intent",
         "engine",
         "mem/intent.c",
-        "  carry_out(space, intent, count);",
-        "  carry_out(space, intent, count - (count > 1));",
+        "  apply_entries(space, intent, count);",
+        "  apply_entries(space, intent, count - (count > 1));",
     ),
     Bug(
         "a corrupt intent is applied",
@@ -138,7 +138,7 @@ BUGS = (
         "runs pinned for a checkpoint are reused",
         "engine",
         "mem/pin.c",
-        "  if (snapshot_holds(space, word, mask)) return true;",
-        "  (void)snapshot_holds;",
+        "  if (is_pinned_by_snapshot(space, word, mask)) return true;",
+        "  (void)is_pinned_by_snapshot;",
     ),
 )

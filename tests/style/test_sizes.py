@@ -50,7 +50,7 @@ def test_c_functions_are_short(path):
             start = None
 
 
-@each([path for path in skins() if path.suffix == ".pyx"])
+@each([path for path in skins() if path.suffix in (".pyx", ".pxi")])
 def test_cython_functions_are_short(path):
     start, indent = None, 0
     lines = re.sub(r'""".*?"""', '""', text(path), flags=re.S).splitlines()  # without docstrings

@@ -182,14 +182,14 @@ def test_a_task_that_moves_while_tasks_are_listed_is_found(direction, moment):
         has_moved = next(reads) > moment
         return [task] if is_channel == (has_moved == (direction == "sent")) else []
 
-    channel = mock.Mock(under_way=lambda: read(True))
+    channel = mock.Mock(tasks_in_flight=lambda: read(True))
     cancellation = Cancellation(None, [channel], mock.Mock(queued=lambda: read(False)))
     assert cancellation._tasks_of({"future"}) == [task]
 
 
 def test_no_abandoned_task_starts_because_the_one_before_it_is_interrupted():
     tasks = [mock.Mock(receiver="map", channel=0) for _ in range(3)]
-    channel = mock.Mock(under_way=lambda: tasks, has_started=lambda task: task is tasks[0])
+    channel = mock.Mock(tasks_in_flight=lambda: tasks, has_started=lambda task: task is tasks[0])
     cancellation, ended = Cancellation(None, [channel], mock.Mock(queued=list)), []
     cancellation._end = lambda task, _grace_s: ended.append(task)
     cancellation.add("map")

@@ -14,7 +14,7 @@ import pytest
 from processes import eventually, run
 
 import dsm_native as dsm
-from dsm_native._native.tasks.payload import arrays_again
+from dsm_native._native.tasks.payload import rebuild_arrays
 from dsm_native.tasks.outcomes import RemoteTraceback
 
 
@@ -173,14 +173,14 @@ def test_truncated_description_is_refused():
     sides = (60_000).to_bytes(8, "little")
     shape = array.nbytes.to_bytes(8, "little") + b"d\0\0\0" + b"\0\0" + b"\1\0"
     whole = b"\3\0" + b"\1\0" + b"\4\0\0\0" + b"key" + shape + sides + b"rest"
-    (found,), rest = arrays_again(whole, stored)
+    (found,), rest = rebuild_arrays(whole, stored)
     assert (found[0], rest) == (0, b"rest")
     assert (found[1] == array).all()
     for length in range(len(whole)):
         with pytest.raises(dsm.CorruptError):
-            arrays_again(whole[:length], stored)
+            rebuild_arrays(whole[:length], stored)
     with pytest.raises(TypeError):
-        arrays_again(whole, [stored[0][:-1]])
+        rebuild_arrays(whole, [stored[0][:-1]])
 
 
 def payloads_of(cluster):

@@ -386,7 +386,7 @@ cdef class ArrayBlock:
                 status = dsm_array_write_publish(&call, &self.map.array, &self.block, &pages)
         self.forget()
         if status != DSM_OK:
-            raise self.undermined()
+            raise self.corrupt_primary_error()
         return pages
 
     def restore(self):
@@ -406,9 +406,9 @@ cdef class ArrayBlock:
         if status == DSM_TORN:
             raise self.map.torn_error()
         if status != DSM_OK:
-            raise self.undermined()
+            raise self.corrupt_primary_error()
 
-    def undermined(self):
+    def corrupt_primary_error(self):
         return CorruptError(
             f"cannot commit the block: the primary of array {self.map.name!r} was corrupted while "
             f"the block was open; nothing of the block was published, so write it again")

@@ -33,9 +33,9 @@ from dsm_native._native.regions.reader cimport level_of
 from dsm_native._native.values.record_codec cimport (
     RECORD_BYTES_MAX, decode_record, encode_record, is_record,
 )
-from dsm_native._native.regions.region cimport lay_parts
+from dsm_native._native.regions.region cimport fill_parts
 from dsm_native._native.regions.transaction cimport (
-    dsm_read_set_again, dsm_read_set_lookup, dsm_sight,
+    dsm_read_set_revalidate, dsm_read_set_lookup, dsm_observation,
 )
 from dsm_native._native.values.view cimport PinnedBuffer
 from dsm_native._native.waiting cimport Call, TimedCall

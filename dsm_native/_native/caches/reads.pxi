@@ -20,7 +20,7 @@ cdef class Copy:
     cdef dsm_key key
     cdef unsigned char scratch[8]
     cdef object key_owner, value
-    cdef dsm_sight sight
+    cdef dsm_observation observation
     cdef uint32_t participant  # a forked child has other mappings
     cdef uint64_t size
     cdef dsm_trailer_shm trailer
@@ -224,7 +224,7 @@ cdef class CacheReader(CacheState):
         if copy.participant != self.handle.space.participant or not self.is_fresh(&copy.trailer):
             return False
         call = dsm_call_make(self.handle.space, 0)
-        return dsm_read_set_again(&call, &copy.key, &copy.sight, &present) == DSM_OK
+        return dsm_read_set_revalidate(&call, &copy.key, &copy.observation, &present) == DSM_OK
 
     cdef object local_value(self, object key):
         cdef PyObject *there
@@ -260,8 +260,8 @@ cdef class CacheReader(CacheState):
         copy.key_owner = key, self.encode(key, copy.scratch, &copy.key, False)
         handle_ready(self.handle)
         call = dsm_call_make(self.handle.space, 0)
-        if (dsm_read_set_lookup(&call, &copy.key, &copy.sight) != DSM_OK
-                or copy.sight.version != entry.version):
+        if (dsm_read_set_lookup(&call, &copy.key, &copy.observation) != DSM_OK
+                or copy.observation.version != entry.version):
             return None
         copy.participant, copy.trailer = self.handle.space.participant, entry.parsed.trailer
         return copy

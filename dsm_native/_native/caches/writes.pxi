@@ -18,7 +18,7 @@ cdef uint64_t condition_of(object if_version) except? 1:
     return version
 
 
-cdef inline int lay_times(dsm_trailer_shm *trailer, tuple times) except -1:
+cdef inline int copy_times(dsm_trailer_shm *trailer, tuple times) except -1:
     fresh, expires, own_ttl = times
     trailer.fresh, trailer.expires = nanoseconds(fresh), nanoseconds(expires)
     trailer.flags = trailer.flags & ~DSM_ENTRY_OWN_TTL | <bint>own_ttl * DSM_ENTRY_OWN_TTL
@@ -29,8 +29,8 @@ cdef inline int lay_times(dsm_trailer_shm *trailer, tuple times) except -1:
 cdef class CacheWriter(CacheReader):
     """The calls that change one entry."""
 
-    cdef dsm_status write_patiently(self, const dsm_key *encoded, dsm_cache_request *request,
-                                    object key, object timeout, dsm_call *outcome) except *:
+    cdef dsm_status write_with_retries(self, const dsm_key *encoded, dsm_cache_request *request,
+                                       object key, object timeout, dsm_call *outcome) except *:
         cdef TimedCall timed_call = TimedCall(self.handle, timeout)
         cdef dsm_call *call = &timed_call.raw
         cdef dsm_status status
@@ -53,10 +53,10 @@ cdef class CacheWriter(CacheReader):
         if not is_long_work(request.length):
             status = dsm_cache_write(&call, &self.cache, encoded, request)
         if status == DSM_LOCK_TIMEOUT or status == DSM_CORRUPT:
-            status = self.write_patiently(encoded, request, key, timeout, &call)
+            status = self.write_with_retries(encoded, request, key, timeout, &call)
         if status == DSM_STORE_FULL and request.trailer.flags & DSM_ENTRY_DIRTY:
             self._save_backlog(timeout, True)  # saved entries can be evicted
-            status = self.write_patiently(encoded, request, key, timeout, &call)
+            status = self.write_with_retries(encoded, request, key, timeout, &call)
         if status != DSM_OK and not expected >> status & 1:
             raise fault_error(status, &call.fault, key, 0)
         return status
@@ -112,7 +112,7 @@ cdef class CacheWriter(CacheReader):
         if request.parts == NULL:
             raise MemoryError()
         try:
-            _windows = lay_parts(buffers, request.parts, &request.length)
+            _windows = fill_parts(buffers, request.parts, &request.length)
             handle_ready(self.handle)
             status = self.write(encoded, request, key, timeout, expected)
         finally:
@@ -261,7 +261,7 @@ cdef class CacheWriter(CacheReader):
         cdef dsm_cache_request request
         prepare(&request, DSM_CACHE_PUT, condition_of(if_version), NULL)
         request.trailer.flags = dirty * DSM_ENTRY_DIRTY
-        lay_times(&request.trailer, times)
+        copy_times(&request.trailer, times)
         self.ready()
         self.write_value(key, value, &request, timeout, 0)
         return request.version
@@ -280,7 +280,7 @@ cdef class CacheWriter(CacheReader):
                bint keep_value=True, timeout=None):
         """Replace the holders of an entry if it is unchanged. Returns the new version."""
         cdef dsm_cache_request request
-        cdef dsm_holder_shm *laid
+        cdef dsm_holder_shm *slot
         if len(holders) > 0xFFFF:
             raise UsageError(f"cannot hold {key!r}: 65,535 calls are changing it already")
         prepare(&request, DSM_CACHE_AMEND, entry.version, NULL)
@@ -289,13 +289,13 @@ cdef class CacheWriter(CacheReader):
             request.trailer.flags &= DSM_ENTRY_STATE | DSM_ENTRY_DIRTY | DSM_ENTRY_OWN_TTL
             request.length = entry.parsed.value_bytes
         if times is not None:
-            lay_times(&request.trailer, times)
+            copy_times(&request.trailer, times)
         request.trailer.holder_count = <uint16_t>len(holders)
         memory = bytearray(len(holders) * sizeof(dsm_holder_shm))
-        request.holders = laid = <dsm_holder_shm *>PyByteArray_AS_STRING(memory)
+        request.holders = slot = <dsm_holder_shm *>PyByteArray_AS_STRING(memory)
         for holder in holders:
-            laid.purpose, laid.pid, laid.start_ticks, laid.serial = holder
-            laid += 1
+            slot.purpose, slot.pid, slot.start_ticks, slot.serial = holder
+            slot += 1
         return self.operate(key, &request, timeout)
 
     def _drop(self, key, if_version, timeout=None):

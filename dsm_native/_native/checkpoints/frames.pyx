@@ -131,7 +131,7 @@ def frame_head(data, uint64_t offset, uint64_t file):
     return head.kind, head.bytes, head.subject, head.detail[0], head.detail[1], head.file
 
 
-def frame_holds(data):
+def frame_is_valid(data):
     """Return whether a frame, with its header and padded payload, matches its checksums."""
     cdef Py_buffer buffer
     cdef dsm_frame head

@@ -106,10 +106,10 @@ def check_mapping(ArrayMap seen, bint repair):
     with nogil:
         status = dsm_array_check(&call, &seen.array, repair, keep_fault, &faults, &report)
     raise_for(status, &call, seen.name)
-    whom = f"array {seen.name!r}: "
+    subject = f"array {seen.name!r}: "
     return (report.problems, report.repaired,
-            [whom + fault_text(&faults.unrepaired[i]) for i in range(faults.count)],
-            [whom + fault_text(&faults.repaired[i]) for i in range(faults.repairs)])
+            [subject + fault_text(&faults.unrepaired[i]) for i in range(faults.count)],
+            [subject + fault_text(&faults.repaired[i]) for i in range(faults.repairs)])
 
 
 def inspect_array(Handle handle, str name):

@@ -123,9 +123,9 @@ def find_user(str name):
     return dsm_user_find(encoded)
 
 
-cdef int wait_for_maker(str name, double began) except -1:
+cdef int wait_for_creator(str name, double started) except -1:
     # Another process is creating or stopping a cluster of that name, which takes milliseconds.
-    if time.monotonic() - began > TIMEOUT_S:
+    if time.monotonic() - started > TIMEOUT_S:
         from dsm_native._native.cluster.file_holders import describe_holders
 
         control = f"/dev/shm/dsm-{find_user(name)}-{name.replace('-', '+')}"
@@ -196,13 +196,13 @@ cdef class Handle:
          options.detection.faults) = watching
         options.ownerless = linger_ms is not None
         options.linger_ms = linger_ms or 0
-        began = time.monotonic()
+        started = time.monotonic()
         while True:
             with nogil:
                 status = dsm_cluster_create(&options, &self.cluster, &fault)
             if status != DSM_RETRY:
                 break
-            wait_for_maker(name, began)
+            wait_for_creator(name, started)
         if status != DSM_OK:
             self.cluster = NULL
             raise fault_error(status, &fault, name, 0)
@@ -225,13 +225,13 @@ cdef class Handle:
         encoded = name.encode()
         cdef const char *text = encoded
         find_user(name)
-        began = time.monotonic()
+        started = time.monotonic()
         while True:
             with nogil:
                 status = dsm_cluster_attach(text, node, &self.cluster, &fault)
             if status != DSM_RETRY:
                 break
-            wait_for_maker(name, began)
+            wait_for_creator(name, started)
         if status != DSM_OK:
             self.cluster = NULL
             raise fault_error(status, &fault, name, 2.0)

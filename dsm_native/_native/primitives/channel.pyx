@@ -11,7 +11,7 @@ from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.values.record_codec cimport RECORD_BYTES_MAX, encode_record
-from dsm_native._native.regions.region cimport RegionCore, lay_parts
+from dsm_native._native.regions.region cimport RegionCore, fill_parts
 from dsm_native._native.primitives.sync cimport (
     Attempt, SyncCore, dsm_sync, dsm_sync_kind, seconds_of,
 )
@@ -118,7 +118,7 @@ cdef class ChannelCore(SyncCore):
         cdef dsm_value value
         cdef unsigned char record[RECORD_BYTES_MAX]
         handle_ready(self.handle)
-        message = self.sent(message)
+        message = self.attach_session(message)
         keep = encode_plain(message, &plain)
         if keep is NotImplemented:
             plain.length = encode_record(message, record)
@@ -137,7 +137,7 @@ cdef class ChannelCore(SyncCore):
         if parts == NULL:
             raise MemoryError()
         try:
-            _windows = lay_parts(buffers, parts, &value.length)
+            _windows = fill_parts(buffers, parts, &value.length)
             value.parts = parts
             value.part_count = <uint32_t>len(buffers)
             return self.put_value(&value)
@@ -263,7 +263,7 @@ cdef class ChannelCore(SyncCore):
         what.action = 0
         while message is ABSENT:
             left = limit if limit < 0 else max(0.0, limit - (dsm_os_monotonic_ns() - start) * 1e-9)
-            if not block or left == 0 or not self.waits(&what, 0, left):
+            if not block or left == 0 or not self.retry_until(&what, 0, left):
                 raise self._empty_error()
             message = self._next(ABSENT)
         return message

@@ -60,33 +60,33 @@ cdef class Acquirable(SyncCore):
     cdef bint is_available(self) except -1:
         raise NotImplementedError
 
-    cdef int lets_go_of_one(self) except -1:
+    cdef int release_one(self) except -1:
         raise NotImplementedError
 
     @cython.final
-    cdef inline bint tries_in_turn(self, Attempt *what, Turn turn) except -1:
+    cdef inline bint try_in_turn(self, Attempt *what, Turn turn) except -1:
         # Makes one attempt, unless an older waiter has a claim. `turn` is None before the wait.
         handle_ready(self.handle)
         if turn is None:
             return (not dsm_turn_claimed(dsm_turn_of_record(self.sync.record), 0)
-                    and self.tries(what))
-        return turn.allows(self.is_available()) and self.tries(what)
+                    and self.try_once(what))
+        return turn.allows(self.is_available()) and self.try_once(what)
 
-    cdef bint waits_in_turn(self, Attempt *what, double seconds) except -1:
-        # Like `waits`. When the time is up, a last attempt ignores the other waiters.
+    cdef bint wait_in_turn(self, Attempt *what, double seconds) except -1:
+        # Like `retry_until`. When the time is up, a last attempt ignores the other waiters.
         cdef Turn turn = ObjectTurn(self)
         cdef bint acquired = False
         cdef double limit = INFINITY if seconds < 0 else seconds
         try:
             if (green_wait := greenlet_waits()) is None:
-                acquired = self.blocks_thread(what, turn, limit)
+                acquired = self.block_thread(what, turn, limit)
             else:
-                acquired = self.blocks_greenlet(green_wait, what, turn, limit)
+                acquired = self.block_greenlet(green_wait, what, turn, limit)
         finally:
             turn.end(acquired)
-        return acquired or self.tries(what) or self.inherits(what)
+        return acquired or self.try_once(what) or self.try_after_reaping(what)
 
-    cdef bint blocks_thread(self, Attempt *what, Turn turn, double seconds) except -1:
+    cdef bint block_thread(self, Attempt *what, Turn turn, double seconds) except -1:
         cdef uint64_t start = dsm_os_monotonic_ns()
         cdef uint32_t prepared = 0
         cdef bint is_first
@@ -96,17 +96,17 @@ cdef class Acquirable(SyncCore):
             is_first = turn.is_first()
             if is_first:
                 prepared = dsm_sync_prepare(&self.sync, 0)
-                if self.tries_in_turn(what, turn):
+                if self.try_in_turn(what, turn):
                     return True
             left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
             if left <= 0:
                 return False
             if is_first:
-                self.sleeps(0, prepared, min(left, turn.claim()))
+                self.sleep_slice(0, prepared, min(left, turn.claim()))
             else:
                 turn.sleep_in_line(left, self.sync.index + 1)
 
-    cdef bint blocks_greenlet(self, green_wait, Attempt *what, Turn turn, double seconds) except -1:
+    cdef bint block_greenlet(self, green_wait, Attempt *what, Turn turn, double seconds) except -1:
         from dsm_native._native.primitives.listener import ObjectWatch
         cdef uint64_t start = dsm_os_monotonic_ns()
         cdef bint is_first, acquired = False
@@ -114,14 +114,14 @@ cdef class Acquirable(SyncCore):
             with green_wait(ObjectWatch(self, 0), (self.sync.index, 0)) as wait:
                 while True:
                     is_first = wait.arm()
-                    acquired = is_first and self.tries_in_turn(what, turn)
+                    acquired = is_first and self.try_in_turn(what, turn)
                     left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
                     if acquired or left <= 0:
                         break
                     wait.block(min(left, turn.claim()) if is_first else left)
         except BaseException:
             if acquired:  # the end of the wait was interrupted
-                self.lets_go_of_one()
+                self.release_one()
             raise
         return acquired
 
@@ -153,30 +153,30 @@ cdef class LockCore(Acquirable):
         dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
         return holder.party == 0
 
-    cdef int lets_go_of_one(self) except -1:
-        return self.lets_go()
+    cdef int release_one(self) except -1:
+        return self.release_record()
 
-    cdef bint takes(self, Attempt *what, double seconds) except -1:
+    cdef bint acquire_record(self, Attempt *what, double seconds) except -1:
         cdef int _time
-        if self.tries_in_turn(what, None):
+        if self.try_in_turn(what, None):
             return True
         if self.sync.settings[0] and dsm_sync_lock_mine(self.handle.space, &self.sync, what.number):
-            return self.tries(what)  # the owner does not wait for its turn
+            return self.try_once(what)  # the owner does not wait for its turn
         # Spin first, because a lock that is held only briefly is not worth sleeping for.
         for _time in range(SPINS):
             if not dsm_sync_lock_spin(self.handle.space, &self.sync):
                 break
-            if self.tries_in_turn(what, None):
+            if self.try_in_turn(what, None):
                 return True
-        return self.waits_in_turn(what, seconds)
+        return self.wait_in_turn(what, seconds)
 
     def _try_in_turn(self, Turn turn):
         """Acquire the lock if it is free and no older waiter has a claim."""
         cdef Attempt what
         what.number = thread_self()
-        if not self.tries_in_turn(&what, turn):
+        if not self.try_in_turn(&what, turn):
             return False
-        self.has()
+        self.finish_acquire()
         return True
 
     def acquire(self, bint blocking=True, timeout=-1):
@@ -207,26 +207,26 @@ cdef class LockCore(Acquirable):
                 raise OverflowError("timeout value is too large")
             seconds = seconds_of(timeout)
         what.number = thread_self()
-        if not (self.takes(&what, seconds) if blocking
-                else self.tries(&what) or self.inherits(&what)):
+        if not (self.acquire_record(&what, seconds) if blocking
+                else self.try_once(&what) or self.try_after_reaping(&what)):
             return False
-        self.has()
+        self.finish_acquire()
         return True
 
-    cdef int has(self) except -1:
+    cdef int finish_acquire(self) except -1:
         # The lock is now held. If the Python code here is interrupted, it is released again.
         try:
-            self.takes_along(self.died)
+            self.merge_session(self.died)
         except BaseException:
-            self.lets_go()
+            self.release_record()
             raise
         return 0
 
-    cdef int lets_go(self) except -1:
+    cdef int release_record(self) except -1:
         handle_ready(self.handle)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if dsm_sync_lock_release(&call, &self.sync, thread_self()) != DSM_OK:
-            raise self.not_mine("release the lock")
+            raise self.not_owner_error("release the lock")
         return 0
 
     def release(self):
@@ -238,11 +238,11 @@ cdef class LockCore(Acquirable):
             ForkedError: If this is a forked child and its parent holds the lock.
         """
         try:
-            self.gives()
+            self.publish_session()
         finally:
-            self.lets_go()
+            self.release_record()
 
-    cdef object not_mine(self, str what):
+    cdef object not_owner_error(self, str what):
         cdef dsm_sync_holder holder
         dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
         pid = holder.process.pid
@@ -250,15 +250,15 @@ cdef class LockCore(Acquirable):
             return ForkedError(
                 f"lock {self.name!r} is held by process {pid}, which forked this one; a "
                 f"child does not inherit its parent's locks")
-        who = f"thread {holder.thread:#x} of process {pid}" if holder.party else "no thread"
-        return NotOwnerError(f"cannot {what}: lock {self.name!r} is held by {who}, not by thread "
+        owner = f"thread {holder.thread:#x} of process {pid}" if holder.party else "no thread"
+        return NotOwnerError(f"cannot {what}: lock {self.name!r} is held by {owner}, not by thread "
                              f"{thread_self():#x} of this process")
 
     def __enter__(self):
         cdef Attempt what
         what.number = thread_self()
-        self.takes(&what, -1)
-        self.has()
+        self.acquire_record(&what, -1)
+        self.finish_acquire()
         return True
 
     def __exit__(self, *exception):
@@ -308,7 +308,7 @@ cdef class LockCore(Acquirable):
         """Release the lock completely and return its recursion depth. The caller must own it."""
         handle_ready(self.handle)
         if not dsm_sync_lock_mine(self.handle.space, &self.sync, thread_self()):
-            raise self.not_mine(what)
+            raise self.not_owner_error(what)
         depth = dsm_sync_lock_depth(&self.sync)
         dsm_sync_lock_depth_set(&self.sync, 1)
         self.release()
@@ -372,38 +372,38 @@ cdef class SemaphoreCore(Acquirable):
             raise UsageError("can't specify timeout for non-blocking acquire")
         what.action = TAKE
         if not blocking:
-            return (self.tries(&what) or self.inherits(&what)) and self.has()
-        if self.tries_in_turn(&what, None):
-            return self.has()
-        if not self.waits_in_turn(&what, seconds_of(timeout)):
+            return (self.try_once(&what) or self.try_after_reaping(&what)) and self.finish_acquire()
+        if self.try_in_turn(&what, None):
+            return self.finish_acquire()
+        if not self.wait_in_turn(&what, seconds_of(timeout)):
             return False
         if what.number:  # releases during this thread's wake-up woke no other waiter
             dsm_sync_wake(&self.sync, 0, 1)
-        return self.has()
+        return self.finish_acquire()
 
     def _try_in_turn(self, Turn turn):
         """Acquire a permit if one is available and no older waiter has a claim."""
         cdef Attempt what = attempt_at(TAKE, 0)
-        return self.tries_in_turn(&what, turn) and self.has()
+        return self.try_in_turn(&what, turn) and self.finish_acquire()
 
     cdef bint is_available(self) except -1:
         return self.value > 0
 
-    cdef int lets_go_of_one(self) except -1:
-        return self.lets_go(1)
+    cdef int release_one(self) except -1:
+        return self.release_record(1)
 
-    cdef bint has(self) except -1:
+    cdef bint finish_acquire(self) except -1:
         # A permit is now held. If the Python code here is interrupted, it is released again.
         try:
-            self.takes_along(False)
+            self.merge_session(False)
         except BaseException:
-            self.lets_go(1)
+            self.release_record(1)
             raise
         return True
 
-    cdef int lets_go(self, uint32_t count) except -1:
+    cdef int release_record(self, uint32_t count) except -1:
         cdef Attempt what = attempt_at(GIVE, count)
-        self.does(&what)
+        self.perform(&what)
         return 0
 
     def release(self, n=1):
@@ -423,9 +423,9 @@ cdef class SemaphoreCore(Acquirable):
         if n > DSM_SYNC_PERMITS_MAX:
             raise UsageError(f"n must be at most {DSM_SYNC_PERMITS_MAX}")
         try:
-            self.gives()
+            self.publish_session()
         finally:
-            self.lets_go(n)
+            self.release_record(n)
 
     def __enter__(self):
         return self.acquire()

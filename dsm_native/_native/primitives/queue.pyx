@@ -17,7 +17,7 @@ from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.values.record_codec cimport (
     RECORD_BYTES_MAX, decode_record, encode_record, is_record,
 )
-from dsm_native._native.regions.region cimport OP_PUT, Change, RegionCore, lay_parts
+from dsm_native._native.regions.region cimport OP_PUT, Change, RegionCore, fill_parts
 from dsm_native._native.primitives.sync cimport (
     DSM_SYNC_ITEM_BYTES, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, Attempt, SyncCore, dsm_sync,
     dsm_sync_item, dsm_sync_queue_acknowledge, dsm_sync_queue_count, dsm_sync_queue_counts,
@@ -56,7 +56,7 @@ cdef enum:
     PUT = 0
     GET = 1
     ACKNOWLEDGE = 2
-    GIVE_BACK = 3
+    REQUEUE = 3
     DONE = 4
     FINISHED = 5
     PASS = 6
@@ -103,7 +103,7 @@ cdef class QueueCore(SyncCore):
             return dsm_sync_queue_get(call, &self.sync, what.item)
         if what.action == ACKNOWLEDGE:
             return dsm_sync_queue_acknowledge(call, &self.sync, what.number, what.word)
-        if what.action == GIVE_BACK:
+        if what.action == REQUEUE:
             return dsm_sync_queue_give_back(call, &self.sync, what.number, what.word)
         if what.action == DONE:
             return dsm_sync_queue_done(call, &self.sync)
@@ -126,10 +126,10 @@ cdef class QueueCore(SyncCore):
         what.codec = codec
         what.bytes = data
         what.length = length
-        if self.tries(&what):
+        if self.try_once(&what):
             return 0
         # The final attempt waits for the lock: a held lock does not mean that the queue is full.
-        if (limit == 0 or not self.waits(&what, SPACE, limit)) and self.does(&what):
+        if (limit == 0 or not self.retry_until(&what, SPACE, limit)) and self.perform(&what):
             raise QueueFullError(f"cannot put into queue {self.name!r}: it is full "
                                  f"(maxsize={self.maxsize})")
         if what.number:  # other waiting producers may not have been woken
@@ -154,7 +154,7 @@ cdef class QueueCore(SyncCore):
         cdef unsigned char record[RECORD_BYTES_MAX]
         cdef double limit = limit_of(block, timeout)
         handle_ready(self.handle)
-        item = self.sent(item)
+        item = self.attach_session(item)
         keep = encode_plain(item, &plain)
         if keep is NotImplemented:
             plain.length = encode_record(item, record)
@@ -183,7 +183,7 @@ cdef class QueueCore(SyncCore):
         if parts == NULL:
             raise MemoryError()
         try:
-            _windows = lay_parts(buffers, parts, &value.length)
+            _windows = fill_parts(buffers, parts, &value.length)
             if self.fits(value.length):
                 data = b"".join(buffers)
                 return self.put_bytes(value.codec, PyBytes_AS_STRING(data),
@@ -272,11 +272,11 @@ cdef class QueueCore(SyncCore):
         cdef Attempt what
         what.action = PASS
         what.word = position
-        self.does(&what)
+        self.perform(&what)
         return 0
 
-    cdef bint polls(self, Attempt *what) except -1:
-        return dsm_sync_queue_poll(self.handle.space, &self.sync) and self.tries(what)
+    cdef bint poll(self, Attempt *what) except -1:
+        return dsm_sync_queue_poll(self.handle.space, &self.sync) and self.try_once(what)
 
     cdef object get_item(self, dsm_sync_item *item, double limit):
         cdef Attempt what
@@ -285,9 +285,10 @@ cdef class QueueCore(SyncCore):
         if limit != 0:
             give_way()
         while True:
-            if not self.tries(&what) and not (limit != 0 and self.polls(&what)):
-                came = self.waits(&what, ITEMS, limit) if limit else self.inherits(&what)
-                if not came and self.does(&what):
+            if not self.try_once(&what) and not (limit != 0 and self.poll(&what)):
+                arrived = (self.retry_until(&what, ITEMS, limit) if limit
+                           else self.try_after_reaping(&what))
+                if not arrived and self.perform(&what):
                     raise QueueEmptyError(f"cannot get from queue {self.name!r}: it is empty")
                 if item.more:
                     dsm_sync_wake(&self.sync, ITEMS, 1)
@@ -334,7 +335,7 @@ cdef class QueueCore(SyncCore):
         cdef Attempt what
         what.action = GET
         what.item = &item
-        while self.tries(&what):
+        while self.try_once(&what):
             if item.codec == DSM_SYNC_REFERENCE:
                 self._discard_large(self.reference_of(&item))
                 if not self.acknowledge:
@@ -355,10 +356,10 @@ cdef class QueueCore(SyncCore):
     def _complete(self, uint32_t place, uint64_t receipt, bint done):
         """Acknowledge or requeue an item. Raises NotOwnerError if it was delivered again."""
         cdef Attempt what
-        what.action = ACKNOWLEDGE if done else GIVE_BACK
+        what.action = ACKNOWLEDGE if done else REQUEUE
         what.number = place
         what.word = receipt
-        self.does(&what)
+        self.perform(&what)
 
     def _next_open(self):
         """Return (place, receipt, key) of this consumer's oldest unacknowledged item."""
@@ -378,9 +379,9 @@ cdef class QueueCore(SyncCore):
     def _count_done(self):
         """Count one more item as done, in a queue without acknowledgement."""
         cdef Attempt what
-        self.gives()
+        self.publish_session()
         what.action = DONE
-        self.does(&what)
+        self.perform(&what)
 
     # ---- inspecting -----------------------------------------------------------------------------
 
@@ -393,17 +394,17 @@ cdef class QueueCore(SyncCore):
         """Return a consistent pair of counts: (waiting items, unfinished items)."""
         cdef Attempt what
         what.action = -1
-        self.does(&what)
+        self.perform(&what)
         return what.word, what.amount
 
     def _is_finished(self):
         """Return whether all items are done."""
         cdef Attempt what
         what.action = FINISHED
-        return self.does(&what) == 0 and self.goes_on()
+        return self.perform(&what) == 0 and self.finish_wait()
 
     def _await_finished(self, timeout):
         """Wait until all items are done. Return False if the timeout expires."""
         cdef Attempt what
         what.action = FINISHED
-        return self.waits(&what, SPACE, seconds_of(timeout)) and self.goes_on()
+        return self.retry_until(&what, SPACE, seconds_of(timeout)) and self.finish_wait()

@@ -58,34 +58,34 @@ cdef class BarrierCore(SyncCore):
         yet released. Raises BrokenBarrierError if the barrier is broken.
         """
         cdef Attempt what
-        self.gives()
+        self.publish_session()
         what.action = ARRIVE_ACTING if acts else ARRIVE
-        waiting = self.does(&what)
+        waiting = self.perform(&what)
         if not waiting:
-            self.takes_along(False)
+            self.merge_session(False)
         return what.word, what.number, not waiting
 
     def _release_generation(self, uint32_t generation):
         """Release all parties. Raises BrokenBarrierError if the barrier was broken meanwhile."""
         cdef Attempt what = attempt_at(LET_PASS, generation)
-        self.gives()
-        self.does(&what)
+        self.publish_session()
+        self.perform(&what)
 
     def _await_generation(self, uint32_t generation, timeout):
         """Wait for the generation's release. Return False on timeout, or raise BrokenBarrierError.
         """
         cdef Attempt what = attempt_at(TAKE, generation)
-        return self.waits(&what, 0, seconds_of(timeout)) and self.goes_on()
+        return self.retry_until(&what, 0, seconds_of(timeout)) and self.finish_wait()
 
     def _has_passed(self, uint32_t generation):
         """Return whether the generation was released, or raise BrokenBarrierError."""
         cdef Attempt what = attempt_at(TAKE, generation)
-        return self.tries(&what) and self.goes_on()
+        return self.try_once(&what) and self.finish_wait()
 
     def _break_generation(self, uint32_t generation):
         """Break the barrier if this generation is still waiting."""
         cdef Attempt what = attempt_at(BREAK, generation)
-        self.does(&what)
+        self.perform(&what)
 
     def abort(self):
         """Break the barrier. Current and later waits raise `BrokenBarrierError` until `reset`."""
@@ -95,7 +95,7 @@ cdef class BarrierCore(SyncCore):
         """Return the barrier to its empty state. Waiting parties get `BrokenBarrierError`."""
         cdef Attempt what
         what.action = RESET
-        self.does(&what)
+        self.perform(&what)
 
     @property
     def parties(self):
@@ -133,19 +133,19 @@ cdef class EventCore(SyncCore):
     def set(self):
         """Set the flag and wake all waiters."""
         cdef Attempt what = attempt_at(CHANGE, 1)
-        self.gives()
-        self.does(&what)
+        self.publish_session()
+        self.perform(&what)
 
     def clear(self):
         """Clear the flag."""
         cdef Attempt what = attempt_at(CHANGE, 0)
-        self.does(&what)
+        self.perform(&what)
 
     def is_set(self):
         """Return True if the flag is set."""
         cdef Attempt what
         what.action = ENLIST
-        return self.tries(&what) and self.goes_on()
+        return self.try_once(&what) and self.finish_wait()
 
     def wait(self, timeout=None):
         """Wait until the flag is set.
@@ -158,13 +158,14 @@ cdef class EventCore(SyncCore):
         """
         cdef Attempt what
         what.action = ENLIST
-        return (self.tries(&what) or self.waits(&what, 0, seconds_of(timeout))) and self.goes_on()
+        return ((self.try_once(&what) or self.retry_until(&what, 0, seconds_of(timeout)))
+                and self.finish_wait())
 
     def _begin_wait(self):
         """Return a word with the flag and how often it was set, for `_was_set_since`."""
         cdef Attempt what
         what.action = ENLIST
-        self.tries(&what)
+        self.try_once(&what)
         return what.word
 
     def _was_set_since(self, uint64_t word):
@@ -172,7 +173,7 @@ cdef class EventCore(SyncCore):
         cdef Attempt what
         what.action = TAKE
         what.word = word
-        return self.tries(&what) and self.goes_on()
+        return self.try_once(&what) and self.finish_wait()
 
 
 cdef class ConditionCore(SyncCore):
@@ -194,25 +195,25 @@ cdef class ConditionCore(SyncCore):
         """Add the caller to the list, and return the number of its entry."""
         cdef Attempt what
         what.action = ENLIST
-        self.does(&what)
+        self.perform(&what)
         return what.number
 
     def leave(self, uint32_t entry):
         """Remove an entry, and return whether it was notified."""
         cdef Attempt what = attempt_at(LEAVE, entry)
-        return not self.does(&what)
+        return not self.perform(&what)
 
     def notified(self, uint32_t entry):
         """Return whether the entry was notified."""
         cdef Attempt what = attempt_at(TAKE, entry)
-        return self.tries(&what)
+        return self.try_once(&what)
 
     def await_entry(self, uint32_t entry, timeout):
         """Wait until the entry is notified. Return False if the timeout expires."""
         cdef Attempt what = attempt_at(TAKE, entry)
-        return self.waits(&what, 0, seconds_of(timeout))
+        return self.retry_until(&what, 0, seconds_of(timeout))
 
     def wake(self, uint32_t waiters):
         """Notify at most `waiters` entries."""
         cdef Attempt what = attempt_at(NOTIFY, waiters)
-        self.does(&what)
+        self.perform(&what)

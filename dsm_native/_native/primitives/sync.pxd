@@ -173,20 +173,20 @@ cdef class SyncCore:
     cdef dsm_sync sync
     cdef object __weakref__
 
-    cdef int gives(self) except -1
-    cdef int takes_along(self, bint died) except -1
-    cdef bint goes_on(self) except -1
-    cdef object sent(self, object value)
+    cdef int publish_session(self) except -1
+    cdef int merge_session(self, bint died) except -1
+    cdef bint finish_wait(self) except -1
+    cdef object attach_session(self, object value)
     cdef int open(self, Handle handle, dsm_sync_kind kind, str name, settings,
                   uint64_t heap_bytes) except -1
     # DSM_RETRY means that the caller should sleep and try again.
     cdef dsm_status attempt(self, dsm_call *call, Attempt *what) noexcept nogil
-    cdef dsm_status attempt_freely(self, dsm_call *call, Attempt *what) except *
-    cdef bint tries(self, Attempt *what) except -1
-    cdef int does(self, Attempt *what) except -1
-    cdef bint inherits(self, Attempt *what) except -1
-    cdef bint waits(self, Attempt *what, unsigned which, double seconds) except -1
-    cdef int sleeps(self, unsigned which, uint32_t prepared, double seconds) except -1
+    cdef dsm_status attempt_without_gil(self, dsm_call *call, Attempt *what) except *
+    cdef bint try_once(self, Attempt *what) except -1
+    cdef int perform(self, Attempt *what) except -1
+    cdef bint try_after_reaping(self, Attempt *what) except -1
+    cdef bint retry_until(self, Attempt *what, unsigned which, double seconds) except -1
+    cdef int sleep_slice(self, unsigned which, uint32_t prepared, double seconds) except -1
 
 
 cdef double seconds_of(object timeout) except? -1

@@ -94,14 +94,14 @@ def on_handover(giving, taking, handing):
     give, take, handed = giving, taking, handing
 
 
-def give_by(Handle handle, *by):
+def publish_session_for(Handle handle, *by):
     """Publish the session before unblocking others through the object that `by` names."""
     handle_ready(handle)
     if give is not None and has_stamps(handle):
         give(handle, *by)
 
 
-def take_by(Handle handle, bint died, *by):
+def merge_session_for(Handle handle, bint died, *by):
     """Merge the session that was published for the object that `by` names."""
     if has_stamps(handle):
         resolve("sessions")  # the caller may open its first replicated region under the lock
@@ -245,24 +245,24 @@ cdef class SyncCore:
         """Return the numeric settings with which the record was created."""
         return tuple(self.sync.settings[i] for i in range(6))
 
-    cdef int gives(self) except -1:
+    cdef int publish_session(self) except -1:
         # A thread that this operation unblocks sees all that the caller has seen of replicated
         # regions.
         if give is not None and has_stamps(self.handle):
             give(self.handle, handover_kind(&self.sync), self.name)
         return 0
 
-    cdef int takes_along(self, bint died) except -1:
+    cdef int merge_session(self, bint died) except -1:
         # Background threads take internal locks, and a fork must not find them importing.
         if has_stamps(self.handle) and (take is not None or not self.name.startswith("\0")):
-            take_by(self.handle, died, handover_kind(&self.sync), self.name)
+            merge_session_for(self.handle, died, handover_kind(&self.sync), self.name)
         return 0
 
-    cdef bint goes_on(self) except -1:
-        self.takes_along(False)
+    cdef bint finish_wait(self) except -1:
+        self.merge_session(False)
         return True
 
-    cdef object sent(self, object value):
+    cdef object attach_session(self, object value):
         # Returns the object to send in place of the value.
         if handed is None or not has_stamps(self.handle):
             return value
@@ -271,7 +271,7 @@ cdef class SyncCore:
     cdef dsm_status attempt(self, dsm_call *call, Attempt *what) noexcept nogil:
         return DSM_RETRY
 
-    cdef dsm_status attempt_freely(self, dsm_call *call, Attempt *what) except *:
+    cdef dsm_status attempt_without_gil(self, dsm_call *call, Attempt *what) except *:
         # Waits one slice, without the GIL, for another thread to release the record's internal
         # lock.
         cdef dsm_cluster *cluster = self.handle.cluster
@@ -285,7 +285,7 @@ cdef class SyncCore:
             self.handle.refuse()
         return status
 
-    cdef bint tries(self, Attempt *what) except -1:
+    cdef bint try_once(self, Attempt *what) except -1:
         # Makes one attempt, and returns whether it succeeded.
         cdef dsm_call call
         cdef dsm_status status
@@ -293,14 +293,14 @@ cdef class SyncCore:
         call = dsm_call_make(self.handle.space, 0)
         status = self.attempt(&call, what)
         if status == DSM_LOCK_TIMEOUT:
-            status = self.attempt_freely(&call, what)
+            status = self.attempt_without_gil(&call, what)
         if status == DSM_OK:
             return True
         if status == DSM_RETRY or status == DSM_LOCK_TIMEOUT:
             return False
         raise fault_error(status, &call.fault, self.name, 0)
 
-    cdef int does(self, Attempt *what) except -1:
+    cdef int perform(self, Attempt *what) except -1:
         # Runs an operation that waits only for the internal lock. Returns 0, or 1 for DSM_RETRY.
         cdef dsm_call call
         cdef dsm_status status
@@ -311,7 +311,7 @@ cdef class SyncCore:
         if status == DSM_LOCK_TIMEOUT:
             start = dsm_os_monotonic_ns()
             while status == DSM_LOCK_TIMEOUT:
-                status = self.attempt_freely(&call, what)
+                status = self.attempt_without_gil(&call, what)
                 if (dsm_os_monotonic_ns() - start) * 1e-9 >= self.handle.lock_timeout:
                     break
                 PyErr_CheckSignals()
@@ -322,7 +322,7 @@ cdef class SyncCore:
             return 1
         raise fault_error(status, &call.fault, self.name, self.handle.lock_timeout)
 
-    cdef int sleeps(self, unsigned which, uint32_t prepared, double seconds) except -1:
+    cdef int sleep_slice(self, unsigned which, uint32_t prepared, double seconds) except -1:
         # Sleeps for at most one slice, and then checks for signals and dead holders.
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef uint32_t limit = DSM_LOCK_SLICE_MS * 1000
@@ -347,16 +347,16 @@ cdef class SyncCore:
         handle_ready(self.handle)
         return 0
 
-    cdef bint inherits(self, Attempt *what) except -1:
+    cdef bint try_after_reaping(self, Attempt *what) except -1:
         # A last check before giving up. Without an owner or a node, no process has checked yet
         # whether the holder is dead.
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if not dsm__untended(self.handle.space):
             return False
         dsm_sync_watch(&call, &self.sync)
-        return self.tries(what)
+        return self.try_once(what)
 
-    cdef bint waits(self, Attempt *what, unsigned which, double seconds) except -1:
+    cdef bint retry_until(self, Attempt *what, unsigned which, double seconds) except -1:
         # Retries until an attempt succeeds or the seconds pass (never, if negative). True on
         # success.
         cdef uint64_t start = dsm_os_monotonic_ns()
@@ -364,16 +364,16 @@ cdef class SyncCore:
         cdef double left = seconds
         handle_ready(self.handle)
         if seconds != 0 and (green_wait := greenlet_waits()) is not None:
-            return waits_green(self, green_wait, what, which, seconds)
+            return retry_in_greenlet(self, green_wait, what, which, seconds)
         while True:
             prepared = dsm_sync_prepare(&self.sync, which)
-            if self.tries(what):
+            if self.try_once(what):
                 return True
             if seconds >= 0:
                 left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
                 if left <= 0:
-                    return self.inherits(what)
-            self.sleeps(which, prepared, left)
+                    return self.try_after_reaping(what)
+            self.sleep_slice(which, prepared, left)
 
     def _prepare_wait(self, unsigned which):
         """Register a waiting thread, and return the word that a wake-up changes. For tests."""
@@ -381,20 +381,20 @@ cdef class SyncCore:
         return dsm_sync_prepare(&self.sync, which & 1)
 
 
-cdef bint waits_green(SyncCore core, green_wait, Attempt *what, unsigned which,
-                      double seconds) except -1:
-    # Like `SyncCore.waits`, while other greenlets run. An item or a place in a queue serves only
-    # one waiter, so those take turns.
+cdef bint retry_in_greenlet(SyncCore core, green_wait, Attempt *what, unsigned which,
+                            double seconds) except -1:
+    # Like `SyncCore.retry_until`, while other greenlets run. An item or a place in a queue serves
+    # only one waiter, so those take turns.
     from dsm_native._native.primitives.listener import ObjectWatch
     cdef uint64_t start = dsm_os_monotonic_ns()
     cdef double left = INFINITY
     line = (core.sync.index, which, what.action) if core.sync.kind == DSM_SYNC_QUEUE else None
     with green_wait(ObjectWatch(core, which), line) as wait:
-        while not (wait.arm() and core.tries(what)):
+        while not (wait.arm() and core.try_once(what)):
             if seconds >= 0:
                 left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
                 if left <= 0:
-                    return core.tries(what) or core.inherits(what)
+                    return core.try_once(what) or core.try_after_reaping(what)
             wait.block(left)
     return True
 
@@ -415,26 +415,26 @@ def check_named(Handle handle, bint repair):
         status = dsm_sync_count(&call.raw, &count)
     call.check(status, handle.name)
     for index in range(count):
-        whom = f"synchronization object {index}"
+        subject = f"synchronization object {index}"
         with nogil:
             status = dsm_sync_at(&call.raw, index, &sync)
         if status == DSM_OK:
             name = sync.record.name[:sync.record.name_bytes].decode(errors="replace")
-            whom = f"{KINDS[sync.kind]} {name!r}"
+            subject = f"{KINDS[sync.kind]} {name!r}"
             with nogil:
                 status = dsm_sync_valid(&call.raw, &sync)
             if status == DSM_CORRUPT and repair:
-                problems.append(f"{whom}: {fault_text(&call.raw.fault)}")
+                problems.append(f"{subject}: {fault_text(&call.raw.fault)}")
                 with nogil:
                     status = dsm_sync_rebuild(&call.raw, &sync)
                 if status == DSM_OK:
-                    repairs.append(f"{whom}: its derived state was recomputed")
+                    repairs.append(f"{subject}: its derived state was recomputed")
                 if status == DSM_CORRUPT:  # already reported
                     continue
         if status == DSM_CORRUPT:
-            problems.append(f"{whom}: {fault_text(&call.raw.fault)}")
+            problems.append(f"{subject}: {fault_text(&call.raw.fault)}")
         elif status != DSM_NOT_FOUND:
-            call.check(status, whom)
+            call.check(status, subject)
     return problems, repairs
 
 

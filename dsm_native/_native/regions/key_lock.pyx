@@ -22,7 +22,7 @@ import os
 import sys
 import threading
 
-from dsm_native._native.primitives.sync import give_by, take_by
+from dsm_native._native.primitives.sync import publish_session_for, merge_session_for
 from dsm_native._native.waiting import Awaited, process_alive, process_self
 from dsm_native.exceptions import DSMError, ForkedError, NotOwnerError, UsageError
 
@@ -274,7 +274,7 @@ cdef class KeyLockCore:
         self.owner_died = holder.pid or None
         if table.handle.cluster != NULL and dsm__has_stamps(table.handle.space):
             try:
-                take_by(table.handle, holder.pid != 0, "key", *self._name)
+                merge_session_for(table.handle, holder.pid != 0, "key", *self._name)
             except BaseException:
                 self.undo(caller)
                 raise
@@ -333,9 +333,9 @@ cdef class KeyLockCore:
             try:
                 with Awaited(self._table.region, self._name):
                     if (green_wait := greenlet_waits()) is None:
-                        acquired = self.blocks_thread(&caller, turn, seconds)
+                        acquired = self.block_thread(&caller, turn, seconds)
                     else:
-                        acquired = self.blocks_greenlet(green_wait, &caller, turn, seconds)
+                        acquired = self.block_greenlet(green_wait, &caller, turn, seconds)
             finally:
                 turn.end(acquired)
         return None if acquired or self.attempt(&caller, False, &holder) else as_tuple(&holder)
@@ -350,8 +350,8 @@ cdef class KeyLockCore:
             return False
         return threading.current_thread() is not threading.main_thread()
 
-    cdef bint blocks_thread(self, const dsm_key_holder_shm *caller, KeyTurn turn,
-                            double seconds) except -1:
+    cdef bint block_thread(self, const dsm_key_holder_shm *caller, KeyTurn turn,
+                           double seconds) except -1:
         cdef uint64_t start = dsm_os_monotonic_ns()
         cdef dsm_key_holder_shm holder
         cdef uint32_t armed = 0, wait_us
@@ -381,8 +381,8 @@ cdef class KeyLockCore:
             call.leave()
             PyErr_CheckSignals()
 
-    cdef bint blocks_greenlet(self, green_wait, const dsm_key_holder_shm *caller, KeyTurn turn,
-                              double seconds) except -1:
+    cdef bint block_greenlet(self, green_wait, const dsm_key_holder_shm *caller, KeyTurn turn,
+                             double seconds) except -1:
         from dsm_native._native.primitives.listener import KeyWatch
         cdef uint64_t start = dsm_os_monotonic_ns()
         cdef dsm_key_holder_shm holder
@@ -415,7 +415,7 @@ cdef class KeyLockCore:
         caller.thread = self.held.thread  # any thread may release
         try:
             if handle.cluster != NULL and dsm__has_stamps(handle.space):
-                give_by(handle, "key", *self._name)
+                publish_session_for(handle, "key", *self._name)
         finally:
             self.free(&caller)
         return 0

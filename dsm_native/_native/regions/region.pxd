@@ -20,11 +20,11 @@ cdef struct Change:
 
 
 # Points one part at each buffer and sums their lengths. Returns the object to keep alive.
-cdef list lay_parts(list buffers, dsm_part *parts, uint64_t *length)
+cdef list fill_parts(list buffers, dsm_part *parts, uint64_t *length)
 
 
 cdef class RegionCore(RegionReader):
-    cdef int change_patiently(self, Change *change, object key, object timeout) except -1
+    cdef int change_with_retries(self, Change *change, object key, object timeout) except -1
     cdef int change(self, Change *change, object key, object timeout) except -1
     cdef uint64_t store(self, object key, object value, uint64_t if_version,
                         object timeout) except 0

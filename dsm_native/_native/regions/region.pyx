@@ -57,7 +57,7 @@ cdef struct Ahead:
     unsigned char scratch[8]
 
 
-cdef dsm_status carry_out(dsm_call *call, Change *change) noexcept nogil:
+cdef dsm_status apply_change(dsm_call *call, Change *change) noexcept nogil:
     if change.kind == OP_PUT:
         return dsm_put(call, change.key, change.value, change.condition, &change.version)
     if change.kind == OP_DELETE:
@@ -66,7 +66,7 @@ cdef dsm_status carry_out(dsm_call *call, Change *change) noexcept nogil:
                    &change.counter, &change.version)
 
 
-cdef list lay_parts(list buffers, dsm_part *parts, uint64_t *length):
+cdef list fill_parts(list buffers, dsm_part *parts, uint64_t *length):
     cdef const unsigned char[::1] window
     cdef Py_ssize_t i
     windows = []
@@ -115,7 +115,7 @@ cdef inline void prefetch_pairs(list pairs, Py_ssize_t first) noexcept:
 cdef class RegionCore(RegionReader):
     """Reads and changes of one region's objects. See `dsm_native.Region`."""
 
-    cdef int change_patiently(self, Change *change, object key, object timeout) except -1:
+    cdef int change_with_retries(self, Change *change, object key, object timeout) except -1:
         # Waits for the stripe without the GIL, in slices that check for signals and the timeout.
         cdef TimedCall timed_call = TimedCall(self.handle,
                                               None if timeout is None else seconds_of(timeout))
@@ -123,7 +123,7 @@ cdef class RegionCore(RegionReader):
         cdef dsm_status status
         while True:
             with nogil:
-                status = carry_out(call, change)
+                status = apply_change(call, change)
             status = await_repair(timed_call, change.key, status)
             if timed_call.done(status, key):
                 return 0
@@ -134,12 +134,12 @@ cdef class RegionCore(RegionReader):
         if change.kind != OP_PUT or not is_long_work(change.value.length):
             call = dsm_call_make(self.handle.space, 0)
             call.prefetched = change.prefetched
-            status = carry_out(&call, change)
+            status = apply_change(&call, change)
             if status == DSM_OK:
                 return 0
             if status != DSM_LOCK_TIMEOUT and status != DSM_CORRUPT:
                 raise fault_error(status, &call.fault, key, 0)
-        return self.change_patiently(change, key, timeout)
+        return self.change_with_retries(change, key, timeout)
 
     cdef uint64_t store(self, object key, object value, uint64_t if_version,
                         object timeout) except 0:
@@ -187,17 +187,17 @@ cdef class RegionCore(RegionReader):
         buffers, codec = encode_object(value, self.allow_pickle)
         handle_ready(self.handle)
         count = len(buffers)
-        cdef dsm_part *laid = <dsm_part *>PyMem_Malloc(count * sizeof(dsm_part))
-        if laid == NULL:
+        cdef dsm_part *part_array = <dsm_part *>PyMem_Malloc(count * sizeof(dsm_part))
+        if part_array == NULL:
             raise MemoryError()
         try:
-            _windows = lay_parts(buffers, laid, &parts.length)
-            parts.parts = laid
+            _windows = fill_parts(buffers, part_array, &parts.length)
+            parts.parts = part_array
             parts.part_count = <uint32_t>count
             parts.codec = <uint8_t>codec
             self.change(change, key, timeout)
         finally:
-            PyMem_Free(laid)
+            PyMem_Free(part_array)
         return 0
 
     def put(self, key, value, *, if_version=None, timeout=None, consistency=None):

@@ -21,11 +21,13 @@ cdef extern from "transaction/transaction.h" nogil:
 
 
 cdef extern from "transaction/read_set.h" nogil:
-    ctypedef struct dsm_sight:
+    ctypedef struct dsm_observation:
         dsm_read read
         uint64_t version
-    dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key, dsm_sight *out) noexcept
-    bint dsm_read_set_stands(const dsm_space *space, const dsm_sight *sight) noexcept
-    dsm_status dsm_read_set_again(dsm_call *call, const dsm_key *key, dsm_sight *sight,
-                                  uint64_t *present) noexcept
+    dsm_status dsm_read_set_lookup(dsm_call *call, const dsm_key *key,
+                                   dsm_observation *out) noexcept
+    bint dsm_read_set_is_current(const dsm_space *space,
+                                 const dsm_observation *observation) noexcept
+    dsm_status dsm_read_set_revalidate(dsm_call *call, const dsm_key *key,
+                                       dsm_observation *observation, uint64_t *present) noexcept
     dsm_status dsm_read_set_wait(dsm_call *call, uint32_t stripe) noexcept

@@ -23,8 +23,8 @@ from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.regions.transaction cimport (
-    DSM_ACCESS_DELETE, DSM_ACCESS_PUT, DSM_ACCESS_READ, dsm_access, dsm_sight,
-    dsm_read_set_again, dsm_read_set_lookup, dsm_read_set_stands, dsm_read_set_wait,
+    DSM_ACCESS_DELETE, DSM_ACCESS_PUT, DSM_ACCESS_READ, dsm_access, dsm_observation,
+    dsm_read_set_revalidate, dsm_read_set_lookup, dsm_read_set_is_current, dsm_read_set_wait,
     dsm_transaction_commit,
 )
 from dsm_native._native.waiting cimport Call
@@ -50,7 +50,7 @@ cdef class Access:
     # One key of one region: the version read, and what will be written. `raw` borrows from the
     # fields after it, so an Access never moves and outlives the commit.
     cdef dsm_access raw
-    cdef dsm_sight sight
+    cdef dsm_observation observation
     cdef Encoded plain
     cdef dsm_part part
     cdef unsigned char scratch[8]
@@ -94,7 +94,7 @@ cdef class Access:
 
 cdef class StripeReads(list):
     """The accesses that have read one stripe; internal."""
-    cdef dsm_sight first  # the stripe's state before the accesses were revalidated
+    cdef dsm_observation first  # the stripe's state before the accesses were revalidated
     cdef bint covered  # all used that replica, so they are valid while `first` is
 
 
@@ -181,23 +181,23 @@ cdef class TransactionCore:
         # Checks that all earlier reads were still current at the time of the latest one.
         cdef StripeReads reads
         cdef Access access
-        self.look_again(self.seen)
+        self.revalidate(self.seen)
         if len(self.seen) < FEW_READS:
             self.seen.append(latest)
             return 0
         for reads in self.stripes.values():
-            if not (reads.covered and dsm_read_set_stands(self.handle.space, &reads.first)):
-                self.look_again(reads)
-                reads.first = (<Access>reads[0]).sight
+            if not (reads.covered and dsm_read_set_is_current(self.handle.space, &reads.first)):
+                self.revalidate(reads)
+                reads.first = (<Access>reads[0]).observation
                 reads.covered = True
                 for access in reads:
-                    reads.covered &= access.sight.read.node == reads.first.read.node
-        reads = self.stripes.setdefault(latest.sight.read.stripe, StripeReads())
+                    reads.covered &= access.observation.read.node == reads.first.read.node
+        reads = self.stripes.setdefault(latest.observation.read.stripe, StripeReads())
         reads.covered = False
         reads.append(latest)
         return 0
 
-    cdef int look_again(self, object accesses) except -1:
+    cdef int revalidate(self, object accesses) except -1:
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef Access access
         cdef uint64_t present = 0, start = 0
@@ -205,7 +205,8 @@ cdef class TransactionCore:
         for item in accesses:
             access = <Access>item
             while True:
-                status = dsm_read_set_again(&call, &access.raw.key, &access.sight, &present)
+                status = dsm_read_set_revalidate(&call, &access.raw.key, &access.observation,
+                                                 &present)
                 if status != DSM_LOCK_TIMEOUT:
                     break
                 start = start or dsm_os_monotonic_ns()
@@ -221,32 +222,32 @@ cdef class TransactionCore:
         cdef Call call = Call(self.handle, DSM_LOCK_SLICE_MS)
         cdef dsm_status status
         with nogil:
-            status = dsm_stripe_repair(&call.raw, access.sight.read.stripe)
+            status = dsm_stripe_repair(&call.raw, access.observation.read.stripe)
         return call.check(status, access.key)
 
     cdef object copy_of(self, dsm_call *call, Access access):
         # Returns the value that was found, or AGAIN if the lookup must be repeated.
-        cdef uint64_t length = access.sight.read.header.value_bytes
-        cdef int codec = access.sight.read.header.codec
+        cdef uint64_t length = access.observation.read.header.value_bytes
+        cdef int codec = access.observation.read.header.codec
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
         # Pin it if possible. Otherwise any change of the stripe would restart a long copy.
-        if length > UNPINNED_BYTES and dsm_read_pin(call, &access.sight.read) == DSM_RETRY:
+        if length > UNPINNED_BYTES and dsm_read_pin(call, &access.observation.read) == DSM_RETRY:
             return AGAIN
         try:
             copy = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>length)
         except MemoryError:
-            dsm_read_unpin(&cluster.space, &access.sight.read)
+            dsm_read_unpin(&cluster.space, &access.observation.read)
             raise
         cdef char *target = PyBytes_AS_STRING(copy)
         if not is_long_work(length):
-            status = dsm_read_copy(call, &access.sight.read, target)
-            dsm_read_unpin(&cluster.space, &access.sight.read)
+            status = dsm_read_copy(call, &access.observation.read, target)
+            dsm_read_unpin(&cluster.space, &access.observation.read)
         else:
             dsm_cluster_enter(cluster)
             with nogil:
-                status = dsm_read_copy(call, &access.sight.read, target)
-                dsm_read_unpin(&cluster.space, &access.sight.read)
+                status = dsm_read_copy(call, &access.observation.read, target)
+                dsm_read_unpin(&cluster.space, &access.observation.read)
                 dsm_cluster_exit(cluster)
         if status == DSM_CORRUPT:
             self.repair(access)
@@ -268,7 +269,7 @@ cdef class TransactionCore:
         cdef object result = None
         cdef bint first = access.raw.expected == DSM_ANY_VERSION
         while True:
-            status = dsm_read_set_lookup(&call, &access.raw.key, &access.sight)
+            status = dsm_read_set_lookup(&call, &access.raw.key, &access.observation)
             if status == DSM_LOCK_TIMEOUT:
                 start = start or dsm_os_monotonic_ns()
                 self.await_commit(<uint32_t>call.fault.stripe, access, start)
@@ -284,10 +285,10 @@ cdef class TransactionCore:
                     continue
             break
         if not first:
-            if access.sight.version != access.raw.expected:
-                self.abort(access, access.sight.version)
+            if access.observation.version != access.raw.expected:
+                self.abort(access, access.observation.version)
             return result
-        access.raw.expected = access.sight.version
+        access.raw.expected = access.observation.version
         self.note_read(access)
         return result
 
@@ -302,8 +303,8 @@ cdef class TransactionCore:
             self.seen = []
             self.stripes = {}
 
-    cdef dsm_status commit_patiently(self, dsm_call *call, dsm_access **raw, uint32_t count,
-                                     dsm_access **culprit) except *:
+    cdef dsm_status commit_with_retries(self, dsm_call *call, dsm_access **raw, uint32_t count,
+                                        dsm_access **culprit) except *:
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
         cdef uint64_t start = dsm_os_monotonic_ns()
@@ -328,7 +329,7 @@ cdef class TransactionCore:
         if not is_long_work(bytes):
             status = dsm_transaction_commit(&call, raw, count, &culprit)
         if status == DSM_LOCK_TIMEOUT:
-            status = self.commit_patiently(&call, raw, count, &culprit)
+            status = self.commit_with_retries(&call, raw, count, &culprit)
         if status == DSM_OK:
             return 0
         subject = "transaction"

@@ -19,27 +19,27 @@ cdef extern from "replica/anti_entropy.h" nogil:
     const uint64_t DSM_INTERVAL_NEVER
     const uint64_t DSM_INTERVAL_DEFAULT_US
     enum:
-        DSM_REPAIR_DONE
-    ctypedef struct dsm_repair_run:
+        DSM_RECONCILE_DONE
+    ctypedef struct dsm_reconcile_run:
         int phase
         unsigned target
         uint32_t links_cut
         uint64_t due_ns
-    ctypedef struct dsm_repair_totals:
+    ctypedef struct dsm_reconcile_totals:
         uint64_t rounds
         uint64_t keys_compared
         uint64_t keys_repaired
         uint64_t bytes_copied
         uint64_t updates_dropped
-    void dsm_repair_start_round(dsm_repair_run *run, cbool recompute) noexcept
-    dsm_status dsm_repair_step(dsm_call *call, const dsm_group *group,
-                               dsm_repair_run *run) noexcept
-    void dsm_repair_stop(dsm_repair_run *run) noexcept
-    dsm_repair_totals dsm_repair_read_totals(const dsm_group *group) noexcept
-    uint64_t dsm_repair_interval_us(const dsm_group *group) noexcept
-    void dsm_repair_set_interval(const dsm_group *group, uint64_t interval_us) noexcept
-    dsm_status dsm_repair_drop_updates(dsm_call *call, const dsm_group *group, unsigned replica,
-                                       uint64_t count) noexcept
+    void dsm_reconcile_start_round(dsm_reconcile_run *run, cbool recompute) noexcept
+    dsm_status dsm_reconcile_step(dsm_call *call, const dsm_group *group,
+                                  dsm_reconcile_run *run) noexcept
+    void dsm_reconcile_stop(dsm_reconcile_run *run) noexcept
+    dsm_reconcile_totals dsm_reconcile_read_totals(const dsm_group *group) noexcept
+    uint64_t dsm_reconcile_interval_us(const dsm_group *group) noexcept
+    void dsm_reconcile_set_interval(const dsm_group *group, uint64_t interval_us) noexcept
+    dsm_status dsm_reconcile_drop_updates(dsm_call *call, const dsm_group *group, unsigned replica,
+                                          uint64_t count) noexcept
 
 
 cdef extern from "replica/digest.h" nogil:
@@ -56,28 +56,28 @@ def run_round(ReplicaReader region not None, bint recompute, double limit):
 
     `limit` is how many seconds the round may run without progress.
     """
-    cdef dsm_repair_run run
+    cdef dsm_reconcile_run run
     cdef dsm_status status
     cdef uint64_t now_ns, slice_ns, progress_ns = dsm_os_monotonic_ns()
     cdef Call call = Call(region.handle, min(DSM_LOCK_SLICE_MS, limit * 1000))
     cdef uint32_t wait_ms = call.raw.wait_ms
     with nogil:
         dsm_digest_audit_step(&call.raw, &region.group)
-    dsm_repair_start_round(&run, recompute)
+    dsm_reconcile_start_round(&run, recompute)
     try:
         while True:
             with nogil:
                 status = DSM_OK
                 now_ns = dsm_os_monotonic_ns()
                 slice_ns = now_ns + SLICE_NS
-                while status == DSM_OK and run.phase != DSM_REPAIR_DONE and now_ns < slice_ns:
-                    status = dsm_repair_step(&call.raw, &region.group, &run)
+                while status == DSM_OK and run.phase != DSM_RECONCILE_DONE and now_ns < slice_ns:
+                    status = dsm_reconcile_step(&call.raw, &region.group, &run)
                     now_ns = dsm_os_monotonic_ns()
                     if status == DSM_OK:
                         progress_ns = now_ns
                 if status == DSM_RETRY:
                     dsm_os_pause(PAUSE_US)
-            if run.phase == DSM_REPAIR_DONE:
+            if run.phase == DSM_RECONCILE_DONE:
                 return run.links_cut
             if status not in (DSM_OK, DSM_RETRY, DSM_LOCK_TIMEOUT):
                 raise fault_error(status, &call.raw.fault, region.name, limit)
@@ -89,27 +89,27 @@ def run_round(ReplicaReader region not None, bint recompute, double limit):
             PyErr_CheckSignals()
             call.enter(wait_ms)
     finally:
-        dsm_repair_stop(&run)
+        dsm_reconcile_stop(&run)
 
 
 def read_totals(ReplicaReader region not None):
     """Return the region's counters of anti-entropy as a dict."""
     handle_ready(region.handle)
-    return dsm_repair_read_totals(&region.group)
+    return dsm_reconcile_read_totals(&region.group)
 
 
 def read_interval(ReplicaReader region not None):
     """Return the microseconds between background rounds, or None if there are no such rounds."""
     handle_ready(region.handle)
-    cdef uint64_t interval_us = dsm_repair_interval_us(&region.group)
+    cdef uint64_t interval_us = dsm_reconcile_interval_us(&region.group)
     return None if interval_us == DSM_INTERVAL_NEVER else interval_us
 
 
 def set_interval(ReplicaReader region not None, interval_us):
     """Set what `read_interval` returns, unless it has been set."""
     handle_ready(region.handle)
-    dsm_repair_set_interval(&region.group,
-                            DSM_INTERVAL_NEVER if interval_us is None else <uint64_t>interval_us)
+    dsm_reconcile_set_interval(&region.group,
+                               DSM_INTERVAL_NEVER if interval_us is None else <uint64_t>interval_us)
 
 
 def drop_updates(ReplicaReader region not None, unsigned replica, uint64_t count):
@@ -120,7 +120,7 @@ def drop_updates(ReplicaReader region not None, unsigned replica, uint64_t count
         raise IndexError(replica)
     while True:
         with nogil:
-            status = dsm_repair_drop_updates(&timed_call.raw, &region.group, replica, count)
+            status = dsm_reconcile_drop_updates(&timed_call.raw, &region.group, replica, count)
         if timed_call.done(status, region.name):
             return
 

@@ -74,10 +74,10 @@ cdef enum:
 cdef object find_factory = None  # region number -> factory of its protocol
 cdef object Message = None  # of dsm_native.testing, once a protocol needs it
 cdef int CLIENT = -1
-cdef dict speakers = {}  # keeps alive the objects that the members' states point to
+cdef dict custom_members = {}  # keeps alive the objects that the members' states point to
 
 
-cdef class Speaker:
+cdef class CustomMember:
     """A member's protocol instance, and the journal numbers of its durable keys."""
 
     cdef dsm_member *member
@@ -169,7 +169,7 @@ cdef class Speaker:
             dsm_member_answer(self.member, upto)
         return 0
 
-    cdef int carry_out(self, outputs, uint64_t now) except -1:
+    cdef int apply_outputs(self, outputs, uint64_t now) except -1:
         cdef list own = []
         while True:
             for message in outputs.send_now:
@@ -186,7 +186,7 @@ cdef class Speaker:
 
     cdef int dispatch(self, str kind, body, uint64_t now) except -1:
         message = Message(CLIENT, self.member.replica, kind, body)
-        return self.carry_out(self.protocol.step(message, now), now)
+        return self.apply_outputs(self.protocol.step(message, now), now)
 
 
 cdef void end(dsm_member *member) noexcept:
@@ -202,7 +202,7 @@ cdef void end(dsm_member *member) noexcept:
 
 cdef dsm_status custom_open(dsm_member *member, uint64_t now_us) noexcept with gil:
     global Message
-    cdef Speaker self = Speaker()
+    cdef CustomMember self = CustomMember()
     self.member = member
     try:
         Message = resolve("message_class")
@@ -217,39 +217,39 @@ cdef dsm_status custom_open(dsm_member *member, uint64_t now_us) noexcept with g
         return DSM_USAGE
 
 
-cdef void hold(dsm_member *member, Speaker self) noexcept:
-    speakers[<size_t>member] = self
+cdef void hold(dsm_member *member, CustomMember self) noexcept:
+    custom_members[<size_t>member] = self
     member.state = <void *>self
 
 
 cdef void custom_close(dsm_member *member) noexcept with gil:
     member.state = NULL
-    speakers.pop(<size_t>member, None)
+    custom_members.pop(<size_t>member, None)
 
 
 cdef void custom_receive(dsm_member *member, const dsm_message *message,
                          uint64_t now_us) noexcept with gil:
-    cdef Speaker self = <Speaker>member.state
+    cdef CustomMember self = <CustomMember>member.state
     try:
         source, kind, body = pickle.loads(
             message.body[:message.bytes - <uint32_t>DSM_MESSAGE_HEAD_BYTES])
-        self.carry_out(self.protocol.step(Message(source, member.replica, kind, body), now_us),
-                       now_us)
+        self.apply_outputs(self.protocol.step(Message(source, member.replica, kind, body), now_us),
+                           now_us)
     except BaseException:
         end(member)
 
 
 cdef void custom_tick(dsm_member *member, uint64_t now_us) noexcept with gil:
-    cdef Speaker self = <Speaker>member.state
+    cdef CustomMember self = <CustomMember>member.state
     member.wake_us = now_us + TICK_US
     try:
-        self.carry_out(self.protocol.tick(now_us), now_us)
+        self.apply_outputs(self.protocol.tick(now_us), now_us)
     except BaseException:
         end(member)
 
 
 cdef void custom_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) noexcept with gil:
-    cdef Speaker self = <Speaker>member.state
+    cdef CustomMember self = <CustomMember>member.state
     try:
         self.dispatch("propose", ("requests", cut.replica, cut.upto), now_us)
     except BaseException:
@@ -258,7 +258,7 @@ cdef void custom_propose(dsm_member *member, dsm_cut cut, uint64_t now_us) noexc
 
 cdef void custom_read(dsm_member *member, uint64_t upto, uint64_t now_us) noexcept with gil:
     # Once this proposal is decided, the member knows all earlier decisions.
-    cdef Speaker self = <Speaker>member.state
+    cdef CustomMember self = <CustomMember>member.state
     try:
         self.dispatch("propose", ("read", member.replica, upto), now_us)
     except BaseException:
@@ -273,11 +273,11 @@ cdef int describe(const dsm_message *message, char *text, size_t capacity) noexc
     try:
         _, kind, body = pickle.loads(
             message.body[:message.bytes - <uint32_t>DSM_MESSAGE_HEAD_BYTES])
-        said = f"{kind} {body!r}".expandtabs().encode()[:capacity]
+        summary = f"{kind} {body!r}".expandtabs().encode()[:capacity]
     except BaseException:
-        said = b"?"
-    memcpy(text, <const char *>said, len(said))
-    return <int>len(said)
+        summary = b"?"
+    memcpy(text, <const char *>summary, len(summary))
+    return <int>len(summary)
 
 
 cdef dsm_protocol protocol

@@ -14,7 +14,7 @@ cdef class ReplicaCore(ReplicaReader):
     cdef object delete_at_home(self, key, if_version, timeout, consistency)
     cdef int condition(self, dsm_op *record, object if_version) except -1
     cdef uint64_t submit(self, dsm_op *record, object key, object timeout) except? 0
-    cdef uint64_t submit_patiently(self, dsm_op *record, object key, object timeout) except? 0
+    cdef uint64_t submit_with_retries(self, dsm_op *record, object key, object timeout) except? 0
     cdef uint64_t put_parts(self, object key, list buffers, int codec, object if_version,
                             object timeout, object consistency) except? 0
     cdef object failure(self, dsm_status status, dsm_call *call, const dsm_op *record, object key,

@@ -25,7 +25,7 @@ from dsm_native._native.replication.group cimport (
 )
 from dsm_native._native.cluster.handle cimport handle_ready
 from dsm_native._native.regions.reader cimport level_of
-from dsm_native._native.regions.region cimport lay_parts
+from dsm_native._native.regions.region cimport fill_parts
 from dsm_native._native.replication.replica_reader cimport ReplicaReader, home_ready
 from libc.string cimport memcpy, memset
 
@@ -73,7 +73,7 @@ cdef class _EncodedValue:
 cdef class ReplicaCore(ReplicaReader):
     """Reads and writes of a replicated region at one replica. See `ReplicatedRegion`."""
 
-    cdef uint64_t submit_patiently(self, dsm_op *record, object key, object timeout) except? 0:
+    cdef uint64_t submit_with_retries(self, dsm_op *record, object key, object timeout) except? 0:
         cdef dsm_cluster *cluster
         cdef dsm_call call
         cdef dsm_status status
@@ -196,7 +196,7 @@ cdef class ReplicaCore(ReplicaReader):
             if status not in (DSM_LOCK_TIMEOUT, DSM_RETRY, DSM_BEHIND, DSM_CORRUPT):
                 raise self.failure(status, &call, record, key, 0)
         if not self.posts or record.stamp == 0:
-            return self.submit_patiently(record, key, timeout)
+            return self.submit_with_retries(record, key, timeout)
         dsm_outcome_forget(self.handle.space, &self.group, &self.last)
         self.last = record[0]
         self.posted.append(record.position)
@@ -206,7 +206,7 @@ cdef class ReplicaCore(ReplicaReader):
         """Wait until the posted requests are decided and applied at the home replica."""
         if self.last.stamp:
             try:
-                self.submit_patiently(&self.last, self.name, timeout)
+                self.submit_with_retries(&self.last, self.name, timeout)
             finally:  # the outcome of a request can be collected only once
                 memset(&self.last, 0, sizeof(self.last))
 
@@ -275,7 +275,7 @@ cdef class ReplicaCore(ReplicaReader):
             raise MemoryError()
         try:
             describe(&record, DSM_OP_PUT, parts, count, <uint8_t>codec, 0)
-            _windows = lay_parts(buffers, parts, &record.value.length)
+            _windows = fill_parts(buffers, parts, &record.value.length)
             handle_ready(self.handle)
             _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
             self.condition(&record, if_version)

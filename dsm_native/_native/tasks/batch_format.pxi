@@ -24,7 +24,7 @@ from dsm_native._native.values.codec cimport CODEC_INT64, Encoded, decode_plain,
 from dsm_native._native.core cimport int64_t, uint16_t
 from dsm_native._native.tasks.mailbox cimport (
     DSM_CLAIM_UNWANTED, DSM_STARTED_PREPARES, PAYLOAD_BATCH, PAYLOAD_ITEM_PICKLE, PAYLOAD_PLAIN_MAX,
-    PAYLOAD_RECORD, RECORD_DEFINITIONS, dsm_atomic_u32, dsm_atomic_u64, dsm_ring_append,
+    PAYLOAD_RECORD, RECORD_DEFINITIONS, dsm_atomic_u32, dsm_atomic_u64, dsm_mailbox_ring_append,
 )
 from dsm_native._native.values.record_codec cimport RECORD_BYTES_MAX, decode_record, encode_record
 from libc.string cimport memcpy

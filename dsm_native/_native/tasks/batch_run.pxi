@@ -253,16 +253,16 @@ cdef class BatchRun:
     cdef inline dsm_status append(self, uint8_t kind, Item *item) except *:
         cdef dsm_record_shm record
         cdef dsm_mailbox_shm *box = self.box
-        cdef uint64_t at = dsm_ring_tail(&box.to_sender)
+        cdef uint64_t at = dsm_mailbox_ring_tail(&box.to_sender)
         if not dsm_mailbox_heard(self.all, self.box, self.message.sender, self.endpoint.node,
                                  self.message.session):
             return DSM_NOT_FOUND
         record.kind, record.codec, record.bytes = kind, item.codec, <uint32_t>item.length
         record.slot, record.serial = self.message.record.slot, self.message.record.serial
         record.depth = record.function = 0
-        cdef dsm_status status = dsm_ring_append(&box.to_sender, &at, &record, item.bytes)
+        cdef dsm_status status = dsm_mailbox_ring_append(&box.to_sender, &at, &record, item.bytes)
         if status == DSM_OK:
-            dsm_ring_publish(&box.to_sender, at)
+            dsm_mailbox_ring_publish(&box.to_sender, at)
             self.unsignaled += sizeof(record) + item.length
             if self.endpoint.stuck == self.message.sender:
                 self.endpoint.stuck = -1
@@ -287,7 +287,7 @@ cdef class BatchRun:
         cdef int sender = self.message.sender
         dsm_store_relaxed_u64(&box.started_ns[self.message.record.slot], NEVER)
         while waits < FULL_WAITS_MAX and endpoint.stuck != sender:
-            head = <uint32_t>dsm_ring_head(&box.to_sender)
+            head = <uint32_t>dsm_mailbox_ring_head(&box.to_sender)
             status = self.append(kind, item)
             if status != DSM_TOO_MANY or (waits >= FULL_WAITS_MIN and (
                     endpoint.aside or endpoint.nested

@@ -214,8 +214,8 @@ cdef bint expects_many_replies(list channels) except -1:
     for channel in channels:
         if not channel.incarnation:
             continue
-        if (dsm_ring_tail(&channel.box().to_sender) - dsm_ring_head(&channel.box().to_sender)
-                > DSM_MAILBOX_RING_BYTES // 4):
+        if (dsm_mailbox_ring_tail(&channel.box().to_sender)
+                - dsm_mailbox_ring_head(&channel.box().to_sender) > DSM_MAILBOX_RING_BYTES // 4):
             return False
         for batch in channel.batches:
             if batch.receiver is not None and 0 < batch.map.each_ns < QUICK_NS:

@@ -98,7 +98,7 @@ def complete(future, task, notifications, callbacks):
             except RuntimeError:
                 pass  # the waiter has just timed out
         if future._waiters:
-            notification = Telling(future, list(future._waiters), task.kind == RECORD_RESULT)
+            notification = WaiterNotifier(future, list(future._waiters), task.kind == RECORD_RESULT)
             # Notifying runs Python code, which a signal can interrupt and which may wait for an
             # interrupted thread.
             if PyThread_get_thread_ident() == main_thread or notification.blocks():
@@ -122,7 +122,7 @@ def keep(future, task, bint good, value):
         future._unread = None
 
 
-cdef class Telling:
+cdef class WaiterNotifier:
     """Notifies the callers of `concurrent.futures.wait` and `as_completed`."""
 
     cdef object future

@@ -20,7 +20,7 @@ cdef extern from "mem/space.h" nogil:
         pass
     ctypedef struct dsm_atomic_u64:
         pass
-    ctypedef struct dsm_ring_shm:
+    ctypedef struct dsm_mailbox_ring_shm:
         pass
     ctypedef struct dsm_wakeup_shm:
         dsm_atomic_u32 changes
@@ -30,8 +30,8 @@ cdef extern from "mem/space.h" nogil:
         dsm_atomic_u64 session
         dsm_atomic_u64 claims[256]
         dsm_atomic_u64 started_ns[256]
-        dsm_ring_shm to_node
-        dsm_ring_shm to_sender
+        dsm_mailbox_ring_shm to_node
+        dsm_mailbox_ring_shm to_sender
     ctypedef struct dsm_worker_shm:
         dsm_wakeup_shm wakeup
         dsm_atomic_u64 done
@@ -86,15 +86,15 @@ cdef extern from "mem/space.h" nogil:
     uint32_t dsm_fetch_add_relaxed_u32(dsm_atomic_u32 *word, uint32_t value) noexcept
     void dsm_store_relaxed_u64(dsm_atomic_u64 *word, uint64_t value) noexcept
     void dsm_store_release_u64(dsm_atomic_u64 *word, uint64_t value) noexcept
-    dsm_status dsm_ring_append(dsm_ring_shm *ring, uint64_t *at, const dsm_record_shm *record,
-                               const void *payload) noexcept
-    dsm_status dsm_ring_next(const dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
-                             const uint8_t **payload) noexcept
-    uint64_t dsm_ring_tail(const dsm_ring_shm *ring) noexcept
-    uint64_t dsm_ring_head(const dsm_ring_shm *ring) noexcept
-    void dsm_ring_publish(dsm_ring_shm *ring, uint64_t at) noexcept
-    void dsm_ring_consume(dsm_ring_shm *ring, uint64_t at) noexcept
-    cbool dsm_ring_has_input(const dsm_ring_shm *ring) noexcept
+    dsm_status dsm_mailbox_ring_append(dsm_mailbox_ring_shm *ring, uint64_t *at,
+                                       const dsm_record_shm *record, const void *payload) noexcept
+    dsm_status dsm_mailbox_ring_next(const dsm_mailbox_ring_shm *ring, uint64_t *at,
+                                     dsm_record_shm *record, const uint8_t **payload) noexcept
+    uint64_t dsm_mailbox_ring_tail(const dsm_mailbox_ring_shm *ring) noexcept
+    uint64_t dsm_mailbox_ring_head(const dsm_mailbox_ring_shm *ring) noexcept
+    void dsm_mailbox_ring_publish(dsm_mailbox_ring_shm *ring, uint64_t at) noexcept
+    void dsm_mailbox_ring_consume(dsm_mailbox_ring_shm *ring, uint64_t at) noexcept
+    cbool dsm_mailbox_ring_has_input(const dsm_mailbox_ring_shm *ring) noexcept
     cbool dsm_mailbox_disown(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) noexcept
     cbool dsm_mailbox_unwanted(const dsm_mailbox_shm *box, unsigned slot, uint64_t serial) noexcept
     cbool dsm_mailbox_claim(dsm_mailbox_shm *box, unsigned slot, uint64_t serial,
@@ -161,7 +161,7 @@ cdef class Mailbox:
     cdef long sampled_by       # the sampled thread
 
     cdef dsm_worker_shm *worker(self)
-    cdef dsm_status put(self, dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
+    cdef dsm_status put(self, dsm_mailbox_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
                         object payload) except *
     cpdef int function_begins(self, int sender, uint32_t slot) except -1
     cdef uint64_t processor_ns(self, uint64_t now) except? 0

@@ -56,7 +56,7 @@ cdef class Mailbox:
     cdef dsm_worker_shm *worker(self):
         return &dsm_space_mailboxes(self.handle.space).workers[self.node]
 
-    cdef dsm_status put(self, dsm_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
+    cdef dsm_status put(self, dsm_mailbox_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
                         object payload) except *:
         # Appends a record. The payload is bytes, or a plain value if the codec is 0.
         cdef Encoded plain
@@ -64,9 +64,9 @@ cdef class Mailbox:
             _keep = encode_plain(payload, &plain)
             record.codec = plain.codec
             record.bytes = <uint32_t>plain.length
-            return dsm_ring_append(ring, at, record, plain.parts[0].bytes)
+            return dsm_mailbox_ring_append(ring, at, record, plain.parts[0].bytes)
         record.bytes = <uint32_t>PyBytes_GET_SIZE(payload)
-        return dsm_ring_append(ring, at, record, PyBytes_AS_STRING(payload))
+        return dsm_mailbox_ring_append(ring, at, record, PyBytes_AS_STRING(payload))
 
     # ---- timing of a node's tasks --------------------------------------------------------------
 

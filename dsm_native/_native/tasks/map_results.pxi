@@ -102,7 +102,7 @@ cdef class MapResults:
             most = min(most, (AHEAD_BYTES_MAX - size) // self.result_bytes + 1)
         return min(max(most, self.least - held), self.unread_max - unread)
 
-    def hungry(self):
+    def needs_items(self):
         """Whether the nodes may soon run out of items, and the limits admit more."""
         return self.capacity(2) > 0
 

@@ -380,7 +380,7 @@ cdef const char *part_of(bytes described, Py_ssize_t *at, Py_ssize_t length) exc
     return part
 
 
-def arrays_again(bytes described, list stored):
+def rebuild_arrays(bytes described, list stored):
     """Decode a description into ([(position, array), ...], rest). The arrays view `stored`.
 
     `stored` has either one buffer that holds all arrays, or one buffer for each.
@@ -424,4 +424,4 @@ def load_array(bytes description, region, make_private):
     view = memoryview(region.view(key))
     if strstr(key, READ_ONLY_MARK) == NULL:
         view = make_private(key, view)
-    return arrays_again(description, [view])[0][0][1]
+    return rebuild_arrays(description, [view])[0][0][1]

@@ -17,16 +17,17 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.tasks.mailbox cimport (
-    dsm_wakeup_calls, dsm_wakeup_lead, dsm_wakeup_leave, dsm_wakeup_pass,
-    dsm_wakeup_signal, dsm_wakeup_signal_second, DSM_CLAIM_STARTED, DSM_LISTENER_FIRST,
-    DSM_LISTENER_SECOND, dsm_load_acquire_u32, dsm_load_acquire_u64, dsm_load_relaxed_u64,
-    dsm_mailbox_disown, dsm_mailbox_end, dsm_mailbox_revoke, dsm_mailbox_shm, DSM_MAILBOX_SLOTS,
-    dsm_mailbox_wait, dsm_mailboxes_shm, dsm_record_shm, dsm_ring_consume, dsm_ring_head,
-    dsm_ring_has_input, dsm_ring_next, dsm_ring_publish, dsm_ring_tail, dsm_space_mailbox,
-    dsm_sender_back, dsm_sender_valid, dsm_sender_open, dsm_sender_serving, dsm_space_mailboxes,
-    dsm_store_relaxed_u64, dsm_store_release_u64, listen, Mailbox, PAYLOAD_PICKLE,
-    RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO, RECORD_REFUSED,
-    RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm, dsm_fetch_add_relaxed_u32,
+    dsm_wakeup_calls, dsm_wakeup_lead, dsm_wakeup_leave, dsm_wakeup_pass, dsm_wakeup_signal,
+    dsm_wakeup_signal_second, DSM_CLAIM_STARTED, DSM_LISTENER_FIRST, DSM_LISTENER_SECOND,
+    dsm_load_acquire_u32, dsm_load_acquire_u64, dsm_load_relaxed_u64, dsm_mailbox_disown,
+    dsm_mailbox_end, dsm_mailbox_revoke, dsm_mailbox_shm, DSM_MAILBOX_SLOTS, dsm_mailbox_wait,
+    dsm_mailboxes_shm, dsm_record_shm, dsm_mailbox_ring_consume, dsm_mailbox_ring_head,
+    dsm_mailbox_ring_has_input, dsm_mailbox_ring_next, dsm_mailbox_ring_publish,
+    dsm_mailbox_ring_tail, dsm_space_mailbox, dsm_sender_back, dsm_sender_valid, dsm_sender_open,
+    dsm_sender_serving, dsm_space_mailboxes, dsm_store_relaxed_u64, dsm_store_release_u64, listen,
+    Mailbox, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO,
+    RECORD_REFUSED, RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm,
+    dsm_fetch_add_relaxed_u32,
 )
 from dsm_native._native.tasks.payload cimport Noted
 from dsm_native._native.waiting cimport Call
@@ -235,7 +236,7 @@ cdef class WorkerChannel(Mailbox):
         handle_ready(self.handle)
         return dsm_load_acquire_u32(&self.worker().running) == 0
 
-    cpdef bint stands(self) except -1:
+    cpdef bint is_on_same_task(self) except -1:
         """Whether the node still runs the task that it ran when tasks were last reclaimed."""
         handle_ready(self.handle)
         return (self.done_then == dsm_load_relaxed_u64(&self.worker().done)
@@ -356,7 +357,7 @@ cdef class WorkerChannel(Mailbox):
         if not self.incarnation:  # its process has exited since the caller checked
             return None
         cdef dsm_mailbox_shm *box = self.box()
-        first = at = dsm_ring_tail(&box.to_node)
+        first = at = dsm_mailbox_ring_tail(&box.to_node)
         while queue and self.in_flight < limit and self.free_count > 1:
             front = task = queue[0]
             if type(task) is Batch and task.receiver is not None:
@@ -379,7 +380,7 @@ cdef class WorkerChannel(Mailbox):
                     continue
             queue.popleft()
         if at != first:
-            dsm_ring_publish(&box.to_node, at)
+            dsm_mailbox_ring_publish(&box.to_node, at)
             dsm_wakeup_signal(&self.worker().wakeup)
         if status != DSM_OK and status != DSM_TOO_MANY:
             raise CorruptError(f"cannot send a task to node {self.node}: its mailbox is corrupt")
@@ -391,7 +392,7 @@ cdef class WorkerChannel(Mailbox):
         cdef dsm_status status
         handle_ready(self.handle)
         cdef dsm_mailbox_shm *box = self.box()
-        cdef uint64_t at = dsm_ring_tail(&box.to_node)
+        cdef uint64_t at = dsm_mailbox_ring_tail(&box.to_node)
         record.kind = kind
         record.codec = codec
         record.slot = record.depth = 0
@@ -402,7 +403,7 @@ cdef class WorkerChannel(Mailbox):
             return False
         if status != DSM_OK:
             raise CorruptError(f"cannot send a record to node {self.node}: its mailbox is corrupt")
-        dsm_ring_publish(&box.to_node, at)
+        dsm_mailbox_ring_publish(&box.to_node, at)
         dsm_wakeup_signal(&self.worker().wakeup)
         return True
 
@@ -413,16 +414,16 @@ cdef class WorkerChannel(Mailbox):
         """
         handle_ready(self.handle)
         cdef dsm_mailbox_shm *box = self.box()
-        if not dsm_ring_has_input(&box.to_sender):
+        if not dsm_mailbox_ring_has_input(&box.to_sender):
             return 0
-        cdef uint64_t first = dsm_ring_head(&box.to_sender)
+        cdef uint64_t first = dsm_mailbox_ring_head(&box.to_sender)
         # A finalizer must not run here, because it may wait for a task and read the next record.
         cdef int collects = PyGC_Disable()
         try:
             return self.read_replies(box, arrived)
         finally:
             if self.batches:
-                if dsm_ring_head(&box.to_sender) - first >= DSM_MAILBOX_RING_BYTES // 4:
+                if dsm_mailbox_ring_head(&box.to_sender) - first >= DSM_MAILBOX_RING_BYTES // 4:
                     dsm_os_word_wake(<dsm_atomic_u32 *>&box.to_sender, 1)  # it may wait for space
                 for batch in self.batches[:]:
                     self.settle(batch)
@@ -435,11 +436,11 @@ cdef class WorkerChannel(Mailbox):
         cdef dsm_status status = DSM_OK
         cdef Task task
         cdef int count = 0
-        cdef uint64_t first = dsm_ring_head(&box.to_sender)
+        cdef uint64_t first = dsm_mailbox_ring_head(&box.to_sender)
         cdef uint64_t at = first, read = first
         try:
             while read - first < DSM_MAILBOX_RING_BYTES:
-                status = dsm_ring_next(&box.to_sender, &at, &record, &payload)
+                status = dsm_mailbox_ring_next(&box.to_sender, &at, &record, &payload)
                 if status != DSM_OK:
                     break
                 value = decode_item(record.codec, payload, record.bytes)
@@ -459,7 +460,7 @@ cdef class WorkerChannel(Mailbox):
                     task.outcome = value
                     arrived.append(task)
         finally:
-            dsm_ring_consume(&box.to_sender, read)
+            dsm_mailbox_ring_consume(&box.to_sender, read)
         if status != DSM_OK and status != DSM_NOT_FOUND:
             raise CorruptError(
                 f"cannot receive results from node {self.node}: its mailbox is corrupt")
@@ -663,7 +664,7 @@ cdef class WorkerChannel(Mailbox):
                 return task
         return None
 
-    def under_way(self):
+    def tasks_in_flight(self):
         """Return the tasks that were sent and are not answered."""
         return [task for task in self.tasks if task is not None]
 
@@ -855,7 +856,7 @@ def send_lone_task(backlog, list channels, Wakeup wakeup):
     for channel in channels:
         if channel.in_flight or not channel.incarnation or channel.node in gone:
             continue
-        if channel.idle() if others else not channel.stands():
+        if channel.idle() if others else not channel.is_on_same_task():
             channel.send_from(queue, 1)
             return not queue
     return False

@@ -19,12 +19,12 @@ from dsm_native._native.tasks.mailbox cimport (
     decoded, dsm_wakeup_await_call, dsm_wakeup_signal, dsm_wakeup_signal_second, dsm_wakeup_shm,
     dsm_fetch_add_relaxed_u32, DSM_LISTENER_FIRST, dsm_load_acquire_u64, dsm_mailbox_claim,
     dsm_mailbox_end, dsm_mailbox_heard, dsm_mailbox_sender, dsm_mailbox_shm, dsm_mailbox_unwanted,
-    dsm_record_shm, dsm_ring_consume, dsm_ring_head, dsm_ring_next, dsm_ring_publish, dsm_ring_tail,
-    dsm_space_mailbox,
-    dsm_space_mailboxes, dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain,
-    listen, Mailbox, PAYLOAD_ARRAY, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET,
-    RECORD_HELLO, RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_load_relaxed_u32,
-    DSM_LISTENER_SECOND, DSM_TRACE_NS_MIN, dsm_load_relaxed_u64, RECORD_REFUSED, dsm_mailboxes_shm,
+    dsm_record_shm, dsm_mailbox_ring_consume, dsm_mailbox_ring_head, dsm_mailbox_ring_next,
+    dsm_mailbox_ring_publish, dsm_mailbox_ring_tail, dsm_space_mailbox, dsm_space_mailboxes,
+    dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain, listen, Mailbox,
+    PAYLOAD_ARRAY, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET, RECORD_HELLO,
+    RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_load_relaxed_u32, DSM_LISTENER_SECOND,
+    DSM_TRACE_NS_MIN, dsm_load_relaxed_u64, RECORD_REFUSED, dsm_mailboxes_shm,
 )
 
 import os
@@ -166,10 +166,10 @@ cdef class WorkerEndpoint(Mailbox):
         record.depth = 0
         record.function = 0
         record.serial = to.record.serial
-        at = dsm_ring_tail(&box.to_sender)
+        at = dsm_mailbox_ring_tail(&box.to_sender)
         status = self.put(&box.to_sender, &at, &record, payload)
         if status == DSM_OK:
-            dsm_ring_publish(&box.to_sender, at)
+            dsm_mailbox_ring_publish(&box.to_sender, at)
             self.await_caller(to.sender)
             dsm_wakeup_signal(&dsm_space_mailboxes(self.handle.space).wakeups[to.sender])
             if self.stuck == to.sender:
@@ -310,14 +310,14 @@ cdef class WorkerEndpoint(Mailbox):
         self.last = message.sender
         box = self.box(message.sender)
         message.session = dsm_load_acquire_u64(&box.session)
-        cdef uint64_t at = dsm_ring_head(&box.to_node)
-        cdef dsm_status status = dsm_ring_next(&box.to_node, &at, record, &payload)
+        cdef uint64_t at = dsm_mailbox_ring_head(&box.to_node)
+        cdef dsm_status status = dsm_mailbox_ring_next(&box.to_node, &at, record, &payload)
         if status == DSM_NOT_FOUND:
             return NOTHING
         if status != DSM_OK:
             raise CorruptError(f"node {self.node} cannot receive a task: its mailbox is corrupt")
         value = decoded(record.codec, payload, record.bytes)
-        dsm_ring_consume(&box.to_node, at)
+        dsm_mailbox_ring_consume(&box.to_node, at)
         key = key_of(message.sender, record.function)
         if record.kind == RECORD_DEFINE:
             setup = key_of(message.sender, <uint32_t>record.serial) if record.serial else 0

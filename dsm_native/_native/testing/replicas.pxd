@@ -1,4 +1,4 @@
-"""Declarations from conflict.h, quorum.h, digest_tree.h, anti_entropy.h and repair_set.h.
+"""Declarations from conflict.h, quorum.h, digest_tree.h, anti_entropy.h and diff_set.h.
 
 The headers are in csrc/testing, except for csrc/proto/quorum.h.
 """
@@ -96,27 +96,27 @@ cdef extern from "testing/anti_entropy.h" nogil:
                                         uint32_t *buckets, uint32_t *bucket_count) noexcept
 
 
-cdef extern from "testing/repair_set.h" nogil:
+cdef extern from "testing/diff_set.h" nogil:
     enum:
-        DSM_REPAIR_REPLICAS_MAX
+        DSM_DIFF_REPLICAS_MAX
 
-    ctypedef struct dsm_repair_item:
+    ctypedef struct dsm_diff_item:
         uint64_t key_hash
         uint64_t key_check
         dsm_conflict_version version
 
-    ctypedef struct dsm_repair_list:
-        const dsm_repair_item *items
+    ctypedef struct dsm_diff_list:
+        const dsm_diff_item *items
         size_t count
 
-    ctypedef struct dsm_repair_move:
-        const dsm_repair_item *item
+    ctypedef struct dsm_diff_move:
+        const dsm_diff_item *item
         uint32_t source
         uint32_t targets
 
-    ctypedef struct dsm_repair_set:
+    ctypedef struct dsm_diff_set:
         pass
 
-    dsm_status dsm_repair_set_start(dsm_repair_set *set, const dsm_repair_list *lists,
-                                    uint32_t list_count, dsm_conflict_policy policy) noexcept
-    bint dsm_repair_set_next(dsm_repair_set *set, dsm_repair_move *move) noexcept
+    dsm_status dsm_diff_set_start(dsm_diff_set *set, const dsm_diff_list *lists,
+                                  uint32_t list_count, dsm_conflict_policy policy) noexcept
+    bint dsm_diff_set_next(dsm_diff_set *set, dsm_diff_move *move) noexcept

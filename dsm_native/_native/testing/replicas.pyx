@@ -256,16 +256,16 @@ def repair_set(replicas, policy=Policy.LAST_WRITE_WINS):
     `replicas` has one list of items per replica, sorted by (key_hash, key_check). Each move is a
     `Move(item, source, targets)`.
     """
-    cdef dsm_repair_list[DSM_REPAIR_REPLICAS_MAX] lists
-    cdef dsm_repair_set state
-    cdef dsm_repair_move move
-    cdef dsm_repair_item *table
+    cdef dsm_diff_list[DSM_DIFF_REPLICAS_MAX] lists
+    cdef dsm_diff_set state
+    cdef dsm_diff_move move
+    cdef dsm_diff_item *table
     cdef size_t place = 0
     rows = [list(items) for items in replicas]
-    if len(rows) > DSM_REPAIR_REPLICAS_MAX:
+    if len(rows) > DSM_DIFF_REPLICAS_MAX:
         raise UsageError(
-            f"repair_set() takes at most {DSM_REPAIR_REPLICAS_MAX} replicas, not {len(rows)}")
-    table = <dsm_repair_item *>zeroed(sum(map(len, rows)), sizeof(dsm_repair_item))
+            f"repair_set() takes at most {DSM_DIFF_REPLICAS_MAX} replicas, not {len(rows)}")
+    table = <dsm_diff_item *>zeroed(sum(map(len, rows)), sizeof(dsm_diff_item))
     try:
         for i, items in enumerate(rows):
             lists[i].items = &table[place]
@@ -275,12 +275,12 @@ def repair_set(replicas, policy=Policy.LAST_WRITE_WINS):
                 table[place].key_check = PyNumber_Index(key_check)
                 write_version(&table[place].version, version)
                 place += 1
-        if dsm_repair_set_start(&state, lists, len(rows), policy) != DSM_OK:
+        if dsm_diff_set_start(&state, lists, len(rows), policy) != DSM_OK:
             raise UsageError(
                 "cannot compute the repair set: a list is out of order or holds a key twice, or "
                 "the policy is CUSTOM")
         moves = []
-        while dsm_repair_set_next(&state, &move):
+        while dsm_diff_set_next(&state, &move):
             item = Item(move.item.key_hash, move.item.key_check, read_version(&move.item.version))
             targets = tuple([i for i in range(len(rows)) if move.targets >> i & 1])
             moves.append(Move(item, move.source, targets))

@@ -109,7 +109,7 @@ cdef class Options:
         return bool(self.raw.non_blocking)
 
 
-cdef uint64_t _worded(transaction) except? U64_MAX:
+cdef uint64_t _word_number(transaction) except? U64_MAX:
     return number(transaction, "a transaction with a decision word", DSM_DECISION_TRANSACTION_MAX)
 
 
@@ -124,17 +124,17 @@ cdef class DecisionWord:
 
     def open(self, transaction):
         """Start a transaction on the word. The previous one must be decided."""
-        dsm_logged_decision_open(&self.word, _worded(transaction))
+        dsm_logged_decision_open(&self.word, _word_number(transaction))
         self.transaction = transaction
 
     def read(self, transaction):
-        return OUTCOMES[dsm_logged_decision_read(&self.word, _worded(transaction))]
+        return OUTCOMES[dsm_logged_decision_read(&self.word, _word_number(transaction))]
 
     def decide(self, transaction, str wanted):
         """Try once to decide, and return the word's outcome, which may differ from `wanted`."""
         if wanted not in ("committed", "aborted"):
             raise UsageError(f"the decision must be 'committed' or 'aborted', not {wanted!r}")
-        held = dsm_logged_decision_decide(&self.word, _worded(transaction), _outcome(wanted))
+        held = dsm_logged_decision_decide(&self.word, _word_number(transaction), _outcome(wanted))
         return OUTCOMES[held]
 
 

@@ -51,7 +51,7 @@ cdef class MemberKey:
     cdef dict namespace
     cdef bint is_in_script
 
-    cdef inline bint holds(self) except -1:
+    cdef inline bint is_current(self) except -1:
         cdef PyObject *kind = <PyObject *>Py_TYPE(<PyObject *>self.member)
         found = self.namespace.get(self.name)
         return <PyObject *>found == kind and (not self.is_in_script
@@ -194,7 +194,7 @@ cdef object encode_other_key(object key, uint8_t *tag):
     cdef MemberKey known = <MemberKey>member_keys[member_slot(key)]
     found = None
     tag[0] = DSM_KEY_OTHER
-    if known is not None and known.member is key and known.holds():
+    if known is not None and known.member is key and known.is_current():
         return known.data
     if <PyObject *>kind == <PyObject *>uuid_class:
         found = uuid_key(key)

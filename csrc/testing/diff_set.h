@@ -6,10 +6,10 @@
  * caller's tombstone), because a missing item means "never seen". The winner follows the total
  * order of conflict.h, so every replica computes the same set.
  *
- * The interface is a pure iterator over at most DSM_REPAIR_REPLICAS_MAX lists.
+ * The interface is a pure iterator over at most DSM_DIFF_REPLICAS_MAX lists.
  */
-#ifndef DSM_TESTING_REPAIR_SET_H
-#define DSM_TESTING_REPAIR_SET_H
+#ifndef DSM_TESTING_DIFF_SET_H
+#define DSM_TESTING_DIFF_SET_H
 
 #include <stdbool.h>
 #include <stddef.h>
@@ -17,37 +17,37 @@
 
 #include "conflict.h"
 
-enum { DSM_REPAIR_REPLICAS_MAX = 8 };
+enum { DSM_DIFF_REPLICAS_MAX = 8 };
 
-typedef struct dsm_repair_item {
+typedef struct dsm_diff_item {
   uint64_t key_hash, key_check;
   dsm_conflict_version version;
-} dsm_repair_item;
+} dsm_diff_item;
 
-typedef struct dsm_repair_list {
-  const dsm_repair_item *items;
+typedef struct dsm_diff_list {
+  const dsm_diff_item *items;
   size_t count;
-} dsm_repair_list;
+} dsm_diff_list;
 
-typedef struct dsm_repair_move {
-  const dsm_repair_item *item;
+typedef struct dsm_diff_move {
+  const dsm_diff_item *item;
   uint32_t source;  /* the first replica that holds the winner */
   uint32_t targets; /* a bit per replica that needs it */
-} dsm_repair_move;
+} dsm_diff_move;
 
-typedef struct dsm_repair_set {
-  const dsm_repair_list *lists;
+typedef struct dsm_diff_set {
+  const dsm_diff_list *lists;
   uint32_t list_count;
   bool first_wins;
-  size_t next[DSM_REPAIR_REPLICAS_MAX];
-} dsm_repair_set;
+  size_t next[DSM_DIFF_REPLICAS_MAX];
+} dsm_diff_set;
 
-/* Returns DSM_USAGE for more than DSM_REPAIR_REPLICAS_MAX lists or an unsorted list. A custom
+/* Returns DSM_USAGE for more than DSM_DIFF_REPLICAS_MAX lists or an unsorted list. A custom
  * policy is also rejected, because it may return a version that no replica holds. */
-dsm_status dsm_repair_set_start(dsm_repair_set *set, const dsm_repair_list *lists,
-                                uint32_t list_count, dsm_conflict_policy policy);
+dsm_status dsm_diff_set_start(dsm_diff_set *set, const dsm_diff_list *lists, uint32_t list_count,
+                              dsm_conflict_policy policy);
 
 /* Returns the next key to transfer. False if there is none left. */
-bool dsm_repair_set_next(dsm_repair_set *set, dsm_repair_move *move);
+bool dsm_diff_set_next(dsm_diff_set *set, dsm_diff_move *move);
 
 #endif
