@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dsm_native.chaos import keys, levels, load
-from dsm_native.chaos.injuries import INJURIES, Victim
+from dsm_native.chaos.injectors import INJURIES, Victim
 from dsm_native.chaos.plan import QUIET_S, Plan, check_promise
 from dsm_native.chaos.report import Report
 from dsm_native.cluster import Cluster, attach
@@ -135,7 +135,7 @@ class _Trial:
             first_fault_at = time.monotonic_ns()
             victim = Victim(self.cluster, self.draw, clients.kill, len(self.cluster.nodes))
             try:
-                self._injure(victim, began + QUIET_S + self.plan.seconds)
+                self._inject_faults(victim, began + QUIET_S + self.plan.seconds)
             except KeyboardInterrupt:
                 self.report.interrupted = True
                 self.tell("interrupted: checking the operations recorded so far")
@@ -148,7 +148,7 @@ class _Trial:
         load.clear_up(self.cluster)
         return self.report
 
-    def _injure(self, victim: Victim, end: float) -> None:
+    def _inject_faults(self, victim: Victim, end: float) -> None:
         began = time.monotonic()
         rounds = 0
         while time.monotonic() < end and rounds != self.plan.rounds:
@@ -173,9 +173,9 @@ class _Trial:
         until = time.monotonic() + seconds
         while (left := until - time.monotonic()) > 0:
             time.sleep(min(left, POLL_S))
-            self._go_on(victim)
+            self._resume_paused(victim)
 
-    def _go_on(self, victim: Victim) -> None:
+    def _resume_paused(self, victim: Victim) -> None:
         if not victim.paused:
             return
         now = time.monotonic()

@@ -9,7 +9,7 @@ from dsm_native._base import stale_segments
 from dsm_native.cli.output import emit
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import ClusterExistsError
-from dsm_native.health.figures import size
+from dsm_native.health.stats import size
 
 
 def checkpoint(arguments: argparse.Namespace) -> int:

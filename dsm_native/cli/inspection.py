@@ -15,7 +15,7 @@ from dsm_native.cli.top import lock_lines, region_lines, resident_lines
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError, LayoutError
 from dsm_native.health.failures import Failure
-from dsm_native.health.figures import lifetime_text, size, state_text
+from dsm_native.health.stats import lifetime_text, size, state_text
 
 FAILURES_SHOWN = 8
 

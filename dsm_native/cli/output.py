@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from dsm_native._base.printable import escape_controls
-from dsm_native.health.figures import plain
+from dsm_native.health.stats import plain
 
 
 def emit(

@@ -12,7 +12,7 @@ from dsm_native._base.validation import check_seconds
 from dsm_native.cli.output import emit
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
-from dsm_native.health.figures import lag_text, pids_text, repairs_text, state_text
+from dsm_native.health.stats import lag_text, pids_text, repairs_text, state_text
 
 INTERVAL_S_MAX = 86_400.0
 LINES_MAX = 20  # the most lines about queues and locks

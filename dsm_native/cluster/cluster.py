@@ -307,7 +307,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         """
         from dsm_native._native.cluster.check import counters
         from dsm_native.cache.contents import cache_sizes
-        from dsm_native.health.figures import shared_by_name
+        from dsm_native.health.stats import shared_by_name
         from dsm_native.regions.replicated import ReplicatedRegion
 
         handle, regions = self._handle, self._all_regions()
@@ -434,7 +434,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
     def _repr_html_(self) -> str:
         import html  # imported on demand
 
-        from dsm_native.health.figures import size
+        from dsm_native.health.stats import size
 
         if self.closed:
             return html.escape(repr(self))

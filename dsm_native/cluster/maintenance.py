@@ -40,10 +40,10 @@ class Maintenance(Data, Nodes):
             LockTimeoutError: If a stopped process holds a stripe.
         """
         from dsm_native.arrays.array import check_array
-        from dsm_native.health.checking import check_objects, check_synchronisation
+        from dsm_native.health.checking import check_objects, check_primitives
 
         report = check_objects(self._handle, repair, self.recovery != "none")
-        report = report.joined(*check_synchronisation(self._handle, repair))
+        report = report.joined(*check_primitives(self._handle, repair))
         for name in self.arrays:
             report = report.joined(*check_array(self._handle, name, repair))
         return report

@@ -18,7 +18,7 @@ from dsm_native.cache.base import MAINTENANCE
 from dsm_native.cache.contents import BOUNDS, cache_names, lookup
 from dsm_native.cache.reads import read_totals
 from dsm_native.cache.settings import SizeLimit
-from dsm_native.health.figures import used_bytes
+from dsm_native.health.stats import used_bytes
 from dsm_native.tasks.scheduler import workload_of
 from dsm_native.tasks.workload import Progress, read_workloads
 

@@ -14,7 +14,7 @@ from typing import Any
 from dsm_native._base.printable import escape_markup
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.stream import Stream, line, outages_of
-from dsm_native.health.figures import (
+from dsm_native.health.stats import (
     lag_text,
     lifetime_text,
     pids_text,

@@ -7,7 +7,7 @@ import math
 from dsm_native._native.regions.mirror import MirrorReader
 from dsm_native.etcd.region import EtcdRegion
 from dsm_native.regions.region import Region
-from dsm_native.regions.stamped_wait import StampedWait
+from dsm_native.regions.timestamp_wait import StampedWait
 
 
 class NearRegion(MirrorReader, StampedWait, EtcdRegion):

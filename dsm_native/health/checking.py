@@ -38,7 +38,7 @@ def check_objects(handle: Handle, repair: bool, replaces_segments: bool) -> Chec
     return CheckReport(stripes, objects, value_bytes, problems, repaired, messages, repairs)
 
 
-def check_synchronisation(handle: Handle, repair: bool) -> tuple[int, int, list[str], list[str]]:
+def check_primitives(handle: Handle, repair: bool) -> tuple[int, int, list[str], list[str]]:
     """Verify synchronization primitives. Return (problems, repaired, messages, repairs)."""
     messages, repairs = check_named(handle, repair)
     return len(messages), len(repairs), messages, repairs

@@ -15,8 +15,8 @@ from dsm_native._native.cluster.members import report_kill, signal_node, watchin
 from dsm_native._native.cluster.nodes import node_table
 from dsm_native.exceptions import NodeLostError
 from dsm_native.health.detection import unpacked
-from dsm_native.nodes.ended import NOT_REPLACED, Ended
 from dsm_native.nodes.lifetimes import ensure_nodes
+from dsm_native.nodes.task_errors import NOT_REPLACED, Ended
 
 
 class Observer:

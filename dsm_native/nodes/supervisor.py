@@ -16,8 +16,8 @@ from dsm_native._native.cluster.members import report_exit, report_kill
 from dsm_native._native.cluster.nodes import node_state, worker_table
 from dsm_native._native.tasks.mailbox import Mailbox
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.ended import NOT_REPLACED, Ended
 from dsm_native.nodes.lifetimes import TEMPLATE
+from dsm_native.nodes.task_errors import NOT_REPLACED, Ended
 from dsm_native.nodes.workers import END_TIMEOUT_S, Worker
 
 ENDED_KEPT = 64

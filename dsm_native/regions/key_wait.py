@@ -2,7 +2,7 @@
 
 A writer wakes the waiters of the key's stripe (csrc/stripe/change_notify.h). Threads also check the
 key every 50 ms. Tasks and greenlets wait through their loop's listener. Replicated regions use the
-same checks and errors, but compare timestamps (stamped_wait.py).
+same checks and errors, but compare timestamps (timestamp_wait.py).
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ from dsm_native._native.replication.vector_clock import VectorClock, from_stamps
 from dsm_native.exceptions import ConflictError, KeyNotFoundError, StoreFullError, UsageError
 from dsm_native.regions.agreed_transaction import ConsensusTransaction
 from dsm_native.regions.region import Region
-from dsm_native.regions.stamped_wait import StampedWait
+from dsm_native.regions.timestamp_wait import StampedWait
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import signal_node
 from dsm_native._native.tasks.worker_channel import MapResults, Task, WorkerChannel
 from dsm_native.exceptions import NodeLostError
-from dsm_native.nodes.ended import interrupted, name_of_task
+from dsm_native.nodes.task_errors import interrupted, name_of_task
 from dsm_native.tasks.backlog import Backlog
 
 GRACE_S = 0.5  # between the interrupt and the kill

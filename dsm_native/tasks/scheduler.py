@@ -40,8 +40,8 @@ from dsm_native._native.tasks.worker_channel import (
     send_lone_task,
 )
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError
-from dsm_native.nodes.ended import given_up, lost
 from dsm_native.nodes.preparation import NodeEnvironment, Watch, current_environment
+from dsm_native.nodes.task_errors import given_up, lost
 from dsm_native.regions.region import Region
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.functions import Functions

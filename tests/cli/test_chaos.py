@@ -22,7 +22,7 @@ from processes import environment, eventually, run, segments_of
 
 import dsm_native as dsm
 from dsm_native import chaos
-from dsm_native.chaos import injuries, keys, levels, load, trial
+from dsm_native.chaos import injectors, keys, levels, load, trial
 from dsm_native.cli import main
 from dsm_native.testing import Recorder
 
@@ -42,8 +42,8 @@ RUNS = [
 
 def test_a_node_without_data_is_not_corrupted(name):
     with dsm.Cluster(nodes=1, name=name, stripes=64, faults=True) as cluster:
-        victim = injuries.Victim(cluster, random.Random(1), None, 1)
-        assert injuries.corrupt(victim) is None
+        victim = injectors.Victim(cluster, random.Random(1), None, 1)
+        assert injectors.corrupt(victim) is None
         assert not victim.is_damaged
 
 
@@ -81,7 +81,7 @@ def await_fault() -> None:
     eventually(lambda: journals("faults-*"), "a client reports a fault", 60)
 
 
-def lose_a_write(victim: injuries.Victim) -> str:
+def lose_a_write(victim: injectors.Victim) -> str:
     """Undo the writes of other clients, which the engine itself must never do."""
     region = victim.cluster.region(load.REGION)
     for number in range(8):
@@ -89,14 +89,14 @@ def lose_a_write(victim: injuries.Victim) -> str:
     return "took back writes"
 
 
-def steal(victim: injuries.Victim) -> str:
+def steal(victim: injectors.Victim) -> str:
     """Money from nowhere."""
     victim.cluster.region(load.ACCOUNTS).add(3, 100)
     await_fault()
     return "stole money"
 
 
-def answer_out_of_thin_air(victim: injuries.Victim) -> str:
+def answer_out_of_thin_air(victim: injectors.Victim) -> str:
     """Store a value that no client has written in a region of a weaker level."""
     level = victim.draw.choice(levels.LEVELS)
     region = victim.cluster.region(levels.region_name(level))
@@ -116,7 +116,7 @@ def answer_out_of_thin_air(victim: injuries.Victim) -> str:
 )
 @pytest.mark.usefixtures("_own_journals")
 def test_a_broken_promise_is_noticed(monkeypatch, kind, broken):
-    monkeypatch.setitem(injuries.INJURIES, kind, broken)
+    monkeypatch.setitem(injectors.INJURIES, kind, broken)
     monkeypatch.setattr(trial, "QUIET_S", 0.3)
     report = chaos.run(chaos.Plan(kinds=(kind,), seconds=1.0, seed=SEED, keys=8))
     assert not report.good
@@ -125,12 +125,12 @@ def test_a_broken_promise_is_noticed(monkeypatch, kind, broken):
 
 @pytest.mark.usefixtures("_own_journals")
 def test_a_client_that_fails_is_noticed(monkeypatch):
-    def fail(victim: injuries.Victim) -> str:
+    def fail(victim: injectors.Victim) -> str:
         victim.cluster.region(load.ACCOUNTS).delete(5)
         await_fault()
         return "closed an account"
 
-    monkeypatch.setitem(injuries.INJURIES, "kill", fail)
+    monkeypatch.setitem(injectors.INJURIES, "kill", fail)
     report = chaos.run(chaos.Plan(kinds=("kill",), seconds=60, rounds=1, seed=SEED))
     assert not report.good
 
@@ -160,7 +160,7 @@ def test_exit_status_reports_the_verdict(capsys, monkeypatch):
     told = capsys.readouterr().out
     assert "seed 7" in told
     assert "all promises kept" in told
-    monkeypatch.setitem(injuries.INJURIES, "kill", steal)
+    monkeypatch.setitem(injectors.INJURIES, "kill", steal)
     assert main(arguments) == 1
     assert "VIOLATION" in capsys.readouterr().out
 

@@ -26,7 +26,7 @@ from processes import environment
 from trace_invariants import INVARIANTS, check_trace
 
 import dsm_native as dsm
-from dsm_native.chaos import injuries
+from dsm_native.chaos import injectors
 from dsm_native.chaos.levels import (
     AGREED,
     LEVELS,
@@ -43,7 +43,7 @@ CLIENTS = Path(__file__).with_name("replica_clients.py")
 AT_ONCE = 3
 
 
-def stop(victim: injuries.Victim) -> None:
+def stop(victim: injectors.Victim) -> None:
     for node in victim.draw.sample(nodes := victim.alive(), min(1, len(nodes))):
         victim.cluster.faults.pause(node.id)
         time.sleep(victim.draw.random() * 0.4)
@@ -98,11 +98,11 @@ def one_run(name: str, folder: Path, level: str, draw: random.Random) -> int:
     """Return the number of operations that were checked."""
     with dsm.Cluster(nodes=3, name=name, stripes=64, faults=True) as cluster:
         region = open_level(cluster, level)
-        faults = {injuries.links: 80, injuries.kill: 12, stop: 4, injuries.remove: 2}
+        faults = {injectors.links: 80, injectors.kill: 12, stop: 4, injectors.remove: 2}
         if level in AGREED:
             faults[lambda _: region.readmit(60)] = 1
         with traced(region) as messages, clients(name, folder, level) as kill_client:
-            victim = injuries.Victim(cluster, draw, kill_client, 3)
+            victim = injectors.Victim(cluster, draw, kill_client, 3)
             for fault in draw.choices([*faults], [*faults.values()], k=ROUNDS):
                 time.sleep(draw.random() * 0.06)
                 with contextlib.suppress(dsm.NodeLostError):  # it has ended just before
@@ -146,9 +146,9 @@ def test_histories_hold_with_dropped_updates_and_long_partitions(name, tmp_path,
             region.at(0).update((f"filler {number}", draw.random()) for number in range(1200))
             cluster.links.heal()
 
-        faults = {drop: 10, outrun_the_log: 4, injuries.kill: 3}
+        faults = {drop: 10, outrun_the_log: 4, injectors.kill: 3}
         with clients(name, tmp_path, level) as kill_client:
-            victim = injuries.Victim(cluster, draw, kill_client, 3)
+            victim = injectors.Victim(cluster, draw, kill_client, 3)
             outrun_the_log(victim)
             for fault in draw.choices([*faults], [*faults.values()], k=max(ROUNDS // 12, 16)):
                 time.sleep(draw.random() * 0.04)
