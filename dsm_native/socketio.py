@@ -50,23 +50,8 @@ class _Link:
         channel._seek(channel._span()[1])
 
 
-def _report(manager: Any, error: DSMError) -> float:
-    """Log a failure of the listener, and return the seconds to pause before it continues."""
-    manager._get_logger().error("cannot receive events from other workers: %s", error)
-    return 0.0 if isinstance(error, MessagesLostError) else _RETRY_S
-
-
-class Manager(socketio.PubSubManager):  # type: ignore[misc]
-    """A client manager for `socketio.Server` and Flask-SocketIO.
-
-    Args:
-        cluster: The name of the cluster.
-        channel: Separates several applications in one cluster.
-        write_only: Whether the manager only emits, as in a process without a server.
-        logger: The logger. Defaults to that of the server.
-        history: The number of events by which a worker may fall behind before it misses some.
-        **options: Keywords of `dsm_native.open`.
-    """
+class _LinkedManager:
+    """The setup of both managers. It must precede python-socketio's class among their bases."""
 
     name = "dsm_native"
 
@@ -80,13 +65,32 @@ class Manager(socketio.PubSubManager):  # type: ignore[misc]
         history: Count = 10_000,
         **options: Any,
     ) -> None:
-        super().__init__(channel=channel, write_only=write_only, logger=logger)
+        super().__init__(channel=channel, write_only=write_only, logger=logger)  # type: ignore[call-arg]
         self._link = _Link(cluster, channel, history, options)
 
     def initialize(self) -> None:
         """Start listening. The server calls this before it accepts its first client."""
         self._link.skip_to_end()
-        super().initialize()
+        super().initialize()  # type: ignore[misc]
+
+
+def _report(manager: Any, error: DSMError) -> float:
+    """Log a failure of the listener, and return the seconds to pause before it continues."""
+    manager._get_logger().error("cannot receive events from other workers: %s", error)
+    return 0.0 if isinstance(error, MessagesLostError) else _RETRY_S
+
+
+class Manager(_LinkedManager, socketio.PubSubManager):  # type: ignore[misc]
+    """A client manager for `socketio.Server` and Flask-SocketIO.
+
+    Args:
+        cluster: The name of the cluster.
+        channel: Separates several applications in one cluster.
+        write_only: Whether the manager only emits, as in a process without a server.
+        logger: The logger. Defaults to that of the server.
+        history: The number of events by which a worker may fall behind before it misses some.
+        **options: Keywords of `dsm_native.open`.
+    """
 
     def _publish(self, data: dict[str, Any]) -> None:
         self._link.open().put(data)
@@ -101,7 +105,7 @@ class Manager(socketio.PubSubManager):  # type: ignore[misc]
                 self.server.sleep(_report(self, error))
 
 
-class AsyncManager(AsyncPubSubManager):  # type: ignore[misc]
+class AsyncManager(_LinkedManager, AsyncPubSubManager):  # type: ignore[misc]
     """A client manager for `socketio.AsyncServer`.
 
     Args:
@@ -112,26 +116,6 @@ class AsyncManager(AsyncPubSubManager):  # type: ignore[misc]
         history: The number of events by which a worker may fall behind before it misses some.
         **options: Keywords of `dsm_native.open`.
     """
-
-    name = "dsm_native"
-
-    def __init__(
-        self,
-        cluster: str = "socketio",
-        channel: str = "socketio",
-        write_only: bool = False,
-        logger: Any = None,
-        *,
-        history: Count = 10_000,
-        **options: Any,
-    ) -> None:
-        super().__init__(channel=channel, write_only=write_only, logger=logger)
-        self._link = _Link(cluster, channel, history, options)
-
-    def initialize(self) -> None:
-        """Start listening. The server calls this before it accepts its first client."""
-        self._link.skip_to_end()
-        super().initialize()
 
     async def _publish(self, data: dict[str, Any]) -> None:
         self._link.open().put(data)
