@@ -34,7 +34,6 @@ class Entry:
     @property
     def value(self) -> Any: ...
 
-@disjoint_base
 class CacheCore:
     _hits: int
     _misses: int
