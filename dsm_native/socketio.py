@@ -65,7 +65,9 @@ class _LinkedManager:
         history: Count = 10_000,
         **options: Any,
     ) -> None:
-        super().__init__(channel=channel, write_only=write_only, logger=logger)  # type: ignore[call-arg]
+        super().__init__(  # type: ignore[call-arg]
+            channel=channel, write_only=write_only, logger=logger
+        )
         self._link = _Link(cluster, channel, history, options)
 
     def initialize(self) -> None:
