@@ -19,6 +19,7 @@ from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._native.regions.mapping_arguments import iterate_pairs
 from dsm_native._native.regions.prefixes import Prefix
+from dsm_native._native.regions.reader import adopt_native_methods
 from dsm_native._native.values.codec import copy_as_stored
 from dsm_native._typing import defer_imports
 from dsm_native.cache.base import CacheBase
@@ -731,3 +732,6 @@ class Cache(CacheBase, Region[Key, Value]):
 def reattach_cache(cluster: str, name: str, settings: dict[str, Any]) -> Any:
     """Open a cache from its pickle. Checkpoints contain the path of this function."""
     return attached.keep(attached.reattach(cluster)).cache(name, **settings)
+
+
+adopt_native_methods(Cache, "get", "put", "add")
