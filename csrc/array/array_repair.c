@@ -61,7 +61,7 @@ static void repair_header(const repair *self) {
 
 /* Marks the primary as untrusted, so that no process publishes from it. A truncated file is
  * regrown. Returns DSM_OS if a local failure prevents this. */
-static dsm_status doubt(repair *self) {
+static dsm_status distrust_primary(repair *self) {
   char name[DSM_ARRAY_SEGMENT_NAME_BYTES];
   dsm_os_segment *segment = &self->old.segments[0], part = {.handle = -1};
   dsm_array_segment_name(name, self->call->space, self->old.number, 0);
@@ -89,7 +89,7 @@ static dsm_status check_primary(repair *self) {
     repair_header(self);
     array->lost &= ~1u;
   } else if (lost || zero > 0 || (unsound > 2 && unsound > array->geometry.tile_count / 2)) {
-    DSM_TRY(doubt(self));
+    DSM_TRY(distrust_primary(self));
   }
   there = array->segments[0].base != NULL;
   self->holds = !(array->lost & 1) || (there && dsm_array_words_valid(array));

@@ -436,8 +436,8 @@ static dsm_status place_locked(dsm_call *call, const locked *self, dsm_placement
 }
 
 /* Whether the ticket already has the queue and weight that the placement asks for. */
-static bool suits(const dsm_space *space, const dsm_cache *cache, const dsm_ticket_shm *ticket,
-                  const dsm_placement *placement) {
+static bool matches_placement(const dsm_space *space, const dsm_cache *cache,
+                              const dsm_ticket_shm *ticket, const dsm_placement *placement) {
   dsm_queue from = dsm_ticket_queue(ticket);
   uint64_t weight = weight_in(placement->queue, dsm_cache_bound(space, cache), placement->bytes);
   return from == destination(from, placement->queue, false) && from != DSM_QUEUE_RETRY &&
@@ -448,7 +448,8 @@ static bool suits(const dsm_space *space, const dsm_cache *cache, const dsm_tick
 static void recycle(const dsm_space *space, dsm_cache *cache, dsm_placement *placement) {
   dsm_ticket_shm *ticket = dsm_ticket(space, cache, placement->spare);
   uint64_t reserved = DSM_TICKET_RESERVED;
-  if (dsm_ticket_queue(ticket) != DSM_QUEUE_SMALL || !suits(space, cache, ticket, placement) ||
+  if (dsm_ticket_queue(ticket) != DSM_QUEUE_SMALL ||
+      !matches_placement(space, cache, ticket, placement) ||
       !dsm_cas_acq_rel_u64(&ticket->hash, &reserved, placement->hash))
     return;
   DSM_CRASH_POINT("ticket.recycled");
@@ -466,7 +467,7 @@ dsm_status dsm_ticket_place(dsm_call *call, dsm_cache *cache, dsm_placement *pla
   if (!placement->ticket && placement->spare && ghost == DSM_QUEUE_FREE)
     recycle(space, cache, placement);
   dsm_ticket_shm *ticket = dsm_ticket(space, cache, placement->ticket);
-  if (placement->ticket && suits(space, cache, ticket, placement)) {
+  if (placement->ticket && matches_placement(space, cache, ticket, placement)) {
     dsm_store_relaxed_u32(&ticket->bytes, dsm_size_pack(placement->bytes));
     return DSM_OK;
   }

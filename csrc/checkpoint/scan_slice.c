@@ -206,8 +206,8 @@ static dsm_status find_table(dsm_call *call, dsm_checkpoint_scan *scan, const ds
 }
 
 /* The object of an upcoming slot, or NULL. */
-static const dsm_object_shm *coming(const dsm_space *space, unsigned node, const dsm_table *table,
-                                    uint32_t at) {
+static const dsm_object_shm *upcoming_object(const dsm_space *space, unsigned node,
+                                             const dsm_table *table, uint32_t at) {
   if (at >= table->capacity) return NULL;
   uint64_t slot = dsm_load_relaxed_u64(&table->slots[at]);
   if (slot <= DSM_SLOT_TOMBSTONE || !dsm_offset_fits(space, dsm_slot_offset(slot))) return NULL;
@@ -217,7 +217,7 @@ static const dsm_object_shm *coming(const dsm_space *space, unsigned node, const
 static void ask_for_group(const dsm_space *space, unsigned node, const dsm_table *table,
                           uint32_t at) {
   for (uint32_t end = at + AHEAD_GROUP; at < end; at++) {
-    const dsm_object_shm *object = coming(space, node, table, at);
+    const dsm_object_shm *object = upcoming_object(space, node, table, at);
     if (object) __builtin_prefetch(object);
   }
 }
@@ -225,7 +225,7 @@ static void ask_for_group(const dsm_space *space, unsigned node, const dsm_table
 /* The unverified length is used only for prefetching, which cannot fault. */
 static void prefetch_object(const dsm_space *space, unsigned node, const dsm_table *table,
                             uint32_t at) {
-  const dsm_object_shm *object = coming(space, node, table, at);
+  const dsm_object_shm *object = upcoming_object(space, node, table, at);
   if (!object) return;
   dsm_header header;
   dsm_header_read(object, &header);

@@ -46,7 +46,7 @@ static void end_cluster(dsm_background_worker *self) {
 }
 
 /* Whether this node must end a cluster that has been unused for long enough. */
-static bool over(const dsm_background_worker *self) {
+static bool lifetime_expired(const dsm_background_worker *self) {
   return self->node >= 0 && dsm_load_relaxed_u32(&self->orphaned) == 0 &&
          dsm_load_acquire_u32(&self->serving) && dsm_lifetime_over(self->cluster);
 }
@@ -109,7 +109,7 @@ static void run(void *argument) {
       uint64_t dead = dsm_exchange_acq_rel_u64(&self->dead[word], 0);
       for (; dead; dead &= dead - 1) reap(self, word * 64 + (uint32_t)__builtin_ctzll(dead));
     }
-    if (orphan(self) || over(self)) end_cluster(self);
+    if (orphan(self) || lifetime_expired(self)) end_cluster(self);
     dsm_call call = dsm_call_make(&self->cluster->space, 0);
     dsm_nodes_catch_up(&call);
     if (!last && self->node >= 0) dsm_fill_checksum_node(&call, (unsigned)self->node);
@@ -147,7 +147,7 @@ void dsm_background_worker_tick(dsm_background_worker *worker, bool serves) {
   bool unhashed = worker->node >= 0 && dsm_fill_checksum_due(space, (unsigned)worker->node);
   bool behind = !dsm_space_current(space, dsm_space_epoch(space));
   dsm_store_release_u32(&worker->serving, serves);
-  if (dead || unhashed || behind || orphan(worker) || over(worker) ||
+  if (dead || unhashed || behind || orphan(worker) || lifetime_expired(worker) ||
       (serves && (dsm_balance_due(space) || sweep_due(worker))))
     dsm_background_ring(&worker->background);
 }

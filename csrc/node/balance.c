@@ -91,7 +91,7 @@ dsm_status dsm_balance_first_routes(const dsm_space *space) {
 }
 
 /* Returns a draining or leaving node, or DSM_NODES_MAX. */
-static unsigned parting_node(dsm_call *call, dsm_node_state *state) {
+static unsigned departing_node(dsm_call *call, dsm_node_state *state) {
   for (unsigned node = 0; node < DSM_NODES_MAX; node++) {
     dsm_node_entry entry;
     if (dsm_nodes_read(call, node, &entry) != DSM_OK) continue;
@@ -106,7 +106,7 @@ bool dsm_balance_due(const dsm_space *space) {
   dsm_call call = dsm_call_make(mine, 0);
   dsm_node_state state;
   return dsm_load_relaxed_u64(&dsm_space_balance(space)->done) != dsm_nodes_epoch(space) ||
-         parting_node(&call, &state) < DSM_NODES_MAX;
+         departing_node(&call, &state) < DSM_NODES_MAX;
 }
 
 /* Reports completion once, and only after a reported start. Plans that move nothing are not
@@ -155,7 +155,7 @@ static bool same_nodes(const dsm_route *left, const dsm_route *right) {
 }
 
 /* Whether a node that is up has leftovers. Those of a draining node disappear with it. */
-static bool untidy(dsm_call *call, uint32_t stripe) {
+static bool has_leftovers(dsm_call *call, uint32_t stripe) {
   for (uint64_t left = dsm_leftovers_read(call->space, stripe); left; left &= left - 1) {
     dsm_node_entry entry;
     if (dsm_nodes_read(call, (unsigned)__builtin_ctzll(left), &entry) == DSM_OK &&
@@ -173,7 +173,7 @@ static bool wants_work(dsm_call *call, uint32_t stripe, dsm_route *target) {
     return false;
   }
   return !read_route(call->space, stripe, &now) || !same_nodes(&now, target) ||
-         untidy(call, stripe);
+         has_leftovers(call, stripe);
 }
 
 static void note_blocked(dsm_call *call, dsm_balancer *self, uint32_t stripe, dsm_status status) {
@@ -208,7 +208,7 @@ static void begin_walk(dsm_balancer *self, uint64_t epoch) {
 }
 
 /* Continues the move of the current stripe. */
-static uint32_t move_on(dsm_call *call, dsm_balancer *self) {
+static uint32_t continue_move(dsm_call *call, dsm_balancer *self) {
   dsm_balance_shm *journal = dsm_space_balance(call->space);
   uint64_t bytes = self->move.bytes, objects = self->move.objects;
   bool done, before = self->move.published;
@@ -246,22 +246,22 @@ static uint32_t end_walk(dsm_call *call, dsm_balancer *self) {
 }
 
 static uint32_t walk(dsm_call *call, dsm_balancer *self) {
-  if (self->moving) return move_on(call, self);
+  if (self->moving) return continue_move(call, self);
   for (; self->next < call->space->stripe_count; self->next++) {
     dsm_route target;
     if (!wants_work(call, self->next, &target)) continue;
     dsm_move_begin(&self->move, self->next++, target.nodes, target.count, 0);
     self->moving = true;
-    return move_on(call, self);
+    return continue_move(call, self);
   }
   return end_walk(call, self);
 }
 
 /* All stripes are in place, so draining nodes may leave, and nodes that have left may be
  * removed. */
-static uint32_t part(dsm_call *call, dsm_balancer *self) {
+static uint32_t remove_drained(dsm_call *call, dsm_balancer *self) {
   dsm_node_state state;
-  unsigned node = parting_node(call, &state);
+  unsigned node = departing_node(call, &state);
   if (node == DSM_NODES_MAX) return DSM_BALANCE_IDLE;
   dsm_status status =
       state == DSM_NODE_DRAINING ? dsm_node_leave(call, node) : dsm_node_remove(call, node);
@@ -280,7 +280,7 @@ static uint32_t part(dsm_call *call, dsm_balancer *self) {
 static uint32_t step(dsm_call *call, dsm_balancer *self) {
   dsm_balance_shm *journal = dsm_space_balance(call->space);
   uint64_t epoch = dsm_nodes_epoch(call->space);
-  if (dsm_load_acquire_u64(&journal->done) == epoch) return part(call, self);
+  if (dsm_load_acquire_u64(&journal->done) == epoch) return remove_drained(call, self);
   dsm_nodes_catch_up(call);
   if (dsm_load_acquire_u64(&journal->planned) != epoch) {
     if (plan(call, epoch) != DSM_OK) return BLOCKED_US;

@@ -72,7 +72,7 @@ static dsm_status join(dsm_call *call, dsm_participant_kind kind, int node, uint
 }
 
 /* Does the takeover of each node's segment, because no node process exists to do it. */
-static void take_up(dsm_call *call) {
+static void take_over_all_nodes(dsm_call *call) {
   dsm_space *space = call->space;
   dsm_registry_retire_dead(call);
   for (uint32_t node = 0; node < space->node_count; node++)
@@ -129,7 +129,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   DSM_TRY(join(call, kind, node, &participant));
   call->space->participant = participant;
   if (node >= 0) dsm_user_tend(call->space); /* a node switches before it runs a task */
-  if (alone && dsm_spawner_due(call->space)) take_up(call);
+  if (alone && dsm_spawner_due(call->space)) take_over_all_nodes(call);
   if (node == DSM_CLIENT) dsm_lifetime_begin(cluster, alone);
   return DSM_OK;
 }

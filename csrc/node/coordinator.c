@@ -42,7 +42,7 @@ bool dsm_node_coordinator_serves(const dsm_space *space, const dsm_liveness *liv
 }
 
 /* A heartbeat this recent is unambiguous, so all observers will agree. */
-static bool heard(const dsm_space *space, const dsm_participant_shm *slot) {
+static bool has_recent_heartbeat(const dsm_space *space, const dsm_participant_shm *slot) {
   uint64_t heartbeat_ns = dsm_load_relaxed_u64(&slot->heartbeat_ns), now_ns = dsm_os_monotonic_ns();
   return now_ns < heartbeat_ns + space->config.detection.heartbeat_ms * 2000000ull;
 }
@@ -54,7 +54,7 @@ void dsm_node_coordinator_hear(dsm_call *call) {
     const dsm_participant_shm *slot = dsm_space_participant(space, i);
     uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
     if (dsm_load_acquire_u32(&slot->kind) == DSM_PARTICIPANT_NODE &&
-        dsm_report_suspected(space, i, incarnation) && heard(space, slot))
+        dsm_report_suspected(space, i, incarnation) && has_recent_heartbeat(space, slot))
       dsm_report_suspicion(call, i, incarnation, false);
   }
 }

@@ -131,7 +131,7 @@ static void tidy(dsm_follower *self) {
 }
 
 /* Whether a write arrives within the time that sleeping and waking would take. */
-static bool writers_go_on(dsm_follower *self) {
+static bool write_arrives_soon(dsm_follower *self) {
   for (int round = 0; round < SPIN_ROUNDS; round++) {
     const dsm_group *group = &self->groups[(uint32_t)round % self->count].group;
     dsm_call call = dsm_call_make(&self->cluster->space, 0);
@@ -158,7 +158,7 @@ static void run(void *argument) {
     if (applied) continue;
     tidy(self);
     if (repaired) continue;
-    if (was_busy && wait_us == SLEEP_US && writers_go_on(self)) continue;
+    if (was_busy && wait_us == SLEEP_US && write_arrives_soon(self)) continue;
     dsm_followers_rest(space);
     wait_us = self->count ? SLEEP_US : IDLE_SLEEP_US;
     if (repair_us < wait_us) wait_us = repair_us;

@@ -85,8 +85,8 @@ static peer *peer_of(dsm_liveness *self, const dsm_participant_shm *slot, uint32
 
 /* The fast path: the peer was alive and has a recent heartbeat. It touches one cache line of the
  * slot and one local word. The detector receives the latest heartbeat when it is next consulted. */
-static bool well(const dsm_liveness *self, const dsm_participant_shm *slot, uint32_t participant,
-                 uint64_t now_ns) {
+static bool is_recently_alive(const dsm_liveness *self, const dsm_participant_shm *slot,
+                              uint32_t participant, uint64_t now_ns) {
   uint32_t incarnation = dsm_load_relaxed_u32(&slot->incarnation);
   return self->calm[participant] == incarnation && incarnation != 0 && !self->accrues &&
          now_ns < dsm_load_relaxed_u64(&slot->heartbeat_ns) + self->timeout_ns;
@@ -107,7 +107,8 @@ void dsm_liveness_evaluate(dsm_liveness *liveness, const dsm_space *space, uint6
   uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
   for (uint32_t i = 0; i < PEERS && i < high; i++) {
     const dsm_participant_shm *slot = dsm_space_participant(space, i);
-    if (i == space->participant || (!stall_us && well(liveness, slot, i, now_ns))) continue;
+    if (i == space->participant || (!stall_us && is_recently_alive(liveness, slot, i, now_ns)))
+      continue;
     peer *found = peer_of(liveness, slot, i, now_us);
     liveness->calm[i] = 0;
     if (!found) continue;

@@ -36,14 +36,14 @@ struct dsm_service {
   dsm_watch watch;
 };
 
-static dsm_call brief(const struct dsm_service *self) {
+static dsm_call short_call(const struct dsm_service *self) {
   return dsm_call_make(&self->cluster->space, POST_WAIT_MS);
 }
 
 static void handle_death(void *context, uint32_t participant, uint32_t incarnation,
                          dsm_ending ending, uint64_t noticed_ns) {
   struct dsm_service *self = context;
-  dsm_call call = brief(self);
+  dsm_call call = short_call(self);
   /* If the ring is busy, the background worker records the event. */
   dsm_report_death(&call, participant, incarnation, noticed_ns);
   DSM_CRASH_POINT("service.reported");
@@ -66,7 +66,7 @@ static void run_applier(struct dsm_service *self, bool serves) {
 
 static void check_peers(struct dsm_service *self, uint64_t now_ns) {
   dsm_space *space = &self->cluster->space;
-  dsm_call call = brief(self);
+  dsm_call call = short_call(self);
   self->check_at_ns = now_ns + self->period_ns;
   dsm_header_guard_check(&self->cluster->guard, space);
   dsm_user_tend(space);
@@ -86,7 +86,7 @@ static void replace(struct dsm_service *self, uint64_t now_ns) {
   if (self->node < 0 || !dsm_cluster_running(self->cluster) ||
       !dsm_node_coordinator_serves(space, self->liveness))
     return;
-  dsm_call call = brief(self);
+  dsm_call call = short_call(self);
   dsm_spawner_replace(&call, self->cluster, now_ns);
 }
 

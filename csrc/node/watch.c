@@ -35,13 +35,13 @@ static void forget(dsm_watch *watch, int *descriptor) {
   *descriptor = -1;
 }
 
-static void let_go(dsm_watch *watch, uint32_t participant) {
+static void unwatch(dsm_watch *watch, uint32_t participant) {
   forget(watch, &watch->participants[participant].descriptor);
   for (unsigned i = 0; i < 2; i++) forget(watch, &watch->participants[participant].threads[i]);
 }
 
 void dsm_watch_close(dsm_watch *watch) {
-  for (uint32_t i = 0; i < watch->used && watch->poller >= 0; i++) let_go(watch, i);
+  for (uint32_t i = 0; i < watch->used && watch->poller >= 0; i++) unwatch(watch, i);
   dsm_os_close(watch->poller);
   dsm_os_close(watch->wakeup);
   dsm_os_close(watch->stop);
@@ -97,7 +97,7 @@ void dsm_watch_refresh(dsm_watch *watch, const dsm_space *space, dsm_watch_death
         i != space->participant && kind != DSM_PARTICIPANT_FREE && kind != DSM_PARTICIPANT_DEAD;
     bool known = entry->descriptor >= 0 || entry->over;
     if (!known || !wanted || entry->incarnation != incarnation) {
-      if (known) let_go(watch, i);
+      if (known) unwatch(watch, i);
       *entry = (dsm_watched){.descriptor = -1, .threads = {-1, -1}, .incarnation = incarnation};
       if (wanted) begin(watch, slot, i, polled);
       if (entry->over) on_death(context, i, incarnation, DSM_ENDING_OVER, dsm_os_monotonic_ns());
@@ -132,7 +132,7 @@ bool dsm_watch_wait(dsm_watch *watch, const dsm_space *space, uint32_t wait_ms,
     if (tag >= THREADS_TAG) handle_thread(watch, space, tag, on_death, context, noticed_ns);
     if (tag >= DSM_PARTICIPANTS_MAX) continue;
     watch->participants[tag].over = true;
-    let_go(watch, tag);
+    unwatch(watch, tag);
     on_death(context, tag, watch->participants[tag].incarnation, DSM_ENDING_OVER, noticed_ns);
   }
   return !stop;

@@ -165,7 +165,7 @@ dsm_status dsm_os_segment_link(const dsm_os_segment *segment, const char *name) 
 }
 
 /* Maps errno to the reason why another process's files cannot be accessed. */
-static dsm_status unseen(void) {
+static dsm_status access_failure(void) {
   if (errno == ENOENT || errno == ESRCH) return DSM_NOT_FOUND;
   return errno == EACCES || errno == EPERM ? DSM_NOT_OWNER : DSM_OS;
 }
@@ -174,7 +174,7 @@ static dsm_status unseen(void) {
 static dsm_status borrow_descriptor(const char *path, dsm_os_segment *out) {
   struct stat info;
   int descriptor = open(path, O_RDWR | O_CLOEXEC);
-  if (descriptor < 0) return unseen();
+  if (descriptor < 0) return access_failure();
   dsm_status status = DSM_OS;
   if (lock_shared(descriptor) == 0 && fstat(descriptor, &info) == 0)
     status = info.st_size < (off_t)DSM_PAGE_BYTES
@@ -190,7 +190,7 @@ dsm_status dsm_os_segment_borrow(const char *name, const dsm_os_process *process
   snprintf(folder, sizeof folder, "/proc/%u/fd", process->pid);
   snprintf(wanted, sizeof wanted, SHM_FOLDER "%s (deleted)", name);
   DIR *entries = opendir(folder);
-  if (!entries) return unseen();
+  if (!entries) return access_failure();
   dsm_status status = DSM_NOT_FOUND;
   const struct dirent *entry;
   while (status == DSM_NOT_FOUND && (errno = 0, entry = readdir(entries))) {
@@ -200,7 +200,7 @@ dsm_status dsm_os_segment_borrow(const char *name, const dsm_os_process *process
     target[length] = 0;
     if (strcmp(target, wanted) == 0 && nth-- == 0) status = borrow_descriptor(path, out);
   }
-  if (status == DSM_NOT_FOUND && errno) status = unseen();
+  if (status == DSM_NOT_FOUND && errno) status = access_failure();
   closedir(entries);
   return status;
 }

@@ -75,7 +75,8 @@ static dsm_status take_objects(dsm_call *call, const dsm_group *group, uint32_t 
 }
 
 /* A lost object may come from a lagging replica. Replaying the logs supplies the later changes. */
-static dsm_status make_up(dsm_call *call, const dsm_group *group, uint32_t *sources, unsigned to) {
+static dsm_status resynchronize(dsm_call *call, const dsm_group *group, uint32_t *sources,
+                                unsigned to) {
   uint64_t slowest[DSM_GROUP_SIZE_MAX];
   unsigned who;
   for (unsigned log = 0; log < group->log_count; log++)
@@ -95,7 +96,7 @@ static dsm_status join_sources(dsm_call *call, const dsm_group *group, unsigned 
       return dsm_fail(call, DSM_RETRY, "the other replicas are still changing", -1, -1, replica, 0);
     for (unsigned from = 0; from < group->replica_count; from++)
       if (sources >> from & 1) DSM_TRY(copy_positions(call, group, from, replica));
-    DSM_TRY(make_up(call, group, &sources, replica));
+    DSM_TRY(resynchronize(call, group, &sources, replica));
     DSM_CRASH_POINT("join.moved");
     dsm_follow all = DSM_FOLLOW_ALL;
     all.any_link = true;

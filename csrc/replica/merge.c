@@ -23,7 +23,7 @@ bool dsm_present_sums(const dsm_present *object, dsm_sums_shm *out) {
 }
 
 /* The user's value inside an object, without sums and timestamp. */
-static dsm_part proper(const dsm_present *object, bool counted) {
+static dsm_part user_value(const dsm_present *object, bool counted) {
   return (dsm_part){object->bytes, object->length - TRAILER - (counted ? sizeof(dsm_sums_shm) : 0)};
 }
 
@@ -138,7 +138,7 @@ static bool count(dsm_op *record, const dsm_present *old, dsm_merged *out) {
   bool had = dsm_present_sums(old, sums), changed = false;
   bool knows = record->flags & DSM_OP_COUNTED, adds = record->operation == DSM_OP_ADD;
   if (!had) begin_sums(old, sums);
-  if (old) out->parts[0] = proper(old, had);
+  if (old) out->parts[0] = user_value(old, had);
   for (unsigned i = 0; knows && i < DSM_GROUP_SIZE_MAX; i++)
     changed |= learn_sum(sums, i, record->sums[i], record->seen[i]);
   if (!adds && record->stamp > sums->base_stamp) {
@@ -315,9 +315,9 @@ static bool join_sums(const dsm_present *theirs, const dsm_present *old, dsm_mer
   for (unsigned i = 0; i < DSM_GROUP_SIZE_MAX; i++)
     changed |= learn_sum(sums, i, other.sums[i], other.as_of[i]);
   if (newer)
-    out->parts[0] = proper(theirs, others);
+    out->parts[0] = user_value(theirs, others);
   else if (old)
-    out->parts[0] = proper(old, had);
+    out->parts[0] = user_value(old, had);
   return changed &&
          finish_sums(out, out->parts, 1, later(dsm_present_stamp(theirs), dsm_present_stamp(old)));
 }
@@ -331,6 +331,6 @@ bool dsm_merge_object(const dsm_group *group, const dsm_present *theirs, const d
   if (dsm_present_sums(theirs, &sums) || dsm_present_sums(old, &sums))
     return join_sums(theirs, old, out);
   if (dsm_present_stamp(old) >= dsm_present_stamp(theirs)) return false;
-  out->parts[0] = proper(theirs, false);
+  out->parts[0] = user_value(theirs, false);
   return finish(out, out->parts, 1, theirs->codec, false, dsm_present_stamp(theirs));
 }
