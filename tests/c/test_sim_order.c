@@ -1,5 +1,6 @@
 /* Checks the order in which a put becomes visible, after each of its stores.
  *
+ * I  a slot names the new object only after that object has its version
  * I  the primary has the new object only after every backup has it (I-3)
  * I  a replica frees the old object only after its generation is incremented, so that a reader of
  *    the reused memory fails validation
@@ -18,6 +19,7 @@ enum { KEY = 1, NEIGHBOURS = 9 };
 
 typedef struct replica {
   dsm_found old;
+  unsigned node;
   const dsm_atomic_u64 *gen, *old_version;
   uint64_t gen_before;
 } replica;
@@ -35,6 +37,11 @@ static bool published(const replica *of) {
   return dsm_load_relaxed_u64(of->old.slot) != of->old.slot_word;
 }
 
+static bool slot_names_a_version(const replica *of) {
+  uint64_t offset = dsm_slot_offset(dsm_load_relaxed_u64(of->old.slot));
+  return dsm_load_relaxed_u64(&dsm_object_at(self.call.space, of->node, offset)->version) != 0;
+}
+
 static bool ended(const replica *of) {
   return dsm_load_relaxed_u64(of->old_version) == 0;
 }
@@ -43,6 +50,7 @@ static void after_store(const char *point) {
   if (strcmp(point, "intent.effect") != 0) return;
   stores_seen++;
   for (uint32_t i = 0; i < replica_count; i++) {
+    CHECK(slot_names_a_version(&replicas[i]));
     CHECK(!published(&replicas[0]) || published(&replicas[i]));
     CHECK(!raised(&replicas[0]) || raised(&replicas[i]));
     CHECK(!ended(&replicas[i]) || raised(&replicas[i]));
@@ -65,6 +73,7 @@ static void inspect(void) {
     replica *of = &replicas[i];
     CHECK_EQUAL(dsm_table_find(&self.call, route.nodes[i], stripe, &name.key, &of->old), DSM_OK);
     fixture_require(of->old.offset != 0, "the key is there");
+    of->node = route.nodes[i];
     of->gen = &dsm_space_stripe_copy(space, route.nodes[i], stripe)->gen;
     of->gen_before = dsm_load_relaxed_u64(of->gen);
     of->old_version = &dsm_object_at(space, route.nodes[i], of->old.offset)->version;
