@@ -128,12 +128,13 @@ print("ready\"""",
         said(owner, "ready")
         owner.kill()
         owner.wait(20)
-    with dsm.attach(name) as cluster:
-        cluster.faults.kill(1)
-        eventually(lambda: serving(cluster, 1, 2), "node 1 serves again")
-        cluster._handle.stop()
-        kill_nodes(name)  # node 0 still holds its interpreter
-        cluster._handle.unlink()
+        # Leaving the outer block waits for the end of the output, which the busy node holds open.
+        with dsm.attach(name) as cluster:
+            cluster.faults.kill(1)
+            eventually(lambda: serving(cluster, 1, 2), "node 1 serves again")
+            cluster._handle.stop()
+            kill_nodes(name)  # node 0 still holds its interpreter
+            cluster._handle.unlink()
     gone(name)
 
 
