@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import resource
@@ -37,6 +38,10 @@ def pytest_configure(config: pytest.Config) -> None:
     # A shell's background job ignores SIGINT, but the tests of Ctrl-C need the usual handler.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # or each collection in a test would scan all imported libraries and test items
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

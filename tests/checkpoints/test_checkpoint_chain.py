@@ -6,6 +6,8 @@ import shutil
 import tempfile
 
 import numpy as np
+import pytest
+from campaigns import length
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -100,8 +102,8 @@ class Chains(RuleBasedStateMachine):
         assert numbers == list(range(1, len(numbers) + 1))
 
 
-TestChains = Chains.TestCase
+TestChains = pytest.mark.long(Chains.TestCase)
 TestChains.settings = settings(
-    max_examples=12, stateful_step_count=25, deadline=None,
+    max_examples=length(5, 40), stateful_step_count=25, deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
 )  # fmt: skip

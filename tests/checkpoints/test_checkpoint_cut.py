@@ -9,6 +9,7 @@ import time
 
 import numpy as np
 import pytest
+from campaigns import length
 from processes import eventually
 
 import dsm_native as dsm
@@ -96,6 +97,7 @@ def test_every_checkpoint_is_a_consistent_snapshot(writers, tmp_path):
         assert_an_instant(file)
 
 
+@pytest.mark.long
 def test_snapshot_is_consistent_while_writers_are_killed(name):
     """Transfers whose process is killed at random, while checkpoints are taken in a row."""
     with dsm.Cluster(nodes=2, stripes=32, name=name) as cluster:
@@ -103,7 +105,7 @@ def test_snapshot_is_consistent_while_writers_are_killed(name):
         for account in range(ACCOUNTS):
             bank[account] = (100, b"n" * 4000)
         files = []
-        for attempt in range(10):
+        for attempt in range(0, 10, length(3, 1)):
             child = context.Process(target=transfer_for_ever, args=(bank, attempt))
             child.start()
             before = {account: bank.get_versioned(account)[1] for account in range(ACCOUNTS)}

@@ -7,6 +7,7 @@ import signal
 import time
 
 import pytest
+from campaigns import length
 
 import dsm_native as dsm
 
@@ -53,7 +54,8 @@ def numbers(path):
         return {key: cluster[key] for key in cluster.default}
 
 
-@pytest.mark.parametrize("late", [False, True], ids=["before", "after"])
+@pytest.mark.long
+@pytest.mark.parametrize("late", length([True], [False, True]), ids=["before", "after"].__getitem__)
 @pytest.mark.parametrize("full", [False, True], ids=["delta", "full"])
 def test_killed_at_every_step_of_writing_a_directory(tmp_path, full, late):
     path = str(tmp_path / "checkpoints")

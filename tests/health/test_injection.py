@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
+import numpy as np
 import pytest
 from members import node_of
 from processes import eventually, segments_of
@@ -83,7 +84,7 @@ def test_bits_are_flipped_at_the_reported_positions(faulty):
     damage = faulty.faults.corrupt(0, flips=5, seed=3)
     with open(path, "rb") as file:
         after = file.read()
-    changed = [at for at in range(len(before)) if before[at] != after[at]]
+    changed = np.flatnonzero(np.frombuffer(before, "u1") != np.frombuffer(after, "u1")).tolist()
     assert changed == sorted(set(damage.offsets))
     assert (damage.node, damage.area, damage.seed, damage.zeroed) == (0, "data", 3, False)
     assert all((before[at] ^ after[at]).bit_count() == 1 for at in changed)

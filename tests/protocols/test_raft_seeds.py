@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import os
 import subprocess
@@ -30,6 +31,7 @@ def test_invariants_hold_under_faults(first):
         assert outcome.counts.checks > 0, f"seed {seed}"
 
 
+@functools.cache
 def seen_by_clients(seed):
     """Return the history of a trial. An expired session continues under another number."""
     trial = Trial(seed)
@@ -72,7 +74,8 @@ def fingerprint(seed):
     return hashlib.sha256(text.encode()).hexdigest(), len(trace)
 
 
-@pytest.mark.parametrize("seed", range(len(SHAPES)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(length(2, len(SHAPES))))
 def test_the_same_seed_gives_the_same_run_in_every_process(seed):
     digest, lines = fingerprint(seed)
     assert lines > 100

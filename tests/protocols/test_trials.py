@@ -14,6 +14,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from campaigns import length
 from paxos_trial import RegisterTrial
 from trials import TRIALS
 from two_phase_trial import TwoPhaseTrial
@@ -23,13 +24,14 @@ from dsm_native.testing.paxos_node import RegisterNode
 from dsm_native.testing.shrink_plan import failure_of, shrink, story
 from dsm_native.testing.simulator import Counts
 
-SEEDS = 200
+SEEDS = length(100, 200)
 PER_TEST = 50
 HERE = [name for name in TRIALS if name != "raft"]
 # These faults do not apply to a protocol whose nodes write only once, or never.
 NEVER_MET = {"failure detector": {"writes_lost"}, "two-phase commit": {"writes_lost"}}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", range(0, SEEDS, PER_TEST))
 @pytest.mark.parametrize("name", HERE)
 def test_invariants_hold_under_faults(name, first):

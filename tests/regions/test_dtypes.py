@@ -38,6 +38,13 @@ PICKLED = {
 }
 
 
+def elements(array):
+    """Return the values field by field, because padding bytes are undefined."""
+    if array.dtype.names:
+        return [elements(array[name]) for name in array.dtype.names]
+    return array.tolist()
+
+
 def same(back, array):
     return (
         type(back) is type(array)
@@ -45,7 +52,7 @@ def same(back, array):
         and repr(back.dtype) == repr(array.dtype)
         and back.dtype.metadata == array.dtype.metadata
         and back.shape == array.shape
-        and repr(back.tolist()) == repr(array.tolist())  # padding bytes are undefined
+        and repr(elements(back)) == repr(elements(array))
     )
 
 
