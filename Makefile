@@ -10,7 +10,7 @@ PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist w
 
 .PHONY: help build demo test test-rest test-releases test-old test-lowest test-all test-long \
 	others bench microbench wheel test-wheel \
-	wheels tools docs lint types ctest asan asan-sim asan-linux tsan sanitizer-programs \
+	wheels tools docs lint types ctest asan asan-sim asan-linux brief-sim tsan sanitizer-programs \
 	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release-fixtures clean
 
 # Prints the lines that start with "## ".
@@ -82,7 +82,7 @@ test-lowest:
 test-all: test test-rest test-releases ctest kill
 
 ## test-long: Run every campaign at full length, old tests, old dependencies and wheels (hours)
-test-long: ctest crash levels sim fuzz mutations
+test-long: ctest asan crash levels sim fuzz mutations
 	$(BIN)/python -m pip install -q --group bench
 	DSM_LONG=1 $(BIN)/python -m pytest -q -m long --timeout 3600
 	$(MAKE) test-old test-lowest
@@ -167,8 +167,9 @@ types: $(VENV)/lint
 ## asan: Run the C tests under AddressSanitizer and UBSan
 ## asan-sim: Run the part of asan that uses the simulated kernel
 ## asan-linux: Run the part of asan that uses the real kernel
+## brief-sim: Run asan-sim, but its slowest programs without sanitizers
 ## tsan: Run the threaded C tests under ThreadSanitizer
-ctest asan asan-sim asan-linux tsan:
+ctest asan asan-sim asan-linux brief-sim tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
 
 ## sanitizer-programs: Compile the programs of asan and tsan without running them
@@ -184,7 +185,7 @@ CROSS_CC ?= aarch64-linux-gnu-gcc
 ## cross: Compile and link the C core for aarch64
 cross:
 	@mkdir -p build
-	$(CROSS_CC) -std=gnu11 -O1 -Wall -Wextra -Werror -fPIC -shared -Wl,--no-undefined \
+	$(CROSS_CC) -std=gnu11 -O0 -Wall -Wextra -Werror -fPIC -shared -Wl,--no-undefined \
 	  csrc/*/*.c -o build/libdsm_core_aarch64.so -lpthread -lm
 
 ## memcheck: Check the data that the bindings pass to the core, under Valgrind

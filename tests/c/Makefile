@@ -4,6 +4,7 @@
 #   tsan    ThreadSanitizer, the tests with threads      crash  the crash tests, every round
 #
 # asan has two halves. asan-sim uses no real clock or segment, so it can run beside anything.
+# brief-sim runs the same programs, but the slowest ones without sanitizers, which is what CI does.
 #
 # test_sim_* link the simulated kernel, all others the Linux one; every other object is the same.
 # Flavours live in build directories of their own: ../../build/c/<flavour>/.
@@ -31,9 +32,12 @@ HEADERS := $(wildcard $(ROOT)/csrc/*/*.h *.h)
 TESTS := $(patsubst %.c,%,$(wildcard test_*.c))
 SIM_TESTS := $(filter test_sim_%,$(TESTS))
 LINUX_TESTS := $(filter-out test_sim_%,$(TESTS))
+SLOW_SIM_TESTS := $(addprefix test_sim_,crash array_crash checkpoint_crash replica_crash \
+  transaction_crash sync)
+QUICK_SIM_TESTS := $(filter-out $(SLOW_SIM_TESTS),$(SIM_TESTS))
 THREAD_TESTS := $(filter test_thread_%,$(TESTS))
 
-.PHONY: ctest asan asan-sim asan-linux tsan sanitizer-programs crash clean
+.PHONY: ctest asan asan-sim asan-linux brief-sim tsan sanitizer-programs crash clean
 .DEFAULT_GOAL := ctest
 
 # run <flavour> <tests>: runs JOBS tests at a time, and fails if any of them fails. Tests name their
@@ -86,6 +90,10 @@ asan: asan-sim asan-linux
 
 asan-sim: $(addprefix $(OUT)/asan/,$(SIM_TESTS))
 	$(call run,asan,$(SIM_TESTS))
+
+brief-sim: $(addprefix $(OUT)/asan/,$(QUICK_SIM_TESTS)) $(addprefix $(OUT)/ctest/,$(SLOW_SIM_TESTS))
+	$(call run,asan,$(QUICK_SIM_TESTS))
+	$(call run,ctest,$(SLOW_SIM_TESTS))
 
 asan-linux: $(addprefix $(OUT)/asan/,$(LINUX_TESTS))
 	$(call run,asan,$(LINUX_TESTS))
