@@ -6,9 +6,11 @@ compiler listed for it has changed. DSM_CFLAGS adds compiler flags, which overri
 
 import os
 import sys
+import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from glob import glob
 
+from Cython import __version__ as cython_version
 from Cython.Build import cythonize
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
@@ -110,6 +112,15 @@ def remove_orphans() -> None:
                     os.remove(path)
 
 
+def check_free_threading() -> None:
+    """Refuse a free-threaded build whose tools lack what the bindings' locking relies on."""
+    cython = tuple(map(int, cython_version.split(".")[:2]))
+    if sysconfig.get_config_var("Py_GIL_DISABLED") and (
+        sys.version_info < (3, 14) or cython < (3, 3)
+    ):
+        sys.exit("a free-threaded build of dsm_native needs Python 3.14 and Cython 3.3 or later")
+
+
 def binding(path: str) -> Extension:
     return Extension(
         path[:-4].replace("/", "."),
@@ -123,6 +134,7 @@ def binding(path: str) -> Extension:
 
 # From Python 3.14 on, Cython's worker processes import this file.
 if __name__ == "__main__":
+    check_free_threading()
     remove_orphans()
     setup(
         cmdclass={"build_ext": Build},
@@ -141,6 +153,7 @@ if __name__ == "__main__":
                 "wraparound": False,
                 "binding": False,
                 "embedsignature": True,
+                "freethreading_compatible": True,
             },
         ),
     )

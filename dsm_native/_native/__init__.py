@@ -13,11 +13,12 @@ Packages:
     testing           the protocol cores, for the simulator
 
 Modules that the packages share:
-    core.pxd          declarations from the C headers
-    faults            conversion of core statuses to exceptions, with address_space.py
-    waiting           timeouts, waits for keys and process liveness
-    parsing           conversion of arguments to plain values
-    hooks             the calls from these modules to higher layers
-    upstream          patches and private names of other packages
-    containers        reducers for tensors and data frames; stored pickles name this module
+    core.pxd            declarations from the C headers
+    free_threading.pxd  what replaces the GIL in a free-threaded build
+    faults              conversion of core statuses to exceptions, with address_space.py
+    waiting             timeouts, waits for keys and process liveness
+    parsing             conversion of arguments to plain values
+    hooks               the calls from these modules to higher layers
+    upstream            patches and private names of other packages
+    containers          reducers for tensors and data frames; stored pickles name this module
 """

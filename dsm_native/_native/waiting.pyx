@@ -19,7 +19,7 @@ include "durations.pxi"
 include "greenlets.pxi"
 
 
-cdef tuple known_self = (0, 0)
+cdef dict known_self = {}  # this process's pid -> the result of `process_self`
 
 
 cdef extern from "stripe/change_notify.h" nogil:
@@ -229,16 +229,17 @@ def process_self():
         SystemCallError: If the start time cannot be read. With a wrong one, other processes would
             consider this process dead.
     """
-    global known_self
     cdef dsm_os_process process
     cdef dsm_fault fault
     cdef dsm_status status
-    if known_self[0] != os.getpid():  # queried once, and again after a fork
+    found = known_self.get(os.getpid())
+    if found is None:  # queried once, and again after a fork
         status = dsm_os_process_self(&process)
         if status != DSM_OK:
             raise fault_error(status, &fault, "this process", 0)
-        known_self = process.pid, process.start_ticks
-    return known_self
+        known_self.clear()
+        found = known_self[process.pid] = process.pid, process.start_ticks
+    return found
 
 
 def process_alive(uint32_t pid, uint64_t start_ticks):

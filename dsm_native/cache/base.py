@@ -82,7 +82,7 @@ class CacheBase(Entries):
         if self._usable(entry):
             self._count_hit(entry)
             return entry.value
-        self._misses += 1
+        self._count_miss()
         return NO_VALUE
 
     def _load_contended(

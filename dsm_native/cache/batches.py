@@ -202,7 +202,7 @@ def read_batch(cache: Cache[Any, Any], keys: list[Any]) -> dict[Any, Any]:
             cache._count_hit(entry)
             found[key] = entry.value
         else:
-            cache._misses += 1
+            cache._count_miss()
     return found
 
 

@@ -98,7 +98,7 @@ class Request:
         try:
             self.cache._save_expired(self.key)
         except Exception as error:
-            self.cache._misses += 1
+            self.cache._count_miss()
             self.done = True
             warn_unsaved(self.cache, self.key, error)
 
@@ -175,7 +175,7 @@ def _encloses(holder: Holder) -> bool:
 def _loading(*requests: Request) -> Iterator[None]:
     loads = enclosing_loads.get()
     for request in requests:
-        request.cache._misses += 1
+        request.cache._count_miss()
         if request.holder:
             loads = (request.holder[SERIAL], loads)
     token = enclosing_loads.set(loads)

@@ -298,7 +298,7 @@ def _memoized(
 
     def cache_clear() -> None:
         cache = place.open()
-        cache._hits = cache._misses = 0
+        cache._reset_counts()
         cache.invalidate(*(key for key in cache._stored_keys() if str(key).startswith(prefix())))
 
     def cache_invalidate(*arguments: Any, **named: Any) -> None:

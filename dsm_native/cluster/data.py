@@ -42,7 +42,7 @@ else:
 
 def expiring_regions(handle: Handle) -> list[str]:
     """List the regions with `ttl` or `max_bytes`. Imports the cache modules only if needed."""
-    if not any(name.startswith(SAVED_REGIONS) for name in handle.region_numbers()):
+    if not any(name.startswith(SAVED_REGIONS) for name in handle.region_names()):
         return []
     from dsm_native.cache import contents
 

@@ -85,7 +85,7 @@ class Supervisor:
 
     def ended(self, node: int, pid: int) -> Ended:
         """Describe how a process exited."""
-        for ended in self._ended:
+        for ended in self._ended.copy():
             if ended.pid == pid:
                 return ended
         for worker in self.workers[node : node + 1]:

@@ -113,7 +113,7 @@ class Seen:
 
     def needs_handover(self, handle: Handle) -> bool:
         """Return False if every replica covers the clocks, so that a message needs none of them."""
-        if self._pending and not self._sought.issuperset(self._pending):
+        if self._pending and not self._sought.issuperset([*self._pending]):
             self._sought.update(self._pending)
             with contextlib.suppress(LockTimeoutError):
                 self.open_all(handle)
@@ -149,7 +149,7 @@ class Seen:
 
     def is_everywhere(self, handle: Handle, stamps: Stamps) -> bool:
         """Return True if every replica covers these clocks."""
-        if stamps.keys() - self._regions.keys():
+        if stamps.keys() - [*self._regions]:
             self.open_all(handle)
         return all(
             isinstance(region := self._regions.get(number), ReplicatedRegion)

@@ -254,7 +254,7 @@ class Link:
             actor_records.delete_queue(self._queue)
             return
         if is_dead and number and registry.read(self._handle, self.key)[0] == record:
-            for future in list(self.sent):
+            for future in self.sent.copy():
                 if future._number > number:
                     break
                 self.deliver(future._number, ERROR, self._lost(future, pid))
@@ -266,7 +266,7 @@ class Link:
     def fail_all(self, error: BaseException) -> None:
         """Fail all unfinished calls."""
         with self._lock:
-            unfinished = [*self.sent, *(entry[0] for entry in self._held)]
+            unfinished = [*self.sent.copy(), *(entry[0] for entry in self._held)]
             self.sent.clear()
             self._held.clear()
         for future in unfinished:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 
+from dsm_native._native.tasks.task_lock import guard_class
 from dsm_native._native.tasks.worker_channel import Task, first_task
 
 
@@ -22,6 +23,7 @@ class Lane:
         self.latest: dict[int, Task] = {}  # by node; the next task follows when this one is done
 
 
+@guard_class
 class Backlog:
     """The queues of unsent tasks. `gone` holds the ids of removed and departing nodes."""
 

@@ -20,6 +20,7 @@ from typing import Any
 
 from dsm_native._native.tasks.completion import complete_task
 from dsm_native._native.tasks.mailbox import ENDED, PICKLE, PLAIN, RESULT, plain
+from dsm_native._native.tasks.task_lock import guarded
 from dsm_native._native.tasks.worker_channel import Task
 from dsm_native.exceptions import DSMError
 from dsm_native.tasks.backlog import Backlog, Lane
@@ -162,6 +163,7 @@ class Dependencies:
                 raise
             self._wake()
 
+    @guarded
     def _supply(self, dependent: Dependent, source: Future[Any], value: Input) -> None:
         task, inputs = dependent.task, dependent.inputs
         inputs.setdefault(id(source), value)

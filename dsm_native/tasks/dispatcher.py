@@ -13,6 +13,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import worker_table
 from dsm_native._native.tasks.completion import complete_task
 from dsm_native._native.tasks.payload import Tally
+from dsm_native._native.tasks.task_lock import guard_class
 from dsm_native._native.tasks.worker_channel import Task, Wakeup, WorkerChannel
 from dsm_native.exceptions import DSMError
 from dsm_native.tasks.backlog import Backlog
@@ -22,6 +23,7 @@ LARGE_WINDOW = 256
 SMALL_WINDOW = 2  # tasks that a node gets whatever their size
 
 
+@guard_class
 class Dispatcher:
     """Sends queued tasks to nodes. `own` is the node that this process runs, or -1.
 

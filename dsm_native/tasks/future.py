@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 from dsm_native._base.threads import guarded
 from dsm_native._base.validation import check_flag
 from dsm_native._native.parsing import Duration, optional_timeout
+from dsm_native._native.tasks import task_lock
 from dsm_native._native.tasks.completion import Condition, call_holding, complete, keep
 from dsm_native._native.tasks.mailbox import RESULT
 from dsm_native._native.tasks.worker_channel import DISOWNED, Task
@@ -200,12 +201,16 @@ class TaskFuture(futures.Future[Result]):
         self._scheduler.check_process()
         if self.cancel():
             return True
-        # No thread switch separates this test from the assignment, and `kind` precedes `_complete`.
-        self._is_interrupted = self._is_interrupted or not task.kind
+        self._mark_interrupted(task)
         if self._is_interrupted:
             task.retries = DISOWNED
             self._scheduler.abandon(self, force)
         return self._is_interrupted
+
+    @task_lock.guarded
+    def _mark_interrupted(self, task: Task) -> None:
+        # No thread switch separates this test from the assignment, and `kind` precedes `_complete`.
+        self._is_interrupted = self._is_interrupted or not task.kind
 
     def done(self) -> bool:
         """Return whether the task has finished or was cancelled."""

@@ -24,6 +24,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from dsm_native._base.threads import Thread
+from dsm_native._native.tasks.task_lock import guard_class
 from dsm_native._native.tasks.worker_channel import Task
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native.exceptions import ClosedError, UsageError
@@ -36,6 +37,7 @@ IDLE_SLICES = 10
 ORPHAN_GRACE_S = 0.4
 
 
+@guard_class
 class _Run:
     """A task that runs on this node, and the tasks that it has submitted."""
 
@@ -44,6 +46,15 @@ class _Run:
         self.thread = thread  # the native thread id
         self.submitted: deque[Task] = deque()
         self._used, self._since = "", 0.0  # the CPU time, and when it last increased
+
+    def add(self, task: Task) -> None:
+        """Record a task that this one has submitted."""
+        task.depth, task.siblings = self.depth + 1, self.submitted
+        self.submitted.append(task)
+
+    def forget_submitted(self) -> None:
+        """Drop the recorded tasks, before the thread runs its next one."""
+        self.submitted.clear()
 
     def is_blocked(self, stall_s: float) -> bool:
         """Return whether the task has unfinished subtasks, or has used no CPU for `stall_s`."""
@@ -99,8 +110,7 @@ class Subtasks:
     def _record(self, run: _Run, tasks: Iterable[Task]) -> Iterator[Task]:
         try:
             for task in tasks:  # a map creates its tasks here, which may raise
-                task.depth, task.siblings = run.depth + 1, run.submitted
-                run.submitted.append(task)
+                run.add(task)
                 yield task
         finally:
             self._endpoint.call()
@@ -181,7 +191,7 @@ class Subtasks:
             while entry is not None:
                 run.depth = entry[0]
                 self._endpoint.run_now(entry)
-                run.submitted.clear()
+                run.forget_submitted()
                 entry = self._endpoint.deepest() if self._can_start(run) else None
         except ClosedError:
             pass  # the main thread ends the process

@@ -28,6 +28,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count
 from dsm_native._native.tasks.completion import complete_task
 from dsm_native._native.tasks.mailbox import PICKLE, SETTING
+from dsm_native._native.tasks.task_lock import guarded
 from dsm_native._native.tasks.worker_channel import (
     Function,
     MapResults,
@@ -173,6 +174,7 @@ class Scheduler:
             self.payloads.sweep()
         self.payloads.close()
 
+    @guarded
     def _take_unfinished(self) -> list[Task]:
         in_flight = [task for channel in self.channels for task in channel.tasks_in_flight()]
         arrived = [entry for entry in self._arrived if isinstance(entry, Task)]
@@ -219,7 +221,7 @@ class Scheduler:
                 task.depth = task.depth or self._depth
                 self._backlog.add_to_lane(lane, task)
         elif type(tasks) is Supply and not self._depth:  # unbound tasks, created as they are read
-            self._backlog.common.extend(tasks)
+            tasks.fill(self._backlog.common)
         else:
             for task in tasks:
                 task.depth = task.depth or self._depth

@@ -35,6 +35,7 @@ from dsm_native._native.tasks.payload import (
     living,
     store_new_array,
 )
+from dsm_native._native.tasks.task_lock import guarded
 from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.shipping import inheritance
 from dsm_native.tasks.payloads import (
@@ -141,6 +142,7 @@ class TaskPayloads(Payloads):
         payload, codec, held = self._encode(value, PICKLE, SPLIT_PICKLE)
         return store_deferred(payload, codec, held), codec, held
 
+    @guarded
     def retain_result(self, key: bytes, held: list[Any]) -> None:
         """Add a reference to a stored result to `held`, unless it has one. Safe to repeat."""
         keys = filterfalse(self.retained.__contains__, [key])

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.tasks.task_lock import guarded
 from dsm_native._native.tasks.worker_channel import MapResults, Task, WorkerChannel
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import DSMError
@@ -50,13 +51,14 @@ class Workload:
         self._due = 0.0
         self._published = False
 
+    @guarded
     def summary(self) -> dict[str, Progress]:
         """Count the tasks of each function. The shares in a very long queue are estimates."""
         unsent: Counter[str] = Counter()
         futures: Counter[str] = Counter()
         maps: dict[MapResults, str] = {}
         sent = [channel.tasks_in_flight() for channel in self._channels]
-        held: list[Collection[Task]] = [self._backlog.blocked, *self._backlog.queues()]
+        held: list[Collection[Task]] = [[*self._backlog.blocked], *self._backlog.queues()]
         for queues, is_sent in ((held, False), (sent, True)):
             for task, weight in itertools.chain.from_iterable(map(_sample, queues)):
                 receiver, function = task.receiver, task.function
@@ -93,7 +95,7 @@ class Workload:
             region = cached_region(self._handle, _REGION)
             if busy and now < region.get(_WANTED, 0.0):
                 summary = {name: tuple(one) for name, one in self.summary().items()}
-                for name in self.submitted.keys() - summary.keys():
+                for name in self.submitted.copy().keys() - summary.keys():
                     self.submitted.pop(name, None)
                 region.put(process_self(), summary, timeout=0)
                 self._published = True

@@ -15,6 +15,7 @@ from dsm_native._native.core cimport (
     uint64_t,
 )
 from dsm_native._native.faults cimport fault_error, lock_error, lost_error
+from dsm_native._native.free_threading cimport resume_threads, stop_threads
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport TimedCall
@@ -322,8 +323,11 @@ cdef class ArrayBlock:
 
     cdef int prepare(self, ArrayMap map, uint64_t low, uint64_t high, bint writes) except -1:
         if map.open_blocks is None:
-            map.open_blocks = all_open_blocks.setdefault(
+            found = all_open_blocks.setdefault(
                 (map.cluster.space.config.cluster_id, map.array.number), OpenBlocks())
+            with cython.critical_section(map):
+                if map.open_blocks is None:
+                    map.open_blocks = found
         self.thread, self.pid = get_ident(), own_pid
         if map.open_blocks.pids.get(self.thread) is self.pid:
             raise UsageError(
@@ -426,7 +430,7 @@ cdef class ArrayCore:
     cdef Handle handle
     cdef readonly str name
     # The mapping and its elements are one value, because another thread may replace them.
-    cdef public tuple _opened
+    cdef tuple opened
 
     def __cinit__(self, Handle handle, str name, *rest):
         self.handle = handle
@@ -435,6 +439,17 @@ cdef class ArrayCore:
     @property
     def _handle(self):
         return self.handle
+
+    @property
+    def _opened(self):
+        return self.opened
+
+    @_opened.setter
+    def _opened(self, tuple opened):
+        stop_threads()  # readers take no lock
+        _previous = self.opened
+        self.opened = opened
+        resume_threads()
 
     def __getbuffer__(self, Py_buffer *buffer, int flags):
         PyObject_GetBuffer(self._buffer_source(), buffer, flags)

@@ -111,7 +111,7 @@ cdef class BlockManager:
                 "a block can be used in only one `with` statement; call the method again for "
                 "a new block")
         while block is None:
-            opened = self.array._opened
+            opened = self.array.opened
             if opened is None or not (<ArrayMap?>opened[0]).is_current():
                 opened = self.array._build()
             mapping, elements = opened

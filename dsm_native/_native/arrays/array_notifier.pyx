@@ -35,6 +35,7 @@ cdef class Registration:
         """The name of the semaphore, as sem_open takes it."""
         return self.notifier.file_name.decode().replace("/sem.", "/", 1)
 
+    @cython.critical_section
     cdef void release(self) noexcept:
         cdef dsm_cluster *cluster = self.cluster
         cdef dsm_call call

@@ -7,11 +7,14 @@
 cimport cython
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_FromStringAndSize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
-from cpython.dict cimport PyDict_GetItemWithError
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from cpython.ref cimport PyObject
 from cpython.ref cimport Py_INCREF
 from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
+from dsm_native._native.caches.read_counts cimport HITS, MISSES, ReadCounts, count_read, sum_reads
+from dsm_native._native.free_threading cimport (
+    defer_counting, dict_item, increment, resume_threads, stop_threads,
+)
 from dsm_native._native.values.codec cimport (
     CODEC_BYTES, CODEC_NONE, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, Encoded, PyUnicode_DATA,
     PyUnicode_GET_LENGTH, PyUnicode_IS_COMPACT_ASCII, decode_key, decode_object, decode_plain,
@@ -77,7 +80,7 @@ cdef object MISSING = missing()
 cdef object ONE = mapping_arguments.ONE
 
 UNKNOWN, PRESENT, ABSENT = DSM_ENTRY_UNKNOWN, DSM_ENTRY_PRESENT, DSM_ENTRY_ABSENT
-cdef uint64_t next_serial = 0
+cdef uint64_t last_serial = 0
 # The loads that enclose the running code, as (serial, outer) or None. A loader that asks for its
 # own key must not wait for itself.
 enclosing_loads = ContextVar("enclosing_loads", default=None)
@@ -103,7 +106,7 @@ cdef class CacheCore(CacheMaintainer):
             return self.load(key, verdict, self._loader, (key,), None, None, None)
         if verdict == UNDECIDED:
             return self._read_held(key)
-        self._misses += 1
+        count_read(&self.reads, MISSES)
         return MISSING
 
     def get(self, key, default=None, *, consistency=None):
@@ -141,12 +144,10 @@ cdef class CacheCore(CacheMaintainer):
         self.delete(key)
 
     cdef inline dsm_holder_shm new_holder(self, uint32_t purpose) noexcept:
-        global next_serial
         cdef dsm_holder_shm holder
         cdef dsm_os_process process = dsm_participant_process(
             dsm_space_participant(self.handle.space, self.handle.space.participant))
-        next_serial += 1
-        holder.purpose, holder.serial = purpose, next_serial
+        holder.purpose, holder.serial = purpose, increment(&last_serial)
         holder.pid, holder.start_ticks = process.pid, process.start_ticks
         return holder
 
@@ -183,7 +184,7 @@ cdef class CacheCore(CacheMaintainer):
             status = dsm_cache_write(&call, &self.cache, &encoded, &request)
         if status != DSM_OK:
             return self._load_contended(key, function, arguments, keywords or {}, ttl, fresh)
-        self._misses += 1
+        count_read(&self.reads, MISSES)
         status = DSM_RETRY
         try:
             token = PyContextVar_Set(enclosing, (holder.serial, get_enclosing()))

@@ -168,26 +168,32 @@ cdef class Calls:
     def bind(self, CacheCore cache not None, str prefix not None, function, ttl, fresh):
         """Use this cache from now on, as long as its cluster runs."""
         if cache is not self.cache:
-            self.prefix, self.function, self.ttl, self.fresh = prefix, function, ttl, fresh
-            self.copies, self.cache = {}, cache
+            copies = {}
+            with cython.critical_section(self):
+                _previous = (self.cache, self.copies, self.prefix, self.function, self.ttl,
+                             self.fresh)
+                stop_threads()  # calls take no lock
+                self.prefix, self.function, self.ttl, self.fresh = prefix, function, ttl, fresh
+                self.copies, self.cache = copies, cache
+                resume_threads()
 
     def call(self, tuple arguments not None, dict named not None, /):
         """Return the result, or the missing marker if the call needs the general path."""
         cdef CacheCore cache = self.cache
         cdef dict copies = self.copies  # both stay valid while another thread binds again
-        cdef PyObject *there
+        cdef Copy copy
         cdef Verdict verdict
         call = call_id(arguments, named)
         if (call is MISSING or cache is None or cache.handle.cluster == NULL
                 or not dsm_cluster_running(cache.handle.cluster)):
             return MISSING
         cache.ready()
-        there = PyDict_GetItemWithError(copies, call)
-        if there != NULL:
-            if cache.is_current(<Copy>there):
-                cache.count_hit((<Copy>there).trailer.ticket)
-                return (<Copy>there).value
-            del copies[call]
+        copy = <Copy>dict_item(<PyObject *>copies, call)
+        if copy is not None:
+            if cache.is_current(copy):
+                cache.count_hit(copy.trailer.ticket)
+                return copy.value
+            copies.pop(call, None)
         key = call_key(self.prefix, arguments, named)
         if key is None:
             return MISSING

@@ -116,7 +116,7 @@ cdef class CacheReader(CacheState):
                 verdict[0] = HIT
                 return value
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
+            _keep = self.encode(key, scratch, &encoded, True)
         if (not self._live and dsm_fast_read_find(self.handle.space, &encoded, &found)
                 and found.value_bytes <= SMALL_BYTES):
             dsm_copy_out(buffer, found.value, found.value_bytes)
@@ -179,6 +179,20 @@ cdef class CacheReader(CacheState):
         entry = self.read_entry(&encoded, key)
         return Entry.__new__(Entry) if entry is None else entry
 
+    @property
+    def _hits(self):
+        return sum_reads(&self.reads, HITS)
+
+    @property
+    def _misses(self):
+        return sum_reads(&self.reads, MISSES)
+
+    def _reset_counts(self):
+        memset(&self.reads, 0, sizeof(self.reads))
+
+    def _count_miss(self):
+        count_read(&self.reads, MISSES)
+
     def _count_hit(self, Entry entry not None):
         handle_ready(self.handle)
         self.count_hit(entry.parsed.trailer.ticket)
@@ -227,16 +241,15 @@ cdef class CacheReader(CacheState):
         return dsm_read_set_revalidate(&call, &copy.key, &copy.observation, &present) == DSM_OK
 
     cdef object local_value(self, object key):
-        cdef PyObject *there
+        cdef PyObject *handle = <PyObject *>self.handle
         cdef Copy copy
         try:
-            there = PyDict_GetItemWithError(self.copies, key)
+            copy = <Copy>dict_item(<PyObject *>self.copies, key)
         except TypeError:  # not hashable: encoding the key reports it
             return MISSING
-        handle_ready(self.handle)
-        if there == NULL:
+        handle_ready(<Handle>handle)
+        if copy is None:
             return MISSING
-        copy = <Copy>there
         if self.is_current(copy):
             self.count_hit(copy.trailer.ticket)
             return copy.value
@@ -246,9 +259,12 @@ cdef class CacheReader(CacheState):
         return MISSING
 
     cdef int drop_copy(self, object key) except -1:
-        cdef Copy copy = self.copies.pop(key, None)
-        if copy is not None:
-            self.copied_bytes -= copy.size
+        cdef Copy copy
+        pop = self.copies.pop
+        with cython.critical_section(self.copies):
+            copy = pop(key, None)
+            if copy is not None:
+                self.copied_bytes -= copy.size
         return 0
 
     cdef Copy copy_of(self, object key, Entry entry):
@@ -275,13 +291,15 @@ cdef class CacheReader(CacheState):
         cdef dsm_bound bound = dsm_cache_bound(self.handle.space, &self.cache)
         if bound.kind == DSM_BOUND_BYTES:
             bytes_max = min(bytes_max, bound.limit)
-        self.drop_copy(key)
-        while self.copies and (self.copied_bytes + copy.size > bytes_max
-                               or <uint64_t>len(self.copies) >= bound.limit):
-            oldest = self.copies.popitem(False)[1]
-            self.copied_bytes -= oldest.size
-        self.copied_bytes += copy.size
-        self.copies[key] = copy
+        pop_item = self.copies.popitem
+        with cython.critical_section(self.copies):
+            self.drop_copy(key)
+            while self.copies and (self.copied_bytes + copy.size > bytes_max
+                                   or <uint64_t>len(self.copies) >= bound.limit):
+                oldest = pop_item(False)[1]
+                self.copied_bytes -= oldest.size
+            self.copied_bytes += copy.size
+            self.copies[key] = copy
         self._on_copy()
         return 0
 
@@ -298,7 +316,10 @@ cdef class CacheReader(CacheState):
     def _prune_copies(self):
         """Drop outdated process-local copies, if they outnumber the cache's entries."""
         if len(self.copies) > self._ticket_count():
-            for key, copy in list(self.copies.items()):
+            items = self.copies.items()
+            with cython.critical_section(self.copies):
+                copies = list(items)
+            for key, copy in copies:
                 handle_ready(self.handle)
                 if not self.is_current(<Copy>copy):
                     self.drop_copy(key)

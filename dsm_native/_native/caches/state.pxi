@@ -18,7 +18,7 @@ cdef class CacheState:
     cdef readonly str name
     cdef uint16_t index
     cdef readonly uint32_t replication_factor
-    cdef public long _hits, _misses
+    cdef ReadCounts reads
     cdef public bint _idle  # this process has not used the cache yet
     cdef public bint _live, _writes_through, _writes_back
     cdef public object _loader  # called with a key; returns MISSING if there is no value
@@ -41,6 +41,7 @@ cdef class CacheState:
         self._idle = True
         self._abandoned = []
         self._backlog_limit_ms = 0xFFFFFFFF
+        defer_counting(self)
         call.check(dsm_cache_open(&call.raw, index, replicas, traits, &self.cache), name)
         dsm_cache_set_traits(handle.space, &self.cache, traits)
 
@@ -119,7 +120,9 @@ cdef class CacheState:
         return bool(dsm_entry_usable(&entry.parsed.trailer, self.now()))
 
     cdef inline int ready(self) except -1:
-        handle_ready(self.handle)
+        # The pointer spares threads the reference count of their common handle.
+        cdef PyObject *handle = <PyObject *>self.handle
+        handle_ready(<Handle>handle)
         if self._idle or self.user != self.handle.space.participant:
             self._start()
             handle_ready(self.handle)
@@ -127,12 +130,13 @@ cdef class CacheState:
         return 0
 
     cdef inline object encode(self, object key, unsigned char *scratch, dsm_key *out, bint sought):
+        cdef PyObject *handle = <PyObject *>self.handle
         if encode_ascii_key(key, self.handle.space, self.index, out):
             return None
         if sought:
-            return encode_sought_key(key, scratch, self.handle, self.index, out)
-        return encode_key(key, scratch, self.handle, self.index, out)
+            return encode_sought_key(key, scratch, <Handle>handle, self.index, out)
+        return encode_key(key, scratch, <Handle>handle, self.index, out)
 
     cdef inline void count_hit(self, uint32_t ticket) noexcept:
-        self._hits += 1
+        count_read(&self.reads, HITS)
         dsm_ticket_count_read(self.handle.space, &self.cache, ticket)

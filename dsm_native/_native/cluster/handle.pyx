@@ -2,6 +2,7 @@
 #
 # The handle holds one reference to the C cluster. Views hold others, so mappings outlive close().
 # Methods release the GIL only while they wait. Any number of threads may share a handle.
+cimport cython
 from dsm_native._native.core cimport (
     DSM_ARENA_PAGE_BYTES, DSM_CORRUPT, DSM_LINGER_FOREVER, DSM_NOBODY, DSM_NODES_MAX, DSM_OK,
     dsm_space_slots, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE,
@@ -14,10 +15,13 @@ from dsm_native._native.core cimport (
     dsm_nodes_epoch, dsm_options, dsm_os_monotonic_ns, dsm_os_process_alive, dsm_os_process_state,
     dsm_participant_info, dsm_participant_read, dsm_region_name, dsm_region_open,
     dsm_region_settings, dsm_service_start, dsm_space, dsm_space_present, dsm_status,
-    uint32_t, uint64_t,
+    dsm_os_pause, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.cluster.members cimport dsm_lifetime_hand_over
+from dsm_native._native.free_threading cimport (
+    first_lock_waiter, increment, resume_threads, stop_threads,
+)
 from libc.stdlib cimport atexit
 from libc.string cimport memset
 import os
@@ -68,7 +72,7 @@ cdef extern from * nogil:
 
 handles = weakref.WeakSet()  # those of this process that are open
 cdef bint ending = False
-cdef bint exits_are_announced = False
+cdef uint64_t joins = 0
 cdef object reopen_named = None
 cdef object close_named = None
 cdef double TIMEOUT_S = 30
@@ -98,11 +102,9 @@ def _announce_exit():
 
 cdef int announce_exits_of(Handle handle) except -1:
     # Arranges that `exit` and `os._exit` are not recorded as the death of this client.
-    global exits_are_announced
     replace_joined(handle.cluster, NULL)
     replace_joined(NULL, handle.cluster)
-    if not exits_are_announced:
-        exits_are_announced = True
+    if increment(&joins) == 1:
         atexit(announce_exit)
         call_before_immediate_exit(_announce_exit)
     return 0
@@ -145,6 +147,28 @@ cdef int hold_daemon() except -1:
     cdef object thread = threading.current_thread()
     while ending and thread.daemon and not getattr(thread, "ends_with_cluster", False):
         time.sleep(1)
+    return 0
+
+
+cdef void outwait(uint64_t waiter) noexcept:
+    # Returns when that thread and each later one has been seen outside a wait for an object's lock.
+    while waiter:
+        with nogil:
+            dsm_os_pause(100)
+        stop_threads()
+        waiter = first_lock_waiter(waiter)
+        resume_threads()
+
+
+cdef int hold_for_child(Handle handle) except -1:
+    handle.kept.setdefault(FORK_HOLDS, ForkHolds()).add(list(handle.named))
+    return 0
+
+
+cdef int release_fork_holds(Handle handle) except -1:
+    holds = handle.kept.pop(FORK_HOLDS, None)
+    if holds is not None:
+        holds.close()
     return 0
 
 
@@ -248,10 +272,10 @@ cdef class Handle:
     cdef int refuse(self) except -1:
         if self.cluster == NULL or not dsm_cluster_running(self.cluster):
             hold_daemon()
+        if self.cluster != NULL and (dsm_cluster_forked(self.cluster) or self.rejoining):
+            self.rejoin()
         if self.cluster == NULL:
             raise ClosedError(f"cluster {self.name!r} is closed in this process")
-        if dsm_cluster_forked(self.cluster):
-            self.rejoin()
         if dsm_cluster_stopping(self.cluster):
             raise ClosedError(f"cluster {self.name!r} has stopped")
         if not dsm_cluster_running(self.cluster):
@@ -261,33 +285,42 @@ cdef class Handle:
             )
         return 0
 
+    @cython.critical_section
     def rejoin(self):
         """In a forked child, join under a new identity and reuse the inherited mappings."""
         cdef dsm_fault fault
-        cdef uint32_t slot = self.fork_slot
+        cdef dsm_status status = DSM_OK
         if self.cluster == NULL or not dsm_cluster_forked(self.cluster):
             return
-        self.fork_slot = DSM_NOBODY
-        self.owner = False
-        cdef dsm_status status = dsm_cluster_fork_join(self.cluster, slot, &fault)
+        stop_threads()  # they read the fork flag, which the join replaces
+        cdef bint joins_now = self.cluster != NULL and dsm_cluster_forked(self.cluster)
+        if joins_now:
+            status = dsm_cluster_fork_join(self.cluster, self.fork_slot, &fault)
+            self.fork_slot, self.owner, self.rejoining = DSM_NOBODY, False, status == DSM_OK
+        resume_threads()
+        if not joins_now:
+            return
         if status != DSM_OK:
             raise fault_error(status, &fault, self.name, 2.0)
         self.opening = 0  # the threads that were opening an object are the parent's
-        if self.named:
-            reopen_named(self)
+        try:
+            if self.named:
+                reopen_named(self)
+        finally:
+            self.rejoining = False
         self.dropped = []
-        if FORK_HOLDS in self.kept:
-            self.kept.pop(FORK_HOLDS).close()
+        release_fork_holds(self)
         announce_exits_of(self)
         if ON_REJOIN in self.kept:
             self.kept[ON_REJOIN](self)
 
+    @cython.critical_section
     def prepare_fork(self):
         if self.cluster == NULL:
             return
         if self.named and not dsm_cluster_forked(self.cluster):
             close_named(self)
-            self.kept.setdefault(FORK_HOLDS, ForkHolds()).add(list(self.named))
+            hold_for_child(self)
         self.fork_slot = dsm_cluster_fork_prepare(self.cluster)
 
     def inherit_pins(self):
@@ -305,15 +338,20 @@ cdef class Handle:
 
     def close(self):
         """Leave the cluster. Existing views stay valid. Calling this again does nothing."""
+        if self.cluster == NULL:
+            return
+        stop_threads()  # so that none is between `handle_ready` and its use of the mappings
         cdef dsm_cluster *cluster = self.cluster
+        self.cluster = NULL
+        cdef uint64_t waiter = first_lock_waiter(0)
+        resume_threads()
         if cluster == NULL:
             return
-        self.cluster = NULL
+        outwait(waiter)
         handles.discard(self)
         with nogil:
             leave_cluster(cluster)
-        if FORK_HOLDS in self.kept:
-            self.kept.pop(FORK_HOLDS).close()
+        release_fork_holds(self)
 
     @property
     def closed(self):

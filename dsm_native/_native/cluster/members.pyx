@@ -3,6 +3,7 @@
 #
 # Reading takes no lock. A Reader holds the mapping but not the handle, so a subscription ends when
 # its cluster is garbage collected. In a forked child, a Reader returns no more events.
+cimport cython
 from dsm_native._native.values.codec cimport encode_key
 from dsm_native._native.core cimport (
     DSM_CLEAR_ANY, DSM_CLEAR_EXPIRED, DSM_CLEAR_UNUSED, DSM_EXISTS, DSM_LOCK_SLICE_MS,
@@ -111,6 +112,7 @@ cdef class Reader:
     def __dealloc__(self):
         self.release()
 
+    @cython.critical_section
     def release(self):
         """Release the mapping. No more events can be read."""
         cdef dsm_cluster *cluster = self.cluster
@@ -118,6 +120,7 @@ cdef class Reader:
         if cluster != NULL:
             dsm_cluster_unref(cluster)
 
+    @cython.critical_section
     def take(self):
         """Return the next event as a dict, the number of missed events, or None if there is none.
         """
@@ -144,11 +147,13 @@ cdef class Reader:
         """Ask the kernel to schedule the calling thread promptly when it is woken."""
         dsm_os_thread_prompt()
 
+    @cython.critical_section
     def wake(self):
         """Wake the threads that sleep in `wait`, so that they check `over`."""
         if self.cluster != NULL:
             wake_sleepers(&dsm_space_events(&self.cluster.space).wakeup, 0x7FFFFFFF)
 
+    @cython.critical_section
     def wait(self, bytes control=None):
         """Sleep until the next event. Return False once the cluster has stopped or `over` is set.
 

@@ -1,12 +1,15 @@
 # The public HashRing class: a binding of csrc/proto/hash_ring.h, which also places stripes.
 #
-# A change only drops the points, and the next lookup rebuilds them. No Python code runs between
-# that check and the end of a lookup, so the GIL makes a ring safe to share between threads.
+# A change only marks the points as outdated, and the next lookup rebuilds them. No Python code runs
+# between that check and the end of a lookup, so a lookup needs no lock. The ring's critical section
+# guards the weights.
+cimport cython
 from cpython.mem cimport PyMem_Calloc, PyMem_Free, PyMem_Malloc
 from cpython.object cimport PyObject, PyTypeObject
 from cpython.tuple cimport PyTuple_GET_ITEM
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
+from dsm_native._native.free_threading cimport resume_threads, stop_threads
 from dsm_native._native.values.codec cimport (
     PyUnicode_CheckExact, PyUnicode_DATA, PyUnicode_GET_LENGTH, PyUnicode_IS_COMPACT_ASCII, lay_key,
 )
@@ -96,7 +99,8 @@ cdef class HashRing:
     """
 
     cdef dsm_hash_ring ring
-    cdef void *memory  # NULL until the first lookup after a change
+    cdef void *memory
+    cdef bint has_points  # False until the first lookup after a change
     cdef tuple members  # the nodes by their index in `ring`
     cdef dict node_weights
     cdef uint64_t point_count
@@ -120,16 +124,26 @@ cdef class HashRing:
             nodes = nodes.weights
         for node in iterate(nodes, "nodes"):
             fresh.add_node(node, nodes[node] if isinstance(nodes, Mapping) else 1)
-        self.node_weights, self.point_count = fresh.node_weights, fresh.point_count
-        self.points_per_weight = fresh.points_per_weight
-        self.drop_points()
+        with cython.critical_section(self):
+            self.node_weights, self.point_count = fresh.node_weights, fresh.point_count
+            self.points_per_weight = fresh.points_per_weight
+            self.has_points = False
 
     def __dealloc__(self):
         PyMem_Free(self.memory)
 
-    cdef void drop_points(self) noexcept:
-        PyMem_Free(self.memory)
-        self.memory = NULL
+    @cython.critical_section
+    cdef dict current_weights(self):
+        # A change replaces the dict.
+        return self.node_weights
+
+    cdef dict copy_weights(self):
+        # Needs the critical section. A wait for the dict's lock lets other changes go first.
+        cdef dict original = None, copy
+        while original is not self.node_weights:
+            original = self.node_weights
+            copy = original.copy()
+        return copy
 
     cdef int check_writable(self, str operation) except -1:
         if self.read_only:
@@ -142,22 +156,25 @@ cdef class HashRing:
         return dsm_hash_ring_points(<uint64_t>(weight * DSM_HASH_RING_WEIGHT_ONE + 0.5),
                                     self.points_per_weight)
 
-    cdef list sort_nodes(self):
+    cdef list sort_nodes(self, dict weights):
         # Member indexes break ties between points, so they must not depend on insertion order.
         cdef list numbers = [], names = []
-        for node in self.node_weights:
+        for node in weights:
             (names if type(node) is str else numbers).append(node)
         numbers.sort()
         names.sort()
         return numbers + names
 
+    @cython.critical_section
     cdef int build_points(self) except -1:
         cdef dsm_hash_ring_member *members
+        cdef dsm_hash_ring ring
+        cdef void *memory = NULL
         cdef dict weights = self.node_weights
         cdef uint32_t index
         if not weights:
             raise UsageError("cannot look up a key: the hash ring has no nodes; call add_node()")
-        cdef tuple nodes = tuple(self.sort_nodes())
+        cdef tuple nodes = tuple(self.sort_nodes(weights))
         members = <dsm_hash_ring_member *>PyMem_Calloc(len(nodes), sizeof(dsm_hash_ring_member))
         if members == NULL:
             raise MemoryError()
@@ -166,19 +183,25 @@ cdef class HashRing:
                 members[index].position = hash_key(nodes[index])
                 members[index].points = self.count_points(weights[nodes[index]])
             # On Python 3.11 an allocation can run finalizers, and so other threads.
-            if weights is not self.node_weights or self.memory != NULL:
+            if weights is not self.node_weights or self.has_points:
                 return 0
-            self.memory = PyMem_Malloc(dsm_hash_ring_bytes(self.point_count))
-            if self.memory == NULL:
+            memory = PyMem_Malloc(dsm_hash_ring_bytes(self.point_count))
+            if memory == NULL:
                 raise MemoryError()
-            dsm_hash_ring_build(&self.ring, members, len(nodes), self.memory)
-            self.members = nodes
+            dsm_hash_ring_build(&ring, members, len(nodes), memory)
+            stop_threads()  # they may be looking up keys in the old points
+            if weights is self.node_weights:
+                self.memory, memory = memory, self.memory
+                self.members, nodes = nodes, self.members
+                self.ring, self.has_points = ring, True
+            resume_threads()
         finally:
+            PyMem_Free(memory)
             PyMem_Free(members)
         return 0
 
     cdef int prepare(self) except -1:
-        while self.memory == NULL:
+        while not self.has_points:
             self.build_points()
         return 0
 
@@ -246,6 +269,7 @@ cdef class HashRing:
             PyMem_Free(seen)
         return found
 
+    @cython.critical_section
     def add_node(self, node, weight=1):
         """Add a node, which takes its share of the keys from the other nodes.
 
@@ -266,7 +290,7 @@ cdef class HashRing:
                 f"{DSM_HASH_RING_POINTS_MAX}, not {weight!r}")
         weight = int(weight) if is_integer(weight) else float(weight)
         cdef uint64_t points = self.count_points(weight)
-        cdef dict weights = self.node_weights.copy()
+        cdef dict weights = self.copy_weights()
         if node in weights:
             raise UsageError(
                 f"cannot add node {node!r}: it is already on the hash ring; to change its weight, "
@@ -278,8 +302,9 @@ cdef class HashRing:
         weights[node] = weight
         self.node_weights = weights
         self.point_count += points
-        self.drop_points()
+        self.has_points = False
 
+    @cython.critical_section
     def remove_node(self, node):
         """Remove a node. Each of its keys goes to the next node clockwise.
 
@@ -291,18 +316,18 @@ cdef class HashRing:
         """
         self.check_writable("remove a node")
         node = check_node(node)
-        cdef dict weights = self.node_weights.copy()
+        cdef dict weights = self.copy_weights()
         if node not in weights:
             raise UsageError(f"cannot remove node {node!r}: it is not on the hash ring")
         self.point_count -= self.count_points(weights.pop(node))
         self.node_weights = weights
-        self.drop_points()
+        self.has_points = False
 
     def shares(self):
         """Return a dict with the fraction of the ring that each node owns."""
         cdef double *fractions
         cdef Py_ssize_t index
-        if not self.node_weights:
+        if not self.current_weights():
             return {}
         self.prepare()
         cdef tuple nodes = self.members
@@ -317,18 +342,18 @@ cdef class HashRing:
 
     def copy(self):
         """Return an equal ring that can be changed independently."""
-        return HashRing(self.node_weights, self.points_per_weight)
+        return HashRing(self.current_weights(), self.points_per_weight)
 
     @property
     def nodes(self):
         """A sorted list of the nodes, with integers before strings."""
-        return self.sort_nodes()
+        return self.sort_nodes(self.current_weights())
 
     @property
     def weights(self):
         """A new dict with the weight of each node."""
-        cdef dict weights = self.node_weights
-        return {node: weights[node] for node in self.sort_nodes()}
+        cdef dict weights = self.current_weights()
+        return {node: weights[node] for node in self.sort_nodes(weights)}
 
     @property
     def virtual_nodes(self):
@@ -336,19 +361,19 @@ cdef class HashRing:
         return self.points_per_weight
 
     def __len__(self):
-        return len(self.node_weights)
+        return len(self.current_weights())
 
     def __iter__(self):
-        return iter(self.sort_nodes())
+        return iter(self.sort_nodes(self.current_weights()))
 
     def __contains__(self, node):
-        return node in self.node_weights
+        return node in self.current_weights()
 
     def __eq__(self, other):
         if not isinstance(other, HashRing):
             return NotImplemented
         return (self.points_per_weight == (<HashRing>other).points_per_weight
-                and self.node_weights == (<HashRing>other).node_weights)
+                and self.current_weights() == (<HashRing>other).current_weights())
 
     def __repr__(self):
         return f"HashRing({self.weights!r}, virtual_nodes={self.points_per_weight})"
@@ -359,7 +384,7 @@ cdef class HashRing:
 
 cdef inline object find_owner(HashRing self, object key):
     cdef uint64_t position = hash_key(key)
-    if self.memory == NULL:
+    if not self.has_points:
         self.prepare()
     cdef uint32_t member = self.ring.members[dsm_hash_ring_find(&self.ring, position)]
     return <object><PyObject *>PyTuple_GET_ITEM(self.members, member)

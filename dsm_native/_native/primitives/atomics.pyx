@@ -6,10 +6,10 @@ from dsm_native._native.core cimport (
     DSM_OK, dsm_call, dsm_call_make, dsm_status, cbool, int64_t, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
-from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.cluster.handle cimport Handle
 from dsm_native._native.primitives.sync cimport (
-    DSM_SYNC_ATOMIC, DSM_SYNC_COUNTER, SyncCore, dsm_sync_counter_add, dsm_sync_counter_exchange,
-    dsm_sync_counter_read,
+    DSM_SYNC_ATOMIC, DSM_SYNC_COUNTER, SyncCore, core_ready, dsm_sync_counter_add,
+    dsm_sync_counter_exchange, dsm_sync_counter_read,
 )
 from libc.string cimport memcpy
 
@@ -98,7 +98,7 @@ cdef class CounterCore(SyncCore):
             raise UsageError(
                 f"cannot add {difference!r} to counter {self.name!r}: the amount must be a signed "
                 "64-bit int")
-        handle_ready(self.handle)
+        core_ready(self)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_status status = dsm_sync_counter_add(&call, &self.sync, difference, &result)
         if status != DSM_OK:
@@ -107,7 +107,7 @@ cdef class CounterCore(SyncCore):
 
     def get(self):
         """Return the counter's value."""
-        handle_ready(self.handle)
+        core_ready(self)
         return dsm_sync_counter_read(&self.sync)
 
     def reset(self, value=0):
@@ -127,7 +127,7 @@ cdef class CounterCore(SyncCore):
             raise UsageError(
                 f"cannot reset counter {self.name!r} to {value!r}: the value must be a signed "
                 "64-bit int")
-        handle_ready(self.handle)
+        core_ready(self)
         return dsm_sync_counter_exchange(&self.sync, value)
 
 
@@ -185,7 +185,7 @@ cdef class AtomicCore(SyncCore):
     cdef void *at(self, object index) except NULL:
         cdef uint64_t flat = 0
         cdef object number
-        handle_ready(self.handle)
+        core_ready(self)
         if not isinstance(index, tuple):
             index = (index,)
         if len(index) != len(self.shape):

@@ -2,6 +2,7 @@
 # dsm_native.sync.channels adds the rest.
 from cpython.bytes cimport PyBytes_FromStringAndSize
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
+from dsm_native._native.free_threading cimport make_immortal, replace_word
 from dsm_native._native.values.codec cimport CODEC_PICKLE, Encoded, encode_object, encode_plain
 from dsm_native._native.core cimport (
     DSM_NOT_FOUND, DSM_OK, DSM_RETRY, DSM_STORE_FULL, cbool, dsm_call, dsm_call_make,
@@ -9,11 +10,11 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
-from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.cluster.handle cimport Handle
 from dsm_native._native.values.record_codec cimport RECORD_BYTES_MAX, encode_record
 from dsm_native._native.regions.region cimport RegionCore, fill_parts
 from dsm_native._native.primitives.sync cimport (
-    Attempt, SyncCore, dsm_sync, dsm_sync_kind, seconds_of,
+    Attempt, SyncCore, core_ready, dsm_sync, dsm_sync_kind, seconds_of,
 )
 from dsm_native._native.waiting cimport Call, TimedCall
 from libc.stdint cimport UINT32_MAX
@@ -56,6 +57,7 @@ cdef enum:
     BATCHES_PER_SWEEP = 16
 
 cdef object ABSENT = object()
+make_immortal(ABSENT)
 cdef uint32_t sweep_cursor = <uint32_t>dsm_os_monotonic_ns()  # each process starts elsewhere
 
 
@@ -90,11 +92,13 @@ cdef class ChannelCore(SyncCore):
         self.open(messages.handle, <dsm_sync_kind>DSM_SYNC_CHANNEL, name,
                   (history, ttl_ms, messages.index, messages.replication_factor), 0)
         self.read = self.span().last
-        dsm_channels_sweep(self.handle.space, &sweep_cursor, RECORDS_PER_OPEN, 1)
+        cdef uint32_t cursor = sweep_cursor
+        dsm_channels_sweep(self.handle.space, &cursor, RECORDS_PER_OPEN, 1)
+        sweep_cursor = cursor
 
     cdef dsm_channel_span span(self) except *:
         cdef dsm_channel_span span
-        handle_ready(self.handle)
+        core_ready(self)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         check(dsm_channel_read_span(&call, &self.sync, &span), &call, self)
         return span
@@ -117,7 +121,7 @@ cdef class ChannelCore(SyncCore):
         cdef Encoded plain
         cdef dsm_value value
         cdef unsigned char record[RECORD_BYTES_MAX]
-        handle_ready(self.handle)
+        core_ready(self)
         message = self.attach_session(message)
         keep = encode_plain(message, &plain)
         if keep is NotImplemented:
@@ -148,7 +152,7 @@ cdef class ChannelCore(SyncCore):
         cdef uint64_t number = 0
         cdef dsm_status status
         cdef dsm_call call
-        handle_ready(self.handle)
+        core_ready(self)
         if not is_long_work(value.length):
             call = dsm_call_make(self.handle.space, 0)
             if dsm_channel_put(&call, &self.sync, value, &number) == DSM_OK:
@@ -178,7 +182,7 @@ cdef class ChannelCore(SyncCore):
 
     def _remove(self, uint64_t number):
         """Delete the oldest message if it has that number. Of several callers, one gets True."""
-        handle_ready(self.handle)
+        core_ready(self)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_status status = dsm_channel_remove(&call, &self.sync, number)
         if status == DSM_OK or status == DSM_NOT_FOUND:
@@ -205,37 +209,31 @@ cdef class ChannelCore(SyncCore):
     cpdef object _next(self, object default):
         """Return the next message, or `default` if there is none."""
         cdef dsm_channel_span span
-        cdef uint64_t read
+        cdef uint64_t read, last_lost
+        # Threads may share the reader. A message belongs to the one that moves the position.
         while True:
-            span = self.span()
-            if self.read > span.last:  # the position belongs to an earlier channel of this name
-                self.read = 0
             read = self.read
+            span = self.span()
+            if read > span.last:  # the position belongs to an earlier channel of this name
+                replace_word(&self.read, read, 0)
+                continue
             if read == span.last:
                 return default
-            if read + 1 < span.oldest:
-                raise self.skip_lost(span.oldest - 1)
-            # Unpickling can let another thread of this reader take the same message.
             try:
-                message = self._peek(read + 1, ABSENT)
+                message = ABSENT if read + 1 < span.oldest else self._peek(read + 1, ABSENT)
             except (Exception, SystemExit) as error:
-                if self.read != read:
-                    continue
-                self.read += not isinstance(error, DSMError)
-                raise
-            if message is ABSENT:
-                span = self.span()
-            if self.read != read:
+                if replace_word(&self.read, read, read + (not isinstance(error, DSMError))):
+                    raise
                 continue
-            if message is ABSENT:
-                raise self.skip_lost(max(span.oldest - 1, read + 1))
-            self.read = read + 1
-            return message
+            if message is not ABSENT:
+                if replace_word(&self.read, read, read + 1):
+                    return message
+                continue
+            last_lost = max(self.span().oldest - 1, read + 1)
+            if replace_word(&self.read, read, last_lost):
+                raise self.lost_error(last_lost - read)
 
-    cdef object skip_lost(self, uint64_t number):
-        # Moves the position to `number` and returns the error that reports it.
-        cdef uint64_t lost = number - self.read
-        self.read = number
+    cdef object lost_error(self, uint64_t lost):
         return MessagesLostError(
             f"channel {self.name!r} retains {self.history} messages, and this reader has "
             f"missed {lost}; the next call continues with the oldest retained message", lost)
@@ -298,12 +296,12 @@ cdef class ChannelCore(SyncCore):
     @property
     def _ttl_ms(self):
         cdef uint64_t ttl_ms = 0
-        handle_ready(self.handle)
+        core_ready(self)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         check(dsm_channel_ttl(&call, &self.sync, &ttl_ms), &call, self)
         return ttl_ms
 
     @_ttl_ms.setter
     def _ttl_ms(self, uint64_t ttl_ms):
-        handle_ready(self.handle)
+        core_ready(self)
         dsm_channel_ttl_set(self.handle.space, &self.sync, ttl_ms)

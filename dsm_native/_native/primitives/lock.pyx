@@ -8,11 +8,12 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.primitives.sync cimport (
-    Attempt, DSM_SYNC_LOCK, DSM_SYNC_PERMITS_MAX, DSM_SYNC_SEMAPHORE, DSM_SYNC_SEMAPHORE_HEAP_BYTES,
-    SyncCore, attempt_at, dsm_sync_holder, dsm_sync_lock_depth, dsm_sync_lock_depth_set,
-    dsm_sync_lock_holder, dsm_sync_lock_mine, dsm_sync_lock_release, dsm_sync_lock_spin,
-    dsm_sync_lock_try, dsm_sync_party_self, dsm_sync_semaphore_release, dsm_sync_semaphore_try,
-    DSM_SYNC_EVERYONE, dsm_sync_prepare, dsm_sync_semaphore_value, dsm_sync_wake, seconds_of,
+    Attempt, DSM_SYNC_EVERYONE, DSM_SYNC_LOCK, DSM_SYNC_PERMITS_MAX, DSM_SYNC_SEMAPHORE,
+    DSM_SYNC_SEMAPHORE_HEAP_BYTES, SyncCore, attempt_at, core_ready, dsm_sync_holder,
+    dsm_sync_lock_depth, dsm_sync_lock_depth_set, dsm_sync_lock_holder, dsm_sync_lock_mine,
+    dsm_sync_lock_release, dsm_sync_lock_spin, dsm_sync_lock_try, dsm_sync_party_self,
+    dsm_sync_prepare, dsm_sync_semaphore_release, dsm_sync_semaphore_try, dsm_sync_semaphore_value,
+    dsm_sync_wake, seconds_of,
 )
 from dsm_native._native.primitives.turns cimport Turn, dsm_turn_claimed, dsm_turn_of_record
 from libc.math cimport INFINITY
@@ -66,7 +67,7 @@ cdef class Acquirable(SyncCore):
     @cython.final
     cdef inline bint try_in_turn(self, Attempt *what, Turn turn) except -1:
         # Makes one attempt, unless an older waiter has a claim. `turn` is None before the wait.
-        handle_ready(self.handle)
+        core_ready(self)
         if turn is None:
             return (not dsm_turn_claimed(dsm_turn_of_record(self.sync.record), 0)
                     and self.try_once(what))
@@ -223,7 +224,7 @@ cdef class LockCore(Acquirable):
         return 0
 
     cdef int release_record(self) except -1:
-        handle_ready(self.handle)
+        core_ready(self)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         if dsm_sync_lock_release(&call, &self.sync, thread_self()) != DSM_OK:
             raise self.not_owner_error("release the lock")
@@ -267,13 +268,13 @@ cdef class LockCore(Acquirable):
     def locked(self):
         """Return True if any thread of any process holds the lock."""
         cdef dsm_sync_holder holder
-        handle_ready(self.handle)
+        core_ready(self)
         dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
         return holder.party != 0
 
     def _is_owned(self):
         """Return True if the calling thread holds the lock."""
-        handle_ready(self.handle)
+        core_ready(self)
         return bool(dsm_sync_lock_mine(self.handle.space, &self.sync, thread_self()))
 
     @property
@@ -298,7 +299,7 @@ cdef class LockCore(Acquirable):
     def _holder_fields(self):
         """Return the holder's (pid, thread, process state letter), or None."""
         cdef dsm_sync_holder holder
-        handle_ready(self.handle)
+        core_ready(self)
         dsm_sync_lock_holder(self.handle.space, &self.sync, &holder)
         if not holder.party:
             return None
@@ -306,7 +307,7 @@ cdef class LockCore(Acquirable):
 
     def _release_all(self, str what):
         """Release the lock completely and return its recursion depth. The caller must own it."""
-        handle_ready(self.handle)
+        core_ready(self)
         if not dsm_sync_lock_mine(self.handle.space, &self.sync, thread_self()):
             raise self.not_owner_error(what)
         depth = dsm_sync_lock_depth(&self.sync)
@@ -316,7 +317,7 @@ cdef class LockCore(Acquirable):
 
     def _reacquire(self, uint32_t depth):
         """Restore the recursion depth after acquire()."""
-        handle_ready(self.handle)
+        core_ready(self)
         dsm_sync_lock_depth_set(&self.sync, depth)
 
 
@@ -437,7 +438,7 @@ cdef class SemaphoreCore(Acquirable):
     def value(self):
         """The approximate number of available permits."""
         cdef uint32_t value = 0
-        handle_ready(self.handle)
+        core_ready(self)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         raise_for(dsm_sync_semaphore_value(&call, &self.sync, &value), &call, self.name)
         return value

@@ -4,8 +4,10 @@
 # DSM_SYNC_ITEM_BYTES, or one slot with acknowledgement. A larger item is an object in a hidden
 # region, and the queue holds its key. The object is stored before its key is queued, so a killed
 # producer can only leave an orphan, which `Queue._remove_orphans` deletes.
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
+from dsm_native._native.free_threading cimport increment
 from dsm_native._native.values.codec cimport (
     CODEC_PICKLE, Encoded, decode_object, decode_plain, encode_key, encode_object, encode_plain,
 )
@@ -13,16 +15,16 @@ from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_OK, DSM_RETRY, dsm_call, dsm_key, dsm_os_monotonic_ns, dsm_part,
     dsm_space, dsm_status, dsm_value, uint8_t, uint32_t, uint64_t,
 )
-from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.cluster.handle cimport Handle
 from dsm_native._native.values.record_codec cimport (
     RECORD_BYTES_MAX, decode_record, encode_record, is_record,
 )
 from dsm_native._native.regions.region cimport OP_PUT, Change, RegionCore, fill_parts
 from dsm_native._native.primitives.sync cimport (
-    DSM_SYNC_ITEM_BYTES, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, Attempt, SyncCore, dsm_sync,
-    dsm_sync_item, dsm_sync_queue_acknowledge, dsm_sync_queue_count, dsm_sync_queue_counts,
-    dsm_sync_queue_done, dsm_sync_queue_get, dsm_sync_queue_give_back, dsm_sync_queue_pass,
-    dsm_sync_queue_put, dsm_sync_wake, seconds_of,
+    Attempt, DSM_SYNC_ITEM_BYTES, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, SyncCore, core_ready,
+    dsm_sync, dsm_sync_item, dsm_sync_queue_acknowledge, dsm_sync_queue_count,
+    dsm_sync_queue_counts, dsm_sync_queue_done, dsm_sync_queue_get, dsm_sync_queue_give_back,
+    dsm_sync_queue_pass, dsm_sync_queue_put, dsm_sync_wake, seconds_of,
 )
 from libcpp cimport bool as cbool
 
@@ -66,7 +68,7 @@ cdef enum:
     SPACE = 1   # producers and callers of join sleep on this word
 
 cdef object RETRY = object()
-cdef uint64_t next_serial = 0
+cdef uint64_t last_serial = 0
 
 
 cdef double limit_of(bint block, object timeout) except? -1:
@@ -153,7 +155,7 @@ cdef class QueueCore(SyncCore):
         cdef dsm_value value
         cdef unsigned char record[RECORD_BYTES_MAX]
         cdef double limit = limit_of(block, timeout)
-        handle_ready(self.handle)
+        core_ready(self)
         item = self.attach_session(item)
         keep = encode_plain(item, &plain)
         if keep is NotImplemented:
@@ -196,20 +198,21 @@ cdef class QueueCore(SyncCore):
 
     cdef RegionCore region(self):
         if self.large_items is None:
-            self.large_items = self._items()
+            region = self._items()
+            with cython.critical_section(self):
+                if self.large_items is None:
+                    self.large_items = region
         return self.large_items
 
     cdef int put_large(self, const dsm_value *value, double limit) except -1:
-        global next_serial
         cdef RegionCore region = self.region()
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef Change change
-        next_serial += 1
         cdef ItemKey fields = ItemKey(self.sync.index, os.getpid(), dsm_os_monotonic_ns(),
-                                      next_serial)
+                                      increment(&last_serial))
         cdef bytes key = (<char *>&fields)[:sizeof(ItemKey)]
-        handle_ready(self.handle)
+        core_ready(self)
         encode_key(key, scratch, self.handle, region.index, &encoded)
         change.kind = OP_PUT
         change.prefetched = False
@@ -246,7 +249,7 @@ cdef class QueueCore(SyncCore):
             key = (<char *>item.bytes)[:item.length]
             try:
                 region = self.region()
-                handle_ready(self.handle)
+                core_ready(self)
                 value = region.look_up(key, RETRY)
             except Exception:
                 if not self.acknowledge:  # it is consumed, as a small item would be
@@ -367,7 +370,7 @@ cdef class QueueCore(SyncCore):
         taker = (pid, self._consumer())
         mine = self.open_items.get(taker)
         if not mine:
-            if any(process != pid for process, _ in self.open_items):
+            if any(process != pid for process, _ in list(self.open_items)):
                 raise ForkedError(f"cannot call task_done() on queue {self.name!r}: the parent "
                                   f"process got the item, and must acknowledge it")
             raise UsageError("task_done() called too many times")

@@ -1,8 +1,9 @@
 # Declarations from the headers in csrc/sync/, and the base class of synchronization primitives.
+from cpython.ref cimport PyObject
 from dsm_native._native.core cimport (
     dsm_call, dsm_space, dsm_status, cbool, int64_t, uint8_t, uint32_t, uint64_t, dsm_os_process,
 )
-from dsm_native._native.cluster.handle cimport Handle
+from dsm_native._native.cluster.handle cimport Handle, handle_ready
 
 
 cdef extern from "mem/layout.h" nogil:
@@ -190,3 +191,9 @@ cdef class SyncCore:
 
 
 cdef double seconds_of(object timeout) except? -1
+
+
+cdef inline int core_ready(SyncCore core) except -1:
+    # The pointer spares threads the reference count of their common handle.
+    cdef PyObject *handle = <PyObject *>core.handle
+    return handle_ready(<Handle>handle)

@@ -114,12 +114,16 @@ cdef str holds_key = ForkHolds.KEY  # finalizers can run after the module's glob
 
 cdef object close_dropped(Handle handle):
     # Closes the records that neither this process nor its children need, and frees deleted ones.
-    cdef dsm_call call
     if handle.cluster == NULL or dsm_cluster_forked(handle.cluster):
         return
     holds = handle.kept.get(holds_key, ())
-    if holds:
-        handle.dropped += holds.pop_expired()
+    close_unused(handle, holds, holds.pop_expired() if holds else ())
+
+
+@cython.critical_section
+cdef object close_unused(Handle handle, holds, expired):
+    cdef dsm_call call
+    handle.dropped.extend(expired)
     # A thread that is opening a record may just have received one of these.
     while handle.dropped and not handle.opening:
         index = handle.dropped.pop()
@@ -183,21 +187,21 @@ cdef class SyncCore:
         request.heap_bytes = heap_bytes
         if holds_key in handle.kept:
             close_dropped(handle)
-        handle.opening += 1
-        with nogil:
-            status = dsm_sync_open(&call.raw, &request, &self.sync)
-            if status == DSM_TOO_MANY or status == DSM_STORE_FULL:
-                # Processes that have exited unnoticed may be the last to have deleted objects open.
-                dsm_registry_retire_dead(&call.raw)
+        with cython.critical_section(handle):
+            handle.opening += 1
+            with nogil:
                 status = dsm_sync_open(&call.raw, &request, &self.sync)
-        handle.opening -= 1
-        call.check(status, name)
-        self.handle = handle
-        self.name = name
-        handle.named[self.sync.index] = handle.named.get(self.sync.index, 0) + 1
+                if status == DSM_TOO_MANY or status == DSM_STORE_FULL:
+                    # Processes that exited unnoticed may be the last to have deleted objects open.
+                    dsm_registry_retire_dead(&call.raw)
+                    status = dsm_sync_open(&call.raw, &request, &self.sync)
+            handle.opening -= 1
+            call.check(status, name)
+            self.handle = handle
+            self.name = name
+            handle.named[self.sync.index] = handle.named.get(self.sync.index, 0) + 1
         open_objects[id(self)] = weakref.ref(self)
-        if handle.dropped:
-            close_dropped(handle)
+        close_dropped(handle)
         return 0
 
     def __dealloc__(self):
@@ -206,16 +210,17 @@ cdef class SyncCore:
         if handle is None:  # it was not opened
             return
         open_objects.pop(id(self), None)
-        if handle.named is None:  # the handle is being collected too, and then closes all records
-            return
-        left = handle.named.get(self.sync.index, 0) - 1
-        if left < 0:  # a forked child could not reopen it
-            return
-        if left:
-            handle.named[self.sync.index] = left
-            return
-        del handle.named[self.sync.index]
-        handle.dropped.append(self.sync.index)
+        with cython.critical_section(handle):
+            if handle.named is None:  # the handle is being collected too, and closes all records
+                return
+            left = handle.named.get(self.sync.index, 0) - 1
+            if left < 0:  # a forked child could not reopen it
+                return
+            if left:
+                handle.named[self.sync.index] = left
+                return
+            del handle.named[self.sync.index]
+            handle.dropped.append(self.sync.index)
         close_dropped(handle)
 
     @property
@@ -289,7 +294,7 @@ cdef class SyncCore:
         # Makes one attempt, and returns whether it succeeded.
         cdef dsm_call call
         cdef dsm_status status
-        handle_ready(self.handle)
+        core_ready(self)
         call = dsm_call_make(self.handle.space, 0)
         status = self.attempt(&call, what)
         if status == DSM_LOCK_TIMEOUT:
@@ -305,7 +310,7 @@ cdef class SyncCore:
         cdef dsm_call call
         cdef dsm_status status
         cdef uint64_t start
-        handle_ready(self.handle)
+        core_ready(self)
         call = dsm_call_make(self.handle.space, 0)
         status = self.attempt(&call, what)
         if status == DSM_LOCK_TIMEOUT:
@@ -315,7 +320,7 @@ cdef class SyncCore:
                 if (dsm_os_monotonic_ns() - start) * 1e-9 >= self.handle.lock_timeout:
                     break
                 PyErr_CheckSignals()
-                handle_ready(self.handle)
+                core_ready(self)
         if status == DSM_OK:
             return 0
         if status == DSM_RETRY:
@@ -344,7 +349,7 @@ cdef class SyncCore:
             if self.handle.cluster != NULL:
                 dsm_sync_wake(&self.sync, which, 1)
             raise
-        handle_ready(self.handle)
+        core_ready(self)
         return 0
 
     cdef bint try_after_reaping(self, Attempt *what) except -1:
@@ -362,7 +367,7 @@ cdef class SyncCore:
         cdef uint64_t start = dsm_os_monotonic_ns()
         cdef uint32_t prepared
         cdef double left = seconds
-        handle_ready(self.handle)
+        core_ready(self)
         if seconds != 0 and (green_wait := greenlet_waits()) is not None:
             return retry_in_greenlet(self, green_wait, what, which, seconds)
         while True:
@@ -377,7 +382,7 @@ cdef class SyncCore:
 
     def _prepare_wait(self, unsigned which):
         """Register a waiting thread, and return the word that a wake-up changes. For tests."""
-        handle_ready(self.handle)
+        core_ready(self)
         return dsm_sync_prepare(&self.sync, which & 1)
 
 

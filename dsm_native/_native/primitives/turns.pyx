@@ -98,7 +98,7 @@ cdef class Turn:
             if not turns:
                 del lines[self.line]
                 return 0
-            successor = turns[0]
+            successor = <Turn?>turns[0]
             dsm_store_release_u32(<dsm_atomic_u32 *>&successor.first, 1)
         dsm_os_word_wake(<dsm_atomic_u32 *>&successor.first, 1)
         return 0

@@ -271,7 +271,8 @@ cdef class KeyLockCore:
         self.acquisitions += 1
         if current_context() != NULL:
             table.contexts[self.encoded.hash] = <object>current_context()
-        self.owner_died = holder.pid or None
+        with cython.critical_section(self):
+            self.owner_died = holder.pid or None
         if table.handle.cluster != NULL and dsm__has_stamps(table.handle.space):
             try:
                 merge_session_for(table.handle, holder.pid != 0, "key", *self._name)

@@ -4,6 +4,7 @@
 # Each value ends with its etcd revision. Shared words record the replica's progress. A read checks
 # two of them, and waits only if this process has seen a later revision. The replica is briefly torn
 # while a change of several keys is applied. All reads except eventual ones wait during that time.
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.values.codec cimport (
@@ -105,6 +106,7 @@ cdef class Watermark(SyncCore):
         # From now on, the host's processes pass their sessions to each other (regions/sessions.py).
         dsm_clock_reach(handle.space, dsm_clock_now(handle.space))
 
+    @cython.critical_section
     def see(self, uint64_t revision, bint own=False):
         """Require later reads to include `revision`. `own` means that this process wrote it."""
         if revision > self.seen:
@@ -112,6 +114,7 @@ cdef class Watermark(SyncCore):
         if own and revision > self.wrote:
             self.wrote = revision
 
+    @cython.critical_section
     def forget(self, uint64_t revision):
         """Reset what this process has seen, because etcd was restored to an earlier revision."""
         self.seen = self.wrote = revision

@@ -1,8 +1,10 @@
 # The RegionReader class of reader.pyx, which the other region classes extend.
+from cpython.ref cimport PyObject
 from dsm_native._native.core cimport (
     dsm_call, dsm_key, dsm_read, dsm_status, uint8_t, uint16_t, uint32_t, uint64_t,
 )
-from dsm_native._native.cluster.handle cimport Handle
+from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.values.codec cimport encode_key, encode_sought_key
 
 cdef enum:
     BATCH = 16  # keys whose cache lines are prefetched together
@@ -32,3 +34,22 @@ cdef class RegionReader:
     cdef object decode_copy(self, dsm_read *found, bytearray copy, uint64_t *version)
     cdef object decode(self, uint8_t codec, object buffer)
     cdef object view_of(self, uint8_t codec, object buffer)
+
+
+# Cython counts a reference for an attribute that is an argument. Threads would contend for the
+# count of their common handle, so the hot paths pass it through a pointer.
+cdef inline int region_ready(RegionReader region) except -1:
+    cdef PyObject *handle = <PyObject *>region.handle
+    return handle_ready(<Handle>handle)
+
+
+cdef inline object encode_own_key(RegionReader region, object key, unsigned char *scratch,
+                                  dsm_key *out):
+    cdef PyObject *handle = <PyObject *>region.handle
+    return encode_key(key, scratch, <Handle>handle, region.index, out)
+
+
+cdef inline object encode_own_sought_key(RegionReader region, object key, unsigned char *scratch,
+                                         dsm_key *out):
+    cdef PyObject *handle = <PyObject *>region.handle
+    return encode_sought_key(key, scratch, <Handle>handle, region.index, out)

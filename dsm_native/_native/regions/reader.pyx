@@ -6,9 +6,10 @@
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_FromStringAndSize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.object cimport PyTypeObject
+from dsm_native._native.free_threading cimport defer_counting, make_immortal
 from dsm_native._native.values.codec cimport (
     CODEC_BYTES, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, CODEC_TEXT, PyUnicode_DATA,
-    decode_object, decode_plain, encode_ascii_key, encode_sought_key, has_view, strip_stamp,
+    decode_object, decode_plain, encode_ascii_key, has_view, strip_stamp,
 )
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_NOT_FOUND, DSM_OBJECT_ALIGNED, DSM_OK, DSM_RETRY, DSM_TOO_MANY, dsm_call,
@@ -55,6 +56,7 @@ class Missing:
 
 
 cdef object MISSING = Missing()
+make_immortal(MISSING)
 cdef str NO_PIN = ("view() returns a copy: this process has 131,072 views, or shared memory is "
                    "full; release unused views, or store fewer and larger values")
 LEVELS = ("strong", "sequential", "causal", "eventual")
@@ -182,6 +184,7 @@ cdef class RegionReader:
         self.index = index
         self.replication_factor = replicas
         self.allow_pickle = allow_pickle
+        defer_counting(self)
 
     @property
     def _handle(self):
@@ -323,7 +326,7 @@ cdef class RegionReader:
         """
         if consistency is not None:
             level_of(consistency)
-        handle_ready(self.handle)
+        region_ready(self)
         return self.look_up(key, default)
 
     cdef object look_up(self, object key, object default):
@@ -332,7 +335,7 @@ cdef class RegionReader:
         cdef uint64_t version
         cdef object value
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
+            _keep = encode_own_sought_key(self, key, scratch, &encoded)
         value = fast_read(self.handle.space, &encoded, self.stamp_bytes, &version)
         if value is not MISSING:
             return value
@@ -357,15 +360,15 @@ cdef class RegionReader:
         cdef uint64_t version = 0
         if consistency is not None:
             level_of(consistency)
-        handle_ready(self.handle)
-        _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
+        region_ready(self)
+        _keep = encode_own_sought_key(self, key, scratch, &encoded)
         value = self.fetch(&encoded, key, &version)
         if value is MISSING:
             raise fault_error(DSM_NOT_FOUND, NULL, key, 0)
         return value, version
 
     def __getitem__(self, key):
-        handle_ready(self.handle)
+        region_ready(self)
         return self.item(key)
 
     cdef object item(self, object key):
@@ -379,10 +382,10 @@ cdef class RegionReader:
         cdef unsigned char scratch[8]
         cdef dsm_read found
         cdef dsm_status status
-        handle_ready(self.handle)
+        region_ready(self)
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
             try:
-                _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
+                _keep = encode_own_sought_key(self, key, scratch, &encoded)
             except KeyTypeError:
                 return False
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
@@ -392,7 +395,7 @@ cdef class RegionReader:
         return status == DSM_OK
 
     def __len__(self):
-        handle_ready(self.handle)
+        region_ready(self)
         cdef uint64_t length = 0
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         raise_for(dsm_region_length(&call, self.index, &length), &call, self.name)
@@ -427,12 +430,12 @@ cdef class RegionReader:
         cdef uint64_t version
         cdef list keep = []
         cdef object value
-        handle_ready(self.handle)
+        region_ready(self)
         space = self.handle.space
         for i in range(count):
             if not encode_ascii_key(asked[first + i], space, self.index, &encoded[i].key):
-                keep.append(encode_sought_key(asked[first + i], encoded[i].scratch, self.handle,
-                                              self.index, &encoded[i].key))
+                keep.append(encode_own_sought_key(self, asked[first + i], encoded[i].scratch,
+                                                  &encoded[i].key))
             dsm_fast_read_head(space, &encoded[i].key, &encoded[i].found)
         for i in range(count):
             dsm_fast_read_table(space, &encoded[i].key, &encoded[i].found)
@@ -493,9 +496,9 @@ cdef class RegionReader:
         cdef uint64_t version
         if consistency is not None:
             level_of(consistency)
-        handle_ready(self.handle)
+        region_ready(self)
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
+            _keep = encode_own_sought_key(self, key, scratch, &encoded)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         status = DSM_RETRY
         while True:

@@ -6,9 +6,9 @@
 from cpython.list cimport PyList_GET_ITEM
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from cpython.ref cimport PyObject
+from dsm_native._native.free_threading cimport HAS_GIL, make_immortal
 from dsm_native._native.values.codec cimport (
-    CODEC_PICKLE, Encoded, encode_ascii_key, encode_key, encode_object, encode_plain,
-    encode_sought_key,
+    CODEC_PICKLE, Encoded, encode_ascii_key, encode_object, encode_plain,
 )
 from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_OK, dsm_add, dsm_ahead, dsm_ahead_heads,
@@ -17,8 +17,9 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
-from dsm_native._native.cluster.handle cimport handle_ready
-from dsm_native._native.regions.reader cimport BATCH, RegionReader, level_of
+from dsm_native._native.regions.reader cimport (
+    BATCH, RegionReader, encode_own_key, encode_own_sought_key, level_of, region_ready,
+)
 from dsm_native._native.values.record_codec cimport RECORD_BYTES_MAX, encode_record
 from dsm_native._native.waiting cimport TimedCall
 
@@ -49,6 +50,7 @@ cdef enum:
     HEADER_BYTES = 24  # of an object (csrc/stripe/object.h)
 
 cdef object ONE = mapping_arguments.ONE
+make_immortal(ONE)
 
 
 cdef struct Ahead:
@@ -145,9 +147,9 @@ cdef class RegionCore(RegionReader):
                         object timeout) except 0:
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
-        handle_ready(self.handle)
+        region_ready(self)
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
-            _keep = encode_key(key, scratch, self.handle, self.index, &encoded)
+            _keep = encode_own_key(self, key, scratch, &encoded)
         return self.store_encoded(&encoded, key, value, if_version, timeout, False)
 
     cdef uint64_t store_encoded(self, const dsm_key *encoded, object key, object value,
@@ -185,7 +187,7 @@ cdef class RegionCore(RegionReader):
         cdef int codec
         cdef Py_ssize_t count
         buffers, codec = encode_object(value, self.allow_pickle)
-        handle_ready(self.handle)
+        region_ready(self)
         count = len(buffers)
         cdef dsm_part *part_array = <dsm_part *>PyMem_Malloc(count * sizeof(dsm_part))
         if part_array == NULL:
@@ -240,16 +242,15 @@ cdef class RegionCore(RegionReader):
         cdef list keep = []
         cdef object failure = None
         cdef bint stored = False
-        handle_ready(self.handle)  # the iteration, or another thread, may have closed it
+        region_ready(self)  # the iteration, or another thread, may have closed it
         space = self.handle.space
         for i in range(count):
             key = keys[first + i]
             if not encode_ascii_key(key, space, self.index, &encoded[i].key):
                 try:
-                    keep.append(encode_key(key, encoded[i].scratch, self.handle, self.index,
-                                           &encoded[i].key))
+                    keep.append(encode_own_key(self, key, encoded[i].scratch, &encoded[i].key))
                 except Exception as error:  # store the earlier items first
-                    handle_ready(self.handle)
+                    region_ready(self)
                     failure = error
                     count = i
                     break
@@ -261,7 +262,7 @@ cdef class RegionCore(RegionReader):
                             + estimate_length(values[first + i]))
         try:
             for i in range(count):
-                handle_ready(self.handle)
+                region_ready(self)
                 self.store_encoded(&encoded[i].key, keys[first + i], values[first + i],
                                    DSM_ANY_VERSION, timeout, True)
                 stored = True
@@ -292,6 +293,8 @@ cdef class RegionCore(RegionReader):
             level_of(consistency)
         try:
             if type(items) is dict:  # a snapshot, because other threads may change the dict
+                if not HAS_GIL:
+                    items = (<dict>items).copy()
                 keys = list(items)
                 values = list(items.values())
                 for first in range(0, len(keys), BATCH):
@@ -304,7 +307,7 @@ cdef class RegionCore(RegionReader):
             else:
                 pairs = iter(iterate_pairs(items))
                 if not may_read_ahead(pairs):  # it may reuse a value, or read the earlier items
-                    handle_ready(self.handle)
+                    region_ready(self)
                     for key, value in pairs:
                         self.store(key, value, DSM_ANY_VERSION, timeout)
                         stored = True
@@ -313,7 +316,7 @@ cdef class RegionCore(RegionReader):
             first = 0
             while failure is None:
                 first += BATCH
-                if type(items) is list:
+                if HAS_GIL and type(items) is list:  # it borrows the pairs
                     prefetch_pairs(items, first)
                 keys = []
                 values = []
@@ -359,8 +362,8 @@ cdef class RegionCore(RegionReader):
             seconds_of(timeout)
         if consistency is not None:
             level_of(consistency)
-        handle_ready(self.handle)
-        _keep = encode_sought_key(key, scratch, self.handle, self.index, &encoded)
+        region_ready(self)
+        _keep = encode_own_sought_key(self, key, scratch, &encoded)
         change.kind = OP_DELETE
         change.prefetched = False
         change.key = &encoded
@@ -407,8 +410,8 @@ cdef class RegionCore(RegionReader):
             raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
         if not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(f"cannot add {difference}: it does not fit a signed 64-bit counter")
-        handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle, self.index, &encoded)
+        region_ready(self)
+        _keep = encode_own_key(self, key, scratch, &encoded)
         change.kind = OP_ADD
         change.prefetched = False
         change.key = &encoded

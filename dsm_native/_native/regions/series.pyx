@@ -7,7 +7,9 @@
 #
 # Every update is one put that is computed under the stripe's lock. A kill thus leaves the series
 # as it was before or after the update, and a histogram's sum always matches its buckets.
+cimport cython
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
+from dsm_native._native.free_threading cimport resume_threads, stop_threads
 from dsm_native._native.values.codec cimport CODEC_BYTES, encode_key
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_OK, dsm_call, dsm_call_make, dsm_cluster_running, dsm_key,
@@ -163,8 +165,16 @@ cdef class SeriesCore:
         cdef dsm_key encoded
         handle_ready(region.handle)
         memory = encode_key(key, scratch, region.handle, region.index, &encoded)
-        self.encoded, self.key_memory, self.key = encoded, memory, key
-        self.width, self.bounds, self.region = width, bounds, region
+        with cython.critical_section(self):
+            _previous = self.key_memory, self.key, self.bounds, self.region
+            is_in_use = self.region is not None
+            if is_in_use:
+                stop_threads()
+            self.encoded, self.key_memory, self.key = encoded, memory, key
+            self.width, self.bounds = width, bounds
+            self.region = region  # last, because other threads then use the fields
+            if is_in_use:
+                resume_threads()
 
     def labels(self, /, *labelvalues, **labelkwargs):
         """Return the child metric that has these label values.
@@ -223,7 +233,8 @@ cdef class SeriesCore:
         cdef double stack[STACK_FIELDS]
         cdef Update update
         if self.width == 0 and own_pid == 0:
-            own_pid, own_start = process_self()
+            pid, own_start = process_self()
+            own_pid = pid
         update.operation, update.amount, update.bucket = operation, amount, bucket
         update.width, update.needed, update.added_row = self.width, 0, False
         update.fields, update.capacity = stack, STACK_FIELDS

@@ -9,6 +9,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes
 from cpython.exc cimport PyErr_CheckSignals
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from cpython.pythread cimport PyThread_get_thread_ident
+from dsm_native._native.free_threading cimport HAS_GIL
 from dsm_native._native.values.codec cimport (
     CODEC_BYTES, Encoded, decode_object, decode_plain, encode_ascii_key, encode_key,
     encode_object, encode_plain, encode_sought_key, plain_key,
@@ -298,6 +299,8 @@ cdef class TransactionCore:
         """End the transaction without writing anything. Calling this again does nothing."""
         if self.state == "open":
             self.state = "discarded"
+            if not HAS_GIL and PyThread_get_thread_ident() != self.thread:
+                return  # its own thread may be using the accesses
             self.views = {}
             self.touched = []
             self.seen = []

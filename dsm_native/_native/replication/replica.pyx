@@ -6,7 +6,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.exc cimport PyErr_CheckSignals
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.values.codec cimport (
-    CODEC_BYTES, Encoded, decode_value, encode_key, encode_object, encode_plain, encode_sought_key,
+    CODEC_BYTES, Encoded, decode_value, encode_object, encode_plain,
 )
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_KEY_KINDS, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, DSM_OS, DSM_RETRY,
@@ -23,8 +23,9 @@ from dsm_native._native.replication.group cimport (
     dsm_request_withdraw, dsm_replica_applied, dsm_replica_is_usable, dsm_submit, dsm_submit_done,
     dsm_group, dsm_replica_started, dsm_sync_party_self, dsm_write_shm,
 )
-from dsm_native._native.cluster.handle cimport handle_ready
-from dsm_native._native.regions.reader cimport level_of
+from dsm_native._native.regions.reader cimport (
+    encode_own_key, encode_own_sought_key, level_of, region_ready,
+)
 from dsm_native._native.regions.region cimport fill_parts
 from dsm_native._native.replication.replica_reader cimport ReplicaReader, home_ready
 from libc.string cimport memcpy, memset
@@ -83,7 +84,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef bint written = record.stamp != 0
         while True:
             try:
-                handle_ready(self.handle)
+                region_ready(self)
             except ClosedError as error:
                 raise self.unfinished(error, record)
             cluster = self.handle.cluster
@@ -276,8 +277,8 @@ cdef class ReplicaCore(ReplicaReader):
         try:
             describe(&record, DSM_OP_PUT, parts, count, <uint8_t>codec, 0)
             _windows = fill_parts(buffers, parts, &record.value.length)
-            handle_ready(self.handle)
-            _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
+            region_ready(self)
+            _keep = encode_own_key(self, key, scratch, &record.key)
             self.condition(&record, if_version)
             return self.submit_at(&record, consistency, key, timeout)
         finally:
@@ -315,8 +316,8 @@ cdef class ReplicaCore(ReplicaReader):
             else:
                 buffers, codec = encode_object(value, self.allow_pickle)
             return self.put_parts(key, buffers, codec, if_version, timeout, consistency)
-        handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
+        region_ready(self)
+        _keep = encode_own_key(self, key, scratch, &record.key)
         parts[0] = plain.parts[0]
         describe(&record, DSM_OP_PUT, parts, 1, plain.codec, plain.length)
         self.condition(&record, if_version)
@@ -336,7 +337,7 @@ cdef class ReplicaCore(ReplicaReader):
                 and other regions by the home replica.
         """
         error = None
-        handle_ready(self.handle)
+        region_ready(self)
         if dsm_replica_is_usable(self.handle.space, &self.group.replicas[self.replica]):
             try:
                 return self.delete_at_home(key, if_version, timeout, consistency)
@@ -351,14 +352,14 @@ cdef class ReplicaCore(ReplicaReader):
     @property
     def _is_usable(self):
         """Whether the home replica is open and needs no repair."""
-        handle_ready(self.handle)
+        region_ready(self)
         return dsm_replica_is_usable(self.handle.space, &self.group.replicas[self.replica])
 
     cdef object delete_at_home(self, key, if_version, timeout, consistency):
         cdef dsm_op record
         cdef unsigned char scratch[8]
-        handle_ready(self.handle)
-        _keep = encode_sought_key(key, scratch, self.handle, self.index, &record.key)
+        region_ready(self)
+        _keep = encode_own_sought_key(self, key, scratch, &record.key)
         describe(&record, DSM_OP_DELETE, NULL, 0, 0, 0)
         self.condition(&record, if_version)
         return self.submit_at(&record, consistency, key, timeout)
@@ -395,8 +396,8 @@ cdef class ReplicaCore(ReplicaReader):
             difference = amount
         if not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(f"cannot add {difference}: it does not fit a signed 64-bit counter")
-        handle_ready(self.handle)
-        _keep = encode_key(key, scratch, self.handle, self.index, &record.key)
+        region_ready(self)
+        _keep = encode_own_key(self, key, scratch, &record.key)
         describe(&record, DSM_OP_ADD, parts, 0, 0, 0)
         record.flags = 0
         record.argument = <uint64_t><int64_t>difference
@@ -428,7 +429,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef unsigned log
         if self.group.level == DSM_LEVEL_EVENTUAL:
             return False
-        handle_ready(self.handle)
+        region_ready(self)
         for log in range(self.group.log_count):
             clock[log] = max(dsm_replica_started(&self.group.replicas[self.replica], log),
                              self.required_clock[log])
@@ -453,9 +454,9 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_op record
         cdef unsigned char scratch[8]
         cdef int codec = 0
-        handle_ready(self.handle)
+        region_ready(self)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        _keep = encode_key(key, scratch, self.handle, self.index, &name)
+        _keep = encode_own_key(self, key, scratch, &name)
         data = b""
         if not removes:
             keep_value = encode_plain(value, &plain)

@@ -1,8 +1,7 @@
 # The ReplicaReader class of replica_reader.pyx, and the inline check that precedes each read.
 from dsm_native._native.core cimport uint64_t
 from dsm_native._native.replication.group cimport dsm_group, dsm_replica_is_usable
-from dsm_native._native.cluster.handle cimport handle_ready
-from dsm_native._native.regions.reader cimport RegionReader
+from dsm_native._native.regions.reader cimport RegionReader, region_ready
 
 
 cdef class ReplicaReader(RegionReader):
@@ -21,7 +20,7 @@ cdef class ReplicaReader(RegionReader):
 
 cdef inline int home_ready(ReplicaReader self) except -1:
     # An inline function, because the virtual call of a method would add 5% to a get.
-    handle_ready(self.handle)
+    region_ready(self)
     if (self.must_catch_up
             or not dsm_replica_is_usable(self.handle.space, &self.group.replicas[self.replica])):
         self._await_required()

@@ -5,6 +5,7 @@
 # that the replica may lack. Only then does it wait. Reads of consensus regions are linearizable
 # unless the call asks for less, so they also wait for all earlier decisions. A call on many keys
 # repeats the checks before each key, because a repair may start during the call.
+cimport cython
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_OK, dsm_space_slots, DSM_RETRY,
@@ -234,8 +235,9 @@ cdef class ReplicaReader(RegionReader):
         memcpy(wanted, self.required_clock, sizeof(wanted))
         self.reach(self.replica, wanted, timeout, self.name, "Nothing was changed")
         # Otherwise another thread has required more meanwhile.
-        if memcmp(wanted, self.required_clock, sizeof(wanted)) == 0:
-            self.must_catch_up = False
+        with cython.critical_section(self):
+            if memcmp(wanted, self.required_clock, sizeof(wanted)) == 0:
+                self.must_catch_up = False
 
     cdef int await_next_read(self) except -1:
         # An earlier key of the call may have shown a part of a repair or of a transaction.
@@ -432,8 +434,10 @@ cdef class ReplicaReader(RegionReader):
         """Make the next call wait until the home has applied the writes up to these timestamps."""
         cdef uint64_t clock[5]
         load_clock(clock, stamps)
-        dsm_vector_clock_merge(self.required_clock, self.required_clock, clock, DSM_GROUP_SIZE_MAX)
-        self.must_catch_up = True
+        with cython.critical_section(self):
+            dsm_vector_clock_merge(self.required_clock, self.required_clock, clock,
+                                   DSM_GROUP_SIZE_MAX)
+            self.must_catch_up = True
 
     def get(self, key, default=None, *, consistency=None):
         """Return a private copy of a key's value from the home replica.

@@ -7,4 +7,5 @@ Modules:
     payload           large arguments and results
     completion        interrupt-safe completion of futures
     item_pickles      pickles of the small items of a batch
+    task_lock         the lock that makes these steps atomic without the GIL
 """

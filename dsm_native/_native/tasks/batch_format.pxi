@@ -121,16 +121,22 @@ cdef inline bint is_scalar(object value) noexcept:
 cdef Py_ssize_t count_builtins(PyObject *value, Py_ssize_t budget, int depth) noexcept:
     # Returns the budget less the number of elements, or -1 if it does not suffice or if the value
     # holds anything but scalars, lists, tuples and dicts. Decoding such a value runs no user code.
-    cdef Py_ssize_t at = 0
-    cdef PyObject *key
-    cdef PyObject *item
     if is_scalar(<object>value):
         return budget - 1
     if depth == BUILTIN_DEPTH_MAX:
         return -1
-    budget -= 1
+    with cython.critical_section(<object>value):
+        return count_elements(value, budget - 1, depth)
+
+
+cdef inline Py_ssize_t count_elements(PyObject *value, Py_ssize_t budget, int depth) noexcept:
+    cdef Py_ssize_t at = 0
+    cdef PyObject *key
+    cdef PyObject *item
     if is_exact_dict(value):
         while budget >= 0 and PyDict_Next(<object>value, &at, &key, &item):
+            if not HAS_GIL:  # a wait for the key's lock releases that of the dict
+                _item = <object>item
             budget = count_builtins(item, count_builtins(key, budget, depth + 1), depth + 1)
     elif (is_exact_list(value) or is_exact_tuple(value)) and Py_SIZE(value) <= budget:
         while budget >= 0 and at < Py_SIZE(value):

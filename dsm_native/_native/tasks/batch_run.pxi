@@ -62,13 +62,12 @@ cdef class BatchRun:
             self.give_up(endpoint.slow.encode_failure(origin_of(&self.message), error))
         finally:
             self.items = self.function = self.body = self.endpoint = None
-            endpoint.last_batch = self if self.pickler or self.unpickler else None
+            endpoint.replace_last_batch(self if self.pickler or self.unpickler else None)
         return 0
 
     cdef int unpack(self, uint64_t key) except -1:
         decode = partial(self.endpoint.slow.decode, origin_of(&self.message), key)
-        cdef BatchRun last = self.endpoint.last_batch
-        self.endpoint.last_batch = None
+        cdef BatchRun last = self.endpoint.replace_last_batch(None)
         self.at = sizeof(BatchHead) + self.head.definitions_bytes
         # Consecutive batches of a map share their classes, which are slow to pickle by value.
         if last is not None and last.head.map == self.head.map and (
@@ -172,8 +171,10 @@ cdef class BatchRun:
         cdef uint64_t now = dsm_os_monotonic_ns()
         cdef uint64_t lasted = now - self.measured_ns if self.measured_ns else 0
         self.each_ns = lasted // self.unmeasured + 1
-        dsm_store_relaxed_u64(&worker.done, dsm_load_relaxed_u64(&worker.done) + self.unmeasured)
-        dsm_store_relaxed_u64(&worker.busy_ns, dsm_load_relaxed_u64(&worker.busy_ns) + lasted)
+        with cython.critical_section(self.endpoint):
+            dsm_store_relaxed_u64(&worker.done,
+                                  dsm_load_relaxed_u64(&worker.done) + self.unmeasured)
+            dsm_store_relaxed_u64(&worker.busy_ns, dsm_load_relaxed_u64(&worker.busy_ns) + lasted)
         dsm_store_relaxed_u64(&self.box.started_ns[self.head.progress_slot], self.each_ns)
         # Only a slow item explains such a time for so few items.
         if lasted >= DSM_TRACE_NS_MIN and self.unmeasured <= 16:
@@ -251,6 +252,12 @@ cdef class BatchRun:
         return 1
 
     cdef inline dsm_status append(self, uint8_t kind, Item *item) except *:
+        if HAS_GIL:  # even an empty critical section counts a reference
+            return self.append_locked(kind, item)
+        with cython.critical_section(self.endpoint):
+            return self.append_locked(kind, item)
+
+    cdef inline dsm_status append_locked(self, uint8_t kind, Item *item) except *:
         cdef dsm_record_shm record
         cdef dsm_mailbox_shm *box = self.box
         cdef uint64_t at = dsm_mailbox_ring_tail(&box.to_sender)

@@ -89,7 +89,7 @@ cdef class Batch(Task):
     cdef Batch piece(self, Py_ssize_t first, Py_ssize_t count):
         # Returns a new batch with some of the items. The caller removes them from this one.
         cdef Batch piece
-        cdef int collects = PyGC_Disable()
+        cdef int collects = pause_collector()
         try:
             piece = Batch.__new__(Batch, self.function, self.receiver, self.index + first,
                                   self.body, self.codec, self.map.retries, self.node, self.timeout)
@@ -223,6 +223,7 @@ cdef bint expects_many_replies(list channels) except -1:
     return found
 
 
+@guarded
 def first_task(queue):
     """Return a queue's first task, after cutting a batch to the size for one node.
 

@@ -13,6 +13,8 @@ from dsm_native._native.tasks.mailbox cimport PAYLOAD_PICKLE, RECORD_RESULT
 import threading
 from collections import deque
 
+from dsm_native._native.tasks.task_lock import guarded
+
 cdef extern from "Python.h":
     unsigned long PyThread_get_thread_ident() noexcept nogil
 
@@ -60,6 +62,7 @@ def call_holding(lock, call):
     return True
 
 
+@guarded
 def complete_task(task):
     """Deliver a finished task to its consumer, if it has one, and detach the consumer.
 
@@ -95,7 +98,7 @@ def complete(future, task, notifications, callbacks):
         while waiting:
             try:
                 waiting.popleft().release()
-            except RuntimeError:
+            except (IndexError, RuntimeError):
                 pass  # the waiter has just timed out
         if future._waiters:
             notification = WaiterNotifier(future, list(future._waiters), task.kind == RECORD_RESULT)
@@ -112,6 +115,7 @@ def complete(future, task, notifications, callbacks):
     return True
 
 
+@guarded
 def keep(future, task, bint good, value):
     """Store a future's decoded outcome. If two threads decode it, the first one wins."""
     if future._unread is task:

@@ -209,5 +209,8 @@ cdef class ItemUnpickler:
     def load(self, bytes data):
         """Return the value. Unpickling may run any code and raise any exception."""
         if self.table is None:
-            self.table = self.decode(self.definitions)
+            table = self.decode(self.definitions)
+            with cython.critical_section(self):
+                if self.table is None:
+                    self.table = table
         return unpickle(data, self.table)

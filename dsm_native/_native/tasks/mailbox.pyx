@@ -1,7 +1,9 @@
 # The records between a process that submits tasks and a node. See csrc/mem/mailbox.h.
 #
 # Appending, publishing and consuming hold the GIL and call no Python code, so they are atomic with
-# respect to other threads and Ctrl-C. Waiting releases the GIL.
+# respect to other threads and Ctrl-C. Waiting releases the GIL. Each end has a lock for
+# free-threaded builds.
+cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.exc cimport PyErr_CheckSignals
@@ -77,6 +79,7 @@ cdef class Mailbox:
         dsm_store_relaxed_u64(&box.started_ns[slot], dsm_os_monotonic_ns())
         return 0
 
+    @cython.critical_section
     cdef uint64_t processor_ns(self, uint64_t now) except? 0:
         # Returns this thread's CPU time. The kernel is queried at most once per millisecond,
         # because short tasks are not traced and must not pay for it.
@@ -86,6 +89,7 @@ cdef class Mailbox:
             self.sampled_by, self.sampled_ns = thread, now
         return self.spent_ns
 
+    @cython.critical_section
     cdef bint account(self, uint64_t started) noexcept:
         # Accounts for a finished task. Returns whether it was long enough to be traced.
         cdef dsm_worker_shm *worker = self.worker()
@@ -110,7 +114,8 @@ cdef class Mailbox:
         task.started_ns, task.lasted_ns, task.failed = started, now - started, self.failed
         task.processor_ns = min(<uint64_t>thread_time_ns() - spent, task.lasted_ns)
         self.failed = False
-        dsm_task_trace_add(dsm_space_mailboxes(self.handle.space), self.node, &task)
+        with cython.critical_section(self):
+            dsm_task_trace_add(dsm_space_mailboxes(self.handle.space), self.node, &task)
         return 0
 
     def traced(self, uint32_t since):

@@ -63,9 +63,7 @@ cdef class MapResults:
         self.unfinished, self.backlog = executor._unfinished_maps, executor._scheduler._backlog
         self.lane, self.retries, self.timeout = executor._lane, executor._retries, executor._timeout
         self.results, self.failed_blocks, self.unpicklers = [], {}, {}
-        global serials
-        serials += 1
-        self.number = serials
+        self.number = increment(&serials)
         self.first = self.base = self.filled = self.created = self.taken = first
         self.least = self.most = self.unread_max = ALL
         self.result_bytes = -1
@@ -157,7 +155,7 @@ cdef class MapResults:
         self.ahead_bytes -= task.weight
         if task.kind == RECORD_RESULT and task.outcome_codec <= PAYLOAD_PLAIN_MAX:
             return self.put(task.index, task.outcome, size)
-        collects = PyGC_Disable()
+        collects = pause_collector()
         try:
             outcome = Outcome.__new__(Outcome)  # a task is four times as large
             outcome.kind, outcome.outcome_codec = task.kind, task.outcome_codec
@@ -230,12 +228,23 @@ cdef class MapResults:
 
     def has_encoded(self):
         """Take the leading results that need no decoding. Return whether the next one needs it."""
-        while self.taken < self.created:
-            entry = self.results[self.taken - self.base]
-            if entry is missing or type(entry) is Outcome:
-                return entry is not missing
-            self.taken += 1
-        return False
+        return self.next_encoded() is not None
+
+    cdef Outcome next_encoded(self):
+        # Takes the plain results that have arrived, up to the first one that needs decoding.
+        cdef Hold hold
+        lock_tasks(&hold)
+        try:
+            while self.taken < self.created:
+                entry = self.results[self.taken - self.base]
+                if entry is missing:
+                    break
+                if type(entry) is Outcome:
+                    return entry
+                self.taken += 1
+        finally:
+            unlock_tasks(&hold)
+        return None
 
     def pop(self):
         """Remove and return the next value or Outcome, or MISSING if it has not arrived."""
@@ -255,23 +264,24 @@ cdef class MapResults:
         `read(outcome)` decodes all but small pickles. Only one thread may call this at a time.
         Returns the list of all results, which is final when `taken` equals `created`.
         """
+        cdef Hold hold
         cdef Outcome outcome
         cdef Py_ssize_t at
-        while self.taken < self.created:
+        while (outcome := self.next_encoded()) is not None:
             at = self.taken - self.base
-            entry = self.results[at]
-            if entry is missing:
-                break
-            if type(entry) is Outcome:
-                outcome = entry
-                if outcome.outcome_codec != PAYLOAD_ITEM_PICKLE:
-                    self.results[at] = read(outcome)
-                else:
-                    try:
-                        self.results[at] = outcome.unpickler_of_item.load(outcome.outcome)
-                    except Exception:
-                        self.results[at] = read(outcome)
-            self.taken += 1
+            if outcome.outcome_codec != PAYLOAD_ITEM_PICKLE:
+                value = read(outcome)
+            else:
+                try:
+                    value = outcome.unpickler_of_item.load(outcome.outcome)
+                except Exception:
+                    value = read(outcome)
+            lock_tasks(&hold)
+            try:
+                self.results[at] = value
+                self.taken += 1
+            finally:
+                unlock_tasks(&hold)
         return self.results
 
 
@@ -285,6 +295,7 @@ cdef Py_ssize_t size_of(object outcome) except -1:
     return size
 
 
+@guarded
 def deliver(arrived, other):
     """Deliver received entries to their maps, and pass all others to `other(entry)`.
 
@@ -354,6 +365,16 @@ cdef class Supply:
         self.chunk, self.is_item_error = chunk, is_item_error
         self.more, self.kept_count = True, -1
 
+    def fill(self, queue):
+        """Append the tasks of one round to the queue, in a call that no interrupt can split."""
+        cdef Hold hold
+        for task in self:
+            lock_tasks(&hold)
+            try:
+                queue.append(task)
+            finally:
+                unlock_tasks(&hold)
+
     def __iter__(self):
         self.left = ALL_ITEMS if self.is_stored else max(1, self.receiver.missing)
         self.created_before, self.kept_count = self.receiver.created, -1
@@ -361,6 +382,7 @@ cdef class Supply:
         return self
 
     def __next__(self):
+        cdef Hold hold
         cdef Item item
         cdef Task task = None
         cdef Py_ssize_t unchecked = 0
@@ -384,13 +406,21 @@ cdef class Supply:
                 self.more, self.growing = False, None
                 raise StopIteration
             if self.is_stored and unchecked and self.growing is not None and self.growing.is_open:
-                value = self.append_scalars(value, unchecked)
+                lock_tasks(&hold)
+                try:
+                    value = self.append_scalars(value, unchecked)
+                finally:
+                    unlock_tasks(&hold)
                 unchecked = 0
                 if value is missing:
                     continue
             _keep = self.encode_small(value, &item)
             if item.codec:
-                task = self.append(&item)
+                lock_tasks(&hold)
+                try:
+                    task = self.append(&item)
+                finally:
+                    unlock_tasks(&hold)
                 continue
             if self.receiver.flags & FLAG_WRAPPED:
                 count = self.chunk - (self.receiver.created - self.receiver.first) % self.chunk
@@ -405,10 +435,10 @@ cdef class Supply:
         # small scalars. No Python code runs. Returns the value that it could not add, or MISSING.
         cdef Item item
         cdef Batch batch = self.growing
+        if has_session(self.handle, &self.kept_count) or not batch.is_open:
+            return value
         cdef Stream stream = batch.payloads
         cdef Py_ssize_t count = 0, before = stream.length
-        if has_session(self.handle, &self.kept_count):
-            return value
         try:
             while stream.length < STREAM_BYTES_MAX:
                 if not encode_integer(value, &item):
@@ -481,25 +511,37 @@ cdef class Supply:
         return None
 
     cdef int fail(self, Py_ssize_t count, error) except -1:
+        cdef Hold hold
         cdef Batch failed = self.new_batch(None, 0, None)
         failed.count = count
-        self.receiver.expect(failed, count, 0)
-        return self.receiver.take(failed.end(error))
+        failed.end(error)
+        lock_tasks(&hold)
+        try:
+            self.receiver.expect(failed, count, 0)
+            return self.receiver.take(failed)
+        finally:
+            unlock_tasks(&hold)
 
     cpdef Batch group(self, value, Py_ssize_t count):
         """Return a batch of `count` items, which the value holds and which share its pickle."""
+        cdef Hold hold
         cdef uint64_t started = dsm_os_monotonic_ns()
         cdef Py_ssize_t before = self.payloads.new_bytes
         body, codec, payloads = self.payloads.encode(value)
         cdef Py_ssize_t weight = <Py_ssize_t>self.payloads.new_bytes - before + len(body)
         cdef Batch batch = self.new_batch(body, codec, payloads)
         batch.count, batch.cost_ns = count, dsm_os_monotonic_ns() - started
-        self.receiver.expect(batch, count, weight)
+        lock_tasks(&hold)
+        try:
+            self.receiver.expect(batch, count, weight)
+        finally:
+            unlock_tasks(&hold)
         # Each node needs a group in reserve, whatever its size.
         self.receiver.least = max(self.receiver.least, <Py_ssize_t>self.receiver.nodes * 2 * count)
         return batch
 
     cdef Task task_of(self, value):
+        cdef Hold hold
         cdef MapResults owner = self.receiver
         cdef Py_ssize_t before = self.payloads.new_bytes
         try:
@@ -515,5 +557,10 @@ cdef class Supply:
         cdef Task task = Task.__new__(Task, self.function, owner, owner.created, body, codec,
                                       owner.retries, -1, owner.timeout)
         task.payloads, self.growing = payloads, None
-        owner.expect(task, 1, <Py_ssize_t>self.payloads.new_bytes - before + len(body))
+        cdef Py_ssize_t weight = <Py_ssize_t>self.payloads.new_bytes - before + len(body)
+        lock_tasks(&hold)
+        try:
+            owner.expect(task, 1, weight)
+        finally:
+            unlock_tasks(&hold)
         return task

@@ -4,3 +4,5 @@ cdef class Noted:
     cdef object place
     cdef dict known
     cdef list gone
+
+    cdef int list_in(self, dict known) except -1

@@ -7,7 +7,10 @@ from cpython.buffer cimport (
 )
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
+from cpython.ref cimport PyObject
 from libc.string cimport memcpy, strchr, strstr
+from dsm_native._native.free_threading cimport allow_revival, revive
+from dsm_native._native.tasks.task_lock cimport Hold, lock_tasks, unlock_tasks
 from dsm_native._native.values.codec cimport CODEC_BYTES, encode_key
 from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_OK, dsm_call, dsm_call_make, dsm_condition, dsm_key, dsm_key_stripe,
@@ -20,6 +23,7 @@ from dsm_native._native.waiting cimport TimedCall
 import sys
 from pickle import PickleBuffer
 
+from dsm_native._native.tasks.task_lock import guard_class
 from dsm_native.exceptions import CorruptError
 
 READ_ONLY = "r."  # precedes the number of a key whose receiver gets a read-only buffer
@@ -48,16 +52,38 @@ cdef class Noted:
     """
 
     def __dealloc__(self):
-        if self.known is not None and self.known.get(self.place) == <size_t><void *>self:
-            del self.known[self.place]
-        if self.gone is not None:
-            self.gone.append(self.note)
+        cdef Hold hold
+        lock_tasks(&hold)
+        try:
+            if self.known is not None and self.known.get(self.place) == <size_t><void *>self:
+                del self.known[self.place]
+            if self.gone is not None:
+                self.gone.append(self.note)
+        finally:
+            unlock_tasks(&hold)
+
+    cdef int list_in(self, dict known) except -1:
+        cdef Hold hold
+        allow_revival(self)
+        lock_tasks(&hold)
+        try:
+            self.known = known
+            if known is not None:
+                known[self.place] = <size_t><void *>self
+        finally:
+            unlock_tasks(&hold)
+        return 0
 
 
 def living(dict known, place):
     """Return the live object that `known` has for this place, or None."""
-    at = known.get(place)
-    return None if at is None else <object><void *><size_t>at
+    cdef Hold hold
+    lock_tasks(&hold)
+    try:
+        at = known.get(place)
+        return None if at is None else revive(<PyObject *><size_t>at)
+    finally:
+        unlock_tasks(&hold)
 
 
 cdef class Tally:
@@ -77,12 +103,22 @@ cdef class Charged(Noted):
 
     cpdef charge(self, Tally tally, Py_ssize_t size):
         """Add the size to the tally. Call this at most once."""
-        self.tally, self.size = tally, size
-        tally.bytes += size
+        cdef Hold hold
+        lock_tasks(&hold)
+        try:
+            self.tally, self.size = tally, size
+            tally.bytes += size
+        finally:
+            unlock_tasks(&hold)
 
     cdef void discharge(self) noexcept:
+        cdef Hold hold
         if self.tally is not None:
-            self.tally.bytes -= self.size
+            lock_tasks(&hold)
+            try:
+                self.tally.bytes -= self.size
+            finally:
+                unlock_tasks(&hold)
         self.size = 0
 
     def __dealloc__(self):
@@ -98,9 +134,8 @@ cdef class Snapshot(Charged):
     cdef readonly object stored  # the StoredBuffer, or None
 
     def __cinit__(self, data, store, dict known=None, place=None):
-        self.data, self.store, self.known, self.place = data, store, known, place
-        if known is not None:
-            known[place] = <size_t><void *>self
+        self.data, self.store, self.place = data, store, place
+        self.list_in(known)
 
     def settle(self, stored):
         """Replace the copy by the stored buffer, unless another thread has done so."""
@@ -115,13 +150,15 @@ cdef class StoredBuffer(Charged):
     """A reference that keeps the object under the key from being deleted."""
 
     def __cinit__(self, bytes key, list gone, dict known=None, place=None):
-        self.note, self.gone, self.known, self.place = key, gone, known, place
-        if known is not None:
-            known[place] = <size_t><void *>self
+        self.note, self.gone, self.place = key, gone, place
+        self.list_in(known)
 
     @property
     def key(self):
         return self.note
+
+
+guard_class(Snapshot)
 
 
 def store(Handle handle, uint16_t region, key, list buffers):
@@ -364,8 +401,7 @@ def store_new_array(value, uint64_t above, Handle handle, uint16_t region, new_k
     stored.part_count = 1
     stored.codec = CODEC_BYTES
     put(handle, region, key, &stored)
-    entry.known = known
-    known[place] = <size_t><void *>entry
+    entry.list_in(known)
     entry.charge(tally, size)
     return arrays.description(key, b""), entry, size
 

@@ -3,6 +3,7 @@
 # A Task is in exactly one place: a scheduler queue, a channel slot, or finished. Each move is one
 # call without a thread switch, so it is atomic with respect to other threads and Ctrl-C. Tasks,
 # channels and map results share this module so that the hot path can call between them in C.
+# Without the GIL, the task lock makes each call atomic (task_lock.pyx).
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from cpython.list cimport PyList_SetItem
@@ -10,12 +11,13 @@ from cpython.mem cimport PyMem_Free, PyMem_Realloc
 from cpython.ref cimport Py_INCREF
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_call, dsm_call_make, dsm_cluster,
-    dsm_cluster_unref, dsm_cluster_ref, dsm_cluster_running, dsm_os_monotonic_ns,
-    dsm_participant_info, dsm_participant_read, dsm_space_slots,
-    dsm_status, uint8_t, uint32_t, uint64_t,
+    dsm_cluster_enter, dsm_cluster_exit, dsm_cluster_ref, dsm_cluster_running, dsm_cluster_unref,
+    dsm_os_monotonic_ns, dsm_participant_info, dsm_participant_read, dsm_space_slots, dsm_status,
+    uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.free_threading cimport HAS_GIL, increment
 from dsm_native._native.tasks.mailbox cimport (
     dsm_wakeup_calls, dsm_wakeup_lead, dsm_wakeup_leave, dsm_wakeup_pass, dsm_wakeup_signal,
     dsm_wakeup_signal_second, DSM_CLAIM_STARTED, DSM_LISTENER_FIRST, DSM_LISTENER_SECOND,
@@ -30,6 +32,7 @@ from dsm_native._native.tasks.mailbox cimport (
     dsm_fetch_add_relaxed_u32,
 )
 from dsm_native._native.tasks.payload cimport Noted
+from dsm_native._native.tasks.task_lock cimport Hold, lock_tasks, unlock_tasks
 from dsm_native._native.waiting cimport Call
 
 import os
@@ -39,6 +42,7 @@ from itertools import islice
 from pickle import loads
 
 from dsm_native._native.tasks.item_pickles import ItemUnpickler
+from dsm_native._native.tasks.task_lock import guard_class, guarded
 from dsm_native.exceptions import CorruptError
 
 include "batch_format.pxi"
@@ -51,7 +55,11 @@ cdef extern from "mem/space.h" nogil:
         dsm_atomic_u32 rung[2]
 
 cdef extern from "Python.h":
-    int PyGC_Disable() noexcept
+    """
+    /* Free-threaded builds collect only between bytecodes, and all threads share the switch. */
+    #define dsm__pause_collector() (DSM_HAS_GIL && PyGC_Disable())
+    """
+    int pause_collector "dsm__pause_collector"() noexcept
     int PyGC_Enable() noexcept
 
 # Serials do not start at 0, so that a slot's next participant cannot match its predecessor's
@@ -80,13 +88,13 @@ cdef class Function(Noted):
 
     def __cinit__(self, uint32_t number, tuple encoded, Function setup, str name, list gone,
                   dict known):
-        self.note, self.gone, self.known = number, gone, known
+        self.note, self.gone = number, gone
         self.place = (encoded[0], None if setup is None else setup.number)
-        known[self.place] = <size_t><void *>self
         self.number = number
         self.payload, self.codec, self.payloads = encoded
         self.setup = setup
         self.name = name
+        self.list_in(known)  # last, because other threads then find it
 
 
 cdef class Outcome:
@@ -127,12 +135,10 @@ cdef class Task(Outcome):
 
     def __cinit__(self, Function function, object receiver, Py_ssize_t index, object body,
                   uint8_t codec, int retries, int node, double timeout):
-        global serials
-        serials += 1
-        self.serial = serials
+        self.serial = increment(&serials)
         self.function = function
         self.receiver = receiver
-        self.index = index if index >= 0 else <Py_ssize_t>(serials - first_serial)
+        self.index = index if index >= 0 else <Py_ssize_t>(self.serial - first_serial)
         self.body = body
         self.codec = codec
         self.retries = retries
@@ -290,7 +296,6 @@ cdef class WorkerChannel(Mailbox):
         cdef Function function = task.function
         cdef int slot
         cdef Batch batch = task if type(task) is Batch else None
-        global serials
         if function.number not in self.known:
             status = self.define(box, at, function)
             if status != DSM_OK:
@@ -303,8 +308,8 @@ cdef class WorkerChannel(Mailbox):
         record.function = function.number
         body = task.body
         if batch is not None:
-            serials += 1  # the record of an earlier attempt may hold other items
-            batch.serial, batch.progress_slot = serials, self.free[self.free_count - 2]
+            batch.serial = increment(&serials)  # an earlier attempt may have had other items
+            batch.progress_slot = self.free[self.free_count - 2]
             record.codec, body = PAYLOAD_BATCH, batch.record()
         record.serial = task.serial
         status = self.put(&box.to_node, at, &record, body)
@@ -418,7 +423,7 @@ cdef class WorkerChannel(Mailbox):
             return 0
         cdef uint64_t first = dsm_mailbox_ring_head(&box.to_sender)
         # A finalizer must not run here, because it may wait for a task and read the next record.
-        cdef int collects = PyGC_Disable()
+        cdef int collects = pause_collector()
         try:
             return self.read_replies(box, arrived)
         finally:
@@ -529,6 +534,7 @@ cdef class WorkerChannel(Mailbox):
 
     def adapt(self, double target_s):
         """Size the window to keep the node busy for `target_s` seconds at its recent rate."""
+        handle_ready(self.handle)
         cdef uint64_t done = dsm_load_relaxed_u64(&self.worker().done)
         cdef uint64_t busy = dsm_load_relaxed_u64(&self.worker().busy_ns)
         cdef double each
@@ -647,6 +653,7 @@ cdef class WorkerChannel(Mailbox):
         cdef uint32_t item = 0
         if not self.timed:
             return None
+        handle_ready(self.handle)
         cdef dsm_mailbox_shm *box = self.box()
         for task in self.tasks:
             if task is None or not (task.timeout > 0 or task.ends_ns) or not (
@@ -669,6 +676,7 @@ cdef class WorkerChannel(Mailbox):
         return [task for task in self.tasks if task is not None]
 
 
+@guarded
 def forget(list gone, list channels):
     """Ask the nodes to drop the functions with these numbers, and empty the list."""
     cdef WorkerChannel channel
@@ -770,15 +778,32 @@ cdef class Wakeup:
         A steady flow of replies would keep the caller in small rounds, on a CPU that a node needs.
         It therefore first sleeps briefly, or until a signal, even if there is input.
         """
-        handle_ready(handle)
-        cdef dsm_mailbox_end end = self.end(changes)
-        cdef Listeners *own = <Listeners *>&end.all.wakeups[self.sender]
-        cdef uint32_t rung = dsm_load_acquire_u32(&own.rung[0])
-        if expects_many_replies(channels):
+        cdef Hold hold
+        cdef dsm_mailbox_end end
+        cdef dsm_cluster *cluster
+        cdef Listeners *own
+        cdef uint32_t rung
+        cdef bint naps
+        lock_tasks(&hold)
+        try:
+            handle_ready(handle)
+            if self.cluster == NULL:  # the scheduler has stopped
+                return False
+            end = self.end(changes)
+            own = <Listeners *>&end.all.wakeups[self.sender]
+            rung = dsm_load_acquire_u32(&own.rung[0])
+            naps = expects_many_replies(channels)
+        finally:
+            unlock_tasks(&hold)
+        if naps:
+            handle_ready(handle)
+            cluster = handle.cluster
             dsm_store_relaxed_u32(&own.asleep, 1 + <uint32_t>DSM_LISTENER_FIRST)
+            dsm_cluster_enter(cluster)
             with nogil:
                 dsm_os_word_wait(&own.rung[0], rung, NAP_NS // 1000)
                 dsm_store_relaxed_u32(&own.asleep, 0)
+                dsm_cluster_exit(cluster)
         return listen(handle, &end, DSM_LISTENER_FIRST, &self.spin_ns, slices)
 
     def wake_first(self):
@@ -839,6 +864,7 @@ cdef class Wakeup:
         return not self.over and bool(dsm_cluster_running(cluster))
 
 
+@guarded
 def send_lone_task(backlog, list channels, Wakeup wakeup):
     """Send the backlog's only task to the first free node. Return whether it was sent.
 
@@ -879,3 +905,10 @@ cdef object serial_of(Task task):
 
 include "batches.pxi"
 include "map_results.pxi"
+
+guard_class(Outcome)
+guard_class(Task)
+guard_class(Batch)
+guard_class(WorkerChannel, "serving")
+guard_class(Wakeup, "listen_first", "wait")
+guard_class(MapResults, "decode_arrived")

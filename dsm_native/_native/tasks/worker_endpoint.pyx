@@ -7,7 +7,8 @@
 #
 # Between tasks (`inside` is 0), only the main thread reads. During a task, another thread may read,
 # so that subtasks can start (dsm_native.tasks.nesting). Checking `inside`, reading and deferring
-# form one step without a thread switch.
+# form one step without a thread switch. In a free-threaded build, that step takes the task lock
+# (task_lock.pyx), and a reply takes the endpoint's critical section.
 cimport cython
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_cluster, dsm_cluster_enter,
@@ -15,6 +16,7 @@ from dsm_native._native.core cimport (
     uint8_t,
 )
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.free_threading cimport HAS_GIL
 from dsm_native._native.tasks.mailbox cimport (
     decoded, dsm_wakeup_await_call, dsm_wakeup_signal, dsm_wakeup_signal_second, dsm_wakeup_shm,
     dsm_fetch_add_relaxed_u32, DSM_LISTENER_FIRST, dsm_load_acquire_u64, dsm_mailbox_claim,
@@ -26,6 +28,7 @@ from dsm_native._native.tasks.mailbox cimport (
     RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_load_relaxed_u32, DSM_LISTENER_SECOND,
     DSM_TRACE_NS_MIN, dsm_load_relaxed_u64, RECORD_REFUSED, dsm_mailboxes_shm,
 )
+from dsm_native._native.tasks.task_lock cimport Hold, lock_tasks, unlock_tasks
 
 import os
 import pickle
@@ -36,6 +39,7 @@ from types import FunctionType
 
 from dsm_native._native.tasks.item_pickles import ItemUnpickler
 from dsm_native._native.tasks.payload import load_array
+from dsm_native._native.tasks.task_lock import guard_members
 from dsm_native.exceptions import CorruptError
 
 include "batch_format.pxi"
@@ -149,6 +153,7 @@ cdef class WorkerEndpoint(Mailbox):
 
     # ---- answers -------------------------------------------------------------------------------
 
+    @cython.critical_section
     cdef dsm_status publish(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
         # Appends one record and wakes its receiver. Returns DSM_NOT_FOUND if the receiver has left,
         # and DSM_TOO_MANY if the ring is full.
@@ -327,7 +332,7 @@ cdef class WorkerEndpoint(Mailbox):
             self.defined.pop(key, None)
             self.functions.pop(key, None)
             self.set_up.pop(key, None)
-            self.last_batch = None
+            self.replace_last_batch(None)
             return TAKEN
         if record.kind == RECORD_HELLO:
             self.forget_all(message.sender)
@@ -341,9 +346,14 @@ cdef class WorkerEndpoint(Mailbox):
     cdef int forget_all(self, int sender) except -1:
         # A new process uses this slot, so its predecessor's functions are void.
         for known in (self.functions, self.defined, self.set_up):
-            for key in [key for key in known if key >> 32 == sender]:
+            for key in [key for key in list(known) if key >> 32 == sender]:
                 del known[key]
         return 0
+
+    @cython.critical_section
+    cdef object replace_last_batch(self, object batch):
+        previous, self.last_batch = self.last_batch, batch
+        return previous
 
     def run_now(self, entry):
         """Run a deferred task in the calling thread."""
@@ -352,26 +362,38 @@ cdef class WorkerEndpoint(Mailbox):
         self.begin(&message, value)
 
     cdef int begin_inside(self, TaskMessage *message, object value) except -1:
-        self.inside += 1
-        self.task, self.depth = message.record.serial, message.record.depth
-        self.slot, self.sender, self.session = message.record.slot, message.sender, message.session
+        cdef Hold hold
+        lock_tasks(&hold)
+        try:
+            self.inside += 1
+            self.task, self.depth = message.record.serial, message.record.depth
+            self.slot, self.sender = message.record.slot, message.sender
+            self.session = message.session
+        finally:
+            unlock_tasks(&hold)
         dsm_store_relaxed_u64(&self.worker().main_task, self.task)
         try:
             self.begin(message, value)
         finally:
-            self.inside -= 1
+            lock_tasks(&hold)
+            try:
+                self.inside -= 1
+            finally:
+                unlock_tasks(&hold)
         return 0
+
+    cdef bint is_in_task(self) except -1:
+        return self.inside > 0 and not self.handle.closed
 
     def unwanted(self):
         """Whether the main thread is running a task that was abandoned."""
-        return self.orphaned() or (
-            self.inside > 0 and not self.handle.closed
-            and bool(dsm_mailbox_unwanted(self.box(self.sender), self.slot, self.task)))
+        return self.is_in_task() and (
+            not self.is_heard(self.sender, self.session)
+            or bool(dsm_mailbox_unwanted(self.box(self.sender), self.slot, self.task)))
 
     def orphaned(self):
         """Whether the main thread is running a task whose sender has left or died."""
-        return (self.inside > 0 and not self.handle.closed
-                and not self.is_heard(self.sender, self.session))
+        return self.is_in_task() and not self.is_heard(self.sender, self.session)
 
     cdef int begin(self, TaskMessage *message, object value) except -1:
         cdef uint64_t started = dsm_os_monotonic_ns(), spent = self.processor_ns(started)
@@ -391,7 +413,8 @@ cdef class WorkerEndpoint(Mailbox):
         try:
             if message.record.codec == PAYLOAD_BATCH:
                 return run_batch(self, message, value)
-            self.last_batch = None
+            if self.last_batch is not None:
+                self.replace_last_batch(None)
             try:
                 self.run(message, value)
             except KeyboardInterrupt:  # it may have prevented the reply; a second one is ignored
@@ -481,6 +504,8 @@ cdef class WorkerEndpoint(Mailbox):
 
 
 include "batch_run.pxi"
+
+guard_members(WorkerEndpoint, "deepest", "receive", "unwanted", "orphaned")
 
 
 cdef object origin_of(TaskMessage *message):

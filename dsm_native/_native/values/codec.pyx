@@ -376,12 +376,13 @@ cdef object encode_plain(object value, Encoded *out):
 cdef object dtype_text(object dtype):
     # None if it has none.
     key = dtype if dtype.names is None and dtype.metadata is None else key_of(dtype)
-    if key is not None and key in texts:
-        return texts[key]
+    known = texts.get(key, False)
+    if known is not False:
+        return known
     text = text_of(dtype)
     known = None if text is None else text.encode()
     if key is not None:
-        if len(texts) == 1000:
+        if len(texts) >= 1000:
             texts.clear()
         texts[key] = known
     return known

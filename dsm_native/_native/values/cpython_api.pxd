@@ -12,18 +12,12 @@ cdef extern from "Python.h":
         _PyLong_AsByteArray((PyLongObject *)(number), out, length, 1, 1)
     #endif
     #define DSM_ALLOCATION_COLLECTS (PY_VERSION_HEX < 0x030C0000)
-    #ifdef Py_GIL_DISABLED
-    #define DSM_HAS_GIL 0
-    #else
-    #define DSM_HAS_GIL 1
-    #endif
     #define dsm_function_qualname(function) \
         (((PyCodeObject *)PyFunction_GET_CODE(function))->co_qualname)
     #define dsm_function_label(function) (((PyFunctionObject *)(function))->func_qualname)
     #define dsm_class_qualname(kind) (((PyHeapTypeObject *)(kind))->ht_qualname)
     """
     const bint ALLOCATION_COLLECTS "DSM_ALLOCATION_COLLECTS"  # so it may run finalizers
-    const bint HAS_GIL "DSM_HAS_GIL"
 
     ctypedef struct Class "PyTypeObject":
         const char *tp_name

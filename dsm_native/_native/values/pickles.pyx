@@ -11,9 +11,10 @@ from cpython.buffer cimport PyBuffer_FillInfo
 from cpython.memoryview cimport PyMemoryView_GET_BUFFER
 from cpython.ref cimport PyObject
 from dsm_native._native.core cimport uint32_t, uint64_t
+from dsm_native._native.free_threading cimport HAS_GIL, dict_item, make_immortal
 from dsm_native._native.values.cpython_api cimport (
-    Class, Py_TPFLAGS_IMMUTABLETYPE, Py_TYPE, PyDict_GetItemWithError, PyFunction_Check,
-    PyType_Check, PyUnicode_CheckExact, PyUnicode_DATA, PyUnicode_IS_COMPACT_ASCII,
+    Class, Py_TPFLAGS_IMMUTABLETYPE, Py_TYPE, PyFunction_Check,
+    PyType_Check, PyUnicode_DATA, PyUnicode_IS_COMPACT_ASCII,
 )
 from libc.string cimport memcpy, strcmp, strncmp
 from posix.unistd cimport getpid
@@ -31,6 +32,7 @@ from dsm_native._native.hooks import resolve
 cdef dict published = script_names.published
 cdef object dispatch_table = copyreg.dispatch_table, pickle_loads = pickle.loads
 cdef list idle_picklers = []  # a call takes one for itself, so threads and nested calls share none
+make_immortal(pickle_loads)
 
 
 cdef extern from "base/hash.h" nogil:
@@ -45,6 +47,7 @@ cdef extern from "pthread.h":
 
 cdef extern from "Python.h":
     const Py_buffer *PyPickleBuffer_GetBuffer(object buffer) except NULL
+    PyObject *PyThreadState_GetDict()
     int PyList_SetSlice(list items, Py_ssize_t low, Py_ssize_t high, PyObject *new) except -1
 
 cdef enum:
@@ -177,14 +180,12 @@ cdef bint is_published(object name, PyObject *definition) except -1:
 
 cdef bint may_have_reducer(Class *kind) noexcept:
     cdef const char *name
-    cdef PyObject *module
     while kind != NULL:
         name = kind.tp_name
         if not kind.tp_flags & Py_TPFLAGS_IMMUTABLETYPE:
-            module = PyDict_GetItemWithError(kind.tp_dict, "__module__")
-            if module != NULL and PyUnicode_CheckExact(module):
-                if PyUnicode_IS_COMPACT_ASCII(module):
-                    name = <const char *>PyUnicode_DATA(module)
+            module = dict_item(kind.tp_dict, "__module__")
+            if type(module) is str and PyUnicode_IS_COMPACT_ASCII(<PyObject *>module):
+                name = <const char *>PyUnicode_DATA(<PyObject *>module)
         if (strcmp(name, b"numpy.ndarray") == 0 or strncmp(name, b"torch", 5) == 0
                 or strncmp(name, b"polars", 6) == 0 or strncmp(name, b"pyarrow", 7) == 0
                 or strncmp(name, b"scipy.sparse", 12) == 0):
@@ -283,11 +284,21 @@ cdef class ValuePickler:
         self.pickler = self.dump = self.clear_memo = None  # breaks the reference cycle
 
 
+cdef list picklers_of_thread():
+    # Without the GIL, threads would contend for one list and for the picklers' objects.
+    cdef dict own = <dict>PyThreadState_GetDict()
+    idle = own.get("dsm_native picklers")
+    if idle is None:
+        idle = own["dsm_native picklers"] = []
+    return idle
+
+
 cdef bytes pickled_object(object value, object reduction, list buffers):
     cdef ValuePickler pickler
     cdef bytes pickled = None
+    cdef list idle = idle_picklers if HAS_GIL else picklers_of_thread()
     try:
-        pickler = idle_picklers.pop()
+        pickler = idle.pop()
     except IndexError:
         pickler = ValuePickler()
     pickler.root, pickler.reduction = value, reduction
@@ -295,7 +306,7 @@ cdef bytes pickled_object(object value, object reduction, list buffers):
         pickled = pickler.pickled(value, buffers)
     finally:
         if pickled is not None and pickler.is_reusable(len(pickled)):
-            idle_picklers.append(pickler)
+            idle.append(pickler)
         else:
             pickler.discard()
     return pickled

@@ -32,5 +32,9 @@ cdef struct ClassName:
     const char *qualname
     size_t module_length, qualname_length
 
+# Objects that the codec borrows between these two calls stay alive (record_borrowing.pxi).
+cdef void start_borrowing() noexcept
+cdef void end_borrowing() noexcept
+
 # Sets the name. False if the name does not lead to the class, or if nodes cannot resolve it yet.
 cdef bint name_class(PyObject *kind, ClassName *name) except -1

@@ -11,15 +11,18 @@
 # The items of a map refer to their classes by index instead of by name (item_pickles.pyx). Such
 # records are never stored in a region.
 #
+#   record_borrowing.pxi  borrowed references without the GIL
 #   record_names.pxi      strings, and the names of classes
 #   record_writer.pxi     built-in types and shared references
 #   record_objects.pxi    instances of classes
 #   record_reader.pxi     the opcodes
 #
 # All state of a call is on its stack, except for the cache of names.
+cimport cython
 from cpython.mem cimport PyMem_Calloc, PyMem_Free, PyMem_Malloc
 from cpython.ref cimport PyObject
 from dsm_native._native.core cimport int64_t, uint32_t, uint64_t
+from dsm_native._native.free_threading cimport HAS_GIL, is_immortal, publish
 from dsm_native._native.values.cpython_api cimport *
 from dsm_native._native.values.pickles cimport is_published, may_have_reducer, unpickled
 from libc.stdint cimport int32_t, uintptr_t
@@ -79,6 +82,7 @@ cdef enum:  # opcodes, named as in pickletools
 
 cdef bytes HEADER = b"\x80\x05\x80\x05"
 
+include "record_borrowing.pxi"
 include "record_names.pxi"
 include "record_writer.pxi"
 include "record_objects.pxi"
@@ -103,8 +107,10 @@ cdef bint write_record(Writer *writer, object value, object reduction, unsigned 
                        bint can_grow, PyObject *classes) except -1:
     writer.classes = classes
     start_writer(writer, buffer, can_grow, False)
+    start_borrowing()
     if (reduction is None and not is_container(<PyObject *>value)
             and is_unsupported_instance(writer, <PyObject *>value)):
+        end_borrowing()
         return False
     try:
         if write_pass(writer, value, reduction):
@@ -120,6 +126,7 @@ cdef bint write_record(Writer *writer, object value, object reduction, unsigned 
             f"levels deep; flatten it") from None
     finally:
         finish_writer(writer)
+        end_borrowing()
 
 
 cdef Py_ssize_t encode_record(object value, unsigned char *buffer) except -1:
@@ -165,6 +172,7 @@ cdef object read_record(const unsigned char *data, uint64_t length, object find_
     cdef Reader reader
     start_reader(&reader, data, length, find_class)
     reader.classes = classes
+    start_borrowing()
     try:
         if is_record(data, length) and data[length - 1] == STOP and read_opcodes(&reader):
             return <object>reader.stack.items[0]
@@ -173,6 +181,7 @@ cdef object read_record(const unsigned char *data, uint64_t length, object find_
             raise
     finally:
         finish_reader(&reader)
+        end_borrowing()
     raise CorruptError(f"cannot decode a record of {length} bytes: the bytes are malformed; "
                        f"store the value again or delete its key")
 

@@ -6,7 +6,8 @@ cdef enum:
     NAME_BYTES_MAX = 64
 
 # ASCII dict keys and class names that were seen before. Reusing one saves its allocation and its
-# hash. The GIL protects this cache, so a build without the GIL does not use it.
+# hash. Without the GIL, it holds only the names of attributes and classes. Those are interned,
+# which makes them immortal there.
 cdef PyObject *name_cache[1 << NAME_CACHE_BITS]
 
 
@@ -73,7 +74,7 @@ cdef inline PyObject **name_entry(uint64_t folded, size_t length) noexcept:
 
 cdef inline PyObject *create_name(const unsigned char *data, size_t length) except NULL:
     # As create_text, for a string that is likely to recur.
-    if not HAS_GIL or length == 0 or length > NAME_BYTES_MAX:
+    if length == 0 or length > NAME_BYTES_MAX:
         return create_text(data, length)
     cdef uint64_t folded = fold_bytes(data, length)
     cdef PyObject **entry = name_entry(folded, length)
@@ -83,7 +84,7 @@ cdef inline PyObject *create_name(const unsigned char *data, size_t length) exce
                 if length <= 8 else memcmp(PyUnicode_DATA(name), data, length) == 0):
             return Py_NewRef(name)
     name = create_text(data, length)
-    if PyUnicode_IS_COMPACT_ASCII(name):
+    if HAS_GIL and PyUnicode_IS_COMPACT_ASCII(name):
         Py_XDECREF(entry[0])
         entry[0] = Py_NewRef(name)
     return name
@@ -94,10 +95,11 @@ cdef void intern_name(PyObject **name) noexcept:
     cdef size_t length = <size_t>PyUnicode_GET_LENGTH(name[0])
     cdef PyObject **entry
     PyUnicode_InternInPlace(name)
-    if HAS_GIL and 0 < length <= NAME_BYTES_MAX and PyUnicode_IS_COMPACT_ASCII(name[0]):
+    if (0 < length <= NAME_BYTES_MAX and PyUnicode_IS_COMPACT_ASCII(name[0])
+            and (HAS_GIL or is_immortal(name[0]))):
         entry = name_entry(fold_bytes(<unsigned char *>PyUnicode_DATA(name[0]), length), length)
         Py_XDECREF(entry[0])
-        entry[0] = Py_NewRef(name[0])
+        publish(<void **>entry, Py_NewRef(name[0]))
 
 
 cdef inline object adopt(PyObject *new_reference):
@@ -107,7 +109,10 @@ cdef inline object adopt(PyObject *new_reference):
 
 
 cdef inline object name_at(const char *data, size_t length):
-    return adopt(create_name(<const unsigned char *>data, length))
+    cdef PyObject *name = create_name(<const unsigned char *>data, length)
+    if not (HAS_GIL or is_immortal(name)):
+        intern_name(&name)
+    return adopt(name)
 
 
 cdef inline bint is_ascii_text(PyObject *text) noexcept:
@@ -120,7 +125,7 @@ cdef bint is_function(PyObject *function, const char *module, const char *qualna
     if (function == NULL or not PyFunction_Check(function)
             or PyUnicode_CompareWithASCIIString(function_qualname(function), qualname)):
         return False
-    cdef PyObject *home = PyDict_GetItemWithError(PyFunction_GET_GLOBALS(function), "__name__")
+    cdef PyObject *home = borrow_item(PyFunction_GET_GLOBALS(function), "__name__")
     return is_ascii_text(home) and strcmp(<char *>PyUnicode_DATA(home), module) == 0
 
 
@@ -129,12 +134,12 @@ cdef PyObject *find_loaded(const ClassName *name, bint if_published) except? NUL
     cdef const char *part = name.qualname
     cdef const char *end = part + name.qualname_length
     cdef const char *dot = <const char *>memchr(part, c'.', name.qualname_length)
-    cdef PyObject *found = PyDict_GetItemWithError(PyImport_GetModuleDict(),
-                                                   name_at(name.module, name.module_length))
+    cdef PyObject *found = borrow_item(PyImport_GetModuleDict(),
+                                       name_at(name.module, name.module_length))
     if found == NULL or not PyModule_Check(found):
         return NULL
     top_name = name_at(part, (dot if dot != NULL else end) - part)
-    found = PyDict_GetItemWithError(PyModule_GetDict(found), top_name)
+    found = borrow_item(PyModule_GetDict(found), top_name)
     if if_published and not is_published(top_name, found):
         return NULL
     while dot != NULL:
@@ -142,7 +147,8 @@ cdef PyObject *find_loaded(const ClassName *name, bint if_published) except? NUL
             return NULL
         part = dot + 1
         dot = <const char *>memchr(part, c'.', end - part)
-        found = class_attribute(<Class *>found, name_at(part, (dot if dot != NULL else end) - part))
+        found = borrow_attribute(<Class *>found,
+                                 name_at(part, (dot if dot != NULL else end) - part))
     return found
 
 
@@ -157,7 +163,7 @@ cdef bint name_class(PyObject *kind, ClassName *name) except -1:
             name.module, name.module_length, name.qualname = full_name, dot - full_name, dot + 1
         name.qualname_length = strlen(name.qualname)
         return find_loaded(name, False) == kind
-    return name_definition(kind, PyDict_GetItemWithError((<Class *>kind).tp_dict, "__module__"),
+    return name_definition(kind, borrow_item((<Class *>kind).tp_dict, "__module__"),
                            class_qualname(<Class *>kind), name)
 
 

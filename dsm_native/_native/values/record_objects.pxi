@@ -23,13 +23,13 @@ cdef inline bint inherits_default(Class *kind, str name) noexcept:
 cdef inline bint is_slot(Class *kind, PyObject *name) noexcept:
     if not PyUnicode_CheckExact(name):
         return False
-    cdef PyObject *descriptor = class_attribute(kind, <object>name)
+    cdef PyObject *descriptor = borrow_attribute(kind, <object>name)
     return descriptor != NULL and Py_TYPE(descriptor) == &PyMemberDescr_Type
 
 
 cdef bint next_field(PyObject *fields, Py_ssize_t *at, PyObject **name, PyObject *method) except -1:
     # Iterates as `dataclasses.fields`, which omits class variables. `method` is from that module.
-    cdef PyObject *real = PyDict_GetItemWithError(PyFunction_GET_GLOBALS(method), "_FIELD")
+    cdef PyObject *real = borrow_item(PyFunction_GET_GLOBALS(method), "_FIELD")
     cdef PyObject *field
     while PyDict_Next(fields, at, name, &field):
         field_type = (<object>field)._field_type
@@ -40,8 +40,8 @@ cdef bint next_field(PyObject *fields, Py_ssize_t *at, PyObject **name, PyObject
 
 cdef PyObject *dataclass_fields(Class *kind, PyObject *method) noexcept:
     # The fields of a dataclass, if they are ordinary `Field` objects. Else NULL.
-    cdef PyObject *fields = class_attribute(kind, "__dataclass_fields__")
-    cdef PyObject *ordinary = PyDict_GetItemWithError(PyFunction_GET_GLOBALS(method), "Field")
+    cdef PyObject *fields = borrow_attribute(kind, "__dataclass_fields__")
+    cdef PyObject *ordinary = borrow_item(PyFunction_GET_GLOBALS(method), "Field")
     cdef PyObject *field
     cdef Py_ssize_t at = 0
     if fields == NULL or not PyDict_CheckExact(fields):
@@ -87,19 +87,19 @@ cdef Form form_of(Class *kind, PyObject **names) noexcept:
     if kind.tp_getattro != PyBaseObject_Type.tp_getattro or not inherits_default(kind, "__class__"):
         return UNSUPPORTED
     if not inherits_default(kind, "__reduce_ex__"):
-        method = class_attribute(kind, "__reduce_ex__")
+        method = borrow_attribute(kind, "__reduce_ex__")
         return ENUM_MEMBER if (is_function(method, b"enum", b"Enum.__reduce_ex__")
                                and class_attribute(kind, "_value_") == NULL) else UNSUPPORTED
     if (not inherits_default(kind, "__reduce__") or kind.tp_new == NULL
             or kind.tp_flags & (Py_TPFLAGS_LIST_SUBCLASS | Py_TPFLAGS_DICT_SUBCLASS)
             or class_attribute(kind, "__getnewargs_ex__") != NULL):
         return UNSUPPORTED
-    method = class_attribute(kind, "__getnewargs__")
+    method = borrow_attribute(kind, "__getnewargs__")
     if not inherits_default(kind, "__getstate__"):
         return UNSUPPORTED if method != NULL else form_with_getstate(
-            kind, class_attribute(kind, "__getstate__"), names)
+            kind, borrow_attribute(kind, "__getstate__"), names)
     # `copyreg` stores this list when pickle handles the first instance.
-    names[0] = PyDict_GetItemWithError(kind.tp_dict, "__slotnames__")
+    names[0] = borrow_item(kind.tp_dict, "__slotnames__")
     if names[0] == NULL or not PyList_CheckExact(names[0]):
         return UNSUPPORTED
     for i in range(Py_SIZE(names[0])):
@@ -184,7 +184,7 @@ cdef PyObject *stored_attribute(PyObject *instance, object name) except? NULL:
         value = PyObject_GenericGetAttr(<object>instance, name)
     except AttributeError:
         return NULL
-    return <PyObject *>value
+    return retain(<PyObject *>value)
 
 
 cdef bint may_override_methods(PyObject *attributes) noexcept:
@@ -221,10 +221,11 @@ cdef bint write_state(Writer *writer, PyObject *instance, PyObject *names, int d
     cdef Py_ssize_t i
     if Py_TYPE(instance).tp_dictoffset:
         attributes = PyObject_GenericGetDict(<object>instance, NULL)
-        if may_override_methods(<PyObject *>attributes):
-            return False
+        with cython.critical_section(attributes):
+            if may_override_methods(<PyObject *>attributes):
+                return False
         if PyDict_GET_SIZE(<PyObject *>attributes):
-            state = <PyObject *>attributes
+            state = retain(<PyObject *>attributes)
         attributes = None
     for i in range(Py_SIZE(names)):
         if stored_attribute(instance, <object>PySequence_Fast_ITEMS(names)[i]) != NULL:
@@ -236,7 +237,7 @@ cdef bint write_state(Writer *writer, PyObject *instance, PyObject *names, int d
 
 cdef bint write_fields(Writer *writer, PyObject *instance, PyObject *fields, int depth) except -1:
     # The state of a frozen dataclass with slots is the list of its fields' values.
-    cdef PyObject *getstate = class_attribute(Py_TYPE(instance), "__getstate__")
+    cdef PyObject *getstate = borrow_attribute(Py_TYPE(instance), "__getstate__")
     cdef PyObject *name
     cdef PyObject *value
     cdef Py_ssize_t at = 0
@@ -253,18 +254,18 @@ cdef bint write_fields(Writer *writer, PyObject *instance, PyObject *fields, int
 
 cdef PyObject *unknown_safety(PyObject *method) noexcept:
     # `SafeUUID.unknown`, found through a method of `UUID`. Borrowed, or NULL.
-    cdef PyObject *found = PyDict_GetItemWithError(PyFunction_GET_GLOBALS(method), "SafeUUID")
+    cdef PyObject *found = borrow_item(PyFunction_GET_GLOBALS(method), "SafeUUID")
     if found == NULL or not PyType_Check(found):
         return NULL
-    found = class_attribute(<Class *>found, "_member_map_")
-    return NULL if found == NULL else PyDict_GetItemWithError(found, "unknown")
+    found = borrow_attribute(<Class *>found, "_member_map_")
+    return NULL if found == NULL else borrow_item(found, "unknown")
 
 
 cdef bint write_uuid_state(Writer *writer, PyObject *instance, int depth) except -1:
     cdef PyObject *number = stored_attribute(instance, "int")
     cdef PyObject *safety = stored_attribute(instance, "is_safe")
     return (number != NULL and safety != NULL
-            and safety == unknown_safety(class_attribute(Py_TYPE(instance), "__getstate__"))
+            and safety == unknown_safety(borrow_attribute(Py_TYPE(instance), "__getstate__"))
             and write_number(writer, EMPTY_DICT, MARK, 1)
             and write_text(writer, <PyObject *>"int") and write_value(writer, number, depth)
             and write_number(writer, SETITEMS, BUILD, 1))

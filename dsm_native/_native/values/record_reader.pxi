@@ -293,13 +293,13 @@ cdef PyObject *find_member(PyObject *kind, PyObject *arguments) noexcept:
     if Py_TYPE(kind) == &PyType_Type or not PyType_Check(kind) or Py_SIZE(arguments) != 1:
         return NULL
     cdef PyObject *value = PySequence_Fast_ITEMS(arguments)[0]
-    cdef PyObject *members = class_attribute(<Class *>kind, "_value2member_map_")
+    cdef PyObject *members = borrow_attribute(<Class *>kind, "_value2member_map_")
     if (members == NULL or not PyDict_CheckExact(members)
             or not (PyLong_CheckExact(value) or PyUnicode_CheckExact(value))
-            or not is_function(class_attribute(Py_TYPE(kind), "__call__"), b"enum",
+            or not is_function(borrow_attribute(Py_TYPE(kind), "__call__"), b"enum",
                                b"EnumType.__call__")):
         return NULL
-    value = PyDict_GetItemWithError(members, <object>value)
+    value = borrow_item(members, <object>value)
     PyErr_Clear()  # the call raises it again
     return value
 
@@ -348,7 +348,7 @@ cdef bint build_from_pairs(Reader *reader, PyObject *state) except -1:
     if (instance == NULL or Py_REFCNT(state) != 1 or PyDict_GET_SIZE(state)
             or not has_plain_lookup(Py_TYPE(instance))):
         return False
-    cdef PyObject *setstate = class_attribute(Py_TYPE(instance), "__setstate__")
+    cdef PyObject *setstate = borrow_attribute(Py_TYPE(instance), "__setstate__")
     cdef PyObject *safety
     if setstate == NULL and Py_TYPE(instance).tp_dictoffset:
         attributes = (<object>instance).__dict__
@@ -394,7 +394,7 @@ cdef bint read_build(Reader *reader) except -1:
     instance = <object>reader.stack.items[reader.stack.count - 2]
     state, slots = <object>reader.stack.items[reader.stack.count - 1], None
     drop_items(&reader.stack, reader.stack.count - 1)
-    cdef PyObject *setstate = class_attribute(Py_TYPE(<PyObject *>instance), "__setstate__")
+    cdef PyObject *setstate = borrow_attribute(Py_TYPE(<PyObject *>instance), "__setstate__")
     cdef bint is_plain = has_plain_lookup(Py_TYPE(<PyObject *>instance))
     cdef PyObject *name
     if is_plain and type(state) is list and build_from_fields(instance, setstate, state):

@@ -3,6 +3,8 @@
 # Each `write_` function returns False if the value needs pickle, or does not fit a fixed buffer.
 # The writer holds borrowed references, which is safe because it runs no Python code. For the same
 # reason, an object with one reference cannot occur twice and needs no entry in the memo.
+# Without the GIL it locks each mutable container while it writes the items. A wait for a further
+# lock releases that one, so whatever the writer needs after such a wait is retained.
 #
 # Most short records repeat no object. The first pass therefore omits MEMOIZE, and gives up at the
 # first repetition or when the record outgrows its buffer. It tracks a short string only as a key
@@ -175,7 +177,7 @@ cdef inline MemoEntry *memo_entry(Writer *writer, PyObject *value) except NULL:
         grow_memo(writer)
     cdef MemoEntry *entry = probe(writer.memo, writer.memo_mask, value)
     if entry.value == NULL:
-        entry.value = value
+        entry.value = retain(value)  # another object must not get its address
         writer.memo_room -= 1
     return entry
 
@@ -212,7 +214,7 @@ cdef inline bint write_text(Writer *writer, PyObject *text) except -1:
     if PyUnicode_IS_COMPACT_ASCII(text):
         data = PyUnicode_DATA(text)
     else:
-        data = PyUnicode_AsUTF8AndSize(text, &length)
+        data = PyUnicode_AsUTF8AndSize(retain(text), &length)  # this locks the string
         if data == NULL:  # a lone surrogate
             PyErr_Clear()
             return False
@@ -309,6 +311,10 @@ cdef bint write_items(Writer *writer, PyObject *sequence, Py_ssize_t first, Py_s
     if not reserve(writer, 1 + end - first) or not write_opcode(writer, MARK):
         return False
     for i in range(first, end):
+        if not HAS_GIL:
+            if i >= Py_SIZE(sequence):
+                break
+            items = PySequence_Fast_ITEMS(sequence)
         if not write_item(writer, items[i], depth, False):
             return False
     return True
@@ -350,6 +356,8 @@ cdef inline bint write_dict(Writer *writer, PyObject *mapping, PyObject *shared,
             return False
         while batch and PyDict_Next(mapping, &at, &key, &item):
             batch -= 1
+            if not (HAS_GIL or is_ascii_text(key) or PyLong_CheckExact(key)):
+                retain(item)
             if not (write_item(writer, key, depth, depth > 1)
                     and write_item(writer, item, depth, False)):
                 return False
@@ -371,7 +379,19 @@ cdef bint write_set(Writer *writer, PyObject *items, PyObject *shared, int depth
     return write_created(writer, FROZENSET, shared) if is_frozen else write_opcode(writer, ADDITEMS)
 
 
-cdef bint write_compound(Writer *writer, PyObject *value, PyObject *shared, int depth) except -1:
+cdef inline bint write_compound(Writer *writer, PyObject *value, PyObject *shared,
+                                int depth) except -1:
+    if HAS_GIL:
+        return write_contents(writer, value, shared, depth)
+    held = <object>value
+    if not (PyDict_CheckExact(value) or PyList_CheckExact(value) or PySet_CheckExact(value)
+            or PyByteArray_CheckExact(value)):
+        return write_contents(writer, value, shared, depth)
+    with cython.critical_section(held):
+        return write_contents(writer, value, shared, depth)
+
+
+cdef bint write_contents(Writer *writer, PyObject *value, PyObject *shared, int depth) except -1:
     if PyBytes_CheckExact(value):
         return (write_sized(writer, SHORT_BINBYTES, BINBYTES, PyBytes_AS_STRING(value),
                             Py_SIZE(value))

@@ -3,11 +3,14 @@
 # keys.py defines the bytes. Each function here produces the same ones, or returns None to leave the
 # key to keys.py.
 cimport cython
+from dsm_native._native.free_threading cimport list_item
 from dsm_native._native.values.cpython_api cimport (
     Class, Py_TPFLAGS_IMMUTABLETYPE, Py_TYPE, class_attribute, count_bits, long_to_bytes,
 )
 from dsm_native._native.values.pickles cimport is_published
-from dsm_native._native.values.record_codec cimport ClassName, name_class
+from dsm_native._native.values.record_codec cimport (
+    ClassName, end_borrowing, name_class, start_borrowing,
+)
 from cpython.object cimport PyObject, PyObject_TypeCheck, PyTypeObject
 from libc.stdio cimport snprintf
 from libc.string cimport memchr, strcmp
@@ -191,7 +194,7 @@ cdef object encode_other_key(object key, uint8_t *tag):
     # As `keys.encoded`: the bytes and their kind, or the equal plain key and its original type.
     global uuid_class
     cdef Class *kind = Py_TYPE(<PyObject *>key)
-    cdef MemberKey known = <MemberKey>member_keys[member_slot(key)]
+    cdef MemberKey known = <MemberKey>list_item(<PyObject *>member_keys, member_slot(key))
     found = None
     tag[0] = DSM_KEY_OTHER
     if known is not None and known.member is key and known.is_current():
@@ -207,7 +210,11 @@ cdef object encode_other_key(object key, uint8_t *tag):
     elif isinstance(key, tuple):
         tag[0], found = 0, tuple(key) if equals_as(kind, tuple) else None
     elif PyObject_TypeCheck(key, <PyTypeObject *>Enum):
-        found = None if isinstance(key, (bytes, float)) else member_key(key, kind)
+        start_borrowing()
+        try:
+            found = None if isinstance(key, (bytes, float)) else member_key(key, kind)
+        finally:
+            end_borrowing()
     elif uuid_class is None and type(key) is getattr(sys.modules.get("uuid"), "UUID", None):
         uuid_class = type(key)
     if found is None:

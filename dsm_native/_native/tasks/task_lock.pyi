@@ -1,0 +1,9 @@
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+_Class = TypeVar("_Class", bound=type)
+
+def guarded(function: _Function) -> _Function: ...
+def guard_class(kind: _Class, *exempt: str) -> _Class: ...
+def guard_members(kind: type, *names: str) -> None: ...
