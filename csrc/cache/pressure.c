@@ -49,7 +49,7 @@ static uint64_t kernel_bytes(void) {
   return available - least(available, KERNEL_SPARE_BYTES);
 }
 
-/* The node's pages that are free or unbacked. */
+/* The node's pages that are free or unbacked, including its reserve. */
 static uint64_t idle_bytes(dsm_space *space, unsigned node) {
   dsm_call call = dsm_call_make(space, 0);
   dsm_arena_usage usage;
@@ -57,8 +57,15 @@ static uint64_t idle_bytes(dsm_space *space, unsigned node) {
   return (usage.free_pages + usage.unbacked_pages) * DSM_ARENA_PAGE_BYTES;
 }
 
+static uint64_t available_bytes(dsm_space *space, unsigned node) {
+  uint64_t idle = idle_bytes(space, node);
+  return idle - least(idle, dsm_arena_reserve_pages(space) * DSM_ARENA_PAGE_BYTES);
+}
+
 static unsigned random_node(const dsm_space *space) {
-  uint64_t present = dsm_load_relaxed_u64(&space->nodes_present);
+  uint64_t present =
+      dsm_load_relaxed_u64(&space->nodes_present) & ~dsm_load_relaxed_u64(&space->nodes_lost);
+  if (!present) return 0; /* the nodes have changed since the survey */
   for (uint64_t skip = dsm_survey_draw((uint64_t)__builtin_popcountll(present)); skip; skip--)
     present &= present - 1;
   return (unsigned)__builtin_ctzll(present);
@@ -78,7 +85,7 @@ static uint64_t reclaimable_bytes(const dsm_survey *survey) {
 
 /* Whether a run could be allocated without the caches. One that cannot must not empty them. */
 static bool could_fit(dsm_space *space, const dsm_survey *survey, unsigned node, uint64_t bytes) {
-  uint64_t freed = reclaimable_bytes(survey), idle = idle_bytes(space, node);
+  uint64_t freed = reclaimable_bytes(survey), idle = available_bytes(space, node);
   if (freed && bytes <= most(SURE_BYTES, freed / survey->nodes)) return true;
   return bytes <= idle + freed && bytes <= survey->free + freed + kernel_bytes();
 }
@@ -141,7 +148,7 @@ static bool evict_memory(dsm_call *call, int node, uint64_t bytes) {
   dsm_call own = dsm_call_make(call->space, 0);
   dsm_survey survey;
   if (!survey_for_eviction(call->space, &survey)) return false;
-  if (node >= 0 && !dsm_space_present(call->space, (unsigned)node)) node = -1;
+  if (node >= 0 && !dsm_space_intact(call->space, (unsigned)node)) node = -1;
   uint64_t obtainable = reclaimable_bytes(&survey) + (node < 0 ? survey.free : 0);
   if (!reclaimable_bytes(&survey) || bytes > obtainable + KERNEL_SPARE_BYTES) return false;
   /* Free pages in long runs need no eviction, and are released first. */
@@ -186,15 +193,16 @@ bool dsm_cache_evict_for_fault(dsm_call *call, unsigned attempt, bool optional, 
   const dsm_fault *fault = &call->fault;
   dsm_survey survey;
   if (attempt >= (optional ? OPTIONAL_ATTEMPTS : DSM_EVICTION_ATTEMPTS) || fault->node < 0 ||
-      fault->stripe >= 0 || !dsm_space_present(space, (unsigned)fault->node) ||
+      fault->stripe >= 0 || !dsm_space_intact(space, (unsigned)fault->node) ||
       !survey_for_eviction(space, &survey))
     return false;
   unsigned node = (unsigned)fault->node;
   uint64_t bytes = fault->left, needed = pages_of(bytes);
   if (!could_fit(space, &survey, node, bytes)) return false;
   /* Without anything to evict, only a fragmented arena is worth the work. */
-  if (!reclaimable_bytes(&survey) && least(idle_bytes(space, node), survey.free + kernel_bytes()) <
-                                         bytes + most(bytes / 4, SURE_BYTES))
+  if (!reclaimable_bytes(&survey) &&
+      least(available_bytes(space, node), survey.free + kernel_bytes()) <
+          bytes + most(bytes / 4, SURE_BYTES))
     return false;
   dsm_call own = dsm_call_make(space, optional ? (uint32_t)least(call->wait_ms, WAIT_MS) : WAIT_MS);
   uint64_t pages = most(needed, optional ? PUT_WINDOW_PAGES : OTHER_WINDOW_PAGES);
@@ -218,8 +226,7 @@ static bool evict_for_fault(dsm_call *call, unsigned attempt) {
   return dsm_cache_evict_for_fault(call, attempt, false, 0);
 }
 
-bool (*const dsm_evict_memory)(dsm_call *, int, uint64_t) = evict_memory;
-bool (*const dsm_evict_for_fault)(dsm_call *, unsigned) = evict_for_fault;
+const dsm_evictor dsm_cache_evictor = {evict_memory, evict_for_fault};
 
 /* ---- before a put ---- */
 
@@ -336,7 +343,7 @@ static void prepare_node(evictor *self, const dsm_cache *cache, unsigned node,
   uint64_t pages = most(pages_of(put->bytes + DSM_LINE_BYTES), DSM_SLAB_PAGES_MAX);
   uint64_t weight = put->bytes + DSM_CACHE_ENTRY_BYTES / 2, wanted = 0;
   dsm_arena_usage usage;
-  if (dsm_arena_usage_read(self->call, node, &usage) != DSM_OK) return;
+  if (dsm_arena_available_read(self->call, node, &usage) != DSM_OK) return;
   dsm_survey survey;
   if (put->bytes > SURE_BYTES &&
       (!survey_for_eviction(space, &survey) || !could_fit(space, &survey, node, put->bytes)))

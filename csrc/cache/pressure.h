@@ -18,6 +18,9 @@
 
 #include "tickets.h"
 
+/* The callbacks of mem/eviction.h. */
+extern const dsm_evictor dsm_cache_evictor;
+
 /* A put that is about to allocate. */
 typedef struct dsm_admission {
   uint64_t hash;

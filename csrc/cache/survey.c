@@ -20,10 +20,9 @@ bool dsm_survey_arenas(dsm_space *space, dsm_survey *out) {
   for (unsigned node = 0; node < space->node_count; node++) {
     dsm_call call = dsm_call_make(space, 0);
     dsm_arena_usage usage;
-    if (!dsm_space_present(space, node)) continue;
-    /* A process that replaces a node's segment has the incomplete one mapped. */
+    if (!dsm_space_intact(space, node)) continue;
     if (dsm_space_node(space, node)->magic != DSM_NODE_MAGIC ||
-        dsm_arena_usage_read(&call, node, &usage) != DSM_OK)
+        dsm_arena_available_read(&call, node, &usage) != DSM_OK)
       return false;
     uint64_t unbacked = usage.unbacked_pages * DSM_ARENA_PAGE_BYTES;
     uint64_t idle = usage.free_pages + usage.unbacked_pages;
@@ -86,6 +85,7 @@ static bool locate(const dsm_space *space, const dsm_cache *cache, uint64_t hash
   dsm_key key = {.hash = hash};
   dsm_fast_read read;
   dsm_route route;
+  if (dsm_stripe_has_lost_node(space, dsm_key_stripe(space, hash))) return false;
   dsm_fast_read_head(space, &key, &read);
   if (!dsm_route_unseal(space, read.route_word, read.stripe, &route)) return false;
   if (*node >= 0) {

@@ -105,8 +105,20 @@ static dsm_status vacate_copy(vacating *self) {
   return dsm_release_spare(relocation);
 }
 
+bool dsm_stripe_has_lost_node(const dsm_space *space, uint32_t stripe) {
+  dsm_route route;
+  uint64_t lost = dsm_load_relaxed_u64(&space->nodes_lost);
+  if (DSM_LIKELY(!lost)) return false;
+  if (!dsm_route_decode(dsm_load_acquire_u64(dsm_space_route(space, stripe)), stripe, &route))
+    return true;
+  for (uint32_t i = 0; i < route.count; i++)
+    if (lost >> route.nodes[i] & 1) return true;
+  return false;
+}
+
 static dsm_status vacate_stripe(vacating *self, uint32_t stripe) {
   dsm_call *call = self->relocation.call;
+  if (dsm_stripe_has_lost_node(call->space, stripe)) return DSM_OK;
   DSM_TRY(dsm_access_begin_stripe(&self->access, call, &self->cache, stripe));
   self->relocation.stripe = stripe;
   bool routed = dsm_route_names(&self->access.put.change.route, self->relocation.window->node);
@@ -141,6 +153,7 @@ dsm_status dsm_vacate(dsm_call *call, const dsm_window *window, dsm_vacate_mode 
 dsm_status dsm_vacate_for_cache(dsm_call *call, const dsm_window *window, dsm_vacate_mode mode,
                                 uint64_t keep, uint64_t cache_page) {
   dsm_call own = dsm_call_make(call->space, call->wait_ms);
+  own.evicting = true; /* locking a stripe may repair it, and a repair allocates */
   vacating self = {.relocation = {.call = &own,
                                   .window = window,
                                   .may_grow = mode == DSM_VACATE_EVICT && !cache_page},

@@ -94,6 +94,33 @@ static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages, const dsm_
   return dsm_log_commit(&log);
 }
 
+/* Grows the arena until `pages` can be taken from its free pages without the reserve. */
+static dsm_status protect_reserve(dsm_call *call, unsigned node, uint64_t pages, bool may_grow,
+                                  const dsm_window *avoid) {
+  uint64_t reserve = call->uses_reserve ? 0 : dsm_arena_reserve_pages(call->space);
+  while (reserve) {
+    dsm_arena_usage usage;
+    DSM_TRY(dsm_arena_usage_read(call, node, &usage));
+    if (usage.free_pages >= reserve + pages) break;
+    /* If no free run fits, the caller backs a new one. */
+    dsm_log log = dsm__arena_log(call, node);
+    if (usage.free_pages >= reserve && !dsm_run_find(&log, node, pages)) return log.status;
+    dsm_status status = may_grow ? grow(call, node, 1, avoid) : DSM_STORE_FULL;
+    if (status != DSM_OK) return status == DSM_STORE_FULL ? full(call, node, pages) : status;
+  }
+  return DSM_OK;
+}
+
+void dsm_arena_start_reserve(dsm_call *call) {
+  dsm_store_relaxed_u64(&dsm_space_control(call->space)->has_reserve, 1);
+  for (unsigned node = 0; node < call->space->node_count; node++) {
+    dsm_call own = dsm_call_make(call->space, call->wait_ms);
+    if (!dsm_space_present(call->space, node) || dsm__arena_lock(&own, node) != DSM_OK) continue;
+    protect_reserve(&own, node, 0, true, NULL); /* otherwise the next allocation backs it */
+    dsm__arena_unlock(&own, node);
+  }
+}
+
 /* Frees a run, and marks its first word as not live so that a stale slot finds no object. */
 static void release(dsm_log *log, unsigned node, uint64_t page, uint64_t pages) {
   const uint8_t *first = log->call->space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES;
@@ -216,6 +243,7 @@ static dsm_status warm(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_k
 static dsm_status take_once(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                             uint64_t pages, dsm_atomic_u64 *target, uint64_t *cold_page) {
   dsm_status status = reclaim(call, node);
+  if (status == DSM_OK) status = protect_reserve(call, node, pages, true, NULL);
   if (status == DSM_OK) status = take_free(call, node, stripe, kind, pages, NULL, target);
   if (status == DSM_NOT_FOUND && pages > CHUNK_PAGES_MAX) {
     status = take_cold(call, node, stripe, pages, target, cold_page);
@@ -233,12 +261,15 @@ static dsm_status take_locked(dsm_call *call, unsigned node, uint32_t stripe, ds
   dsm_arena_usage usage;
   dsm_status status = take_once(call, node, stripe, kind, pages, target, cold_page);
   for (int tries = 0; DSM_UNLIKELY(status == DSM_STORE_FULL) && tries < RECLAIM_TRIES; tries++) {
-    if (dsm_arena_usage_read(call, node, &usage) != DSM_OK ||
+    if (dsm_arena_available_read(call, node, &usage) != DSM_OK ||
         usage.free_pages + usage.unbacked_pages < pages)
       break;
     uint64_t given = tries + 1 < RECLAIM_TRIES
                          ? dsm_backing_reclaim(call, pages * DSM_ARENA_PAGE_BYTES, (int)node)
                          : dsm_backing_release_free(call, node);
+    /* Back the merged run before the reserve, which might otherwise be cut from it. */
+    if (given && tries + 1 == RECLAIM_TRIES && pages <= CHUNK_PAGES_MAX)
+      grow(call, node, pages, NULL);
     if (given) status = take_once(call, node, stripe, kind, pages, target, cold_page);
   }
   return status;
@@ -264,7 +295,8 @@ dsm_status dsm_arena_take_outside(dsm_call *call, const dsm_window *window, bool
                                   dsm_atomic_u64 *target) {
   unsigned node = window->node;
   DSM_TRY(dsm__arena_lock(call, node));
-  dsm_status status = take_free(call, node, stripe, kind, pages, window, target);
+  dsm_status status = protect_reserve(call, node, pages, may_grow, window);
+  if (status == DSM_OK) status = take_free(call, node, stripe, kind, pages, window, target);
   if (status == DSM_NOT_FOUND && may_grow && (status = grow(call, node, pages, window)) == DSM_OK)
     status = take_free(call, node, stripe, kind, pages, window, target);
   if (DSM_UNLIKELY(status == DSM_CORRUPT)) DSM_TRY(dsm__arena_rebuild(call, node));

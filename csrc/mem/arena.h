@@ -6,6 +6,10 @@
  * neighbors can be found and merged. Allocation is good-fit over segregated bins (two-level
  * segregated fit, Masmano et al. 2004).
  *
+ * A delete in a replicated region needs memory before it frees any. Once a cluster has such a
+ * region, each arena therefore has a *reserve*, which is a number of free pages. Only a call with
+ * `uses_reserve` may go below it, and other calls get no page until it is restored.
+ *
  *   I  a run changes owner in one intent, which also updates the word of the stripe copy that gains
  *      or loses it
  *   I  a run is backed by memory before it becomes free (I-9). Nothing is ever remapped
@@ -68,6 +72,14 @@ dsm_status dsm_run_read(dsm_call *call, unsigned node, uint64_t page, dsm_run *o
  * because an unlocked read could see the new kind together with the old stripe. */
 dsm_status dsm_arena_read_run(dsm_call *call, unsigned node, uint64_t page, dsm_run *out);
 dsm_status dsm_arena_usage_read(dsm_call *call, unsigned node, dsm_arena_usage *out);
+
+/* Like dsm_arena_usage_read, but counts the reserve as used. */
+dsm_status dsm_arena_available_read(dsm_call *call, unsigned node, dsm_arena_usage *out);
+
+/* The pages of each arena's reserve, or 0. */
+uint64_t dsm_arena_reserve_pages(const dsm_space *space);
+/* Gives the arenas a reserve from now on, and backs it as far as there is memory. */
+void dsm_arena_start_reserve(dsm_call *call);
 
 /* Visits all runs under the arena's lock, and verifies their tiling, tails, bins and counters. */
 dsm_status dsm_arena_valid(dsm_call *call, unsigned node,

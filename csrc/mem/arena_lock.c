@@ -4,6 +4,10 @@
 #include "nodes.h"
 #include "run.h"
 
+#define RESERVE_PAGES 2048u    /* in all arenas together */
+#define RESERVE_PAGES_MIN 128u /* in one arena: enough for the longest key */
+#define RESERVE_SHARE 32u      /* a small segment reserves at most this fraction */
+
 #define ARENA_SALT 0x4152454E41ull
 
 dsm_log dsm__arena_log(dsm_call *call, unsigned node) {
@@ -96,4 +100,21 @@ dsm_status dsm_arena_usage_read(dsm_call *call, unsigned node, dsm_arena_usage *
   out->unbacked_pages = dsm_log_get_sealed(&log, node + 1, &arena->unbacked_pages);
   out->limbo_pages = dsm_log_get_sealed(&log, node + 1, &arena->limbo_pages);
   return log.status;
+}
+
+uint64_t dsm_arena_reserve_pages(const dsm_space *space) {
+  if (!dsm_load_relaxed_u64(&dsm_space_control(space)->has_reserve)) return 0;
+  uint64_t pages = RESERVE_PAGES / (space->node_count ? space->node_count : 1);
+  uint64_t most = space->layout.page_count / RESERVE_SHARE;
+  if (pages < RESERVE_PAGES_MIN) pages = RESERVE_PAGES_MIN;
+  return pages < most ? pages : most;
+}
+
+dsm_status dsm_arena_available_read(dsm_call *call, unsigned node, dsm_arena_usage *out) {
+  DSM_TRY(dsm_arena_usage_read(call, node, out));
+  uint64_t reserve = dsm_arena_reserve_pages(call->space);
+  uint64_t backed = reserve < out->free_pages ? reserve : out->free_pages, rest = reserve - backed;
+  out->free_pages -= backed;
+  out->unbacked_pages -= rest < out->unbacked_pages ? rest : out->unbacked_pages;
+  return DSM_OK;
 }

@@ -14,8 +14,11 @@
 static uint64_t give(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
   dsm_log log = dsm__arena_log(call, node);
   dsm_run run = dsm_run_get(&log, node, page);
-  if (log.status != DSM_OK) return 0;
+  dsm_arena_usage usage;
+  if (log.status != DSM_OK || dsm_arena_available_read(call, node, &usage) != DSM_OK) return 0;
   if (pages > run.pages || run.pages - pages < PAGES_MIN) pages = run.pages;
+  if (pages > usage.free_pages && !call->uses_reserve) pages = usage.free_pages;
+  if (!pages) return 0;
   dsm_run_bin_remove(&log, node, page, run.pages);
   if (run.pages > pages) dsm_run_bin_insert(&log, node, page + pages, run.pages - pages);
   uint64_t first = dsm_run_merge(&log, node, page, pages, DSM_RUN_UNBACKED);
@@ -49,6 +52,8 @@ static uint64_t give_of(dsm_call *call, unsigned node, uint64_t bytes, uint64_t 
 
 uint64_t dsm_backing_release_free(dsm_call *call, unsigned node) {
   dsm_call own = dsm_call_make(call->space, 0);
+  uint64_t reserve = dsm_arena_reserve_pages(call->space) * DSM_ARENA_PAGE_BYTES;
+  own.uses_reserve = reserve && dsm_os_available_bytes() >= reserve + SPARE_BYTES;
   return give_of(&own, node, UINT64_MAX, 1);
 }
 
@@ -59,7 +64,8 @@ static bool suffices(dsm_call *call, uint64_t bytes) {
     dsm_call own = dsm_call_make(call->space, 0);
     dsm_arena_usage usage;
     /* Read without the locks. A stale count costs only a failed attempt or a retry. */
-    if (dsm_space_present(call->space, node) && dsm_arena_usage_read(&own, node, &usage) == DSM_OK)
+    if (dsm_space_intact(call->space, node) &&
+        dsm_arena_available_read(&own, node, &usage) == DSM_OK)
       available += usage.free_pages * DSM_ARENA_PAGE_BYTES;
   }
   return available >= bytes;
@@ -72,7 +78,7 @@ uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held) {
   if (bytes < BYTES_MIN) bytes = BYTES_MIN;
   for (unsigned node = 0; node < space->node_count && given < bytes; node++) {
     dsm_call own = dsm_call_make(call->space, 0);
-    if (!dsm_space_present(space, node)) continue;
+    if (!dsm_space_intact(space, node)) continue;
     if ((int)node != held && dsm__arena_lock(&own, node) != DSM_OK) continue;
     given += give_of(&own, node, bytes - given, PAGES_MIN);
     if ((int)node != held) dsm__arena_unlock(&own, node);

@@ -27,8 +27,8 @@ void dsm_backing_prepare(dsm_call *call, uint64_t bytes);
 /* Returns free runs to the kernel until `bytes` are released or none are left. Returns the bytes
  * released. `held` is the node whose arena lock the caller holds, or -1. */
 uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held);
-/* Returns all free runs of an arena to the kernel, so that adjacent backed and unbacked runs merge.
- * The arena's lock must be held. */
+/* Returns the free runs of an arena to the kernel, so that adjacent backed and unbacked runs merge.
+ * That includes the reserve if the kernel can back it again. The arena's lock must be held. */
 uint64_t dsm_backing_release_free(dsm_call *call, unsigned node);
 
 #endif

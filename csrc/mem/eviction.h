@@ -1,12 +1,12 @@
 /* Evicting cache entries for an allocation that found the store full.
  *
- * Every layer allocates, but only the cache layer knows which objects may go. These two hooks are
- * the only way from a lower layer to a higher one. cache/pressure.c sets them at link time, because
- * each binding has its own copy of the core. Eviction uses the lower layers in turn, so a caller
- * must expect them to be reentered.
+ * Every layer allocates, but only the cache layer knows which objects may go. The space's `evictor`
+ * is the only way from a lower layer to a higher one. node/cluster_state.c sets it to the callbacks
+ * of cache/pressure.h. Eviction uses the lower layers in turn, so a caller must expect them to be
+ * reentered.
  *
- * Each hook returns whether the allocation is worth another attempt, and leaves call->fault as it
- * was. A request that could not be met even without the caches evicts nothing.
+ * Each function returns whether the allocation is worth another attempt, and leaves call->fault as
+ * it was. A request that could not be met even without the caches evicts nothing.
  *
  *   operation             locks that the caller may hold  waits for a stripe
  *   dsm_evict_memory      any except an arena's           no
@@ -22,9 +22,14 @@
 #define DSM_EVICTION_ATTEMPTS 12u
 
 /* Frees about `bytes` in long runs of the node's arena, or of any arena if `node` is -1. */
-extern bool (*const dsm_evict_memory)(dsm_call *call, int node, uint64_t bytes);
+static inline bool dsm_evict_memory(dsm_call *call, int node, uint64_t bytes) {
+  return !call->evicting && call->space->evictor->evict_memory(call, node, bytes);
+}
+
 /* Frees the run that dsm_arena_take could not find, according to call->fault. */
-extern bool (*const dsm_evict_for_fault)(dsm_call *call, unsigned attempt);
+static inline bool dsm_evict_for_fault(dsm_call *call, unsigned attempt) {
+  return !call->evicting && call->space->evictor->evict_for_fault(call, attempt);
+}
 
 /* Returns the status of `operation`, which is repeated while eviction can make space for it. */
 #define DSM_RETURN_EVICTING(call, operation)                                                       \

@@ -1,6 +1,8 @@
 /* Verifies and restores region records. */
 #include "region_record.h"
 
+#include <string.h>
+
 #include "../base/copy.h"
 #include "../base/crash.h"
 #include "backing.h"
@@ -71,4 +73,20 @@ dsm_status dsm_region_count(dsm_call *call, uint64_t *count) {
     return dsm_fail(call, DSM_CORRUPT, "the region count is corrupt", -1, -1, raw, 0);
   dsm_cas_acq_rel_u64(word, &raw, dsm_seal(*count, locator));
   return DSM_OK;
+}
+
+bool dsm_region_is_hidden_as(const dsm_space *space, uint32_t region, const char *name) {
+  const dsm_region_shm *record = dsm_region_record(space, region);
+  return record && record->name_bytes == 1 + strlen(name) && record->name[0] == 0 &&
+         memcmp(record->name + 1, name, strlen(name)) == 0;
+}
+
+dsm_status dsm_region_find_hidden(dsm_call *call, const char *name, uint16_t *region) {
+  uint64_t count;
+  DSM_TRY(dsm_region_count(call, &count));
+  for (uint32_t index = 0; index < count; index++) {
+    *region = (uint16_t)index;
+    if (dsm_region_is_hidden_as(call->space, index, name)) return DSM_OK;
+  }
+  return DSM_NOT_FOUND;
 }

@@ -20,6 +20,15 @@ dsm_status dsm_region_records_copy(dsm_call *call, unsigned node);
 /* Reads the number of regions. Returns DSM_CORRUPT if it cannot be determined. */
 dsm_status dsm_region_count(dsm_call *call, uint64_t *count);
 
+/* Hidden regions that the Python package creates, without the zero byte that starts their names. */
+#define DSM_REGION_DECISIONS "decisions" /* replica/prepared.h */
+#define DSM_REGION_KEY_LOCKS "locks"     /* object/key_lock.h */
+
+/* Whether the region is the hidden one with this name. */
+bool dsm_region_is_hidden_as(const dsm_space *space, uint32_t region, const char *name);
+/* Finds a hidden region. Returns DSM_NOT_FOUND if it does not exist. */
+dsm_status dsm_region_find_hidden(dsm_call *call, const char *name, uint16_t *region);
+
 /* True if checkpoints include the region's objects. Hidden regions are excluded, with two
  * exceptions: those whose name continues with "+", and the first replica of a replicated region
  * (replica/group.h), from which the other replicas are restored. */

@@ -14,6 +14,14 @@
 
 #define DSM_NOBODY UINT32_MAX
 
+struct dsm_call;
+
+/* The callbacks through which allocations reach the cache layer (eviction.h). */
+typedef struct dsm_evictor {
+  bool (*evict_memory)(struct dsm_call *call, int node, uint64_t bytes);
+  bool (*evict_for_fault)(struct dsm_call *call, unsigned attempt);
+} dsm_evictor;
+
 typedef struct dsm_space {
   union { /* numbered as in locators: 0 is the control segment, 1 + n that of node n */
     dsm_os_segment segments[1 + DSM_NODES_MAX];
@@ -44,6 +52,8 @@ typedef struct dsm_space {
   uint32_t user;               /* the user id in the names of the cluster's files (mem/user.h) */
   dsm_atomic_u32 claim_failed; /* 1: no process gave us the files after we changed our user */
   struct dsm_parted *parted;   /* former address ranges of node ids (mem/nodes.c) */
+  const dsm_evictor *evictor;
+  dsm_atomic_u64 nodes_lost; /* bit per corrupt node that this process is rebuilding */
 } dsm_space;
 
 _Static_assert(offsetof(dsm_space, nodes) == offsetof(dsm_space, segments[1]), "no gap between");
@@ -59,8 +69,10 @@ typedef struct dsm_fault {
 
 typedef struct dsm_call {
   dsm_space *space;
-  uint32_t wait_ms; /* maximum wait for a lock; 0: only a brief spin */
-  bool prefetched;  /* the caller has prefetched this change's lines (stripe/prefetch.h) */
+  uint32_t wait_ms;  /* maximum wait for a lock; 0: only a brief spin */
+  bool prefetched;   /* the caller has prefetched this change's lines (stripe/prefetch.h) */
+  bool uses_reserve; /* its allocations may take the arenas' reserve (arena.h) */
+  bool evicting;     /* it is part of an eviction, which must not start another one */
   dsm_fault fault;
 } dsm_call;
 
@@ -99,6 +111,11 @@ static inline dsm_node_table_shm *dsm_space_node_table(const dsm_space *space) {
 /* True if the node is in this process's view of the table and is mapped, so routes may use it. */
 static inline bool dsm_space_present(const dsm_space *space, unsigned node) {
   return dsm_load_relaxed_u64(&space->nodes_present) >> node & 1;
+}
+
+/* True if the node is present, and is not known to be corrupt or truncated. */
+static inline bool dsm_space_intact(const dsm_space *space, unsigned node) {
+  return dsm_space_present(space, node) && !(dsm_load_relaxed_u64(&space->nodes_lost) >> node & 1);
 }
 
 /* The epoch at the start of a read. The read compares it again when it validates. */
@@ -225,6 +242,18 @@ static inline uint32_t dsm_space_slots(const dsm_space *space) {
   uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
   if (high < space->layout.backed_slots) return space->layout.backed_slots;
   return high < space->layout.slot_max ? high : space->layout.slot_max;
+}
+
+/* True if a process with this pid has a slot. It may have died without being retired yet. */
+static inline bool dsm_space_has_pid(const dsm_space *space, uint64_t pid) {
+  for (uint32_t index = 0, slots = dsm_space_slots(space); index < slots; index++) {
+    const dsm_participant_shm *slot = dsm_space_participant(space, index);
+    uint32_t kind = dsm_load_acquire_u32(&slot->kind);
+    if (kind != DSM_PARTICIPANT_FREE && kind != DSM_PARTICIPANT_DEAD &&
+        dsm_load_relaxed_u32(&slot->pid) == pid)
+      return true;
+  }
+  return false;
 }
 
 /* Whether the id belongs to a worker that runs tasks like a node, but has no segment. */

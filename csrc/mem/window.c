@@ -20,6 +20,10 @@ uint64_t dsm_arena_top(dsm_space *space, unsigned node) {
 bool dsm_arena_has_free(dsm_space *space, unsigned node, uint64_t pages) {
   dsm_call call = dsm_call_make(space, 0);
   dsm_log log = dsm__arena_log(&call, node);
+  uint64_t reserve = dsm_arena_reserve_pages(space);
+  if (reserve &&
+      dsm_log_get_sealed(&log, node + 1, &dsm_arena_of(&log, node)->free_pages) < reserve + pages)
+    return false;
   return dsm_run_find(&log, node, pages) != 0;
 }
 

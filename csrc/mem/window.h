@@ -28,7 +28,7 @@ static inline bool dsm_window_contains(const dsm_window *window, uint64_t offset
 
 /* The page at which the unbacked end of the segment starts, or the page count if there is none. */
 uint64_t dsm_arena_top(dsm_space *space, unsigned node);
-/* Whether a free run, or an unbacked one, has at least `pages`. */
+/* Whether a free run, or an unbacked one, has at least `pages`. The reserve is not free. */
 bool dsm_arena_has_free(dsm_space *space, unsigned node, uint64_t pages);
 bool dsm_arena_has_unbacked(dsm_space *space, unsigned node, uint64_t pages);
 

@@ -6,6 +6,7 @@
 
 #include "../array/array_directory.h"
 #include "../base/crash.h"
+#include "../cache/pressure.h"
 #include "../mem/lock.h"
 #include "../mem/user.h"
 #include "registry.h"
@@ -16,6 +17,7 @@ dsm_cluster *dsm__cluster_new(void) {
   dsm_cluster *cluster = calloc(1, sizeof *cluster);
   if (!cluster) return NULL;
   cluster->space.participant = DSM_NOBODY;
+  cluster->space.evictor = &dsm_cache_evictor;
   cluster->successor = -1;
   dsm_store_relaxed_u64(&cluster->references, 1);
   return cluster;

@@ -93,6 +93,7 @@ static dsm_status bring_next(dsm_call *call, unsigned node, const dsm_node_entry
   DSM_CRASH_POINT("node.unlinked");
   dsm_space scratch = *space;
   scratch.nodes[node] = (dsm_os_segment){.handle = -1};
+  dsm_fetch_or_acq_rel_u64(&scratch.nodes_lost, 1ull << node); /* incomplete, so not evicted from */
   dsm_call making = dsm_call_make(&scratch, call->wait_ms);
   dsm_status status = dsm_node_make(&making, node, entry->segment_number);
   DSM_CRASH_POINT("node.made");

@@ -184,6 +184,8 @@ static dsm_status rebuild_and_report(dsm_call *call, unsigned node, dsm_loss los
   DSM_TRY(dsm_nodes_require_mapped(call));
   report_event(call, DSM_EVENT_SEGMENT_LOST, DSM_FACT_LOST, segment_number, node, &done);
   uint64_t lost = lost_nodes(call, node, loss);
+  /* Eviction makes space for the new replicas, and must not read a corrupt segment. */
+  dsm_store_relaxed_u64(&space->nodes_lost, loss == DSM_LOSS_ASKED ? lost ^ 1ull << node : lost);
   DSM_TRY(call_helper(call, node, lost));
   DSM_TRY(dsm_lock_take(call, journal, &must_repair));
   if (must_repair) dsm_lock_repaired(journal, DSM_OK);
@@ -204,6 +206,7 @@ static dsm_status rebuild_and_report(dsm_call *call, unsigned node, dsm_loss los
 dsm_status dsm_rebuild(dsm_call *call, unsigned node, dsm_loss loss) {
   dsm_nodes_retain(call->space);
   dsm_status status = rebuild_and_report(call, node, loss);
+  dsm_store_relaxed_u64(&call->space->nodes_lost, 0);
   dsm_nodes_release(call->space);
   return status;
 }

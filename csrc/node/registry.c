@@ -8,6 +8,8 @@
 #include "../mem/backing.h"
 #include "../mem/nodes.h"
 #include "../mem/pin.h"
+#include "../object/key_lock.h"
+#include "../replica/prepared.h"
 #include "../stripe/table.h"
 #include "../stripe/change_notify.h"
 #include "../stripe/route.h"
@@ -191,6 +193,15 @@ static dsm_status repair_held(dsm_call *call, uint32_t participant) {
   return first == DSM_OK ? status : first;
 }
 
+/* Frees what dead processes have left and no other process will look for. The next retirement
+ * repeats what fails. */
+static void free_leftovers(dsm_call *call) {
+  dsm_sync_release_all_deleted(call);
+  dsm_call own = dsm_call_make(call->space, call->wait_ms ? 1 : 0);
+  dsm_key_locks_sweep(&own);
+  dsm_prepared_sweep(&own);
+}
+
 dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retired) {
   dsm_participant_shm *slot = dsm_space_participant(call->space, participant);
   *retired = false;
@@ -225,7 +236,7 @@ dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, bool *retir
     *retired = true;
   }
   dsm_registry_drop(call);
-  if (*retired) dsm_sync_release_all_deleted(call);
+  if (*retired) free_leftovers(call);
   return DSM_OK;
 }
 

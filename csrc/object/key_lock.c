@@ -3,13 +3,17 @@
 
 #include "../base/crash.h"
 #include "../mem/backing.h"
+#include "../mem/dead_holders.h"
+#include "../mem/region_record.h"
 #include "../stripe/change_notify.h"
 #include "../stripe/summary.h"
 #include "decide.h"
 #include "read.h"
+#include "scan.h"
 #include "stripe_lock.h"
 
 #define SPIN_ROUNDS 200
+#define NUMBERED (1ull << 63) /* in a dead holder's `thread`, with the number of its death */
 
 static dsm_key_lock_shm *place_of(const dsm_space *space, uint32_t stripe) {
   return (dsm_key_lock_shm *)(void *)(space->control.base + space->layout.key_locks) + stripe;
@@ -176,4 +180,31 @@ bool dsm_key_lock_spin(const dsm_space *space, const dsm_key *key) {
     if (dsm_load_relaxed_u64(&place->state) == 0) return true;
   }
   return false;
+}
+
+static dsm_status sweep_lock(dsm_call *call, dsm_key *key, void *region) {
+  const dsm_space *space = call->space;
+  dsm_key_holder_shm holder;
+  key->region = *(const uint16_t *)region;
+  key->hash = dsm_key_hash(space, key->bytes, key->length, key->kind, key->region);
+  const dsm_region_shm *record = dsm_region_record(space, key->region);
+  if (!record || read_object(call, key, &holder) != DSM_OK) return DSM_OK;
+  dsm_os_process process = {.pid = (uint32_t)holder.pid, .start_ticks = holder.start_ticks};
+  if (holder.thread & NUMBERED) {
+    if (dsm_dead_holder_is_forgotten(space, holder.thread & ~NUMBERED))
+      dsm_delete_if(call, key, record->replicas, holds, &holder);
+  } else if (!dsm_space_has_pid(space, holder.pid) && !dsm_os_process_alive(&process)) {
+    dsm_key_holder_shm numbered = holder;
+    numbered.thread = NUMBERED | dsm_dead_holders_add(space, process.pid);
+    dsm_key_lock_take(call, key, record->replicas, &holder, &numbered);
+  }
+  DSM_CRASH_POINT("key_lock.swept");
+  return DSM_OK;
+}
+
+dsm_status dsm_key_locks_sweep(dsm_call *call) {
+  uint16_t region;
+  DSM_TRY(dsm_region_find_hidden(call, DSM_REGION_KEY_LOCKS, &region));
+  return dsm_scan_stripes(call, region, DSM_SCAN_PRESENT, 0, call->space->stripe_count, sweep_lock,
+                          &region);
 }

@@ -16,7 +16,8 @@
  *   dsm_key_lock_take     stripe's lock; ≤ wait_ms      the lock is unchanged, or has a dead holder
  *   dsm_key_lock_release  as above, for an object only  the lock is free, or has a dead holder
  *
- * The caller decides whether a holder is dead, and then takes the lock over.
+ * The caller decides whether a holder is dead, and then takes the lock over. If no caller does,
+ * dsm_key_locks_sweep finally removes a record that is an object (mem/dead_holders.h).
  */
 #ifndef DSM_OBJECT_KEY_LOCK_H
 #define DSM_OBJECT_KEY_LOCK_H
@@ -52,5 +53,9 @@ bool dsm_key_lock_spin(const dsm_space *space, const dsm_key *key);
  * place is free. */
 bool dsm_key_lock_placed(const dsm_space *space, uint16_t region, uint32_t stripe, uint8_t *bytes,
                          dsm_key *out);
+
+/* Numbers the deaths of holders, and frees the locks of those that are forgotten. It may be killed
+ * anywhere, and the next sweep repeats what has failed. */
+dsm_status dsm_key_locks_sweep(dsm_call *call);
 
 #endif

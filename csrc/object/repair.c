@@ -1,17 +1,22 @@
 /* Locks a stripe in order to repair it. */
 #include "repair.h"
 
+#include "../mem/eviction.h"
 #include "../repair/repair.h"
 #include "../stripe/losses.h"
 #include "stripe_lock.h"
 
 dsm_status dsm_stripe_repair(dsm_call *call, uint32_t stripe) {
-  dsm_route route;
-  /* Marking the stripe and locking it would also repair it, but would not return the outcome. */
-  DSM_TRY(dsm_stripe_take(call, stripe, &route));
-  dsm_status status = dsm_stripe_repair_locked(call, stripe, &route);
-  dsm_stripe_drop(call, stripe, &route);
-  return status;
+  for (unsigned attempt = 0;; attempt++) {
+    dsm_route route;
+    dsm_call evicting = *call;
+    /* Marking the stripe and locking it would also repair it, but would not return the outcome. */
+    DSM_TRY(dsm_stripe_take(call, stripe, &route));
+    dsm_status status = dsm_stripe_repair_measuring(call, stripe, &route, &evicting.fault);
+    dsm_stripe_drop(call, stripe, &route);
+    if (status != DSM_CORRUPT || !evicting.fault.what || !dsm_evict_for_fault(&evicting, attempt))
+      return status;
+  }
 }
 
 dsm_status dsm_losses_named(dsm_call *call, uint32_t stripe, uint64_t *named) {

@@ -4,6 +4,7 @@
 #include "write.h"
 
 #include "../mem/eviction.h"
+#include "../mem/region_record.h"
 #include "../repair/repair.h"
 #include "../stripe/losses.h"
 #include "../stripe/put.h"
@@ -69,9 +70,24 @@ static inline dsm_status try_put(dsm_call *call, const dsm_key *key, const dsm_v
   return end(&self.change, status);
 }
 
+/* The decisions of transactions may use the reserve, because a transaction may only delete. */
+static bool admit_to_reserve(dsm_call *call, const dsm_key *key) {
+  if (call->uses_reserve ||
+      !dsm_region_is_hidden_as(call->space, key->region, DSM_REGION_DECISIONS))
+    return false;
+  return call->uses_reserve = true;
+}
+
 dsm_status dsm_put(dsm_call *call, const dsm_key *key, const dsm_value *value,
                    dsm_condition condition, uint64_t *version) {
-  DSM_RETURN_EVICTING(call, try_put(call, key, value, condition, version));
+  bool uses_reserve = call->uses_reserve;
+  dsm_status status;
+  unsigned attempt = 0;
+  do status = try_put(call, key, value, condition, version);
+  while (DSM_UNLIKELY(status == DSM_STORE_FULL) &&
+         (dsm_evict_for_fault(call, attempt++) || admit_to_reserve(call, key)));
+  call->uses_reserve = uses_reserve;
+  return status;
 }
 
 dsm_status dsm_delete(dsm_call *call, const dsm_key *key, dsm_condition condition,

@@ -49,6 +49,12 @@ bool dsm_verify_repaired(dsm_verify *verify, uint32_t unsound) {
 }
 
 dsm_status dsm_stripe_repair_locked(dsm_call *call, uint32_t stripe, dsm_route *route) {
+  dsm_fault shortage;
+  return dsm_stripe_repair_measuring(call, stripe, route, &shortage);
+}
+
+dsm_status dsm_stripe_repair_measuring(dsm_call *call, uint32_t stripe, dsm_route *route,
+                                       dsm_fault *shortage) {
   dsm_check_report report = {0};
   dsm_call own = *call;
   dsm_verify verify = {
@@ -64,6 +70,7 @@ dsm_status dsm_stripe_repair_locked(dsm_call *call, uint32_t stripe, dsm_route *
     sound = dsm_verify_repaired(&verify, unsound);
   free(verify.extents);
   free(verify.regions);
+  *shortage = verify.shortage;
   if (sound) return DSM_OK;
   if (verify.starved)
     return dsm_fail(call, DSM_OS, "no memory to verify a stripe", -1, stripe, 0, 0);

@@ -21,5 +21,9 @@
  * Returns DSM_CORRUPT if it cannot be repaired in place. DSM_OS means that this process lacks
  * memory or a node's segment, so another must repair it. */
 dsm_status dsm_stripe_repair_locked(dsm_call *call, uint32_t stripe, dsm_route *route);
+/* Like dsm_stripe_repair_locked. If the store was too full, *shortage is the allocation's fault.
+ * Otherwise its `what` is NULL. */
+dsm_status dsm_stripe_repair_measuring(dsm_call *call, uint32_t stripe, dsm_route *route,
+                                       dsm_fault *shortage);
 
 #endif

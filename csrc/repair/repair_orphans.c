@@ -92,7 +92,11 @@ bool dsm_repair_attach(dsm_verify *verify, unsigned node, const dsm_repair_orpha
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, verify->stripe);
   dsm_found found;
   bool moved;
-  if (dsm_table_reserve(call, node, verify->stripe, 1, &moved) != DSM_OK ||
+  dsm_status status;
+  unsigned attempt = 0;
+  do status = dsm_table_reserve(call, node, verify->stripe, 1, &moved);
+  while (dsm_repair_evicts(verify, status, attempt++));
+  if (status != DSM_OK ||
       dsm_table_find(call, node, verify->stripe, &orphan->key, &found) != DSM_OK || found.offset ||
       !found.slot)
     return false;

@@ -34,8 +34,11 @@ static bool refill(dsm_verify *verify, uint32_t from, uint32_t to, bool *complet
       continue;
     dsm_status status = dsm_table_find(verify->call, target, verify->stripe, &key, &found);
     if (status == DSM_OK && found.offset && found.header.version >= header.version) continue;
-    if (status == DSM_OK)
-      status = dsm_transfer(verify->call, verify->stripe, source, target, &key, slot, &header);
+    unsigned attempt = 0;
+    if (status == DSM_OK) {
+      do status = dsm_transfer(verify->call, verify->stripe, source, target, &key, slot, &header);
+      while (dsm_repair_evicts(verify, status, attempt++));
+    }
     if (status != DSM_OK) {
       *complete = false;
       continue;
@@ -60,7 +63,11 @@ static void mark_lost(dsm_verify *verify, const dsm_repair *repair) {
       continue;
     uint32_t copies = key.region < verify->region_count ? verify->regions[key.region].replicas
                                                         : verify->route.count;
-    if (dsm_put_counted(verify->call, &key, &nothing, &verify->route, copies) != DSM_OK) continue;
+    dsm_status status;
+    unsigned attempt = 0;
+    do status = dsm_put_counted(verify->call, &key, &nothing, &verify->route, copies);
+    while (dsm_repair_evicts(verify, status, attempt++));
+    if (status != DSM_OK) continue;
     dsm_fetch_add_relaxed_u64(&dsm_space_repair_counts(verify->call->space)->objects_lost, 1);
     DSM_CRASH_POINT("repair.marked");
   }

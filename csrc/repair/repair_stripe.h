@@ -38,4 +38,8 @@ uint64_t dsm_repair_orphans(dsm_verify *verify, unsigned node, dsm_repair_orphan
 /* Inserts an orphan into the table, unless its key already has a slot. */
 bool dsm_repair_attach(dsm_verify *verify, unsigned node, const dsm_repair_orphan *orphan);
 
+/* Evicts entries of other stripes if a step of the repair found the store full. Returns whether the
+ * step is worth another attempt. */
+bool dsm_repair_evicts(dsm_verify *verify, dsm_status status, unsigned attempt);
+
 #endif

@@ -29,6 +29,7 @@ typedef struct dsm_verify {
   bool starved;               /* out of memory: this is not corruption, and nothing is repaired */
   dsm_verify_region *regions; /* the creator frees this array and `extents` */
   uint32_t region_count;
+  dsm_fault shortage; /* if `what` is set: the allocation that a repair could not make */
   /* The stripe being verified. */
   uint32_t stripe;
   dsm_route route;

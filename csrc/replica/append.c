@@ -82,7 +82,7 @@ typedef struct arenas {
  * because writers of different logs may overwrite each other's credit. */
 static dsm_status has_backing(dsm_call *call, const dsm_group *group, uint64_t bytes,
                               uint64_t spare, const arenas *nodes) {
-  dsm_atomic_u64 *credit = &group->logs[0].sync.record->far_words[DSM_SYNC_REPLICA_CREDIT];
+  dsm_atomic_u64 *credit = dsm_group_credit(group);
   uint64_t left = dsm_load_relaxed_u64(credit);
   if (DSM_LIKELY(bytes <= left && left <= CREDIT_BYTES_MAX)) {
     dsm_store_relaxed_u64(credit, left - bytes);
@@ -104,21 +104,32 @@ static dsm_status has_backing(dsm_call *call, const dsm_group *group, uint64_t b
              : DSM_OK;
 }
 
+/* Whether the record stores a value, as opposed to only deleting. Counts a transaction's writes. */
+static bool stores_value(const dsm_op *record, uint64_t *writes) {
+  bool stores = record->operation != DSM_OP_DELETE && record->operation != DSM_OP_TRANSACTION;
+  uint64_t at = 0;
+  dsm_op write;
+  *writes = 0;
+  while (record->operation == DSM_OP_TRANSACTION && dsm_prepared_next(record, &at, &write)) {
+    ++*writes;
+    stores |= write.operation != DSM_OP_DELETE;
+  }
+  return stores;
+}
+
 /* Checks that every node has space for the value in all replicas, plus a reserve. Logged records
  * must be applicable, and so must the deletions that free space. The check runs for every large
- * value, and occasionally for small ones. */
+ * value. It runs for small ones occasionally, or always while there is no credit. */
 static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t tail,
                              uint64_t waiting, const dsm_op *record) {
   const dsm_space *space = call->space;
-  uint64_t bytes_more = 0, at = 0, least = UINT64_MAX, count = 0;
+  dsm_atomic_u64 *credit = dsm_group_credit(group);
+  uint64_t writes, least = UINT64_MAX, count = 0;
   arenas nodes = {0};
-  dsm_op write;
-  bool stores = record->operation != DSM_OP_DELETE && record->operation != DSM_OP_TRANSACTION;
-  while (record->operation == DSM_OP_TRANSACTION && dsm_prepared_next(record, &at, &write)) {
-    bytes_more += MERGED_BYTES; /* each becomes an object */
-    stores |= write.operation != DSM_OP_DELETE;
-  }
-  if (!stores || (dsm_op_fits(record) && tail % CHECK_EVERY != 0)) return DSM_OK;
+  if (!stores_value(record, &writes) ||
+      (dsm_op_fits(record) && tail % CHECK_EVERY != 0 && dsm_load_relaxed_u64(credit)))
+    return DSM_OK;
+  uint64_t bytes_more = writes * MERGED_BYTES; /* each becomes an object */
   uint64_t copies = group->replica_count + 1u, spare = dsm_reserve_bytes(space) + waiting * copies;
   uint64_t wanted = spare + copies * (record->value.length + bytes_more + DSM_ARENA_PAGE_BYTES);
   for (unsigned node = 0; node < space->node_count; node++) {
@@ -126,9 +137,11 @@ static dsm_status has_memory(dsm_call *call, const dsm_group *group, uint64_t ta
     if (!dsm_space_present(space, node) || dsm_arena_usage_read(call, node, &usage) != DSM_OK)
       continue;
     uint64_t bytes = (usage.free_pages + usage.unbacked_pages) * DSM_ARENA_PAGE_BYTES;
-    if (DSM_UNLIKELY(bytes < wanted))
+    if (DSM_UNLIKELY(bytes < wanted)) {
+      dsm_store_relaxed_u64(credit, 0);
       return dsm_fail(call, DSM_STORE_FULL, "the store is full", (int)node, -1, wanted,
                       usage.total_pages * DSM_ARENA_PAGE_BYTES - bytes);
+    }
     nodes.free_bytes += usage.free_pages * DSM_ARENA_PAGE_BYTES;
     count++;
     if (bytes >= least) continue;
@@ -182,7 +195,11 @@ dsm_status dsm_oplog_append(dsm_call *call, const dsm_group *group, unsigned log
   record->payload = dsm_clock_draw(call->space);
   dsm_oplog_announce(group, log, tail, record->payload);
   DSM_CRASH_POINT("submit.announced");
-  DSM_TRY(dsm_payload_put(call, group, record));
+  uint64_t writes;
+  dsm_status status = dsm_payload_put(call, group, record);
+  if (status == DSM_STORE_FULL && !stores_value(record, &writes))
+    status = dsm_payload_put_in_reserve(call, group, record);
+  DSM_TRY(status);
   dsm_op brief;
   outline(record, &brief);
   DSM_TRY(dsm_prepared_overwrite(call, group, log, tail, &brief));

@@ -12,6 +12,7 @@
 #include "outcome.h"
 #include "payload.h"
 #include "prepared.h"
+#include "reserve.h"
 
 dsm_status dsm_replica_position(dsm_call *call, const dsm_group *group, unsigned replica,
                                 unsigned log, uint64_t *position) {
@@ -80,7 +81,8 @@ typedef struct applying {
   dsm_op *record;
   dsm_merged merged;
   bool changes;
-  bool vacated; /* this delete has removed the object already, to make space for its tombstone */
+  bool replaces; /* the replica has an object under the key */
+  bool vacated;  /* this delete has removed the object already, to make space for its tombstone */
 } applying;
 
 static const dsm_value *decide(void *context, const dsm_present *old) {
@@ -90,6 +92,7 @@ static const dsm_value *decide(void *context, const dsm_present *old) {
   uint64_t version = self->record->flags & DSM_OP_CONDITION ? self->record->argument : 1;
   dsm_present removed = {(const uint8_t *)&version, sizeof version, 0};
   if (DSM_UNLIKELY(self->vacated) && !old) old = &removed;
+  self->replaces = old != NULL;
   self->changes = dsm_merge_record(self->group, self->record, old, &self->merged);
   return self->changes ? &self->merged.value : NULL;
 }
@@ -122,12 +125,18 @@ static bool pad_tombstone(dsm_call *call, const dsm_key *key, dsm_merged *merged
   return true;
 }
 
+static bool is_vacated(const dsm_group *group, unsigned replica, const dsm_op *record) {
+  return record->operation == DSM_OP_DELETE &&
+         dsm_load_relaxed_u64(&group->replicas[replica].state->vacated) ==
+             (record->stamp ^ record->key.hash);
+}
+
 /* In a full store, the tombstone takes the space of the object that it replaces. The replica
  * records that first, so after a kill the next process knows that the object existed. */
 static dsm_status delete_in_full_store(dsm_call *call, unsigned replica, applying *self) {
   const dsm_group *group = self->group;
   const dsm_key *key = &self->record->key;
-  if (!self->changes || self->record->operation != DSM_OP_DELETE ||
+  if (!self->changes || !self->replaces || self->record->operation != DSM_OP_DELETE ||
       self->merged.value.codec != DSM_CODEC_ABSENT)
     return DSM_STORE_FULL;
   dsm_store_release_u64(&group->replicas[replica].state->vacated, self->record->stamp ^ key->hash);
@@ -136,6 +145,27 @@ static dsm_status delete_in_full_store(dsm_call *call, unsigned replica, applyin
   status = dsm_digest_put(call, group, replica, key, keep_decision, self, &self->merged);
   if (status != DSM_STORE_FULL || !pad_tombstone(call, key, &self->merged)) return status;
   return dsm_digest_put(call, group, replica, key, keep_decision, self, &self->merged);
+}
+
+/* A logged record holds up the deletes behind it, so it may use the arenas' reserve. The backlog of
+ * a lagging replica may grow only into half of it, because deletes can use another replica. */
+static dsm_status merge_in_reserve(dsm_call *call, unsigned replica, applying *self) {
+  const dsm_group *group = self->group;
+  const dsm_op *record = self->record;
+  dsm_store_relaxed_u64(dsm_group_credit(group), 0); /* the next put finds the store full */
+  bool is_first = dsm_group_ordered(group)
+                      ? dsm_replica_is_furthest(call, group, record->log, record->position)
+                      : record->log == replica;
+  bool frees = record->operation == DSM_OP_DELETE && self->replaces;
+  if (!is_first && !frees &&
+      !dsm_reserve_has_half_left(call->space, record->key.length + record->value.length))
+    return DSM_STORE_FULL;
+  self->vacated = is_vacated(group, replica, record);
+  call->uses_reserve = true;
+  dsm_status status =
+      dsm_digest_put(call, group, replica, &record->key, decide, self, &self->merged);
+  call->uses_reserve = false;
+  return status;
 }
 
 static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned replica, dsm_op *record,
@@ -148,12 +178,11 @@ static dsm_status merge(dsm_call *call, const dsm_group *group, unsigned replica
   if ((record->operation == DSM_OP_ADD || record->flags & DSM_OP_COUNTED) &&
       !dsm_load_relaxed_u32(counted))
     dsm_store_release_u32(counted, 1);
-  dsm_replica_state_shm *state = group->replicas[replica].state;
-  self.vacated = record->operation == DSM_OP_DELETE &&
-                 dsm_load_relaxed_u64(&state->vacated) == (record->stamp ^ record->key.hash);
+  self.vacated = is_vacated(group, replica, record);
   dsm_status status =
       dsm_digest_put(call, group, replica, &record->key, decide, &self, &self.merged);
   if (DSM_UNLIKELY(status == DSM_STORE_FULL)) status = delete_in_full_store(call, replica, &self);
+  if (DSM_UNLIKELY(status == DSM_STORE_FULL)) status = merge_in_reserve(call, replica, &self);
   if (self.merged.siblings) free(self.merged.siblings);
   if (status != DSM_OK) return status;
   if (self.changes && self.merged.value.codec == DSM_CODEC_ABSENT)

@@ -273,7 +273,7 @@ static const dsm_value *decide_merge(void *context, const dsm_present *old) {
 static bool may_grow(dsm_space *space, dsm_difference *self, uint64_t bytes) {
   if (self->starved || !self->digested) return !self->starved;
   if (bytes > self->credit) {
-    if (dsm_reserve_measure_free(space) < dsm_reserve_bytes(space) / 2 + bytes) return false;
+    if (!dsm_reserve_obtain(space, dsm_reserve_bytes(space) / 2 + bytes)) return false;
     self->credit = bytes + CREDIT_BYTES;
   }
   self->credit -= bytes;

@@ -78,6 +78,11 @@ unsigned dsm_group_driver(const dsm_space *space, const dsm_group *group, unsign
 /* The home replica of a process whose node is `node`. */
 unsigned dsm_group_home(const dsm_space *space, const dsm_group *group, unsigned node);
 
+/* The bytes that may be logged before free memory is measured again (append.c). */
+static inline dsm_atomic_u64 *dsm_group_credit(const dsm_group *group) {
+  return &group->logs[0].sync.record->far_words[DSM_SYNC_REPLICA_CREDIT];
+}
+
 static inline bool dsm_group_ordered(const dsm_group *group) {
   return group->level == DSM_LEVEL_SEQUENTIAL;
 }

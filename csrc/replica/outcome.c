@@ -83,7 +83,7 @@ dsm_status dsm_slot_vacate(dsm_call *call, const dsm_group *group, unsigned log,
     dsm_outcome words = words_of(slot);
     dsm_op aside = {.payload = stamp, .key.bytes = ""};
     memcpy(aside.sums, &words, sizeof words);
-    dsm_status status = dsm_payload_put(call, group, &aside);
+    dsm_status status = dsm_payload_put_in_reserve(call, group, &aside);
     /* Deletions must continue, because they free space. */
     if (status != DSM_STORE_FULL) DSM_TRY(status);
     end_awaited(call->space, group, slot, stamp);

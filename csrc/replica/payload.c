@@ -31,6 +31,14 @@ dsm_status dsm_payload_put(dsm_call *call, const dsm_group *group, const dsm_op 
   return status;
 }
 
+dsm_status dsm_payload_put_in_reserve(dsm_call *call, const dsm_group *group,
+                                      const dsm_op *record) {
+  call->uses_reserve = true;
+  dsm_status status = dsm_payload_put(call, group, record);
+  call->uses_reserve = false;
+  return status;
+}
+
 /* Pins the payload in place or copies it. The bytes stay valid until they are released. */
 static dsm_status hold(dsm_call *call, const dsm_key *key, dsm_payload *held,
                        const uint8_t **bytes) {

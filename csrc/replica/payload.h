@@ -13,6 +13,8 @@
 #include "oplog.h"
 
 dsm_status dsm_payload_put(dsm_call *call, const dsm_group *group, const dsm_op *record);
+/* Like dsm_payload_put, for a payload that a delete needs. It may use the arenas' reserve. */
+dsm_status dsm_payload_put_in_reserve(dsm_call *call, const dsm_group *group, const dsm_op *record);
 /* dsm_payload_get completes a record that was read from a slot. Pass *held to dsm_payload_release
  * afterward. Returns DSM_NOT_FOUND if the payload was removed or lost. */
 typedef struct dsm_payload {

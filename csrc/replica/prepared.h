@@ -1,6 +1,7 @@
 /* Transactions over several ordered regions: two-phase commit, coordinated by the caller.
  *
- *   begin     stores the word "undecided" under the transaction's number, in a hidden region
+ *   begin     stores the negated pid of the coordinator under the transaction's number, in a
+ *             hidden region. A word that is not positive is undecided
  *   prepare   appends a record with a region's writes to its ordered log, region after region. No
  *             replica follows the log beyond that record, so the caller can validate its reads
  *   decide    sets the word to the regions that must commit, or deletes it, which aborts
@@ -51,8 +52,12 @@ dsm_status dsm_prepared_poll(dsm_call *call, const dsm_op *record, dsm_verdict *
 bool dsm_prepared_next(const dsm_op *record, uint64_t *at, dsm_op *out);
 
 /* Like dsm_oplog_write, but also removes the decision of a transaction whose slot is overwritten. A
- * kill between the two steps leaks a few bytes. */
+ * kill between the two steps leaves the word to dsm_prepared_sweep. */
 dsm_status dsm_prepared_overwrite(dsm_call *call, const dsm_group *group, unsigned log,
                                   uint64_t tail, dsm_op *record);
+
+/* Removes the words that no record refers to, unless their coordinator may still write one. Only
+ * kills leave such words. It may be killed anywhere, and the caller holds no lock. */
+dsm_status dsm_prepared_sweep(dsm_call *call);
 
 #endif

@@ -2,8 +2,11 @@
 #include "reserve.h"
 
 #include "../mem/arena.h"
+#include "../mem/eviction.h"
 
-uint64_t dsm_reserve_measure_free(dsm_space *space) {
+/* Sets *fullest to the node that limits the result, or to -1 if the kernel does. */
+static uint64_t measure_free(dsm_space *space, int *fullest) {
+  *fullest = -1;
   uint64_t least = UINT64_MAX, backed = 0, available = dsm_os_available_bytes();
   for (unsigned node = 0; node < space->node_count; node++) {
     dsm_call call = dsm_call_make(space, 0);
@@ -11,8 +14,39 @@ uint64_t dsm_reserve_measure_free(dsm_space *space) {
     if (!dsm_space_present(space, node) || dsm_arena_usage_read(&call, node, &usage) != DSM_OK)
       continue;
     uint64_t bytes = (usage.free_pages + usage.unbacked_pages) * DSM_ARENA_PAGE_BYTES;
-    if (bytes < least) least = bytes;
+    if (bytes < least) least = bytes, *fullest = (int)node;
     backed += usage.free_pages * DSM_ARENA_PAGE_BYTES;
   }
-  return available < least && backed < least - available ? available + backed : least;
+  if (available >= least || backed >= least - available) return least;
+  *fullest = -1;
+  return available + backed;
+}
+
+uint64_t dsm_reserve_measure_free(dsm_space *space) {
+  int fullest;
+  return measure_free(space, &fullest);
+}
+
+bool dsm_reserve_obtain(dsm_space *space, uint64_t bytes) {
+  dsm_call call = dsm_call_make(space, 0);
+  for (unsigned attempt = 0;; attempt++) {
+    int fullest;
+    uint64_t left = measure_free(space, &fullest);
+    if (left >= bytes) return true;
+    if (attempt == DSM_EVICTION_ATTEMPTS + space->node_count ||
+        !dsm_evict_memory(&call, fullest, fullest < 0 ? bytes : bytes - left))
+      return false;
+  }
+}
+
+bool dsm_reserve_has_half_left(dsm_space *space, uint64_t bytes) {
+  uint64_t pages = dsm_arena_reserve_pages(space) / 2 + bytes / DSM_ARENA_PAGE_BYTES;
+  for (unsigned node = 0; node < space->node_count; node++) {
+    dsm_call call = dsm_call_make(space, 0);
+    dsm_arena_usage usage;
+    if (dsm_space_present(space, node) && dsm_arena_usage_read(&call, node, &usage) == DSM_OK &&
+        usage.free_pages < pages)
+      return false;
+  }
+  return true;
 }

@@ -13,6 +13,7 @@
 #include "outcome.h"
 #include "prepared.h"
 #include "request.h"
+#include "reserve.h"
 
 #define BUSY_US 50u
 
@@ -274,11 +275,9 @@ static dsm_status submit(dsm_call *call, const dsm_group *group, unsigned home, 
   return status;
 }
 
-/* Unapplied records reserve memory (append.h), so the store is full only once they are applied. */
-dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
-                      uint64_t *result) {
-  dsm_status status = submit(call, group, home, record, result);
-  if (DSM_LIKELY(status != DSM_STORE_FULL) || record->stamp) return status;
+/* Unapplied puts reserve memory (append.h), and unapplied deletes have not freed theirs. The store
+ * is therefore full only once all replicas have applied their records. */
+static dsm_status apply_backlogs(dsm_call *call, const dsm_group *group, unsigned home) {
   if (!call->wait_ms)
     return dsm_fail(call, DSM_LOCK_TIMEOUT, "the replicas must catch up", -1, -1, home, 0);
   for (unsigned replica = 0; replica < group->replica_count; replica++) {
@@ -289,6 +288,14 @@ dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm
   }
   for (unsigned log = 0; log < group->log_count; log++)
     dsm_oplog_free_payloads(call, group, log, &(uint64_t){0});
+  return DSM_OK;
+}
+
+dsm_status dsm_submit(dsm_call *call, const dsm_group *group, unsigned home, dsm_op *record,
+                      uint64_t *result) {
+  dsm_status status = submit(call, group, home, record, result);
+  if (DSM_LIKELY(status != DSM_STORE_FULL) || record->stamp) return status;
+  DSM_TRY(apply_backlogs(call, group, home));
   return submit(call, group, home, record, result);
 }
 
@@ -350,8 +357,8 @@ static bool has_reached(const dsm_space *space, const dsm_group *group, unsigned
          dsm_replica_is_usable(space, &group->replicas[replica]);
 }
 
-dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned replica,
-                     const uint64_t *stamps, uint64_t *due_ns) {
+static dsm_status reach(dsm_call *call, const dsm_group *group, unsigned replica,
+                        const uint64_t *stamps, uint64_t *due_ns) {
   if (has_reached(call->space, group, replica, stamps)) return DSM_OK;
   dsm_follow all = DSM_FOLLOW_ALL;
   DSM_TRY(dsm_replica_follow(call, group, replica, &all));
@@ -361,4 +368,18 @@ dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned replica,
   return has_reached(call->space, group, replica, stamps)
              ? DSM_OK
              : dsm_fail(call, DSM_RETRY, "log records are still pending", -1, -1, replica, 0);
+}
+
+dsm_status dsm_reach(dsm_call *call, const dsm_group *group, unsigned replica,
+                     const uint64_t *stamps, uint64_t *due_ns) {
+  dsm_status status = reach(call, group, replica, stamps, due_ns);
+  if (DSM_LIKELY(status != DSM_STORE_FULL)) return status;
+  dsm_fault fault = call->fault;
+  uint64_t before = dsm_reserve_measure_free(call->space);
+  DSM_TRY(apply_backlogs(call, group, replica));
+  status = reach(call, group, replica, stamps, due_ns);
+  /* A repair that has only started again must not hide that it still lacks the memory. */
+  if (status == DSM_OK || dsm_reserve_measure_free(call->space) > before) return status;
+  call->fault = fault;
+  return DSM_STORE_FULL;
 }

@@ -29,7 +29,7 @@ __attribute__((noinline)) static dsm_status check_capacity(const dsm_putting *se
   for (unsigned node = 0; node < call->space->node_count; node++) {
     dsm_call own = dsm_call_make(call->space, 0);
     dsm_arena_usage usage;
-    if (!dsm_space_present(call->space, node)) continue;
+    if (!dsm_space_intact(call->space, node)) continue;
     if (dsm_space_node(call->space, node)->magic != DSM_NODE_MAGIC ||
         dsm_arena_usage_read(&own, node, &usage) != DSM_OK)
       return DSM_OK;

@@ -3,12 +3,14 @@
 
 #include "../base/atomic_ordered.h"
 #include "../base/crash.h"
+#include "../mem/dead_holders.h"
 #include "../mem/lock.h"
 #include "sync_kind.h"
 
 #define OWNER 0 /* words of the record */
 #define DIED 1  /* pid of the latest dead owner << 32 | its party */
 #define DEPTH 2
+#define DEATH_NUMBER 3 /* of the latest dead owner (mem/dead_holders.h) */
 #define ABANDONED (1u << 31)
 #define SPIN_ROUNDS 100
 #define PARTY_MASK ((1u << 31) - 1)
@@ -95,6 +97,12 @@ void dsm_sync_lock_depth_set(const dsm_sync *sync, uint32_t depth) {
   dsm_store_relaxed_u64(&sync->record->words[DEPTH], depth);
 }
 
+bool dsm__sync_lock_keeps(const dsm_space *space, const dsm_sync_shm *record) {
+  uint64_t now = dsm_load_acquire_u64(&record->words[OWNER]);
+  if (!(now & ABANDONED)) return now != 0;
+  return !dsm_dead_holder_is_forgotten(space, dsm_load_relaxed_u64(&record->words[DEATH_NUMBER]));
+}
+
 /* The pid is stored before the abandoned bit. Two reapers of one owner store the same value, and
  * the party stored with the pid exposes a late reaper's stale value. */
 dsm_status dsm__sync_lock_reap(dsm_call *call, const dsm_sync *sync, uint32_t participant,
@@ -114,6 +122,8 @@ dsm_status dsm__sync_lock_reap(dsm_call *call, const dsm_sync *sync, uint32_t pa
                      ? dsm_load_relaxed_u32(&slot->pid)
                      : 0;
   if (sync->borrowed) DSM_TRY(dsm_sync_take(call, sync)); /* keeps the record from being reused */
+  dsm_store_relaxed_u64(&record->words[DEATH_NUMBER],
+                        dsm_dead_holders_add(call->space, pid ? (uint32_t)pid : party));
   dsm_store_release_u64(&record->words[DIED], pid << 32 | party);
   DSM_CRASH_POINT("sync.lock.told");
   *changed = dsm_cas_u64(&record->words[OWNER], &now, now | ABANDONED, DSM_ORDER_SEQ_CST,

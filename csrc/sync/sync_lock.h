@@ -43,4 +43,7 @@ void dsm_sync_lock_holder(const dsm_space *space, const dsm_sync *sync, dsm_sync
 uint32_t dsm_sync_lock_depth(const dsm_sync *sync);
 void dsm_sync_lock_depth_set(const dsm_sync *sync, uint32_t depth);
 
+/* Whether the lock is held, or has a death to report that is still remembered. */
+bool dsm__sync_lock_keeps(const dsm_space *space, const dsm_sync_shm *record);
+
 #endif

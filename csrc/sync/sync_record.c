@@ -9,6 +9,7 @@
 #include "sync_barrier.h"
 #include "sync_channel.h"
 #include "sync_limit.h"
+#include "sync_lock.h"
 #include "sync_names.h"
 #include "sync_queue_chain.h"
 #include "sync_semaphore.h"
@@ -202,7 +203,8 @@ bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync) {
   const dsm_atomic_u64 *words = sync->record->words;
   bool ok;
   switch (sync->kind) {
-  case DSM_SYNC_LOCK: /* held, or its owner died */
+  case DSM_SYNC_LOCK:
+    return dsm__sync_lock_keeps(space, sync->record);
   case DSM_SYNC_COUNTER:
     return dsm_load_acquire_u64(&words[0]) != 0;
   case DSM_SYNC_SEMAPHORE: /* retained unless the permits are in their initial state */

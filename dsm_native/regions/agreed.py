@@ -214,7 +214,7 @@ class ConsensusRegion(ReplicatedRegion):
         words = decisions(self._handle)
         try:
             word, version = words.get_versioned(transaction)
-            if word == 0:
+            if word <= 0:
                 words.delete(transaction, if_version=version)
                 return
         except (KeyNotFoundError, VersionConflictError):

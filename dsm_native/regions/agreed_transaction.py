@@ -9,6 +9,7 @@ describes the records and the effects of a kill.
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import time
 from collections.abc import Iterator
@@ -94,7 +95,7 @@ class TwoPhaseCommit:
         self.ready()
         words = decisions(self.handle)
         number = chance.getrandbits(62)
-        undecided = words.put(number, 0, if_version=0)
+        undecided = words.put(number, -os.getpid(), if_version=0)
         try:
             stamps = self._prepare(words, number)
             words.put(number, (1 << len(self.views)) - 1, if_version=undecided)
@@ -296,7 +297,7 @@ def abort_unless_committed(words: RegionCore, number: int, undecided: int) -> bo
     except KeyNotFoundError:
         return False  # aborted by another process
     except VersionConflictError:
-        return bool(words.get(number, 0))  # an interrupt came just after the decision
+        return bool(words.get(number, 0) > 0)  # an interrupt came just after the decision
     return False
 
 
@@ -309,7 +310,7 @@ def held(handle: Handle, regions: list[ReplicaCore]) -> Iterator[None]:
     """
     words = decisions(handle)
     number = chance.getrandbits(62)
-    undecided = words.put(number, 0, if_version=0)
+    undecided = words.put(number, -os.getpid(), if_version=0)
     try:
         for place, region in enumerate(regions):
             region._prepare_commit(b"", number, words._number, place, False, None)
@@ -324,5 +325,5 @@ def held(handle: Handle, regions: list[ReplicaCore]) -> Iterator[None]:
 
 
 def decisions(handle: Handle) -> RegionCore:
-    """Return the decisions by transaction number: 0 if undecided, or a bit per region."""
+    """Return the decisions by transaction number: a bit per region, or else -pid if undecided."""
     return hidden_region(handle, DECISIONS)

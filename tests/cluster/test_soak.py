@@ -4,6 +4,7 @@ The test process is a preloading server. One of its workers serves throughout, a
 replaced after a few requests. Twice a second a worker is killed at a random moment of a request
 that uses every feature, and every fourth time a node is killed too. Every request uses new keys and
 a new lock name. After each period the load pauses until the keys are gone, and a sample is taken.
+The locks of killed workers are never opened again.
 
 `make test-long` runs this for 30 minutes. DSM_SOAK_S sets the seconds, and `pytest -s` shows the
 samples.
@@ -26,12 +27,13 @@ import pytest
 from campaigns import choose_seed, length
 from children import Child
 from processes import PATIENCE_S, eventually
+from segments import Segment
 
 import dsm_native as dsm
 from dsm_native.cache.contents import ENTRIES, cache_names
 from dsm_native.multiprocessing import Manager
 from dsm_native.prometheus import Counter, Gauge, Histogram, generate_latest
-from dsm_native.regions import sessions
+from dsm_native.regions import key_lock, sessions
 from dsm_native.regions.hidden import cached_region
 
 SECONDS = length(0.0, 1800.0, "DSM_SOAK_S")
@@ -59,6 +61,9 @@ TOLERANCE = {
     "memory": 4 << 20,
     "fds": 2,
 }
+# These grow until the cluster remembers 1,024 dead holders, which takes some minutes.
+LIMITS = {"key locks": 1024 + 20, "named objects": 1024 + 300}
+SYNC_COUNT = slice(216, 220)  # in the control header
 
 
 class Shop:
@@ -81,7 +86,6 @@ class Shop:
         self.mail, self.jobs = cluster.queue("mail"), cluster.queue("jobs", acknowledge=True)
         self.news = cluster.channel("news", history=8)
         self.grid = cluster.array("grid", (64, 1024), "f8")
-        self.last_users = cluster.region("last users")  # of each worker that will be killed
         self.managed = Manager(cluster).dict()
 
     def use_everything(self, user):
@@ -112,8 +116,7 @@ class Shop:
 
     def serve_until_killed(self, batch, say):
         for number in itertools.count():
-            self.last_users[batch] = user = f"{batch}.{number}"
-            self.use_everything(user)
+            self.use_everything(f"{batch}.{number}")
             if number == 0:
                 say("serving")
 
@@ -125,10 +128,6 @@ class Shop:
             if name != "strong":
                 region.catch_up()
             region.clear()
-        while self.last_users:  # a lock remembers its holder's death for the next holder
-            _batch, user = self.last_users.popitem()
-            with self.cluster.lock(user), self.stock.lock(user):
-                pass
         self.bounded.clear()
         self.managed.clear()
         with contextlib.suppress(dsm.QueueEmptyError):
@@ -180,10 +179,14 @@ def take_sample(cluster, worker_pid):
     stats = cluster.stats()
     nodes = stats["nodes"].values()
     handovers = cached_region(handle, sessions.REGION)
-    records = len(handovers) * handovers.replication_factor
+    key_locks = cached_region(handle, key_lock._REGION)
+    records = (len(handovers) + len(key_locks)) * handovers.replication_factor
+    named = int.from_bytes(Segment(cluster.name).bytes[SYNC_COUNT], "little")
     sample = {
         ("objects", "cluster"): sum(node["objects"] for node in nodes) - records,
         ("handovers", "cluster"): len(handovers),
+        ("key locks", "cluster"): len(key_locks),
+        ("named objects", "cluster"): named,
         ("bytes in use", "cluster"): sum(node["used_bytes"] for node in nodes),
         ("shm", "cluster"): stats["shm_bytes"],
     }
@@ -199,12 +202,19 @@ def take_sample(cluster, worker_pid):
     return sample
 
 
-def assert_level(peaks, sample):
-    """Wait until nothing exceeds its early peak. A cleanup in progress ends, and a leak stays."""
-    deadline = time.monotonic() + PATIENCE_S
+def has_grown(kind, early, late):
+    return late > LIMITS[kind] if kind in LIMITS else late - early > TOLERANCE[kind]
+
+
+def assert_level(early_samples, sample, patience_s=PATIENCE_S):
+    """Wait until nothing exceeds its early level. A cleanup in progress ends, and a leak stays."""
+    levels = {key: max(one.get(key, 0) for one in early_samples) for key in early_samples[-1]}
+    # The peak would include tombstones that were not collected yet, and hide as many leaks.
+    levels["objects", "cluster"] = min(one["objects", "cluster"] for one in early_samples)
+    deadline = time.monotonic() + patience_s
     while True:
-        report = {key: (peaks.get(key, 0), value) for key, value in sample().items()}
-        grown = [key for key, (early, late) in report.items() if late - early > TOLERANCE[key[0]]]
+        report = {key: (levels.get(key, 0), value) for key, value in sample().items()}
+        grown = [key for key, values in report.items() if has_grown(key[0], *values)]
         if not grown or time.monotonic() > deadline:
             break
         time.sleep(0.1)
@@ -232,7 +242,16 @@ def run_generation(shop, worker, outbox, batches, generation, chance):
     assert worker.hears() == "served"
 
 
+@pytest.mark.parametrize("leak", [{("objects", "cluster"): 150}, {("key locks", "cluster"): 1100}])
+def test_a_leak_is_not_level(leak):
+    early = [{("objects", "cluster"): count} for count in (900, 100)]
+    assert_level(early, lambda: early[1], 0)
+    with pytest.raises(AssertionError):
+        assert_level(early, lambda: early[1] | leak, 0)
+
+
 @pytest.mark.long
+@pytest.mark.timeout(SECONDS + 120)
 def test_memory_and_descriptors_stay_level(name, caplog, tmp_path):
     pytest.importorskip("cachelib")
     pytest.importorskip("limits")
@@ -253,10 +272,11 @@ def test_memory_and_descriptors_stay_level(name, caplog, tmp_path):
                 cluster.checkpoint(tmp_path / "checkpoint")
                 shop.discard_leftovers()
                 samples.append(take_sample(cluster, worker.pid))
+                if len(samples) == 1:
+                    print(*map(" of ".join, samples[0]), sep=", ")
                 print(*samples[-1].values())
             early = samples[: max(1, len(samples) // 3)]
-            peaks = {key: max(sample.get(key, 0) for sample in early) for key in early[-1]}
-            assert_level(peaks, partial(take_sample, cluster, worker.pid))
+            assert_level(early, partial(take_sample, cluster, worker.pid))
         assert sum(shop.stock.values()) == next(batches) * REQUESTS
         assert cluster.check().clean
     finally:

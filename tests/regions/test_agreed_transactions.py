@@ -180,7 +180,7 @@ def die_at(step):
 
         def put(self, number, word, **condition):
             version = self.words.put(number, word, **condition)
-            die("decided" if word else "begun")
+            die("decided" if word > 0 else "begun")
             return version
 
     ReplicatedRegion._prepare_commit = prepares
@@ -274,9 +274,27 @@ def test_checkpoint_contains_all_of_a_transaction_or_none(cluster, regions, tmp_
                 assert sum(saved.find(name, "all").value for name in REGIONS) == MONEY
 
 
+@pytest.mark.parametrize("blocking", [False, True])
+def test_decision_of_a_coordinator_killed_before_its_first_record_is_removed(regions, blocking):
+    def work(say):
+        die_at("begun")
+        with regions[0].transaction(blocking=blocking) as change:
+            change["new"] = 1
+
+    decisions = agreed_transaction.decisions(regions[0]._handle)
+    regions[0].transact(move(1, *regions[:2]))
+    decisions[1] = -os.getpid()  # a living coordinator has just started
+    decisions[2] = 1  # a writer was killed after it had overwritten the record
+    needed = set(decisions) - {2}
+    with Child(work) as child:
+        assert child.ends() == signal.SIGKILL
+    eventually(lambda: set(decisions) == needed, "only the needed decisions are left")
+    del decisions[1]
+
+
 def test_decisions_are_removed_with_their_records(regions):
     decisions = agreed_transaction.decisions(regions[0]._handle)
-    left = set(decisions)  # by clients killed before there was a record
+    left = set(decisions)
     regions[0].transact(move(1, *regions[:2]))
     made = set(decisions) - left
     assert len(made) == 1

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+from pathlib import Path
 
 import pytest
+from campaigns import length
 from processes import eventually
+from small_shm import MIB, in_full_house
 
 import dsm_native as dsm
 
@@ -41,6 +44,14 @@ def fill(region, value):
     return len(region)
 
 
+def take_last_page(region):
+    for size in (20_000, 1000, 10):
+        numbers = itertools.count(len(region))
+        for _ in range(100):  # until every stripe has refused one
+            with contextlib.suppress(dsm.StoreFullError):
+                region.put_many(((size, number), bytes(size)) for number in numbers)
+
+
 def delete_in_a_transaction(region, keys):
     with region.transaction() as transaction:
         for key in keys:
@@ -63,7 +74,7 @@ def is_repaired(region):
     return not any(lag.lost or lag.records for lag in region.lag())
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", length(["strong", "siblings", "raft"], KINDS))
 def test_every_kind_of_delete_works_after_the_region_has_filled_the_store(small, kind):
     region = small.region("data", **KINDS[kind])
     before = used_bytes(small)
@@ -76,23 +87,59 @@ def test_every_kind_of_delete_works_after_the_region_has_filled_the_store(small,
     eventually(lambda: used_bytes(small) < before + 500_000, "the memory is free")
 
 
-@pytest.mark.parametrize("kind", list(KINDS)[1:])
+@pytest.mark.parametrize("kind", length(["eventual"], list(KINDS)[1:]))
 @pytest.mark.parametrize("value", [7, bytes(1000)], ids=["short", "long"])
 def test_deletes_work_after_another_region_has_taken_the_last_page(small, kind, value):
     region, other = small.region("data", **KINDS[kind]), small.region("other")
     region.put_many(dict.fromkeys(range(300), value))
     eventually(lambda: is_repaired(region), "all replicas have the values")
-    for size in (20_000, 1000, 10):
-        numbers = itertools.count()
-        for _ in range(100):  # until every stripe has refused one
-            with contextlib.suppress(dsm.StoreFullError):
-                other.put_many(((size, number), bytes(size)) for number in numbers)
+    take_last_page(other)
     del region[0]
     assert region.pop(1) == value
     region.clear()
     eventually(lambda: is_repaired(region), "all replicas have the deletes")
     assert [len(region.at(node)) for node in region.members] == [0, 0, 0]
     assert small.check().clean
+
+
+def delete_on_last_page(cluster, kind):
+    """The other region takes all that each step has freed."""
+    region, other = cluster.region("data", **KINDS[kind]), cluster.region("other")
+    long_keys = [f"{number:{length}}" for length in (145, 1000, 20_000) for number in range(3)]
+    region.put_many(dict.fromkeys([*range(300), *long_keys], 7))
+    eventually(lambda: is_repaired(region), "all replicas have the values")
+    take_last_page(other)
+    with contextlib.suppress(dsm.StoreFullError):  # the first ones are logged without a check
+        for number in range(1000, 1100):
+            region[number] = bytes(100)
+    for key in long_keys:
+        del region[key]
+        take_last_page(other)
+    if kind in HAS_TRANSACTIONS:
+        for keys in [range(100), *([key] for key in range(100, 200))]:
+            delete_in_a_transaction(region, keys)
+        take_last_page(other)
+    region.clear()
+    eventually(lambda: is_repaired(region), "all replicas have the deletes")
+    assert [len(region.at(node)) for node in region.members] == [0, 0, 0]
+    assert cluster.check().clean
+
+
+@pytest.mark.parametrize("kind", length(["causal", "raft"], list(KINDS)[1:]))
+def test_deletes_that_need_memory_work_on_the_last_page_of_the_segments(small, kind):
+    delete_on_last_page(small, kind)
+
+
+@pytest.mark.parametrize("kind", length(["sequential"], ["sequential", "raft"]))
+def test_deletes_that_need_memory_work_on_the_last_page_of_shared_memory(kind):
+    source = f"""if True:
+        import sys, dsm_native as dsm
+        sys.path[:0] = {[str(Path(__file__).parent), str(Path(__file__).parents[1])]!r}
+        from test_deletes_in_full_store import delete_on_last_page
+        with dsm.Cluster(3, detection="relaxed") as cluster:
+            delete_on_last_page(cluster, {kind!r})
+    """
+    assert in_full_house(source, 32 * MIB) == ""
 
 
 def starve_a_repair(cluster, kind, value):
@@ -107,7 +154,7 @@ def starve_a_repair(cluster, kind, value):
     return region, count
 
 
-@pytest.mark.parametrize("kind", ["sequential", "causal", "raft"])
+@pytest.mark.parametrize("kind", length(["causal", "raft"], ["sequential", "causal", "raft"]))
 def test_deletes_work_at_a_home_whose_repair_has_no_memory(small, kind):
     region, count = starve_a_repair(small, kind, bytes(1000))
     starved = region.at(2)
@@ -120,7 +167,7 @@ def test_deletes_work_at_a_home_whose_repair_has_no_memory(small, kind):
     assert [len(region.at(node)) for node in region.members] == [0, 0, 0]
 
 
-@pytest.mark.parametrize("kind", ["sequential", "causal", "eventual"])
+@pytest.mark.parametrize("kind", length(["eventual"], ["sequential", "causal", "eventual"]))
 @pytest.mark.parametrize("value", [7, bytes(1000)], ids=["short", "long"])
 def test_repair_completes_once_deletes_have_freed_memory(small, kind, value):
     """A short value is no larger than its tombstone, so only collecting those frees memory."""
@@ -133,7 +180,7 @@ def test_repair_completes_once_deletes_have_freed_memory(small, kind, value):
     assert small.check().clean
 
 
-@pytest.mark.parametrize("kind", ["sequential", "causal", "eventual", "raft"])
+@pytest.mark.parametrize("kind", length(["raft"], ["sequential", "causal", "eventual", "raft"]))
 def test_values_that_a_repaired_replica_has_skipped_are_freed(name, kind):
     with dsm.Cluster(nodes=3, name=name, stripes=16, faults=True, detection="relaxed") as cluster:
         region = cluster.region("camera", **KINDS[kind]).at(0)

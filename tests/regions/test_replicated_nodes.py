@@ -128,8 +128,8 @@ def test_a_store_that_others_have_filled(level):
         event.set()
         with cluster.lock("till"):
             assert event.is_set()
-        with pytest.raises(dsm.ReplicaBehindError, match=r"will be (seen|applied).*is full"):
-            region["in the log"] = bytes(100)
+        region["in the log"] = bytes(100)  # logged without a check, and applied in the reserve
+        assert region["in the log"] == bytes(100)
         for number in range(5):
             with pytest.raises(dsm.StoreFullError):
                 region[number] = bytes(100)
