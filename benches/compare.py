@@ -47,6 +47,7 @@ from scale_out import scale_out
 from scaling import scaling
 from stored_objects import stored_objects
 from sync import synchronisation
+from threads import threads
 from transactions import transactions
 from vector_clocks import vector_clocks
 from waiters import waiters
@@ -57,6 +58,7 @@ RESULTS = Path(__file__).parent / "results"
 PARTS = (
     "ratios",
     "scaling",
+    "threads",
     "kill",
     "transactions",
     "replicas",
@@ -251,6 +253,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
     steps = {
         "ratios": one_process,
         "scaling": two_processes,
+        "threads": lambda effort: threads(effort.scaling_rounds, effort.window_ms),
         "kill": killed_holders,
         "transactions": four_keys,
         "replicas": lambda effort: replicas(Population(effort.keys), effort.rounds, effort.seen),

@@ -121,16 +121,17 @@ class Duo(contextlib.AbstractContextManager):
             pipe.close()
 
 
-def turns(duo: Duo, mix: str, stores: tuple[str, ...], rounds: int, window_ns: int) -> list[dict]:
-    """Rounds of alone and together for each store, operations per second by channel."""
+def turns(sides: dict[str, tuple[Duo, str]], mix: str, rounds: int, window_ns: int) -> list[dict]:
+    """Rounds of alone and together for each duo and store, operations per second by channel."""
     taken = []
     for number in range(-WARM_UP_ROUNDS, rounds):
         alone = (number % 2,)
-        plan = [(store, channels) for store in stores for channels in (alone, (0, 1))]
+        plan = [(side, channels) for side in sides for channels in (alone, (0, 1))]
         turn: dict[str, list[float]] = {}
-        for store, channels in plan if number % 4 < 2 else reversed(plan):
+        for side, channels in plan if number % 4 < 2 else reversed(plan):
             kind = "alone" if len(channels) == 1 else "together"
-            turn[f"{store} {kind}"] = duo.run(store, mix, channels, window_ns)
+            duo, store = sides[side]
+            turn[f"{side} {kind}"] = duo.run(store, mix, channels, window_ns)
         if number >= 0:
             taken.append(turn)
     return taken
@@ -151,9 +152,9 @@ def scaling(region, population: Population, rounds: int, window_ms: float) -> Fi
     window_ns = int(window_ms * 1e6)
     with Duo(region) as duo:
         for mix in MIXES:
-            raw[mix] = turns(duo, mix, ("dsm", "dict"), rounds, window_ns)
+            raw[mix] = turns({"dsm": (duo, "dsm"), "dict": (duo, "dict")}, mix, rounds, window_ns)
             found.figures[ROWS[mix]] = against_dict(raw[mix])
-        raw["same"] = turns(duo, "same", ("dsm",), rounds, window_ns)
+        raw["same"] = turns({"dsm": (duo, "dsm")}, "same", rounds, window_ns)
     found.figures["same_total"] = spread([gain(turn, "dsm") for turn in raw["same"]])
     together = [turn["dsm together"] for turn in raw["same"]]
     found.figures["same_share"] = spread([100 * min(pair) / sum(pair) for pair in together])

@@ -88,6 +88,17 @@ TARGETS = (
         0.95,
         at_least=True,
     ),
+    Target("threads_read", "2 threads, reads: scaling / 2 processes", 0.85, 0.95, at_least=True),
+    Target(
+        "threads_write",
+        "2 threads, writes to different keys: scaling / 2 processes",
+        0.85,
+        0.95,
+        at_least=True,
+    ),
+    Target(
+        "threads_cache", "2 threads, cache hits: scaling / 2 processes", 0.85, None, at_least=True
+    ),
     Target("same_total", "2 processes, same key: total rate / 1 process", 0.4, 0.6, at_least=True),
     Target(
         "same_share",

@@ -31,6 +31,7 @@ MAY_BE_ABSENT |= {"ring_lookup", "near_get", "near_seen", "etcd_put", "etcd_get"
 MAY_BE_ABSENT |= {"memoize_dogpile", "memoize_django", "hit_ratio"}
 MAY_BE_ABSENT |= {"cache_bounded", "cache_evict", "memoize_miss", "cache_write_back"}
 MAY_BE_ABSENT |= {"task_grid_search", "task_state_dict", "task_state_dict_read"}
+MAY_BE_ABSENT |= {"threads_read", "threads_write", "threads_cache"}
 BRIEF_PARTS = ["ratios", "scaling", "kill", "rebalance", "ring", "memory", "latency"]
 LMDB_ROWS = {name for name in targets.BY_NAME if "lmdb" in name or name.startswith("view")}
 
