@@ -86,7 +86,7 @@ test-long: ctest asan crash levels sim fuzz mutations
 	$(BIN)/python -m pip install -q --group bench
 	DSM_LONG=1 $(BIN)/python -m pytest -q -m long --timeout 3600
 	$(MAKE) test-old test-lowest
-	$(MAKE) wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14 3.15"
+	$(MAKE) wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14 3.14t 3.15"
 
 PYTHONS ?= 3.11
 ## wheel: Build a wheel from the source distribution for each of PYTHONS

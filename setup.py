@@ -2,6 +2,7 @@
 
 Object files stay under build/. One is compiled again only if its source or a header that the
 compiler listed for it has changed. DSM_CFLAGS adds compiler flags, which override the defaults.
+DSM_CYTHON_CACHE names a directory in which several builds share Cython's output.
 """
 
 import os
@@ -146,6 +147,7 @@ if __name__ == "__main__":
                 ),
             ],
             nthreads=PROCESSORS,
+            cache=os.environ.get("DSM_CYTHON_CACHE", False),
             shared_utility_qualified_name=SHARED,
             compiler_directives={
                 "language_level": 3,
