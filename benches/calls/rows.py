@@ -286,6 +286,7 @@ REASONS = {
     "Channel.delete Channel.__iter__": ONCE,
     "ClusterExecutor.__enter__ ClusterExecutor.shutdown": ONCE,
     "Cluster.stop_actor DetachedExecutor.__enter__ DetachedExecutor.shutdown": ONCE,
+    "Cluster.forget_dead_holders": ONCE,
     "ActorFuture.interrupt DetachedExecutor.at": REFUSED,
     "ActorFuture.set_* DetachedFuture.set_*": INDIRECT,
     "Pool.__enter__ Pool.close Pool.join Pool.terminate": ONCE,

@@ -134,6 +134,7 @@ typedef struct dsm_control_shm {
   dsm_atomic_u64 has_reserve;             /* nonzero: the arenas have a reserve (arena.h) */
   dsm_atomic_u64 dead_holders;            /* processes that died with locks (dead_holders.h) */
   dsm_atomic_u32 recent_dead_holders[32]; /* their latest pids, indexed by the low bits */
+  dsm_atomic_u64 dead_holders_max;        /* deaths that locks remember, or 0 for all */
 } dsm_control_shm;
 _Static_assert(sizeof(dsm_control_shm) <= DSM_PAGE_BYTES, "the control header fits its page");
 

@@ -204,6 +204,7 @@ static dsm_status sweep_lock(dsm_call *call, dsm_key *key, void *region) {
 
 dsm_status dsm_key_locks_sweep(dsm_call *call) {
   uint16_t region;
+  if (!dsm_dead_holders_limit(call->space)) return DSM_OK;
   DSM_TRY(dsm_region_find_hidden(call, DSM_REGION_KEY_LOCKS, &region));
   return dsm_scan_stripes(call, region, DSM_SCAN_PRESENT, 0, call->space->stripe_count, sweep_lock,
                           &region);

@@ -17,7 +17,7 @@
  *   dsm_key_lock_release  as above, for an object only  the lock is free, or has a dead holder
  *
  * The caller decides whether a holder is dead, and then takes the lock over. If no caller does,
- * dsm_key_locks_sweep finally removes a record that is an object (mem/dead_holders.h).
+ * dsm_key_locks_sweep may finally remove a record that is an object (mem/dead_holders.h).
  */
 #ifndef DSM_OBJECT_KEY_LOCK_H
 #define DSM_OBJECT_KEY_LOCK_H

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dsm_native._base.validation import check_count, check_object_name
+from dsm_native._native.cluster.members import limit_dead_holders
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.state import ClusterState
@@ -73,6 +74,22 @@ class NamedObjects(ClusterState):
         lock = Lock(self._handle, check_object_name(name), bool(reentrant))
         self._agree("lock", name, reentrant=(reentrant, lock.reentrant))
         return lock
+
+    def forget_dead_holders(self, after: Count | None) -> None:
+        """Limit the memory of locks whose holders died and whose names are never used again.
+
+        By default, a lock or key lock is stored until the next holder has learned of the death.
+        The limit applies to all processes until the cluster stops. Checkpoints do not store it.
+
+        Args:
+            after: An unused lock may be freed once this many other processes have died with locks.
+                Its next holder then learns of no death. None restores the default.
+
+        Raises:
+            UsageError: If `after` is neither None nor a positive integer.
+        """
+        limit = 0 if after is None else check_count("after", after, 1, 1 << 62)
+        limit_dead_holders(self._handle, limit)
 
     def semaphore(
         self, name: str, value: Count | None = None, bounded: bool | None = None

@@ -152,15 +152,16 @@ static void log_transaction(fixture *by, const leftovers *self, uint64_t number)
   CHECK_EQUAL(dsm_submit(&by->call, &feed.group, 0, &record, &stamp), DSM_OK);
 }
 
+enum { REMEMBERED = 1024 };
+
 static void sweep(crash_story *story, fixture *by) {
   const leftovers *self = story->context;
   dsm_atomic_u64 *deaths = &dsm_space_control(by->call.space)->dead_holders;
   CHECK_EQUAL(dsm_prepared_sweep(&by->call), DSM_OK);
   CHECK_EQUAL(dsm_key_locks_sweep(&by->call), DSM_OK);
-  for (unsigned lock = 0;
-       dsm_load_relaxed_u64(deaths) < DSM_DEAD_HOLDERS_REMEMBERED && lock < LOCKS; lock++)
+  for (unsigned lock = 0; dsm_load_relaxed_u64(deaths) < REMEMBERED && lock < LOCKS; lock++)
     fixture_require(holder_of(by, self, lock) == DEAD_PID, "a recent death is remembered");
-  dsm_fetch_add_relaxed_u64(deaths, DSM_DEAD_HOLDERS_REMEMBERED);
+  dsm_fetch_add_relaxed_u64(deaths, REMEMBERED);
   CHECK_EQUAL(dsm_key_locks_sweep(&by->call), DSM_OK);
 }
 
@@ -192,6 +193,7 @@ static void try_sweeps(void) {
                      open_hidden(&owner, DSM_REGION_DECISIONS),
                      {.pid = dsm_sim_process_pid(), .thread = 1}};
   CHECK_EQUAL(dsm_key_locks_open(&owner.call), DSM_OK);
+  dsm_dead_holders_set_limit(owner.call.space, REMEMBERED);
   for (unsigned lock = 0; lock <= LOCKS; lock++) {
     dsm_key key = lock_key(&owner, &self, lock);
     dsm_key_holder_shm none = {0}, dead = {.pid = DEAD_PID, .thread = 1};

@@ -61,8 +61,9 @@ TOLERANCE = {
     "memory": 4 << 20,
     "fds": 2,
 }
-# These grow until the cluster remembers 1,024 dead holders, which takes some minutes.
-LIMITS = {"key locks": 1024 + 20, "named objects": 1024 + 300}
+REMEMBERED = 100
+# These grow until the cluster remembers so many dead holders.
+LIMITS = {"key locks": REMEMBERED + 20, "named objects": REMEMBERED + 300}
 SYNC_COUNT = slice(216, 220)  # in the control header
 
 
@@ -242,7 +243,7 @@ def run_generation(shop, worker, outbox, batches, generation, chance):
     assert worker.hears() == "served"
 
 
-@pytest.mark.parametrize("leak", [{("objects", "cluster"): 150}, {("key locks", "cluster"): 1100}])
+@pytest.mark.parametrize("leak", [{("objects", "cluster"): 150}, {("key locks", "cluster"): 130}])
 def test_a_leak_is_not_level(leak):
     early = [{("objects", "cluster"): count} for count in (900, 100)]
     assert_level(early, lambda: early[1], 0)
@@ -263,6 +264,7 @@ def test_memory_and_descriptors_stay_level(name, caplog, tmp_path):
     inbox, outbox = multiprocessing.Pipe(False)
     cluster = dsm.open(name, nodes=NODES, stripes=64, detection="relaxed", faults=True)
     try:
+        cluster.forget_dead_holders(after=REMEMBERED)
         shop = Shop(cluster)
         with inbox, outbox, Child(partial(shop.serve_forever, inbox)) as worker:
             end = time.monotonic() + SECONDS

@@ -1,4 +1,4 @@
-"""A lock remembers its holder's death until many others have died, and then takes no memory."""
+"""A lock remembers its holder's death forever, or until the chosen number of others have died."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from children import Child, forever
 from processes import eventually
 from segments import Segment
 
+import dsm_native as dsm
 from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.key_lock import _REGION
 
@@ -43,8 +44,19 @@ def kill_holder(cluster, open_lock, names):
     return holder.pid
 
 
-@pytest.mark.parametrize("later_deaths", [REMEMBERED - 1, REMEMBERED])
-def test_named_locks_of_a_forgotten_holder_are_reused(cluster, later_deaths):
+@pytest.mark.parametrize("after", [0, -1, 1.5, "many"])
+def test_limit_must_be_a_positive_integer(shared, after):
+    with pytest.raises(dsm.UsageError, match="after"):
+        shared.forget_dead_holders(after)
+
+
+@pytest.mark.parametrize(
+    ("limit", "later_deaths"),
+    [(None, 10**9), (REMEMBERED, REMEMBERED - 1), (REMEMBERED, REMEMBERED)],
+)
+def test_named_locks_of_a_forgotten_holder_are_reused(cluster, limit, later_deaths):
+    if limit:
+        cluster.forget_dead_holders(after=limit)
     names = [f"request {number}" for number in range(NAMES)]
     pid = kill_holder(cluster, cluster.lock, names)
     indices = {cluster.lock(name)._index for name in names}
@@ -65,6 +77,7 @@ def test_named_locks_of_a_forgotten_holder_are_reused(cluster, later_deaths):
 
 def test_key_locks_of_a_forgotten_holder_are_removed(cluster):
     """The keys are too long for the places in the control segment, so each lock is an object."""
+    cluster.forget_dead_holders(after=REMEMBERED)
     records = cached_region(cluster._handle, _REGION)
 
     def open_lock(number):

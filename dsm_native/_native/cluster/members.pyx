@@ -46,6 +46,9 @@ cdef extern from "node/registry.h" nogil:
     enum: DSM_PARTICIPANT_CLIENT
     dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, cbool *retired) noexcept
 
+cdef extern from "mem/dead_holders.h" nogil:
+    void dsm_dead_holders_set_limit(const dsm_space *space, uint64_t limit) noexcept
+
 cdef extern from "mem/user.h" nogil:
     void dsm_user_tend(const dsm_space *space) noexcept
 
@@ -290,6 +293,12 @@ def report_unfilled(Handle handle, int node, uint32_t stripes):
     cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
     with nogil:
         dsm_report_unfilled(&call.raw, node, stripes)
+
+
+def limit_dead_holders(Handle handle, uint64_t limit):
+    """Let locks forget a holder's death after so many later deaths. 0 means never."""
+    handle_ready(handle)
+    dsm_dead_holders_set_limit(handle.space, limit)
 
 
 def report_kill(Handle handle, uint32_t node):
