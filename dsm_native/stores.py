@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import importlib
 import inspect
@@ -21,6 +20,7 @@ from dsm_native._native.checkpoints.reload import key_of
 from dsm_native._native.parsing import AnyPath, Duration, as_text, parse_path
 from dsm_native._native.regions.mapping_arguments import iterate_pairs
 from dsm_native._native.regions.mirror import encoded_key
+from dsm_native._native.values.literals import parse_literal
 from dsm_native.exceptions import UsageError
 
 _PLAIN = (str, int, float, bytes, type(None))
@@ -336,7 +336,7 @@ def _decode_key(stored: Any) -> Any:
         return stored
     if stored[1] < _KINDS:
         return key_of(stored[1], stored[2:])
-    return ast.literal_eval(stored[1:].decode())
+    return parse_literal(stored[1:].decode())
 
 
 def _key(key: Any) -> Any:
@@ -352,7 +352,7 @@ def _key(key: Any) -> Any:
     if type(plain) is not type(key) and isinstance(plain, str | bytes | int):
         return _key(plain)
     try:
-        ast.literal_eval(repr(plain))
+        parse_literal(repr(plain))
     # The last two come from deep nesting.
     except (ValueError, SyntaxError, RecursionError, MemoryError):
         return b"\0" + encoded

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import ast
+import gc
+import sys
+
 import numpy as np
 import pytest
 
 import dsm_native as dsm
+from dsm_native._native.values.dtypes import dtype_of, text_of
 
 ml_dtypes = pytest.importorskip("ml_dtypes", reason="needs ml_dtypes (extra `test`)")
 
@@ -139,3 +144,20 @@ def test_masked_arrays_and_records_are_viewed_in_place(region):
             assert np.shares_memory(view(), view())
             assert getattr(view(), "fill_value", 0) == getattr(array, "fill_value", 0)
         region["k"][0] = array[7]  # a copy is the reader's own
+
+
+def test_dtype_is_decoded_although_another_parse_interrupts_it():
+    """The callback stands for a thread that runs during a collection inside the parser."""
+    dtype = np.dtype([(f"field{number}", "i4") for number in range(500)])
+    text, interruptions = text_of(dtype), [1, 2, 3]
+
+    def parse_too(phase, info):
+        if interruptions and sys._getframe(1).f_code is ast.parse.__code__:
+            interruptions.pop()
+            ast.literal_eval("[[1]]")
+
+    gc.callbacks.append(parse_too)
+    try:
+        assert dtype_of(text) == dtype
+    finally:
+        gc.callbacks.remove(parse_too)

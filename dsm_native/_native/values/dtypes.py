@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from importlib import import_module
 
+from dsm_native._native.values.literals import parse_literal
 from dsm_native._typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ def text_of(dtype: np.dtype[Any]) -> str | None:
 def dtype_of(text: str) -> np.dtype[Any]:
     """Decode a dtype. Raise ValueError for invalid text, or ImportError for a missing module."""
     try:
-        found = _build_dtype(import_module("ast").literal_eval(text))
+        found = _build_dtype(parse_literal(text))
         if found.hasobject:  # its elements would be addresses
             raise ValueError(f"dtype {text!r} contains Python objects, which cannot be shared")
         return found
