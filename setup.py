@@ -25,6 +25,7 @@ IN_PLACE = {"--inplace", "editable_wheel", "develop"} & {*sys.argv}
 FOR_TESTS = glob("tests/protocols/*.pyx") if IN_PLACE else []
 PROCESSORS = len(os.sched_getaffinity(0))
 FLAGS = ["-std=gnu11", "-g0", "-Wall", "-Wextra", "-Wno-unused-parameter", "-fvisibility=hidden"]
+FLAGS += ["-fno-lto"]  # or a Python built with -flto would recompile the core for each binding
 USER_FLAGS = os.environ.get("DSM_CFLAGS", "").split()
 CORE_FLAGS = [*FLAGS, "-O3", "-fPIC"]
 BINDING_FLAGS = [*FLAGS, "-O1", "-Wno-unused-function", "-Wno-sign-compare", "-Wno-cpp"]
