@@ -40,7 +40,8 @@ class Hosts:
 
     def _start(self, name: str) -> Any:
         path = os.pathsep.join(entry for entry in sys.path if entry)
-        variables = {"DSM_HOST": name, "PYTHONPATH": path}
+        # Ray would give its workers a low priority, at which they starve beside other tests.
+        variables = {"DSM_HOST": name, "PYTHONPATH": path, "RAY_worker_niceness": "0"}
         return self._cluster.add_node(num_cpus=2, node_name=name, env_vars=variables)
 
     def wait_for_all(self) -> None:

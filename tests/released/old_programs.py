@@ -28,8 +28,8 @@ CHANGED_OUTPUT = {
     "77410fc:docs/agreement.md": ("'colour': no", "cannot write 'colour': no"),  # error wording
     "77410fc:docs/watching.md": ('"fr"} 2\n', '"fr"} 2.0\n'),  # counters are doubles
 }
-# These count the nodes that are dead at their end. Since 77410fc a killed node is replaced, so the
-# count depends on how soon that happens.
+# These count the nodes that are dead at their end. A killed node is replaced, so the count
+# depends on how soon that happens.
 COUNT_DEAD_NODES = ("7b70fde:examples/bank.py", "7b70fde:examples/heat.py")
 # Some pages exit without waiting for a task. The task ends as it always did, and that is logged.
 UNFINISHED_TASKS = re.compile(r"^cluster .*: \d+ unfinished tasks end with their .*\n", re.M)
