@@ -209,6 +209,7 @@ static void run(uint32_t stripes, uint32_t replicas) {
   fixture_delete(&owner, COUNTER);
   CHECK_EQUAL(fixture_limbo_pages(&owner), 0);
   CHECK_EQUAL(fixture_used_pages(&owner), 0);
+  dsm_service_stop(owner.cluster); /* or it would rebuild the segments that lose their names */
   fixture_close(&owner, true);
 }
 
