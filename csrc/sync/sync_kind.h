@@ -20,7 +20,7 @@ typedef dsm_status dsm_sync_repair_of(dsm_call *call, const dsm_sync *sync);
 typedef dsm_status dsm_sync_reap_of(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                                     uint32_t incarnation, bool killed, bool *changed);
 
-/* Removes all items and places from a queue that no process has open. */
+/* Removes all items and claims from a queue that no process has open. */
 dsm_status dsm__sync_queue_clear(dsm_call *call, const dsm_sync *sync);
 /* Frees all blocks of a queue that is being removed. After DSM_CORRUPT some may remain. */
 dsm_status dsm__sync_queue_free(dsm_call *call, const dsm_sync *sync);

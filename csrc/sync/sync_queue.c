@@ -59,7 +59,7 @@ static dsm_status repair_extras(dsm_call *call, const dsm_sync *sync, uint64_t h
 dsm_status dsm__sync_queue_repair(dsm_call *call, const dsm_sync *sync) {
   uint64_t head, tail;
   DSM_TRY(dsm__queue_chain_repair(call, sync));
-  if (dsm__queue_acknowledges(sync)) return dsm__queue_count_places(call, sync);
+  if (dsm__queue_acknowledges(sync)) return dsm__queue_count_claims(call, sync);
   DSM_TRY(read_ends(call, sync, &head, &tail));
   DSM_TRY(dsm__queue_follow_tail(call, sync, tail));
   return repair_extras(call, sync, head, tail);
@@ -77,7 +77,7 @@ dsm_status dsm__sync_queue_clear(dsm_call *call, const dsm_sync *sync) {
   }
   dsm_sync_set(call->space, &sync->record->far_words[DSM__QUEUE_EXTRA_TAKEN], put);
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_DONE], tail - put);
-  return dsm__queue_free_places(call, sync);
+  return dsm__queue_free_claims(call, sync);
 }
 
 static dsm_status put_locked(dsm_call *call, const dsm_sync *sync, uint8_t codec, const void *bytes,

@@ -4,11 +4,11 @@
  *      at the head and commits by storing the head. Positions count slots, and only grow.
  *   I  An item occupies one slot, followed by up to 31 continuation slots. Two derived words count
  *      the continuation slots that were put and taken, which turns positions into item counts.
- *   I  With acknowledgement, an item occupies one slot. A get first copies it to a place that is
- *      marked with its position and its consumer. The place is valid once the head has passed that
- *      position. An acknowledgement frees the place. If the consumer dies or requeues the item, it
+ *   I  With acknowledgement, an item occupies one slot. A get first copies it to a claim that is
+ *      marked with its position and its consumer. The claim is valid once the head has passed that
+ *      position. An acknowledgement frees the claim. If the consumer dies or requeues the item, it
  *      is the next one to be delivered.
- *   I  The numbers of places in use and of items to be redelivered are derived.
+ *   I  The numbers of claims in use and of items to be redelivered are derived.
  *   I  Each slot has a checksum, salted with the queue and the position. A corrupted item is
  *      reported once and skipped.
  *
@@ -37,21 +37,21 @@ typedef struct dsm_sync_slot_shm {
 } dsm_sync_slot_shm;
 _Static_assert(sizeof(dsm_sync_slot_shm) == 256, "four lines");
 
-/* A place holds an item that was delivered but not yet acknowledged. */
-typedef struct dsm_sync_place_shm {
+/* A claim holds an item that was delivered but not yet acknowledged. */
+typedef struct dsm_sync_claim_shm {
   dsm_atomic_u64 state;    /* sealed: state 2 | party 11 + 11 | serial 20 */
   dsm_atomic_u64 position; /* sealed */
   dsm_atomic_u64 times;    /* sealed: the delivery count */
   dsm_atomic_u64 child;    /* sealed: first child in the redelivery heap */
   dsm_atomic_u64 next;     /* next sibling in that heap (sync_queue_again.c) */
-} dsm_sync_place_shm;
-_Static_assert(sizeof(dsm_sync_place_shm) == 40, "no gaps");
+} dsm_sync_claim_shm;
+_Static_assert(sizeof(dsm_sync_claim_shm) == 40, "no gaps");
 
 typedef struct dsm_sync_item {
   uint8_t codec;
   uint32_t length;
-  uint32_t place;   /* with acknowledgement */
-  uint64_t receipt; /* proves that the consumer still owns the place */
+  uint32_t claim;   /* with acknowledgement */
+  uint64_t receipt; /* proves that the consumer still owns the claim */
   uint32_t times;   /* deliveries, this one included */
   bool more;        /* more items are available */
   uint64_t position;
@@ -76,10 +76,10 @@ bool dsm_sync_queue_poll(const dsm_space *space, const dsm_sync *sync);
 /* Takes the item of that position if it is still the next one. */
 dsm_status dsm_sync_queue_pass(dsm_call *call, const dsm_sync *sync, uint64_t position);
 /* Returns DSM_NOT_OWNER if the receipt is stale, for example because the item was redelivered. */
-dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t place,
+dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t claim,
                                       uint64_t receipt);
-dsm_status dsm_sync_queue_give_back(dsm_call *call, const dsm_sync *sync, uint32_t place,
-                                    uint64_t receipt);
+dsm_status dsm_sync_queue_requeue(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                                  uint64_t receipt);
 /* Without acknowledgement: marks one item as done. Returns DSM_USAGE if all are already done. */
 dsm_status dsm_sync_queue_done(dsm_call *call, const dsm_sync *sync);
 dsm_status dsm_sync_queue_count(dsm_call *call, const dsm_sync *sync, dsm_sync_queue_counts *out);

@@ -10,7 +10,7 @@
 #define SPARES_MAX 8u
 
 _Static_assert(SLOTS == 64, "positions are divided by shifting");
-_Static_assert(DSM__PLACES_PER_BLOCK <= 1u << DSM__PLACE_BITS, "a place's number fits");
+_Static_assert(DSM__CLAIMS_PER_BLOCK <= 1u << DSM__CLAIM_BITS, "a claim's number fits");
 
 static uint64_t end_of(uint32_t block, uint64_t position) {
   return (uint64_t)block << TURN_BITS | (position / SLOTS & TURN_MASK);
@@ -135,10 +135,10 @@ static dsm_status append(dsm_call *call, const dsm_sync *sync, uint64_t head, ui
   const dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
   uint32_t last = (uint32_t)(*end >> TURN_BITS), next = 0;
-  uint64_t spares, places;
-  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_PLACES], &places));
+  uint64_t spares, claims;
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_CLAIMS], &claims));
   /* An item that was put must be deliverable even if memory is exhausted by then (I-9). */
-  if (places == 0 && dsm__queue_acknowledges(sync)) DSM_TRY(dsm__queue_places_add(call, sync));
+  if (claims == 0 && dsm__queue_acknowledges(sync)) DSM_TRY(dsm__queue_claims_add(call, sync));
   if (last) DSM_TRY(dsm_sync_block_next(call, sync, last, &next));
   if (next == 0) DSM_TRY(grow(call, sync, (tail - head) & DSM_SEAL_VALUE_MASK, tail, last, &next));
   DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_SPARES], &spares));
@@ -192,16 +192,16 @@ dsm_status dsm__queue_following(dsm_call *call, const dsm_sync *sync, uint64_t p
 dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync) {
   const dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
-  uint64_t first, last, places, note, spares = 0;
+  uint64_t first, last, claims, note, spares = 0;
   uint32_t next = 0;
   DSM_TRY(dsm__queue_read(call, sync, &record->words[DSM__QUEUE_FIRST], &first));
   DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_LAST], &last));
-  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_PLACES], &places));
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_CLAIMS], &claims));
   DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_NOTE], &note));
   if (last == 0) dsm_sync_set(space, &record->far_words[DSM__QUEUE_LAST], last = first);
   if (last) DSM_TRY(dsm_sync_block_next(call, sync, (uint32_t)(last >> TURN_BITS), &next));
   uint64_t block = note >> 8;
-  bool chained = block == first >> TURN_BITS || block == next || block == places;
+  bool chained = block == first >> TURN_BITS || block == next || block == claims;
   for (uint64_t i = 0; i < (note & 255) && !chained; i++)
     if (dsm_sync_block_ours(space, sync, (uint32_t)(block + i)))
       dsm_sync_block_drop(space, (uint32_t)(block + i));
@@ -220,69 +220,69 @@ static dsm_status free_chain(dsm_call *call, const dsm_sync *sync, uint32_t bloc
 }
 
 dsm_status dsm__sync_queue_free(dsm_call *call, const dsm_sync *sync) {
-  uint64_t first, places;
+  uint64_t first, claims;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_FIRST], &first));
-  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_PLACES], &places));
+  DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_CLAIMS], &claims));
   DSM_TRY(free_chain(call, sync, (uint32_t)(first >> TURN_BITS)));
-  return free_chain(call, sync, (uint32_t)places);
+  return free_chain(call, sync, (uint32_t)claims);
 }
 
-dsm_status dsm__queue_place_next(dsm_call *call, const dsm_sync *sync, uint32_t *place) {
-  uint32_t block = *place >> DSM__PLACE_BITS;
+dsm_status dsm__queue_claim_next(dsm_call *call, const dsm_sync *sync, uint32_t *claim) {
+  uint32_t block = *claim >> DSM__CLAIM_BITS;
   uint64_t first;
   if (block == 0) {
-    DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_PLACES], &first));
+    DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_CLAIMS], &first));
     block = (uint32_t)first;
-  } else if ((*place & ((1u << DSM__PLACE_BITS) - 1)) + 1 < DSM__PLACES_PER_BLOCK) {
-    ++*place;
+  } else if ((*claim & ((1u << DSM__CLAIM_BITS) - 1)) + 1 < DSM__CLAIMS_PER_BLOCK) {
+    ++*claim;
     return DSM_OK;
   } else {
     DSM_TRY(dsm_sync_block_next(call, sync, block, &block));
   }
   if (block && !dsm_sync_block_ours(call->space, sync, block))
     return dsm_sync_fail_corrupt(call, sync, "the queue's delivery table is corrupt");
-  *place = block << DSM__PLACE_BITS;
+  *claim = block << DSM__CLAIM_BITS;
   return DSM_OK;
 }
 
-dsm_status dsm__queue_places_add(dsm_call *call, const dsm_sync *sync) {
+dsm_status dsm__queue_claims_add(dsm_call *call, const dsm_sync *sync) {
   const dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
   uint32_t block, count = 1;
   uint64_t first, head;
   DSM_TRY(dsm__queue_read(call, sync, &record->words[DSM__QUEUE_HEAD], &head));
-  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_PLACES], &first));
+  DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_CLAIMS], &first));
   DSM_TRY(take_spare(call, sync, &block));
   if (block == 0)
     DSM_TRY(dsm_sync_blocks_take(call, sync, &record->far_words[DSM__QUEUE_NOTE], &block, &count));
-  for (uint32_t i = 0; i < DSM__PLACES_PER_BLOCK; i++) {
-    uint32_t place = block << DSM__PLACE_BITS | i;
-    dsm_sync_place_shm *at = dsm__queue_place(space, place);
+  for (uint32_t i = 0; i < DSM__CLAIMS_PER_BLOCK; i++) {
+    uint32_t claim = block << DSM__CLAIM_BITS | i;
+    dsm_sync_claim_shm *at = dsm__queue_claim(space, claim);
     /* The serial continues from the head, so that a receipt from an earlier use is rejected. */
-    dsm_sync_set(space, &at->state, head << DSM__PLACE_SERIAL_SHIFT | DSM__PLACE_FREE);
-    dsm_sync_set(space, &at->position, i + 1 < DSM__PLACES_PER_BLOCK ? place + 1 : 0);
+    dsm_sync_set(space, &at->state, head << DSM__CLAIM_SERIAL_SHIFT | DSM__CLAIM_FREE);
+    dsm_sync_set(space, &at->position, i + 1 < DSM__CLAIMS_PER_BLOCK ? claim + 1 : 0);
     dsm_sync_set(space, &at->times, 0);
   }
   dsm_sync_block_link(space, sync, block, (uint32_t)first);
-  DSM_CRASH_POINT("sync.queue.places");
-  dsm_sync_set(space, &record->far_words[DSM__QUEUE_PLACES], block);
+  DSM_CRASH_POINT("sync.queue.claims");
+  dsm_sync_set(space, &record->far_words[DSM__QUEUE_CLAIMS], block);
   dsm_sync_set(space, &record->far_words[DSM__QUEUE_NOTE], 0);
-  dsm_sync_set(space, &record->words[DSM__QUEUE_FREE], block << DSM__PLACE_BITS);
+  dsm_sync_set(space, &record->words[DSM__QUEUE_FREE], block << DSM__CLAIM_BITS);
   return DSM_OK;
 }
 
-dsm_status dsm__queue_places_release(dsm_call *call, const dsm_sync *sync, bool *released) {
+dsm_status dsm__queue_claims_release(dsm_call *call, const dsm_sync *sync, bool *released) {
   dsm_sync_shm *record = sync->record;
   *released = false;
   for (;;) {
     uint64_t first;
     uint32_t next = 0;
-    DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_PLACES], &first));
+    DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_CLAIMS], &first));
     if (first) DSM_TRY(dsm_sync_block_next(call, sync, (uint32_t)first, &next));
     if (next == 0) return *released ? trim(call, sync) : DSM_OK;
     dsm_sync_set(call->space, &record->far_words[DSM__QUEUE_NOTE],
                  dsm_sync_note_make((uint32_t)first, 1));
-    dsm_sync_set(call->space, &record->far_words[DSM__QUEUE_PLACES], next);
+    dsm_sync_set(call->space, &record->far_words[DSM__QUEUE_CLAIMS], next);
     DSM_CRASH_POINT("sync.queue.released");
     DSM_TRY(keep(call, sync, (uint32_t)first));
     *released = true;

@@ -1,4 +1,4 @@
-/* A queue's memory: its words, its chain of item blocks, and the places that hold taken items.
+/* A queue's memory: its words, its chain of item blocks, and the claims that hold taken items.
  * Internal to sync_queue*.c.
  *
  *   I  the first block holds the head item or directly precedes it. The last block holds the newest
@@ -7,9 +7,9 @@
  *      during repair
  *   I  blocks after the last are spares for future items. A queue keeps as many as its items fill,
  *      or 8 if it is short, so that a fluctuating queue rarely allocates memory
- *   I  blocks of places, with 55 each, form a separate chain. Its first block exists before any
+ *   I  blocks of claims, with 55 each, form a separate chain. Its first block exists before any
  *      item does, so items can be taken even when memory is exhausted. The others are freed once no
- *      place is in use
+ *      claim is in use
  */
 #ifndef DSM_SYNC_SYNC_QUEUE_CHAIN_H
 #define DSM_SYNC_SYNC_QUEUE_CHAIN_H
@@ -19,44 +19,44 @@
 #include "sync_queue.h"
 
 #define DSM__QUEUE_HEAD 0  /* record words, which consumers write */
-#define DSM__QUEUE_TAKEN 1 /* derived: places in use */
-#define DSM__QUEUE_AGAIN 2 /* derived: places whose item awaits redelivery */
+#define DSM__QUEUE_TAKEN 1 /* derived: claims in use */
+#define DSM__QUEUE_AGAIN 2 /* derived: claims whose item awaits redelivery */
 #define DSM__QUEUE_DONE 3
-#define DSM__QUEUE_FREE 4 /* derived: first free place, or 0; its `position` links the next */
+#define DSM__QUEUE_FREE 4 /* derived: first free claim, or 0; its `position` links the next */
 #define DSM__QUEUE_FIRST 5
 #define DSM__QUEUE_TAIL 0 /* far words, which producers write */
 #define DSM__QUEUE_LAST 1
 #define DSM__QUEUE_NOTE 2   /* blocks that may be in no chain (sync_block.h); 0 when unlocked */
-#define DSM__QUEUE_PLACES 3 /* the first block with places, or 0 */
+#define DSM__QUEUE_CLAIMS 3 /* the first block with claims, or 0 */
 #define DSM__QUEUE_SPARES 4 /* derived: blocks after the last one */
-#define DSM__QUEUE_FIRST_AGAIN 5 /* derived: the next place to redeliver, or 0 */
+#define DSM__QUEUE_FIRST_AGAIN 5 /* derived: the next claim to redeliver, or 0 */
 #define DSM__QUEUE_EXTRA_PUT 6   /* derived: continuation slots before the tail */
 #define DSM__QUEUE_EXTRA_TAKEN 7 /* derived: continuation slots before the head */
 
 #define DSM__QUEUE_SLOTS (DSM_SYNC_BLOCK_BYTES / sizeof(dsm_sync_slot_shm)) /* per block */
 
-#define DSM__PLACE_FREE 0u
-#define DSM__PLACE_TAKEN 1u
-#define DSM__PLACE_BACK 2u
-#define DSM__PLACE_SERIAL_SHIFT 24
+#define DSM__CLAIM_FREE 0u
+#define DSM__CLAIM_TAKEN 1u
+#define DSM__CLAIM_REQUEUED 2u
+#define DSM__CLAIM_SERIAL_SHIFT 24
 
-#define DSM__PLACES_PER_BLOCK                                                                      \
-  (DSM_SYNC_BLOCK_BYTES / (sizeof(dsm_sync_place_shm) + sizeof(dsm_sync_slot_shm)))
-#define DSM__PLACE_BITS 6 /* a place's id is block | index in the block */
+#define DSM__CLAIMS_PER_BLOCK                                                                      \
+  (DSM_SYNC_BLOCK_BYTES / (sizeof(dsm_sync_claim_shm) + sizeof(dsm_sync_slot_shm)))
+#define DSM__CLAIM_BITS 6 /* a claim's id is block | index in the block */
 
 static inline bool dsm__queue_acknowledges(const dsm_sync *sync) {
   return sync->settings[DSM_SYNC_QUEUE_ACKNOWLEDGE];
 }
 
-static inline dsm_sync_place_shm *dsm__queue_place(const dsm_space *space, uint32_t place) {
-  uint8_t *block = dsm_sync_block(space, place >> DSM__PLACE_BITS);
-  return (dsm_sync_place_shm *)(void *)block + (place & ((1u << DSM__PLACE_BITS) - 1));
+static inline dsm_sync_claim_shm *dsm__queue_claim(const dsm_space *space, uint32_t claim) {
+  uint8_t *block = dsm_sync_block(space, claim >> DSM__CLAIM_BITS);
+  return (dsm_sync_claim_shm *)(void *)block + (claim & ((1u << DSM__CLAIM_BITS) - 1));
 }
 
-static inline dsm_sync_slot_shm *dsm__queue_place_slot(const dsm_space *space, uint32_t place) {
-  uint8_t *block = dsm_sync_block(space, place >> DSM__PLACE_BITS);
-  return (dsm_sync_slot_shm *)(void *)(block + DSM__PLACES_PER_BLOCK * sizeof(dsm_sync_place_shm)) +
-         (place & ((1u << DSM__PLACE_BITS) - 1));
+static inline dsm_sync_slot_shm *dsm__queue_claim_slot(const dsm_space *space, uint32_t claim) {
+  uint8_t *block = dsm_sync_block(space, claim >> DSM__CLAIM_BITS);
+  return (dsm_sync_slot_shm *)(void *)(block + DSM__CLAIMS_PER_BLOCK * sizeof(dsm_sync_claim_shm)) +
+         (claim & ((1u << DSM__CLAIM_BITS) - 1));
 }
 
 static inline dsm_status dsm__queue_read(dsm_call *call, const dsm_sync *sync,
@@ -98,23 +98,23 @@ dsm_status dsm__queue_following(dsm_call *call, const dsm_sync *sync, uint64_t p
 /* After a death: frees the blocks that are in no chain, and recounts the spare blocks. */
 dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync);
 
-/* Advances *place to the next place. 0 stands for both the start and the end. */
-dsm_status dsm__queue_place_next(dsm_call *call, const dsm_sync *sync, uint32_t *place);
-/* Adds a block of free places. */
-dsm_status dsm__queue_places_add(dsm_call *call, const dsm_sync *sync);
-/* Call this when no place is in use. All blocks of places except one become spares. */
-dsm_status dsm__queue_places_release(dsm_call *call, const dsm_sync *sync, bool *released);
+/* Advances *claim to the next claim. 0 stands for both the start and the end. */
+dsm_status dsm__queue_claim_next(dsm_call *call, const dsm_sync *sync, uint32_t *claim);
+/* Adds a block of free claims. */
+dsm_status dsm__queue_claims_add(dsm_call *call, const dsm_sync *sync);
+/* Call this when no claim is in use. All blocks of claims except one become spares. */
+dsm_status dsm__queue_claims_release(dsm_call *call, const dsm_sync *sync, bool *released);
 
 /* Add an item to the redelivery heap, and remove the first one. The caller updates their count. */
-dsm_status dsm__queue_again_add(dsm_call *call, const dsm_sync *sync, uint32_t place);
-dsm_status dsm__queue_again_take(dsm_call *call, const dsm_sync *sync, uint32_t *place);
+dsm_status dsm__queue_again_add(dsm_call *call, const dsm_sync *sync, uint32_t claim);
+dsm_status dsm__queue_again_take(dsm_call *call, const dsm_sync *sync, uint32_t *claim);
 
 /* Takes an item with acknowledgement. The lock must be held. */
 dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, uint64_t tail,
                            dsm_sync_item *out);
-/* Recomputes the derived words; frees places that the head has not passed. */
-dsm_status dsm__queue_count_places(dsm_call *call, const dsm_sync *sync);
-/* Frees all places, regardless of their holders. */
-dsm_status dsm__queue_free_places(dsm_call *call, const dsm_sync *sync);
+/* Recomputes the derived words; frees claims that the head has not passed. */
+dsm_status dsm__queue_count_claims(dsm_call *call, const dsm_sync *sync);
+/* Frees all claims, regardless of their holders. */
+dsm_status dsm__queue_free_claims(dsm_call *call, const dsm_sync *sync);
 
 #endif

@@ -1,4 +1,4 @@
-/* The places that hold taken items of a queue until they are acknowledged. */
+/* The claims that hold taken items of a queue until they are acknowledged. */
 #include <string.h>
 
 #include "../base/crash.h"
@@ -15,20 +15,20 @@
 #define TIMES_MAX UINT32_MAX
 
 static uint64_t serial_of(uint64_t state) {
-  return state >> DSM__PLACE_SERIAL_SHIFT & SERIAL_MASK;
+  return state >> DSM__CLAIM_SERIAL_SHIFT & SERIAL_MASK;
 }
 
-/* A free place keeps its serial and each delivery increments it, so that old receipts are
+/* A free claim keeps its serial and each delivery increments it, so that old receipts are
  * rejected. */
 static uint64_t taken_state(const dsm_space *space, uint64_t before) {
   dsm_sync_party self = dsm_sync_party_self(space);
-  return ((serial_of(before) + 1) & SERIAL_MASK) << DSM__PLACE_SERIAL_SHIFT |
+  return ((serial_of(before) + 1) & SERIAL_MASK) << DSM__CLAIM_SERIAL_SHIFT |
          (uint64_t)(self >> DSM_SYNC_SLOT_BITS & INCARNATION_MASK) << INCARNATION_SHIFT |
-         (uint64_t)(self & DSM_SYNC_SLOT_MASK) << PARTICIPANT_SHIFT | DSM__PLACE_TAKEN;
+         (uint64_t)(self & DSM_SYNC_SLOT_MASK) << PARTICIPANT_SHIFT | DSM__CLAIM_TAKEN;
 }
 
 static uint64_t with_state(uint64_t before, uint64_t state) {
-  return serial_of(before) << DSM__PLACE_SERIAL_SHIFT | state;
+  return serial_of(before) << DSM__CLAIM_SERIAL_SHIFT | state;
 }
 
 static dsm_status add(dsm_call *call, const dsm_sync *sync, unsigned word, int64_t difference) {
@@ -38,45 +38,45 @@ static dsm_status add(dsm_call *call, const dsm_sync *sync, unsigned word, int64
   return DSM_OK;
 }
 
-static dsm_status free_place(dsm_call *call, const dsm_sync *sync, uint32_t place, uint64_t state) {
-  dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+static dsm_status free_claim(dsm_call *call, const dsm_sync *sync, uint32_t claim, uint64_t state) {
+  dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
   uint64_t next;
-  dsm_sync_set(call->space, &at->state, with_state(state, DSM__PLACE_FREE));
+  dsm_sync_set(call->space, &at->state, with_state(state, DSM__CLAIM_FREE));
   DSM_CRASH_POINT("sync.queue.freed");
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_FREE], &next));
   dsm_sync_set(call->space, &at->position, next);
-  dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_FREE], place);
+  dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_FREE], claim);
   return DSM_OK;
 }
 
-/* Rebuilds the list of free places if any were released. */
+/* Rebuilds the list of free claims if any were released. */
 static dsm_status none_taken(dsm_call *call, const dsm_sync *sync) {
   bool released;
-  DSM_TRY(dsm__queue_places_release(call, sync, &released));
-  return released ? dsm__queue_count_places(call, sync) : DSM_OK;
+  DSM_TRY(dsm__queue_claims_release(call, sync, &released));
+  return released ? dsm__queue_count_claims(call, sync) : DSM_OK;
 }
 
-dsm_status dsm__queue_count_places(dsm_call *call, const dsm_sync *sync) {
+dsm_status dsm__queue_count_claims(dsm_call *call, const dsm_sync *sync) {
   uint64_t head, state, position, taken = 0, again = 0;
-  uint32_t place = 0;
+  uint32_t claim = 0;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_HEAD], &head));
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_FREE], 0);
   dsm_sync_set(call->space, &sync->record->far_words[DSM__QUEUE_FIRST_AGAIN], 0);
   for (;;) {
-    DSM_TRY(dsm__queue_place_next(call, sync, &place));
-    if (place == 0) break;
-    dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+    DSM_TRY(dsm__queue_claim_next(call, sync, &claim));
+    if (claim == 0) break;
+    dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
     DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
-    if ((state & STATE_MASK) != DSM__PLACE_FREE)
+    if ((state & STATE_MASK) != DSM__CLAIM_FREE)
       DSM_TRY(dsm__queue_read(call, sync, &at->position, &position));
     /* The head was not advanced past this position, so the item was not taken. */
-    if ((state & STATE_MASK) == DSM__PLACE_FREE || position == head) {
-      DSM_TRY(free_place(call, sync, place, state));
+    if ((state & STATE_MASK) == DSM__CLAIM_FREE || position == head) {
+      DSM_TRY(free_claim(call, sync, claim, state));
       continue;
     }
     taken++;
-    if ((state & STATE_MASK) != DSM__PLACE_BACK) continue;
-    DSM_TRY(dsm__queue_again_add(call, sync, place));
+    if ((state & STATE_MASK) != DSM__CLAIM_REQUEUED) continue;
+    DSM_TRY(dsm__queue_again_add(call, sync, claim));
     again++;
   }
   dsm_sync_set(call->space, &sync->record->words[DSM__QUEUE_TAKEN], taken);
@@ -84,52 +84,52 @@ dsm_status dsm__queue_count_places(dsm_call *call, const dsm_sync *sync) {
   return taken ? DSM_OK : none_taken(call, sync);
 }
 
-dsm_status dsm__queue_free_places(dsm_call *call, const dsm_sync *sync) {
+dsm_status dsm__queue_free_claims(dsm_call *call, const dsm_sync *sync) {
   uint64_t state;
-  uint32_t place = 0;
+  uint32_t claim = 0;
   for (;;) {
-    DSM_TRY(dsm__queue_place_next(call, sync, &place));
-    if (place == 0) return dsm__queue_count_places(call, sync);
-    dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+    DSM_TRY(dsm__queue_claim_next(call, sync, &claim));
+    if (claim == 0) return dsm__queue_count_claims(call, sync);
+    dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
     DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
-    dsm_sync_set(call->space, &at->state, with_state(state, DSM__PLACE_FREE));
+    dsm_sync_set(call->space, &at->state, with_state(state, DSM__CLAIM_FREE));
   }
 }
 
-/* The first free place, which stays in the list until the item is taken. */
-static dsm_status next_free(dsm_call *call, const dsm_sync *sync, uint32_t *place) {
+/* The first free claim, which stays in the list until the item is taken. */
+static dsm_status next_free(dsm_call *call, const dsm_sync *sync, uint32_t *claim) {
   uint64_t first;
   const dsm_atomic_u64 *word = &sync->record->words[DSM__QUEUE_FREE];
   DSM_TRY(dsm__queue_read(call, sync, word, &first));
   if (first == 0) {
-    DSM_TRY(dsm__queue_places_add(call, sync));
+    DSM_TRY(dsm__queue_claims_add(call, sync));
     DSM_TRY(dsm__queue_read(call, sync, word, &first));
   }
-  *place = (uint32_t)first;
-  return dsm_sync_block_ours(call->space, sync, *place >> DSM__PLACE_BITS)
+  *claim = (uint32_t)first;
+  return dsm_sync_block_ours(call->space, sync, *claim >> DSM__CLAIM_BITS)
              ? DSM_OK
              : dsm_sync_fail_corrupt(call, sync,
                                      "the queue's list of free delivery entries is corrupt");
 }
 
-/* A corrupt item is dropped from its place, as it would be from the queue. */
+/* A corrupt item is dropped from its claim, as it would be from the queue. */
 static dsm_status deliver_again(dsm_call *call, const dsm_sync *sync, dsm_sync_item *out) {
   uint64_t state, position, times;
-  DSM_TRY(dsm__queue_again_take(call, sync, &out->place));
-  dsm_sync_place_shm *place = dsm__queue_place(call->space, out->place);
-  DSM_TRY(dsm__queue_read(call, sync, &place->state, &state));
-  DSM_TRY(dsm__queue_read(call, sync, &place->position, &position));
-  DSM_TRY(dsm__queue_read(call, sync, &place->times, &times));
+  DSM_TRY(dsm__queue_again_take(call, sync, &out->claim));
+  dsm_sync_claim_shm *claim = dsm__queue_claim(call->space, out->claim);
+  DSM_TRY(dsm__queue_read(call, sync, &claim->state, &state));
+  DSM_TRY(dsm__queue_read(call, sync, &claim->position, &position));
+  DSM_TRY(dsm__queue_read(call, sync, &claim->times, &times));
   dsm_status status = dsm__queue_slot_read(
-      call, sync, dsm__queue_place_slot(call->space, out->place), position, out);
+      call, sync, dsm__queue_claim_slot(call->space, out->claim), position, out);
   out->times = (uint32_t)(times < TIMES_MAX ? times + 1 : times);
-  dsm_sync_set(call->space, &place->times, out->times);
+  dsm_sync_set(call->space, &claim->times, out->times);
   DSM_CRASH_POINT("sync.queue.again");
   out->receipt = taken_state(call->space, state);
   if (status == DSM_OK)
-    dsm_sync_set(call->space, &place->state, out->receipt);
+    dsm_sync_set(call->space, &claim->state, out->receipt);
   else
-    DSM_TRY(free_place(call, sync, out->place, state));
+    DSM_TRY(free_claim(call, sync, out->claim, state));
   DSM_CRASH_POINT("sync.queue.taken.again");
   if (status != DSM_OK) DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, -1));
   DSM_TRY(add(call, sync, DSM__QUEUE_AGAIN, -1));
@@ -141,29 +141,29 @@ static dsm_status deliver_first(dsm_call *call, const dsm_sync *sync, uint64_t h
   dsm_space *space = call->space;
   uint64_t state, word, next;
   dsm_sync_slot_shm *slot;
-  DSM_TRY(next_free(call, sync, &out->place));
+  DSM_TRY(next_free(call, sync, &out->claim));
   DSM_TRY(dsm__queue_first(call, sync, head, &slot));
   dsm_status status = dsm__queue_slot_read(call, sync, slot, head, out);
   if (status != DSM_OK) {
     dsm_sync_set(space, &sync->record->words[DSM__QUEUE_HEAD], head + 1);
     return status;
   }
-  dsm_sync_place_shm *place = dsm__queue_place(call->space, out->place);
-  dsm_sync_slot_shm *copy = dsm__queue_place_slot(call->space, out->place);
-  DSM_TRY(dsm__queue_read(call, sync, &place->state, &state));
-  DSM_TRY(dsm__queue_read(call, sync, &place->position, &next));
+  dsm_sync_claim_shm *claim = dsm__queue_claim(call->space, out->claim);
+  dsm_sync_slot_shm *copy = dsm__queue_claim_slot(call->space, out->claim);
+  DSM_TRY(dsm__queue_read(call, sync, &claim->state, &state));
+  DSM_TRY(dsm__queue_read(call, sync, &claim->position, &next));
   DSM_TRY(dsm__queue_read(call, sync, &slot->head, &word));
   memcpy(copy->bytes, out->bytes, out->length);
   dsm_store_relaxed_u64(&copy->check, dsm_load_relaxed_u64(&slot->check));
   dsm_sync_set(space, &copy->head, word);
-  dsm_sync_set(space, &place->position, head);
-  dsm_sync_set(space, &place->times, 1);
+  dsm_sync_set(space, &claim->position, head);
+  dsm_sync_set(space, &claim->times, 1);
   out->receipt = taken_state(space, state);
   out->times = 1;
   DSM_CRASH_POINT("sync.queue.placed");
   /* The count must never be too low, because reapers use it to decide whether to search. */
   DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, 1));
-  dsm_sync_set(space, &place->state, out->receipt);
+  dsm_sync_set(space, &claim->state, out->receipt);
   DSM_CRASH_POINT("sync.queue.marked");
   dsm_sync_set(space, &sync->record->words[DSM__QUEUE_HEAD], head + 1);
   DSM_CRASH_POINT("sync.queue.taken");
@@ -184,33 +184,33 @@ dsm_status dsm__queue_take(dsm_call *call, const dsm_sync *sync, uint64_t head, 
   return status;
 }
 
-static dsm_status complete_locked(dsm_call *call, const dsm_sync *sync, uint32_t place,
+static dsm_status complete_locked(dsm_call *call, const dsm_sync *sync, uint32_t claim,
                                   uint64_t receipt, bool done) {
   uint64_t state = 0, taken;
-  bool ok = dsm_sync_block_ours(call->space, sync, place >> DSM__PLACE_BITS);
+  bool ok = dsm_sync_block_ours(call->space, sync, claim >> DSM__CLAIM_BITS);
   /* An invalid word may belong to a reused block. The caller no longer owns it in either case. */
-  if (ok) state = dsm_sync_get(call->space, &dsm__queue_place(call->space, place)->state, &ok);
+  if (ok) state = dsm_sync_get(call->space, &dsm__queue_claim(call->space, claim)->state, &ok);
   if (!ok || state != receipt)
     return dsm_fail(call, DSM_NOT_OWNER, "the item was already acknowledged or redelivered", -1, -1,
                     state, receipt);
   if (!done) {
-    dsm_sync_set(call->space, &dsm__queue_place(call->space, place)->state,
-                 with_state(state, DSM__PLACE_BACK));
+    dsm_sync_set(call->space, &dsm__queue_claim(call->space, claim)->state,
+                 with_state(state, DSM__CLAIM_REQUEUED));
     DSM_CRASH_POINT("sync.queue.completed");
-    DSM_TRY(dsm__queue_again_add(call, sync, place));
+    DSM_TRY(dsm__queue_again_add(call, sync, claim));
     return add(call, sync, DSM__QUEUE_AGAIN, 1);
   }
-  DSM_TRY(free_place(call, sync, place, state));
+  DSM_TRY(free_claim(call, sync, claim, state));
   DSM_CRASH_POINT("sync.queue.completed");
   DSM_TRY(add(call, sync, DSM__QUEUE_TAKEN, -1));
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_TAKEN], &taken));
   return taken ? DSM_OK : none_taken(call, sync);
 }
 
-static dsm_status complete(dsm_call *call, const dsm_sync *sync, uint32_t place, uint64_t receipt,
+static dsm_status complete(dsm_call *call, const dsm_sync *sync, uint32_t claim, uint64_t receipt,
                            bool done) {
   DSM_TRY(dsm_sync_take(call, sync));
-  dsm_status status = complete_locked(call, sync, place, receipt, done);
+  dsm_status status = complete_locked(call, sync, claim, receipt, done);
   dsm_lock_drop(&sync->record->lock);
   if (status != DSM_OK) return status;
   if (done)
@@ -220,33 +220,33 @@ static dsm_status complete(dsm_call *call, const dsm_sync *sync, uint32_t place,
   return DSM_OK;
 }
 
-dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t place,
+dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t claim,
                                       uint64_t receipt) {
-  return complete(call, sync, place, receipt, true);
+  return complete(call, sync, claim, receipt, true);
 }
 
-dsm_status dsm_sync_queue_give_back(dsm_call *call, const dsm_sync *sync, uint32_t place,
-                                    uint64_t receipt) {
-  return complete(call, sync, place, receipt, false);
+dsm_status dsm_sync_queue_requeue(dsm_call *call, const dsm_sync *sync, uint32_t claim,
+                                  uint64_t receipt) {
+  return complete(call, sync, claim, receipt, false);
 }
 
 static bool is_dead(uint64_t state, uint32_t participant, uint32_t incarnation) {
-  return (state & STATE_MASK) == DSM__PLACE_TAKEN &&
+  return (state & STATE_MASK) == DSM__CLAIM_TAKEN &&
          (state >> PARTICIPANT_SHIFT & DSM_SYNC_SLOT_MASK) == participant + 1 &&
          dsm_sync_up_to((uint32_t)(state >> INCARNATION_SHIFT), incarnation, INCARNATION_BITS);
 }
 
-/* Checks without the lock, which may be held for a long time. A dead process's places do not
- * change, and no block of places is freed while one is in use. An unreadable place is rechecked
+/* Checks without the lock, which may be held for a long time. A dead process's claims do not
+ * change, and no block of claims is freed while one is in use. An unreadable claim is rechecked
  * under the lock. */
 static bool may_have(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                      uint32_t incarnation) {
   uint64_t state;
-  uint32_t place = 0;
+  uint32_t claim = 0;
   for (;;) {
-    if (dsm__queue_place_next(call, sync, &place) != DSM_OK) return true;
-    if (place == 0) return false;
-    const dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+    if (dsm__queue_claim_next(call, sync, &claim) != DSM_OK) return true;
+    if (claim == 0) return false;
+    const dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
     if (dsm__queue_read(call, sync, &at->state, &state) != DSM_OK) return true;
     if (is_dead(state, participant, incarnation)) return true;
   }
@@ -255,18 +255,18 @@ static bool may_have(dsm_call *call, const dsm_sync *sync, uint32_t participant,
 static dsm_status reap_locked(dsm_call *call, const dsm_sync *sync, uint32_t participant,
                               uint32_t incarnation, bool *changed) {
   uint64_t state;
-  uint32_t place = 0;
+  uint32_t claim = 0;
   for (;;) {
-    DSM_TRY(dsm__queue_place_next(call, sync, &place));
-    if (place == 0) break;
-    dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+    DSM_TRY(dsm__queue_claim_next(call, sync, &claim));
+    if (claim == 0) break;
+    dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
     DSM_TRY(dsm__queue_read(call, sync, &at->state, &state));
     if (!is_dead(state, participant, incarnation)) continue;
-    dsm_sync_set(call->space, &at->state, with_state(state, DSM__PLACE_BACK));
+    dsm_sync_set(call->space, &at->state, with_state(state, DSM__CLAIM_REQUEUED));
     DSM_CRASH_POINT("sync.queue.reaped");
     *changed = true;
   }
-  return *changed ? dsm__queue_count_places(call, sync) : DSM_OK;
+  return *changed ? dsm__queue_count_claims(call, sync) : DSM_OK;
 }
 
 dsm_status dsm__sync_queue_reap(dsm_call *call, const dsm_sync *sync, uint32_t participant,

@@ -46,12 +46,12 @@ static dsm_status permits_add_up(dsm_call *call, const dsm_sync *sync) {
                                      "the held and available permits do not add up to the total");
 }
 
-static dsm_status check_places(dsm_call *call, const dsm_sync *sync) {
-  uint32_t place = 0;
+static dsm_status check_claims(dsm_call *call, const dsm_sync *sync) {
+  uint32_t claim = 0;
   for (;;) {
-    DSM_TRY(dsm__queue_place_next(call, sync, &place));
-    if (place == 0) return DSM_OK;
-    const dsm_sync_place_shm *at = dsm__queue_place(call->space, place);
+    DSM_TRY(dsm__queue_claim_next(call, sync, &claim));
+    if (claim == 0) return DSM_OK;
+    const dsm_sync_claim_shm *at = dsm__queue_claim(call->space, claim);
     DSM_TRY(verify(call, sync, &at->state, 1, "a delivery entry of the queue is corrupt"));
     DSM_TRY(verify(call, sync, &at->position, 1, "a delivery entry of the queue is corrupt"));
     DSM_TRY(verify(call, sync, &at->times, 1, "a delivery entry of the queue is corrupt"));
@@ -87,7 +87,7 @@ static dsm_status items_hold(dsm_call *call, const dsm_sync *sync, progress *at)
     DSM_TRY(dsm__queue_slot_read(call, sync, slot, at->next, &item));
     at->next = (at->next + 1) & DSM_SEAL_VALUE_MASK;
   }
-  return dsm__queue_acknowledges(sync) ? check_places(call, sync) : DSM_OK;
+  return dsm__queue_acknowledges(sync) ? check_claims(call, sync) : DSM_OK;
 }
 
 static dsm_status verify_locked(dsm_call *call, const dsm_sync *sync, progress *at) {

@@ -60,11 +60,11 @@ class Delivery(Generic[Item]):
         delivery_count: How often the item was delivered, including this time.
     """
 
-    __slots__ = ("_key", "_open", "_pid", "_place", "_queue", "_receipt", "delivery_count", "item")
+    __slots__ = ("_claim", "_key", "_open", "_pid", "_queue", "_receipt", "delivery_count", "item")
 
     item: Item
     delivery_count: int
-    _place: int
+    _claim: int
     _receipt: int
     _key: bytes | None
 
@@ -92,13 +92,13 @@ class Delivery(Generic[Item]):
             ForkedError: If called in a forked child of the process that received the item.
         """
         self._check()
-        self._queue._acknowledge(self._place, self._receipt, self._key)
+        self._queue._acknowledge(self._claim, self._receipt, self._key)
         self._open = False
 
     def nack(self) -> None:
         """Requeue the item, so that it is the next one that any consumer takes."""
         self._check()
-        self._queue._complete(self._place, self._receipt, False)
+        self._queue._complete(self._claim, self._receipt, False)
         self._open = False
 
     def _check(self) -> None:
@@ -143,11 +143,11 @@ class Queue(QueueCore, Generic[Item]):
     def _items(self) -> RegionCore:
         return cached_region(self._handle, REGION)
 
-    def _acknowledge(self, place: int, receipt: int, key: bytes | None) -> None:
+    def _acknowledge(self, claim: int, receipt: int, key: bytes | None) -> None:
         publish_session_for(self._handle, "queue", self.name)
         if key is not None:
             self._discard_large(key)
-        self._complete(place, receipt, True)
+        self._complete(claim, receipt, True)
 
     def _in_use(self) -> bool:
         """Whether an item waits, or is still to be acknowledged."""
@@ -292,7 +292,7 @@ class Queue(QueueCore, Generic[Item]):
             self, 1, lambda: not self.full() and attempt(), timeout, in_line=True
         ):
             return
-        if not attempt():  # it also reclaims the places of dead processes
+        if not attempt():  # it also reclaims the items of dead processes
             raise QueueFullError(
                 f"cannot put into queue {self.name!r}: it is full (maxsize={self.maxsize})"
             )

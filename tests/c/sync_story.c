@@ -232,7 +232,7 @@ static void prepare_items(sync_world *world) {
 }
 
 static dsm_status acknowledge(sync_world *world, fixture *by, const dsm_sync_item *item) {
-  return dsm_sync_queue_acknowledge(&by->call, &world->sync, item->place, item->receipt);
+  return dsm_sync_queue_acknowledge(&by->call, &world->sync, item->claim, item->receipt);
 }
 
 /* The items begin as many positions later: at the end of a block, or behind it. */
@@ -257,8 +257,8 @@ static void prepare_next_block(sync_world *world) {
   go_on(world, 64);
 }
 
-/* Two blocks of places are in use, by items that the owner has taken. */
-static void prepare_full_places(sync_world *world) {
+/* Two blocks of claims are in use, by items that the owner has taken. */
+static void prepare_full_claims(sync_world *world) {
   sync_story_run_as(world->owner_pid);
   for (uint32_t i = 0; i < 110; i++) {
     must(put(world, &world->owner, 0) == DSM_OK, "there is room");
@@ -268,8 +268,8 @@ static void prepare_full_places(sync_world *world) {
   prepare_items(world);
 }
 
-static void prepare_last_place(sync_world *world) {
-  prepare_full_places(world);
+static void prepare_last_claim(sync_world *world) {
+  prepare_full_claims(world);
   for (uint32_t i = 1; i < 110; i++)
     must(acknowledge(world, &world->owner, &world->open_items[i]) == DSM_OK, "acknowledged");
 }
@@ -297,7 +297,7 @@ static void act_get_and_acknowledge(sync_world *world) {
 static void act_get_and_give_back(sync_world *world) {
   dsm_sync_item item;
   must(dsm_sync_queue_get(&world->victim.call, &world->sync, &item) == DSM_OK, "got");
-  must(dsm_sync_queue_give_back(&world->victim.call, &world->sync, item.place, item.receipt) ==
+  must(dsm_sync_queue_requeue(&world->victim.call, &world->sync, item.claim, item.receipt) ==
            DSM_OK,
        "given back");
 }
@@ -425,7 +425,7 @@ static void verify_all_there(sync_world *world, fixture *by, const char *last) {
   must(take_all(world, by, 0, &times) == STORY_ITEMS, "no item is lost");
 }
 
-static void verify_open_places(sync_world *world, fixture *by, const char *last) {
+static void verify_open_claims(sync_world *world, fixture *by, const char *last) {
   for (uint32_t i = 0; i < 110; i++) acknowledge(world, by, &world->open_items[i]); /* or it was */
   verify_all_there(world, by, last);
 }
@@ -460,10 +460,10 @@ const sync_story sync_stories[] = {
     STORY("item is taken", QUEUE, 4, 1, prepare_items, act_get, verify_delivered_again),
     STORY("item is acknowledged", QUEUE, 4, 1, prepare_items, act_get_and_acknowledge,
           verify_acknowledged),
-    STORY("item is taken, all places in use", QUEUE, 4, 1, prepare_full_places, act_get,
-          verify_open_places),
-    STORY("last place is freed", QUEUE, 4, 1, prepare_last_place, act_close_last,
-          verify_open_places),
+    STORY("item is taken, all claims in use", QUEUE, 4, 1, prepare_full_claims, act_get,
+          verify_open_claims),
+    STORY("last claim is freed", QUEUE, 4, 1, prepare_last_claim, act_close_last,
+          verify_open_claims),
     STORY("item is given back", QUEUE, 4, 1, prepare_items, act_get_and_give_back,
           verify_all_there),
 };

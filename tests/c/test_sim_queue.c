@@ -54,7 +54,7 @@ static void test_memory_ends(void) {
     for (uint32_t i = 0; i < put; i++) {
       CHECK_EQUAL(dsm_sync_queue_get(&by->call, &sync, &item), DSM_OK);
       CHECK_EQUAL(memcmp(item.bytes, &i, 4), 0);
-      CHECK_EQUAL(dsm_sync_queue_acknowledge(&by->call, &sync, item.place, item.receipt), DSM_OK);
+      CHECK_EQUAL(dsm_sync_queue_acknowledge(&by->call, &sync, item.claim, item.receipt), DSM_OK);
     }
     CHECK_EQUAL(dsm_sync_queue_get(&by->call, &sync, &item), DSM_RETRY);
     dsm_sim_refuse_after(UINT64_MAX);
@@ -69,7 +69,7 @@ static clock_t take_in_order(fixture *by, const dsm_sync *sync, uint32_t count, 
     dsm_sync_item item;
     fixture_require(dsm_sync_queue_get(&by->call, sync, &item) == DSM_OK, "there is an item");
     fixture_require(memcmp(item.bytes, &i, 4) == 0 && item.times == times, "and it is the next");
-    fixture_require(dsm_sync_queue_acknowledge(&by->call, sync, item.place, item.receipt) == DSM_OK,
+    fixture_require(dsm_sync_queue_acknowledge(&by->call, sync, item.claim, item.receipt) == DSM_OK,
                     "acknowledged");
   }
   return clock() - start;

@@ -23,7 +23,7 @@ from dsm_native._native.regions.region cimport OP_PUT, Change, RegionCore, fill_
 from dsm_native._native.primitives.sync cimport (
     Attempt, DSM_SYNC_ITEM_BYTES, DSM_SYNC_QUEUE, DSM_SYNC_REFERENCE, SyncCore, core_ready,
     dsm_sync, dsm_sync_item, dsm_sync_queue_acknowledge, dsm_sync_queue_count,
-    dsm_sync_queue_counts, dsm_sync_queue_done, dsm_sync_queue_get, dsm_sync_queue_give_back,
+    dsm_sync_queue_counts, dsm_sync_queue_done, dsm_sync_queue_get, dsm_sync_queue_requeue,
     dsm_sync_queue_pass, dsm_sync_queue_put, dsm_sync_wake, seconds_of,
 )
 from libcpp cimport bool as cbool
@@ -106,7 +106,7 @@ cdef class QueueCore(SyncCore):
         if what.action == ACKNOWLEDGE:
             return dsm_sync_queue_acknowledge(call, &self.sync, what.number, what.word)
         if what.action == REQUEUE:
-            return dsm_sync_queue_give_back(call, &self.sync, what.number, what.word)
+            return dsm_sync_queue_requeue(call, &self.sync, what.number, what.word)
         if what.action == DONE:
             return dsm_sync_queue_done(call, &self.sync)
         if what.action == PASS:
@@ -262,7 +262,7 @@ cdef class QueueCore(SyncCore):
                 self.passes(item.position)
             elif value is RETRY:
                 # Its previous consumer was killed in the middle of the acknowledgement.
-                self._complete(item.place, item.receipt, True)
+                self._complete(item.claim, item.receipt, True)
             return value
         if item.codec == CODEC_PICKLE and is_record(item.bytes, item.length):
             return decode_record(item.bytes, item.length)
@@ -299,7 +299,7 @@ cdef class QueueCore(SyncCore):
                 value = self.decoded(item)
             except BaseException:
                 if self.acknowledge:  # it was not delivered, so it cannot be acknowledged
-                    self._complete(item.place, item.receipt, False)
+                    self._complete(item.claim, item.receipt, False)
                 raise
             if value is not RETRY:
                 return value
@@ -329,7 +329,7 @@ cdef class QueueCore(SyncCore):
         value = self.get_item(&item, limit_of(block, timeout))
         if self.acknowledge:
             mine = self.open_items.setdefault(taker, collections.deque())
-            mine.append((item.place, item.receipt, self.reference_of(&item)))
+            mine.append((item.claim, item.receipt, self.reference_of(&item)))
         return value
 
     def _remove_items(self):
@@ -344,28 +344,28 @@ cdef class QueueCore(SyncCore):
                 if not self.acknowledge:
                     self.passes(item.position)
             if self.acknowledge:
-                self._complete(item.place, item.receipt, True)
+                self._complete(item.claim, item.receipt, True)
 
     def _take_into(self, delivery, bint block, timeout):
         """Take the first item and store it in `delivery`, which requeues it if it is dropped."""
         cdef dsm_sync_item item
         delivery.item = self.get_item(&item, limit_of(block, timeout))
         delivery.delivery_count = item.times
-        delivery._place = item.place
+        delivery._claim = item.claim
         delivery._receipt = item.receipt
         delivery._key = self.reference_of(&item)
         delivery._open = True
 
-    def _complete(self, uint32_t place, uint64_t receipt, bint done):
+    def _complete(self, uint32_t claim, uint64_t receipt, bint done):
         """Acknowledge or requeue an item. Raises NotOwnerError if it was delivered again."""
         cdef Attempt what
         what.action = ACKNOWLEDGE if done else REQUEUE
-        what.number = place
+        what.number = claim
         what.word = receipt
         self.perform(&what)
 
     def _next_open(self):
-        """Return (place, receipt, key) of this consumer's oldest unacknowledged item."""
+        """Return (claim, receipt, key) of this consumer's oldest unacknowledged item."""
         pid = os.getpid()
         taker = (pid, self._consumer())
         mine = self.open_items.get(taker)

@@ -123,7 +123,7 @@ cdef extern from "sync/sync_queue.h" nogil:
     ctypedef struct dsm_sync_item:
         uint8_t codec
         uint32_t length
-        uint32_t place
+        uint32_t claim
         uint64_t receipt
         uint32_t times
         cbool more
@@ -141,9 +141,9 @@ cdef extern from "sync/sync_queue.h" nogil:
                                   dsm_sync_item *out) noexcept
     dsm_status dsm_sync_queue_pass(dsm_call *call, const dsm_sync *sync,
                                    uint64_t position) noexcept
-    dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t place,
+    dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t claim,
                                           uint64_t receipt) noexcept
-    dsm_status dsm_sync_queue_give_back(dsm_call *call, const dsm_sync *sync, uint32_t place,
+    dsm_status dsm_sync_queue_requeue(dsm_call *call, const dsm_sync *sync, uint32_t claim,
                                         uint64_t receipt) noexcept
     dsm_status dsm_sync_queue_done(dsm_call *call, const dsm_sync *sync) noexcept
     dsm_status dsm_sync_queue_count(dsm_call *call, const dsm_sync *sync,
