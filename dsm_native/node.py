@@ -277,7 +277,7 @@ class TaskRunner:
 
     def _posted(self, origin: Origin, kind: int, codec: int, payload: Any) -> bool:
         try:
-            status = self.endpoint.post(origin, kind, codec, payload)
+            status = self.endpoint.try_answer(origin, kind, codec, payload)
         except CorruptError:  # the reader detects it too, and has this process replaced
             return True
         if status is False:
@@ -313,7 +313,7 @@ class TaskRunner:
                 while not self.subtasks.leaving and step():
                     pass
                 if deferred and not self.subtasks.leaving and not self._release.reserved:
-                    self.endpoint.aside.extend(deferred)
+                    self.endpoint.deferred_tasks.extend(deferred)
                     deferred.clear()
                 elif not wait(1 if self.subtasks.leaving or deferred else IDLE_SLICES):
                     self._suspend_caches()

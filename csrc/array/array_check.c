@@ -115,7 +115,7 @@ static void check_copies(const check *self, uint64_t tile) {
   if (high > array->geometry.data_bytes) high = array->geometry.data_bytes;
   dsm_array_block block = dsm_array_block_make(array, low, high);
   dsm_call brief = dsm_call_make(self->call->space, 0);
-  block.holds = self->repair;
+  block.excludes_only = self->repair;
   bool ours = self->repair ? dsm_array_write_begin(&brief, array, &block) == DSM_OK
                            : dsm_array_read_begin(&brief, array, &block) == DSM_OK;
   uint32_t right = ours ? find_right(array, low, high - low) : 0;

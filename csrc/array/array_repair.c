@@ -13,10 +13,10 @@
 typedef struct repair {
   dsm_call *call;
   dsm_array old, new;
-  uint64_t bytes;  /* of each file */
-  uint32_t fresh;  /* bit per copy that gets a new file */
-  uint32_t source; /* the copy of `old` that supplies the elements */
-  bool holds;      /* the old primary's words can be read, so tiles can be held */
+  uint64_t bytes;      /* of each file */
+  uint32_t fresh;      /* bit per copy that gets a new file */
+  uint32_t source;     /* the copy of `old` that supplies the elements */
+  bool can_lock_tiles; /* the old primary's words can be read, so tiles can be held */
   dsm_array_block block;
   dsm_array_repaired *done;
 } repair;
@@ -92,7 +92,7 @@ static dsm_status check_primary(repair *self) {
     DSM_TRY(distrust_primary(self));
   }
   there = array->segments[0].base != NULL;
-  self->holds = !(array->lost & 1) || (there && dsm_array_words_valid(array));
+  self->can_lock_tiles = !(array->lost & 1) || (there && dsm_array_words_valid(array));
   return DSM_OK;
 }
 
@@ -111,7 +111,7 @@ static dsm_status assess_copies(repair *self) {
 /* With the tiles held: restarts corrupt sequence numbers above all others. */
 static void repair_sequences(const repair *self) {
   const dsm_array *array = &self->old;
-  if (!self->holds || dsm_array_words_valid(array)) return;
+  if (!self->can_lock_tiles || dsm_array_words_valid(array)) return;
   uint64_t sequence = (dsm_array_sequence_max(array) + 1) | 1;
   for (uint64_t tile = 0; tile < array->geometry.tile_count; tile++) {
     bool ok;
@@ -215,13 +215,13 @@ static void clear_marks(const repair *self) {
  * version repeats. */
 static void transfer_words(const repair *self) {
   const dsm_array *old = &self->old, *new = &self->new;
-  bool image_stays = !(self->fresh & 2);
+  bool keeps_image = !(self->fresh & 2);
   for (uint64_t tile = 0; tile < old->geometry.tile_count; tile++) {
     bool ok;
     const dsm_array_tile_shm *from = dsm_array_tile(old, tile);
     dsm_array_tile_shm *to = dsm_array_tile(self->fresh & 1 ? new : old, tile);
     if (old->geometry.replicas == 1)
-      dsm_store_relaxed_u32(&to->imaged, image_stays ? dsm_load_relaxed_u32(&from->imaged) : 0);
+      dsm_store_relaxed_u32(&to->imaged, keeps_image ? dsm_load_relaxed_u32(&from->imaged) : 0);
     if (!(self->fresh & 1)) continue;
     uint64_t salt = dsm_array_tile_salt(old, tile);
     uint64_t sequence = dsm_unseal(dsm_load_relaxed_u64(&from->sequence), salt, &ok);
@@ -257,8 +257,8 @@ static void repair_locks(const repair *self) {
 
 static dsm_status hold(repair *self) {
   self->block = dsm_array_block_make(&self->old, 0, self->old.geometry.data_bytes);
-  self->block.holds = true;
-  if (!self->holds) return DSM_OK;
+  self->block.excludes_only = true;
+  if (!self->can_lock_tiles) return DSM_OK;
   repair_locks(self);
   return dsm_array_write_begin(self->call, &self->old, &self->block);
 }
@@ -274,7 +274,7 @@ static dsm_status replace(repair *self) {
   DSM_CRASH_POINT("repair.held");
   repair_sequences(self);
   if (!self->fresh) return DSM_OK;
-  if (self->holds) transfer_words(self);
+  if (self->can_lock_tiles) transfer_words(self);
   repair_blocks(self);
   fill(self, UINT32_MAX);
   DSM_TRY(compare(self));

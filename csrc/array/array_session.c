@@ -7,7 +7,7 @@
 
 #define SPIN_ROUNDS 400
 /* A reader that waits for just one writer, maybe a stopped one, blocks no one. */
-#define WRITERS_LET_PASS 1u
+#define WRITERS_BEFORE_QUEUEING 1u
 
 dsm_array_block dsm_array_block_make(const dsm_array *array, uint64_t low, uint64_t high) {
   dsm_array_block block = {.session = DSM_ARRAY_NO_SESSION, .low = low, .high = high, .first = 1};
@@ -138,12 +138,12 @@ static dsm_status take_tile(dsm_call *call, const dsm_array *array, const dsm_ar
   DSM_TRY(lock_tile(call, array, block, tile));
   bool sound = dsm_array_sequence_advance(array, tile, true);
   DSM_CRASH_POINT("tile.stamped");
-  if (sound || block->holds) return DSM_OK;
+  if (sound || block->excludes_only) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "a tile's sequence number is corrupt", -1, -1, tile, 0);
 }
 
 static dsm_status check_torn(dsm_call *call, const dsm_array *array, const dsm_array_block *block) {
-  if (block->accepts_torn || block->holds) return DSM_OK;
+  if (block->accepts_torn || block->excludes_only) return DSM_OK;
   return dsm_array_check_torn(call, array, block->first, block->last);
 }
 
@@ -152,7 +152,7 @@ static dsm_status check_torn(dsm_call *call, const dsm_array *array, const dsm_a
 static dsm_status check_current(dsm_call *call, const dsm_array *array,
                                 const dsm_array_block *block) {
   if (!dsm_array_is_current(call->space, array)) return DSM_RETRY;
-  if (block->holds || dsm_array_trusted(array)) return DSM_OK;
+  if (block->excludes_only || dsm_array_trusted(array)) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "the array's primary replica is corrupt", -1, -1,
                   array->number, 0);
 }
@@ -191,7 +191,7 @@ static dsm_status write_begin(dsm_call *call, const dsm_array *array, dsm_array_
   DSM_TRY(check_current(call, array, block));
   DSM_TRY(await_readers(call, array, block));
   DSM_TRY(check_torn(call, array, block));
-  return block->holds ? DSM_OK : dsm_array_image(call, array, block);
+  return block->excludes_only ? DSM_OK : dsm_array_image(call, array, block);
 }
 
 dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
@@ -211,7 +211,7 @@ static dsm_status check_tiles(dsm_call *call, const dsm_array *array, dsm_array_
     dsm_array_phase_set(array, block->session, DSM_ARRAY_CLAIMED);
     dsm_array_session_wake(array, block->session);
     uint64_t sequence = dsm_load_relaxed_u64(&dsm_array_tile(array, tile)->sequence);
-    block->writers_met += sequence != block->awaited_sequence;
+    block->writers_seen += sequence != block->awaited_sequence;
     block->awaited_sequence = sequence;
     dsm_status status = await_tile(call, array, tile, word, until, false);
     return status == DSM_OK ? DSM_RETRY : status;
@@ -234,7 +234,7 @@ static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_b
   uint64_t until = 0;
   dsm_status status;
   do {
-    if (block->writers_met > WRITERS_LET_PASS) {
+    if (block->writers_seen > WRITERS_BEFORE_QUEUEING) {
       status = queue_for_tiles(call, array, block);
       break;
     }

@@ -54,13 +54,13 @@ typedef enum dsm_array_phase {
 typedef struct dsm_array_block {
   uint32_t session;
   bool accepts_torn;    /* torn tiles are allowed, because the block repairs them */
-  bool holds;           /* only excludes others: stays CLAIMED without an image, then cancels */
+  bool excludes_only;   /* only excludes others: stays CLAIMED without an image, then cancels */
   uint64_t owner;       /* dsm_array_self at the time of the claim */
   uint64_t first, last; /* tiles */
   uint64_t low, high;   /* bytes */
   uint64_t taken;       /* number of tiles held, starting at `first` */
   uint64_t awaited_sequence; /* sequence number of the tile that a reader last waited for */
-  uint32_t writers_met;      /* how often that number changed */
+  uint32_t writers_seen;     /* how often that number changed */
 } dsm_array_block;
 
 /* A block over the bytes [low, high); an empty range takes no tile. */

@@ -22,8 +22,8 @@
 #define OTHER_WINDOW_PAGES 256u /* and of any other allocation */
 #define OPTIONAL_ATTEMPTS 3u
 #define FUTILE_WINDOWS 8u
-#define OUTSIDE_WINDOWS 16u   /* evicted to make space for what one window has to move */
-#define SURE_BYTES (64 * KIB) /* a smaller request is never hopeless */
+#define OUTSIDE_WINDOWS 16u            /* evicted to make space for what one window has to move */
+#define SMALL_REQUEST_BYTES (64 * KIB) /* a smaller request is never hopeless */
 #define WAIT_MS 20u
 #define PAUSE_BYTES_MIN (512 * KIB)
 #define PAUSE_MS 200u /* outlasts one window, but not a killed or stopped caller by much */
@@ -86,7 +86,7 @@ static uint64_t reclaimable_bytes(const dsm_survey *survey) {
 /* Whether a run could be allocated without the caches. One that cannot must not empty them. */
 static bool could_fit(dsm_space *space, const dsm_survey *survey, unsigned node, uint64_t bytes) {
   uint64_t freed = reclaimable_bytes(survey), idle = available_bytes(space, node);
-  if (freed && bytes <= most(SURE_BYTES, freed / survey->nodes)) return true;
+  if (freed && bytes <= most(SMALL_REQUEST_BYTES, freed / survey->nodes)) return true;
   return bytes <= idle + freed && bytes <= survey->free + freed + kernel_bytes();
 }
 
@@ -202,7 +202,7 @@ bool dsm_cache_evict_for_fault(dsm_call *call, unsigned attempt, bool optional, 
   /* Without anything to evict, only a fragmented arena is worth the work. */
   if (!reclaimable_bytes(&survey) &&
       least(available_bytes(space, node), survey.free + kernel_bytes()) <
-          bytes + most(bytes / 4, SURE_BYTES))
+          bytes + most(bytes / 4, SMALL_REQUEST_BYTES))
     return false;
   dsm_call own = dsm_call_make(space, optional ? (uint32_t)least(call->wait_ms, WAIT_MS) : WAIT_MS);
   uint64_t pages = most(needed, optional ? PUT_WINDOW_PAGES : OTHER_WINDOW_PAGES);
@@ -210,7 +210,7 @@ bool dsm_cache_evict_for_fault(dsm_call *call, unsigned attempt, bool optional, 
   if (dsm_arena_has_unbacked(space, node, most(needed, OTHER_WINDOW_PAGES))) {
     uint64_t lacking = bytes - least(bytes, kernel_bytes());
     return drain(&own, &survey, attempt % 2 ? (int)node : -1,
-                 lacking + (optional ? SURE_BYTES : CREDIT_BYTES_MIN), keep) ||
+                 lacking + (optional ? SMALL_REQUEST_BYTES : CREDIT_BYTES_MIN), keep) ||
            attempt == 0;
   }
   dsm_window window = choose_window(space, &survey, node, pages, attempt);
@@ -345,7 +345,7 @@ static void prepare_node(evictor *self, const dsm_cache *cache, unsigned node,
   dsm_arena_usage usage;
   if (dsm_arena_available_read(self->call, node, &usage) != DSM_OK) return;
   dsm_survey survey;
-  if (put->bytes > SURE_BYTES &&
+  if (put->bytes > SMALL_REQUEST_BYTES &&
       (!survey_for_eviction(space, &survey) || !could_fit(space, &survey, node, put->bytes)))
     return;
   if (put->adds && dsm_load_relaxed_u32(&state->shrinks))

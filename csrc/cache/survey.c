@@ -89,7 +89,7 @@ static bool locate(const dsm_space *space, const dsm_cache *cache, uint64_t hash
   dsm_fast_read_head(space, &key, &read);
   if (!dsm_route_unseal(space, read.route_word, read.stripe, &route)) return false;
   if (*node >= 0) {
-    if (dsm_route_place(&route, (unsigned)*node) >= cache->replicas) return false;
+    if (dsm_route_position(&route, (unsigned)*node) >= cache->replicas) return false;
     read.node = *node;
     read.copy = dsm_space_stripe_copy(space, (unsigned)*node, read.stripe);
   }

@@ -121,7 +121,7 @@ static dsm_status vacate_stripe(vacating *self, uint32_t stripe) {
   if (dsm_stripe_has_lost_node(call->space, stripe)) return DSM_OK;
   DSM_TRY(dsm_access_begin_stripe(&self->access, call, &self->cache, stripe));
   self->relocation.stripe = stripe;
-  bool routed = dsm_route_names(&self->access.put.change.route, self->relocation.window->node);
+  bool routed = dsm_route_contains(&self->access.put.change.route, self->relocation.window->node);
   dsm_status status = routed ? vacate_copy(self) : DSM_OK;
   dsm_access_end(&self->access);
   if (status == DSM_CORRUPT) dsm_repair_request(call->space, stripe);

@@ -69,8 +69,8 @@ dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_recor
   bool stored;
   if (reload->lost_only) return put_lost(call, reload, &encoded, &wanted);
   if (reload->absent_only) return put_absent(call, reload, &encoded, &wanted);
-  DSM_TRY(dsm_put_back(call, &encoded, &wanted, record->version, reload->replicas[record->region],
-                       &stored));
+  DSM_TRY(dsm_put_restored(call, &encoded, &wanted, record->version,
+                           reload->replicas[record->region], &stored));
   reload->objects += stored;
   return DSM_OK;
 }

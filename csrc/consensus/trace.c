@@ -23,8 +23,8 @@ void dsm_trace_write(dsm_member *member, const dsm_message *message, uint64_t re
   dsm_trace_item head = {.sent_ns = message->sent_ns,
                          .received_ns = received_ns,
                          .epoch = message->epoch,
-                         .from_seat = message->from,
-                         .to_seat = message->to,
+                         .from_member = message->from,
+                         .to_member = message->to,
                          .from = (uint8_t)dsm_group_driver(member->space, group, message->from),
                          .to = (uint8_t)dsm_group_driver(member->space, group, message->to)};
   memcpy(item, &head, DSM_TRACE_HEAD_BYTES);

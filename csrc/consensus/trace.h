@@ -15,7 +15,7 @@ typedef struct dsm_trace_item {
   uint64_t sent_ns, received_ns; /* CLOCK_MONOTONIC; received_ns is 0 for a lost message */
   uint32_t epoch;
   uint8_t from, to; /* nodes */
-  uint8_t from_seat, to_seat;
+  uint8_t from_member, to_member;
 } dsm_trace_item;
 #define DSM_TRACE_HEAD_BYTES 24u
 

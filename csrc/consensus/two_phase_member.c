@@ -250,11 +250,12 @@ static void two_phase_tick(dsm_member *member, uint64_t now_us) {
   dsm_two_phase_outputs out;
   dsm_two_phase_outputs_clear(&out);
   if (is_preparing(self)) {
-    uint64_t asked = self->coordinator.participants, unresponsive = asked & ~self->coordinator.yes;
+    uint64_t queried = self->coordinator.participants,
+             unresponsive = queried & ~self->coordinator.yes;
     dsm_coordinator_tick(&self->coordinator, now_us, &out);
     if (out.outcome) {
-      self->missed = (self->missed & ~asked) | unresponsive;
-      if (!dsm_is_majority(member, asked & ~unresponsive) && self->doublings < DOUBLINGS_MAX)
+      self->missed = (self->missed & ~queried) | unresponsive;
+      if (!dsm_is_majority(member, queried & ~unresponsive) && self->doublings < DOUBLINGS_MAX)
         self->doublings++;
     }
     coordinate(member, &out);

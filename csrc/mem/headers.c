@@ -52,7 +52,7 @@ void dsm_headers_control_write(dsm_control_shm *control, const dsm_config_shm *c
 }
 
 bool dsm_headers_control_restore(const char *cluster, dsm_control_shm *control) {
-  if (control->magic == DSM_MAKING_MAGIC) return false;
+  if (control->magic == DSM_CREATING_MAGIC) return false;
   dsm_config_shm candidates[DSM_NODES_MAX];
   uint32_t votes[DSM_NODES_MAX], count = 0, best = 0;
   for (uint32_t node = 0; node < DSM_NODES_MAX; node++) {

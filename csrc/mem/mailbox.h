@@ -236,8 +236,9 @@ bool dsm_mailbox_valid(dsm_mailboxes_shm *all, const dsm_mailbox_shm *box, uint3
  * slot is reused. */
 void dsm_mailboxes_forget(dsm_mailboxes_shm *all, uint32_t columns, uint32_t sender);
 /* True if the sender still receives the node's results in that session. */
-static inline bool dsm_mailbox_heard(const dsm_mailboxes_shm *all, const dsm_mailbox_shm *box,
-                                     uint32_t sender, uint32_t node, uint64_t session) {
+static inline bool dsm_mailbox_sender_listens(const dsm_mailboxes_shm *all,
+                                              const dsm_mailbox_shm *box, uint32_t sender,
+                                              uint32_t node, uint64_t session) {
   uint64_t senders = dsm_load_acquire_u64(&all->workers[node].senders[sender / 64]);
   return (senders >> (sender % 64) & 1) && dsm_load_acquire_u64(&box->session) == session;
 }

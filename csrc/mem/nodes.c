@@ -137,7 +137,7 @@ static dsm_status verify_segment(dsm_call *call, const dsm_os_segment *segment, 
 static bool is_being_created(const dsm_os_segment *segment) {
   const dsm_node_shm *header = (const dsm_node_shm *)(const void *)segment->base;
   return dsm_load_acquire_u64((const dsm_atomic_u64 *)(const void *)&header->magic) ==
-         DSM_MAKING_MAGIC;
+         DSM_CREATING_MAGIC;
 }
 
 /* An unlinked segment still belongs to its node until the routes and the table replace it. Opens it

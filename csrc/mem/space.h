@@ -406,14 +406,14 @@ static inline bool dsm_route_unseal(const dsm_space *space, uint64_t word, uint3
 }
 
 /* Returns the node's position in the route, or DSM_REPLICAS_MAX if it is not in the route. */
-static inline uint32_t dsm_route_place(const dsm_route *route, unsigned node) {
+static inline uint32_t dsm_route_position(const dsm_route *route, unsigned node) {
   for (uint32_t place = 0; place < route->count; place++)
     if (route->nodes[place] == node) return place;
   return DSM_REPLICAS_MAX;
 }
 
-static inline bool dsm_route_names(const dsm_route *route, unsigned node) {
-  return dsm_route_place(route, node) < DSM_REPLICAS_MAX;
+static inline bool dsm_route_contains(const dsm_route *route, unsigned node) {
+  return dsm_route_position(route, node) < DSM_REPLICAS_MAX;
 }
 
 /* True if an intent may store there: an 8-byte word in a mapped segment, never a lock or intent. */

@@ -82,7 +82,7 @@ static void give_files(const dsm_space *space, unsigned user) {
   dsm_os_segments_give(name, user);
 }
 
-void dsm_user_tend(const dsm_space *space) {
+void dsm_user_serve_request(const dsm_space *space) {
   unsigned group, owner, user;
   if (space->user != ROOT) return;
   if (needs_files(space)) post_request(space);

@@ -26,7 +26,7 @@ unsigned dsm_user_find(const char *cluster);
  * requests the files and waits some seconds for them. That wait times out at most once. */
 unsigned dsm_user_claim(const dsm_space *space);
 /* Posts this process's request, or as root completes a request. It never waits. */
-void dsm_user_tend(const dsm_space *space);
+void dsm_user_serve_request(const dsm_space *space);
 /* Gives a new file of the cluster to the cluster's user. */
 void dsm_user_share(const dsm_space *space, const dsm_os_segment *file);
 

@@ -101,7 +101,7 @@ static void run(void *argument) {
   dsm_background_worker *self = argument;
   bool last;
   dsm_os_thread_prompt();
-  dsm_registry_lives(&self->cluster->space, 1);
+  dsm_registry_announce_thread(&self->cluster->space, 1);
   do {
     last = dsm_background_stopping(&self->background);
     uint32_t heard = dsm_background_listen(&self->background);
@@ -116,7 +116,7 @@ static void run(void *argument) {
     uint32_t sleep_us = last ? 0 : serve(self);
     if (sleep_us) dsm_background_sleep(&self->background, heard, sleep_us);
   } while (!last);
-  dsm_registry_rests(&self->cluster->space, 1);
+  dsm_registry_withdraw_thread(&self->cluster->space, 1);
 }
 
 dsm_background_worker *dsm_background_worker_open(dsm_cluster *cluster, int node) {

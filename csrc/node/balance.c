@@ -65,7 +65,7 @@ static dsm_status make_targets(const dsm_space *space, const uint32_t *weights, 
     dsm_route now = {.count = 0};
     bool known = !fresh && read_route(space, stripe, &now);
     for (uint32_t i = 0; i < count; i++)
-      *copies += known && !dsm_route_names(&now, lists[stripe].nodes[i]);
+      *copies += known && !dsm_route_contains(&now, lists[stripe].nodes[i]);
     dsm_store_relaxed_u64(dsm_space_target(space, stripe),
                           dsm_route_seal(lists[stripe].nodes, count, epoch, stripe));
   }

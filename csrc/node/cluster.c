@@ -40,7 +40,7 @@ static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char
   if (!dsm_headers_control_valid(control)) dsm_headers_control_restore(name, control);
   uint64_t magic = dsm_load_acquire_u64((const dsm_atomic_u64 *)(const void *)&control->magic);
   if (magic != DSM_CONTROL_MAGIC)
-    return dsm_fail(call, magic == DSM_MAKING_MAGIC ? DSM_NO_CLUSTER : DSM_CORRUPT,
+    return dsm_fail(call, magic == DSM_CREATING_MAGIC ? DSM_NO_CLUSTER : DSM_CORRUPT,
                     "the control segment has the wrong magic number", -1, -1, magic,
                     DSM_CONTROL_MAGIC);
   if (control->layout_version != DSM_LAYOUT_VERSION || control->word_bytes != sizeof(void *))
@@ -104,7 +104,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   bool alone = false;
   if (node == DSM_CLIENT) DSM_TRY(dsm_lifetime_enter(call, &alone));
   DSM_TRY(await_control(call, cluster, name));
-  dsm_user_tend(call->space); /* before any lock, which the requesting process may hold */
+  dsm_user_serve_request(call->space); /* before any lock, which the requesting process may hold */
   dsm_cluster_state state = dsm_cluster_state_read(cluster);
   if (state == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_NO_CLUSTER, "the cluster is stopping", -1, -1, 0, 0);
@@ -128,7 +128,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   uint32_t participant;
   DSM_TRY(join(call, kind, node, &participant));
   call->space->participant = participant;
-  if (node >= 0) dsm_user_tend(call->space); /* a node switches before it runs a task */
+  if (node >= 0) dsm_user_serve_request(call->space); /* a node switches before it runs a task */
   if (alone && dsm_spawner_due(call->space)) take_over_all_nodes(call);
   if (node == DSM_CLIENT) dsm_lifetime_begin(cluster, alone);
   return DSM_OK;
@@ -203,7 +203,7 @@ dsm_status dsm_cluster_fork_join(dsm_cluster *cluster, uint32_t slot, dsm_fault 
   *fault = call.fault;
   if (status != DSM_OK) return status;
   cluster->space.participant = slot;
-  dsm_user_tend(&cluster->space);
+  dsm_user_serve_request(&cluster->space);
   return DSM_OK;
 }
 

@@ -47,7 +47,7 @@ static bool has_recent_heartbeat(const dsm_space *space, const dsm_participant_s
   return now_ns < heartbeat_ns + space->config.detection.heartbeat_ms * 2000000ull;
 }
 
-void dsm_node_coordinator_hear(dsm_call *call) {
+void dsm_node_clear_suspicions(dsm_call *call) {
   const dsm_space *space = call->space;
   uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
   for (uint32_t i = 1; i <= DSM_NODES_MAX && i < high; i++) {

@@ -28,7 +28,7 @@ bool dsm_node_coordinator_serves(const dsm_space *space, const dsm_liveness *liv
 
 /* For a process that is not the coordinator: records the end of a suspicion. A node that was
  * briefly unresponsive may be the coordinator again, and it does not evaluate itself. */
-void dsm_node_coordinator_hear(dsm_call *call);
+void dsm_node_clear_suspicions(dsm_call *call);
 
 /* Records changed verdicts and kills hung nodes. */
 void dsm_node_coordinator_evaluate(dsm_call *call, const dsm_liveness *liveness,

@@ -118,7 +118,7 @@ static dsm_status create(dsm_call *call, dsm_cluster *cluster, const dsm_config_
   space->node_count = config->node_count;
   space->user = dsm_os_user();
   dsm_space_segment_name(name, space, -1);
-  status = dsm_os_segment_create(name, space->layout.control_bytes, DSM_MAKING_MAGIC, true,
+  status = dsm_os_segment_create(name, space->layout.control_bytes, DSM_CREATING_MAGIC, true,
                                  &space->control);
   if (status == DSM_EXISTS) return DSM_RETRY; /* another process is already creating it */
   DSM_TRY(store_full(call, status, DSM_PAGE_BYTES));

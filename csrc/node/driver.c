@@ -185,7 +185,7 @@ static void update_members(dsm_driver *self) {
 }
 
 /* Whether that member's next request is still waiting although it could have been decided. */
-static bool is_left_alone(const dsm_member *member, unsigned replica) {
+static bool is_request_overdue(const dsm_member *member, unsigned replica) {
   dsm_op next;
   const dsm_member_shm *words = &member->group.replicas[replica].state->member;
   return !dsm_member_is_driven(member, replica) ||
@@ -200,7 +200,7 @@ static bool is_left_alone(const dsm_member *member, unsigned replica) {
  * reachable member. */
 static bool is_responsible_for(const dsm_member *member, unsigned replica) {
   if (replica == member->replica) return true;
-  if (!is_left_alone(member, replica)) return false;
+  if (!is_request_overdue(member, replica)) return false;
   const dsm_space *space = member->space;
   return dsm_links_clean(space) ||
          !dsm_link_get(space, dsm_group_driver(space, &member->group, replica),

@@ -68,7 +68,7 @@ typedef enum dsm_fact {
 _Static_assert(DSM_FACT_REBALANCE < DSM_FACTS_MAX, "facts fit their table");
 
 typedef enum dsm_finding {
-  DSM_FINDING_UNSAID = 0,
+  DSM_FINDING_UNSPECIFIED = 0,
   DSM_FINDING_KERNEL = 1,    /* the kernel reported the exit (pidfd) */
   DSM_FINDING_HEARTBEAT = 2, /* heartbeats stopped */
   DSM_FINDING_PARENT = 3,    /* its parent killed it after a task timeout or a failed start */

@@ -71,7 +71,7 @@ static void check_segments(dsm_integrity_worker *self) {
     repair_deferred(self);
   }
   dsm_call call = dsm_call_make(space, DSM_LOCK_SLICE_MS);
-  if (intact && !stopped(self)) dsm_rebuild_dismiss(&call);
+  if (intact && !stopped(self)) dsm_rebuild_remove_temporaries(&call);
   dsm_array_watch_poll(&self->arrays, self->cluster, deep, &self->background.stop);
 }
 

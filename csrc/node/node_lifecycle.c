@@ -50,8 +50,8 @@ dsm_status dsm_node_make(dsm_call *call, unsigned node, uint32_t segment_number)
   char name[DSM_SEGMENT_NAME_BYTES];
   dsm_space_segment_name(name, space, (int)node);
   dsm_backing_prepare(call, DSM_PAGE_BYTES);
-  dsm_status status = dsm_os_segment_create(name, space->layout.node_bytes, DSM_MAKING_MAGIC, false,
-                                            &space->nodes[node]);
+  dsm_status status = dsm_os_segment_create(name, space->layout.node_bytes, DSM_CREATING_MAGIC,
+                                            false, &space->nodes[node]);
   DSM_TRY(store_full(call, status, node, DSM_PAGE_BYTES));
   dsm_user_share(space, &space->nodes[node]);
   space->segment_numbers[node] = segment_number;
@@ -80,8 +80,8 @@ static dsm_status find_free(dsm_call *call, unsigned *node, dsm_node_entry *entr
 /* Creates the id's next segment completely, and then publishes `entry`. It uses a scratch space,
  * because other threads may still access the former segment. The new one is held until the mappings
  * have followed, so that no sweep finds it unused. */
-static dsm_status bring_next(dsm_call *call, unsigned node, const dsm_node_entry *entry,
-                             bool *named) {
+static dsm_status create_next_segment(dsm_call *call, unsigned node, const dsm_node_entry *entry,
+                                      bool *named) {
   dsm_space *space = call->space;
   char name[DSM_SEGMENT_NAME_BYTES];
   *named = false;
@@ -94,8 +94,8 @@ static dsm_status bring_next(dsm_call *call, unsigned node, const dsm_node_entry
   dsm_space scratch = *space;
   scratch.nodes[node] = (dsm_os_segment){.handle = -1};
   dsm_fetch_or_acq_rel_u64(&scratch.nodes_lost, 1ull << node); /* incomplete, so not evicted from */
-  dsm_call making = dsm_call_make(&scratch, call->wait_ms);
-  dsm_status status = dsm_node_make(&making, node, entry->segment_number);
+  dsm_call scratch_call = dsm_call_make(&scratch, call->wait_ms);
+  dsm_status status = dsm_node_make(&scratch_call, node, entry->segment_number);
   DSM_CRASH_POINT("node.made");
   *named = status == DSM_OK;
   if (*named) {
@@ -104,7 +104,7 @@ static dsm_status bring_next(dsm_call *call, unsigned node, const dsm_node_entry
     status = dsm_nodes_follow(call);
     if (dsm_space_present(space, node)) dsm_nodes_copy(space, node);
   } else {
-    call->fault = making.fault;
+    call->fault = scratch_call.fault;
     if (scratch.nodes[node].base) dsm_os_segment_unlink_own(name, &scratch.nodes[node]);
   }
   dsm_os_segment_close(&scratch.nodes[node]);
@@ -120,7 +120,7 @@ static dsm_status add_locked(dsm_call *call, uint32_t weight, bool temporary, un
   dsm_store_relaxed_u64(&slot->died_ns, 0);
   dsm_store_relaxed_u32(&slot->ready, 0); /* left by a former node with this id */
   entry = (dsm_node_entry){DSM_NODE_UP, weight, entry.segment_number + 1, temporary};
-  return bring_next(call, *node, &entry, &named);
+  return create_next_segment(call, *node, &entry, &named);
 }
 
 static dsm_status check_weight(dsm_call *call, uint32_t weight) {
@@ -244,7 +244,7 @@ static dsm_status unnamed(dsm_call *call, unsigned node) {
     dsm_route route;
     DSM_TRY(dsm_stripe_take_as_mover(call, stripe, 0, &route));
     dsm_stripe_drop(call, stripe, &route);
-    if (dsm_route_names(&route, node))
+    if (dsm_route_contains(&route, node))
       return dsm_fail(call, DSM_RETRY, "a stripe is still routed to the node", (int)node, stripe,
                       route.word, 0);
   }
@@ -284,7 +284,7 @@ dsm_status dsm_node_leave(dsm_call *call, unsigned node) {
 }
 
 /* Long-lived processes keep the mapping, so return all unpinned memory to the kernel now. */
-static void give_memory_back(dsm_call *call, unsigned node) {
+static void release_memory(dsm_call *call, unsigned node) {
   const dsm_space *space = call->space;
   dsm_run run;
   for (uint64_t page = space->layout.data_page; page < space->layout.page_count;
@@ -326,7 +326,7 @@ static dsm_status remove_locked(dsm_call *call, unsigned node) {
   for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++)
     dsm_leftovers_remove(space, stripe, 1ull << node);
   if (space->nodes[node].base && space->segment_numbers[node] == entry.segment_number)
-    give_memory_back(call, node);
+    release_memory(call, node);
   /* The node is removed even if the report fails. */
   dsm_report_left(call, node, entry.segment_number);
   entry.state = DSM_NODE_FREE;
@@ -353,12 +353,12 @@ static dsm_status clear_arena(dsm_call *call, unsigned node) {
 }
 
 /* No lock is needed, because any thread that still uses the old segment has an outdated epoch. */
-void dsm_node_give_back(dsm_call *call, unsigned node, const dsm_os_segment *old) {
+void dsm_node_release_segment(dsm_call *call, unsigned node, const dsm_os_segment *old) {
   dsm_space scratch = *call->space;
   dsm_call own = dsm_call_make(&scratch, call->wait_ms);
   if (!old->base || dsm_os_segment_truncated(old)) return;
   scratch.nodes[node] = *old;
-  give_memory_back(&own, node);
+  release_memory(&own, node);
   DSM_CRASH_POINT("replace.given");
 }
 
@@ -375,7 +375,7 @@ static dsm_status replace_locked(dsm_call *call, unsigned node, dsm_os_segment *
   DSM_TRY(clear_arena(call, node));
   entry.segment_number++;
   *old = space->nodes[node];
-  dsm_status status = bring_next(call, node, &entry, &named);
+  dsm_status status = create_next_segment(call, node, &entry, &named);
   if (named) {
     dsm_store_release_u32(&lock->quarantined, 0);
     dsm_lock_repaired(lock, DSM_OK);

@@ -46,6 +46,6 @@ dsm_status dsm_node_weigh(dsm_call *call, unsigned node, uint32_t weight);
 dsm_status dsm_node_replace(dsm_call *call, unsigned node, dsm_os_segment *old);
 /* After a replacement: releases the old segment's memory, except for pinned runs. It takes about as
  * long as copying the segment, and holds no lock. */
-void dsm_node_give_back(dsm_call *call, unsigned node, const dsm_os_segment *old);
+void dsm_node_release_segment(dsm_call *call, unsigned node, const dsm_os_segment *old);
 
 #endif

@@ -31,7 +31,7 @@ static bool is_corrupt(dsm_call *call, unsigned node, bool deep) {
 }
 
 /* True if the node's process has died and its segment has not been replaced since. */
-static bool asked(const dsm_space *space, unsigned node) {
+static bool rebuild_requested(const dsm_space *space, unsigned node) {
   uint64_t dead = dsm_event_known(space, DSM_FACT_DEATH, 1 + node);
   return space->config.detection.recovery == DSM_ON_DEATH_REBUILD &&
          dead > dsm_load_relaxed_u64(&dsm_space_repair_counts(space)->scrubs[node].rebuilt) &&
@@ -49,7 +49,7 @@ dsm_loss dsm_loss_detect(dsm_call *call, unsigned node, bool deep) {
   if (is_corrupt(call, node, deep)) return DSM_LOSS_CORRUPT;
   dsm_space_segment_name(name, space, (int)node);
   if (dsm_os_segment_named(name, &space->nodes[node]) == DSM_NO_CLUSTER) return DSM_LOSS_UNNAMED;
-  return asked(space, node) ? DSM_LOSS_ASKED : DSM_LOSS_NONE;
+  return rebuild_requested(space, node) ? DSM_LOSS_REQUESTED : DSM_LOSS_NONE;
 }
 
 static bool takes_stripes(dsm_call *call, unsigned node, uint64_t lost) {
@@ -89,11 +89,11 @@ static dsm_status vacate(dsm_call *call, uint32_t stripe, unsigned node, dsm_los
   uint8_t nodes[DSM_REPLICAS_MAX + 1];
   uint32_t survivors;
   DSM_TRY(route_of(call, stripe, &route));
-  if (!dsm_route_names(&route, node)) return DSM_OK;
+  if (!dsm_route_contains(&route, node)) return DSM_OK;
   uint32_t count = choose(call, &route, lost | 1ull << node, stripe, nodes, &survivors);
   if (count == 0)
     return dsm_fail(call, DSM_STORE_FULL, "no other node is available", (int)node, stripe, 0, 0);
-  if (loss != DSM_LOSS_UNNAMED && (survivors == 0 || loss == DSM_LOSS_ASKED)) {
+  if (loss != DSM_LOSS_UNNAMED && (survivors == 0 || loss == DSM_LOSS_REQUESTED)) {
     /* Salvage what can be found there, and record the rest as lost. */
     dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
     if (dsm_stripe_repair(&own, stripe) == DSM_LOCK_TIMEOUT) return DSM_LOCK_TIMEOUT;
@@ -161,7 +161,7 @@ static dsm_status call_helper(dsm_call *call, unsigned node, uint64_t lost) {
   return dsm_nodes_follow(call);
 }
 
-void dsm_rebuild_dismiss(dsm_call *call) {
+void dsm_rebuild_remove_temporaries(dsm_call *call) {
   for (unsigned node = 0; node < DSM_NODES_MAX; node++) {
     dsm_node_entry entry;
     if (dsm_nodes_read(call, node, &entry) != DSM_OK || entry.state != DSM_NODE_UP ||
@@ -176,7 +176,7 @@ static dsm_status rebuild_and_report(dsm_call *call, unsigned node, dsm_loss los
   dsm_space *space = call->space;
   dsm_scrub_shm *record = &dsm_space_repair_counts(space)->scrubs[node];
   dsm_lock_shm *journal = &dsm_space_balance(space)->lock;
-  uint64_t segment_number = space->segment_numbers[node], began_ns = dsm_os_monotonic_ns();
+  uint64_t segment_number = space->segment_numbers[node], started_ns = dsm_os_monotonic_ns();
   uint64_t dead = dsm_event_known(space, DSM_FACT_DEATH, 1 + node);
   dsm_event done = {0};
   dsm_os_segment old;
@@ -185,7 +185,8 @@ static dsm_status rebuild_and_report(dsm_call *call, unsigned node, dsm_loss los
   report_event(call, DSM_EVENT_SEGMENT_LOST, DSM_FACT_LOST, segment_number, node, &done);
   uint64_t lost = lost_nodes(call, node, loss);
   /* Eviction makes space for the new replicas, and must not read a corrupt segment. */
-  dsm_store_relaxed_u64(&space->nodes_lost, loss == DSM_LOSS_ASKED ? lost ^ 1ull << node : lost);
+  dsm_store_relaxed_u64(&space->nodes_lost,
+                        loss == DSM_LOSS_REQUESTED ? lost ^ 1ull << node : lost);
   DSM_TRY(call_helper(call, node, lost));
   DSM_TRY(dsm_lock_take(call, journal, &must_repair));
   if (must_repair) dsm_lock_repaired(journal, DSM_OK);
@@ -195,10 +196,10 @@ static dsm_status rebuild_and_report(dsm_call *call, unsigned node, dsm_loss los
   DSM_TRY(status);
   dsm_store_release_u64(&record->rebuilt, dead);
   dsm_fetch_add_relaxed_u64(&record->rebuilds, 1);
-  done.recovery_ns = dsm_os_monotonic_ns() - began_ns;
+  done.recovery_ns = dsm_os_monotonic_ns() - started_ns;
   report_event(call, DSM_EVENT_REBUILD_DONE, DSM_FACT_REBUILD, segment_number << 1 | 1, node,
                &done);
-  dsm_node_give_back(call, node, &old);
+  dsm_node_release_segment(call, node, &old);
   return DSM_OK;
 }
 

@@ -25,7 +25,7 @@ typedef enum dsm_loss {
   DSM_LOSS_NONE,
   DSM_LOSS_UNNAMED, /* intact but unlinked, so no other process can open it */
   DSM_LOSS_CORRUPT,
-  DSM_LOSS_ASKED, /* declared lost by the recovery strategy after a death */
+  DSM_LOSS_REQUESTED, /* declared lost by the recovery strategy after a death */
 } dsm_loss;
 
 /* With `deep`, also walks the arena. Never reads a truncated segment. */
@@ -35,6 +35,6 @@ dsm_loss dsm_loss_detect(dsm_call *call, unsigned node, bool deep);
 dsm_status dsm_rebuild(dsm_call *call, unsigned node, dsm_loss loss);
 
 /* Removes the temporary nodes. Call it once no segment is lost. */
-void dsm_rebuild_dismiss(dsm_call *call);
+void dsm_rebuild_remove_temporaries(dsm_call *call);
 
 #endif

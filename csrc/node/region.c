@@ -26,7 +26,7 @@ static dsm_status find(dsm_call *call, const char *name, uint32_t name_bytes, ui
   return DSM_OK;
 }
 
-static dsm_status back(dsm_call *call, uint32_t region) {
+static dsm_status back_region(dsm_call *call, uint32_t region) {
   dsm_space *space = call->space;
   uint64_t bytes = (uint64_t)space->stripe_count * 8;
   dsm_status status = dsm_backing_acquire(call, &space->control,
@@ -49,7 +49,7 @@ static dsm_status back_decisions(dsm_call *call, uint32_t last) {
       dsm_region_is_hidden_as(call->space, last, DSM_REGION_DECISIONS) ||
       dsm_region_find_hidden(call, DSM_REGION_DECISIONS, &found) == DSM_OK)
     return DSM_OK;
-  DSM_TRY(back(call, last + 1));
+  DSM_TRY(back_region(call, last + 1));
   clear_counters(call->space, last + 1);
   *dsm_space_region(call->space, last + 1) = (dsm_region_shm){0};
   dsm_region_record_copy(call->space, last + 1);
@@ -62,7 +62,7 @@ static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32
   dsm_space *space = call->space;
   if (region >= space->layout.region_max)
     return dsm_fail(call, DSM_TOO_MANY, "regions per cluster", -1, -1, space->layout.region_max, 0);
-  DSM_TRY(back(call, region));
+  DSM_TRY(back_region(call, region));
   clear_counters(space, region);
   DSM_CRASH_POINT("region.counted");
   dsm_region_shm *record = dsm_space_region(space, region);

@@ -60,7 +60,7 @@ static void raise_high(dsm_space *space, uint32_t participant) {
   if (dsm_load_relaxed_u32(high) < participant + 1) dsm_store_release_u32(high, participant + 1);
 }
 
-static dsm_status back(dsm_call *call, const void *start, uint64_t bytes) {
+static dsm_status back_range(dsm_call *call, const void *start, uint64_t bytes) {
   const dsm_os_segment *control = &call->space->control;
   uint64_t offset = (uint64_t)((const uint8_t *)start - control->base);
   dsm_status status = dsm_backing_acquire(call, control, offset, bytes);
@@ -69,10 +69,12 @@ static dsm_status back(dsm_call *call, const void *start, uint64_t bytes) {
 
 dsm_status dsm_registry_back(dsm_call *call, uint32_t first, uint32_t count) {
   const dsm_space *space = call->space;
-  DSM_TRY(back(call, dsm_space_participant(space, first), count * sizeof(dsm_participant_shm)));
-  DSM_TRY(back(call, dsm_space_events(space)->facts[first], count * DSM_FACTS_MAX * 8));
-  DSM_TRY(back(call, dsm_space_pin(space, first, 0), count * DSM_PINS_BLOCK * 8));
-  return back(call, &dsm_space_mailboxes(space)->wakeups[first], count * sizeof(dsm_wakeup_shm));
+  DSM_TRY(
+      back_range(call, dsm_space_participant(space, first), count * sizeof(dsm_participant_shm)));
+  DSM_TRY(back_range(call, dsm_space_events(space)->facts[first], count * DSM_FACTS_MAX * 8));
+  DSM_TRY(back_range(call, dsm_space_pin(space, first, 0), count * DSM_PINS_BLOCK * 8));
+  return back_range(call, &dsm_space_mailboxes(space)->wakeups[first],
+                    count * sizeof(dsm_wakeup_shm));
 }
 
 /* Backs a slot that was never used. The first such slot also needs the records' further openers. */
@@ -80,7 +82,7 @@ static dsm_status extend(dsm_call *call, uint32_t participant) {
   uint32_t records = 0;
   if (participant == DSM_SYNC_OPENERS_INLINE) DSM_TRY(dsm_sync_count(call, &records));
   const uint8_t *openers = call->space->control.base + call->space->layout.sync_openers;
-  if (records) DSM_TRY(back(call, openers, (uint64_t)records * DSM_SYNC_MORE_OPENERS * 8));
+  if (records) DSM_TRY(back_range(call, openers, (uint64_t)records * DSM_SYNC_MORE_OPENERS * 8));
   return dsm_registry_back(call, participant, 1);
 }
 
@@ -148,7 +150,7 @@ dsm_status dsm_registry_fill(dsm_space *space, uint32_t participant) {
 }
 
 /* A node that exits while the cluster needs it has failed, even if its exit is orderly. */
-static bool deserts(dsm_call *call, const dsm_participant_shm *slot) {
+static bool exit_is_failure(dsm_call *call, const dsm_participant_shm *slot) {
   return dsm_load_relaxed_u32(&slot->kind) == DSM_PARTICIPANT_NODE &&
          dsm_load_relaxed_u32(&dsm_space_control(call->space)->state) == DSM_STATE_RUNNING &&
          !dsm_nodes_has_left(call, dsm_load_relaxed_u32(&slot->node));
@@ -164,7 +166,7 @@ dsm_status dsm_registry_leave(dsm_call *call) {
   dsm_sync_release_all_deleted(call);
   DSM_CRASH_POINT("registry.leave");
   forget_sender(call->space, self);
-  bool failed = deserts(call, slot);
+  bool failed = exit_is_failure(call, slot);
   if (failed) dsm_report_death(call, self, dsm_load_relaxed_u32(&slot->incarnation), 0);
   dsm_store_release_u32(&dsm_space_participant(call->space, self)->kind,
                         failed ? DSM_PARTICIPANT_DEAD : DSM_PARTICIPANT_FREE);
@@ -248,12 +250,12 @@ dsm_status dsm_registry_retire_dead(dsm_call *call) {
   return DSM_OK;
 }
 
-void dsm_registry_lives(const dsm_space *space, unsigned thread) {
+void dsm_registry_announce_thread(const dsm_space *space, unsigned thread) {
   dsm_participant_shm *slot = dsm_space_participant(space, space->participant);
   dsm_store_release_u32(&slot->threads[thread], dsm_os_thread_number());
 }
 
-void dsm_registry_rests(const dsm_space *space, unsigned thread) {
+void dsm_registry_withdraw_thread(const dsm_space *space, unsigned thread) {
   dsm_store_release_u32(&dsm_space_participant(space, space->participant)->threads[thread], 0);
 }
 
@@ -287,7 +289,7 @@ uint64_t dsm_node_objects(const dsm_space *space, unsigned node) {
     uint64_t word = dsm_load_relaxed_u64(dsm_space_route(space, stripe));
     /* Skip the data of an unfinished move, which does not belong to this node. */
     if (dsm_leftovers_read(space, stripe) >> node & 1 && dsm_route_decode(word, stripe, &route) &&
-        !dsm_route_names(&route, node))
+        !dsm_route_contains(&route, node))
       continue;
     const dsm_atomic_u64 *used = &dsm_space_stripe_copy(space, node, stripe)->used;
     objects += dsm_sealed_load(space, node + 1, used, &ok) / DSM_LIVE_ONE;

@@ -27,8 +27,8 @@ dsm_status dsm_registry_leave(dsm_call *call);
 /* Each of the two service threads calls the first function to declare that its exit implies the
  * process's exit, which others may then detect through it. It calls the second before a normal
  * exit. */
-void dsm_registry_lives(const dsm_space *space, unsigned thread);
-void dsm_registry_rests(const dsm_space *space, unsigned thread);
+void dsm_registry_announce_thread(const dsm_space *space, unsigned thread);
+void dsm_registry_withdraw_thread(const dsm_space *space, unsigned thread);
 
 /* True if all threads of the slot's process have exited. */
 bool dsm_registry_ended(const dsm_space *space, uint32_t participant);

@@ -69,12 +69,12 @@ static void check_peers(struct dsm_service *self, uint64_t now_ns) {
   dsm_call call = short_call(self);
   self->check_at_ns = now_ns + self->period_ns;
   dsm_header_guard_check(&self->cluster->guard, space);
-  dsm_user_tend(space);
+  dsm_user_serve_request(space);
   dsm_liveness_evaluate(self->liveness, space, now_ns);
   if (dsm_node_coordinator_evaluates(space, self->liveness))
     dsm_node_coordinator_evaluate(&call, self->liveness, &self->watch);
   else
-    dsm_node_coordinator_hear(&call);
+    dsm_node_clear_suspicions(&call);
   bool serves = dsm_node_coordinator_serves(space, self->liveness);
   dsm_background_worker_tick(self->worker, serves);
   dsm_integrity_worker_serves(self->integrity, serves);
@@ -160,7 +160,7 @@ static void run(void *argument) {
   struct dsm_service *self = argument;
   dsm_space *space = &self->cluster->space;
   dsm_os_thread_prompt();
-  dsm_registry_lives(space, 0);
+  dsm_registry_announce_thread(space, 0);
   dsm_registry_wake(space);
   do {
     uint64_t now_ns = dsm_os_monotonic_ns();
@@ -171,7 +171,7 @@ static void run(void *argument) {
     drive(self);
     signal_stop(self, dsm_cluster_stopping(self->cluster) || must_exit(self));
   } while (wait_for_input(self));
-  dsm_registry_rests(space, 0);
+  dsm_registry_withdraw_thread(space, 0);
 }
 
 static void dispose(struct dsm_service *self) {

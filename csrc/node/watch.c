@@ -112,10 +112,10 @@ static void handle_thread(dsm_watch *watch, const dsm_space *space, uint32_t tag
   uint32_t participant = (tag - THREADS_TAG) / 2, i = (tag - THREADS_TAG) % 2;
   dsm_watched *entry = &watch->participants[participant];
   const dsm_participant_shm *slot = dsm_space_participant(space, participant);
-  bool doomed = dsm_load_acquire_u32(&slot->threads[i]) == entry->numbers[i] &&
-                dsm_load_relaxed_u32(&slot->incarnation) == entry->incarnation;
+  bool exiting = dsm_load_acquire_u32(&slot->threads[i]) == entry->numbers[i] &&
+                 dsm_load_relaxed_u32(&slot->incarnation) == entry->incarnation;
   forget(watch, &entry->threads[i]);
-  if (doomed && !entry->over)
+  if (exiting && !entry->over)
     on_death(context, participant, entry->incarnation, DSM_ENDING_STARTED, noticed_ns);
 }
 

@@ -1,15 +1,15 @@
 /* Key locks: any number of advisory locks, each named by a key of one hidden region.
  *
- * A held lock records its holder. Each stripe has a place for one such record in the control
- * segment. If the place is in use or the key is too long for it, the record is an object of the
+ * A held lock records its holder. Each stripe has a slot for one such record in the control
+ * segment. If the slot is in use or the key is too long for it, the record is an object of the
  * region instead. A free lock has no record. Waiters sleep on the stripe (stripe/change_notify.h).
  *
- *   I  records are created and taken over under the stripe's lock, after a check of both the place
+ *   I  records are created and taken over under the stripe's lock, after a check of both the slot
  *      and the region. A key therefore has at most one record
- *   I  the place is filled first, and one store of its state publishes it. A takeover fills the
+ *   I  the slot is filled first, and one store of its state publishes it. A takeover fills the
  *      holder that is not in use, so a kill leaves either the old holder or the new one
- *   I  the holder frees the place with one store, without the stripe's lock
- *   I  a place with a wrong checksum is free. Its holder, if any, gets an error when it releases
+ *   I  the holder frees the slot with one store, without the stripe's lock
+ *   I  a slot with a wrong checksum is free. Its holder, if any, gets an error when it releases
  *
  *   operation             blocks                        if killed
  *   dsm_key_lock_holder   no                            leaves nothing
@@ -30,8 +30,8 @@ dsm_status dsm_key_locks_open(dsm_call *call);
 
 /* The turn that the locks of a stripe share, with their hashes as tags. Turns follow the places. */
 static inline dsm_turn_shm *dsm_key_lock_turn(const dsm_space *space, uint32_t stripe) {
-  dsm_key_lock_shm *places = (void *)(space->control.base + space->layout.key_locks);
-  return (dsm_turn_shm *)(void *)(places + space->stripe_count) + stripe;
+  dsm_key_lock_shm *slots = (void *)(space->control.base + space->layout.key_locks);
+  return (dsm_turn_shm *)(void *)(slots + space->stripe_count) + stripe;
 }
 
 /* Reads the holder. Its pid is 0 if the lock is free. */
@@ -46,11 +46,11 @@ dsm_status dsm_key_lock_take(dsm_call *call, const dsm_key *key, uint32_t replic
 dsm_status dsm_key_lock_release(dsm_call *call, const dsm_key *key, uint32_t replicas,
                                 const dsm_key_holder_shm *self);
 
-/* Spins for a few microseconds. True if the stripe's place was freed meanwhile. */
+/* Spins for a few microseconds. True if the stripe's slot was freed meanwhile. */
 bool dsm_key_lock_spin(const dsm_space *space, const dsm_key *key);
 
-/* Reads the key in a stripe's place into `bytes`, which has DSM_KEY_LOCK_KEY_BYTES. False if the
- * place is free. */
+/* Reads the key in a stripe's slot into `bytes`, which has DSM_KEY_LOCK_KEY_BYTES. False if the
+ * slot is free. */
 bool dsm_key_lock_placed(const dsm_space *space, uint16_t region, uint32_t stripe, uint8_t *bytes,
                          dsm_key *out);
 

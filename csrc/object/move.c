@@ -57,16 +57,16 @@ static dsm_status choose_source(dsm_call *call, dsm_move *self, const dsm_route 
 }
 
 static bool lacks_any(const dsm_move *self, const dsm_route *route) {
-  for (uint32_t place = 0; place < self->count; place++)
-    if (dsm__move_lacks(self, route, place)) return true;
+  for (uint32_t position = 0; position < self->count; position++)
+    if (dsm__move_lacks(self, route, position)) return true;
   return false;
 }
 
 static dsm_status check_wanted(dsm_call *call, const dsm_move *self, const dsm_route *route) {
-  for (uint32_t place = 0; place < self->count; place++) {
-    unsigned node = self->nodes[place];
+  for (uint32_t position = 0; position < self->count; position++) {
+    unsigned node = self->nodes[position];
     dsm_node_entry entry;
-    if (dsm_route_names(route, node)) continue;
+    if (dsm_route_contains(route, node)) continue;
     DSM_TRY(dsm_nodes_read(call, node, &entry));
     if (entry.state != DSM_NODE_UP || !dsm_space_present(call->space, node) ||
         self->lost >> node & 1)
@@ -96,8 +96,8 @@ static dsm_status raise_generations(dsm_call *call, const dsm_move *self, const 
   uint64_t gen;
   DSM_TRY(highest(call, self, route, &gen));
   dsm_log log = dsm_stripe_log(call, self->stripe);
-  for (uint32_t place = 0; place < self->count; place++) {
-    unsigned node = self->nodes[place];
+  for (uint32_t position = 0; position < self->count; position++) {
+    unsigned node = self->nodes[position];
     const dsm_atomic_u64 *word = &dsm_space_stripe_copy(call->space, node, self->stripe)->gen;
     if (dsm_log_read_sealed(&log, node + 1, word) < gen)
       dsm_log_once_sealed(&log, node + 1, word, gen);
@@ -147,13 +147,13 @@ static dsm_status publish(dsm_call *call, dsm_move *self, const dsm_route *route
   uint64_t surplus = 0, exact = 0;
   for (uint32_t i = 0; i < route->count; i++) {
     unsigned node = route->nodes[i];
-    uint32_t place = 0;
-    while (place < self->count && self->nodes[place] != node) place++;
-    bool less = place == self->count || place > i;
+    uint32_t position = 0;
+    while (position < self->count && self->nodes[position] != node) position++;
+    bool less = position == self->count || position > i;
     if (less && !(self->lost >> node & 1)) surplus |= 1ull << node;
   }
-  for (uint32_t place = 0; place < self->count; place++)
-    if (dsm__move_lacks(self, route, place)) exact |= 1ull << self->nodes[place];
+  for (uint32_t position = 0; position < self->count; position++)
+    if (dsm__move_lacks(self, route, position)) exact |= 1ull << self->nodes[position];
   for (uint64_t left = exact; left; left &= left - 1)
     DSM_TRY(dsm_stripe_release_reserved(call, self->stripe, (unsigned)__builtin_ctzll(left)));
   DSM_TRY(raise_generations(call, self, route));
@@ -169,7 +169,7 @@ static dsm_status source_moved(dsm_call *call, const dsm_move *self, bool *moved
   uint64_t gen;
   DSM_TRY(dsm_stripe_gen(call, self->source, self->stripe, &gen));
   *moved =
-      gen != self->began_gen ||
+      gen != self->start_gen ||
       dsm_load_relaxed_u32(&dsm_space_lock(call->space, self->stripe)->repairs) != self->repairs;
   return DSM_OK;
 }
@@ -179,9 +179,9 @@ static dsm_status source_moved(dsm_call *call, const dsm_move *self, bool *moved
 static dsm_status fill(dsm_call *call, dsm_move *self, const dsm_route *route, bool *ready) {
   bool complete = true, moved = true;
   *ready = false;
-  for (uint32_t place = 0; place < self->count; place++)
-    if (dsm__move_lacks(self, route, place))
-      dsm_leftovers_add(call->space, self->stripe, 1ull << self->nodes[place]);
+  for (uint32_t position = 0; position < self->count; position++)
+    if (dsm__move_lacks(self, route, position))
+      dsm_leftovers_add(call->space, self->stripe, 1ull << self->nodes[position]);
   if (self->attempts >= ATTEMPTS_MAX) {
     self->step_bytes = UINT64_MAX;
     self->step_objects = UINT32_MAX / 64;
@@ -197,8 +197,9 @@ static dsm_status fill(dsm_call *call, dsm_move *self, const dsm_route *route, b
     if (!complete) return DSM_OK;
   }
   DSM_TRY(dsm__move_confirm(call, self));
-  for (uint32_t place = 0; place < self->count && complete; place++)
-    if (dsm__move_lacks(self, route, place)) DSM_TRY(dsm__move_prune(call, self, place, &complete));
+  for (uint32_t position = 0; position < self->count && complete; position++)
+    if (dsm__move_lacks(self, route, position))
+      DSM_TRY(dsm__move_prune(call, self, position, &complete));
   *ready = complete;
   return DSM_OK;
 }
@@ -213,7 +214,7 @@ static dsm_status untidy(dsm_call *call, const dsm_move *self, const dsm_route *
     unsigned node = (unsigned)__builtin_ctzll(left);
     dsm_node_entry entry;
     DSM_TRY(dsm_nodes_read(call, node, &entry));
-    if (entry.state != DSM_NODE_UP && !dsm_route_names(route, node)) *nodes &= ~(1ull << node);
+    if (entry.state != DSM_NODE_UP && !dsm_route_contains(route, node)) *nodes &= ~(1ull << node);
   }
   return DSM_OK;
 }
@@ -226,7 +227,7 @@ static dsm_status tidy(dsm_call *call, dsm_move *self, const dsm_route *route, b
   unsigned node = (unsigned)__builtin_ctzll(nodes);
   bool complete;
   DSM_TRY(dsm_stripe_release_reserved(call, self->stripe, node));
-  DSM_TRY(dsm__move_erase(call, self, node, dsm_route_place(route, node), &complete));
+  DSM_TRY(dsm__move_erase(call, self, node, dsm_route_position(route, node), &complete));
   if (!complete) return DSM_OK;
   dsm_leftovers_remove(call->space, self->stripe, 1ull << node);
   *done = (nodes & (nodes - 1)) == 0;

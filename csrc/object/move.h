@@ -41,7 +41,7 @@ typedef struct dsm_move {
   bool passing;
   uint32_t cursor, repairs, attempts;
   unsigned source;
-  uint64_t table_word, began_gen;
+  uint64_t table_word, start_gen;
   uint64_t clean_gen; /* objects up to this version have been compared */
   uint64_t wanted[DSM_REPLICAS_MAX];
   uint64_t seen; /* keys seen at the source; a mismatch with its count means corruption */
@@ -72,11 +72,11 @@ dsm_status dsm__move_pass(dsm_call *call, dsm_move *self, const dsm_route *route
 dsm_status dsm__move_confirm(dsm_call *call, const dsm_move *self);
 /* Erases keys that the source lacks from position `place` of the new route. Sets *complete when no
  * such key is left. */
-dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t place, bool *complete);
+dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t position, bool *complete);
 /* Erases the objects that a node holds beyond its route position, or all if it has no position. */
-dsm_status dsm__move_erase(dsm_call *call, dsm_move *self, unsigned node, uint32_t place,
+dsm_status dsm__move_erase(dsm_call *call, dsm_move *self, unsigned node, uint32_t position,
                            bool *complete);
 /* True if position `place` of the new route still lacks objects that it needs. */
-bool dsm__move_lacks(const dsm_move *self, const dsm_route *route, uint32_t place);
+bool dsm__move_lacks(const dsm_move *self, const dsm_route *route, uint32_t position);
 
 #endif

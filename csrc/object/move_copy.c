@@ -13,9 +13,9 @@ uint32_t dsm__move_copies(const dsm_space *space, uint16_t region, uint32_t coun
   return copies >= 1 && copies < count ? copies : count;
 }
 
-bool dsm__move_lacks(const dsm_move *self, const dsm_route *route, uint32_t place) {
-  unsigned node = self->nodes[place];
-  return node != self->source && dsm_route_place(route, node) > place;
+bool dsm__move_lacks(const dsm_move *self, const dsm_route *route, uint32_t position) {
+  unsigned node = self->nodes[position];
+  return node != self->source && dsm_route_position(route, node) > position;
 }
 
 /* Discards a corrupt stripe copy outside the route. It becomes empty, and a check later reclaims
@@ -70,7 +70,7 @@ static dsm_status ensure(dsm_call *call, dsm_move *self, const dsm_route *route,
       found.header.shape == header->shape && found.header.binding == header->binding)
     return DSM_OK;
   if (status == DSM_OK) status = copy_object(call, self, route, target, slot, key);
-  if (status != DSM_CORRUPT || call->fault.node != (int)target || dsm_route_names(route, target))
+  if (status != DSM_CORRUPT || call->fault.node != (int)target || dsm_route_contains(route, target))
     return status;
   give_up(call, self->stripe, target);
   self->passing = false;
@@ -83,11 +83,11 @@ static dsm_status visit(dsm_call *call, dsm_move *self, const dsm_route *route, 
   dsm_key key;
   DSM_TRY(dsm_slot_object(call, self->source, self->stripe, slot, &header, &key));
   uint32_t copies = dsm__move_copies(call->space, header.region, self->count);
-  for (uint32_t place = 0; place < copies; place++) {
-    if (!dsm__move_lacks(self, route, place)) continue;
-    self->wanted[place]++;
+  for (uint32_t position = 0; position < copies; position++) {
+    if (!dsm__move_lacks(self, route, position)) continue;
+    self->wanted[position]++;
     if (header.version > self->clean_gen)
-      DSM_TRY(ensure(call, self, route, self->nodes[place], slot, &key, &header));
+      DSM_TRY(ensure(call, self, route, self->nodes[position], slot, &key, &header));
   }
   return DSM_OK;
 }
@@ -102,7 +102,7 @@ static dsm_status start_pass(dsm_call *call, dsm_move *self) {
   if (self->passing && !repaired && word == self->table_word) return DSM_OK;
   if (repaired) self->clean_gen = 0;
   if (repaired || !self->passing)
-    DSM_TRY(dsm_stripe_gen(call, self->source, self->stripe, &self->began_gen));
+    DSM_TRY(dsm_stripe_gen(call, self->source, self->stripe, &self->start_gen));
   self->passing = true;
   self->repairs = repairs;
   self->table_word = word;
@@ -134,7 +134,7 @@ dsm_status dsm__move_pass(dsm_call *call, dsm_move *self, const dsm_route *route
     if (!self->passing) return DSM_OK; /* a target was discarded, so restart */
   }
   self->passing = false;
-  self->clean_gen = self->began_gen;
+  self->clean_gen = self->start_gen;
   *complete = true;
   return DSM_OK;
 }
@@ -154,15 +154,15 @@ dsm_status dsm__move_confirm(dsm_call *call, const dsm_move *self) {
                   (int)self->source, self->stripe, live, self->seen);
 }
 
-dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t place, bool *complete) {
-  unsigned node = self->nodes[place];
+dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t position, bool *complete) {
+  unsigned node = self->nodes[position];
   uint64_t live;
   uint32_t erased = 0;
   dsm_table table;
   *complete = false;
   DSM_TRY(live_at(call, node, self->stripe, &live));
   DSM_TRY(dsm_table_read(call, node, self->stripe, &table));
-  for (uint32_t i = 0; live != self->wanted[place] && table.slots && i < table.capacity; i++) {
+  for (uint32_t i = 0; live != self->wanted[position] && table.slots && i < table.capacity; i++) {
     uint64_t slot = dsm_load_relaxed_u64(&table.slots[i]);
     if (slot <= DSM_SLOT_TOMBSTONE) continue;
     dsm_header header;
@@ -170,19 +170,20 @@ dsm_status dsm__move_prune(dsm_call *call, dsm_move *self, uint32_t place, bool 
     dsm_found found;
     DSM_TRY(dsm_slot_object(call, node, self->stripe, slot, &header, &key));
     DSM_TRY(dsm_table_find(call, self->source, self->stripe, &key, &found));
-    if (found.offset && place < dsm__move_copies(call->space, header.region, self->count)) continue;
+    if (found.offset && position < dsm__move_copies(call->space, header.region, self->count))
+      continue;
     if (erased++ == self->step_objects) return DSM_OK;
     DSM_TRY(dsm_erase(call, self->stripe, node, &key));
     DSM_CRASH_POINT("move.pruned");
     live--;
   }
   *complete = true;
-  if (live == self->wanted[place]) return DSM_OK;
+  if (live == self->wanted[position]) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "the target of a move has an unexpected number of keys",
-                  (int)node, self->stripe, live, self->wanted[place]);
+                  (int)node, self->stripe, live, self->wanted[position]);
 }
 
-static dsm_status erase_slots(dsm_call *call, dsm_move *self, unsigned node, uint32_t place,
+static dsm_status erase_slots(dsm_call *call, dsm_move *self, unsigned node, uint32_t position,
                               bool *complete) {
   dsm_table table;
   uint32_t erased = 0;
@@ -193,7 +194,7 @@ static dsm_status erase_slots(dsm_call *call, dsm_move *self, unsigned node, uin
     dsm_header header;
     dsm_key key;
     DSM_TRY(dsm_slot_object(call, node, self->stripe, slot, &header, &key));
-    if (place < dsm__move_copies(call->space, header.region, self->count)) continue;
+    if (position < dsm__move_copies(call->space, header.region, self->count)) continue;
     if (erased++ == self->step_objects) return DSM_OK;
     DSM_TRY(dsm_erase(call, self->stripe, node, &key));
     DSM_CRASH_POINT("move.erased");
@@ -204,11 +205,11 @@ static dsm_status erase_slots(dsm_call *call, dsm_move *self, unsigned node, uin
   return dsm_stripe_tidy(call, self->stripe, node);
 }
 
-dsm_status dsm__move_erase(dsm_call *call, dsm_move *self, unsigned node, uint32_t place,
+dsm_status dsm__move_erase(dsm_call *call, dsm_move *self, unsigned node, uint32_t position,
                            bool *complete) {
   *complete = false;
-  dsm_status status = erase_slots(call, self, node, place, complete);
-  if (status != DSM_CORRUPT || place < self->count) return status;
+  dsm_status status = erase_slots(call, self, node, position, complete);
+  if (status != DSM_CORRUPT || position < self->count) return status;
   give_up(call, self->stripe, node);
   *complete = true;
   return DSM_OK;

@@ -14,10 +14,10 @@
 
 /* The region's replica count. *sure is false if its record is unreadable and this is a guess. */
 static uint32_t copies_of(const dsm_space *space, const dsm_key *key, uint32_t route_count,
-                          bool *sure) {
+                          bool *certain) {
   const dsm_region_shm *record = dsm_region_record(space, key->region);
-  *sure = record != NULL;
-  uint32_t copies = *sure ? record->replicas : route_count;
+  *certain = record != NULL;
+  uint32_t copies = *certain ? record->replicas : route_count;
   return copies < route_count ? copies : route_count;
 }
 
@@ -56,10 +56,10 @@ static dsm_status read_absent(const dsm_call *call, const dsm_read *read) {
  * was seen elsewhere. */
 static dsm_status read_backups(dsm_call *call, const dsm_key *key, dsm_read *out) {
   dsm_route route;
-  bool sure, absent = false;
+  bool certain, absent = false;
   dsm_repair_request(call->space, out->stripe);
   DSM_TRY(dsm_route_read(call, out->stripe, &route));
-  uint32_t copies = copies_of(call->space, key, route.count, &sure);
+  uint32_t copies = copies_of(call->space, key, route.count, &certain);
   for (uint32_t i = 0; i < copies; i++) {
     if (out->tried >> i & 1) continue;
     dsm_status status = lookup_with_retries(call, key, i, out);
@@ -68,7 +68,7 @@ static dsm_status read_backups(dsm_call *call, const dsm_key *key, dsm_read *out
       out->tried |= SEEN;
       return DSM_OK;
     }
-    absent |= status == DSM_NOT_FOUND && sure;
+    absent |= status == DSM_NOT_FOUND && certain;
     out->tried |= 1u << i;
   }
   if (!absent || out->tried & SEEN) return lost(call, out, "no replica of the object is valid");
@@ -90,10 +90,10 @@ static dsm_status handle_corruption(dsm_call *call, const dsm_key *key, dsm_read
  * generation. */
 static bool backup_has(dsm_call *call, const dsm_key *key, const dsm_read *primary) {
   const dsm_space *space = call->space;
-  bool ok, sure;
+  bool ok, certain;
   uint64_t gen = dsm_unseal(primary->gen_word,
                             dsm_space_locator(space, primary->node + 1, &primary->copy->gen), &ok);
-  uint32_t copies = copies_of(space, key, space->replicas, &sure);
+  uint32_t copies = copies_of(space, key, space->replicas, &certain);
   for (uint32_t i = 1; i < copies; i++) {
     dsm_read backup = *primary;
     dsm_call own = dsm_call_make(call->space, 0);
@@ -105,8 +105,8 @@ static bool backup_has(dsm_call *call, const dsm_key *key, const dsm_read *prima
 
 /* With a single replica, only the slots on the probe path can confirm a miss. */
 static bool way_is_odd(dsm_call *call, const dsm_key *key, const dsm_read *read) {
-  bool sure;
-  uint32_t copies = copies_of(call->space, key, call->space->replicas, &sure);
+  bool certain;
+  uint32_t copies = copies_of(call->space, key, call->space->replicas, &certain);
   if (copies > 1 || call->space->replicas == 1) return false;
   dsm_read again = *read;
   dsm_call own = dsm_call_make(call->space, 0);
@@ -117,7 +117,7 @@ static dsm_status doubt_miss(dsm_call *call, const dsm_key *key, dsm_read *out) 
   uint32_t pending = dsm_load_acquire_u32(&dsm_space_lock(call->space, out->stripe)->pending);
   if (DSM_UNLIKELY(pending & DSM_PENDING_CORRUPTION) && !(out->tried & DSM_READ_REPAIRED)) {
     /* The next lock holder repairs the stripe. Wait for a repair that is already running. */
-    bool sure, alone = copies_of(call->space, key, call->space->replicas, &sure) == 1;
+    bool certain, alone = copies_of(call->space, key, call->space->replicas, &certain) == 1;
     dsm_call own = dsm_call_make(call->space, alone ? TIMEOUT_MS : DSM_LOCK_SLICE_MS);
     out->tried |= DSM_READ_REPAIRED | 1; /* never trust a miss in a half-repaired table */
     if (dsm_stripe_repair(&own, out->stripe) == DSM_OK) return DSM_RETRY;

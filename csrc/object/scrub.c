@@ -76,7 +76,7 @@ uint64_t dsm_scrub_stripe(dsm_call *call, unsigned node, uint32_t stripe, dsm_sc
   *corrupt = false;
   dsm_nodes_catch_up(call);
   uint64_t word = dsm_load_acquire_u64(dsm_space_route(call->space, stripe));
-  if (!dsm_route_unseal(call->space, word, stripe, &route) || !dsm_route_names(&route, node))
+  if (!dsm_route_unseal(call->space, word, stripe, &route) || !dsm_route_contains(&route, node))
     return bytes;
   *corrupt = parts & DSM_SCRUB_VALUES && values_corrupt(call, node, stripe, &bytes);
   word = dsm_load_acquire_u64(&dsm_space_stripe_copy(call->space, node, stripe)->table);

@@ -158,8 +158,9 @@ dsm_status dsm_add(dsm_call *call, const dsm_key *key, int64_t difference, uint3
   DSM_RETURN_EVICTING(call, try_add(call, key, difference, replicas, result, version));
 }
 
-static inline dsm_status try_put_back(dsm_call *call, const dsm_key *key, const dsm_value *value,
-                                      uint64_t version, uint32_t replicas, bool *stored) {
+static inline dsm_status try_put_restored(dsm_call *call, const dsm_key *key,
+                                          const dsm_value *value, uint64_t version,
+                                          uint32_t replicas, bool *stored) {
   dsm_putting self;
   *stored = false;
   DSM_TRY(begin_put(&self, call, key, value, replicas));
@@ -170,9 +171,9 @@ static inline dsm_status try_put_back(dsm_call *call, const dsm_key *key, const 
   return end(&self.change, status);
 }
 
-dsm_status dsm_put_back(dsm_call *call, const dsm_key *key, const dsm_value *value,
-                        uint64_t version, uint32_t replicas, bool *stored) {
-  DSM_RETURN_EVICTING(call, try_put_back(call, key, value, version, replicas, stored));
+dsm_status dsm_put_restored(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                            uint64_t version, uint32_t replicas, bool *stored) {
+  DSM_RETURN_EVICTING(call, try_put_restored(call, key, value, version, replicas, stored));
 }
 
 /* Checks whether the key is lost, so that an older value may be put. */

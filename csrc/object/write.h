@@ -37,8 +37,8 @@ dsm_status dsm_add(dsm_call *call, const dsm_key *key, int64_t difference, uint3
 
 /* For restoring a checkpoint: puts the object with its original version if the key is absent, and
  * sets *stored accordingly. The stripe's generation advances past that version. */
-dsm_status dsm_put_back(dsm_call *call, const dsm_key *key, const dsm_value *value,
-                        uint64_t version, uint32_t replicas, bool *stored);
+dsm_status dsm_put_restored(dsm_call *call, const dsm_key *key, const dsm_value *value,
+                            uint64_t version, uint32_t replicas, bool *stored);
 
 /* Replaces a lost object with an older value under a new version, and sets *stored accordingly. The
  * key must be marked as lost, or be absent while the stripe has unknown lost keys. In the second

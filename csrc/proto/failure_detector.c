@@ -129,20 +129,20 @@ double dsm_detector_phi(const dsm_detector *detector, const dsm_local_health *he
 }
 
 bool dsm_detector_check(dsm_detector *detector, const dsm_local_health *health, uint64_t now_us) {
-  bool suspicious, hopeless;
+  bool suspicious, presumed_dead;
   if (detector->options.accrual) {
     double phi = dsm_detector_phi(detector, health, now_us);
     suspicious = phi >= detector->options.phi_suspected;
-    hopeless = phi >= detector->options.phi_dead;
+    presumed_dead = phi >= detector->options.phi_dead;
   } else {
     uint64_t interval_us = dsm_local_health_stretch_us(health, detector->options.interval_us);
     uint64_t missed = silence_us(detector, now_us) / interval_us;
     suspicious = missed >= detector->options.missed_suspected;
-    hopeless = missed >= detector->options.missed_dead;
+    presumed_dead = missed >= detector->options.missed_dead;
   }
   dsm_peer_state before = detector->state;
   if (before == DSM_PEER_ALIVE && suspicious) detector->state = DSM_PEER_SUSPECTED;
-  if (before == DSM_PEER_SUSPECTED && hopeless) detector->state = DSM_PEER_DEAD;
+  if (before == DSM_PEER_SUSPECTED && presumed_dead) detector->state = DSM_PEER_DEAD;
   /* Improved health or a forgiven stall can clear a suspicion. */
   if (before == DSM_PEER_SUSPECTED && !suspicious) detector->state = DSM_PEER_ALIVE;
   return detector->state != before;

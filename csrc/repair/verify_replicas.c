@@ -128,7 +128,7 @@ bool dsm_verify_leftovers(dsm_verify *verify) {
   const dsm_space *space = verify->call->space;
   bool sound = true;
   for (unsigned node = 0; node < space->node_count; node++) {
-    if (!dsm_space_present(space, node) || dsm_route_names(&verify->route, node) ||
+    if (!dsm_space_present(space, node) || dsm_route_contains(&verify->route, node) ||
         !leftover_corrupt(verify, node) || verify_leftover(verify, node))
       continue;
     if (verify->repair) dsm_repair_leftover(verify, node);

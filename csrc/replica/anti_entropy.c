@@ -51,9 +51,9 @@ static dsm_status rejoin_logs(dsm_call *call, const dsm_group *group,
                               const dsm_reconcile_run *run) {
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t position;
-    if (log == run->target || run->source_logs.positions[log] == DSM_PLACE_LOST) continue;
+    if (log == run->target || run->source_logs.positions[log] == DSM_POSITION_LOST) continue;
     DSM_TRY(dsm_replica_position(call, group, run->target, log, &position));
-    if (position == DSM_PLACE_LOST ||
+    if (position == DSM_POSITION_LOST ||
         (dsm_replica_resyncing(&group->replicas[run->target], log) && !covers_gap(group, run, log)))
       rejoin_log(call->space, group, run, log);
   }
@@ -67,7 +67,7 @@ static dsm_status advance_logs(dsm_call *call, const dsm_group *group,
   dsm_digest_shm *digest = target->digest;
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t position;
-    if (log == run->target || run->source_logs.positions[log] == DSM_PLACE_LOST) continue;
+    if (log == run->target || run->source_logs.positions[log] == DSM_POSITION_LOST) continue;
     if (dsm_replica_resyncing(target, log)) {
       if (!covers_gap(group, run, log)) continue;
       uint64_t followed = dsm_load_relaxed_u64(&digest->followed[log]);
@@ -149,7 +149,7 @@ static dsm_status compare(dsm_call *call, const dsm_group *group, dsm_reconcile_
   dsm_follow lap = one_lap(group);
   lap.may_wait = false;
   DSM_TRY(dsm_replica_follow(call, group, run->target, &lap));
-  DSM_TRY(dsm_replica_source_places(call, group, run->source, &run->source_logs));
+  DSM_TRY(dsm_replica_source_positions(call, group, run->source, &run->source_logs));
   if (!dsm_replica_is_usable(call->space, source)) return DSM_OK;
   if (group->level != DSM_LEVEL_EVENTUAL &&
       !dsm_replica_covers(group, run->target, run->source_logs.stamps))
@@ -231,7 +231,7 @@ bool dsm_reconcile_start_resync(dsm_call *call, const dsm_group *group, unsigned
     uint64_t position;
     int source;
     if (log == replica || dsm_replica_position(call, group, replica, log, &position) != DSM_OK ||
-        (position != DSM_PLACE_LOST && !dsm_replica_resyncing(target, log)))
+        (position != DSM_POSITION_LOST && !dsm_replica_resyncing(target, log)))
       continue;
     if (!force && is_claimed(target)) return false;
     if (dsm_join_find_source(call, group, replica, log, &source) != DSM_OK || source < 0) continue;

@@ -35,10 +35,10 @@ typedef struct dsm_reconcile_run {
   dsm_reconcile_phase phase;
   bool is_round, recompute;
   unsigned source, target;
-  uint32_t links_cut;     /* pulls of the round that were skipped because of cut links */
-  uint64_t compared_ns;   /* when the digests were compared */
-  uint64_t due_ns;        /* after DSM_RETRY: when to step again; UINT64_MAX if that is unknown */
-  dsm_places source_logs; /* the source's log positions */
+  uint32_t links_cut;   /* pulls of the round that were skipped because of cut links */
+  uint64_t compared_ns; /* when the digests were compared */
+  uint64_t due_ns;      /* after DSM_RETRY: when to step again; UINT64_MAX if that is unknown */
+  dsm_log_positions source_logs; /* the source's log positions */
   dsm_difference difference;
 } dsm_reconcile_run;
 

@@ -19,14 +19,14 @@
 
 /* Finds the position that all replicas that still follow the log have reached. */
 dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
-                             uint64_t *position, unsigned *who) {
+                             uint64_t *position, unsigned *slowest_replica) {
   *position = tail;
   for (unsigned replica = 0; replica < group->replica_count; replica++) {
     uint64_t at;
     DSM_TRY(dsm_replica_position(call, group, replica, log, &at));
-    if (at == DSM_PLACE_LOST || at >= *position) continue;
+    if (at == DSM_POSITION_LOST || at >= *position) continue;
     *position = at;
-    *who = replica;
+    *slowest_replica = replica;
   }
   return DSM_OK;
 }
@@ -37,9 +37,9 @@ dsm_status dsm_oplog_has_space(dsm_call *call, const dsm_group *group, unsigned 
                                uint64_t tail) {
   dsm_atomic_u64 *known = &group->logs[log].sync.record->far_words[DSM_SYNC_REPLICA_APPLIED];
   uint64_t position;
-  unsigned who;
+  unsigned slowest_replica;
   if (DSM_LIKELY(tail - dsm_load_relaxed_u64(known) < DSM_OPLOG_SLOTS)) return DSM_OK;
-  DSM_TRY(dsm_oplog_slowest(call, group, log, tail, &position, &who));
+  DSM_TRY(dsm_oplog_slowest(call, group, log, tail, &position, &slowest_replica));
   dsm_store_relaxed_u64(known, position);
   return tail - position < DSM_OPLOG_SLOTS ? DSM_OK : DSM_RETRY;
 }
@@ -47,22 +47,22 @@ dsm_status dsm_oplog_has_space(dsm_call *call, const dsm_group *group, unsigned 
 /* Estimates the memory that all replicas need for the records that one of them has not applied.
  * *unapplied is the part of it that is not allocated yet. */
 static uint64_t backlog_bytes(dsm_call *call, const dsm_group *group, uint64_t *unapplied) {
-  uint64_t bytes = 0, tail, position, places[DSM_GROUP_SIZE_MAX];
-  unsigned who;
+  uint64_t bytes = 0, tail, position, positions[DSM_GROUP_SIZE_MAX];
+  unsigned slowest_replica;
   *unapplied = 0;
   for (unsigned log = 0; log < group->log_count; log++) {
     if (dsm_oplog_tail(call, &group->logs[log], &tail) != DSM_OK ||
-        dsm_oplog_slowest(call, group, log, tail, &position, &who) != DSM_OK)
+        dsm_oplog_slowest(call, group, log, tail, &position, &slowest_replica) != DSM_OK)
       continue;
     for (unsigned replica = 0; replica < group->replica_count; replica++)
-      if (dsm_replica_position(call, group, replica, log, &places[replica]) != DSM_OK)
-        places[replica] = DSM_PLACE_LOST;
+      if (dsm_replica_position(call, group, replica, log, &positions[replica]) != DSM_OK)
+        positions[replica] = DSM_POSITION_LOST;
     for (; position < tail && tail - position <= DSM_OPLOG_SLOTS; position++) {
       uint64_t payload = dsm_load_relaxed_u64(&dsm_oplog_slot(group, log, position)->payload);
       uint64_t each = MERGED_BYTES + (payload ? dsm_payload_bytes(call, group, payload) : 0);
       bytes += each;
       for (unsigned replica = 0; replica < group->replica_count; replica++)
-        if (places[replica] <= position) *unapplied += each * group->replication_factor;
+        if (positions[replica] <= position) *unapplied += each * group->replication_factor;
     }
   }
   return bytes * group->replica_count * group->replication_factor;

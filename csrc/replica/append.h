@@ -10,7 +10,7 @@
 
 /* Finds the slowest replica that still follows the log, and its position. */
 dsm_status dsm_oplog_slowest(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail,
-                             uint64_t *position, unsigned *who);
+                             uint64_t *position, unsigned *slowest_replica);
 /* DSM_RETRY if the log is full. */
 dsm_status dsm_oplog_has_space(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail);
 /* Checks that the record can become an object in every replica. All nodes must have memory for it

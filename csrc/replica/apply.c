@@ -25,12 +25,13 @@ dsm_status dsm_replica_position(dsm_call *call, const dsm_group *group, unsigned
 }
 
 /* The order matters. The timestamp may belong to a later position, but never to an earlier one. */
-dsm_status dsm_replica_source_places(dsm_call *call, const dsm_group *group, unsigned replica,
-                                     dsm_places *out) {
+dsm_status dsm_replica_source_positions(dsm_call *call, const dsm_group *group, unsigned replica,
+                                        dsm_log_positions *out) {
   for (unsigned log = 0; log < group->log_count; log++) {
     DSM_TRY(dsm_replica_position(call, group, replica, log, &out->positions[log]));
     dsm_fence_acquire();
-    if (dsm_replica_resyncing(&group->replicas[replica], log)) out->positions[log] = DSM_PLACE_LOST;
+    if (dsm_replica_resyncing(&group->replicas[replica], log))
+      out->positions[log] = DSM_POSITION_LOST;
     out->stamps[log] = dsm_replica_applied(&group->replicas[replica], log);
   }
   return DSM_OK;
@@ -40,7 +41,7 @@ bool dsm_replica_is_furthest(dsm_call *call, const dsm_group *group, unsigned lo
                              uint64_t position) {
   for (unsigned replica = 0; replica < group->replica_count; replica++) {
     uint64_t at;
-    if (dsm_replica_position(call, group, replica, log, &at) == DSM_OK && at != DSM_PLACE_LOST &&
+    if (dsm_replica_position(call, group, replica, log, &at) == DSM_OK && at != DSM_POSITION_LOST &&
         at > position)
       return false;
   }
@@ -66,7 +67,7 @@ void dsm_replica_move(const dsm_space *space, const dsm_group *group, unsigned r
 
 void dsm_replica_lose(const dsm_space *space, const dsm_group *group, unsigned replica,
                       unsigned log) {
-  dsm_sync_set(space, &group->replicas[replica].state->applied[log].position, DSM_PLACE_LOST);
+  dsm_sync_set(space, &group->replicas[replica].state->applied[log].position, DSM_POSITION_LOST);
 }
 
 const dsm_present *dsm_replica_unless_forgotten(const dsm_group *group, const dsm_present *object) {
@@ -210,7 +211,7 @@ static void drop_payload(dsm_call *call, const dsm_group *group, const dsm_op *r
     uint64_t position;
     if (dsm_replica_applied(&group->replicas[replica], record->log) < record->stamp &&
         (dsm_replica_position(call, group, replica, record->log, &position) != DSM_OK ||
-         position != DSM_PLACE_LOST))
+         position != DSM_POSITION_LOST))
       return;
   }
   dsm_payload_drop(call, group, record->payload);
@@ -262,7 +263,7 @@ static bool passes(dsm_call *call, const dsm_group *group, unsigned replica, con
   unsigned from = origin(space, group, record->log), to = dsm_group_node(space, group, replica);
   uint64_t bytes = sizeof record->copy;
   if (record->flags & DSM_OP_ELSEWHERE) bytes += dsm_payload_bytes(call, group, record->payload);
-  return dsm_link_carried(space, from, to, record->written_ns, record->stamp, bytes, due_ns);
+  return dsm_link_transmitted(space, from, to, record->written_ns, record->stamp, bytes, due_ns);
 }
 
 /* How far the replica may follow. A consensus member learns the order through messages, so behind a
@@ -348,11 +349,11 @@ static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned re
   uint64_t position, tail;
   DSM_TRY(end_of(call, group, replica, log, self, &tail));
   DSM_TRY(dsm_replica_position(call, group, replica, log, &position));
-  for (; position < tail || position == DSM_PLACE_LOST; position++) {
+  for (; position < tail || position == DSM_POSITION_LOST; position++) {
     dsm_op record;
     self->behind = true;
     if (self->limit == 0) return DSM_OK;
-    if (position == DSM_PLACE_LOST || dsm_oplog_read(group, log, position, &record) != DSM_OK) {
+    if (position == DSM_POSITION_LOST || dsm_oplog_read(group, log, position, &record) != DSM_OK) {
       dsm_replica_lose(call->space, group, replica, log);
       return DSM_OK;
     }

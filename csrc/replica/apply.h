@@ -55,7 +55,7 @@ static inline uint64_t dsm_replica_started(const dsm_replica *replica, unsigned 
 }
 void dsm_replica_start(const dsm_replica *replica, unsigned log, uint64_t stamp);
 
-/* Reads the replica's position in a log, which may be DSM_PLACE_LOST. Can fail with DSM_CORRUPT.
+/* Reads the replica's position in a log, which may be DSM_POSITION_LOST. Can fail with DSM_CORRUPT.
  * Needs no lock. */
 dsm_status dsm_replica_position(dsm_call *call, const dsm_group *group, unsigned replica,
                                 unsigned log, uint64_t *position);
@@ -63,14 +63,14 @@ void dsm_replica_move(const dsm_space *space, const dsm_group *group, unsigned r
                       unsigned log, uint64_t stamp, uint64_t position);
 
 /* A replica's vector clock, and its position in each log. */
-typedef struct dsm_places {
+typedef struct dsm_log_positions {
   uint64_t stamps[DSM_GROUP_SIZE_MAX], positions[DSM_GROUP_SIZE_MAX];
-} dsm_places;
+} dsm_log_positions;
 
 /* The positions that a repair from this replica can pass on. A log in which the replica is being
  * resynchronized counts as lost. Needs no lock. */
-dsm_status dsm_replica_source_places(dsm_call *call, const dsm_group *group, unsigned replica,
-                                     dsm_places *out);
+dsm_status dsm_replica_source_positions(dsm_call *call, const dsm_group *group, unsigned replica,
+                                        dsm_log_positions *out);
 
 /* True if no replica that still follows the log is beyond `position`. Needs no lock. */
 bool dsm_replica_is_furthest(dsm_call *call, const dsm_group *group, unsigned log,

@@ -24,19 +24,19 @@ static dsm_status join_objects(dsm_call *call, const dsm_group *group, unsigned 
   return status == DSM_OK ? dsm_difference_check_complete(call, &difference) : status;
 }
 
-static bool has_lost(const dsm_places *self, unsigned log) {
-  return self->positions[log] == DSM_PLACE_LOST;
+static bool has_lost(const dsm_log_positions *self, unsigned log) {
+  return self->positions[log] == DSM_POSITION_LOST;
 }
 
 /* Clears *done unless `to` is as far as `from` in every log that `from` follows. */
 static dsm_status caught_up(dsm_call *call, const dsm_group *group, unsigned from, unsigned to,
                             bool *done) {
-  dsm_places theirs;
-  DSM_TRY(dsm_replica_source_places(call, group, from, &theirs));
+  dsm_log_positions theirs;
+  DSM_TRY(dsm_replica_source_positions(call, group, from, &theirs));
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t ours;
     DSM_TRY(dsm_replica_position(call, group, to, log, &ours));
-    if (!has_lost(&theirs, log) && (ours == DSM_PLACE_LOST || ours < theirs.positions[log]))
+    if (!has_lost(&theirs, log) && (ours == DSM_POSITION_LOST || ours < theirs.positions[log]))
       *done = false;
   }
   return DSM_OK;
@@ -44,12 +44,12 @@ static dsm_status caught_up(dsm_call *call, const dsm_group *group, unsigned fro
 
 static dsm_status copy_positions(dsm_call *call, const dsm_group *group, unsigned from,
                                  unsigned to) {
-  dsm_places theirs;
-  DSM_TRY(dsm_replica_source_places(call, group, from, &theirs));
+  dsm_log_positions theirs;
+  DSM_TRY(dsm_replica_source_positions(call, group, from, &theirs));
   for (unsigned log = 0; log < group->log_count; log++) {
     uint64_t ours;
     DSM_TRY(dsm_replica_position(call, group, to, log, &ours));
-    if (ours == DSM_PLACE_LOST &&
+    if (ours == DSM_POSITION_LOST &&
         (!has_lost(&theirs, log) ||
          theirs.stamps[log] > dsm_replica_applied(&group->replicas[to], log)))
       dsm_replica_move(call->space, group, to, log, theirs.stamps[log], theirs.positions[log]);
@@ -78,9 +78,10 @@ static dsm_status take_objects(dsm_call *call, const dsm_group *group, uint32_t 
 static dsm_status resynchronize(dsm_call *call, const dsm_group *group, uint32_t *sources,
                                 unsigned to) {
   uint64_t slowest[DSM_GROUP_SIZE_MAX];
-  unsigned who;
+  unsigned slowest_replica;
   for (unsigned log = 0; log < group->log_count; log++)
-    DSM_TRY(dsm_oplog_slowest(call, group, log, DSM_PLACE_LOST, &slowest[log], &who));
+    DSM_TRY(
+        dsm_oplog_slowest(call, group, log, DSM_POSITION_LOST, &slowest[log], &slowest_replica));
   DSM_TRY(take_objects(call, group, sources, to));
   for (unsigned log = 0; log < group->log_count; log++)
     DSM_TRY(dsm_replica_replay(call, group, to, log, slowest[log]));
@@ -114,10 +115,10 @@ static dsm_status join_sources(dsm_call *call, const dsm_group *group, unsigned 
 static dsm_status leave_logs(dsm_call *call, const dsm_group *group, unsigned replica) {
   uint32_t sources = dsm_load_relaxed_u32(&group->replicas[replica].state->closed);
   for (unsigned from = 0; from < group->replica_count; from++) {
-    dsm_places theirs;
+    dsm_log_positions theirs;
     if (!(sources >> from & 1) || !dsm_replica_is_usable(call->space, &group->replicas[from]))
       continue;
-    DSM_TRY(dsm_replica_source_places(call, group, from, &theirs));
+    DSM_TRY(dsm_replica_source_positions(call, group, from, &theirs));
     for (unsigned log = 0; log < group->log_count; log++) {
       uint64_t ours;
       DSM_TRY(dsm_replica_position(call, group, replica, log, &ours));
@@ -166,13 +167,13 @@ dsm_status dsm_join_find_source(dsm_call *call, const dsm_group *group, unsigned
   *source = -1;
   for (unsigned i = 0; i < group->replica_count; i++) {
     unsigned from = (log + i) % group->replica_count;
-    dsm_places theirs;
+    dsm_log_positions theirs;
     if (from == replica || dsm_load_relaxed_u32(&group->replicas[from].state->closed)) continue;
     if (dsm_link_get(space, dsm_group_node(space, group, from),
                      dsm_group_node(space, group, replica))
             .cut)
       continue;
-    DSM_TRY(dsm_replica_source_places(call, group, from, &theirs));
+    DSM_TRY(dsm_replica_source_positions(call, group, from, &theirs));
     if (has_lost(&theirs, log) || (*source >= 0 && theirs.positions[log] <= furthest)) continue;
     furthest = theirs.positions[log];
     *source = (int)from;
@@ -188,7 +189,7 @@ dsm_status dsm_join_if_lost(dsm_call *call, const dsm_group *group, unsigned rep
     int source;
     if (group->level == DSM_LEVEL_EVENTUAL && log != replica) continue;
     DSM_TRY(dsm_replica_position(call, group, replica, log, &position));
-    if (position != DSM_PLACE_LOST) continue;
+    if (position != DSM_POSITION_LOST) continue;
     DSM_TRY(dsm_join_find_source(call, group, replica, log, &source));
     if (source < 0) continue;
     if (may_wait && !(dsm_digest_complete(&group->replicas[replica]) &&

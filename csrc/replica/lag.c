@@ -12,7 +12,7 @@ void dsm_group_lag(dsm_call *call, const dsm_group *group, unsigned replica, dsm
     if (dsm_oplog_tail(call, &group->logs[log], &tail) != DSM_OK ||
         dsm_replica_position(call, group, replica, log, &position) != DSM_OK)
       continue;
-    if (position == DSM_PLACE_LOST) {
+    if (position == DSM_POSITION_LOST) {
       out->lost = true;
       out->records += DSM_OPLOG_SLOTS;
       continue;

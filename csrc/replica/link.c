@@ -60,8 +60,8 @@ bool dsm_link_passed(const dsm_space *space, unsigned from, unsigned to, uint64_
   return false;
 }
 
-bool dsm_link_carried(const dsm_space *space, unsigned from, unsigned to, uint64_t written_ns,
-                      uint64_t draw, uint64_t bytes, uint64_t *due_ns) {
+bool dsm_link_transmitted(const dsm_space *space, unsigned from, unsigned to, uint64_t written_ns,
+                          uint64_t draw, uint64_t bytes, uint64_t *due_ns) {
   uint64_t kib_per_s = dsm_link_get(space, from, to).kib_per_s;
   if (!kib_per_s) return dsm_link_passed(space, from, to, written_ns, draw, due_ns);
   dsm_atomic_u64 *busy = &at(space, from, to)->busy_ns;

@@ -34,8 +34,8 @@ void dsm_link_heal(const dsm_space *space);
 bool dsm_link_passed(const dsm_space *space, unsigned from, unsigned to, uint64_t written_ns,
                      uint64_t draw, uint64_t *due_ns);
 /* Like dsm_link_passed, for the next record of a stream. Adds the time to transmit its bytes. */
-bool dsm_link_carried(const dsm_space *space, unsigned from, unsigned to, uint64_t written_ns,
-                      uint64_t draw, uint64_t bytes, uint64_t *due_ns);
+bool dsm_link_transmitted(const dsm_space *space, unsigned from, unsigned to, uint64_t written_ns,
+                          uint64_t draw, uint64_t bytes, uint64_t *due_ns);
 /* Accounts for transmitted bytes, which occupy a link with limited bandwidth. */
 void dsm_link_used(const dsm_space *space, unsigned from, unsigned to, uint64_t bytes);
 

@@ -6,8 +6,8 @@
 #include "prepared.h"
 
 static dsm_outcome words_of(const dsm_op_shm *slot) {
-  uint64_t said = dsm_load_acquire_u64(&slot->outcome);
-  return (dsm_outcome){said, dsm_load_acquire_u64(&slot->result)};
+  uint64_t outcome_word = dsm_load_acquire_u64(&slot->outcome);
+  return (dsm_outcome){outcome_word, dsm_load_acquire_u64(&slot->result)};
 }
 
 static dsm_status unknown(dsm_call *call, const dsm_op *record) {
@@ -31,7 +31,7 @@ dsm_status dsm_outcome_find(dsm_call *call, const dsm_group *group, const dsm_op
 
 /* Binds the outcome to its record with a checksum. A process that was stopped could otherwise store
  * an outcome into a slot that has been reused. */
-static uint64_t vouched(uint64_t stamp, dsm_status outcome, uint64_t result) {
+static uint64_t seal_outcome(uint64_t stamp, dsm_status outcome, uint64_t result) {
   uint64_t words[] = {stamp, result, (uint64_t)outcome};
   return (dsm_hash64(words, sizeof words, 0) & ~255ull) | ((uint64_t)outcome + 1);
 }
@@ -41,8 +41,9 @@ dsm_status dsm_outcome_get(dsm_call *call, const dsm_group *group, const dsm_op 
   dsm_outcome found;
   DSM_TRY(dsm_outcome_find(call, group, record, &found));
   *result = found.result;
-  *outcome = (dsm_status)((found.said & 255) - 1);
-  return found.said == vouched(record->stamp, *outcome, *result) ? DSM_OK : unknown(call, record);
+  *outcome = (dsm_status)((found.outcome & 255) - 1);
+  return found.outcome == seal_outcome(record->stamp, *outcome, *result) ? DSM_OK
+                                                                         : unknown(call, record);
 }
 
 void dsm_outcome_set(const dsm_group *group, const dsm_op *record, dsm_status outcome,
@@ -50,7 +51,7 @@ void dsm_outcome_set(const dsm_group *group, const dsm_op *record, dsm_status ou
   dsm_op_shm *slot = dsm_oplog_slot(group, record->log, record->position);
   if (dsm_load_relaxed_u64(&slot->awaited) != record->stamp) return;
   dsm_store_release_u64(&slot->result, result);
-  dsm_store_release_u64(&slot->outcome, vouched(record->stamp, outcome, result));
+  dsm_store_release_u64(&slot->outcome, seal_outcome(record->stamp, outcome, result));
 }
 
 static void end_awaited(dsm_space *space, const dsm_group *group, dsm_op_shm *slot,
@@ -67,11 +68,11 @@ void dsm_outcome_forget(dsm_space *space, const dsm_group *group, const dsm_op *
 }
 
 /* Whether the writer of the record that is about to be replaced could still fetch its outcome. */
-static bool writer_lives(const dsm_space *space, const dsm_group *group, unsigned log,
-                         uint64_t tail) {
+static bool writer_is_alive(const dsm_space *space, const dsm_group *group, unsigned log,
+                            uint64_t tail) {
   dsm_op record;
   return dsm_oplog_read(group, log, tail - DSM_OPLOG_SLOTS, &record) != DSM_OK ||
-         dsm_op_writer_lives(space, &record);
+         dsm_op_writer_is_alive(space, &record);
 }
 
 dsm_status dsm_slot_vacate(dsm_call *call, const dsm_group *group, unsigned log, uint64_t tail) {
@@ -79,7 +80,7 @@ dsm_status dsm_slot_vacate(dsm_call *call, const dsm_group *group, unsigned log,
   uint64_t stamp = dsm_load_acquire_u64(&slot->awaited);
   /* Otherwise the record was never applied. */
   if (DSM_UNLIKELY(stamp) && dsm_load_relaxed_u64(&slot->outcome) &&
-      writer_lives(call->space, group, log, tail)) {
+      writer_is_alive(call->space, group, log, tail)) {
     dsm_outcome words = words_of(slot);
     dsm_op aside = {.payload = stamp, .key.bytes = ""};
     memcpy(aside.sums, &words, sizeof words);

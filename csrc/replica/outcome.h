@@ -16,7 +16,7 @@
 
 /* The two outcome words of a slot. */
 typedef struct dsm_outcome {
-  uint64_t said, result;
+  uint64_t outcome, result;
 } dsm_outcome;
 
 /* For the writer: finds the outcome in the slot or in a payload. Returns DSM_BEHIND if it was lost,

@@ -50,7 +50,7 @@ static dsm_status read_word(dsm_call *call, const dsm_key *key, int64_t *word, u
   return status == DSM_OK ? DSM_LOCK_TIMEOUT : status;
 }
 
-bool dsm_op_writer_lives(const dsm_space *space, const dsm_op *record) {
+bool dsm_op_writer_is_alive(const dsm_space *space, const dsm_op *record) {
   dsm_sync_party party = (dsm_sync_party)record->seen[DSM_PREPARED_COORDINATOR];
   uint32_t index = dsm_sync_party_participant(party);
   dsm_os_process process;
@@ -68,7 +68,7 @@ dsm_status dsm_prepared_poll(dsm_call *call, const dsm_op *record, dsm_verdict *
   dsm_status status = read_word(call, &key, &word, &version);
   bool blocking = record->seen[DSM_PREPARED_WORDS] & DSM_PREPARED_BLOCKING;
   if (status == DSM_OK && word <= 0 && !blocking &&
-      (age_ns > TIMEOUT_NS || !dsm_op_writer_lives(call->space, record))) {
+      (age_ns > TIMEOUT_NS || !dsm_op_writer_is_alive(call->space, record))) {
     status = dsm_delete(call, &key, only(call->space, &key, version), &version);
     if (status == DSM_OK) status = DSM_NOT_FOUND;
     if (status == DSM_VERSION_CONFLICT) status = read_word(call, &key, &word, &version);
@@ -185,10 +185,10 @@ static dsm_status find_records(dsm_call *call, sweeping *self, uint16_t region) 
   uint64_t tail;
   DSM_TRY(dsm_group_open(call, region, &group));
   DSM_TRY(dsm_oplog_tail(call, &group.logs[0], &tail));
-  for (uint64_t back = 1; back <= tail && back <= DSM_OPLOG_SLOTS; back++) {
+  for (uint64_t distance = 1; distance <= tail && distance <= DSM_OPLOG_SLOTS; distance++) {
     dsm_op record;
-    if (dsm_oplog_slot(&group, 0, tail - back)->operation != DSM_OP_TRANSACTION ||
-        dsm_oplog_read(&group, 0, tail - back, &record) != DSM_OK)
+    if (dsm_oplog_slot(&group, 0, tail - distance)->operation != DSM_OP_TRANSACTION ||
+        dsm_oplog_read(&group, 0, tail - distance, &record) != DSM_OK)
       continue;
     suspect *found = bsearch(&(suspect){.number = record.argument}, self->suspects, self->count,
                              sizeof *found, by_number);

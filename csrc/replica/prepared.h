@@ -42,7 +42,7 @@ typedef enum dsm_verdict {
 } dsm_verdict;
 
 /* Whether the process that wrote a transaction's record or a request is still attached. */
-bool dsm_op_writer_lives(const dsm_space *space, const dsm_op *record);
+bool dsm_op_writer_is_alive(const dsm_space *space, const dsm_op *record);
 
 /* Reads the current decision without blocking. *due_ns is the time to check again. */
 dsm_status dsm_prepared_poll(dsm_call *call, const dsm_op *record, dsm_verdict *verdict,

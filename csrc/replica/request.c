@@ -50,9 +50,10 @@ static dsm_status recount_all(dsm_call *call, const dsm_group *group, unsigned r
   if (DSM_LIKELY(dsm_requests_ordered(call->space, group, replica) != DSM_REQUESTS_UNKNOWN))
     return DSM_OK;
   DSM_TRY(dsm_oplog_tail(call, &group->logs[0], &tail));
-  for (uint64_t back = 1; back <= tail && back <= DSM_OPLOG_SLOTS && !ordered; back++) {
+  for (uint64_t distance = 1; distance <= tail && distance <= DSM_OPLOG_SLOTS && !ordered;
+       distance++) {
     dsm_op record;
-    if (dsm_oplog_read(group, 0, tail - back, &record) == DSM_OK && record.home == replica)
+    if (dsm_oplog_read(group, 0, tail - distance, &record) == DSM_OK && record.home == replica)
       ordered = record.seen[0];
   }
   if (!ordered && tail > DSM_OPLOG_SLOTS)
@@ -65,7 +66,7 @@ static dsm_status recount_all(dsm_call *call, const dsm_group *group, unsigned r
 bool dsm_requests_fit(dsm_call *call, const dsm_group *group) {
   const dsm_atomic_u64 *known = &group->logs[0].sync.record->far_words[DSM_SYNC_REPLICA_APPLIED];
   uint64_t tail, waiting = SPARE, position = dsm_load_relaxed_u64(known);
-  unsigned who;
+  unsigned slowest_replica;
   for (unsigned replica = 0; replica < group->replica_count; replica++) {
     uint64_t ordered = dsm_requests_ordered(call->space, group, replica);
     if (dsm_oplog_tail(call, &group->logs[DSM_REQUESTS(replica)], &tail) == DSM_OK &&
@@ -75,7 +76,7 @@ bool dsm_requests_fit(dsm_call *call, const dsm_group *group) {
   /* The caller reports the error. */
   if (dsm_oplog_tail(call, &group->logs[0], &tail) != DSM_OK) return true;
   if (DSM_LIKELY(tail - position + waiting <= DSM_OPLOG_SLOTS)) return true;
-  return dsm_oplog_slowest(call, group, 0, tail, &position, &who) != DSM_OK ||
+  return dsm_oplog_slowest(call, group, 0, tail, &position, &slowest_replica) != DSM_OK ||
          tail - position + waiting <= DSM_OPLOG_SLOTS;
 }
 
@@ -178,14 +179,14 @@ dsm_status dsm_request_wait(dsm_call *call, const dsm_group *group, dsm_op *reco
     bool decided = is_decided(call->space, group, record);
     dsm_status status = decided ? dsm_requests_advance(call, group) : DSM_RETRY;
     DSM_TRY(dsm_outcome_find(call, group, record, &found));
-    if (found.said == WITHDRAWN)
+    if (found.outcome == WITHDRAWN)
       return dsm_fail(call, DSM_UNREACHABLE, "no majority of the members is reachable", -1, -1,
                       record->home, 0);
-    if (found.said) {
+    if (found.outcome) {
       dsm_outcome_forget(call->space, group, record);
       record->log = 0;
       record->position = found.result;
-      record->stamp = found.said & ~(uint64_t)MOVED;
+      record->stamp = found.outcome & ~(uint64_t)MOVED;
       return DSM_OK;
     }
     if (decided) return status == DSM_OK ? DSM_RETRY : status;
@@ -355,7 +356,7 @@ static dsm_status withdraw_abandoned(dsm_call *call, const dsm_group *group, uns
     uint64_t writer = request.seen[DSM_PREPARED_COORDINATOR];
     uint32_t index = dsm_sync_party_participant((dsm_sync_party)writer);
     if (index >= DSM_PARTICIPANTS_MAX || living[index] == writer) continue;
-    if (dsm_op_writer_lives(call->space, &request)) {
+    if (dsm_op_writer_is_alive(call->space, &request)) {
       living[index] = writer;
       continue;
     }

@@ -27,7 +27,7 @@ typedef struct home_state {
   bool there, counted;
 } home_state;
 
-static const dsm_value *see(void *context, const dsm_present *object) {
+static const dsm_value *read_home_state(void *context, const dsm_present *object) {
   home_state *self = context;
   object = dsm_replica_unless_forgotten(self->group, object);
   *self = (home_state){.group = self->group, .there = object && object->codec != DSM_CODEC_ABSENT};
@@ -67,7 +67,7 @@ static dsm_status prepare(dsm_call *call, const dsm_group *group, dsm_op *record
       !dsm_load_relaxed_u32(&home->state->counted))
     return DSM_OK;
   home_state seen = {.group = group};
-  DSM_TRY(dsm_put_decided(call, &record->key, group->replication_factor, see, &seen));
+  DSM_TRY(dsm_put_decided(call, &record->key, group->replication_factor, read_home_state, &seen));
   if (!adds && record->operation == DSM_OP_DELETE && !seen.there) return DSM_NOT_FOUND;
   /* A write supersedes only what its key shows. An eventual replica can have missed an update that
    * its vector clock covers, and a repair can bring one that the clock does not cover yet. */
@@ -89,12 +89,12 @@ static dsm_status append(dsm_call *call, const dsm_group *group, unsigned log, d
 }
 
 /* Emulates the transit from the home to the ordered log. Returns DSM_BEHIND until it arrives. */
-static dsm_status travel(dsm_call *call, const dsm_group *group, dsm_op *record) {
+static dsm_status emulate_transit(dsm_call *call, const dsm_group *group, dsm_op *record) {
   const dsm_space *space = call->space;
   unsigned from = dsm_group_node(space, group, record->home), to = dsm_group_node(space, group, 0);
   uint64_t due_ns = UINT64_MAX, bytes = sizeof record->copy + record->value.length;
   if (!record->sent_ns) record->sent_ns = dsm_os_monotonic_ns();
-  if (!dsm_link_carried(space, from, to, record->sent_ns, record->sent_ns, bytes, &due_ns))
+  if (!dsm_link_transmitted(space, from, to, record->sent_ns, record->sent_ns, bytes, &due_ns))
     return dsm_fail(call, due_ns == UINT64_MAX ? DSM_UNREACHABLE : DSM_BEHIND,
                     "the message did not reach the replica that holds the region's log", (int)to,
                     -1, from, to);
@@ -104,7 +104,7 @@ static dsm_status travel(dsm_call *call, const dsm_group *group, dsm_op *record)
 
 static dsm_status append_ordered(dsm_call *call, const dsm_group *group, dsm_op *record) {
   if (!dsm_links_clean(call->space) && record->sent_ns != DSM_OP_ARRIVED)
-    DSM_TRY(travel(call, group, record));
+    DSM_TRY(emulate_transit(call, group, record));
   if (dsm_op_is_awaited(group, record))
     record->seen[DSM_PREPARED_COORDINATOR] = dsm_sync_party_self(call->space);
   DSM_TRY(dsm_sync_take(call, &group->logs[0].sync));
@@ -129,7 +129,7 @@ static dsm_status is_prepared(dsm_call *call, const dsm_group *group, unsigned h
   uint64_t position;
   DSM_TRY(dsm_replica_position(call, group, home, record->log, &position));
   *result = record->stamp;
-  if (position < record->position || position == DSM_PLACE_LOST) return DSM_RETRY;
+  if (position < record->position || position == DSM_POSITION_LOST) return DSM_RETRY;
   return dsm_replica_is_usable(call->space, &group->replicas[home]) ? DSM_OK : DSM_RETRY;
 }
 

@@ -90,9 +90,9 @@ static bool has_passed(dsm_call *call, const dsm_group *group, const dsm_tombsto
       return false;
     /* An eventual replica reads the positions that it adopts without its lock, so they may be
      * old. */
-    if (position == DSM_PLACE_LOST && (!excused || group->level == DSM_LEVEL_EVENTUAL))
+    if (position == DSM_POSITION_LOST && (!excused || group->level == DSM_LEVEL_EVENTUAL))
       return false;
-    if (position != DSM_PLACE_LOST) logs |= 1u << log;
+    if (position != DSM_POSITION_LOST) logs |= 1u << log;
   }
   dsm_fence_acquire();
   complete &= !is_resyncing(own);

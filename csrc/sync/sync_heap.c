@@ -43,7 +43,7 @@ static dsm_status list_extents(dsm_call *call, uint32_t count, page_range *out, 
     const dsm_sync_shm *record = dsm_space_sync(space, index);
     page_range extent;
     if (!read_extent(space, record, &extent)) {
-      if (!dsm__sync_record_holds(space, index))
+      if (!dsm__sync_record_is_valid(space, index))
         return dsm_fail(call, DSM_CORRUPT, "the record of a named object is corrupt", -1, -1, index,
                         0);
       extent =

@@ -72,7 +72,7 @@ dsm_status dsm_sync_lock_release(dsm_call *call, const dsm_sync *sync, uint32_t 
   return DSM_OK;
 }
 
-bool dsm_sync_lock_mine(const dsm_space *space, const dsm_sync *sync, uint32_t thread) {
+bool dsm_sync_lock_is_owned(const dsm_space *space, const dsm_sync *sync, uint32_t thread) {
   return dsm_load_relaxed_u64(&sync->record->words[OWNER]) == word_of(space, thread);
 }
 

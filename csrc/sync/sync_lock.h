@@ -36,7 +36,7 @@ bool dsm_sync_lock_spin(const dsm_space *space, const dsm_sync *sync);
  * holding process may call this. Can fail with DSM_NOT_OWNER. */
 dsm_status dsm_sync_lock_release(dsm_call *call, const dsm_sync *sync, uint32_t thread);
 /* Whether this thread owns it. */
-bool dsm_sync_lock_mine(const dsm_space *space, const dsm_sync *sync, uint32_t thread);
+bool dsm_sync_lock_is_owned(const dsm_space *space, const dsm_sync *sync, uint32_t thread);
 /* Reads the current holder. The result may be stale. */
 void dsm_sync_lock_holder(const dsm_space *space, const dsm_sync *sync, dsm_sync_holder *out);
 /* The owner's recursion depth, for releasing the lock fully and restoring it later. Owner only. */

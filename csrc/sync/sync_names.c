@@ -61,7 +61,7 @@ static dsm_status follow(dsm_call *call, const dsm_sync_request *request, uint32
     if (next == 0) return DSM_NOT_FOUND;
     uint32_t index = (uint32_t)next - 1;
     dsm_sync_shm *record = dsm_space_sync(space, index);
-    if (!dsm__sync_record_holds(space, index))
+    if (!dsm__sync_record_is_valid(space, index))
       return dsm_fail(call, DSM_CORRUPT, "the record of a named object is corrupt", -1, -1, index,
                       0);
     bool same = record->kind == (uint32_t)request->kind &&
@@ -80,7 +80,7 @@ static void enter_all(const dsm_space *space, uint32_t count) {
   for (uint32_t i = 0; i < count; i++) {
     bool ok;
     uint64_t link = dsm_sync_get(space, &dsm_space_sync(space, i)->link, &ok);
-    if (dsm__sync_record_holds(space, i) && !(ok && link & DSM__SYNC_NAMELESS)) enter(space, i);
+    if (dsm__sync_record_is_valid(space, i) && !(ok && link & DSM__SYNC_NAMELESS)) enter(space, i);
   }
 }
 
@@ -174,7 +174,7 @@ static void finish_naming(dsm_call *call, uint32_t count) {
   const dsm_space *space = call->space;
   uint64_t index = dsm_sync_get(space, &dsm_space_control(space)->sync_naming, &ok) - 1;
   if (ok && index + 1 == 0) return;
-  if (ok && index < count && !dsm__sync_record_holds(space, (uint32_t)index) &&
+  if (ok && index < count && !dsm__sync_record_is_valid(space, (uint32_t)index) &&
       !dsm__sync_is_open(space, (uint32_t)index))
     wipe(call, (uint32_t)index, false);
   enter_all(space, count);
@@ -220,7 +220,7 @@ static bool is_spare(const dsm_space *space, uint32_t index) {
   dsm__sync_point(space, index, &sync);
   return (dsm__sync_is_unused(space, index) ||
           (sync.record->name[0] != 0 && !dsm__sync_keeps(space, &sync))) &&
-         dsm__sync_record_holds(space, index);
+         dsm__sync_record_is_valid(space, index);
 }
 
 /* Takes the lock of a spare record without waiting. Its state needs no repair, because the caller
@@ -526,7 +526,7 @@ void dsm_sync_expire(dsm_call *call, uint32_t index) {
 
 static bool awaits_release(const dsm_space *space, uint32_t index) {
   return dsm__sync_is_unused(space, index) &&
-         !(is_empty(dsm_space_sync(space, index)) && dsm__sync_record_holds(space, index));
+         !(is_empty(dsm_space_sync(space, index)) && dsm__sync_record_is_valid(space, index));
 }
 
 /* This process may be the one that retires a killed releaser, so lock_names also runs for a record
@@ -534,7 +534,7 @@ static bool awaits_release(const dsm_space *space, uint32_t index) {
 void dsm_sync_release_deleted(dsm_call *call, uint32_t index) {
   uint32_t count;
   if (!awaits_release(call->space, index) || lock_names(call, &count) != DSM_OK) return;
-  if (awaits_release(call->space, index) && dsm__sync_record_holds(call->space, index))
+  if (awaits_release(call->space, index) && dsm__sync_record_is_valid(call->space, index))
     release(call, count, index);
   dsm_registry_drop(call);
 }

@@ -24,7 +24,7 @@ uint64_t dsm__sync_record_check(const dsm_sync_shm *record, uint32_t index) {
   return dsm_hash64(&record->kind, CHECKED_BYTES, CHECK_SEED + index);
 }
 
-bool dsm__sync_record_holds(const dsm_space *space, uint32_t index) {
+bool dsm__sync_record_is_valid(const dsm_space *space, uint32_t index) {
   const dsm_sync_shm *record = dsm_space_sync(space, index);
   uint64_t heap = space->layout.sync_heap_bytes;
   return record->check == dsm__sync_record_check(record, index) && record->kind >= DSM_SYNC_LOCK &&
@@ -70,7 +70,7 @@ static dsm_status recount_all(dsm_call *call, uint64_t corrupt, uint32_t *count)
   dsm_atomic_u64 *word = &dsm_space_control(space)->sync_count;
   for (*count = 0; *count < call->space->layout.sync_max; ++*count) {
     DSM_TRY(dsm__sync_back_record(call, *count));
-    if (!dsm__sync_record_holds(space, *count)) break;
+    if (!dsm__sync_record_is_valid(space, *count)) break;
   }
   uint64_t salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, word);
   dsm_cas_acq_rel_u64(word, &corrupt, dsm_seal(*count, salt));
@@ -95,7 +95,7 @@ static bool borrow(const dsm_space *space, uint32_t index, dsm_sync *out) {
   dsm__sync_point(space, index, out);
   out->check = check;
   out->borrowed = true;
-  bool valid = dsm__sync_record_holds(space, index);
+  bool valid = dsm__sync_record_is_valid(space, index);
   dsm_fence_seq_cst();
   return valid && dsm_sync_current(out);
 }
@@ -194,7 +194,7 @@ void dsm_sync_close_all(dsm_call *call, uint32_t participant) {
 
 /* ---- retained state ---- */
 
-static bool holds(const dsm_space *space, const dsm_atomic_u64 *word, uint64_t value) {
+static bool word_equals(const dsm_space *space, const dsm_atomic_u64 *word, uint64_t value) {
   bool ok;
   return dsm_sync_get(space, word, &ok) == value && ok;
 }
@@ -208,8 +208,9 @@ bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync) {
   case DSM_SYNC_COUNTER:
     return dsm_load_acquire_u64(&words[0]) != 0;
   case DSM_SYNC_SEMAPHORE: /* retained unless the permits are in their initial state */
-    return sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED] || !holds(space, &words[0], 0) ||
-           !holds(space, &words[1], 1) || !holds(space, dsm_sync_limit_word(sync->record), 1);
+    return sync->settings[DSM_SYNC_SEMAPHORE_BOUNDED] || !word_equals(space, &words[0], 0) ||
+           !word_equals(space, &words[1], 1) ||
+           !word_equals(space, dsm_sync_limit_word(sync->record), 1);
   case DSM_SYNC_BARRIER:
     return dsm_sync_get(space, &words[0], &ok) & DSM_SYNC_BARRIER_BROKEN || !ok;
   case DSM_SYNC_EVENT:
@@ -218,8 +219,8 @@ bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync) {
     return false;
   case DSM_SYNC_QUEUE: {
     uint64_t head = dsm_sync_get(space, &words[DSM__QUEUE_HEAD], &ok);
-    return !ok || !holds(space, &sync->record->far_words[DSM__QUEUE_TAIL], head) ||
-           !holds(space, &words[DSM__QUEUE_TAKEN], 0);
+    return !ok || !word_equals(space, &sync->record->far_words[DSM__QUEUE_TAIL], head) ||
+           !word_equals(space, &words[DSM__QUEUE_TAKEN], 0);
   }
   case DSM_SYNC_CHANNEL:
     return dsm__sync_channel_keeps(space, sync->record);

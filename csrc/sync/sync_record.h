@@ -7,7 +7,7 @@
 #define DSM__SYNC_NAMELESS (1ull << 20) /* a link: this flag | next record + 1 */
 
 uint64_t dsm__sync_record_check(const dsm_sync_shm *record, uint32_t index);
-bool dsm__sync_record_holds(const dsm_space *space, uint32_t index);
+bool dsm__sync_record_is_valid(const dsm_space *space, uint32_t index);
 /* Fills in the handle: the record's address and the settings that bound every access. */
 void dsm__sync_point(const dsm_space *space, uint32_t index, dsm_sync *out);
 /* Whether any participant has it open. */

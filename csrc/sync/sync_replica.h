@@ -23,10 +23,10 @@
 typedef struct dsm_applied_shm {
   dsm_atomic_u64 started;
   dsm_atomic_u64 stamp;
-  dsm_atomic_u64 position; /* sealed; DSM_PLACE_LOST: the log has left this replica behind */
+  dsm_atomic_u64 position; /* sealed; DSM_POSITION_LOST: the log has left this replica behind */
 } dsm_applied_shm;
 
-#define DSM_PLACE_LOST DSM_SEAL_VALUE_MASK
+#define DSM_POSITION_LOST DSM_SEAL_VALUE_MASK
 
 /* For a consensus region: the state of this replica's protocol member (consensus/member.h). */
 typedef struct dsm_member_shm {

@@ -80,8 +80,8 @@ static void finish_abort(dsm_logged_coordinator *coordinator, dsm_logged_outputs
 
 static void decide(dsm_logged_coordinator *coordinator, dsm_logged_outcome wanted, uint64_t now_us,
                    dsm_logged_outputs *outputs) {
-  bool nobody_asks_the_word = must_acknowledge(coordinator) == 0;
-  if (coordinator->options.non_blocking && !nobody_asks_the_word) {
+  bool all_read_only = must_acknowledge(coordinator) == 0;
+  if (coordinator->options.non_blocking && !all_read_only) {
     coordinator->state = DSM_LOGGED_COORDINATOR_DECIDING;
     outputs->decide = wanted;
   } else if (wanted == DSM_LOGGED_OUTCOME_COMMITTED) {

@@ -248,7 +248,7 @@ class Application:
         self._observed = max(self._observed, revision)  # outlives the host's cluster
         follower = self._follower
         if follower is not None:
-            follower.mark.see(revision, own)
+            follower.mark.observe(revision, own)
 
     def _observed_revision(self) -> int:
         """Return the latest revision that this process may have observed."""
@@ -296,7 +296,7 @@ class Application:
             host, follower = self.host, self._follower
             if follower is None or follower.mark._handle.closed:
                 follower = Follower(self._gateway, self.name, self._prefix, host)
-                follower.mark.see(self._observed, own=True)
+                follower.mark.observe(self._observed, own=True)
                 self._follower = follower
             follower.start()
         follower.wait()  # outside the lock, so that other threads need not wait for etcd

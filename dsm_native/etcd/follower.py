@@ -95,7 +95,7 @@ class _Revisions:
         return True
 
     def _require(self, stamps: tuple[int, ...]) -> None:
-        self._mark.see(stamps[0])
+        self._mark.observe(stamps[0])
 
 
 class Follower:

@@ -103,7 +103,7 @@ static void replace(array_story *self, fixture *by) {
   fixture_require(dsm_array_reserve(&by->call, entry, old.number, &segment_number) == DSM_OK,
                   "the entry is reserved");
   dsm_array_block block = block_of(&old, true);
-  block.holds = true;
+  block.excludes_only = true;
   fixture_require(dsm_array_write_begin(&by->call, &old, &block) == DSM_OK, "all tiles are held");
   uint64_t meant = 0;
   if (self->what == DEED_REPLACE) {

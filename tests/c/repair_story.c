@@ -103,7 +103,7 @@ static void replace(fixture *by) {
     fprintf(stderr, "%s: rebuilding: %s, %s\n", fixture_story, dsm_status_name(status),
             call->fault.what);
   }
-  if (intact) dsm_rebuild_dismiss(call);
+  if (intact) dsm_rebuild_remove_temporaries(call);
   balance_story_complete(by, false);
 }
 

@@ -53,7 +53,7 @@ static bool enter(member *self, uint32_t pid, int node) {
   self->peers = dsm_liveness_open(&self->cluster->space, dsm_os_monotonic_ns());
   CHECK_EQUAL(dsm_watch_open(&self->watch, &self->cluster->space), DSM_OK);
   send_heartbeat(self);
-  dsm_registry_lives(&self->cluster->space, 0);
+  dsm_registry_announce_thread(&self->cluster->space, 0);
   return true;
 }
 
@@ -251,7 +251,7 @@ static void test_the_start_of_an_exit_is_reported(void) {
     orphan(&self);
     CHECK_EQUAL(dsm_spawner_set(self.nodes[0].cluster, command, environment), DSM_OK);
     for (int i = 0; i < 3; i++) round_of(&self, 7, 7);
-    if (orderly) dsm_registry_rests(&self.nodes[2].cluster->space, 0);
+    if (orderly) dsm_registry_withdraw_thread(&self.nodes[2].cluster->space, 0);
     uint32_t before = newest();
     dsm_sim_process_end(self.nodes[2].pid);
     for (int i = 0; i < 3; i++) round_of(&self, 3, 3);

@@ -305,12 +305,12 @@ static void test_a_session_ends_with_either_process(void) {
   CHECK(!dsm_mailbox_has_input(&next));
   CHECK_EQUAL(append(first, 3, 16), DSM_OK);
   CHECK_EQUAL(dsm_mailbox_sender(&next, 0), 0);
-  CHECK(dsm_mailbox_heard(boxes, box_of(0, 1), 0, 1, 1ull << 32 | 2));
+  CHECK(dsm_mailbox_sender_listens(boxes, box_of(0, 1), 0, 1, 1ull << 32 | 2));
   /* Sender 1 is gone and its slot is reused. Its queued tasks must not start. */
   dsm_store_release_u64(&box_of(1, 1)->claims[7], 2);
   dsm_mailboxes_forget(boxes, NODES, 1);
   CHECK_EQUAL(dsm_mailbox_sender(node_end(1), -1), -1);
-  CHECK(!dsm_mailbox_heard(boxes, box_of(1, 1), 1, 1, 5ull << 32 | 1));
+  CHECK(!dsm_mailbox_sender_listens(boxes, box_of(1, 1), 1, 1, 5ull << 32 | 1));
   dsm_mailbox_open(boxes, box_of(1, 1), 1, 1, 6ull << 32 | 1);
   CHECK_EQUAL(append(second, 4, 16), DSM_OK);
   CHECK_EQUAL(take(second, &record), DSM_OK);

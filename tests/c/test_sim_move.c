@@ -220,7 +220,7 @@ static void tombstones_are_not_counted(void) {
   CHECK_EQUAL(fixture_put(&owner, 2, 2, 64), DSM_OK);
   CHECK_EQUAL(dsm_route_read(&owner.call, 0, &route), DSM_OK);
   uint8_t nodes[2] = {route.nodes[1], 0};
-  while (dsm_route_names(&route, nodes[1])) nodes[1]++;
+  while (dsm_route_contains(&route, nodes[1])) nodes[1]++;
   dsm_move_begin(&move, 0, nodes, 2, 1ull << route.nodes[0]);
   for (unsigned step = 0; !done && step < 500; step++)
     CHECK_EQUAL(dsm_move_step(&owner.call, &move, &done), DSM_OK);

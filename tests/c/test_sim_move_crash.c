@@ -77,7 +77,7 @@ static void find_target(trial *self, const dsm_space *space) {
   uint64_t word = dsm_load_acquire_u64(dsm_space_route(space, 0));
   fixture_require(dsm_route_unseal(space, word, 0, &self->before), "route");
   for (uint8_t node = 0; node < NODES; node++)
-    if (!dsm_route_names(&self->before, node)) others[count++] = node;
+    if (!dsm_route_contains(&self->before, node)) others[count++] = node;
   uint32_t places = 0;
   for (uint32_t i = 0; i < 3 && places < self->replicas; i++) {
     uint8_t place = self->kind->places[i];

@@ -52,7 +52,7 @@ static void replace(void (*meanwhile)(const char *name)) {
   dsm_os_segment old;
   dsm_crash_hook = meanwhile;
   CHECK_EQUAL(dsm_node_replace(&owner.call, 0, &old), DSM_OK);
-  dsm_node_give_back(&owner.call, 0, &old);
+  dsm_node_release_segment(&owner.call, 0, &old);
   dsm_crash_hook = NULL;
 }
 

@@ -9,7 +9,7 @@ BUGS = (
         "a writer saves no undo image",
         "arrays",
         "array/array_session.c",
-        "block->holds ? DSM_OK : dsm_array_image(call, array, block);",
+        "block->excludes_only ? DSM_OK : dsm_array_image(call, array, block);",
         "DSM_OK;",
     ),
     Bug(
@@ -37,7 +37,7 @@ BUGS = (
         "a block accepts torn tiles",
         "arrays",
         "array/array_session.c",
-        "if (block->accepts_torn || block->holds) return DSM_OK;",
+        "if (block->accepts_torn || block->excludes_only) return DSM_OK;",
         "if (block) return DSM_OK;",
     ),
 )

@@ -41,7 +41,7 @@ BUGS = (
         "keys deleted during a stripe move reappear",
         "engine",
         "object/move.c",
-        "DSM_TRY(dsm__move_prune(call, self, place, &complete));",
+        "DSM_TRY(dsm__move_prune(call, self, position, &complete));",
         "complete = true;",
     ),
     Bug(
@@ -77,7 +77,7 @@ BUGS = (
         "a node is removed while a route still includes it",
         "engine",
         "node/node_lifecycle.c",
-        "    if (dsm_route_names(&route, node))\n",
+        "    if (dsm_route_contains(&route, node))\n",
         "    if (false)\n",
     ),
     Bug(

@@ -137,8 +137,8 @@ BUGS = (
         "an unresponsive peer is declared dead without being suspected",
         "detector",
         "failure_detector.c",
-        "  if (before == DSM_PEER_SUSPECTED && hopeless)",
-        "  if (hopeless)",
+        "  if (before == DSM_PEER_SUSPECTED && presumed_dead)",
+        "  if (presumed_dead)",
     ),
     Bug(
         "a late heartbeat revives a dead peer",

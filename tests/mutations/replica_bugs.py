@@ -30,8 +30,8 @@ BUGS = (
         "the first replica to apply a record drops its payload",
         "replicas",
         "replica/apply.c",
-        "position != DSM_PLACE_LOST))\n      return;",
-        "position != DSM_PLACE_LOST))\n      break;",
+        "position != DSM_POSITION_LOST))\n      return;",
+        "position != DSM_POSITION_LOST))\n      break;",
     ),
     Bug(
         "a record crosses a cut link",

@@ -164,7 +164,7 @@ def test_a_node_inside_a_long_task_is_not_sent_the_same_again_and_again(shared, 
     def stay():
         while not os.path.exists(flag):
             time.sleep(0.01)
-        return len(dsm.current()._subtasks._endpoint.aside)
+        return len(dsm.current()._subtasks._endpoint.deferred_tasks)
 
     long = shared.submit(stay, node=1)
     try:

@@ -68,7 +68,7 @@ cdef extern from "array/array_session.h" nogil:
     ctypedef struct dsm_array_block:
         uint32_t session
         cbool accepts_torn
-        cbool holds
+        cbool excludes_only
         uint64_t first
         uint64_t last
         uint64_t low
@@ -132,6 +132,6 @@ cdef class ArrayMap:
     cdef ArrayMap make(Handle handle, str name)
     cdef bint is_current(self) except -1
     cdef object open_block(self, uint64_t low, uint64_t high, bint writes, object timeout,
-                           bint accepts_torn, bint holds)
+                           bint accepts_torn, bint excludes_only)
     cdef bint copied(self, dsm_status status, const dsm_fault *fault) except -1
     cdef bint repaired(self, dsm_status status, const dsm_fault *fault) except -1

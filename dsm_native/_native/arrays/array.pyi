@@ -55,7 +55,7 @@ class ArrayMap:
         writes: bool,
         timeout: Duration | None = None,
         accepts_torn: bool = False,
-        holds: bool = False,
+        excludes_only: bool = False,
     ) -> ArrayBlock | None: ...
     def snapshot(
         self, low: int, high: int, target: Any, timeout: Duration | None = None

@@ -188,12 +188,12 @@ cdef class ArrayMap:
         return {"writers": found.writers, "readers": found.readers, "torn_tiles": found.torn}
 
     def begin(self, uint64_t low, uint64_t high, bint writes, timeout=None,
-              bint accepts_torn=False, bint holds=False):
+              bint accepts_torn=False, bint excludes_only=False):
         """Open a block over bytes [low, high). Return None if the mapping is outdated."""
-        return self.open_block(low, high, writes, timeout, accepts_torn, holds)
+        return self.open_block(low, high, writes, timeout, accepts_torn, excludes_only)
 
     cdef object open_block(self, uint64_t low, uint64_t high, bint writes, object timeout,
-                           bint accepts_torn, bint holds):
+                           bint accepts_torn, bint excludes_only):
         cdef ArrayBlock block = ArrayBlock.__new__(ArrayBlock)
         cdef TimedCall timed_call
         cdef dsm_status status = DSM_LOCK_TIMEOUT
@@ -201,7 +201,7 @@ cdef class ArrayMap:
             timeout_seconds(timeout)
         block.prepare(self, low, high, writes)
         block.block.accepts_torn = accepts_torn
-        block.block.holds = holds
+        block.block.excludes_only = excludes_only
         cdef dsm_call first_call = dsm_call_make(&self.cluster.space, 0)
         cdef dsm_call *call = &first_call
         try:
@@ -371,7 +371,7 @@ cdef class ArrayBlock:
             if self.map.open_blocks is not None and self.map.open_blocks.pids is not None:
                 self.forget()
             call = dsm_call_make(&self.map.cluster.space, 0)
-            if self.writes and self.map.array.geometry.undo and not self.block.holds:
+            if self.writes and self.map.array.geometry.undo and not self.block.excludes_only:
                 dsm_array_write_restore(&call, &self.map.array, &self.block)
             else:
                 dsm_array_cancel(&self.map.array, &self.block)

@@ -229,7 +229,7 @@ def replace_array(ArrayMap old, asked, fill, timeout=None):
         sleep(PAUSE_S)
     block = None
     try:
-        block = old.begin(0, old.data_bytes, True, timeout, holds=True)
+        block = old.begin(0, old.data_bytes, True, timeout, excludes_only=True)
         if asked is not None:
             create_segments(created, entry, segment_number, asked)
             fill(created)

@@ -31,7 +31,7 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
-from dsm_native._native.values.pickles cimport pickle_holds
+from dsm_native._native.values.pickles cimport pickle_is_intact
 from dsm_native._native.regions.reader cimport level_of
 from dsm_native._native.values.record_codec cimport (
     RECORD_BYTES_MAX, decode_record, encode_record, is_record,

@@ -221,7 +221,7 @@ cdef class CacheReader(CacheState):
                                 found.header.value_bytes, &parsed)
                 or not has_view(parsed.trailer.codec)
                 or (parsed.trailer.codec == CODEC_PICKLE_BUFFERS
-                    and not pickle_holds(parsed.value, parsed.value_bytes))
+                    and not pickle_is_intact(parsed.value, parsed.value_bytes))
                 or self.classify(&parsed.trailer) != HIT):
             return MISSING
         window = memoryview(pinned)[:parsed.value_bytes]

@@ -1,7 +1,7 @@
 # Loads the objects of a checkpoint into a cluster, one frame at a time and without the GIL.
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING
-from dsm_native._native.values.codec cimport decode_key, decode_value, lay_key
+from dsm_native._native.values.codec cimport decode_key, decode_value, fill_key
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_OK, DSM_REGIONS_MAX, dsm_call, dsm_key, dsm_key_hash, dsm_key_stripe,
     dsm_space, dsm_status, uint16_t, uint32_t, uint64_t, uint8_t,
@@ -44,7 +44,7 @@ def place_of(key, uint16_t region, uint64_t seed, uint32_t stripes):
     space.hash_seed = seed
     space.stripe_count = stripes
     space.stripe_shift = 64 - (stripes.bit_length() - 1)
-    _keep = lay_key(key, scratch, &encoded)
+    _keep = fill_key(key, scratch, &encoded)
     encoded.hash = dsm_key_hash(&space, encoded.bytes, encoded.length, encoded.kind, region)
     return (dsm_key_stripe(&space, encoded.hash), encoded.hash, encoded.kind,
             (<const char *>encoded.bytes)[:encoded.length])

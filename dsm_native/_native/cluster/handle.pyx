@@ -150,7 +150,7 @@ cdef int hold_daemon() except -1:
     return 0
 
 
-cdef void outwait(uint64_t waiter) noexcept:
+cdef void wait_past_waiters(uint64_t waiter) noexcept:
     # Returns when that thread and each later one has been seen outside a wait for an object's lock.
     while waiter:
         with nogil:
@@ -347,7 +347,7 @@ cdef class Handle:
         resume_threads()
         if cluster == NULL:
             return
-        outwait(waiter)
+        wait_past_waiters(waiter)
         handles.discard(self)
         with nogil:
             leave_cluster(cluster)

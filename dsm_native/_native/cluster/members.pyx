@@ -50,7 +50,7 @@ cdef extern from "mem/dead_holders.h" nogil:
     void dsm_dead_holders_set_limit(const dsm_space *space, uint64_t limit) noexcept
 
 cdef extern from "mem/user.h" nogil:
-    void dsm_user_tend(const dsm_space *space) noexcept
+    void dsm_user_serve_request(const dsm_space *space) noexcept
 
 cdef object readers = weakref.WeakSet()
 
@@ -178,7 +178,7 @@ cdef class Reader:
                 dsm_event_wait(&cluster.space, self.next - 1, DSM_LOCK_SLICE_MS * 1000)
                 if not self.over and dsm_cluster_running(cluster):
                     self.watched = watch_client(&cluster.space, self.watched)
-                    dsm_user_tend(&cluster.space)
+                    dsm_user_serve_request(&cluster.space)
                 slices += 1
                 if (name != NULL and slices % SLICES_PER_NAME_CHECK == 0
                         and control_is_unlinked(&cluster.space, name)):

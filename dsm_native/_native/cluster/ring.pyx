@@ -11,7 +11,8 @@ from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
 from dsm_native._native.free_threading cimport resume_threads, stop_threads
 from dsm_native._native.values.codec cimport (
-    PyUnicode_CheckExact, PyUnicode_DATA, PyUnicode_GET_LENGTH, PyUnicode_IS_COMPACT_ASCII, lay_key,
+    PyUnicode_CheckExact, PyUnicode_DATA, PyUnicode_GET_LENGTH, PyUnicode_IS_COMPACT_ASCII,
+    fill_key,
 )
 from dsm_native._native.core cimport DSM_KEY_KINDS, DSM_KEY_TEXT, dsm_key
 
@@ -48,7 +49,7 @@ cdef enum:
 cdef uint64_t hash_other_key(object key) except? 0:
     cdef unsigned char scratch[8]
     cdef dsm_key encoded
-    _keep = lay_key(key, scratch, &encoded)
+    _keep = fill_key(key, scratch, &encoded)
     cdef uint8_t kind = encoded.kind & <uint8_t>DSM_KEY_KINDS
     return dsm_hash_ring_position(encoded.bytes, encoded.length, kind)
 

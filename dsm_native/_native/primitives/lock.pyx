@@ -10,7 +10,7 @@ from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.primitives.sync cimport (
     Attempt, DSM_SYNC_EVERYONE, DSM_SYNC_LOCK, DSM_SYNC_PERMITS_MAX, DSM_SYNC_SEMAPHORE,
     DSM_SYNC_SEMAPHORE_HEAP_BYTES, SyncCore, attempt_at, core_ready, dsm_sync_holder,
-    dsm_sync_lock_depth, dsm_sync_lock_depth_set, dsm_sync_lock_holder, dsm_sync_lock_mine,
+    dsm_sync_lock_depth, dsm_sync_lock_depth_set, dsm_sync_lock_holder, dsm_sync_lock_is_owned,
     dsm_sync_lock_release, dsm_sync_lock_spin, dsm_sync_lock_try, dsm_sync_party_self,
     dsm_sync_prepare, dsm_sync_semaphore_release, dsm_sync_semaphore_try, dsm_sync_semaphore_value,
     dsm_sync_wake, seconds_of,
@@ -161,7 +161,8 @@ cdef class LockCore(Acquirable):
         cdef int _time
         if self.try_in_turn(what, None):
             return True
-        if self.sync.settings[0] and dsm_sync_lock_mine(self.handle.space, &self.sync, what.number):
+        if self.sync.settings[0] and dsm_sync_lock_is_owned(self.handle.space, &self.sync,
+                                                            what.number):
             return self.try_once(what)  # the owner does not wait for its turn
         # Spin first, because a lock that is held only briefly is not worth sleeping for.
         for _time in range(SPINS):
@@ -275,7 +276,7 @@ cdef class LockCore(Acquirable):
     def _is_owned(self):
         """Return True if the calling thread holds the lock."""
         core_ready(self)
-        return bool(dsm_sync_lock_mine(self.handle.space, &self.sync, thread_self()))
+        return bool(dsm_sync_lock_is_owned(self.handle.space, &self.sync, thread_self()))
 
     @property
     def reentrant(self):
@@ -308,7 +309,7 @@ cdef class LockCore(Acquirable):
     def _release_all(self, str what):
         """Release the lock completely and return its recursion depth. The caller must own it."""
         core_ready(self)
-        if not dsm_sync_lock_mine(self.handle.space, &self.sync, thread_self()):
+        if not dsm_sync_lock_is_owned(self.handle.space, &self.sync, thread_self()):
             raise self.not_owner_error(what)
         depth = dsm_sync_lock_depth(&self.sync)
         dsm_sync_lock_depth_set(&self.sync, 1)

@@ -25,7 +25,7 @@ cdef enum:
     LEAVE = 7
     NOTIFY = 8
     ARRIVE_ACTING = 9
-    LET_PASS = 10
+    RELEASE_PARTIES = 10
 
 
 cdef class BarrierCore(SyncCore):
@@ -42,7 +42,7 @@ cdef class BarrierCore(SyncCore):
                                              &what.number)
             what.word = index
             return status
-        if what.action == LET_PASS:
+        if what.action == RELEASE_PARTIES:
             return dsm_sync_barrier_pass(call, &self.sync, what.number)
         if what.action == BREAK:
             return dsm_sync_barrier_break(call, &self.sync, what.number)
@@ -67,7 +67,7 @@ cdef class BarrierCore(SyncCore):
 
     def _release_generation(self, uint32_t generation):
         """Release all parties. Raises BrokenBarrierError if the barrier was broken meanwhile."""
-        cdef Attempt what = attempt_at(LET_PASS, generation)
+        cdef Attempt what = attempt_at(RELEASE_PARTIES, generation)
         self.publish_session()
         self.perform(&what)
 

@@ -57,8 +57,8 @@ cdef extern from "sync/sync_lock.h" nogil:
     cbool dsm_sync_lock_spin(const dsm_space *space, const dsm_sync *sync) noexcept
     dsm_status dsm_sync_lock_release(dsm_call *call, const dsm_sync *sync,
                                      uint32_t thread) noexcept
-    cbool dsm_sync_lock_mine(const dsm_space *space, const dsm_sync *sync,
-                             uint32_t thread) noexcept
+    cbool dsm_sync_lock_is_owned(const dsm_space *space, const dsm_sync *sync,
+                                 uint32_t thread) noexcept
     void dsm_sync_lock_holder(const dsm_space *space, const dsm_sync *sync,
                               dsm_sync_holder *out) noexcept
     uint32_t dsm_sync_lock_depth(const dsm_sync *sync) noexcept
@@ -144,7 +144,7 @@ cdef extern from "sync/sync_queue.h" nogil:
     dsm_status dsm_sync_queue_acknowledge(dsm_call *call, const dsm_sync *sync, uint32_t claim,
                                           uint64_t receipt) noexcept
     dsm_status dsm_sync_queue_requeue(dsm_call *call, const dsm_sync *sync, uint32_t claim,
-                                        uint64_t receipt) noexcept
+                                      uint64_t receipt) noexcept
     dsm_status dsm_sync_queue_done(dsm_call *call, const dsm_sync *sync) noexcept
     dsm_status dsm_sync_queue_count(dsm_call *call, const dsm_sync *sync,
                                     dsm_sync_queue_counts *out) noexcept

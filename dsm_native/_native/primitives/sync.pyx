@@ -45,12 +45,12 @@ cdef extern from *:
     static inline bool dsm__has_stamps(const dsm_space *space) {
       return dsm_load_acquire_u64(&dsm_space_control(space)->clock) != 0;
     }
-    static inline bool dsm__untended(const dsm_space *space) {
+    static inline bool dsm__is_unsupervised(const dsm_space *space) {
       return dsm_load_relaxed_u32(&dsm_space_control(space)->detached) != DSM_OWNED &&
              dsm_spawner_due(space);
     }
     """
-    bint dsm__untended(const dsm_space *space) noexcept nogil
+    bint dsm__is_unsupervised(const dsm_space *space) noexcept nogil
     bint dsm__has_stamps(const dsm_space *space) noexcept nogil
 
 
@@ -68,9 +68,9 @@ KINDS = ("", "lock", "semaphore", "barrier", "event", "condition", "queue", "cou
          "seat", "channel")
 BINARY_SEMAPHORE = "binary semaphore"  # the kind in the handovers of a semaphore with one permit
 
-cdef object give = None  # of dsm_native.regions.sessions, once it is imported
-cdef object take = None
-cdef object handed = None
+cdef object publish_hook = None  # of dsm_native.regions.sessions, once it is imported
+cdef object merge_hook = None
+cdef object attach_hook = None
 
 
 cdef inline bint has_stamps(Handle handle) noexcept:
@@ -84,28 +84,28 @@ cdef inline object handover_kind(const dsm_sync *sync):
     return KINDS[sync.kind]
 
 
-def on_handover(giving, taking, handing):
+def on_handover(publish, merge, attach):
     """Register the session hooks.
 
-    `giving` runs before this process unblocks others, `taking` runs after another process has
-    unblocked it, and `handing` wraps a value that is sent to others.
+    `publish` runs before this process unblocks others, `merge` runs after another process has
+    unblocked it, and `attach` wraps a value that is sent to others.
     """
-    global give, take, handed
-    give, take, handed = giving, taking, handing
+    global publish_hook, merge_hook, attach_hook
+    publish_hook, merge_hook, attach_hook = publish, merge, attach
 
 
 def publish_session_for(Handle handle, *by):
     """Publish the session before unblocking others through the object that `by` names."""
     handle_ready(handle)
-    if give is not None and has_stamps(handle):
-        give(handle, *by)
+    if publish_hook is not None and has_stamps(handle):
+        publish_hook(handle, *by)
 
 
 def merge_session_for(Handle handle, bint died, *by):
     """Merge the session that was published for the object that `by` names."""
     if has_stamps(handle):
         resolve("sessions")  # the caller may open its first replicated region under the lock
-        take(handle, died, *by)
+        merge_hook(handle, died, *by)
 
 
 cdef dict open_objects = {}  # weak references by id, for a forked child
@@ -253,13 +253,13 @@ cdef class SyncCore:
     cdef int publish_session(self) except -1:
         # A thread that this operation unblocks sees all that the caller has seen of replicated
         # regions.
-        if give is not None and has_stamps(self.handle):
-            give(self.handle, handover_kind(&self.sync), self.name)
+        if publish_hook is not None and has_stamps(self.handle):
+            publish_hook(self.handle, handover_kind(&self.sync), self.name)
         return 0
 
     cdef int merge_session(self, bint died) except -1:
         # Background threads take internal locks, and a fork must not find them importing.
-        if has_stamps(self.handle) and (take is not None or not self.name.startswith("\0")):
+        if has_stamps(self.handle) and (merge_hook is not None or not self.name.startswith("\0")):
             merge_session_for(self.handle, died, handover_kind(&self.sync), self.name)
         return 0
 
@@ -269,9 +269,9 @@ cdef class SyncCore:
 
     cdef object attach_session(self, object value):
         # Returns the object to send in place of the value.
-        if handed is None or not has_stamps(self.handle):
+        if attach_hook is None or not has_stamps(self.handle):
             return value
-        return handed(self.handle, value)
+        return attach_hook(self.handle, value)
 
     cdef dsm_status attempt(self, dsm_call *call, Attempt *what) noexcept nogil:
         return DSM_RETRY
@@ -356,7 +356,7 @@ cdef class SyncCore:
         # A last check before giving up. Without an owner or a node, no process has checked yet
         # whether the holder is dead.
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
-        if not dsm__untended(self.handle.space):
+        if not dsm__is_unsupervised(self.handle.space):
             return False
         dsm_sync_watch(&call, &self.sync)
         return self.try_once(what)

@@ -8,7 +8,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_CheckSignals
 from dsm_native._native.values.codec cimport (
-    CODEC_ARRAY, Encoded, decode_object, encode_object, encode_plain, lay_key,
+    CODEC_ARRAY, Encoded, decode_object, encode_object, encode_plain, fill_key,
 )
 from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_KEY_KINDS, dsm_key, dsm_key_hash, dsm_os_monotonic_ns, dsm_os_pause,
@@ -59,7 +59,7 @@ def encoded_key(key):
     """Return the key as bytes that start with its kind. `reload.key_of` decodes it."""
     cdef unsigned char scratch[8]
     cdef dsm_key out
-    _keep = lay_key(key, scratch, &out)
+    _keep = fill_key(key, scratch, &out)
     return bytes([out.kind & DSM_KEY_KINDS]) + (<const char *>out.bytes)[:out.length]
 
 
@@ -107,7 +107,7 @@ cdef class Watermark(SyncCore):
         dsm_clock_reach(handle.space, dsm_clock_now(handle.space))
 
     @cython.critical_section
-    def see(self, uint64_t revision, bint own=False):
+    def observe(self, uint64_t revision, bint own=False):
         """Require later reads to include `revision`. `own` means that this process wrote it."""
         if revision > self.seen:
             self.seen = revision

@@ -24,7 +24,7 @@ from dsm_native._native.faults cimport fault_error, raise_for
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.replication.group cimport DSM_CODEC_ABSENT
-from dsm_native._native.values.pickles cimport pickle_holds, unpickled
+from dsm_native._native.values.pickles cimport pickle_is_intact, unpickled
 from dsm_native._native.values.record_codec cimport decode_record, is_record
 from dsm_native._native.values.view cimport PinnedBuffer
 from libc.string cimport memcpy
@@ -517,8 +517,8 @@ cdef class RegionReader:
             if found.header.flags & DSM_OBJECT_ALIGNED and found.header.value_bytes > SMALL_BYTES:
                 status = dsm_read_pin(&call, &found)
                 if status == DSM_OK and found.header.codec == CODEC_PICKLE_BUFFERS:
-                    if not pickle_holds(dsm_read_value(&self.handle.cluster.space, &found),
-                                        found.header.value_bytes):
+                    if not pickle_is_intact(dsm_read_value(&self.handle.cluster.space, &found),
+                                            found.header.value_bytes):
                         dsm_read_unpin(&self.handle.cluster.space, &found)
                         status = DSM_CORRUPT
                 if status == DSM_OK:

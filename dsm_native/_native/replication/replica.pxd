@@ -5,7 +5,7 @@ from dsm_native._native.replication.replica_reader cimport ReplicaReader
 
 
 cdef class ReplicaCore(ReplicaReader):
-    cdef bint posts   # changes are posted as requests, and awaited together
+    cdef bint batches_requests   # changes are posted as requests, and awaited together
     cdef dsm_op last  # the latest posted request; its stamp is 0 if there is none
     cdef list posted  # the log positions of all posted requests
 

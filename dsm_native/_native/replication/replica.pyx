@@ -122,7 +122,7 @@ cdef class ReplicaCore(ReplicaReader):
                               object key, double limit):
         cdef bint written = record.stamp != 0
         holder = call.fault.process.pid if status == DSM_LOCK_TIMEOUT else 0
-        stored = "Some items may be stored" if self.posts else "Nothing was changed"
+        stored = "Some items may be stored" if self.batches_requests else "Nothing was changed"
         if self.withdraw(record) or (status == DSM_RETRY and not written):
             return UnreachableError(
                 f"cannot write {key!r}: no majority of the members of region {self.name!r} "
@@ -189,14 +189,14 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_status status = DSM_LOCK_TIMEOUT
         cdef uint64_t result = 0
         record.stamp = record.sent_ns = 0
-        if not is_long_work(record.value.length) or self.posts:
+        if not is_long_work(record.value.length) or self.batches_requests:
             call = dsm_call_make(self.handle.space, 0)
             status = dsm_submit(&call, &self.group, self.replica, record, &result)
             if status == DSM_OK:
                 return result
             if status not in (DSM_LOCK_TIMEOUT, DSM_RETRY, DSM_BEHIND, DSM_CORRUPT):
                 raise self.failure(status, &call, record, key, 0)
-        if not self.posts or record.stamp == 0:
+        if not self.batches_requests or record.stamp == 0:
             return self.submit_with_retries(record, key, timeout)
         dsm_outcome_forget(self.handle.space, &self.group, &self.last)
         self.last = record[0]
@@ -219,7 +219,7 @@ cdef class ReplicaCore(ReplicaReader):
     def _start_posting(self, ReplicaReader other):
         """Post later changes as requests at the home of `other`, until `_await_posted`."""
         self._share_group(other, other.replica)
-        self.posts = True
+        self.batches_requests = True
         self.posted = []
 
     cdef uint64_t submit_at(self, dsm_op *record, object consistency, object key,
@@ -417,7 +417,8 @@ cdef class ReplicaCore(ReplicaReader):
                 self.put(key, value, timeout=timeout, consistency=consistency)
                 stored = True
         except DSMError as error:
-            error._in_batch(stored and not self.posts)  # a posted request may be withdrawn
+            # A posted request may be withdrawn.
+            error._in_batch(stored and not self.batches_requests)
             raise
 
     def _needs_handover(self):

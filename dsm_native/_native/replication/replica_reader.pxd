@@ -11,7 +11,7 @@ cdef class ReplicaReader(RegionReader):
     cdef uint64_t required_clock[5]
     cdef bint must_catch_up               # whether the home replica may be behind `required_clock`
 
-    cdef int sit(self, unsigned replica) except -1
+    cdef int select_replica(self, unsigned replica) except -1
     cdef int await_next_read(self) except -1
     cdef int reach(self, unsigned replica, const uint64_t *stamps, object timeout, object subject,
                    str what) except -1

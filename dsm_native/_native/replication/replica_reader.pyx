@@ -110,14 +110,14 @@ cdef class ReplicaReader(RegionReader):
                 status = dsm_group_open(&timed_call.raw, <uint16_t>region, &self.group)
             if timed_call.done(status, self.name):
                 break
-        self.sit(replica)
+        self.select_replica(replica)
 
     def _share_group(self, ReplicaReader other, unsigned replica):
         """Bind this handle to the group of another handle, with `replica` as its home."""
         self.group = other.group
-        self.sit(replica)
+        self.select_replica(replica)
 
-    cdef int sit(self, unsigned replica) except -1:
+    cdef int select_replica(self, unsigned replica) except -1:
         if replica >= self.group.replica_count:
             raise UsageError(
                 f"cannot use replica {replica} of region {self.name!r}: it has "

@@ -261,8 +261,8 @@ cdef class BatchRun:
         cdef dsm_record_shm record
         cdef dsm_mailbox_shm *box = self.box
         cdef uint64_t at = dsm_mailbox_ring_tail(&box.to_sender)
-        if not dsm_mailbox_heard(self.all, self.box, self.message.sender, self.endpoint.node,
-                                 self.message.session):
+        if not dsm_mailbox_sender_listens(self.all, self.box, self.message.sender,
+                                          self.endpoint.node, self.message.session):
             return DSM_NOT_FOUND
         record.kind, record.codec, record.bytes = kind, item.codec, <uint32_t>item.length
         record.slot, record.serial = self.message.record.slot, self.message.record.serial
@@ -297,7 +297,7 @@ cdef class BatchRun:
             head = <uint32_t>dsm_mailbox_ring_head(&box.to_sender)
             status = self.append(kind, item)
             if status != DSM_TOO_MANY or (waits >= FULL_WAITS_MIN and (
-                    endpoint.aside or endpoint.nested
+                    endpoint.deferred_tasks or endpoint.nested
                     or dsm_mailbox_sender(&end, sender) not in (-1, sender))):
                 break
             self.signal()

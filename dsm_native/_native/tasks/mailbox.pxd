@@ -108,8 +108,8 @@ cdef extern from "mem/space.h" nogil:
     void dsm_wakeup_signal_second(dsm_wakeup_shm *wakeup) noexcept
     void dsm_wakeup_lead(dsm_wakeup_shm *wakeup) noexcept
     void dsm_wakeup_leave(const dsm_mailbox_end *end) noexcept
-    cbool dsm_mailbox_heard(const dsm_mailboxes_shm *all, const dsm_mailbox_shm *box,
-                            uint32_t sender, uint32_t node, uint64_t session) noexcept
+    cbool dsm_mailbox_sender_listens(const dsm_mailboxes_shm *all, const dsm_mailbox_shm *box,
+                                     uint32_t sender, uint32_t node, uint64_t session) noexcept
     void dsm_mailboxes_call(dsm_mailboxes_shm *all) noexcept
     int dsm_mailbox_sender(const dsm_mailbox_end *end, int last) noexcept
     cbool dsm_mailbox_wait(const dsm_mailbox_end *end, dsm_listener listener, uint32_t *spin_ns,

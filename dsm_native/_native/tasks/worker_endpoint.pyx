@@ -20,13 +20,13 @@ from dsm_native._native.free_threading cimport HAS_GIL
 from dsm_native._native.tasks.mailbox cimport (
     decoded, dsm_wakeup_await_call, dsm_wakeup_signal, dsm_wakeup_signal_second, dsm_wakeup_shm,
     dsm_fetch_add_relaxed_u32, DSM_LISTENER_FIRST, dsm_load_acquire_u64, dsm_mailbox_claim,
-    dsm_mailbox_end, dsm_mailbox_heard, dsm_mailbox_sender, dsm_mailbox_shm, dsm_mailbox_unwanted,
-    dsm_record_shm, dsm_mailbox_ring_consume, dsm_mailbox_ring_head, dsm_mailbox_ring_next,
-    dsm_mailbox_ring_publish, dsm_mailbox_ring_tail, dsm_space_mailbox, dsm_space_mailboxes,
-    dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain, listen, Mailbox,
-    PAYLOAD_ARRAY, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET, RECORD_HELLO,
-    RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_load_relaxed_u32, DSM_LISTENER_SECOND,
-    DSM_TRACE_NS_MIN, dsm_load_relaxed_u64, RECORD_REFUSED, dsm_mailboxes_shm,
+    dsm_mailbox_end, dsm_mailbox_sender_listens, dsm_mailbox_sender, dsm_mailbox_shm,
+    dsm_mailbox_unwanted, dsm_record_shm, dsm_mailbox_ring_consume, dsm_mailbox_ring_head,
+    dsm_mailbox_ring_next, dsm_mailbox_ring_publish, dsm_mailbox_ring_tail, dsm_space_mailbox,
+    dsm_space_mailboxes, dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain,
+    listen, Mailbox, PAYLOAD_ARRAY, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET,
+    RECORD_HELLO, RECORD_RESULT, RECORD_SETTING, RECORD_TASK, dsm_load_relaxed_u32,
+    DSM_LISTENER_SECOND, DSM_TRACE_NS_MIN, dsm_load_relaxed_u64, RECORD_REFUSED, dsm_mailboxes_shm,
 )
 from dsm_native._native.tasks.task_lock cimport Hold, lock_tasks, unlock_tasks
 
@@ -100,7 +100,7 @@ cdef class WorkerEndpoint(Mailbox):
     cdef readonly dict set_up    # key of an initializer that has run → its error, or ""
     cdef readonly dict settings  # sender → (codec, payload) of its settings
     cdef readonly object slow    # the object of dsm_native.node that handles uncommon cases
-    cdef readonly object aside   # tasks that arrived while a task was running
+    cdef readonly object deferred_tasks   # tasks that arrived while a task was running
     cdef readonly list nested    # subtasks that have not started
     cdef readonly list deferred  # tasks that `slow.admit` has not let start, unclaimed
     cdef readonly int inside     # whether the main thread is inside a task
@@ -124,7 +124,7 @@ cdef class WorkerEndpoint(Mailbox):
         self.defined = {}
         self.set_up = {}
         self.settings = {}
-        self.aside = deque()
+        self.deferred_tasks = deque()
         self.nested = []
         self.deferred = []
         self.slow = slow
@@ -146,10 +146,10 @@ cdef class WorkerEndpoint(Mailbox):
     cdef dsm_mailbox_shm *box(self, int sender):
         return dsm_space_mailbox(self.handle.space, sender, self.node)
 
-    cdef inline bint is_heard(self, int sender, uint64_t session) noexcept:
-        return dsm_mailbox_heard(dsm_space_mailboxes(self.handle.space),
-                                 dsm_space_mailbox(self.handle.space, sender, self.node), sender,
-                                 self.node, session)
+    cdef inline bint sender_listens(self, int sender, uint64_t session) noexcept:
+        return dsm_mailbox_sender_listens(dsm_space_mailboxes(self.handle.space),
+                                          dsm_space_mailbox(self.handle.space, sender, self.node),
+                                          sender, self.node, session)
 
     # ---- answers -------------------------------------------------------------------------------
 
@@ -162,7 +162,7 @@ cdef class WorkerEndpoint(Mailbox):
         cdef dsm_mailbox_shm *box
         cdef uint64_t at
         handle_ready(self.handle)
-        if not self.is_heard(to.sender, to.session):
+        if not self.sender_listens(to.sender, to.session):
             return DSM_NOT_FOUND
         box = self.box(to.sender)
         record.kind = kind
@@ -225,7 +225,7 @@ cdef class WorkerEndpoint(Mailbox):
             status = self.publish(to, kind, codec, payload)
         return status == DSM_OK
 
-    def post(self, origin, uint8_t kind, uint8_t codec, payload):
+    def try_answer(self, origin, uint8_t kind, uint8_t codec, payload):
         """Send a reply like `answer`, but return None at once if the ring is full."""
         cdef TaskMessage to
         to.sender, to.session, to.record.slot, to.record.serial = origin
@@ -256,8 +256,8 @@ cdef class WorkerEndpoint(Mailbox):
         cdef TaskMessage message
         handle_ready(self.handle)
         entry = self.deepest()
-        if entry is None and self.aside:
-            entry = self.aside.popleft()
+        if entry is None and self.deferred_tasks:
+            entry = self.deferred_tasks.popleft()
         if entry is not None:
             value = unpacked(&message, entry)
             self.begin_inside(&message, value)
@@ -298,7 +298,7 @@ cdef class WorkerEndpoint(Mailbox):
             if message.record.depth:
                 self.nested.append(entry)
             else:
-                self.aside.append(entry)
+                self.deferred_tasks.append(entry)
         return True
 
     cdef object read(self, TaskMessage *message):
@@ -388,17 +388,17 @@ cdef class WorkerEndpoint(Mailbox):
     def unwanted(self):
         """Whether the main thread is running a task that was abandoned."""
         return self.is_in_task() and (
-            not self.is_heard(self.sender, self.session)
+            not self.sender_listens(self.sender, self.session)
             or bool(dsm_mailbox_unwanted(self.box(self.sender), self.slot, self.task)))
 
     def orphaned(self):
         """Whether the main thread is running a task whose sender has left or died."""
-        return self.is_in_task() and not self.is_heard(self.sender, self.session)
+        return self.is_in_task() and not self.sender_listens(self.sender, self.session)
 
     cdef int begin(self, TaskMessage *message, object value) except -1:
         cdef uint64_t started = dsm_os_monotonic_ns(), spent = self.processor_ns(started)
         cdef dsm_worker_shm *worker = self.worker()
-        if not self.is_heard(message.sender, message.session):
+        if not self.sender_listens(message.sender, message.session):
             return 0  # the sender left while the task was deferred
         if message.sender != self.served:
             self.served = -1  # if the claim fails, the previous sender must be admitted again

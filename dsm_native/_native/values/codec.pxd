@@ -45,7 +45,7 @@ cdef inline bint encode_ascii_key(object key, const dsm_space *space, uint16_t r
     return True
 
 # Sets the key's kind and bytes. Keep the result alive as long as they are used.
-cdef object lay_key(object key, unsigned char *scratch, dsm_key *out)
+cdef object fill_key(object key, unsigned char *scratch, dsm_key *out)
 # Also sets the region and the hash. If the handle was ready before the call, it still is.
 cdef object encode_key(object key, unsigned char *scratch, Handle handle, uint16_t region,
                        dsm_key *out)

@@ -173,7 +173,7 @@ cdef bytes tuple_bytes(tuple key):
             PyMem_Free(writer.data)
 
 
-cdef object lay_key(object key, unsigned char *scratch, dsm_key *out):
+cdef object fill_key(object key, unsigned char *scratch, dsm_key *out):
     cdef object keep = None
     cdef Py_ssize_t length
     cdef int overflow = 0
@@ -212,7 +212,7 @@ cdef object lay_key(object key, unsigned char *scratch, dsm_key *out):
     else:
         plain = encode_other_key(key, &shown)
         if shown & DSM_KEY_KINDS == 0:
-            keep = lay_key(plain, scratch, out), plain
+            keep = fill_key(plain, scratch, out), plain
             out.kind |= shown
             return keep
         keep = plain
@@ -225,7 +225,7 @@ cdef object lay_key(object key, unsigned char *scratch, dsm_key *out):
 
 cdef object encode_key(object key, unsigned char *scratch, Handle handle, uint16_t region,
                        dsm_key *out):
-    keep = lay_key(key, scratch, out)
+    keep = fill_key(key, scratch, out)
     if keep is not None:  # Python code may have run, so another thread may have closed the handle
         handle_ready(handle)
     out.region = region

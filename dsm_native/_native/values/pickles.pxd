@@ -13,7 +13,7 @@ cdef object unpickled(object data, object buffers)
 # Unpickles a value with its buffers. Its arrays view `buffer`, and are writable if that is.
 cdef object unpickled_in_place(object buffer)
 # Whether the header and the pickle match their checksum, so that they are safe to load.
-cdef bint pickle_holds(const unsigned char *text, uint64_t length) noexcept
+cdef bint pickle_is_intact(const unsigned char *text, uint64_t length) noexcept
 # Whether nodes can resolve this name of `__main__` to the definition (script_names.py).
 cdef bint is_published(object name, PyObject *definition) except -1
 cpdef bint needs_reducers(bytes pickled)

@@ -64,7 +64,7 @@ cdef uint32_t pickle_check(const unsigned char *lengths, uint64_t lengths_bytes,
     return <uint32_t>dsm_hash64(pickled, pickled_bytes, seed) | 1
 
 
-cdef bint pickle_holds(const unsigned char *text, uint64_t length) noexcept:
+cdef bint pickle_is_intact(const unsigned char *text, uint64_t length) noexcept:
     cdef uint32_t count, check
     cdef uint64_t pickled, start
     if length < 16:

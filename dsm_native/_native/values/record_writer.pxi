@@ -53,7 +53,7 @@ cdef struct Writer:
     bint paused_collector
     MemoEntry *memo  # open addressing; NULL until it is needed
     size_t memo_mask, memoized_count, plan_count
-    size_t memo_room  # entries that may be added before the memo grows
+    size_t memo_capacity_left  # entries that may be added before the memo grows
     Plan plans[PLANS]
     MemoEntry memo_stack[MEMO_STACK_ENTRIES]
 
@@ -71,7 +71,7 @@ cdef inline void start_writer(Writer *writer, unsigned char *buffer, bint can_gr
     writer.is_plain = True
     writer.paused_collector = False
     writer.memo = NULL
-    writer.memo_mask = writer.memo_room = writer.memoized_count = writer.plan_count = 0
+    writer.memo_mask = writer.memo_capacity_left = writer.memoized_count = writer.plan_count = 0
 
 
 cdef inline void finish_writer(Writer *writer) noexcept:
@@ -156,7 +156,7 @@ cdef int grow_memo(Writer *writer) except -1:
     if writer.memo == NULL:
         memset(writer.memo_stack, 0, sizeof(writer.memo_stack))
         writer.memo, writer.memo_mask = writer.memo_stack, MEMO_STACK_ENTRIES - 1
-        writer.memo_room = MEMO_STACK_ENTRIES * 5 // 8
+        writer.memo_capacity_left = MEMO_STACK_ENTRIES * 5 // 8
         return 0
     cdef MemoEntry *larger = <MemoEntry *>PyMem_Calloc(mask + 1, sizeof(MemoEntry))
     if larger == NULL:
@@ -167,18 +167,18 @@ cdef int grow_memo(Writer *writer) except -1:
     if writer.memo != writer.memo_stack:
         PyMem_Free(writer.memo)
     writer.memo, writer.memo_mask = larger, mask
-    writer.memo_room = (mask + 1) * 3 // 8  # so that it grows when it is about half full
+    writer.memo_capacity_left = (mask + 1) * 3 // 8  # so that it grows when it is about half full
     return 0
 
 
 cdef inline MemoEntry *memo_entry(Writer *writer, PyObject *value) except NULL:
     # Finds or adds the object's entry, which is valid until the next call.
-    if writer.memo_room == 0:
+    if writer.memo_capacity_left == 0:
         grow_memo(writer)
     cdef MemoEntry *entry = probe(writer.memo, writer.memo_mask, value)
     if entry.value == NULL:
         entry.value = retain(value)  # another object must not get its address
-        writer.memo_room -= 1
+        writer.memo_capacity_left -= 1
     return entry
 
 
