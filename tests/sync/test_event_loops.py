@@ -23,7 +23,7 @@ from corners import Corner
 import dsm_native as dsm
 from dsm_native._native.primitives import event_loops
 from dsm_native._native.primitives.listener import KeyWatch, Listener, ObjectWatch
-from dsm_native.regions.stamped_wait import StampedWait
+from dsm_native.regions.timestamp_wait import StampedWait
 
 PATIENCE_S = 20
 GATES = {
@@ -245,7 +245,7 @@ def test_loop_without_a_free_descriptor_still_wakes(corner):
 
 
 def test_one_waiter_polls_a_replica_for_all(corner, monkeypatch):
-    monkeypatch.setattr("dsm_native.regions.stamped_wait.REPLICA_POLL_S", 0.001)
+    monkeypatch.setattr("dsm_native.regions.timestamp_wait.REPLICA_POLL_S", 0.001)
     region = corner.cluster.region(f"{corner.prefix} replicated", consistency="eventual")
     polled, poll = [], StampedWait._poll
     monkeypatch.setattr(
