@@ -104,8 +104,8 @@ if TYPE_CHECKING:
     from dsm_native.health.reports import CheckReport, NodeInfo
     from dsm_native.managed.manager import Manager
     from dsm_native.managed.pool import Pool
-    from dsm_native.regions.agreed import ConsensusRegion, ConsensusStatus
-    from dsm_native.regions.agreed_transaction import ConsensusTransaction
+    from dsm_native.regions.consensus import ConsensusRegion, ConsensusStatus
+    from dsm_native.regions.consensus_transaction import ConsensusTransaction
     from dsm_native.regions.key_lock import KeyLock
     from dsm_native.regions.replicated import AntiEntropyReport, Lag, ReplicatedRegion, Sibling
     from dsm_native.regions.sessions import Session
@@ -249,9 +249,9 @@ _LATE = {
     "CheckReport": "health.reports",
     "CheckpointReport": "checkpoints.checkpoint",
     "Condition": "sync.locks",
-    "ConsensusRegion": "regions.agreed",
-    "ConsensusStatus": "regions.agreed",
-    "ConsensusTransaction": "regions.agreed_transaction",
+    "ConsensusRegion": "regions.consensus",
+    "ConsensusStatus": "regions.consensus",
+    "ConsensusTransaction": "regions.consensus_transaction",
     "Counter": "sync.atomics",
     "Damage": "health.injection",
     "Delivery": "sync.queues",

@@ -48,7 +48,7 @@ from dsm_native.health.failures import DEATHS, MISSED, event_of
 from dsm_native.nodes import output, releases
 from dsm_native.nodes.lifetimes import RECOVER_FROM, note_command
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
-from dsm_native.regions.agreed import factory_finder
+from dsm_native.regions.consensus import factory_finder
 from dsm_native.shipping import definitions, script
 from dsm_native.shipping.namespaces import Namespaces
 from dsm_native.tasks import garbage, memory_limit, reuse

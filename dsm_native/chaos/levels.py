@@ -24,7 +24,7 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.nodes.lifetimes import ensure_nodes
-from dsm_native.regions.agreed import PROTOCOLS
+from dsm_native.regions.consensus import PROTOCOLS
 from dsm_native.regions.kinds import open_region
 from dsm_native.regions.region import Region
 from dsm_native.regions.replicated import ReplicatedRegion
@@ -64,12 +64,12 @@ def own_region(cluster: Cluster, name: str, **settings: Any) -> Region:
 
 def open_level(cluster: Cluster, level: str) -> ReplicatedRegion:
     """Open the region that tests a level, creating it if necessary."""
-    agreed = level in AGREED
+    uses_consensus = level in AGREED
     region = own_region(
         cluster,
         region_name(level),
-        protocol=level if agreed else None,
-        consistency=None if agreed else level,
+        protocol=level if uses_consensus else None,
+        consistency=None if uses_consensus else level,
     )
     assert isinstance(region, ReplicatedRegion)
     return region

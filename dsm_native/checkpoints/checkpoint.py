@@ -30,7 +30,7 @@ from dsm_native.checkpoints.arrays import ArraysSaver, SavedArray
 from dsm_native.checkpoints.frames import BEGIN, END, FORMAT, GENS, REGIONS, FrameWriter
 from dsm_native.checkpoints.losses import describe_losses, find_losses
 from dsm_native.exceptions import LockTimeoutError, ReplicaBehindError
-from dsm_native.regions.agreed_transaction import DECISIONS, held
+from dsm_native.regions.consensus_transaction import DECISIONS, held
 
 
 @public

@@ -56,7 +56,7 @@ def _start(arguments: argparse.Namespace) -> int:
 
 
 def _trace(arguments: argparse.Namespace) -> int:
-    from dsm_native.regions.agreed import ConsensusRegion
+    from dsm_native.regions.consensus import ConsensusRegion
     from dsm_native.regions.trace import chart
 
     with visit(arguments.name) as cluster:

@@ -45,7 +45,7 @@ from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 from dsm_native.health.detection import Detection
-from dsm_native.regions.agreed import warn_if_fragile
+from dsm_native.regions.consensus import warn_if_fragile
 from dsm_native.regions.kinds import seats_for
 
 _CLOCKS = ("taken_at", "monotonic")

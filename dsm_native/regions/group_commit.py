@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import DSMError
 
 if TYPE_CHECKING:
-    from dsm_native.regions.agreed import ConsensusRegion
+    from dsm_native.regions.consensus import ConsensusRegion
 
 # The next batch, by event loop, region, home and timeout. A key exists while a batch is stored.
 _waiting: dict[Any, list[tuple[Any, Any, asyncio.Future[None]]]] = {}

@@ -61,7 +61,7 @@ def _open_with_settings(
     learners: int | None,
     interval: float | None,
 ) -> Region:
-    from dsm_native.regions.agreed import (
+    from dsm_native.regions.consensus import (
         CUSTOM,
         PROTOCOLS,
         ConsensusRegion,

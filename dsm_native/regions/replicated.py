@@ -40,7 +40,7 @@ from dsm_native._native.replication.replica import ReplicaCore
 from dsm_native._native.replication.replica_reader import note_shown
 from dsm_native._native.replication.vector_clock import VectorClock, from_stamps
 from dsm_native.exceptions import ConflictError, KeyNotFoundError, StoreFullError, UsageError
-from dsm_native.regions.agreed_transaction import ConsensusTransaction
+from dsm_native.regions.consensus_transaction import ConsensusTransaction
 from dsm_native.regions.region import Region
 from dsm_native.regions.timestamp_wait import StampedWait
 

@@ -36,7 +36,7 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.regions.agreed import ConsensusRegion
+from dsm_native.regions.consensus import ConsensusRegion
 from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.region import Region
 from dsm_native.regions.replicated import ReplicatedRegion, open_replicated

@@ -63,7 +63,7 @@ AREAS = {
     ),
     "consensus": (
         "c/test_sim_consensus",
-        "regions/test_agreed.py",
+        "regions/test_consensus.py",
         "regions/test_consensus_progress.py",
     ),
     "queues": ("c/test_sim_queue", "c/test_sim_sync", "sync/test_queue.py"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from test_agreed_transactions import (  # noqa: F401
+from test_consensus_transactions import (  # noqa: F401
     regions,
     test_a_kill_at_any_step_leaves_all_or_nothing,
     test_checkpoint_contains_all_of_a_transaction_or_none,

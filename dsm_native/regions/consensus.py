@@ -31,7 +31,7 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.regions.agreed_transaction import ConsensusTransaction, decisions
+from dsm_native.regions.consensus_transaction import ConsensusTransaction, decisions
 from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.region import write_each
 from dsm_native.regions.replicated import ReplicatedRegion, named

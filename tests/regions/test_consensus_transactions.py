@@ -14,7 +14,7 @@ from children import Child
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.regions import agreed_transaction
+from dsm_native.regions import consensus_transaction
 from dsm_native.regions.replicated import ReplicatedRegion
 
 MONEY = 1000
@@ -163,7 +163,7 @@ STEPS = ["begun", "prepared 0", "prepared 1", "prepared 2", "decided"]
 
 def die_at(step):
     """The next commit of this process ends with a SIGKILL there."""
-    prepare, decisions = ReplicatedRegion._prepare_commit, agreed_transaction.decisions
+    prepare, decisions = ReplicatedRegion._prepare_commit, consensus_transaction.decisions
 
     def die(now):
         if now == step:
@@ -184,7 +184,7 @@ def die_at(step):
             return version
 
     ReplicatedRegion._prepare_commit = prepares
-    agreed_transaction.decisions = lambda handle: Words(decisions(handle))
+    consensus_transaction.decisions = lambda handle: Words(decisions(handle))
 
 
 @pytest.mark.parametrize("step", STEPS)
@@ -281,7 +281,7 @@ def test_decision_of_a_coordinator_killed_before_its_first_record_is_removed(reg
         with regions[0].transaction(blocking=blocking) as change:
             change["new"] = 1
 
-    decisions = agreed_transaction.decisions(regions[0]._handle)
+    decisions = consensus_transaction.decisions(regions[0]._handle)
     regions[0].transact(move(1, *regions[:2]))
     decisions[1] = -os.getpid()  # a living coordinator has just started
     decisions[2] = 1  # a writer was killed after it had overwritten the record
@@ -293,7 +293,7 @@ def test_decision_of_a_coordinator_killed_before_its_first_record_is_removed(reg
 
 
 def test_decisions_are_removed_with_their_records(regions):
-    decisions = agreed_transaction.decisions(regions[0]._handle)
+    decisions = consensus_transaction.decisions(regions[0]._handle)
     left = set(decisions)
     regions[0].transact(move(1, *regions[:2]))
     made = set(decisions) - left

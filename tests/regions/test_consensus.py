@@ -16,7 +16,7 @@ from consensus_damage import JOURNAL_END_OFFSET, find_member_state, flip_bit
 from processes import ROOT, eventually, stop
 
 import dsm_native as dsm
-from dsm_native.regions.agreed import PROTOCOLS
+from dsm_native.regions.consensus import PROTOCOLS
 from dsm_native.regions.trace import chart
 
 SHORT_S = 0.3
@@ -341,7 +341,7 @@ class Raises:
 def test_protocol_that_raises_affects_only_its_region(monkeypatch, capfd):
     monkeypatch.syspath_prepend(str(Path(__file__).parent))
     with dsm.Cluster(nodes=3, stripes=64) as made:
-        broken = made.region("broken", protocol="test_agreed:Raises")
+        broken = made.region("broken", protocol="test_consensus:Raises")
         with pytest.raises(dsm.UnreachableError):
             broken.put("x", 1, timeout=SHORT_S)
         told = []
