@@ -5,7 +5,7 @@ import signal
 import time
 from dataclasses import dataclass
 
-PATIENCE_S = 90
+TIMEOUT_S = 90
 COUNT, VICTIM = 3000, 2000  # the victim follows enough quick items to be inside a large batch
 
 
@@ -24,7 +24,7 @@ def die_once(log):
 
 
 def wait_for(is_reached):
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not is_reached():
         assert time.monotonic() < deadline
         time.sleep(0.002)
@@ -61,7 +61,7 @@ def echo(log, item):
 
 def hang_or_die(number):
     if number == VICTIM:
-        time.sleep(PATIENCE_S)
+        time.sleep(TIMEOUT_S)
     if number == VICTIM + 5:
         os.kill(os.getpid(), signal.SIGKILL)
     return 1 // (number - 7)
@@ -87,6 +87,6 @@ class Box:
     content: list
 
 
-def spoil(box):
+def mutate_box(box):
     box.content.append(None)
     return box

@@ -15,53 +15,53 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any
 
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 
 
 class Child:
-    """A forked process that runs `work(say)`. It is killed when its `with` block ends."""
+    """A forked process that runs `work(send)`. It is killed when its `with` block ends."""
 
     def __init__(self, work: Callable[[Callable[[Any], None]], None]) -> None:
-        self._ear, mouth = multiprocessing.Pipe(False)
-        self._ended = False
+        self._reader, writer = multiprocessing.Pipe(False)
+        self._reaped = False
         self.pid = os.fork()
         if self.pid:
-            mouth.close()
+            writer.close()
             return
         status = 1
         try:
-            self._ear.close()
-            work(lambda said: mouth.send(("said", said)))
+            self._reader.close()
+            work(lambda message: writer.send(("message", message)))
             status = 0
         except BaseException:
-            mouth.send(("failed", traceback.format_exc()))
+            writer.send(("failed", traceback.format_exc()))
         finally:
             os._exit(status)
 
-    def hears(self) -> Any:
+    def receive(self) -> Any:
         """Return the child's next message."""
-        assert self._ear.poll(PATIENCE_S), f"child {self.pid} says nothing"
-        kind, said = self._ear.recv()
-        assert kind == "said", said
-        return said
+        assert self._reader.poll(TIMEOUT_S), f"child {self.pid} sent no message"
+        kind, message = self._reader.recv()
+        assert kind == "message", message
+        return message
 
-    def silent(self, seconds: float) -> bool:
+    def is_silent(self, seconds: float) -> bool:
         """Return whether the child sends nothing for that long."""
-        return not self._ear.poll(seconds)
+        return not self._reader.poll(seconds)
 
     def signal(self, number: int) -> None:
         os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """SIGKILL; returns at once."""
+        """Send SIGKILL, and return at once."""
         self.signal(signal.SIGKILL)
 
-    def ends(self) -> int:
-        """Waits for its end; the signal that ended it, or 0."""
-        self._ended = True
+    def wait(self) -> int:
+        """Wait for the child to exit. Return the signal that killed it, or 0."""
+        self._reaped = True
         _, status = os.waitpid(self.pid, 0)
         if status and not os.WIFSIGNALED(status):
-            raise AssertionError(self._ear.recv()[1])
+            raise AssertionError(self._reader.recv()[1])
         return os.WTERMSIG(status) if status else 0
 
     def __enter__(self) -> Child:
@@ -73,13 +73,13 @@ class Child:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if not self._ended:
+        if not self._reaped:
             self.signal(signal.SIGCONT)
             self.kill()
             os.waitpid(self.pid, 0)
-        self._ear.close()
+        self._reader.close()
 
 
-def forever(child_says: object) -> None:
+def forever(send: object) -> None:
     while True:
         time.sleep(60)

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 import pytest
 from campaigns import LONG
 from hypothesis import HealthCheck, settings
-from members import PATIENT
-from processes import PATIENCE_S, PREFIX, fresh_name, gone
+from members import NEVER_SUSPECT
+from processes import PREFIX, TIMEOUT_S, await_removal, fresh_name
 
 import dsm_native as dsm
 
@@ -52,15 +52,15 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.fixture(scope="session", autouse=True)
 def _nothing_left_behind() -> Iterator[None]:
     yield
-    gone(PREFIX)
+    await_removal(PREFIX)
 
 
 @pytest.fixture(autouse=True)
 def _no_child_left() -> Iterator[None]:
-    """Left by a failed test, they would hang others, and this process, which joins them at last."""
+    """Kill the children of a failed test. They would block later tests and this process's exit."""
     before = multiprocessing.active_children()
     yield
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     left = []
     for child in multiprocessing.active_children():
         if child not in before:
@@ -77,7 +77,7 @@ def name() -> Iterator[str]:
     """A new cluster name. No segment or node of that name may remain after the test."""
     fresh = fresh_name()
     yield fresh
-    gone(fresh)
+    await_removal(fresh)
 
 
 @pytest.fixture
@@ -95,7 +95,7 @@ def shared() -> Iterator[dsm.Cluster]:
         yield opened
         report = opened.check()
         assert report.clean, report.texts
-    gone(fresh)
+    await_removal(fresh)
 
 
 @pytest.fixture
@@ -116,27 +116,27 @@ def triple() -> Iterator[dsm.Cluster]:
 
 
 @pytest.fixture
-def copied(name: str) -> Iterator[dsm.Cluster]:
+def triplicated(name: str) -> Iterator[dsm.Cluster]:
     """A cluster for one test, with three replicas."""
     with dsm.Cluster(nodes=3, replication_factor=3, name=name, stripes=64) as opened:
         yield opened
 
 
 @pytest.fixture
-def hasty(copied: dsm.Cluster) -> dsm.Cluster:
-    """A `copied` cluster with short timeouts, for tests that wait until a holder times out."""
-    copied._handle.lock_timeout = 0.3
-    return copied
+def short_timeouts(triplicated: dsm.Cluster) -> dsm.Cluster:
+    """A `triplicated` cluster with short timeouts, for tests that wait until a holder times out."""
+    triplicated._handle.lock_timeout = 0.3
+    return triplicated
 
 
 @pytest.fixture
 def detection() -> dsm.Detection:
     """Settings that never suspect a node. Tests of unresponsive nodes override this fixture."""
-    return PATIENT
+    return NEVER_SUSPECT
 
 
 @pytest.fixture
-def watched(name: str, detection: dsm.Detection) -> Iterator[dsm.Cluster]:
+def monitored(name: str, detection: dsm.Detection) -> Iterator[dsm.Cluster]:
     """Three nodes with frequent heartbeats and with fault injection enabled."""
     with dsm.Cluster(
         nodes=3, replication_factor=2, name=name, stripes=64, detection=detection, faults=True

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
-from processes import environment, fresh_name, gone, node_pids
+from processes import await_removal, environment, fresh_name, node_pids
 
 
 class Hosts:
@@ -38,7 +38,7 @@ def end(name: str) -> None:
     """Ends a host's cluster: one whose users were all killed would wait a minute for others."""
     stop = [sys.executable, "-m", "dsm_native", "stop", name]
     subprocess.run(stop, env=environment(), check=False, capture_output=True)
-    gone(name)
+    await_removal(name)
 
 
 @contextmanager

@@ -56,7 +56,7 @@ def main() -> None:
     print(kill_in_turn(client, float(seconds), int(seed), lambda kills: steps[0] > 30 * kills))
 
 
-def judge(cluster: dsm.Cluster, folder: Path, seed: int) -> int:
+def check_results(cluster: dsm.Cluster, folder: Path, seed: int) -> int:
     """Check the history, a final read of every key and the structure.
 
     Return the history's length.

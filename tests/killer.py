@@ -14,7 +14,7 @@ from collections.abc import Callable
 CLIENTS = 3
 KILLS_PER_S = 4  # at least
 LAST_S = 0.1
-PATIENCE_S = 60  # a client whose killer has died exits after this time
+TIMEOUT_S = 60  # a client whose killer has died exits after this time
 
 
 def kill_in_turn(
@@ -36,7 +36,7 @@ def kill_in_turn(
     try:
         while time.monotonic() < end or kills < KILLS_PER_S * seconds:
             while len(clients) < CLIENTS:
-                clients.append(_forked(work, next(serials), end + PATIENCE_S))
+                clients.append(_forked(work, next(serials), end + TIMEOUT_S))
             await_work(has_worked, kills + CLIENTS)
             time.sleep(draw.uniform(0.005, 0.06))
             _kill(clients.pop(draw.randrange(CLIENTS)))
@@ -52,7 +52,7 @@ def kill_in_turn(
 
 def await_work(has_worked: Callable[[int], bool], kills: int) -> None:
     """Wait until the clients have done enough for that many kills, however slow the machine is."""
-    deadline = time.monotonic() + PATIENCE_S / 2
+    deadline = time.monotonic() + TIMEOUT_S / 2
     while not has_worked(kills):
         assert time.monotonic() < deadline, "the clients make no progress"
         time.sleep(0.001)

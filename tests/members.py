@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable
 
 import dsm_native as dsm
 
-# HASTY detects a hung node quickly. On a loaded machine, it may also kill a healthy one.
-HASTY = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=600)
-PATIENT = dsm.Detection(heartbeat_ms=20, suspect_ms=600_000, timeout_ms=700_000)
-SUSPICIOUS = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=700_000)
+# FAST_DETECTION detects a hung node quickly. On a loaded machine, it may also kill a healthy one.
+FAST_DETECTION = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=600)
+NEVER_SUSPECT = dsm.Detection(heartbeat_ms=20, suspect_ms=600_000, timeout_ms=700_000)
+SUSPECT_ONLY = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=700_000)
 
 
 def kinds(events: Iterable[dsm.NodeEvent], node: int | None = None) -> list[str]:
@@ -17,7 +17,7 @@ def kinds(events: Iterable[dsm.NodeEvent], node: int | None = None) -> list[str]
     return [event.kind for event in events if node is None or event.node == node]
 
 
-def beside_the_exit(reported: list[str]) -> list[str]:
+def without_exit(reported: list[str]) -> list[str]:
     """Return the event kinds of one death without "exited", which can come at any position."""
     assert reported.count("exited") == 1, reported
     return [kind for kind in reported if kind != "exited"]

@@ -27,7 +27,7 @@ from dsm_native._native.waiting import pidfd_open
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent
 PREFIX = f"t{os.getpid()}."
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 _serial = itertools.count(1)
 
 # The start of a script that waits for Ctrl-C. Python drops an interrupt that arrives in a finalizer
@@ -65,11 +65,11 @@ def node_pids(name: str) -> list[int]:
     return found
 
 
-def eventually(condition: Callable[[], object], what: str, patience_s: float = PATIENCE_S) -> None:
+def eventually(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:
     """Wait until the condition holds. After the timeout, fail with the message `what`."""
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < deadline, f"not within {patience_s:g} s: {what}"
+        assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {what}"
         time.sleep(0.01)
 
 
@@ -87,7 +87,7 @@ def await_exit(*pids: int) -> None:
         with suppress(ProcessLookupError), open(pidfd_open(pid), "rb", 0) as process:
             poll = select.poll()
             poll.register(process, select.POLLIN)
-            assert poll.poll(PATIENCE_S * 1000), f"process {pid} does not exit"
+            assert poll.poll(TIMEOUT_S * 1000), f"process {pid} does not exit"
 
 
 def kill_nodes(name: str) -> None:
@@ -111,13 +111,13 @@ def free_port() -> int:
     return address[1]
 
 
-def gone(name: str, patience_s: float = PATIENCE_S) -> None:
+def await_removal(name: str, timeout_s: float = TIMEOUT_S) -> None:
     """Wait until the cluster has no segments and no nodes left."""
-    eventually(lambda: not segments_of(name), f"segments {segments_of(name)} vanish", patience_s)
-    eventually(lambda: not node_pids(name), f"nodes {node_pids(name)} end", patience_s)
+    eventually(lambda: not segments_of(name), f"segments {segments_of(name)} vanish", timeout_s)
+    eventually(lambda: not node_pids(name), f"nodes {node_pids(name)} end", timeout_s)
 
 
-def collected(name: str) -> None:
+def await_collection(name: str) -> None:
     """Wait until the garbage collector has stopped an unreferenced cluster.
 
     One collection is not enough, because a background thread may hold a reference at that moment.
@@ -128,7 +128,7 @@ def collected(name: str) -> None:
         return not segments_of(name)
 
     eventually(has_ended, f"cluster {name} is collected")
-    gone(name)
+    await_removal(name)
 
 
 def environment(**more: str) -> dict[str, str]:
@@ -177,7 +177,7 @@ def started(source: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
         process.communicate()
 
 
-def said(process: subprocess.Popen[str], expected: str) -> None:
+def expect_line(process: subprocess.Popen[str], expected: str) -> None:
     """Read the script's next line, and assert that it is the expected one."""
     assert process.stdout is not None
     line = process.stdout.readline().strip()

@@ -21,7 +21,7 @@ def value_of(index: int) -> bytes:
     return needle(index) * (1 if index % 10 else 9000)
 
 
-def filled(nodes: int, copies: int, **options: object) -> dsm.Cluster:
+def create_filled_cluster(nodes: int, copies: int, **options: object) -> dsm.Cluster:
     """Return a cluster with `KEYS` such values, all of which have their checksums."""
     options = {"stripes": 32, "segment_bytes": SMALL} | options
     cluster = dsm.Cluster(nodes, copies, **options)  # type: ignore[arg-type]
@@ -30,7 +30,7 @@ def filled(nodes: int, copies: int, **options: object) -> dsm.Cluster:
     return cluster
 
 
-def is_whole(cluster: dsm.Cluster) -> bool:
+def is_intact(cluster: dsm.Cluster) -> bool:
     """Return whether every value is intact."""
     return all(cluster[f"key {index}"] == value_of(index) for index in range(KEYS))
 

@@ -25,7 +25,7 @@ def namespaces_refusal() -> str:
     return result.stderr.strip()
 
 
-def in_full_house(
+def run_in_small_shm(
     source: str, size: int = 64 * MIB, prelude: str = "", timeout: float = 100
 ) -> str:
     """Runs the script with a small /dev/shm; its output. It must end well and leave nothing.

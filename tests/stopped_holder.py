@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import pytest
-from processes import said, started, stop
+from processes import expect_line, started, stop
 
 import dsm_native as dsm
 
@@ -32,7 +32,7 @@ def stopped_holder(cluster: dsm.Cluster) -> Iterator[subprocess.Popen[str]]:
     The holder continues on SIGCONT, and idles once it has read a line.
     """
     with started(HOLDER, cluster.name) as holder:
-        said(holder, "ready")
+        expect_line(holder, "ready")
         stop_inside(holder.pid, lambda: cluster.default.put("held", b"probe", timeout=0.05))
         yield holder
 

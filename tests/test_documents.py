@@ -18,7 +18,7 @@ import sys
 
 import pytest
 from etcd_members import etcd
-from processes import ROOT, environment, gone
+from processes import ROOT, await_removal, environment
 
 import dsm_native as dsm
 from dsm_native import cli, prometheus, testing
@@ -59,7 +59,7 @@ def test_the_code_of_a_page_runs_and_prints_what_it_says(page, name, tmp_path):
         )  # fmt: skip
     assert (ran.returncode, ran.stderr) == (0, "")
     assert ran.stdout == "".join(blocks(page, "text"))
-    gone(name)
+    await_removal(name)
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if commands(page)])
@@ -77,7 +77,7 @@ def test_the_commands_of_a_page_work(page, name):
             assert (ROOT / words[0]).exists(), words
         else:  # run by test_web_servers.py, and wherever the package is installed
             assert program in ("pip", "gunicorn"), program
-    gone(name)
+    await_removal(name)
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/start.md"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from processes import gone, run
+from processes import await_removal, run
 
 SCRIPT = """
 from gevent import monkey; monkey.patch_all()
@@ -52,7 +52,7 @@ def test_other_greenlets_run_while_one_waits_for_a_task(name):
     pytest.importorskip("gevent")
     done = run(SCRIPT, name)
     assert (done.stdout, done.stderr) == ("done\n", "")
-    gone(name)
+    await_removal(name)
 
 
 WAITS = """

@@ -24,7 +24,7 @@ from pathlib import Path, PurePosixPath
 import numpy as np
 import pandas as pd
 import pytest
-from processes import fresh_name, gone, run
+from processes import await_removal, fresh_name, run
 
 import dsm_native as dsm
 from dsm_native import chaos, prometheus, testing
@@ -537,7 +537,7 @@ def test_a_name_with_a_suffix_of_another_cluster_is_a_cluster_of_its_own(name):
         assert (second["k"], second.array("grid").snapshot().sum()) == (1, 4)
         for notifier in notifiers:
             notifier.close()
-    gone(f"{name}+n0")
+    await_removal(f"{name}+n0")
 
 
 def test_a_new_cluster_takes_all_forms_at_once(name, tmp_path, monkeypatch):

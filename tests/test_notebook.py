@@ -6,7 +6,7 @@ import re
 import time
 
 import pytest
-from processes import ROOT, gone
+from processes import ROOT, await_removal
 
 manager = pytest.importorskip("jupyter_client.manager", reason="needs ipykernel (extra `test`)")
 
@@ -32,14 +32,16 @@ def cell(client, source, interrupt=None):
     """Run a cell, and return its output or the name of its error."""
     printed = []
 
-    def hear(message):
+    def on_message(message):
         if message["msg_type"] == "stream":
             printed.append(message["content"]["text"])
             if interrupt is not None:
                 interrupt()
 
     # With `stop_on_error`, the kernel also aborts a cell that arrives just after a failed one.
-    reply = client.execute_interactive(source, stop_on_error=False, output_hook=hear, timeout=100)
+    reply = client.execute_interactive(
+        source, stop_on_error=False, output_hook=on_message, timeout=100
+    )
     reply = reply["content"]
     return reply.get("ename") or "".join(printed).strip()
 
@@ -59,7 +61,7 @@ def test_cells_run_again_and_are_interrupted(name, kernel):
     assert cell(client, "print(cluster.map(double, [3, 4]))") == "[6, 8]"
     assert time.monotonic() - start < 40  # not until the first tasks had ended
     assert cell(client, "cluster.close(); cluster.close()") == ""
-    gone(name)
+    await_removal(name)
 
 
 def test_a_class_that_is_defined_again_is_the_new_one_everywhere(name, kernel):
@@ -83,7 +85,7 @@ def test_a_class_that_is_defined_again_is_the_new_one_everywhere(name, kernel):
     back = "print(type(cluster.submit(lambda _: Order(1), 0).result()) is Order)"
     assert cell(client, back) == "True"
     assert cell(client, "cluster.close()") == ""
-    gone(name)
+    await_removal(name)
 
 
 def test_the_cells_of_the_documents(name, kernel):
@@ -93,4 +95,4 @@ def test_the_cells_of_the_documents(name, kernel):
     for source, printed in [cells[0], *cells]:  # the first one twice, as its text says
         assert cell(client, source) == printed.strip()
     assert cell(client, "cluster.close(); cluster.close()") == ""
-    gone(name)
+    await_removal(name)

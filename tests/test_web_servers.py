@@ -16,7 +16,7 @@ from urllib.request import urlopen
 
 import psutil
 import pytest
-from processes import ROOT, await_exit, environment, eventually, free_port, gone
+from processes import ROOT, await_exit, await_removal, environment, eventually, free_port
 
 import dsm_native as dsm
 
@@ -148,7 +148,7 @@ def test_workers_killed_under_load_lose_no_hit(name, server, tmp_path):
             load.enough = 0
             served.terminate()
         served.wait(60)
-    gone(name)
+    await_removal(name)
 
 
 def await_workers(gunicorn, folder, count, killed=()):
@@ -189,7 +189,7 @@ def test_the_application_and_the_command_of_the_documents(name, tmp_path):
         finally:
             served.terminate()
         served.wait(60)
-    gone(name)
+    await_removal(name)
 
 
 @pytest.mark.parametrize("options", [["--preload"], ["-k", "gevent"]], ids=["preloaded", "gevent"])

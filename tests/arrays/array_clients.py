@@ -41,7 +41,7 @@ def check_rows(rows: np.ndarray, what: str) -> None:
         fail(f"{what}: half a block {firsts.tolist()}")
 
 
-def live(cluster: dsm.Cluster, diary: np.ndarray, seed: int) -> None:
+def run_client(cluster: dsm.Cluster, diary: np.ndarray, seed: int) -> None:
     """A client's life: it ends by being killed."""
     draw = random.Random(seed)
     array = cluster.array("raced")
@@ -89,7 +89,9 @@ def main(name: str, folder: str, seconds: float, seed: int) -> int:
             own = draw.random()
             pid = os.fork()
             if pid == 0:
-                live(cluster if own < 0.5 else dsm.attach(name), diary, hash((seed, kills, own)))
+                run_client(
+                    cluster if own < 0.5 else dsm.attach(name), diary, hash((seed, kills, own))
+                )
             clients.append(pid)
         await_work(lambda kills: blocks[0] > 20 * kills, kills + 1)
         time.sleep(draw.uniform(0.005, 0.05))

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
 from array_holder import in_thread
-from processes import PATIENCE_S, eventually
+from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
 
@@ -51,7 +51,7 @@ def test_writers_of_different_tiles_do_not_starve_a_reader(cluster, call):
         if call == "checkpoint":
             assert cluster.checkpoint(io.BytesIO()).arrays == 1
         else:
-            with array.reading(timeout=PATIENCE_S), ThreadPoolExecutor(1) as other:
+            with array.reading(timeout=TIMEOUT_S), ThreadPoolExecutor(1) as other:
                 assert array.stats()["readers"] == 1
                 with pytest.raises(dsm.LockTimeoutError):
                     other.submit(array.writing(0, timeout=0).__enter__).result()

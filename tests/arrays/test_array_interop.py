@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import posix_ipc
 import pytest
-from processes import eventually, gone, run, said, started
+from processes import await_removal, eventually, expect_line, run, started
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
@@ -135,7 +135,7 @@ sys.stdin.read()
 
 def test_the_notifier_of_a_killed_client_is_removed(shared):
     with started(HOLDER.format("dsm.attach(sys.argv[1])"), shared.name) as holder:
-        said(holder, "ready")
+        expect_line(holder, "ready")
         assert len(semaphores(shared.name)) == 1
     eventually(lambda: not semaphores(shared.name), "the semaphore is removed")
 
@@ -146,8 +146,8 @@ def test_notifiers_are_removed_with_the_cluster(name):
     assert semaphores(name) == []
     notifier.close()
     with started(HOLDER.format("dsm.Cluster(1, name=sys.argv[1])"), name) as owner:
-        said(owner, "ready")
-    gone(name)
+        expect_line(owner, "ready")
+    await_removal(name)
     assert semaphores(name) == []
 
 

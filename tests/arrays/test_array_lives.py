@@ -12,7 +12,7 @@ import time
 import numpy as np
 import pytest
 from array_holder import HOLDER, in_thread
-from processes import eventually, run, said, segments_of, started
+from processes import eventually, expect_line, run, segments_of, started
 
 import dsm_native as dsm
 from dsm_native.arrays import opening
@@ -49,10 +49,10 @@ def test_growing_a_small_array_enlarges_its_tiles(triple, label, asked, kept):
     array.delete()
 
 
-def test_resize_and_delete_wait_for_blocks(hasty):
-    array = hasty.array("grid", (16, 16), tile_rows=4)
-    with started(HOLDER, hasty.name, "writing") as holder:
-        said(holder, "inside")
+def test_resize_and_delete_wait_for_blocks(short_timeouts):
+    array = short_timeouts.array("grid", (16, 16), tile_rows=4)
+    with started(HOLDER, short_timeouts.name, "writing") as holder:
+        expect_line(holder, "inside")
         for change in (lambda: array.resize((8, 8)), array.delete):
             with pytest.raises(dsm.LockTimeoutError, match=f"pid {holder.pid}"):
                 change()
@@ -60,11 +60,11 @@ def test_resize_and_delete_wait_for_blocks(hasty):
         eventually(lambda: array.stats()["writers"] == 2, "the resize waits")
         holder.stdin.write("\n")
         holder.stdin.flush()
-        said(holder, "out")
+        expect_line(holder, "out")
         resizing.join()
     assert (array.snapshot() == 99).all()
     assert array.shape == (8, 8)
-    assert len([found for found in segments_of(hasty.name) if "-a" in found]) == 3
+    assert len([found for found in segments_of(short_timeouts.name) if "-a" in found]) == 3
 
 
 def test_fill_copy_tiles_and_stats(triple, label):
@@ -126,17 +126,17 @@ print("made", flush=True)
 """
 
 
-def test_concurrent_creators_get_the_same_array(copied):
+def test_concurrent_creators_get_the_same_array(triplicated):
     with contextlib.ExitStack() as stack:
-        makers = [stack.enter_context(started(MAKER, copied.name)) for _ in range(3)]
+        makers = [stack.enter_context(started(MAKER, triplicated.name)) for _ in range(3)]
         for maker in makers:
-            said(maker, "ready")
+            expect_line(maker, "ready")
         for maker in makers:
             maker.stdin.write("\n")
             maker.stdin.flush()
         for maker in makers:
-            said(maker, "made")
-    assert copied.array("made").snapshot(0)[0] == 3
+            expect_line(maker, "made")
+    assert triplicated.array("made").snapshot(0)[0] == 3
 
 
 @pytest.mark.sweep
@@ -159,9 +159,9 @@ def test_sweep_retains_unmapped_segments_and_removes_those_of_dead_clusters(name
 # ---- checks -------------------------------------------------------------------------------------
 
 
-def copies_of(copied):
+def copies_of(triplicated):
     """The array's segments as files, by copy."""
-    return [f"/dev/shm/{found}" for found in segments_of(copied.name) if "-a" in found]
+    return [f"/dev/shm/{found}" for found in segments_of(triplicated.name) if "-a" in found]
 
 
 def damage(path, offset_from_end, data):
@@ -171,16 +171,16 @@ def damage(path, offset_from_end, data):
 
 
 @pytest.mark.parametrize(("copy", "replicas"), [(0, 3), (1, 2), (2, 3)])
-def test_check_finds_and_repairs_differing_replicas(copied, copy, replicas):
-    array = copied.array("grid", (64, 512), "u1", tile_rows=8, replication_factor=replicas)
+def test_check_finds_and_repairs_differing_replicas(triplicated, copy, replicas):
+    array = triplicated.array("grid", (64, 512), "u1", tile_rows=8, replication_factor=replicas)
     array.fill(7)
-    damage(copies_of(copied)[copy], 100, b"\0")
+    damage(copies_of(triplicated)[copy], 100, b"\0")
     problems, repaired, texts = array.check()
     assert (problems, repaired) == (1, 0)
     assert "tile" in texts[0]
-    assert not copied.check().clean
-    assert copied.check(repair=True).repaired == 1
-    assert copied.check().clean
+    assert not triplicated.check().clean
+    assert triplicated.check(repair=True).repaired == 1
+    assert triplicated.check().clean
     assert (array.snapshot() == 7).all()
 
 
@@ -249,9 +249,9 @@ def test_interrupted_block_is_released_with_its_object(triple, label):
     array.delete()
 
 
-def test_locking_snapshot_succeeds_while_writers_queue(copied):
+def test_locking_snapshot_succeeds_while_writers_queue(triplicated):
     """A writer locks its tiles before it waits for readers, which changes no element."""
-    array = copied.array("busy", (512, 4096), "i8")
+    array = triplicated.array("busy", (512, 4096), "i8")
     over = threading.Event()
 
     def write():
@@ -270,17 +270,17 @@ def test_locking_snapshot_succeeds_while_writers_queue(copied):
         writer.join()
 
 
-def test_statistics_omit_an_array_that_is_deleted_meanwhile(copied, monkeypatch):
-    copied.array("brief", 4)
+def test_statistics_omit_an_array_that_is_deleted_meanwhile(triplicated, monkeypatch):
+    triplicated.array("brief", 4)
     stats = dsm.Array.stats
     monkeypatch.setattr(dsm.Array, "stats", lambda array: array.delete() or stats(array))
-    assert copied.stats()["arrays"] == {}
+    assert triplicated.stats()["arrays"] == {}
 
 
-def test_array_deleted_during_open_is_recreated(copied, monkeypatch):
-    copied.array("brief", 4).fill(1)
+def test_array_deleted_during_open_is_recreated(triplicated, monkeypatch):
+    triplicated.array("brief", 4).fill(1)
     compare = opening._compare
     monkeypatch.setattr(
         opening, "_compare", lambda array, *asked: array.delete() or compare(array, *asked)
     )
-    assert not copied.array("brief", 4).snapshot().any()
+    assert not triplicated.array("brief", 4).snapshot().any()

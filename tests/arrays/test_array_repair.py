@@ -6,7 +6,7 @@ import os
 
 import numpy as np
 import pytest
-from processes import eventually, said, started
+from processes import eventually, expect_line, started
 from test_array_damage import SHAPE, overwrite, segments_of_array
 
 import dsm_native as dsm
@@ -29,7 +29,7 @@ for line in sys.stdin:
 HURTS = ["unlinked", "cut to nothing", "cut in half", "zeroed", "header zeroed", "words zeroed"]
 
 
-def hurt(path: str, how: str) -> None:
+def corrupt_file(path: str, how: str) -> None:
     size = os.path.getsize(path)
     if how == "unlinked":
         os.unlink(path)
@@ -53,7 +53,7 @@ def filled(cluster: dsm.Cluster, copies: int) -> np.ndarray:
     return expected
 
 
-def whole(cluster: dsm.Cluster, expected: np.ndarray, copies: int) -> None:
+def assert_intact(cluster: dsm.Cluster, expected: np.ndarray, copies: int) -> None:
     """Check that the array is readable, writable, fully replicated and free of corruption."""
     grid = cluster.array("grid")
     assert np.array_equal(grid.snapshot(), expected)
@@ -74,11 +74,11 @@ def test_coordinator_recreates_a_lost_file(name, copy):
     with dsm.Cluster(nodes=2, replication_factor=2, name=name) as cluster:
         for how in HURTS:
             expected = filled(cluster, 2)
-            hurt(segments_of_array(name)[copy], how)
+            corrupt_file(segments_of_array(name)[copy], how)
             if "zeroed" in how:
                 cluster.check(repair=True)  # unless another process repaired it first
-            eventually(lambda: whole_files(name), f"{how}: the coordinator makes the file anew")
-            whole(cluster, expected, 2)
+            eventually(lambda: files_match(name), f"{how}: the coordinator makes the file anew")
+            assert_intact(cluster, expected, 2)
             cluster.array("grid").delete()
 
 
@@ -89,12 +89,12 @@ def test_process_that_finds_a_file_lost_recreates_it(name, copy):
             if (how, copy) == ("words zeroed", 1):
                 continue  # elements of a backup alone are compared by check
             expected = filled(cluster, 2)
-            hurt(segments_of_array(name)[copy], how)
-            whole(cluster, expected, 2)
+            corrupt_file(segments_of_array(name)[copy], how)
+            assert_intact(cluster, expected, 2)
             cluster.array("grid").delete()
 
 
-def whole_files(name: str) -> bool:
+def files_match(name: str) -> bool:
     """Two files of one size and of one making: a new one beside an old one is half a repair."""
     paths = segments_of_array(name)
     try:
@@ -109,16 +109,16 @@ def test_open_block_survives_the_loss_of_its_file(name, copy):
     with dsm.Cluster(nodes=2, replication_factor=2, name=name) as cluster:
         expected = filled(cluster, 2)
         with started(HOLDER, name, "") as holder:
-            said(holder, "inside")
+            expect_line(holder, "inside")
             os.unlink(segments_of_array(name)[copy])
             # A process that opens the array meanwhile uses the files that the holder has open.
             assert np.array_equal(cluster.array("grid").snapshot(), expected)
             holder.stdin.write("\n")
             holder.stdin.flush()
-            said(holder, "published")
+            expect_line(holder, "published")
             expected[:8] = 70
-            eventually(lambda: whole_files(name), "the coordinator makes the file anew")
-            whole(cluster, expected, 2)
+            eventually(lambda: files_match(name), "the coordinator makes the file anew")
+            assert_intact(cluster, expected, 2)
 
 
 @pytest.mark.parametrize("copy", [0, 1])
@@ -126,14 +126,14 @@ def test_recovery_after_the_holder_of_a_lost_file_is_killed(name, copy):
     with dsm.Cluster(nodes=2, replication_factor=2, name=name) as cluster:
         expected = filled(cluster, 2)
         with started(HOLDER, name, "") as holder:
-            said(holder, "inside")
+            expect_line(holder, "inside")
             os.unlink(segments_of_array(name)[copy])
             holder.kill()
             holder.wait()
-        eventually(lambda: whole_files(name), "the coordinator makes the file anew")
+        eventually(lambda: files_match(name), "the coordinator makes the file anew")
         grid = cluster.array("grid")
         if copy == 0:
-            whole(cluster, expected, 2)  # the backup had the state before the block
+            assert_intact(cluster, expected, 2)  # the backup had the state before the block
             return
         # The undo image survives only if a repair had the file open at the kill. The block is then
         # rolled back. Otherwise it is reported as torn, and is never read as if it were complete.
@@ -142,22 +142,22 @@ def test_recovery_after_the_holder_of_a_lost_file_is_killed(name, copy):
         except dsm.TornWriteError:
             grid.accept()
             expected[:4] = 70
-        whole(cluster, expected, 2)
+        assert_intact(cluster, expected, 2)
 
 
 def test_views_of_an_intact_primary_stay_valid(name):
     with dsm.Cluster(nodes=2, replication_factor=2, name=name) as cluster:
         expected = filled(cluster, 2)
         with started(HOLDER, name, "raw") as holder:
-            said(holder, "inside")
+            expect_line(holder, "inside")
             holder.stdin.write("\n")
             holder.stdin.flush()
-            said(holder, "published")
+            expect_line(holder, "published")
             os.unlink(segments_of_array(name)[1])
-            eventually(lambda: whole_files(name), "the coordinator makes the file anew")
+            eventually(lambda: files_match(name), "the coordinator makes the file anew")
             holder.stdin.write("\n")
             holder.stdin.flush()
-            said(holder, "stored")
+            expect_line(holder, "stored")
         expected[:8], expected[9] = 70, 71
         assert np.array_equal(cluster.array("grid").snapshot(), expected)
 
@@ -168,18 +168,18 @@ def test_a_block_in_a_primary_that_is_zeroed_is_refused(name):
         grid = cluster.array("grid")
         block = grid.writing(slice(0, 8))
         block.__enter__()[:] = 5
-        hurt(segments_of_array(name)[0], "zeroed")
+        corrupt_file(segments_of_array(name)[0], "zeroed")
         assert np.array_equal(cluster.array("grid").snapshot(), expected)
         with pytest.raises(dsm.CorruptError, match="nothing of the block was published"):
             block.__exit__(None, None, None)
-        whole(cluster, expected, 2)
+        assert_intact(cluster, expected, 2)
 
 
 def test_array_without_replicas_is_reported_and_others_stay_available(name):
     with dsm.Cluster(nodes=2, replication_factor=1, name=name) as cluster:
         cluster["key"] = "value"
         filled(cluster, 1)
-        hurt(segments_of_array(name)[0], "cut to nothing")
+        corrupt_file(segments_of_array(name)[0], "cut to nothing")
         other = cluster.array("other", (10,), "f8")
         with pytest.raises(dsm.NoReplicasAvailableError, match="'grid'"):
             cluster.array("grid")

@@ -11,7 +11,7 @@ import time
 import numpy as np
 import pytest
 from array_holder import HOLDER, in_thread
-from processes import eventually, run, said, started, stop
+from processes import eventually, expect_line, run, started, stop
 
 import dsm_native as dsm
 
@@ -66,8 +66,8 @@ def test_all_readers_continue_when_the_writer_finishes(triple, label):
 class array_of:  # noqa: N801
     """Another thread's reading of another part, which must not matter."""
 
-    def __init__(self, hasty, label):
-        self.array = hasty.array(label)
+    def __init__(self, short_timeouts, label):
+        self.array = short_timeouts.array(label)
 
     @contextlib.contextmanager
     def reading_elsewhere(self):
@@ -86,10 +86,10 @@ class array_of:  # noqa: N801
 
 
 @pytest.mark.parametrize("kind", ["writing", "reading"])
-def test_stopped_holder_is_named_and_can_continue(hasty, kind):
-    array = hasty.array("grid", (16, 16), tile_rows=4)
-    with started(HOLDER, hasty.name, kind) as holder:
-        said(holder, "inside")
+def test_stopped_holder_is_named_and_can_continue(short_timeouts, kind):
+    array = short_timeouts.array("grid", (16, 16), tile_rows=4)
+    with started(HOLDER, short_timeouts.name, kind) as holder:
+        expect_line(holder, "inside")
         stop(holder.pid)
         start = time.monotonic()
         with pytest.raises(dsm.LockTimeoutError, match=f"pid {holder.pid}.*stopped"):
@@ -103,17 +103,17 @@ def test_stopped_holder_is_named_and_can_continue(hasty, kind):
         holder.send_signal(signal.SIGCONT)
         holder.stdin.write("\n")
         holder.stdin.flush()
-        said(holder, "out")
+        expect_line(holder, "out")
     assert array.snapshot(slice(0, 8)).sum() == (99 * 128 if kind == "writing" else 0)
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
-def test_block_of_a_killed_writer_is_undone_for_writers_and_snapshots(copied, replicas):
-    array = copied.array("grid", (16, 16), tile_rows=4, replication_factor=replicas)
+def test_block_of_a_killed_writer_is_undone_for_writers_and_snapshots(triplicated, replicas):
+    array = triplicated.array("grid", (16, 16), tile_rows=4, replication_factor=replicas)
     array.fill(3)
     for turn in range(4):
-        with started(HOLDER, copied.name, "writing") as holder:
-            said(holder, "inside")
+        with started(HOLDER, triplicated.name, "writing") as holder:
+            expect_line(holder, "inside")
             assert np.asarray(array)[0, 0] == 99
             holder.kill()
             if turn % 2:
@@ -126,12 +126,14 @@ def test_block_of_a_killed_writer_is_undone_for_writers_and_snapshots(copied, re
     assert array.check() == (0, 0, [])
 
 
-def test_without_undo_the_next_holder_gets_an_error(copied):
+def test_without_undo_the_next_holder_gets_an_error(triplicated):
     for replicas in (1, 2):
-        array = copied.array("grid", (16, 16), tile_rows=4, replication_factor=replicas, undo=False)
+        array = triplicated.array(
+            "grid", (16, 16), tile_rows=4, replication_factor=replicas, undo=False
+        )
         array.fill(3)
-        with started(HOLDER, copied.name, "writing") as holder:
-            said(holder, "inside")
+        with started(HOLDER, triplicated.name, "writing") as holder:
+            expect_line(holder, "inside")
             holder.kill()
         for use in (array.writing, array.reading):
             with pytest.raises(dsm.TornWriteError, match=f"pid {holder.pid}") as caught, use(5):
@@ -160,8 +162,8 @@ def test_without_undo_the_next_holder_gets_an_error(copied):
 
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
-def test_a_forked_child_cannot_end_its_parents_block(hasty):
-    array = hasty.array("grid", (16, 16))
+def test_a_forked_child_cannot_end_its_parents_block(short_timeouts):
+    array = short_timeouts.array("grid", (16, 16))
     with array.writing() as block:
         block[:] = 1
         pid = os.fork()
@@ -189,7 +191,7 @@ def test_a_forked_child_cannot_end_its_parents_block(hasty):
         "    os._exit(1 if parent else 0)\n"
         "assert parent\n"
     )
-    result = run(source, hasty.name)
+    result = run(source, short_timeouts.name)
     assert (result.returncode, result.stderr) == (0, "")
     assert (array.snapshot() == 2).all()
 
@@ -208,14 +210,14 @@ with array.reading(slice(8, 16)) as block:
 """
 
 
-def test_ctrl_c_ends_a_wait_and_releases_all_locks(copied):
-    array = copied.array("grid", (16, 16), tile_rows=4)
-    with array.writing(slice(0, 4)), started(CTRL_C, copied.name) as waiter:
-        said(waiter, "begun")
+def test_ctrl_c_ends_a_wait_and_releases_all_locks(triplicated):
+    array = triplicated.array("grid", (16, 16), tile_rows=4)
+    with array.writing(slice(0, 4)), started(CTRL_C, triplicated.name) as waiter:
+        expect_line(waiter, "begun")
         eventually(lambda: array.stats()["writers"] == 2, "it waits")
         waiter.send_signal(signal.SIGINT)
-        said(waiter, "interrupted")
-        said(waiter, "0")
+        expect_line(waiter, "interrupted")
+        expect_line(waiter, "0")
     assert array.stats()["writers"] == 0
 
 

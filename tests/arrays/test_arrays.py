@@ -54,11 +54,11 @@ def test_shapes_types_and_orders(triple, label, shape, dtype, order):
 
 
 def test_memory_is_shared_and_outlives_everything(name):
-    with dsm.Cluster(nodes=2, name=name, stripes=64) as hasty:
-        array = hasty.array("grid", (100, 100), "i4")
+    with dsm.Cluster(nodes=2, name=name, stripes=64) as small_cluster:
+        array = small_cluster.array("grid", (100, 100), "i4")
         seen = np.asarray(array)
         seen[5] = 7
-        assert hasty.map(lambda a: int(np.asarray(a)[5].sum()), [array]) == [700]
+        assert small_cluster.map(lambda a: int(np.asarray(a)[5].sum()), [array]) == [700]
         source = (
             "import dsm_native as dsm, numpy as np, sys\n"
             "np.asarray(dsm.attach(sys.argv[1]).array('grid'))[6] = 8\n"
@@ -70,7 +70,7 @@ def test_memory_is_shared_and_outlives_everything(name):
         seen[7] = 9
         with pytest.raises(dsm.KeyNotFoundError):
             array.snapshot()
-        other = np.asarray(hasty.array("grid", 10))
+        other = np.asarray(small_cluster.array("grid", 10))
     assert (seen[5:8].sum(), other.sum()) == (2400, 0)
     del seen, other
     gc.collect()

@@ -19,10 +19,10 @@ ASKING = 8
 def together(name, ask):
     """Return the answers of concurrent processes, each with its own handles."""
     with dsm.open(name) as cluster:
-        children = [Child(lambda say: say(ask())) for _ in range(ASKING)]
+        children = [Child(lambda send: send(ask())) for _ in range(ASKING)]
         for child in children:
             with child:
-                assert child.hears() == "found"
+                assert child.receive() == "found"
         return cluster.default.get("calls")
 
 
@@ -50,11 +50,11 @@ def test_cachelib_counter_is_shared_by_all_processes(name):
 
     with dsm.open(name):
         children = [
-            Child(lambda say: say(Cache(name, linger=0).inc("visits"))) for _ in range(ASKING)
+            Child(lambda send: send(Cache(name, linger=0).inc("visits"))) for _ in range(ASKING)
         ]
-        assert sorted(child.hears() for child in children) == list(range(1, ASKING + 1))
+        assert sorted(child.receive() for child in children) == list(range(1, ASKING + 1))
         for child in children:
-            assert child.ends() == 0
+            assert child.wait() == 0
 
 
 def test_dogpile_creates_a_value_once_though_its_creator_is_killed(name):
@@ -74,7 +74,7 @@ def test_dogpile_creates_a_value_once_though_its_creator_is_killed(name):
         return region.get_or_create("key", create)
 
     with dsm.open(name), Child(lambda _: ask()) as first:
-        assert first.ends() == 9
+        assert first.wait() == 9
         assert together(name, ask) == 1
 
 
@@ -89,6 +89,6 @@ def test_flask_caching_loads_the_backend_by_name(name):
     with dsm.open(name):
         pages = []
         for _ in range(2):
-            with Child(lambda say: say(app.test_client().get("/").text)) as child:
-                pages.append((child.hears(), str(child.pid)))
+            with Child(lambda send: send(app.test_client().get("/").text)) as child:
+                pages.append((child.receive(), str(child.pid)))
     assert pages[0][0] == pages[1][0] == pages[0][1]

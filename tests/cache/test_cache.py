@@ -24,10 +24,10 @@ ASKING = 16
 
 def test_processes_that_ask_for_a_cold_key_load_it_once(shared, label):
     cache = shared.cache(label, load=counted(shared, label, 0.2))
-    children = [Child(lambda say: say(cache["key"])) for _ in range(ASKING)]
+    children = [Child(lambda send: send(cache["key"])) for _ in range(ASKING)]
     for child in children:
         with child:
-            assert child.hears() == ["key", 1]
+            assert child.receive() == ["key", 1]
     assert shared.region("calls")[label] == 1
 
 
@@ -47,23 +47,23 @@ def test_next_caller_loads_immediately_after_the_loader_is_killed(shared, label)
     cache = shared.cache(label)
     keys = itertools.count()
 
-    def hang(key, say):
-        cache.get_or_load(key, lambda _: say("loading") or time.sleep(60))
+    def hang(key, send):
+        cache.get_or_load(key, lambda _: send("loading") or time.sleep(60))
 
-    def next_one(key, say):
-        say("asks")
-        say(cache.get_or_load(key, lambda _: time.monotonic()))
+    def next_one(key, send):
+        send("asks")
+        send(cache.get_or_load(key, lambda _: time.monotonic()))
 
     def at_once():
         key = next(keys)
         with Child(partial(hang, key)) as loader:
-            assert loader.hears() == "loading"
+            assert loader.receive() == "loading"
             with Child(partial(next_one, key)) as other:
-                assert other.hears() == "asks"
-                assert other.silent(0.03)
+                assert other.receive() == "asks"
+                assert other.is_silent(0.03)
                 killed = time.monotonic()
                 loader.kill()
-                return other.hears() - killed < 0.04
+                return other.receive() - killed < 0.04
 
     eventually(at_once, "a round in which the next one does not wait")
 
@@ -100,7 +100,7 @@ def test_value_loaded_before_a_change_is_not_stored(shared, label, change, after
     assert cache.get(1) == after
 
 
-def let_pass(cache, seconds):
+def advance_clock(cache, seconds):
     """Set this handle's clock forward."""
     cache._shift -= seconds
 
@@ -112,7 +112,7 @@ def test_values_expire(shared, label):
     cache.put("ever", (1, 2), ttl=math.inf)
     assert cache["short"] == (1, 2)
     assert cache.touch("long")
-    let_pass(cache, 600)
+    advance_clock(cache, 600)
     assert cache.get("short") is None
     assert cache.get("long") is None  # touched: it had the cache's ttl from then on
     assert list(cache) == ["ever"]
@@ -132,12 +132,12 @@ def test_one_caller_refreshes_while_others_read_the_old_value(shared, label):
 
     cache = shared.cache(label, fresh=600, ttl=6000, load=load, load_timeout=6000)
     assert cache["key"] == ["key", 1]
-    let_pass(cache, 600)
-    with Child(lambda say: say(cache["key"])) as one:
+    advance_clock(cache, 600)
+    with Child(lambda send: send(cache["key"])) as one:
         eventually(lambda: shared.region("calls")[label] == 2, "one loads anew")
         assert cache["key"] == ["key", 1]
         go.set()
-        assert one.hears() == ["key", 2]
+        assert one.receive() == ["key", 2]
     assert cache["key"] == ["key", 2]
 
 
@@ -145,10 +145,10 @@ def test_a_refresh_that_fails_leaves_the_old_value(shared, label):
     values = iter([["old"]])
     cache = shared.cache(label, fresh=600, ttl=6000, load=lambda _: next(values, None) or 1 / 0)
     assert cache["key"] == ["old"]
-    let_pass(cache, 600)
+    advance_clock(cache, 600)
     with pytest.warns(RuntimeWarning, match="division by zero"):
         assert cache["key"] == ["old"]
-    let_pass(cache, 6000)
+    advance_clock(cache, 6000)
     with pytest.raises(ZeroDivisionError):  # it has expired
         cache["key"]
 
@@ -202,12 +202,12 @@ def test_loader_that_requests_its_own_key_does_not_hang(shared, label):
 def test_caller_loads_for_itself_after_the_load_timeout(shared, label):
     slow = shared.cache(label)
     with Child(
-        lambda say: slow.get_or_load(1, lambda _: say("loading") or time.sleep(60))
+        lambda send: slow.get_or_load(1, lambda _: send("loading") or time.sleep(60))
     ) as loader:
-        assert loader.hears() == "loading"
-        hasty = shared.cache(label, load=lambda _: "mine", load_timeout=0.1)
-        assert hasty[1] == "mine"
-        assert hasty.get_or_load(1, lambda _: "mine again") == "mine again"  # nothing was kept
+        assert loader.receive() == "loading"
+        brief_wait = shared.cache(label, load=lambda _: "mine", load_timeout=0.1)
+        assert brief_wait[1] == "mine"
+        assert brief_wait.get_or_load(1, lambda _: "mine again") == "mine again"  # nothing was kept
 
 
 def test_key_is_not_cached_while_the_backing_store_changes(shared, label):
@@ -230,16 +230,16 @@ def test_kill_during_a_backing_store_change_leaves_no_stale_entry(shared, label)
     cache = shared.cache(label, load=lambda _: "new")
     cache[1] = "old"
 
-    def change(say):
+    def change(send):
         with cache.changing(1):
-            say("changing")
+            send("changing")
             time.sleep(60)
 
     with Child(change) as child:
-        assert child.hears() == "changing"
+        assert child.receive() == "changing"
         assert cache[1] == "old"
         child.kill()
-        child.ends()
+        child.wait()
     eventually(lambda: cache[1] == "new", "the value in doubt is loaded anew")
 
 
@@ -247,7 +247,7 @@ def test_counters_retain_their_first_expiry(shared, label):
     limits = shared.cache(label, ttl=60)
     assert limits.add("visitor", ttl=600) == 1
     assert limits.add("visitor", ttl=6000) == 2
-    let_pass(limits, 600)
+    advance_clock(limits, 600)
     assert limits.add("visitor") == 1
     limits["text"] = "x"
     with pytest.raises(dsm.ValueTypeError):
@@ -289,8 +289,8 @@ def test_live_values_are_the_same_object_until_they_change(shared, label, ttl):
     cache[1] = {"a": [1]}
     first = cache[1]
     assert cache[1] is first is cache.get_or_load(1, None)
-    with Child(lambda say: say(cache.put(1, {"a": [2]}))) as child:
-        child.hears()
+    with Child(lambda send: send(cache.put(1, {"a": [2]}))) as child:
+        child.receive()
     assert cache[1] == {"a": [2]}
     assert cache[1] is cache[1]
     del cache[1]
@@ -307,14 +307,14 @@ def test_local_copies_expire_and_are_never_stale(shared, label):
     cache.put("short", "x", ttl=0.2)
     assert [cache.get("short"), cache.get("short")] == ["x", "x"] or time.monotonic() > expires
 
-    def count(say):
+    def count(send):
         for number in range(20_000):
             cache["count"] = number
-        say("done")
+        send("done")
 
     with Child(count) as child:
         last = 0
-        while child.silent(0):
+        while child.is_silent(0):
             seen = cache.get("count", 0)
             assert seen >= last
             assert cache.get_versioned("count")[0] >= seen if seen else True
@@ -350,14 +350,14 @@ def test_new_values_are_decoded_before_they_are_requested(shared, label):
     cache[1] = Decoded(0)
     assert cache[1].thread == "MainThread"
 
-    def write(say):
+    def write(send):
         mine = shared.cache(label, live=False)  # it need not know about the listener
         for number in range(1, 1000):  # more messages than are kept
             mine[2] = mine[1] = Decoded(number)
-        say("done")
+        send("done")
 
     with Child(write) as child:
-        assert child.hears() == "done"
+        assert child.receive() == "done"
     eventually(lambda: Decoded.latest == (999, "dsm-news"), "it is decoded ahead")
     assert cache[1].number == 999
     assert not cache._has_copy(2)
@@ -387,8 +387,10 @@ def test_death_of_a_loader_is_detected_in_a_cluster_without_nodes(name, monkeypa
     monkeypatch.setattr(holders, "wake_all", woken.append)
     with dsm.open(name) as cluster:
         cache = cluster.cache("slow")
-        with Child(lambda say: cache.get_or_load(1, lambda _: (say(1), time.sleep(60)))) as loader:
-            loader.hears()
+        with Child(
+            lambda send: cache.get_or_load(1, lambda _: (send(1), time.sleep(60)))
+        ) as loader:
+            loader.receive()
             waiter = threading.Thread(target=cache.get_or_load, args=(1, str))
             waiter.start()
             eventually(lambda: (cache._handle, loader.pid) in holders._watched, "it waits")

@@ -22,7 +22,7 @@ ROOM = 50
 ENTRY_BYTES = 256
 
 
-def room_for(count, size=1):
+def bytes_for(count, size=1):
     return count * (ENTRY_BYTES + size)
 
 
@@ -108,7 +108,7 @@ def test_the_hit_ratio_is_that_of_s3_fifo_and_above_lru(shared, label, handles):
 
 
 def test_frequently_read_entries_survive_a_flood(shared, label):
-    cache = shared.cache(label, max_bytes=room_for(ROOM))
+    cache = shared.cache(label, max_bytes=bytes_for(ROOM))
     for number in range(1000):
         for hot in range(5):
             assert cache.get_or_load(hot, lambda _: "x") == "x"
@@ -136,10 +136,10 @@ def test_values_of_more_than_half_the_bound(shared, label):
 
 
 def test_a_value_that_grows_evicts_others_and_not_itself(shared, label):
-    cache = shared.cache(label, max_bytes=room_for(ROOM))
+    cache = shared.cache(label, max_bytes=bytes_for(ROOM))
     cache.put_many(dict.fromkeys(range(ROOM), "x"))
     version = cache.get_versioned(0)[1]
-    cache.put(0, "x" * (room_for(ROOM) - ENTRY_BYTES), if_version=version)
+    cache.put(0, "x" * (bytes_for(ROOM) - ENTRY_BYTES), if_version=version)
     assert list(cache) == [0]
     cache[0] = "x"
     assert_accounted(cache)
@@ -156,7 +156,7 @@ def test_tiny_bounds(shared, label, maxsize):
 def test_dirty_entries_stay_and_the_bound_holds_after_a_flush(shared, label):
     storage = Slow(shared, label)
     cache = shared.cache(
-        label, max_bytes=room_for(ROOM), store=storage, write="back", flush_delay=600
+        label, max_bytes=bytes_for(ROOM), store=storage, write="back", flush_delay=600
     )
     for number in range(3 * ROOM):
         cache[number] = "x"
@@ -167,7 +167,7 @@ def test_dirty_entries_stay_and_the_bound_holds_after_a_flush(shared, label):
     assert_accounted(cache)
 
 
-@pytest.mark.parametrize("bound", [{"maxsize": 10}, {"max_bytes": room_for(10)}])
+@pytest.mark.parametrize("bound", [{"maxsize": 10}, {"max_bytes": bytes_for(10)}])
 def test_a_new_bound_applies_to_older_entries_and_handles(shared, label, bound):
     older = shared.cache(label)
     older.put_many(dict.fromkeys(range(1000), "x"))
@@ -179,10 +179,10 @@ def test_a_new_bound_applies_to_older_entries_and_handles(shared, label, bound):
 
 
 def test_reads_of_other_processes_count_at_once(shared, label):
-    cache = shared.cache(label, max_bytes=room_for(ROOM))
+    cache = shared.cache(label, max_bytes=bytes_for(ROOM))
     cache["read elsewhere"] = cache["not read"] = "x"
-    with Child(lambda say: say(cache["read elsewhere"])) as child:
-        assert child.hears() == "x"
+    with Child(lambda send: send(cache["read elsewhere"])) as child:
+        assert child.receive() == "x"
     for number in range(3 * ROOM):
         cache[number] = "x"
     assert "read elsewhere" in cache
@@ -190,7 +190,7 @@ def test_reads_of_other_processes_count_at_once(shared, label):
 
 
 def test_the_tickets_match_the_entries_after_random_kills(shared, label):
-    cache = shared.cache(label, max_bytes=room_for(ROOM, 20))
+    cache = shared.cache(label, max_bytes=bytes_for(ROOM, 20))
 
     def work(seed, end):
         draw = random.Random(seed)
@@ -202,7 +202,7 @@ def test_the_tickets_match_the_entries_after_random_kills(shared, label):
     assert kill_in_turn(work, 2, SEED) > 1
     assert shared.check().clean  # finishes the changes of the dead
     assert_accounted(cache)
-    assert 0 < cache._weight() <= room_for(ROOM, 20), f"DSM_KILL_SEED={SEED}"
+    assert 0 < cache._weight() <= bytes_for(ROOM, 20), f"DSM_KILL_SEED={SEED}"
 
 
 def test_expired_entries_are_deleted_without_a_read(shared, label):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from campaigns import choose_seed, length
 from processes import eventually
-from small_shm import MIB, in_full_house
+from small_shm import MIB, run_in_small_shm
 
 import dsm_native as dsm
 
@@ -95,7 +95,7 @@ def test_a_value_whose_replicas_exceed_shared_memory_evicts_nothing():
             assert len(pages) == before > 10_000
             cluster.default["large"] = bytes(20 << 20)
     """
-    assert in_full_house(source) == ""
+    assert run_in_small_shm(source) == ""
 
 
 def test_other_calls_take_expired_entries_but_no_live_or_dirty_ones(small):
@@ -176,4 +176,4 @@ sys.path.insert(0, {str(Path(__file__).parent)!r})
 import full_store_campaign
 full_store_campaign.run({seed}, {seconds})
 """
-    assert in_full_house(source, timeout=seconds + 100).endswith(" kills\n")
+    assert run_in_small_shm(source, timeout=seconds + 100).endswith(" kills\n")

@@ -12,7 +12,7 @@ import hypothesis
 import pytest
 from children import Child
 from hypothesis import strategies as st
-from processes import eventually, run, said, started
+from processes import eventually, expect_line, run, started
 
 import dsm_native as dsm
 from dsm_native._native.caches.cache import call_key
@@ -43,7 +43,7 @@ def kind(value):
 
 
 @pytest.fixture(autouse=True)
-def _afresh(shared):
+def _reset_calls(shared):
     calls.clear()
     shared.cache("results").clear()
 
@@ -64,8 +64,8 @@ def test_a_result_is_computed_once():
 
 def test_other_processes_share_the_result():
     double(2)
-    with Child(lambda say: say((double(2), len(calls)))) as child:
-        assert child.hears() == ([4], 1)
+    with Child(lambda send: send((double(2), len(calls)))) as child:
+        assert child.receive() == ([4], 1)
 
 
 def test_arguments_are_distinguished_by_value():
@@ -95,8 +95,8 @@ def test_process_local_result_is_never_stale():
     for count in (1, 2):
         assert [kind(1) for _ in range(5)] == ["int"] * 5
         assert len(calls) == count
-        with Child(lambda say: say(kind.cache_clear())) as child:
-            child.hears()
+        with Child(lambda send: send(kind.cache_clear())) as child:
+            child.receive()
 
 
 def test_clearing_affects_only_one_function():
@@ -109,11 +109,11 @@ def test_clearing_affects_only_one_function():
 
 
 def test_concurrent_coroutines_share_one_computation():
-    async def all_of_them():
+    async def gather_calls():
         return await asyncio.gather(*(later(1) for _ in range(5)))
 
     start = time.monotonic()
-    assert asyncio.run(all_of_them()) == [1] * 5
+    assert asyncio.run(gather_calls()) == [1] * 5
     assert calls == [1]
     assert time.monotonic() - start < 5
 
@@ -132,10 +132,10 @@ with dsm.Cluster(1, stripes=64): print(double(1), double(1), flush=True)
     with ExitStack() as stack:
         with dsm.Cluster(1, stripes=64) as first:
             child = stack.enter_context(started(source, first.name))
-            said(child, "2 2")
+            expect_line(child, "2 2")
         child.stdin.write("go on\n")
         child.stdin.flush()
-        said(child, "2 2")
+        expect_line(child, "2 2")
 
 
 SCRIPT = """
@@ -221,12 +221,12 @@ def test_several_arguments_keep_their_types():
 
 def enclosing(held, read=repr):
     @dsm.memoize("results")
-    def told(again=True):
+    def recursing(again=True):
         calls.append(again)
-        return told(False) if again else read(late)
+        return recursing(False) if again else read(late)
 
     late = held
-    return told
+    return recursing
 
 
 def test_closures_are_distinguished_by_their_variables():

@@ -58,7 +58,7 @@ def test_cache_converges_to_the_backing_store(shared, label, change, live):
 
 
 def test_interrupt_releases_the_key_and_its_lock(shared, label):
-    def interrupted(say):
+    def interrupted(send):
         cache, chance = shared.cache(label, store={}, maxsize=5), random.Random(SEED)
         cache[1] = cache[2] = 0
         signal.signal(signal.SIGALRM, signal.default_int_handler)
@@ -71,7 +71,7 @@ def test_interrupt_releases_the_key_and_its_lock(shared, label):
                     cache.put(2, cache.get(1), timeout=20)
                 signal.setitimer(signal.ITIMER_REAL, 0)
             assert not cache._entry(1).holders + cache._entry(2).holders
-        say("free")
+        send("free")
 
     with Child(interrupted) as child:
-        assert child.hears() == "free"
+        assert child.receive() == "free"

@@ -74,9 +74,9 @@ def test_write_through_shows_no_unsaved_value(shared, label, storage):
     cache = shared.cache(label, store=storage)
     cache[1] = "old"
     storage.trouble[1] = 0.2
-    with Child(lambda say: say("writes") or say(cache.put(1, "new"))) as writer:
-        assert writer.hears() == "writes"
-        while writer.silent(0):
+    with Child(lambda send: send("writes") or send(cache.put(1, "new"))) as writer:
+        assert writer.receive() == "writes"
+        while writer.is_silent(0):
             assert (cache[1], storage.kept[1]) != ("new", "old")
         assert cache[1] == "new"
 
@@ -96,18 +96,18 @@ def test_write_through_survives_a_kill_after_the_save(shared, label, storage, th
     if there:
         cache[1] = "old"
 
-    def write(say):
+    def write(send):
         def save(key, value):
             storage[key] = value
-            say("saved")
+            send("saved")
             time.sleep(60)
 
         shared.cache(label, load=storage.__getitem__, save=save).put(1, "new")
 
     with Child(write) as writer:
-        assert writer.hears() == "saved"
+        assert writer.receive() == "saved"
         writer.kill()
-        writer.ends()
+        writer.wait()
     assert cache[1] == "new"
 
 
@@ -116,16 +116,16 @@ def test_write_through_orders_writes_like_the_backing_store(shared, label, stora
     draw = random.Random(SEED)
     storage.trouble["all"] = 0.001
 
-    def write(say):
+    def write(send):
         for number in range(30):
             cache[1] = (os.getpid(), number)
             time.sleep(draw.random() * 0.002)
-        say("done")
+        send("done")
 
     children = [Child(write) for _ in range(4)]
     for child in children:
         with child:
-            assert child.hears() == "done"
+            assert child.receive() == "done"
     assert cache[1] == storage.kept[1]
 
 
@@ -199,8 +199,8 @@ def test_write_back_refused_value_blocks_no_other(shared, label, storage):
 def test_write_back_saves_the_values_of_a_killed_writer(shared, label, storage):
     cache = shared.cache(label, store=storage, write="back", flush_delay=0.2)
     assert cache.get(2) is None  # any user of the cache saves for the others
-    with Child(lambda say: (cache.put(1, "new"), say("put"), time.sleep(60))) as writer:
-        assert writer.hears() == "put"
+    with Child(lambda send: (cache.put(1, "new"), send("put"), time.sleep(60))) as writer:
+        assert writer.receive() == "put"
         writer.kill()
     eventually(lambda: storage.kept.get(1) == "new", "it is saved")
 
@@ -241,9 +241,9 @@ def test_write_back_child_that_only_inherits_the_cache_does_not_save(shared, lab
     cache = shared.cache(label, store=storage, write="back", flush_delay=60)
     assert cache._idle
     cache[1] = "new"
-    with Child(lambda say: (shared.close(), say(cache._idle))) as child:
-        assert child.hears() is True
-        child.ends()
+    with Child(lambda send: (shared.close(), send(cache._idle))) as child:
+        assert child.receive() is True
+        child.wait()
     assert 1 not in storage.kept
     assert cache.flush() == {}
 
@@ -259,8 +259,8 @@ def test_write_back_delays_a_fork_during_a_save(shared, label):
     cache = shared.cache(label, load=str, save=save, write="back", flush_delay=0.001)
     cache[1] = "new"
     assert writing.wait(20)
-    with Child(lambda say: say(connection.acquire(blocking=False))) as child:
-        assert child.hears() is True
+    with Child(lambda send: send(connection.acquire(blocking=False))) as child:
+        assert child.receive() is True
 
 
 PROGRAM = """
@@ -320,10 +320,10 @@ def test_sqlite_is_a_mapping_for_processes_and_threads(tmp_path):
     assert len(store) == len(items)
     with pytest.raises(KeyError):
         del store["nan"]
-    children = [Child(lambda say, n=n: say(store.update({n: n}))) for n in range(100, 108)]
+    children = [Child(lambda send, n=n: send(store.update({n: n}))) for n in range(100, 108)]
     for child in children:
         with child:
-            child.hears()
+            child.receive()
     assert len(store) == len(items) + 8
 
 
@@ -359,15 +359,15 @@ def test_write_through_value_that_only_the_backing_store_accepts_releases_the_ke
 
 
 def test_write_back_saves_counters_of_a_process_that_only_increments(shared, label, storage):
-    def count(say):  # this process has not opened the cache, and saves nothing
+    def count(send):  # this process has not opened the cache, and saves nothing
         cache = shared.cache(label, store=storage, write="back", flush_delay=0.01)
         hits = cache.add("hits")
         eventually(lambda: storage.kept.get("hits") == hits, "it is saved")
-        say(hits)
+        send(hits)
 
     for expected in (1, 2):
         with Child(count) as child:
-            assert child.hears() == expected
+            assert child.receive() == expected
 
 
 OWNER = """

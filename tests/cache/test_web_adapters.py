@@ -14,7 +14,7 @@ from decimal import Decimal
 
 import pytest
 from children import Child
-from processes import eventually, gone, run, segments_of
+from processes import await_removal, eventually, run, segments_of
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
@@ -150,7 +150,7 @@ def test_the_batch_of_a_killed_writer_is_completed(configure, look, expected):
         cache.set_many({"a": 10, "b": 20, "c": 30}, timeout=100)
 
     with Child(write) as child:
-        assert child.ends() == 9
+        assert child.wait() == 9
     assert look(cache) == expected
     assert seconds_left(cache, "c") <= 100
 
@@ -169,12 +169,12 @@ def test_a_running_batch_delays_only_its_own_keys(configure, monkeypatch):
     (cache,) = configure(default={})
     cache.set_many({"a": 1, "b": 2, "other": 3})
 
-    def write(say):
-        fail_in_batch(cache, lambda: (say("paused"), time.sleep(600)))
+    def write(send):
+        fail_in_batch(cache, lambda: (send("paused"), time.sleep(600)))
         cache.set_many({"a": 10, "b": 20})
 
     with Child(write) as child:
-        assert child.hears() == "paused"
+        assert child.receive() == "paused"
         monkeypatch.setattr(batches, "run_locked", lambda lock, _, work: run_locked(lock, 0, work))
         assert (cache.get("other"), cache.incr("other")) == (3, 4)
         with pytest.raises(dsm.LockTimeoutError, match="several keys"):
@@ -373,10 +373,11 @@ def test_processes_together_get_exactly_the_limit(site, limits, strategy):
     limiter, rate = limits.strategies.STRATEGIES[strategy](storage), limits.parse("300/20 years")
     assert storage.check()
     children = [
-        Child(lambda say: say(sum(limiter.hit(rate, "ada") for _ in range(200)))) for _ in range(3)
+        Child(lambda send: send(sum(limiter.hit(rate, "ada") for _ in range(200))))
+        for _ in range(3)
     ]
-    assert sum(child.hears() for child in children) == 300
-    assert [child.ends() for child in children] == [0] * 3
+    assert sum(child.receive() for child in children) == 300
+    assert [child.wait() for child in children] == [0] * 3
     reset, remaining = limiter.get_window_stats(rate, "ada")
     assert remaining == 0
     assert time.time() < reset <= time.time() + rate.get_expiry()
@@ -471,7 +472,7 @@ def test_the_newest_ttl_and_bound_win(cluster, caplog):
 def test_a_cluster_that_was_to_stay_ends_after_a_new_linger(site):
     dsm.open(site, linger=None).close()
     dsm.open(site, linger=0.2).close()
-    gone(site)
+    await_removal(site)
 
 
 def test_a_refused_process_does_not_keep_the_cluster_alive(site):
@@ -499,7 +500,7 @@ def test_a_refused_cache_setting_does_not_restart_the_linger_time(site):
 
 
 @pytest.fixture
-def keeps_end(site, monkeypatch):
+def deadline_unchanged(site, monkeypatch):
     """Return a function that checks whether a lingering cluster has its original end time."""
     monkeypatch.setattr(refusals, "STARTUP_S", 1000)
     with dsm.open(site, stripes=64, linger=3600) as cluster:
@@ -521,16 +522,18 @@ def test_worker_with_a_refused_queue_leaves_the_linger_time(site, monkeypatch):
     assert stale_segments._read(control, ENDS_OFFSET, 8) == end
 
 
-def test_overlapping_refused_workers_leave_the_linger_time(site, keeps_end):
+def test_overlapping_refused_workers_leave_the_linger_time(site, deadline_unchanged):
     with pytest.raises(dsm.UsageError), dsm.open(site, linger=7200) as first:  # noqa: PT012
         with pytest.raises(dsm.UsageError), dsm.attach(site) as second:
             second.region("logins", max_bytes="1M")
         first.cache("pages")
-    assert keeps_end()
+    assert deadline_unchanged()
 
 
 @pytest.mark.parametrize("user", ["handles the error", "is another worker", "has run for long"])
-def test_a_real_user_restarts_the_linger_time_despite_a_refusal(site, keeps_end, monkeypatch, user):
+def test_a_real_user_restarts_the_linger_time_despite_a_refusal(
+    site, deadline_unchanged, monkeypatch, user
+):
     with contextlib.suppress(dsm.UsageError), dsm.open(site, linger=7200) as cluster:
         if user == "is another worker":
             dsm.attach(site).close()
@@ -538,11 +541,13 @@ def test_a_real_user_restarts_the_linger_time_despite_a_refusal(site, keeps_end,
             monkeypatch.setattr(refusals, "STARTUP_S", 0)
         with contextlib.suppress(*[dsm.UsageError] * (user == "handles the error")):
             cluster.cache("pages")
-    assert not keeps_end()
+    assert not deadline_unchanged()
 
 
 @pytest.mark.parametrize("start", ["import app", "with suppress(dsm.UsageError): import app"])
-def test_a_release_that_fails_to_start_leaves_the_linger_time(site, keeps_end, tmp_path, start):
+def test_a_release_that_fails_to_start_leaves_the_linger_time(
+    site, deadline_unchanged, tmp_path, start
+):
     (tmp_path / "app.py").write_text(
         f"import dsm_native as dsm; dsm.open({site!r}, linger=7200).cache('pages')"
     )
@@ -550,12 +555,14 @@ def test_a_release_that_fails_to_start_leaves_the_linger_time(site, keeps_end, t
     setup += "from dsm_native.cluster import refusals; refusals.STARTUP_S = 1000\n"
     result = run(f"{setup}sys.path.append({str(tmp_path)!r})\n{start}")
     assert ("UsageError" in result.stderr) if start == "import app" else (result.returncode == 0)
-    assert keeps_end()
+    assert deadline_unchanged()
     with dsm.open(site) as cluster:
         assert cluster.stats()["linger_s"] == 7200
 
 
-def test_a_process_that_falls_back_to_another_region_restarts_the_linger_time(site, keeps_end):
+def test_a_process_that_falls_back_to_another_region_restarts_the_linger_time(
+    site, deadline_unchanged
+):
     cluster = dsm.open(site, linger=7200)
     try:
         cluster.cache("pages")
@@ -563,7 +570,7 @@ def test_a_process_that_falls_back_to_another_region_restarts_the_linger_time(si
         cluster.region("fallback")["page"] = 1
         cluster.close()
     assert cluster.closed
-    assert not keeps_end()
+    assert not deadline_unchanged()
 
 
 def test_workers_agree_on_a_cluster_although_the_old_one_ends_meanwhile(site, monkeypatch):

@@ -16,7 +16,7 @@ import time
 from http.client import HTTPConnection, HTTPException
 
 import pytest
-from processes import environment, eventually, gone
+from processes import await_removal, environment, eventually
 
 import dsm_native as dsm
 
@@ -104,7 +104,7 @@ def test_workers_compute_once_and_count_together(name, tmp_path):
             clients.enough = 0
             served.terminate()
         served.wait(60)
-    gone(name)
+    await_removal(name)
     # A killed worker may have computed a page that no client received.
     assert computed <= time.monotonic() - began + 1 + KILLS
     assert {number for _, _, number in clients.answers} <= set(range(1, computed + 1))

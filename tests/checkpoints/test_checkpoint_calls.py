@@ -13,7 +13,7 @@ import warnings
 
 import pytest
 from children import Child, forever
-from processes import eventually, fresh_name, gone
+from processes import await_removal, eventually, fresh_name
 
 import dsm_native as dsm
 from dsm_native.checkpoints import directory
@@ -148,7 +148,7 @@ def test_warning_raised_as_an_error_leaves_no_cluster_open(tmp_path):
         with pytest.raises(RuntimeWarning, match="not a directory"):
             cluster.close()
     assert cluster.closed
-    gone(name)
+    await_removal(name)
 
 
 def test_timer_continues_after_any_failed_checkpoint(path, monkeypatch):

@@ -19,7 +19,7 @@ ACCOUNTS = 40
 ROUNDS = 8
 
 
-def transfer_for_ever(region, seed, stop=None):
+def transfer_forever(region, seed, stop=None):
     """Run until stopped or killed. A victim shares no event, because its lock would stay held."""
     draw = np.random.default_rng(seed)
     while stop is None or not stop.is_set():
@@ -35,7 +35,7 @@ def transfer_for_ever(region, seed, stop=None):
         region.transact(move, retries=10_000)
 
 
-def count_for_ever(region, number, stop):
+def count_forever(region, number, stop):
     """Effects after causes, over stripes: a link is put after the one that it names."""
     step = 0
     while not stop.is_set():
@@ -55,8 +55,8 @@ def writers(name):
         for account in range(ACCOUNTS):
             bank[account] = (100, b"n" * 4000)
         processes = [
-            context.Process(target=transfer_for_ever, args=(bank, 1, stop)),
-            context.Process(target=count_for_ever, args=(chain, 2, stop)),
+            context.Process(target=transfer_forever, args=(bank, 1, stop)),
+            context.Process(target=count_forever, args=(chain, 2, stop)),
         ]
         for process in processes:
             process.start()
@@ -69,7 +69,7 @@ def writers(name):
         assert cluster.check().clean
 
 
-def assert_an_instant(source):
+def assert_consistent_cut(source):
     with dsm.restore(source, nodes=1) as cluster:
         bank, chain = cluster.region("bank"), cluster.region("chain")
         assert sum(balance for balance, _ in bank.values()) == 100 * ACCOUNTS
@@ -91,10 +91,10 @@ def test_every_checkpoint_is_a_consistent_snapshot(writers, tmp_path):
         writers.checkpoint(file)
         streams.append(file)
         if number % 2:
-            assert_an_instant(tmp_path / "directory")
+            assert_consistent_cut(tmp_path / "directory")
     for file in streams[::2]:
         file.seek(0)
-        assert_an_instant(file)
+        assert_consistent_cut(file)
 
 
 @pytest.mark.long
@@ -106,7 +106,7 @@ def test_snapshot_is_consistent_while_writers_are_killed(name):
             bank[account] = (100, b"n" * 4000)
         files = []
         for attempt in range(0, 10, length(3, 1)):
-            child = context.Process(target=transfer_for_ever, args=(bank, attempt))
+            child = context.Process(target=transfer_forever, args=(bank, attempt))
             child.start()
             before = {account: bank.get_versioned(account)[1] for account in range(ACCOUNTS)}
             eventually(
@@ -134,14 +134,14 @@ def test_checkpoint_has_earlier_writes_and_no_later_ones(writers):
     said = [0]
     ended = threading.Event()
 
-    def put_on():
+    def keep_putting():
         while not ended.is_set():
             step = said[0] + 1
             for part in range(6):
                 region.put((part, step % 5), step)
             said[0] = step
 
-    thread = threading.Thread(target=put_on)
+    thread = threading.Thread(target=keep_putting)
     thread.start()
     try:
         for _ in range(ROUNDS):
@@ -172,7 +172,7 @@ def test_arrays_belong_to_the_same_snapshot(name, tmp_path):
         ended = threading.Event()
         waits = []
 
-        def write_on():
+        def keep_writing():
             number = 0
             while not ended.is_set():
                 number += 1
@@ -182,7 +182,7 @@ def test_arrays_belong_to_the_same_snapshot(name, tmp_path):
                 waits.append(time.perf_counter() - started)
                 cluster["number"] = number
 
-        thread = threading.Thread(target=write_on)
+        thread = threading.Thread(target=keep_writing)
         thread.start()
         try:
             for number in range(ROUNDS):
@@ -258,9 +258,9 @@ def test_nodes_are_added_and_removed_during_checkpoints(writers, tmp_path):
         for number in range(ROUNDS):
             writers.checkpoint(tmp_path, full=number == 4)
             if number % 2:
-                assert_an_instant(tmp_path)
+                assert_consistent_cut(tmp_path)
     finally:
         ended.set()
         thread.join()
     assert not failures
-    assert_an_instant(tmp_path)
+    assert_consistent_cut(tmp_path)

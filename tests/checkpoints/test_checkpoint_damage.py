@@ -168,7 +168,7 @@ def test_noise_is_refused():
             dsm.restore(io.BytesIO(draw.bytes(size)))
 
 
-def two_whole_ones(path):
+def save_intact_checkpoints(path):
     with dsm.Cluster(nodes=1, stripes=2) as cluster:
         for value in (1, 2, 3):
             cluster["number"] = value
@@ -178,7 +178,7 @@ def two_whole_ones(path):
 
 def test_swapped_files_are_named(tmp_path):
     """The files have the same cluster and size, so only their numbers distinguish them."""
-    first, one, second, other = two_whole_ones(tmp_path)
+    first, one, second, other = save_intact_checkpoints(tmp_path)
     assert (first, other) == ("00000002.full", "00000003.json")
     for name, by in ((second, first), (other, one)):
         (tmp_path / "aside").write_bytes((tmp_path / name).read_bytes())
@@ -195,7 +195,7 @@ def test_swapped_files_are_named(tmp_path):
 @pytest.mark.parametrize("name", ["00000003.full", "00000003.json"])
 @pytest.mark.parametrize("make", [os.mkdir, lambda path: os.symlink("/nowhere", path)])
 def test_non_regular_file_is_corruption_and_the_previous_checkpoint_is_used(tmp_path, name, make):
-    two_whole_ones(tmp_path)
+    save_intact_checkpoints(tmp_path)
     os.unlink(tmp_path / name)
     make(tmp_path / name)
     with pytest.raises(dsm.CorruptError, match=f"{name}.*offset"):

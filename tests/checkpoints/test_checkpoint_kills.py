@@ -98,7 +98,7 @@ def test_killed_in_the_middle_of_the_walk(tmp_path):
         def write(self, data):
             return len(data)
 
-    def take_for_ever():
+    def checkpoint_forever():
         while True:
             cluster.checkpoint(Nowhere())
 
@@ -109,7 +109,7 @@ def test_killed_in_the_middle_of_the_walk(tmp_path):
         for attempt in range(12):
             pid = os.fork()
             if pid == 0:
-                take_for_ever()
+                checkpoint_forever()
             deadline = time.monotonic() + 0.02 + attempt * 0.007
             while time.monotonic() < deadline:
                 cluster["large"] = bytes([attempt]) * 3_000_000

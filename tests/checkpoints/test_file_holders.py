@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from processes import said, started, stop
+from processes import expect_line, started, stop
 
 import dsm_native as dsm
 
@@ -16,7 +16,7 @@ with locked(sys.argv[1], math.inf):
 
 def test_checkpoint_names_the_process_that_has_locked_its_directory(tmp_path):
     with dsm.Cluster(nodes=1) as cluster, started(CHECKPOINTER, str(tmp_path)) as holder:
-        said(holder, "holding")
+        expect_line(holder, "holding")
         with pytest.raises(dsm.LockTimeoutError, match=f"pid {holder.pid} holds the lock$"):
             cluster.checkpoint(tmp_path, timeout=0.01)
         stop(holder.pid)

@@ -7,7 +7,7 @@ import time
 
 import pytest
 from processes import eventually, started
-from segments import KEYS, Segment, filled, needle, value_of
+from segments import KEYS, Segment, create_filled_cluster, needle, value_of
 
 import dsm_native as dsm
 
@@ -33,7 +33,7 @@ def outcomes(cluster: dsm.Cluster) -> list:
 
 
 def test_lost_values_are_restored(tmp_path):
-    with filled(2, 1) as cluster:
+    with create_filled_cluster(2, 1) as cluster:
         before = {key: cluster.default.get_versioned(key)[1] for key in cluster.default}
         taken = cluster.checkpoint(tmp_path)
         cluster["later"] = "never saved"
@@ -65,7 +65,7 @@ class Unreadable:
 
 
 def test_a_value_that_cannot_be_unpickled_here_is_no_loss():
-    with filled(2, 1) as cluster:
+    with create_filled_cluster(2, 1) as cluster:
         cluster["odd"] = Unreadable()
         flip(cluster, [1])
         assert outcome(cluster, "key 1") == "lost"
@@ -74,7 +74,7 @@ def test_a_value_that_cannot_be_unpickled_here_is_no_loss():
 
 
 def test_subscriber_can_restore_values_when_a_loss_is_found(tmp_path):
-    with filled(2, 1, scrub_bytes_per_s=0) as cluster:
+    with create_filled_cluster(2, 1, scrub_bytes_per_s=0) as cluster:
         cluster.checkpoint(tmp_path)
         seen_lost = threading.Event()  # otherwise that read may get the filled value
 
@@ -90,7 +90,7 @@ def test_subscriber_can_restore_values_when_a_loss_is_found(tmp_path):
 
 
 def test_a_zeroed_segment_is_replaced_and_filled(tmp_path):
-    with filled(2, 1, checkpoint_path=tmp_path, checkpoint_interval=3600) as cluster:
+    with create_filled_cluster(2, 1, checkpoint_path=tmp_path, checkpoint_interval=3600) as cluster:
         del cluster["key 7"]
         cluster.checkpoint(tmp_path)
         Segment(cluster.name, 0).zero()
@@ -108,7 +108,7 @@ def test_a_zeroed_segment_is_replaced_and_filled(tmp_path):
 
 
 def test_by_default_lost_values_stay_lost_and_are_named(tmp_path):
-    with filled(2, 1) as cluster:
+    with create_filled_cluster(2, 1) as cluster:
         cluster.checkpoint(tmp_path)
         lost = flip(cluster, [1, 2, 3])
         assert outcomes(cluster).count("lost") == 3
@@ -127,7 +127,7 @@ def test_by_default_lost_values_stay_lost_and_are_named(tmp_path):
 
 
 def test_value_that_is_in_no_checkpoint_stays_lost(tmp_path):
-    with filled(2, 1) as cluster:
+    with create_filled_cluster(2, 1) as cluster:
         cluster.checkpoint(tmp_path)
         cluster["key new"] = b"saved900000"
         segments = [Segment(cluster.name, node) for node in (0, 1)]
@@ -142,7 +142,7 @@ def test_value_that_is_in_no_checkpoint_stays_lost(tmp_path):
 
 
 def test_checkpoint_taken_after_the_loss_falls_back_to_the_previous_one(tmp_path):
-    with filled(2, 1) as cluster:
+    with create_filled_cluster(2, 1) as cluster:
         cluster.checkpoint(tmp_path)
         cluster["key 3"] = "changed since"
         lost = flip(cluster, [1])
@@ -166,7 +166,7 @@ def damage_file(path, name: str) -> None:
 
 
 def test_corrupt_checkpoint_is_reported_and_the_previous_one_is_used(tmp_path):
-    with filled(2, 1) as cluster:
+    with create_filled_cluster(2, 1) as cluster:
         cluster.checkpoint(tmp_path, full=True)
         cluster["key 1"] = "as of the second"
         cluster.checkpoint(tmp_path, full=True)
@@ -185,7 +185,7 @@ def test_corrupt_checkpoint_is_reported_and_the_previous_one_is_used(tmp_path):
 
 
 def test_checkpoints_of_other_clusters_are_refused(tmp_path):
-    with filled(2, 1) as cluster, dsm.Cluster(1, stripes=32) as stranger:
+    with create_filled_cluster(2, 1) as cluster, dsm.Cluster(1, stripes=32) as stranger:
         stranger.checkpoint(tmp_path)
         flip(cluster, [1])
         assert outcome(cluster, "key 1") == "lost"
@@ -205,7 +205,7 @@ with dsm.attach(sys.argv[1]) as cluster:
 
 
 def test_another_process_continues_a_killed_recovery(tmp_path):
-    with filled(2, 1, stripes=256) as cluster:
+    with create_filled_cluster(2, 1, stripes=256) as cluster:
         cluster.default.put_many({f"more {index}": b"x" * 3000 for index in range(2000)})
         cluster.checkpoint(tmp_path)
         cluster["key 1"] = "put before"

@@ -11,8 +11,8 @@ import time
 import types
 
 import pytest
-from processes import PATIENCE_S, ROOT, eventually, run
-from segments import KEYS, Segment, filled, needle, value_of
+from processes import ROOT, TIMEOUT_S, eventually, run
+from segments import KEYS, Segment, create_filled_cluster, needle, value_of
 
 import dsm_native as dsm
 from dsm_native.checkpoints import checkpoint
@@ -52,7 +52,7 @@ def test_restored_regions_retain_clocks_versions_and_deletions(monkeypatch):
                 assert clock <= home.vector_clock, name
                 assert home.wait("deleted", newer_than=deleted, timeout=0) == (None, 0), name
                 assert home.get_versioned("present") == (2, present), name
-            assert region.put("present", 3, timeout=PATIENCE_S) > present
+            assert region.put("present", 3, timeout=TIMEOUT_S) > present
             assert region["present"] == 3
 
 
@@ -85,7 +85,7 @@ def test_checkpoint_does_not_save_a_partly_repaired_replica(monkeypatch):
             cluster.links.partition([first], others)
             feed.at(others[0]).put_many((number, True) for number in range(count))
             cluster.links.heal()
-            copy, deadline = feed._replica_regions()[0], time.monotonic() + PATIENCE_S
+            copy, deadline = feed._replica_regions()[0], time.monotonic() + TIMEOUT_S
             while len(copy) < 2:  # a sleep could miss the repair
                 assert time.monotonic() < deadline
             return set_point(*arguments)
@@ -108,7 +108,7 @@ def read_all(cluster):
 
 @pytest.mark.parametrize("damage", ["value", "segment"])
 def test_keys_that_were_lost_are_still_lost_after_a_restore(damage):
-    with filled(2, 1) as cluster:
+    with create_filled_cluster(2, 1) as cluster:
         if damage == "value":
             assert any(Segment(cluster.name, node).flip_all(needle(3)) for node in (0, 1))
         else:

@@ -14,7 +14,7 @@ import uuid
 
 import numpy as np
 import pytest
-from processes import environment, eventually, gone, node_pids, run, segments_of
+from processes import await_removal, environment, eventually, node_pids, run, segments_of
 
 import dsm_native as dsm
 from dsm_native import cli
@@ -28,14 +28,14 @@ def dsm_command(*arguments, timeout=100):
     )  # fmt: skip
 
 
-def told(*arguments):
+def json_output(*arguments):
     """Return the parsed output of a command with --json."""
     result = dsm_command(*arguments, "--json")
     assert (result.returncode, result.stderr) == (0, "")
     return [json.loads(line) for line in result.stdout.splitlines()]
 
 
-def massacre(name):
+def kill_whole_cluster(name):
     """Create a cluster and kill all its processes at once, so that none cleans up."""
     run(f"""
 import dsm_native as dsm, os, signal
@@ -49,10 +49,10 @@ for pid in pids + [os.getpid()]:
     eventually(lambda: not node_pids(name), "the killed are gone")
 
 
-def after_massacre(name, command, expected):
+def output_for_dead_cluster(name, command, expected):
     """Return the command's output for a dead cluster. Another test may have just removed it."""
     for _ in range(20):
-        massacre(name)
+        kill_whole_cluster(name)
         result = dsm_command(command)
         assert (result.returncode, result.stderr) == (0, "")
         if expected in result.stdout:
@@ -64,12 +64,12 @@ def after_massacre(name, command, expected):
 def test_ls_lists_running_clusters_and_counts_dead_ones(cluster):
     cluster["k"] = 1
     dead = f"{cluster.name}.dead"
-    lines = after_massacre(dead, "ls", "`dsm clean` removes them").splitlines()
+    lines = output_for_dead_cluster(dead, "ls", "`dsm clean` removes them").splitlines()
     mine = [line for line in lines if line.startswith(cluster.name + " ")]
     assert len(mine) == 1
     assert "nodes 3/3 alive" in mine[0]
     assert not any(line.startswith(dead) for line in lines)
-    assert cluster.name in [entry["name"] for entry in told("ls")[0]["clusters"]]
+    assert cluster.name in [entry["name"] for entry in json_output("ls")[0]["clusters"]]
     dsm.clean()
 
 
@@ -131,7 +131,7 @@ def damage_one_object(name):
 @pytest.mark.sweep
 def test_clean_removes_only_dead_clusters(cluster):
     dead = f"{cluster.name}.dead"
-    after_massacre(dead, "clean", f"removed dsm-{os.geteuid()}-{dead}-n1")
+    output_for_dead_cluster(dead, "clean", f"removed dsm-{os.geteuid()}-{dead}-n1")
     assert not segments_of(dead)
     cluster["k"] = 1
     assert len(segments_of(cluster.name)) == 4
@@ -142,7 +142,7 @@ def test_stop_ends_a_detached_cluster(name):
     assert len(node_pids(name)) == 2
     result = dsm_command("stop", name)
     assert (result.returncode, result.stdout, result.stderr) == (0, f"{name} stopped\n", "")
-    gone(name)
+    await_removal(name)
     with dsm.Cluster(nodes=1, name=name, stripes=64) as cluster:
         cluster["k"] = 1
 
@@ -269,35 +269,35 @@ def test_top_shows_waiters_and_holders(cluster):
 
 
 def test_objects_are_put_listed_and_read_as_python_literals(cluster):
-    def say(*arguments, status=0):
+    def output_of(*arguments, status=0):
         result = dsm_command(*arguments)
         assert result.returncode == status, result.stderr
         return result.stdout
 
     for key, value in (("acme", "41.5"), ("42", "[1, 2]"), ("('till', 1)", "hello"), ("'42'", "x")):
-        assert say("put", cluster.name, key, value) == ""
+        assert output_of("put", cluster.name, key, value) == ""
     assert dict(cluster.default) == {"acme": 41.5, 42: [1, 2], ("till", 1): "hello", "42": "x"}
-    keys = say("keys", cluster.name).splitlines()
+    keys = output_of("keys", cluster.name).splitlines()
     assert sorted(keys) == ["'42'", "('till', 1)", "42", "acme"]
-    assert [say("get", cluster.name, key) for key in sorted(keys)] == [
+    assert [output_of("get", cluster.name, key) for key in sorted(keys)] == [
         "x\n", "hello\n", "[1, 2]\n", "41.5\n"
     ]  # fmt: skip
-    assert say("keys", cluster.name, "a*") == "acme\n"
-    assert told("get", cluster.name, "42") == [[1, 2]]
-    say("delete", cluster.name, "42", "acme")
+    assert output_of("keys", cluster.name, "a*") == "acme\n"
+    assert json_output("get", cluster.name, "42") == [[1, 2]]
+    output_of("delete", cluster.name, "42", "acme")
     assert "there is no key 'acme'" in dsm_command("delete", cluster.name, "acme").stderr
     assert "has no key 'acme'" in dsm_command("get", cluster.name, "acme").stderr
-    say("get", cluster.name, "acme", "--region", "nowhere", status=2)
+    output_of("get", cluster.name, "acme", "--region", "nowhere", status=2)
 
 
 def test_json_for_programs_and_several_names(cluster, name):
     cluster.queue("jobs").put(1)
     with cluster.lock("printer"):
-        (stat,) = told("stat", cluster.name)
+        (stat,) = json_output("stat", cluster.name)
     assert stat["queues"]["jobs"]["length"] == 1
     assert [(lock["name"], lock["holder"]) for lock in stat["locks"]] == [("printer", os.getpid())]
-    assert told("metrics", cluster.name)[0]['dsm_queue_items{queue="jobs"}'] == 1
-    assert told("top", "--once", cluster.name)[0]["name"] == cluster.name
+    assert json_output("metrics", cluster.name)[0]['dsm_queue_items{queue="jobs"}'] == 1
+    assert json_output("top", "--once", cluster.name)[0]["name"] == cluster.name
     both = dsm_command("check", "nowhere", cluster.name)  # one failure does not stop the others
     assert both.returncode == 1
     assert "no cluster named 'nowhere'" in both.stderr
@@ -328,7 +328,7 @@ def test_version_and_completion_script(cluster):
 
 def test_json_output_is_valid_and_has_the_complete_array(cluster):
     cluster["found"] = [np.arange(2000), np.float32(0.5), float("nan")]
-    assert told("get", cluster.name, "found") == [[[*range(2000)], 0.5, "nan"]]
+    assert json_output("get", cluster.name, "found") == [[[*range(2000)], 0.5, "nan"]]
 
 
 def test_the_foreground_is_for_one_cluster(name):
@@ -353,7 +353,7 @@ def test_regions_are_inspected_without_the_code_of_their_program(cluster, monkey
     monkeypatch.setattr(Colour, "__module__", "elsewhere")
     cluster.region("carts", consistency="eventual", conflict="elsewhere:first")
     cluster[Colour.RED] = 1
-    assert "carts" in told("stat", cluster.name)[0]["regions"]
+    assert "carts" in json_output("stat", cluster.name)[0]["regions"]
     result = dsm_command("keys", cluster.name)
     assert result.stderr.startswith("dsm keys: cannot decode the stored key elsewhere.Colour.RED")
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 
 import pytest
-from processes import environment, eventually, gone, node_pids, segments_of, stop
+from processes import await_removal, environment, eventually, node_pids, segments_of, stop
 
 import dsm_native as dsm
 from dsm_native._base import stale_segments
@@ -101,7 +101,7 @@ def test_stop_finds_nodes_whose_control_segment_was_unlinked(name):
     os.unlink(f"{stale_segments.FOLDER}/{stale_segments.control_of(name)}")
     assert len(node_pids(name)) == 2
     assert command("stop", name).returncode == 0
-    gone(name)
+    await_removal(name)
 
 
 def test_checkpoint_stop_and_restore(name, tmp_path):

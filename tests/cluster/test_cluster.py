@@ -7,7 +7,7 @@ import signal
 
 import pytest
 from members import kinds
-from processes import collected, eventually, gone, node_pids, run, started
+from processes import await_collection, await_removal, eventually, node_pids, run, started
 
 import dsm_native as dsm
 from dsm_native.cluster.cluster import visit
@@ -60,7 +60,7 @@ def test_an_anonymous_cluster_has_a_name_of_its_own():
         assert first.name != second.name
         names = [first.name, second.name]
     for each in names:
-        gone(each)
+        await_removal(each)
 
 
 def test_item_access_goes_to_the_default_region(cluster):
@@ -311,4 +311,4 @@ def test_dropped_cluster_stops_whichever_features_were_used():
             cluster.region("feed", consistency="causal")["key"] = 1
         return cluster.name
 
-    collected(used())
+    await_collection(used())

@@ -7,7 +7,7 @@ import signal
 import time
 
 import pytest
-from processes import eventually, run, said, segments_of, started
+from processes import eventually, expect_line, run, segments_of, started
 from stopped_holder import stopped_holder
 
 import dsm_native as dsm
@@ -138,7 +138,7 @@ for line in sys.stdin:
 def ask(client, line, answer):
     client.stdin.write(f"{line} 0\n" if " " not in line else f"{line}\n")
     client.stdin.flush()
-    said(client, answer)
+    expect_line(client, answer)
 
 
 def test_attached_process_continues_when_a_node_id_is_reused(cluster):
@@ -146,7 +146,7 @@ def test_attached_process_continues_when_a_node_id_is_reused(cluster):
     region.update(dict.fromkeys(range(300), 1))
     region["viewed"] = b"abc" + bytes(20_000)
     with started(CLIENT, cluster.name) as client:
-        said(client, "ready")
+        expect_line(client, "ready")
         for turn in range(3):
             node = cluster.add_node()
             assert node == 3

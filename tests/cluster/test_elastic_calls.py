@@ -11,7 +11,7 @@ import threading
 
 import pytest
 from members import kinds
-from processes import eventually, said, started, stop
+from processes import eventually, expect_line, started, stop
 
 import dsm_native as dsm
 from dsm_native._native.tasks.worker_channel import Wakeup
@@ -93,7 +93,7 @@ with dsm.Cluster(nodes=2, name=sys.argv[1], stripes=64, replication_factor=1) as
 def test_a_stopped_owner_is_named(name, monkeypatch):
     monkeypatch.setattr("dsm_native.cluster.elastic.START_TIMEOUT_S", 0.3)
     with started(OWNER, name) as owner:
-        said(owner, "ready")
+        expect_line(owner, "ready")
         with dsm.attach(name) as cluster:
             stop(owner.pid)
             stopped = rf"owner, pid {owner.pid}, is stopped \(state T\)"
@@ -118,7 +118,7 @@ def test_nodes_are_listed_while_they_are_added_and_removed(cluster):
     over = threading.Event()
     wrong = []
 
-    def look():
+    def poll_states():
         while not over.is_set():
             try:
                 states = {node.id: node.state for node in cluster.nodes}
@@ -127,7 +127,7 @@ def test_nodes_are_listed_while_they_are_added_and_removed(cluster):
             except Exception as error:
                 wrong.append(repr(error))
 
-    lookers = [threading.Thread(target=look) for _ in range(2)]
+    lookers = [threading.Thread(target=poll_states) for _ in range(2)]
     for looker in lookers:
         looker.start()
     try:

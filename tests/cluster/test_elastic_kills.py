@@ -14,8 +14,8 @@ import time
 
 import pytest
 from campaigns import choose_seed, length
-from kill_clients import judge
-from processes import TESTS, environment, eventually, said, started
+from kill_clients import check_results
+from processes import TESTS, environment, eventually, expect_line, started
 
 import dsm_native as dsm
 
@@ -55,7 +55,7 @@ def test_histories_across_node_changes_are_linearizable(name, tmp_path, replicas
             changes += 1
         assert end_of(load) > 0
         cluster.rebalance(timeout=30)
-        assert judge(cluster, tmp_path, SEED) > 100
+        assert check_results(cluster, tmp_path, SEED) > 100
 
 
 OWNER = """
@@ -73,7 +73,7 @@ def test_moves_survive_repeated_kills_of_the_mover(name, tmp_path):
     print(f"DSM_KILL_SEED={SEED}")
     draw = random.Random(SEED)
     with started(OWNER, name) as owner:
-        said(owner, "ready")
+        expect_line(owner, "ready")
         cluster = dsm.attach(name)
         try:
             load = clients(name, tmp_path, 40, SECONDS / 2, SEED)
@@ -101,7 +101,7 @@ def test_moves_survive_repeated_kills_of_the_mover(name, tmp_path):
             eventually(
                 lambda: all(node.state == "alive" for node in cluster.nodes), "all nodes are back"
             )
-            assert judge(cluster, tmp_path, SEED) > 100
+            assert check_results(cluster, tmp_path, SEED) > 100
         finally:
             subprocess.run(
                 [sys.executable, "-m", "dsm_native", "stop", name], env=environment(), check=True,

@@ -15,7 +15,7 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
-from processes import fresh_name, gone
+from processes import await_removal, fresh_name
 
 import dsm_native as dsm
 
@@ -116,4 +116,4 @@ def test_regions_behave_as_dicts_while_nodes_change() -> None:
             ),
         )
         other.close()
-    gone(name)
+    await_removal(name)

@@ -60,7 +60,7 @@ def test_children_of_multiprocessing_exit_cleanly(cluster, method):
         child.start()
         barrier.wait(60)
         child.join()
-    child = context.Process(target=meet_for_good, args=(barrier,))
+    child = context.Process(target=wait_and_pause, args=(barrier,))
     child.start()
     barrier.wait(60)
     assert not barrier.broken
@@ -70,7 +70,7 @@ def test_children_of_multiprocessing_exit_cleanly(cluster, method):
     assert [failure.pid for failure in cluster.failures()] == [child.pid]
 
 
-def meet_for_good(barrier):
+def wait_and_pause(barrier):
     barrier.wait()
     signal.pause()
 

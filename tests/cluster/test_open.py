@@ -15,7 +15,7 @@ from functools import partial
 import psutil
 import pytest
 from children import Child
-from processes import environment, eventually, gone, node_pids, run, segments_of, started
+from processes import await_removal, environment, eventually, node_pids, run, segments_of, started
 
 import dsm_native as dsm
 from dsm_native._native.cluster.handle import Handle
@@ -29,15 +29,15 @@ def small(name, **settings):
     return dsm.open(name, stripes=64, **settings)
 
 
-def at_once(works):
+def start_together(works):
     """Start children that all continue at once, when the test closes a pipe."""
     reader, writer = os.pipe()
 
     def waiting(work):
-        def begin(say):
+        def begin(send):
             os.close(writer)
             os.read(reader, 1)
-            work(say)
+            work(send)
 
         return begin
 
@@ -52,75 +52,77 @@ def identity(cluster):
 
 
 def test_forty_concurrent_opens_get_one_cluster(name):
-    def work(say):
+    def work(send):
         cluster = small(name)
         cluster.default.add("n")
-        say(identity(cluster))
+        send(identity(cluster))
         signal.pause()
 
-    children = at_once([work] * 40)
-    assert len({child.hears() for child in children}) == 1
+    children = start_together([work] * 40)
+    assert len({child.receive() for child in children}) == 1
     with small(name) as cluster:
         for child in children:
             child.kill()
-            child.ends()
+            child.wait()
         assert cluster["n"] == 40
-    gone(name)
+    await_removal(name)
 
 
 def test_killed_creators_block_no_other_process(name):
     draw = random.Random(7)
     for _ in range(10):
 
-        def work(say):
+        def work(send):
             small(name).default.add("n")
-            say("in")
+            send("in")
             signal.pause()
 
-        children = at_once([work] * 4)
+        children = start_together([work] * 4)
         for child in children[:2]:
-            child.silent(draw.random() * 0.01)
+            child.is_silent(draw.random() * 0.01)
             child.kill()
-            assert child.ends() == signal.SIGKILL
+            assert child.wait() == signal.SIGKILL
         for child in children[2:]:
-            while child.hears() != "in":
+            while child.receive() != "in":
                 pass
         with small(name) as cluster:
             assert 2 <= cluster["n"] <= 4
             for child in children[2:]:
                 child.kill()
-                child.ends()
-        gone(name)
+                child.wait()
+        await_removal(name)
 
 
 def test_data_of_killed_processes_is_available_to_the_next_one(name):
-    with Child(lambda say: (small(name).default.put("k", 1), say("put"), signal.pause())) as child:
-        child.hears()
+    with Child(
+        lambda send: (small(name).default.put("k", 1), send("put"), signal.pause())
+    ) as child:
+        child.receive()
     with dsm.Cluster(nodes=1, stripes=64):
         pass  # the start of another one removes nothing of it
     with small(name) as cluster:
         assert cluster["k"] == 1
         assert cluster.check().clean
-    gone(name)
+    await_removal(name)
 
 
 def test_cluster_stops_when_its_last_user_leaves(name):
-    def work(say):
+    def work(send):
         with small(name) as cluster:
             cluster["k"] = 1
-            say("put")
+            send("put")
             os.read(reader, 1)
-            say(cluster["k"])
+            send(cluster["k"])
 
     reader, writer = os.pipe()
     with Child(work) as child:
-        child.hears()
+        child.receive()
         with dsm.open(name) as cluster:
             assert cluster["k"] == 1
         os.write(writer, b"x")
-        assert child.hears() == 1
-        assert child.ends() == 0
-    gone(name)
+        assert child.receive() == 1
+        assert child.wait() == 0
+    await_removal(name)
 
 
 def test_cluster_opened_twice_needs_two_closes(name):
@@ -133,19 +135,19 @@ def test_cluster_opened_twice_needs_two_closes(name):
     cluster.close()
     with pytest.raises(dsm.ClosedError):
         cluster["k"]
-    gone(name)
+    await_removal(name)
 
 
 def test_child_keeps_the_cluster_alive_after_its_parent_leaves(name):
     cluster = small(name)
     cluster["k"] = 1
     reader, writer = os.pipe()
-    with Child(lambda say: (os.read(reader, 1), say(cluster["k"]), cluster.close())) as child:
+    with Child(lambda send: (os.read(reader, 1), send(cluster["k"]), cluster.close())) as child:
         cluster.close()
         os.write(writer, b"x")
-        assert child.hears() == 1
-        assert child.ends() == 0
-    gone(name)
+        assert child.receive() == 1
+        assert child.wait() == 0
+    await_removal(name)
 
 
 def test_settings_that_were_given_and_differ_are_refused(name):
@@ -198,7 +200,7 @@ def test_cluster_can_be_reopened_after_all_nodes_were_killed(name):
         == 0
     )
     old.close()
-    gone(name)
+    await_removal(name)
 
 
 def test_script_that_never_closes_leaks_nothing(name):
@@ -210,12 +212,12 @@ def test_tasks_of_any_participant_start_the_nodes(name):
     with small(name) as cluster:
         assert node_pids(name) == []
         assert {node.pid for node in cluster.nodes} == {None}  # 0 would be our group to os.kill()
-        with Child(lambda say: say(dsm.open(name).map(abs, [-1, -2]))) as child:
-            assert child.hears() == [1, 2]
-            child.ends()
+        with Child(lambda send: send(dsm.open(name).map(abs, [-1, -2]))) as child:
+            assert child.receive() == [1, 2]
+            child.wait()
         assert node_pids(name)
         assert cluster.submit(lambda: dsm.open(name) is dsm.current()).result(60)
-    gone(name)
+    await_removal(name)
 
 
 def test_unused_cluster_lingers_for_the_requested_time(name):
@@ -224,7 +226,7 @@ def test_unused_cluster_lingers_for_the_requested_time(name):
     assert segments_of(name)
     with dsm.open(name) as cluster:
         assert cluster["k"] == 1
-    gone(name)
+    await_removal(name)
 
 
 def guards(name):
@@ -235,29 +237,29 @@ def guards(name):
 
 def test_abandoned_cluster_is_removed_completely(name, monkeypatch):
     monkeypatch.setattr(opening, "ensure_guard", partial(lifetimes.ensure_guard, grace_s=1))
-    with Child(lambda say: (small(name), say("in"), signal.pause())) as child:
-        child.hears()
+    with Child(lambda send: (small(name), send("in"), signal.pause())) as child:
+        child.receive()
         eventually(lambda: guards(name), "somebody sees to it")
     # Another cluster that starts just now finds this one deserted, and gives it the usual time.
-    gone(name, lifetimes.ABANDONED_S + 30)
+    await_removal(name, lifetimes.ABANDONED_S + 30)
     eventually(lambda: not guards(name), "and ends")
 
 
 def test_non_blocking_acquire_gets_the_lock_of_a_killed_process(name):
     """This also holds if no node and no owner releases the lock."""
 
-    def work(say):
+    def work(send):
         cluster = small(name)
         cluster.lock("l").acquire()
         cluster.semaphore("s", 1).acquire()
-        say("held")
+        send("held")
         signal.pause()
 
     with Child(work) as child, small(name) as cluster:
-        child.hears()
+        child.receive()
         assert not cluster.lock("l").acquire(blocking=False)
         child.kill()
-        child.ends()
+        child.wait()
         assert cluster.lock("l").acquire(blocking=False)
         assert cluster.semaphore("s", 1).acquire(blocking=False)
 
@@ -272,35 +274,35 @@ def test_checkpoints_continue_when_their_writer_is_killed(name, tmp_path):
         except (dsm.DSMError, OSError):  # not yet
             return None
 
-    def work(say):
+    def work(send):
         small(name, **saving)["first"] = 1
-        say("in")
+        send("in")
         signal.pause()
 
     with Child(work) as child:
-        child.hears()
+        child.receive()
         with dsm.open(name, **saving) as cluster:
             eventually(
                 lambda: os.path.exists(saving["checkpoint_path"]) and saved("first"), "it is saved"
             )
             child.kill()
-            child.ends()
+            child.wait()
             cluster["second"] = 2
             eventually(lambda: saved("second"), "this process goes on")
 
 
 def test_a_forked_child_that_asks_for_checkpoints_takes_them(name, tmp_path):
-    def work(say):
+    def work(send):
         with small(name, checkpoint_interval=0.02, checkpoint_path=tmp_path):
             eventually(lambda: list(tmp_path.glob("*.json")), "it takes one")
-            say("saved")
+            send("saved")
             signal.pause()
 
     with (
         small(name, checkpoint_interval=3600, checkpoint_path=tmp_path / "parent's"),
         Child(work) as child,
     ):
-        assert child.hears() == "saved"
+        assert child.receive() == "saved"
 
 
 def test_handle_joins_the_recreated_cluster(name):
@@ -317,7 +319,7 @@ def test_handle_joins_the_recreated_cluster(name):
             with pytest.raises(dsm.ClosedError):
                 region.get("k")
             other.communicate("\n")
-    gone(name)
+    await_removal(name)
 
 
 def broken(call):
@@ -336,7 +338,7 @@ def test_start_in_the_foreground_is_ready_and_ends_in_order(name):
             assert cluster.map(abs, [-1]) == [1]
         served.terminate()
         assert served.wait(30) == 0
-    gone(name)
+    await_removal(name)
 
 
 def test_regions_and_caches_belong_to_the_current_cluster(name):
@@ -356,7 +358,7 @@ def test_regions_and_caches_belong_to_the_current_cluster(name):
             assert adapter.set("k", 2)
             other.communicate("\n")
         service.stop(name)  # the adapter keeps it
-    gone(name)
+    await_removal(name)
 
 
 def test_closing_a_second_attachment_does_not_affect_the_first():

@@ -167,22 +167,22 @@ with dsm.open(sys.argv[1], stripes=16) as cluster:
 
 
 def test_each_process_logs_unlinked_segments_once(name, caplog):
-    def await_error(use, say):
+    def await_error(use, send):
         used = use()
-        say(used["token"])
+        send(used["token"])
         eventually(lambda: "RemoveIPC" in caplog.text, "the child logs the loss of the name")
-        say(caplog.text.count("RemoveIPC"))
+        send(caplog.text.count("RemoveIPC"))
 
     with dsm.open(name, stripes=16) as cluster, ExitStack() as stack:
         cluster["token"] = 1
         uses = lambda: cluster, lambda: dsm.attach(name)
         children = [stack.enter_context(Child(partial(await_error, use))) for use in uses]
-        assert [child.hears() for child in children] == [1, 1]
+        assert [child.receive() for child in children] == [1, 1]
         for segment in stale_segments.segments():
             if stale_segments.belongs(segment, [name]):
                 os.unlink(f"{stale_segments.FOLDER}/{segment}")
         eventually(lambda: "RemoveIPC" in caplog.text, "the loss of the name is logged")
-        assert [child.hears() for child in children] == [1, 1]
+        assert [child.receive() for child in children] == [1, 1]
         assert cluster["token"] == 1
     assert caplog.text.count("RemoveIPC") == 1
 

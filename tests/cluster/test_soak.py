@@ -26,7 +26,7 @@ import psutil
 import pytest
 from campaigns import choose_seed, length
 from children import Child
-from processes import PATIENCE_S, eventually
+from processes import TIMEOUT_S, eventually
 from segments import Segment
 
 import dsm_native as dsm
@@ -115,11 +115,11 @@ class Shop:
         assert cluster.submit(len, value).result() == len(value)
         assert cluster.map(abs, range(-5, 0)) == [5, 4, 3, 2, 1]
 
-    def serve_until_killed(self, batch, say):
+    def serve_until_killed(self, batch, send):
         for number in itertools.count():
             self.use_everything(f"{batch}.{number}")
             if number == 0:
-                say("serving")
+                send("serving")
 
     def discard_leftovers(self):
         """Remove the keys and items of killed workers, which are the application's to remove."""
@@ -135,7 +135,7 @@ class Shop:
             while True:
                 self.mail.get_nowait()
         while self.jobs.unfinished_tasks:
-            self.jobs.take(timeout=PATIENCE_S).ack()
+            self.jobs.take(timeout=TIMEOUT_S).ack()
 
     def serve(self, batch):
         for number in range(REQUESTS):
@@ -155,10 +155,10 @@ class Shop:
             assert self.cluster.submit(abs, batch, node=node).result() == batch
         assert b"requests_total" in generate_latest(cluster=self.cluster.name)
 
-    def serve_forever(self, batches, say):
+    def serve_forever(self, batches, send):
         while True:
             self.serve(batches.recv())
-            say("served")
+            send("served")
 
     def serve_once(self, batch, killed, _say):
         self.serve(batch)
@@ -207,12 +207,12 @@ def has_grown(kind, early, late):
     return late > LIMITS[kind] if kind in LIMITS else late - early > TOLERANCE[kind]
 
 
-def assert_level(early_samples, sample, patience_s=PATIENCE_S):
+def assert_level(early_samples, sample, timeout_s=TIMEOUT_S):
     """Wait until nothing exceeds its early level. A cleanup in progress ends, and a leak stays."""
     levels = {key: max(one.get(key, 0) for one in early_samples) for key in early_samples[-1]}
     # The peak would include tombstones that were not collected yet, and hide as many leaks.
     levels["objects", "cluster"] = min(one["objects", "cluster"] for one in early_samples)
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     while True:
         report = {key: (levels.get(key, 0), value) for key, value in sample().items()}
         grown = [key for key, values in report.items() if has_grown(key[0], *values)]
@@ -232,15 +232,15 @@ def run_generation(shop, worker, outbox, batches, generation, chance):
         Child(partial(shop.serve_until_killed, f"victim {batch}")) as victim,
         Child(partial(shop.serve_once, batch, dies_with_lock)) as recycled,
     ):
-        assert victim.hears() == "serving"
+        assert victim.receive() == "serving"
         if generation % 4 == 1:
             with contextlib.suppress(dsm.NodeLostError):  # it has not restarted yet
                 shop.cluster.faults.kill(NODES - 1)
         time.sleep(max(due - time.monotonic(), chance.uniform(0, 0.01)))
         victim.kill()
-        assert victim.ends() == signal.SIGKILL
-        assert recycled.ends() == (signal.SIGKILL if dies_with_lock else 0)
-    assert worker.hears() == "served"
+        assert victim.wait() == signal.SIGKILL
+        assert recycled.wait() == (signal.SIGKILL if dies_with_lock else 0)
+    assert worker.receive() == "served"
 
 
 @pytest.mark.parametrize("leak", [{("objects", "cluster"): 150}, {("key locks", "cluster"): 130}])

@@ -92,7 +92,7 @@ def test_page_reports_activity(cluster):
     with lock:
         page = cluster.dashboard()
 
-        def told():
+        def shows_progress():
             _, text, _ = ask(page)
             cells = [
                 re.findall(r"<td>(.*?)</td>", row) for row in re.findall(r"<tr>(.*?)</tr>", text)
@@ -104,7 +104,7 @@ def test_page_reports_activity(cluster):
                 and any(row[1:3] == [f"node 1, pid {victim}", "SIGKILL"] for row in cells if row)
             )
 
-        eventually(told, "lock, waiter, pin and death are told")
+        eventually(shows_progress, "lock, waiter, pin and death are told")
     del view
     jobs.put(1)
     waiter.join(20)
@@ -155,12 +155,12 @@ def test_the_page_shows_hit_ratios_of_all_processes_and_the_memory_limit(cluster
     cache["tea"] = 1
     assert cache.get("milk") is None
 
-    def read(say):
-        say([cache["tea"] for _ in range(3)])
+    def read(send):
+        send([cache["tea"] for _ in range(3)])
         signal.pause()
 
     with Child(read) as child:
-        child.hears()
+        child.receive()
         row = ["prices", "75.0%", "4", "1", "50 entries"]
         eventually(lambda: row in rows_of(page)[1], "both processes' reads are counted once")
     limit, taken = re.search(r'limit of.*?max="(\d+)" value="(\d+)"', ask(page)[1]).groups()
@@ -257,7 +257,7 @@ def test_unauthorized_connections_are_limited_and_time_out(shared, monkeypatch):
 
     monkeypatch.setattr(page._server, "finish_request", count_connections)
 
-    def sent_away(client):
+    def is_disconnected(client):
         try:
             client.send(b"G")  # a byte now and then
             return client.recv(1, socket.MSG_DONTWAIT) == b""
@@ -271,7 +271,7 @@ def test_unauthorized_connections_are_limited_and_time_out(shared, monkeypatch):
             strangers.enter_context(socket.create_connection(("127.0.0.1", page.port)))
             for _ in range(CONNECTIONS_MAX + 20)
         ]
-        eventually(lambda: {*map(sent_away, clients)} == {True}, "all have to go")
+        eventually(lambda: {*map(is_disconnected, clients)} == {True}, "all have to go")
     assert max(counts) <= CONNECTIONS_MAX
     monkeypatch.undo()
     assert ask(page)[0] == 200
@@ -296,11 +296,11 @@ def test_tasks_have_the_name_of_the_user_s_function_whatever_wraps_it(cluster):
 
 def test_progress_advances_while_the_first_item_is_slow(cluster):
     def work(number):
-        def told():
+        def shows_progress():
             return [*progress(cluster._handle).values()] == [(1, 2)]
 
         if number == 0:
-            eventually(told, "the second is told as done")
+            eventually(shows_progress, "the second is told as done")
 
     cluster.map(work, range(2))
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from children import Child
-from processes import environment, eventually, fresh_name, gone, started
+from processes import await_removal, environment, eventually, fresh_name, started
 
 import dsm_native as dsm
 from dsm_native.etcd import leases, lock
@@ -25,7 +25,7 @@ def other(members, application):
     host = fresh_name()
     with dsm.open(application.url, host=host) as opened:
         yield opened
-    gone(host)
+    await_removal(host)
 
 
 def test_addresses():
@@ -163,20 +163,20 @@ def test_replica_recovers_from_a_killed_follower_and_compacted_history(members, 
             here.session(after=application.session().token())
             session = here.region("fed", consistency="sequential")
             assert dict(session) == {"a": 2, "late": 3}  # the first read has it followed again
-    gone(host)
+    await_removal(host)
 
 
 def test_a_forked_child_follows_by_itself(application, other):
     near = other.region("forked", consistency="sequential")
     application.region("forked")["a"] = 1
 
-    def work(say):
+    def work(send):
         near["b"] = 2
-        say((near.get("a"), near.get("b")))
+        send((near.get("a"), near.get("b")))
 
     with Child(work) as child:
-        assert child.hears() == (1, 2)
-        assert child.ends() == 0
+        assert child.receive() == (1, 2)
+        assert child.wait() == 0
 
 
 def test_locks(application, other, monkeypatch):

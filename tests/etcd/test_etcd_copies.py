@@ -8,7 +8,7 @@ import threading
 
 import pytest
 from etcd_members import etcd, free_ports
-from processes import eventually, fresh_name, gone, said, started
+from processes import await_removal, eventually, expect_line, fresh_name, started
 
 import dsm_native as dsm
 from dsm_native._native.regions.mirror import encoded_key
@@ -22,7 +22,7 @@ def other(application):
     host = fresh_name()
     with dsm.open(application.url, host=host) as opened:
         yield opened
-    gone(host)
+    await_removal(host)
 
 
 @pytest.mark.parametrize("error", [dsm.OutcomeUnknownError, KeyboardInterrupt])
@@ -102,7 +102,7 @@ sys.stdin.read()
 
 def test_process_that_cannot_reach_etcd_lets_another_one_follow(application, other):
     with started(FULL, application.url, other.host_name) as full:
-        said(full, "no descriptor is left")
+        expect_line(full, "no descriptor is left")
         near = other.region("full", consistency="sequential")
         turn = other.host.lock(replica_name(other.name))
         eventually(lambda: turn.holder and turn.holder.pid == os.getpid(), "this one follows")
@@ -131,7 +131,7 @@ def test_waiting_for_the_first_replica_blocks_no_other_caller():
     for thread in waiting:
         thread.join(20)
     assert caught == [dsm.ClosedError] * 2
-    gone(host)
+    await_removal(host)
 
 
 def test_old_notifications_change_nothing(application, other):
@@ -212,7 +212,7 @@ def test_restored_or_replaced_etcd_is_detected(tmp_path):
                     wrong.region("a", consistency="eventual")
             region["own"] = 4
             assert near["own"] == 4
-    gone(host)
+    await_removal(host)
 
 
 TAKER = """
@@ -249,7 +249,7 @@ def test_two_identically_configured_etcds_share_no_replica():
             pytest.raises(dsm.UsageError, match="another etcd"),
         ):
             shop.region("a", consistency="eventual")
-    gone(host)
+    await_removal(host)
 
 
 def test_a_restored_etcd_that_has_reused_the_same_revisions(tmp_path):
@@ -271,7 +271,7 @@ def test_a_restored_etcd_that_has_reused_the_same_revisions(tmp_path):
         keys = [*region, "ghost"]
         shop._follower.start()
         eventually(lambda: near.get_many(keys) == region.get_many(keys), "the replica is repaired")
-    gone(host)
+    await_removal(host)
 
 
 def test_a_snapshot_that_is_restored_under_a_new_cluster_id(other, monkeypatch):

@@ -93,14 +93,14 @@ def test_watch_ends_when_its_member_is_abandoned(members):
     gateway._get_connection(gateway.deadline_after(None))
     looks = []
 
-    def look():
+    def disconnect():
         looks.append(gateway._disconnect())
         return True
 
     request = {"create_request": {"key": "AA=="}}
     with (
         pytest.raises((follower.LostError, dsm.UnreachableError)),
-        gateway.watch(request, 0.01, look) as watch,
+        gateway.watch(request, 0.01, disconnect) as watch,
     ):
         list(watch)
     assert len(looks) == 1

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from etcd_client import KEYS, LEVELS
 from etcd_members import etcd
-from processes import environment, eventually, fresh_name, gone
+from processes import await_removal, environment, eventually, fresh_name
 
 import dsm_native as dsm
 from dsm_native.testing import (
@@ -58,9 +58,9 @@ def test_histories_while_the_leader_is_killed(tmp_path):
             assert (each.communicate(timeout=60)[1], each.returncode) == ("", 0)
         # The restarted member may cause an election, which would leave a write in doubt.
         eventually(lambda: members.leader(leader) is not None, "the member has rejoined", 60)
-        judge(url, hosts, tmp_path)
+        check_history(url, hosts, tmp_path)
     for host in hosts:
-        gone(host)
+        await_removal(host)
 
 
 def work(folder):
@@ -70,10 +70,10 @@ def work(folder):
         return sum(path.read_bytes().count(b"returned") for path in folder.glob("*/*/*"))
 
     before = calls()
-    eventually(lambda: calls() > before + CALLS, f"{CALLS} calls are made", patience_s=60)
+    eventually(lambda: calls() > before + CALLS, f"{CALLS} calls are made", timeout_s=60)
 
 
-def judge(url, hosts, folder):
+def check_history(url, hosts, folder):
     copies = {}
     for host in hosts:
         with dsm.open(url, host=host) as application:

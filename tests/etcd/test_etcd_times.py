@@ -40,13 +40,13 @@ def test_a_renewal_that_has_failed_is_tried_again_at_once():
 def test_a_lease_that_ends_before_the_lock_is_taken(application, monkeypatch):
     """This happens to a process that is stopped at that moment."""
 
-    def ended(*settings):
+    def revoked_lease(*settings):
         monkeypatch.undo()
         lease = application._leases.grant(*settings)
         application._leases.revoke(lease)
         return lease
 
-    monkeypatch.setattr(application._leases, "grant", ended)
+    monkeypatch.setattr(application._leases, "grant", revoked_lease)
     with application.lock("stopped") as held:
         assert held.locked()
 

@@ -10,8 +10,16 @@ import sys
 import time
 
 import pytest
-from members import HASTY, SUSPICIOUS, beside_the_exit, failures_of_pid, kinds, node_of, serving
-from processes import environment, eventually, said, started, stop
+from members import (
+    FAST_DETECTION,
+    SUSPECT_ONLY,
+    failures_of_pid,
+    kinds,
+    node_of,
+    serving,
+    without_exit,
+)
+from processes import environment, eventually, expect_line, started, stop
 from stopped_holder import stop_inside
 
 import dsm_native as dsm
@@ -21,52 +29,52 @@ from dsm_native.health.failures import failures_of
 LENIENT = dsm.Detection(heartbeat_ms=20, suspect_ms=200, timeout_ms=2000)
 
 
-def test_a_killed_node_is_reported_and_replaced(watched):
-    before = node_of(watched, 1)
+def test_a_killed_node_is_reported_and_replaced(monitored):
+    before = node_of(monitored, 1)
     os.kill(before.pid, signal.SIGKILL)
-    eventually(lambda: serving(watched, 1, 2), "the node serves again")
-    eventually(lambda: watched.failures()[0].signal, "its parent has told how it ended")
-    (failure,) = watched.failures()
+    eventually(lambda: serving(monitored, 1, 2), "the node serves again")
+    eventually(lambda: monitored.failures()[0].signal, "its parent has told how it ended")
+    (failure,) = monitored.failures()
     assert (failure.member, failure.node, failure.pid) == ("node", 1, before.pid)
     assert (failure.incarnation, failure.successor) == (1, 2)
     assert (failure.found, failure.signal, failure.exitcode) == ("kernel", "SIGKILL", -9)
     assert abs(failure.when - time.time()) < 60
     assert 0 <= failure.detection_ms < 20_000
     assert 0 < failure.recovery_ms < 20_000
-    eventually(lambda: node_of(watched, 1).state == "alive", "it is ready, after its event")
-    after = node_of(watched, 1)
+    eventually(lambda: node_of(monitored, 1).state == "alive", "it is ready, after its event")
+    after = node_of(monitored, 1)
     assert (after.state, after.incarnation) == ("alive", 2)
     assert after.pid != before.pid
-    assert beside_the_exit(kinds(watched.events(), 1)) == ["joined", "dead", "repaired", "replaced"]
+    assert without_exit(kinds(monitored.events(), 1)) == ["joined", "dead", "repaired", "replaced"]
 
 
-@pytest.mark.parametrize("detection", [SUSPICIOUS])
-def test_a_paused_node_is_suspected_and_cleared(watched):
-    pid = watched.faults.pause(2)
-    eventually(lambda: node_of(watched, 2).state == "suspected", "it is suspected")
-    assert watched.faults.resume(2) == pid
-    eventually(lambda: node_of(watched, 2).state == "alive", "it is cleared")
+@pytest.mark.parametrize("detection", [SUSPECT_ONLY])
+def test_a_paused_node_is_suspected_and_cleared(monitored):
+    pid = monitored.faults.pause(2)
+    eventually(lambda: node_of(monitored, 2).state == "suspected", "it is suspected")
+    assert monitored.faults.resume(2) == pid
+    eventually(lambda: node_of(monitored, 2).state == "alive", "it is cleared")
     told = ["joined", "suspected", "cleared"]
-    eventually(lambda: kinds(watched.events(), 2)[:3] == told, "both are told")
+    eventually(lambda: kinds(monitored.events(), 2)[:3] == told, "both are told")
 
 
-@pytest.mark.parametrize("detection", [HASTY])
-def test_a_hung_node_is_fenced_and_replaced(watched):
-    before = node_of(watched, 2)
-    watched.faults.pause(2)
-    eventually(lambda: serving(watched, 2, before.incarnation + 1), "the node serves again")
-    (failure,) = failures_of_pid(watched, before.pid)
+@pytest.mark.parametrize("detection", [FAST_DETECTION])
+def test_a_hung_node_is_fenced_and_replaced(monitored):
+    before = node_of(monitored, 2)
+    monitored.faults.pause(2)
+    eventually(lambda: serving(monitored, 2, before.incarnation + 1), "the node serves again")
+    (failure,) = failures_of_pid(monitored, before.pid)
     assert (failure.node, failure.found) == (2, "heartbeat")
-    assert failure.detection_ms >= HASTY.timeout_ms
-    told = kinds((event for event in watched.events() if event.pid == before.pid), 2)
-    assert beside_the_exit(told)[-4:] == ["suspected", "fenced", "dead", "repaired"]
-    assert "replaced" in kinds(watched.events(), 2)
+    assert failure.detection_ms >= FAST_DETECTION.timeout_ms
+    told = kinds((event for event in monitored.events() if event.pid == before.pid), 2)
+    assert without_exit(told)[-4:] == ["suspected", "fenced", "dead", "repaired"]
+    assert "replaced" in kinds(monitored.events(), 2)
     with pytest.raises(ProcessLookupError):
         os.kill(before.pid, 0)
-    assert watched.map(abs, [-1, -2, -3]) == [1, 2, 3]
+    assert monitored.map(abs, [-1, -2, -3]) == [1, 2, 3]
 
 
-def test_a_node_in_a_long_call_is_not_hung(watched, tmp_path):
+def test_a_node_in_a_long_call_is_not_hung(monitored, tmp_path):
     """The GIL is held until the test releases it. The service thread still sends heartbeats."""
 
     def hold(path):
@@ -78,75 +86,76 @@ def test_a_node_in_a_long_call_is_not_hung(watched, tmp_path):
 
     with open(tmp_path / "gate", "w") as gate:
         fcntl.flock(gate, fcntl.LOCK_EX)
-        held = watched.submit(hold, gate.name, node=1)
+        held = monitored.submit(hold, gate.name, node=1)
         eventually((tmp_path / "gate reached").exists, "the task has begun")
-        hung_at = time.monotonic() + HASTY.timeout_ms / 1000
+        hung_at = time.monotonic() + FAST_DETECTION.timeout_ms / 1000
         eventually(
-            lambda: time.monotonic() - node_of(watched, 1).heartbeat_age_s > hung_at, "it beats on"
+            lambda: time.monotonic() - node_of(monitored, 1).heartbeat_age_s > hung_at,
+            "it beats on",
         )
         assert not held.done()
     assert held.result(20) is None
 
 
 @pytest.mark.parametrize("detection", [LENIENT])
-def test_a_task_on_a_hung_node_runs_elsewhere(watched):
+def test_a_task_on_a_hung_node_runs_elsewhere(monitored):
     def stop_once(marker):
         if not os.path.exists(marker):
             with open(marker, "w"):
                 os.kill(os.getpid(), signal.SIGSTOP)
         return "done"
 
-    marker = f"/tmp/{watched.name}.marker"
+    marker = f"/tmp/{monitored.name}.marker"
     try:
-        assert watched.map(stop_once, [marker], retries=1) == ["done"]
+        assert monitored.map(stop_once, [marker], retries=1) == ["done"]
     finally:
         os.unlink(marker)
-    assert {failure.found for failure in watched.failures()} == {"heartbeat"}
+    assert {failure.found for failure in monitored.failures()} == {"heartbeat"}
 
 
 @pytest.mark.parametrize("detection", [LENIENT])
-def test_writers_continue_once_a_hung_holder_is_fenced(watched):
+def test_writers_continue_once_a_hung_holder_is_fenced(monitored):
     def overwrite(_):
         region, value = dsm.current().default, bytes(32 << 20)
         while True:
             region.put("held", value)
 
-    watched["held"] = b"first"
-    pool = watched.executor(retries=0)
+    monitored["held"] = b"first"
+    pool = monitored.executor(retries=0)
     future = pool._submit_to(0, overwrite, (0,), {})
-    eventually(lambda: len(watched["held"]) > 5, "the node writes")
-    pid = node_of(watched, 0).pid
-    stop_inside(pid, lambda: watched.default.put("held", b"probe", timeout=0.02))
-    watched.default.put("held", b"mine", timeout=20)
-    assert watched["held"] == b"mine"
+    eventually(lambda: len(monitored["held"]) > 5, "the node writes")
+    pid = node_of(monitored, 0).pid
+    stop_inside(pid, lambda: monitored.default.put("held", b"probe", timeout=0.02))
+    monitored.default.put("held", b"mine", timeout=20)
+    assert monitored["held"] == b"mine"
     with pytest.raises(dsm.WorkerLostError):
         future.result(20)
-    eventually(lambda: serving(watched, 0, 2), "the node serves again")
-    assert failures_of_pid(watched, pid)[0].repaired >= 1
-    eventually(lambda: watched.check().clean, "everything is in order")
+    eventually(lambda: serving(monitored, 0, 2), "the node serves again")
+    assert failures_of_pid(monitored, pid)[0].repaired >= 1
+    eventually(lambda: monitored.check().clean, "everything is in order")
     pool.shutdown()
 
 
-def test_several_deaths_at_once(watched):
-    watched.default.update({number: number for number in range(300)})
+def test_several_deaths_at_once(monitored):
+    monitored.default.update({number: number for number in range(300)})
     for node in range(3):
-        watched.faults.kill(node)
-    assert watched.default.get_many(range(300)) == list(range(300))
-    eventually(lambda: all(serving(watched, node, 2) for node in range(3)), "all serve again")
-    found = watched.failures()
+        monitored.faults.kill(node)
+    assert monitored.default.get_many(range(300)) == list(range(300))
+    eventually(lambda: all(serving(monitored, node, 2) for node in range(3)), "all serve again")
+    found = monitored.failures()
     assert sorted((failure.node, failure.found) for failure in found) == (
         [(node, "injected") for node in range(3)]
     )
-    assert watched.map(abs, [-1, -2, -3]) == [1, 2, 3]
-    assert watched.check().clean
+    assert monitored.map(abs, [-1, -2, -3]) == [1, 2, 3]
+    assert monitored.check().clean
 
 
-def test_a_node_that_dies_again_and_again(watched):
+def test_a_node_that_dies_again_and_again(monitored):
     for incarnation in range(2, 6):
-        watched.faults.kill(1)
-        eventually(lambda n=incarnation: serving(watched, 1, n), "it serves again")
-    assert [failure.incarnation for failure in watched.failures()] == [1, 2, 3, 4]
-    assert [failure.successor for failure in watched.failures()] == [2, 3, 4, 5]
+        monitored.faults.kill(1)
+        eventually(lambda n=incarnation: serving(monitored, 1, n), "it serves again")
+    assert [failure.incarnation for failure in monitored.failures()] == [1, 2, 3, 4]
+    assert [failure.successor for failure in monitored.failures()] == [2, 3, 4, 5]
 
 
 def test_stopped_owner_suspects_no_node_after_it_resumes(name):
@@ -169,13 +178,13 @@ with dsm.Cluster(nodes=3, name=sys.argv[1], stripes=64, detection=watch) as clus
     sys.stdin.readline()
 """
     with started(source, name) as owner:
-        said(owner, "ready")
+        expect_line(owner, "ready")
         stop(owner.pid)
         time.sleep(1.5)
         os.kill(owner.pid, signal.SIGCONT)
         owner.stdin.write("\n")
         owner.stdin.flush()
-        said(owner, "0 True")
+        expect_line(owner, "0 True")
         owner.stdin.write("\n")
         owner.stdin.flush()
         assert owner.wait(20) == 0
@@ -215,22 +224,22 @@ def test_no_false_alarm_on_a_loaded_machine(name):
             burner.wait()
 
 
-@pytest.mark.parametrize("detection", [HASTY])
-def test_client_death_is_reported_and_clients_are_never_killed(watched):
+@pytest.mark.parametrize("detection", [FAST_DETECTION])
+def test_client_death_is_reported_and_clients_are_never_killed(monitored):
     source = """
 import sys, dsm_native as dsm
 cluster = dsm.attach(sys.argv[1])
 print("ready", flush=True)
 sys.stdin.readline()
 """
-    with started(source, watched.name) as client:
-        said(client, "ready")
+    with started(source, monitored.name) as client:
+        expect_line(client, "ready")
         os.kill(client.pid, signal.SIGSTOP)
-        time.sleep(3 * HASTY.timeout_ms / 1000)
+        time.sleep(3 * FAST_DETECTION.timeout_ms / 1000)
         assert client.poll() is None
         client.kill()
-        eventually(lambda: failures_of_pid(watched, client.pid), "its end is told")
-    (failure,) = failures_of_pid(watched, client.pid)
+        eventually(lambda: failures_of_pid(monitored, client.pid), "its end is told")
+    (failure,) = failures_of_pid(monitored, client.pid)
     assert (failure.member, failure.node, failure.found) == ("client", None, "kernel")
 
 
@@ -282,7 +291,7 @@ def test_exit_that_the_parent_detects_first_is_reported():
     assert failures_of([exited]) == []
 
 
-def test_a_callback_that_exits_gets_the_next_event_too(watched, monkeypatch):
+def test_a_callback_that_exits_gets_the_next_event_too(monitored, monkeypatch):
     told = []
     monkeypatch.setattr(sys, "unraisablehook", lambda found: told.append(found.exc_type))
     seen = []
@@ -291,10 +300,10 @@ def test_a_callback_that_exits_gets_the_next_event_too(watched, monkeypatch):
         seen.append(event.kind)
         sys.exit(3)
 
-    with watched.subscribe(exits) as subscription:
-        watched.faults.kill(0)
+    with monitored.subscribe(exits) as subscription:
+        monitored.faults.kill(0)
         eventually(lambda: "replaced" in seen, "all events come")
         assert subscription.active
     assert set(told) == {SystemExit}
     with pytest.raises(dsm.UsageError, match="since"):
-        watched.subscribe(exits, since=1 << 63)
+        monitored.subscribe(exits, since=1 << 63)

@@ -13,37 +13,37 @@ from processes import eventually, run
 import dsm_native as dsm
 
 
-class Told(logging.Handler):
+class ForwardingHandler(logging.Handler):
     """Forwards log records."""
 
-    def __init__(self, say):
+    def __init__(self, send):
         super().__init__()
-        self.emit = lambda record: say(record.getMessage())
+        self.emit = lambda record: send(record.getMessage())
 
 
 def test_each_death_is_logged_once_by_one_process(name):
     logger = logging.getLogger("dsm_native")
 
-    def listen(say):
-        logger.addHandler(Told(say))
+    def listen(send):
+        logger.addHandler(ForwardingHandler(send))
         with dsm.open(name):
-            say("open")
+            send("open")
             signal.pause()
 
     told = []
-    handler = Told(told.append)
+    handler = ForwardingHandler(told.append)
     logger.setLevel(logging.INFO)
     with dsm.open(name, nodes=2) as cluster, Child(listen) as other:
         logger.addHandler(handler)
         try:
-            assert other.hears() == "open"
+            assert other.receive() == "open"
             eventually(lambda: all(node.state == "alive" for node in cluster.nodes), "both serve")
             pid = cluster.nodes[1].pid
             os.kill(pid, signal.SIGKILL)
 
             def replaced():
-                while not other.silent(0):
-                    told.append(other.hears())
+                while not other.is_silent(0):
+                    told.append(other.receive())
                 return any("node 1 was replaced" in text for text in told)
 
             eventually(replaced, "the death has its end")
@@ -58,46 +58,46 @@ def test_each_death_is_logged_once_by_one_process(name):
 
 
 def test_a_process_without_a_log_does_not_take_it(name, caplog):
-    def silent(say):
+    def open_without_handlers(send):
         logging.getLogger().handlers.clear()
         with dsm.open(name) as cluster:
-            say("open")
+            send("open")
             eventually(cluster.failures, "the first death")
             cluster._log._log_event(next(each for each in cluster.events() if "dead" in each.kind))
-            say("has seen it")
+            send("has seen it")
             signal.pause()
 
     def killed():
-        with Child(lambda say: (dsm.open(name), say("open"), signal.pause())) as child:
-            child.hears()
+        with Child(lambda send: (dsm.open(name), send("open"), signal.pause())) as child:
+            child.receive()
             child.kill()
-            child.ends()
+            child.wait()
             return child.pid
 
-    with Child(silent) as other:
-        other.hears()
+    with Child(open_without_handlers) as other:
+        other.receive()
         killed()
-        other.hears()
+        other.receive()
         with dsm.open(name):
             pid = killed()
             eventually(lambda: f"client (pid {pid}) died" in caplog.text, "it is logged here")
             other.kill()  # so that this process is the last to leave
-            other.ends()
+            other.wait()
 
 
 def test_a_cluster_without_nodes_notices_deaths_and_frees_their_views(name):
     with dsm.open(name) as cluster:
         cluster["model"] = bytes(1 << 20)
 
-        def look(say):
+        def hold_view(send):
             view = cluster.default.view("model")
-            say(len(view))
+            send(len(view))
             signal.pause()
 
-        with Child(look) as child:
-            child.hears()
+        with Child(hold_view) as child:
+            child.receive()
             child.kill()
-            child.ends()
+            child.wait()
         eventually(lambda: len(cluster.stats()["participants"]) == 1, "its pins have gone")
         assert [failure.pid for failure in cluster.failures()] == [child.pid]
 
@@ -118,10 +118,10 @@ def test_nodes_that_end_with_their_cluster_have_not_died(caplog):
     for _ in range(8):
         with dsm.Cluster(nodes=3, stripes=64) as cluster:
             for _ in range(3):
-                with Child(lambda say: (say(len(cluster.default)), signal.pause())) as child:
-                    child.hears()
+                with Child(lambda send: (send(len(cluster.default)), signal.pause())) as child:
+                    child.receive()
                     child.kill()
-                    child.ends()
+                    child.wait()
     assert "client (pid" in caplog.text
     assert ": node " not in caplog.text
 

@@ -15,7 +15,7 @@ import dsm_native as dsm
 from dsm_native.prometheus import Counter, Gauge, Histogram, generate_latest
 
 
-def told(cluster):
+def read_samples(cluster):
     """{name: {labels: value}} of all samples."""
     found = {}
     for family in text_string_to_metric_families(generate_latest(cluster).decode()):
@@ -30,8 +30,10 @@ def test_cluster_metrics_are_reported(cluster):
     cluster.queue("jobs").put(1)
     assert cluster.map(abs, range(30)) == list(range(30))
     # A node counts a task after it has answered.
-    eventually(lambda: sum(told(cluster)["dsm_node_tasks_total"].values()) == 30, "tasks counted")
-    metrics = told(cluster)
+    eventually(
+        lambda: sum(read_samples(cluster)["dsm_node_tasks_total"].values()) == 30, "tasks counted"
+    )
+    metrics = read_samples(cluster)
     assert metrics["dsm_region_objects"][(wicked,)] == 2
     assert metrics["dsm_queue_items"] == {("jobs",): 1}
     assert metrics["dsm_node_up"] == {("0",): 1, ("1",): 1, ("2",): 1}
@@ -44,7 +46,7 @@ def test_one_total_over_all_workers_alive_or_dead(shared):
     heat = Gauge("heat", "Latest.")
     latency._cluster = running._cluster = heat._cluster = shared.name
 
-    def serve(say):
+    def serve(send):
         for _ in range(100):
             requests.labels("/").inc()
             requests.labels(path="/sum").inc(0.5)
@@ -52,15 +54,15 @@ def test_one_total_over_all_workers_alive_or_dead(shared):
         latency.observe(7)
         running.inc()
         heat.set(os.getpid())
-        say("served")
+        send("served")
         os.read(os.pipe()[0], 1)
 
     with Child(serve) as killed, Child(serve) as alive:
-        killed.hears()
-        alive.hears()
+        killed.receive()
+        alive.receive()
         killed.kill()
-        killed.ends()
-        metrics = told(shared)
+        killed.wait()
+        metrics = read_samples(shared)
         assert metrics["running"] == {(): 1}
         assert metrics["heat"][()] in (killed.pid, alive.pid)
     assert metrics["requests_total"] == {("/",): 200, ("/sum",): 100}
@@ -79,13 +81,13 @@ def test_blocks_and_decorated_functions(shared):
     @busy.track_inprogress()
     @errors.count_exceptions(ValueError)
     def divide(number):
-        seen.append(told(shared)["busy"][()])
+        seen.append(read_samples(shared)["busy"][()])
         return int(number)
 
     assert divide("7") == 7
     with pytest.raises(ValueError, match="invalid literal"):
         divide("x")
-    metrics = told(shared)
+    metrics = read_samples(shared)
     assert (seen, metrics["busy"][()]) == ([1, 1], 0)
     assert metrics["errors_total"][()] == 1
     assert metrics["took_count"][()] == 2
@@ -145,7 +147,7 @@ def test_the_latest_definition_counts(shared, caplog):
     new = Counter("visits", "…", ["path", "status"], cluster=shared.name)
     for counter in (new.labels("/", 200), old.labels("/"), late, new.labels("/", 200)):
         counter.inc()
-    metrics = told(shared)
+    metrics = read_samples(shared)
     assert metrics["visits_total"] == {("/", "200"): 2}
     assert metrics["visit_bucket"] == {("2.0",): 1, ("+Inf",): 1}
 
@@ -175,11 +177,11 @@ def test_every_kind_of_number_is_reported_as_a_number(shared):
         for _ in range(2):
             loss.labels(of).inc(value)
         spread.observe(value)
-        found = told(shared)["loss"]
+        found = read_samples(shared)["loss"]
         assert (found[(f"set {of}",)], found[(str(of),)]) == (value, 2 * value)
     loss.remove(0)
-    assert set(found) - set(told(shared)["loss"]) == {("0",)}
-    assert told(shared)["spread_bucket"] == {("1.0",): 1, ("+Inf",): 4}
+    assert set(found) - set(read_samples(shared)["loss"]) == {("0",)}
+    assert read_samples(shared)["spread_bucket"] == {("1.0",): 1, ("+Inf",): 4}
 
 
 def test_gauges_have_the_modes_of_the_usual_client(shared):
@@ -191,17 +193,17 @@ def test_gauges_have_the_modes_of_the_usual_client(shared):
     ]
 
     def setting(value):
-        return lambda say: (say([gauge.set(value) for gauge in gauges]), os.read(os.pipe()[0], 1))
+        return lambda send: (send([gauge.set(value) for gauge in gauges]), os.read(os.pipe()[0], 1))
 
     with Child(setting(3)) as alive:
-        alive.hears()
+        alive.receive()
         for gauge in gauges:
             gauge.set(2)
         with Child(setting(9)) as killed:
-            killed.hears()
+            killed.receive()
             killed.kill()
-            killed.ends()
-        metrics = told(shared)
+            killed.wait()
+        metrics = read_samples(shared)
     assert {mode: metrics[mode][()] for mode in wanted} == wanted
     assert metrics["liveall"] == {(str(alive.pid),): 3, (str(os.getpid()),): 2}
     assert metrics["all"] == {**metrics["liveall"], (str(killed.pid),): 9}
@@ -215,11 +217,11 @@ def test_unused_metric_is_zero(shared):
         Gauge("open", "…", multiprocess_mode="livesum", cluster=shared.name),
     ]
     made[1].labels(500)
-    metrics = told(shared)
+    metrics = read_samples(shared)
     assert metrics["faults_total"] == metrics["waits_count"] == metrics["open"] == {(): 0}
     assert metrics["answers_total"] == {("500",): 0}
     made[1].remove(500)
-    assert "answers_total" not in told(shared)
+    assert "answers_total" not in read_samples(shared)
 
 
 def test_metrics_are_reported_while_no_majority_answers(name):
@@ -228,7 +230,7 @@ def test_metrics_are_reported_while_no_majority_answers(name):
         cluster.cache("users")[7] = "Ada"
         cluster.array("grid", 8 << 20, "u1")
         cluster.links.partition([0], [1], [2])
-        metrics = told(cluster)
+        metrics = read_samples(cluster)
     assert metrics["dsm_region_objects"][("config",)] == 0
     assert metrics["dsm_cache_entries"] == {("users",): 1}
     assert metrics["dsm_shm_bytes"][()] > 16 << 20

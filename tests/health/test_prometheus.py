@@ -179,8 +179,8 @@ def test_dead_workers_do_not_pile_up_even_without_scrapes(cluster):
     modes = {"sum": 300, "min": 1, "max": 24, "livesum": 0, "all": None}
     gauges = [Gauge(mode, "Gauge.", multiprocess_mode=mode, cluster=cluster.name) for mode in modes]
     for number in range(1, 25):
-        with Child(lambda say, value=number: [gauge.set(value) for gauge in gauges]) as child:
-            child.ends()
+        with Child(lambda send, value=number: [gauge.set(value) for gauge in gauges]) as child:
+            child.wait()
     region = store.open_region(cluster._handle)
     rows = {key[0]: len(region[key]) // 32 for key in region if key[0]}
     assert rows == {"sum": 2, "min": 2, "max": 2, "livesum": 1, "all": store.DEAD_ROWS_MAX + 1}
@@ -192,7 +192,7 @@ def test_a_killed_worker_leaves_sum_and_buckets_consistent(cluster):
         "sizes", "More buckets than fit the stack.", buckets=range(600), cluster=cluster.name
     )
 
-    def observe(say):
+    def observe(send):
         while True:
             sizes.observe(3)
 
@@ -202,14 +202,14 @@ def test_a_killed_worker_leaves_sum_and_buckets_consistent(cluster):
             eventually(lambda at=before: value_of(cluster, "sizes_count") > at, "observed")
             for child in (first, second):
                 child.kill()
-                child.ends()
+                child.wait()
         assert value_of(cluster, "sizes_sum") == 3 * value_of(cluster, "sizes_count")
 
 
 def test_a_series_starts_at_zero_for_other_processes(cluster):
     statuses = Counter("statuses", "Answers.", ["status"], cluster=cluster.name)
-    with Child(lambda say: statuses.labels(500)) as child:
-        child.ends()
+    with Child(lambda send: statuses.labels(500)) as child:
+        child.wait()
     assert value_of(cluster, "statuses_total", status="500") == 0
 
 

@@ -7,7 +7,7 @@ import signal
 import time
 
 import pytest
-from processes import eventually, said, started
+from processes import eventually, expect_line, started
 from stopped_holder import stopped_holder
 
 import dsm_native as dsm
@@ -112,7 +112,7 @@ except KeyboardInterrupt:
     print("interrupted" if time.monotonic() - start < 30 else "late", flush=True)
 """
     with stopped_holder(opened), started(waiter, opened.name) as waiting:
-        said(waiting, "interrupted")
+        expect_line(waiting, "interrupted")
 
 
 def test_stopped_node_blocks_no_process(opened):

@@ -8,8 +8,8 @@ import threading
 import time
 
 import pytest
-from members import beside_the_exit, kinds, serving
-from processes import eventually, said, started
+from members import kinds, serving, without_exit
+from processes import eventually, expect_line, started
 
 import dsm_native as dsm
 from dsm_native._native.cluster.members import report_exit
@@ -17,16 +17,16 @@ from dsm_native._native.cluster.members import report_exit
 DEATH = ["dead", "repaired", "replaced"]
 
 
-def test_every_subscriber_gets_every_event_once_and_in_order(watched):
+def test_every_subscriber_gets_every_event_once_and_in_order(monitored):
     heard = [[] for _ in range(12)]
-    subscriptions = [watched.subscribe(mine.append) for mine in heard]
+    subscriptions = [monitored.subscribe(mine.append) for mine in heard]
     for incarnation in (2, 3, 4):
         for node in range(3):
-            watched.faults.kill(node)
+            monitored.faults.kill(node)
         for node in range(3):
-            eventually(lambda n=node, i=incarnation: serving(watched, n, i), f"{node} serves")
+            eventually(lambda n=node, i=incarnation: serving(monitored, n, i), f"{node} serves")
     eventually(lambda: heard[0], "the first has begun to hear")
-    told = [event for event in watched.events() if event.sequence >= heard[0][0].sequence]
+    told = [event for event in monitored.events() if event.sequence >= heard[0][0].sequence]
     eventually(lambda: all(len(mine) >= len(told) for mine in heard), "all have heard all")
     for subscription in subscriptions:
         subscription.close()
@@ -38,7 +38,7 @@ def test_every_subscriber_gets_every_event_once_and_in_order(watched):
     assert all(event.when <= after.when for event, after in zip(told, told[1:], strict=False))
 
 
-def test_subscribers_in_several_processes(watched):
+def test_subscribers_in_several_processes(monitored):
     source = """
 import sys, dsm_native as dsm
 cluster = dsm.attach(sys.argv[1])
@@ -48,19 +48,19 @@ print("ready", flush=True)
 sys.stdin.readline()
 """
     heard = []
-    with started(source, watched.name) as one, started(source, watched.name) as other:
-        said(one, "ready")
-        said(other, "ready")
-        with watched.subscribe(heard.append):
-            watched.faults.kill(1)
+    with started(source, monitored.name) as one, started(source, monitored.name) as other:
+        expect_line(one, "ready")
+        expect_line(other, "ready")
+        with monitored.subscribe(heard.append):
+            monitored.faults.kill(1)
             eventually(lambda: "replaced" in kinds(heard), "the node serves again")
             for event in heard:
                 for process in (one, other):
-                    said(process, f"{event.sequence} {event.kind} {event.node}")
-    assert beside_the_exit(kinds(heard)) == DEATH
+                    expect_line(process, f"{event.sequence} {event.kind} {event.node}")
+    assert without_exit(kinds(heard)) == DEATH
 
 
-def test_subscribers_on_the_nodes(watched):
+def test_subscribers_on_the_nodes(monitored):
     def listen(region):
         heard = region.cluster_events = []
         dsm.current().subscribe(lambda event: heard.append(event.kind))
@@ -73,14 +73,14 @@ def test_subscribers_on_the_nodes(watched):
     class Box:
         pass
 
-    others = [watched.submit(listen, Box(), node=node) for node in (0, 2)]
-    eventually(lambda: watched.default.get("listening") == 2, "they listen")
-    watched.faults.kill(1)
+    others = [monitored.submit(listen, Box(), node=node) for node in (0, 2)]
+    eventually(lambda: monitored.default.get("listening") == 2, "they listen")
+    monitored.faults.kill(1)
     for other in others:
-        assert beside_the_exit(other.result(30)) == DEATH
+        assert without_exit(other.result(30)) == DEATH
 
 
-def test_an_exception_of_a_callback_ends_nothing(watched, monkeypatch):
+def test_an_exception_of_a_callback_ends_nothing(monitored, monkeypatch):
     heard, noted = [], []
     monkeypatch.setattr(sys, "unraisablehook", noted.append)
 
@@ -88,11 +88,11 @@ def test_an_exception_of_a_callback_ends_nothing(watched, monkeypatch):
         heard.append(event.kind)
         raise KeyError(event.kind)
 
-    with watched.subscribe(fail) as subscription:
-        watched.faults.kill(0)
+    with monitored.subscribe(fail) as subscription:
+        monitored.faults.kill(0)
         eventually(lambda: "replaced" in heard, "delivery goes on")
         assert subscription.active
-    assert beside_the_exit(heard) == DEATH
+    assert without_exit(heard) == DEATH
     assert [note.exc_value.args for note in noted] == [(kind,) for kind in heard]
     assert "callback" in noted[0].err_msg
 
@@ -116,42 +116,42 @@ def test_callback_exceptions_reach_pythons_hook(shared, monkeypatch, capsys):
     assert "KeyError: 'of a task'" in told
 
 
-def test_no_callback_starts_after_close(watched):
+def test_no_callback_starts_after_close(monitored):
     heard = []
-    subscription = watched.subscribe(heard.append)
+    subscription = monitored.subscribe(heard.append)
     subscription.close()
     subscription.close()
     assert not subscription.active
-    watched.faults.kill(0)
-    eventually(lambda: serving(watched, 0, 2), "the node serves again")
+    monitored.faults.kill(0)
+    eventually(lambda: serving(monitored, 0, 2), "the node serves again")
     assert heard == []
 
 
-def test_a_subscription_may_be_closed_by_its_callback(watched):
+def test_a_subscription_may_be_closed_by_its_callback(monitored):
     heard, made = [], []
 
     def once(event):
         heard.append(event)
         made[0].close()
 
-    made.append(watched.subscribe(once))
-    watched.faults.kill(0)
-    eventually(lambda: serving(watched, 0, 2), "the node serves again")
+    made.append(monitored.subscribe(once))
+    monitored.faults.kill(0)
+    eventually(lambda: serving(monitored, 0, 2), "the node serves again")
     eventually(lambda: not made[0].active, "it has ended")
     assert kinds(heard) in (["dead"], ["exited"])
 
 
-def test_since_replays_earlier_events(watched):
-    watched.faults.kill(2)
-    eventually(lambda: serving(watched, 2, 2), "the node serves again")
+def test_since_replays_earlier_events(monitored):
+    monitored.faults.kill(2)
+    eventually(lambda: serving(monitored, 2, 2), "the node serves again")
     heard = []
-    with watched.subscribe(heard.append, since=1):
-        eventually(lambda: len(heard) >= len(watched.events()), "all is told")
-    assert heard == watched.events()
-    assert beside_the_exit(kinds(heard, 2)) == ["joined", *DEATH]
+    with monitored.subscribe(heard.append, since=1):
+        eventually(lambda: len(heard) >= len(monitored.events()), "all is told")
+    assert heard == monitored.events()
+    assert without_exit(kinds(heard, 2)) == ["joined", *DEATH]
 
 
-def test_a_slow_subscriber_learns_that_it_missed_some(watched):
+def test_a_slow_subscriber_learns_that_it_missed_some(monitored):
     """The ring holds 1,023 events. The second thread is kept busy while it is overwritten."""
     heard, go = [], threading.Event()
 
@@ -159,13 +159,13 @@ def test_a_slow_subscriber_learns_that_it_missed_some(watched):
         heard.append(event)
         go.wait(60)
 
-    with watched.subscribe(slow):
-        report_exit(watched._handle, 0, 1, 0)  # of a process that never joined
+    with monitored.subscribe(slow):
+        report_exit(monitored._handle, 0, 1, 0)  # of a process that never joined
         eventually(lambda: heard, "the first one is being told")
         for number in range(2999):
-            report_exit(watched._handle, 0, 2 + number, 0)
+            report_exit(monitored._handle, 0, 2 + number, 0)
         go.set()
-        latest = watched.events()[-1].sequence
+        latest = monitored.events()[-1].sequence
         eventually(lambda: heard[-1].sequence == latest, "it has caught up")
     first, gap, *rest = heard
     assert (first.kind, gap.kind) == ("exited", "missed")
@@ -173,15 +173,15 @@ def test_a_slow_subscriber_learns_that_it_missed_some(watched):
     assert rest[0].sequence == first.sequence + 1 + gap.amount
     numbers = [event.sequence for event in rest]
     assert numbers == list(range(numbers[0], latest + 1))
-    assert len(watched.events()) == 1023
+    assert len(monitored.events()) == 1023
 
 
-def test_arguments(watched):
+def test_arguments(monitored):
     with pytest.raises(dsm.UsageError, match="callable"):
-        watched.subscribe(None)
+        monitored.subscribe(None)
     for since in (0, -1, 1.5, "a", True):
         with pytest.raises(dsm.UsageError, match="since"):
-            watched.subscribe(print, since=since)
+            monitored.subscribe(print, since=since)
 
 
 def test_delivery_ends_with_the_cluster(name):
@@ -199,14 +199,14 @@ def test_delivery_ends_with_the_cluster(name):
         cluster.failures()
 
 
-def test_a_forked_child_subscribes_itself(watched):
+def test_a_forked_child_subscribes_itself(monitored):
     heard = []
-    subscription = watched.subscribe(heard.append)
+    subscription = monitored.subscribe(heard.append)
     read, write = os.pipe()
     child = os.fork()
     if child == 0:
         mine = []
-        watched.subscribe(mine.append)
+        monitored.subscribe(mine.append)
         os.write(write, b"0" if subscription.active else b"1")
         deadline = time.monotonic() + 20
         while "replaced" not in kinds(mine) and time.monotonic() < deadline:
@@ -216,7 +216,7 @@ def test_a_forked_child_subscribes_itself(watched):
         os._exit(0)
     os.close(write)
     assert os.read(read, 1) == b"1"
-    watched.faults.kill(1)
+    monitored.faults.kill(1)
     assert os.read(read, 1000).decode() == f"{sorted([*DEATH, 'exited'])} []"
     assert os.waitpid(child, 0)[1] == 0
     os.close(read)
@@ -232,13 +232,13 @@ cluster.subscribe(print)
 print("ready", flush=True)
 """
     with started(source, name) as program:
-        said(program, "ready")
+        expect_line(program, "ready")
         assert program.wait(20) == 0
 
 
-def test_idle_subscribers_do_not_poll_hot(watched):
+def test_idle_subscribers_do_not_poll_hot(monitored):
     for _ in range(8):
-        watched.subscribe(print)
+        monitored.subscribe(print)
     before = time.process_time()
     time.sleep(1)
     assert time.process_time() - before < 0.2

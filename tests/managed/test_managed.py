@@ -151,8 +151,8 @@ def test_a_list_that_a_killed_process_had_reserved_accepts_changes(manager):
         some[0] = 3  # the sort has to start again
         return number
 
-    with Child(lambda say: some.sort(key=die_when_reserved)) as child:
-        assert child.ends() == signal.SIGKILL
+    with Child(lambda send: some.sort(key=die_when_reserved)) as child:
+        assert child.wait() == signal.SIGKILL
     some.append(4)
     assert (some[:], some._region[some._number][4]) == ([3, 1, 2, 4], False)
 

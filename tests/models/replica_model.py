@@ -10,8 +10,8 @@ tries all interleavings and skips worlds that it has already visited.
     merge   apply the record to the replica
     mark    record it as applied, and release the lock
 
-`judge` checks the invariants. The tests break one of the RULES at a time to show that the model
-detects it.
+`find_violation` checks the invariants. The tests break one of the RULES at a time to show
+that the model detects it.
 """
 
 from __future__ import annotations
@@ -228,7 +228,7 @@ class Model:
             self.met = len(met)
 
 
-def judge(world: World) -> str:
+def find_violation(world: World) -> str:
     """Return the violated invariant of a quiescent world, or "" if there is none."""
     held = [
         {key: value for key, value, _ in copy.objects if value is not None} for copy in world.copies

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from replica_model import RULES, Model, judge
+from replica_model import RULES, Model, find_violation
 
 WRITERS = {
     "sequential": [
@@ -20,7 +20,7 @@ FEED = [
 
 
 def first_wrong(model, start):
-    return next((problem for world in model.ends(start) if (problem := judge(world))), "")
+    return next((problem for world in model.ends(start) if (problem := find_violation(world))), "")
 
 
 @pytest.mark.parametrize("level", ["sequential", "causal"])

@@ -28,7 +28,7 @@ def value_of(index: int) -> bytes:
     return b"value%06d" % index * (1 if index % 8 else 700)
 
 
-def made(name: str) -> dsm.Cluster:
+def create_cluster(name: str) -> dsm.Cluster:
     cluster = dsm.Cluster(2, 2, name=name, stripes=64, segment_bytes=SMALL, detach=True)
     cluster.default.put_many({f"key {index}": value_of(index) for index in range(KEYS)})
     numbers = cluster.region("numbers")
@@ -105,7 +105,7 @@ def queues(cluster: dsm.Cluster) -> None:
     assert item in (0, 1, 2, 3, "more"), f"item {item!r}"
 
 
-def tells(cluster: dsm.Cluster) -> None:
+def reports(cluster: dsm.Cluster) -> None:
     assert [info.id for info in cluster.nodes] == [0, 1]
     cluster.events()
     cluster.failures()
@@ -150,7 +150,7 @@ def probe(cluster: dsm.Cluster, role: str) -> dict[str, str]:
         "grid": lambda: grid(cluster),
         "locks": lambda: locks(cluster),
         "queues": lambda: queues(cluster),
-        "tells": lambda: tells(cluster),
+        "reports": lambda: reports(cluster),
         "saves": lambda: saves(cluster),
         "repairs": lambda: repairs(cluster),
         "reads again": lambda: reads(cluster),
@@ -165,7 +165,7 @@ def main(name: str, role: str) -> None:
         told = {"attaches": outcome(lambda: opened.append(dsm.attach(name)))}
         print(json.dumps(told | (probe(opened[0], role) if opened else {})), flush=True)
         return
-    cluster = made(name) if role == "owner" else dsm.attach(name)
+    cluster = create_cluster(name) if role == "owner" else dsm.attach(name)
     if role == "client":
         reads(cluster)
     print("ready", flush=True)

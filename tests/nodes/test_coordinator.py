@@ -7,8 +7,8 @@ import signal
 import time
 
 import pytest
-from members import HASTY, PATIENT, failures_of_pid, kinds, serving
-from processes import eventually, gone, kill_nodes, node_pids, said, started
+from members import FAST_DETECTION, NEVER_SUSPECT, failures_of_pid, kinds, serving
+from processes import await_removal, eventually, expect_line, kill_nodes, node_pids, started
 
 import dsm_native as dsm
 
@@ -27,7 +27,7 @@ sys.stdin.readline()
 @pytest.fixture(params=["killed", "left"])
 def ownerless(request, name, detection):
     with started(DETACHED, name, repr(detection)) as owner:
-        said(owner, "ready")
+        expect_line(owner, "ready")
         if request.param == "left":
             owner.stdin.write("\n")
             owner.stdin.flush()
@@ -39,7 +39,7 @@ def ownerless(request, name, detection):
         yield cluster
         cluster._handle.stop()
         cluster._handle.unlink()
-    gone(name)
+    await_removal(name)
 
 
 def test_nodes_of_an_ownerless_cluster_are_replaced(ownerless):
@@ -53,8 +53,8 @@ def test_nodes_of_an_ownerless_cluster_are_replaced(ownerless):
 
 def test_where_deaths_are_only_reported_an_added_node_is_started(name):
     script = DETACHED.replace("faults=True", "faults=True, recovery='none'")
-    with started(script, name, repr(PATIENT)) as owner:
-        said(owner, "ready")
+    with started(script, name, repr(NEVER_SUSPECT)) as owner:
+        expect_line(owner, "ready")
         owner.kill()
         owner.wait(20)
     with dsm.attach(name) as cluster:
@@ -103,7 +103,7 @@ def test_the_coordinator_dies_while_it_replaces(ownerless):
     assert ownerless.check().clean
 
 
-@pytest.mark.parametrize("detection", [HASTY])
+@pytest.mark.parametrize("detection", [FAST_DETECTION])
 def test_a_hung_coordinator_is_fenced_by_the_next(ownerless):
     pid = ownerless.faults.pause(0)
     eventually(lambda: failures_of_pid(ownerless, pid), "the coordinator is fenced")
@@ -124,8 +124,8 @@ cluster.submit(hold, 0, node=0)
 time.sleep(0.5)
 print("ready\"""",
     )
-    with started(source, name, repr(PATIENT)) as owner:
-        said(owner, "ready")
+    with started(source, name, repr(NEVER_SUSPECT)) as owner:
+        expect_line(owner, "ready")
         owner.kill()
         owner.wait(20)
         # Leaving the outer block waits for the end of the output, which the busy node holds open.
@@ -135,13 +135,13 @@ print("ready\"""",
             cluster._handle.stop()
             kill_nodes(name)  # node 0 still holds its interpreter
             cluster._handle.unlink()
-    gone(name)
+    await_removal(name)
 
 
 def test_the_stopped_owner_of_a_cluster_keeps_it(name):
     """It is never replaced while it lives; nodes that hang meanwhile are fenced by a node."""
-    with started(DETACHED, name, repr(HASTY)) as owner:
-        said(owner, "ready")
+    with started(DETACHED, name, repr(FAST_DETECTION)) as owner:
+        expect_line(owner, "ready")
         with dsm.attach(name) as cluster:
             os.kill(owner.pid, signal.SIGSTOP)
             time.sleep(0.5)
@@ -153,10 +153,10 @@ def test_the_stopped_owner_of_a_cluster_keeps_it(name):
             eventually(lambda: len(node_pids(name)) == 3, "one process for each node")
             cluster._handle.stop()
             cluster._handle.unlink()
-    gone(name)
+    await_removal(name)
 
 
-@pytest.mark.parametrize("detection", [HASTY])
+@pytest.mark.parametrize("detection", [FAST_DETECTION])
 def test_a_coordinator_that_hangs_as_soon_as_it_has_joined(ownerless):
     """Its first heartbeat is due once it has joined, even before its service thread starts."""
     for _ in range(5):

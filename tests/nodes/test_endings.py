@@ -12,13 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 from processes import (
-    PATIENCE_S,
+    TIMEOUT_S,
+    await_collection,
     await_exit,
-    collected,
+    await_removal,
     eventually,
-    gone,
+    expect_line,
     run,
-    said,
     segments_of,
     started,
 )
@@ -53,7 +53,7 @@ def test_interpreter_exits_silently_in_any_order(name, ending):
     source = f"import dsm_native as dsm\ncluster = dsm.Cluster({SMALL}, name={name!r})\n"
     result = run(source + ENDINGS[ending])
     assert (result.stderr, result.returncode) == ("", 0)
-    gone(name)
+    await_removal(name)
 
 
 def test_thread_can_use_the_cluster_after_the_main_thread_exits(name):
@@ -68,7 +68,7 @@ threading.Thread(target=work).start()
 """
     result = run(source)
     assert (result.stdout, result.stderr, result.returncode) == ("stored late\n", "", 0)
-    gone(name)
+    await_removal(name)
 
 
 def test_dropped_cluster_stops_while_the_program_continues(name):
@@ -77,7 +77,7 @@ def test_dropped_cluster_stops_while_the_program_continues(name):
     pool = cluster.executor()
     assert list(pool.map(abs, [-1])) == [1]
     del cluster, pool
-    collected(name)
+    await_collection(name)
 
 
 def test_thread_may_close_a_cluster_that_others_are_using(name):
@@ -160,7 +160,7 @@ print(cluster.map(lambda x: x + 1, [1]))
             dsm.Cluster(nodes=1, name=name)
     finally:
         cluster._handle.stop()
-    gone(name)
+    await_removal(name)
     with pytest.raises(dsm.ClosedError):
         cluster["k"]
     cluster.close()
@@ -175,7 +175,7 @@ print("ready", flush=True)
 sys.stdin.readline()
 """
     with started(source) as owner:
-        said(owner, "ready")
+        expect_line(owner, "ready")
         owner.kill()
         owner.wait()
     time.sleep(0.3)
@@ -183,7 +183,7 @@ sys.stdin.readline()
     assert cluster["k"] == "left behind"
     cluster._handle.stop()
     cluster.close()
-    gone(name)
+    await_removal(name)
 
 
 @pytest.mark.sweep  # another test could remove the segments first
@@ -238,9 +238,9 @@ with dsm.Cluster({SMALL}, name={name!r}) as cluster:
 
 def outlive_the_cluster():
     """A task that keeps its node's process and threads alive after the cluster has stopped."""
-    sys.modules["__main__"].GRACE_S = PATIENCE_S
+    sys.modules["__main__"].GRACE_S = TIMEOUT_S
     dsm.current().counter("waiting").add(1)
-    time.sleep(PATIENCE_S)
+    time.sleep(TIMEOUT_S)
 
 
 def test_threads_of_a_node_do_not_spin_after_the_cluster_has_stopped(name):

@@ -41,29 +41,29 @@ def serving(cluster):
 
 def test_concurrent_processes_start_each_node_once(name, nodeless):
 
-    def work(say):
-        say("here")
+    def work(send):
+        send("here")
         os.kill(os.getpid(), signal.SIGSTOP)
         for _ in range(50):
             ensure_nodes(nodeless._handle)
-        say([child.pid for child in psutil.Process().children()])
+        send([child.pid for child in psutil.Process().children()])
 
     signals = []
     before = signal.signal(signal.SIGCHLD, lambda *_: signals.append(1))
     try:
         children = [Child(work) for _ in range(8)]
         for child in children:
-            assert child.hears() == "here"
+            assert child.receive() == "here"
         for child in children:
             eventually(lambda child=child: psutil.Process(child.pid).status() == "stopped", "stops")
         del signals[:]
         for child in children:
             child.signal(signal.SIGCONT)
-        assert [child.hears() for child in children] == [[]] * 8
+        assert [child.receive() for child in children] == [[]] * 8
         eventually(lambda: len(serving(nodeless)) == 2, "both nodes serve")
         assert sorted(serving(nodeless)) == sorted(node_pids(name))
         for child in children:
-            assert child.ends() == 0
+            assert child.wait() == 0
     finally:
         signal.signal(signal.SIGCHLD, before)
     assert nodeless["k"] == "still there"
@@ -96,8 +96,8 @@ def test_process_that_starts_a_node_gets_no_child_and_no_signal(name, nodeless):
 
 
 def test_server_that_waits_for_any_child_finds_no_node(nodeless):
-    with Child(lambda say: (ensure_nodes(nodeless._handle), say(waited()))) as child:
-        assert child.hears() == "no child"
+    with Child(lambda send: (ensure_nodes(nodeless._handle), send(waited()))) as child:
+        assert child.receive() == "no child"
     eventually(lambda: len(serving(nodeless)) == 2, "both nodes serve, though who began has gone")
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from members import kinds, node_of
-from processes import eventually, kill_nodes, node_pids, said, segments_of, started
+from processes import eventually, expect_line, kill_nodes, node_pids, segments_of, started
 
 import dsm_native as dsm
 
@@ -26,7 +26,7 @@ sys.stdin.readline()
 def ownerless(name: str) -> Iterator[dsm.Cluster]:
     """A detached cluster whose owner was killed, to which this process is attached."""
     with started(OWNER, name) as owner:
-        said(owner, "ready")
+        expect_line(owner, "ready")
         cluster = dsm.attach(name)
         owner.kill()
         owner.wait()

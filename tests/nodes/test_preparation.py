@@ -71,7 +71,7 @@ def _note(shared, key):
     return shared
 
 
-def _say(connection):
+def _send_greeting(connection):
     connection.send("said")
 
 
@@ -84,7 +84,7 @@ def test_shared_objects_of_multiprocessing_are_shared_with_tasks(cluster):
         assert dict(shared) == {1: 1, 2: 2, 3: 3, 4: 4}
     assert not cloudpickle.list_registry_pickle_by_value()  # or plain values went by it, slowly
     here, there = multiprocessing.Pipe()
-    cluster.submit(_say, there).result()
+    cluster.submit(_send_greeting, there).result()
     assert here.poll(20)
     assert here.recv() == "said"
 

@@ -11,7 +11,7 @@ import time
 import pytest
 from members import kinds
 from processes import eventually
-from segments import KEYS, Segment, filled, is_whole, needle, value_of
+from segments import KEYS, Segment, create_filled_cluster, is_intact, needle, value_of
 
 import dsm_native as dsm
 
@@ -75,14 +75,14 @@ class Load:
 @pytest.mark.parametrize("copies", [2, 3])
 @pytest.mark.parametrize("how", ["unlink", "zero"])
 def test_lost_segment_is_replaced_while_clients_continue(how, copies):
-    with filled(4, copies) as cluster:
+    with create_filled_cluster(4, copies) as cluster:
         load = Load(cluster)
         for node in (1, 2):
             lose(cluster, node, how)
             await_rebuilds(cluster, [node])
         time.sleep(0.2)
         load.end()
-        assert is_whole(cluster)
+        assert is_intact(cluster)
         with dsm.attach(cluster.name) as other:  # which opens the new segments by their names
             assert all(other[f"key {index}"] == value_of(index) for index in range(KEYS))
         assert not cluster.lost()
@@ -94,10 +94,10 @@ def test_lost_segment_is_replaced_while_clients_continue(how, copies):
 
 
 def test_unlinked_segment_loses_nothing_with_one_replica():
-    with filled(2, 1) as cluster:
+    with create_filled_cluster(2, 1) as cluster:
         lose(cluster, 0, "unlink")
         await_rebuilds(cluster, [0])
-        assert is_whole(cluster)
+        assert is_intact(cluster)
         assert not cluster.lost()
         assert cluster.check().clean
 
@@ -115,7 +115,7 @@ def lost_keys(cluster: dsm.Cluster) -> list[int]:
 
 
 def test_lost_keys_are_reported_until_the_loss_is_accepted():
-    with filled(2, 1) as cluster:
+    with create_filled_cluster(2, 1) as cluster:
         lose(cluster, 0, "zero")
         lost = lost_keys(cluster)
         assert 0 < len(lost) < KEYS
@@ -137,37 +137,37 @@ def test_lost_keys_are_reported_until_the_loss_is_accepted():
 
 
 def test_two_segments_at_once():
-    with filled(4, 3) as cluster:
+    with create_filled_cluster(4, 3) as cluster:
         load = Load(cluster)
         lose(cluster, 1, "zero")
         lose(cluster, 2, "unlink")
         await_rebuilds(cluster, [1, 2])
         load.end()
-        assert is_whole(cluster)
+        assert is_intact(cluster)
         assert not cluster.lost()
 
 
 def test_rebuild_as_a_strategy_replaces_the_segment_of_a_killed_node():
-    with filled(3, 2, recovery="rebuild") as cluster:
+    with create_filled_cluster(3, 2, recovery="rebuild") as cluster:
         load = Load(cluster)
         os.kill(cluster.nodes[1].pid, signal.SIGKILL)
         await_rebuilds(cluster, [1])
         load.end()
-        assert is_whole(cluster)
+        assert is_intact(cluster)
         assert cluster.check().clean
 
 
 def test_with_recovery_none_a_loss_is_reported_only():
-    with filled(3, 2, recovery="none") as cluster:
+    with create_filled_cluster(3, 2, recovery="none") as cluster:
         lose(cluster, 1, "zero")
-        assert is_whole(cluster)
+        assert is_intact(cluster)
         time.sleep(0.6)
         assert cluster.stats()["nodes"][1]["rebuilds"] == 0
         assert cluster.check().problems
 
 
 def test_scrubber_finds_corruption_in_unread_objects():
-    with filled(2, 2, scrub_bytes_per_s=1 << 30) as cluster:
+    with create_filled_cluster(2, 2, scrub_bytes_per_s=1 << 30) as cluster:
         segment = Segment(cluster.name, 0)
         hits = sum(segment.flip(needle(index)) for index in range(0, KEYS, 7))
         assert hits
@@ -182,7 +182,7 @@ def test_scrubber_finds_corruption_in_unread_objects():
 
 @pytest.mark.parametrize("how", ["zero", "unlink"])
 def test_the_only_node_gets_another_segment(how):
-    with filled(1, 1) as cluster:
+    with create_filled_cluster(1, 1) as cluster:
         lose(cluster, 0, how)
         lost = lost_keys(cluster)
         assert len(lost) == (KEYS if how == "zero" else 0)
@@ -205,7 +205,7 @@ def test_the_only_node_gets_another_segment(how):
 
 
 def test_the_only_node_is_filled_from_a_checkpoint(tmp_path):
-    with filled(1, 1) as cluster:
+    with create_filled_cluster(1, 1) as cluster:
         cluster.checkpoint(tmp_path)
         lose(cluster, 0, "zero")
         assert lost_keys(cluster)
@@ -218,7 +218,7 @@ def test_the_only_node_is_filled_from_a_checkpoint(tmp_path):
 
 
 def test_all_nodes_at_once_are_replaced_and_usable():
-    with filled(2, 2) as cluster:
+    with create_filled_cluster(2, 2) as cluster:
         cluster["key 0"] = value_of(0)
         for segment in [Segment(cluster.name, node) for node in (0, 1)]:
             segment.empty()
@@ -249,7 +249,7 @@ def backed_bytes_of_old_segments(name: str) -> list[int]:
 @pytest.mark.parametrize("how", ["unlink", "zero"])
 def test_replaced_segment_is_freed_except_for_viewed_objects(how):
     large = [bytes([index]) * 1_000_000 for index in range(5)]
-    with filled(3, 2) as cluster:
+    with create_filled_cluster(3, 2) as cluster:
         for index, value in enumerate(large):
             cluster[index] = value
         views = [cluster.default.view(0)] if how == "unlink" else []

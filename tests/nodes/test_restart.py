@@ -18,7 +18,7 @@ def restarted(request, name):
         yield cluster
 
 
-def look():
+def read_environment():
     import shop_prices  # edited by the test
 
     return shop_prices.PRICE, os.environ.get("SHOP"), os.getcwd()
@@ -36,14 +36,18 @@ def test_restarted_nodes_get_the_current_environment(restarted, tmp_path, monkey
     module = tmp_path / "shop_prices.py"
     module.write_text("PRICE = 1")
     before = os.getcwd()
-    assert restarted.submit(look).result() == (1, None, before)
+    assert restarted.submit(read_environment).result() == (1, None, before)
     module.write_text("PRICE = 1000")
     running = [restarted.submit(count, 0.3) for _ in range(4)]
     monkeypatch.setenv("SHOP", "open")
     monkeypatch.chdir(tmp_path)
     restarted.restart_nodes()
     for node in range(2):
-        assert restarted.submit(look, node=node).result() == (1000, "open", str(tmp_path))
+        assert restarted.submit(read_environment, node=node).result() == (
+            1000,
+            "open",
+            str(tmp_path),
+        )
     assert sorted(future.result() for future in running) == [1, 2, 3, 4]
     assert (restarted["begun"], restarted.failures()) == (4, [])  # each ran once
 

@@ -11,7 +11,7 @@ import time
 
 import pytest
 from processes import eventually
-from segments import KEYS, Segment, filled, is_whole, needle, value_of
+from segments import KEYS, Segment, create_filled_cluster, is_intact, needle, value_of
 
 import dsm_native as dsm
 from dsm_native._native.cluster.members import areas
@@ -39,7 +39,7 @@ def stats(cluster: dsm.Cluster, node: int) -> dict:
 
 @pytest.mark.parametrize("area", ["stripe_copies", "routes", "header"])
 def test_structure_is_repaired_before_the_successor_serves(area):
-    with filled(3, 2, **OPTIONS) as cluster:
+    with create_filled_cluster(3, 2, **OPTIONS) as cluster:
         segment, start = Segment(cluster.name, 1), areas(cluster._handle)[area]
         places = {
             "stripe_copies": [
@@ -59,11 +59,11 @@ def test_structure_is_repaired_before_the_successor_serves(area):
             assert event.amount == len(places)
         assert stats(cluster, 1)["takeovers"] == 1
         assert cluster.check().clean
-        assert is_whole(cluster)
+        assert is_intact(cluster)
 
 
 def test_the_words_of_the_arena_are_repaired():
-    with filled(3, 2, **OPTIONS) as cluster:
+    with create_filled_cluster(3, 2, **OPTIONS) as cluster:
         arena = Segment(cluster.name, 1)
         sealed = [at for at in range(320, 1024, 8) if any(arena.bytes[at : at + 8])]
         assert len(sealed) > 10
@@ -76,7 +76,7 @@ def test_the_words_of_the_arena_are_repaired():
 
 
 def test_intact_segment_needs_no_repair():
-    with filled(3, 2, **OPTIONS) as cluster:
+    with create_filled_cluster(3, 2, **OPTIONS) as cluster:
         assert kill(cluster, 2).amount == 0
         eventually(lambda: stats(cluster, 2)["takeover_stripes_left"] == 0, "all is verified")
         assert cluster.stats()["recovery"]["stripes_repaired"] == 0
@@ -84,7 +84,7 @@ def test_intact_segment_needs_no_repair():
 
 
 def test_checksums_follow_at_once_and_reads_are_right_meanwhile():
-    with filled(3, 2, **OPTIONS) as cluster:
+    with create_filled_cluster(3, 2, **OPTIONS) as cluster:
         segment = Segment(cluster.name, 0)
         hits = sum(segment.flip(needle(index)) for index in range(0, KEYS, 3))
         assert hits > 20
@@ -99,7 +99,9 @@ def test_checksums_follow_at_once_and_reads_are_right_meanwhile():
 
 
 def test_a_big_segment_is_taken_over_in_milliseconds():
-    with filled(3, 2, **OPTIONS | {"segment_bytes": 1 << 30, "stripes": 1024}) as cluster:
+    with create_filled_cluster(
+        3, 2, **OPTIONS | {"segment_bytes": 1 << 30, "stripes": 1024}
+    ) as cluster:
         cluster.default.put_many({index: bytes(40) for index in range(100_000)})
         cluster.default.put_many({("large", index): bytes(1 << 20) for index in range(60)})
 

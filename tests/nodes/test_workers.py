@@ -17,7 +17,7 @@ import dsm_native as dsm
 from dsm_native.tasks.outcomes import RemoteTraceback
 
 
-class GrumbleError(Exception):
+class TwoArgumentError(Exception):
     """An exception of the test's own module, with arguments that do not fit its constructor."""
 
     def __init__(self, first, second):
@@ -119,11 +119,11 @@ def test_an_exception_comes_with_its_remote_traceback(pool):
 
 def test_unpicklable_exceptions_are_reported_as_text(pool):
     def raiser(_):
-        raise GrumbleError(1, threading.Lock())
+        raise TwoArgumentError(1, threading.Lock())
 
     with pytest.raises(RuntimeError, match="told by the worker") as caught:
         pool.map(raiser, [1])
-    assert "GrumbleError" in str(caught.value.__cause__)
+    assert "TwoArgumentError" in str(caught.value.__cause__)
     with pytest.raises(SystemExit):
         pool.map(lambda _: sys.exit(3), [1])
     assert pool.map(abs, [-1]) == [1]
@@ -145,7 +145,7 @@ class SilentError(Exception):
     __str__ = __repr__
 
 
-class Leaver:
+class ExitsWhenPickled:
     def __reduce__(self):
         raise SystemExit(3)
 
@@ -169,7 +169,7 @@ def test_no_exception_ends_the_worker(pool, kind):
 
     def raiser(_):
         error = SilentError(1, 2) if kind == "silent" else LookupError("with a passenger")
-        error.passenger = Leaver()
+        error.passenger = ExitsWhenPickled()
         raise error
 
     with pytest.raises(RuntimeError, match="SilentError|with a passenger"):
@@ -227,12 +227,12 @@ def test_threads_take_turns(pool):
 def test_the_task_of_a_killed_worker_runs_again(cluster):
     region = cluster.region("tries")
 
-    def suicidal(x):
+    def kill_own_node(x):
         if dsm.current().region("tries").add(x) == 1 and x == 5:
             os.kill(os.getpid(), signal.SIGKILL)
         return x
 
-    assert cluster.map(suicidal, range(20)) == list(range(20))
+    assert cluster.map(kill_own_node, range(20)) == list(range(20))
     assert region[5] == 2
     assert cluster.map(abs, [-1, -2]) == [1, 2]
     eventually(lambda: all(node.state == "alive" for node in cluster.nodes), "it is replaced")
@@ -241,16 +241,18 @@ def test_the_task_of_a_killed_worker_runs_again(cluster):
 
 
 def test_without_retries_a_lost_task_is_an_error(cluster):
-    def suicidal(x):
+    def kill_own_node(x):
         if x == 5:
             os.kill(os.getpid(), signal.SIGKILL)
         return x
 
-    with pytest.raises(dsm.WorkerLostError, match=r"task 5 of .*suicidal.* lost 1 times.*SIGKILL"):
-        cluster.map(suicidal, range(20), retries=0)
+    with pytest.raises(
+        dsm.WorkerLostError, match=r"task 5 of .*kill_own_node.* lost 1 times.*SIGKILL"
+    ):
+        cluster.map(kill_own_node, range(20), retries=0)
     assert cluster.map(abs, [-1]) == [1]
     with pytest.raises(dsm.WorkerLostError, match="was lost 3 times") as caught:
-        cluster.map(suicidal, [5], retries=2)
+        cluster.map(kill_own_node, [5], retries=2)
     assert caught.value.pid > 0
     assert "SIGKILL" in caught.value.ending
     assert cluster.map(abs, [-1]) == [1]

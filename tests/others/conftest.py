@@ -17,7 +17,7 @@ from dsm_native.cli import service
 # Some excluded tests of these suites wait forever. The others are not interrupted, because that
 # could leave the shared cluster in the middle of a change.
 HANGING_SUITES = ("suite_executors.py", "suite_locks.py", "suite_memoize.py")
-PATIENCE_S = 5
+TIMEOUT_S = 5
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -35,13 +35,13 @@ def _cluster() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def _nothing_kept() -> Iterator[None]:
+def _collect_cycles() -> Iterator[None]:
     """Collect the pools and generators that a test has left in reference cycles."""
     yield
     gc.collect()
 
 
-def _about_us(item: pytest.Item) -> bool:
+def _uses_only_our_backend(item: pytest.Item) -> bool:
     """Return whether a test of joblib uses no backend other than ours."""
     given = getattr(item, "callspec", None)
     named = [value for name, value in given.params.items() if "backend" in name] if given else []
@@ -50,11 +50,13 @@ def _about_us(item: pytest.Item) -> bool:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Excluded tests still run, and the run fails if one of them passes."""
-    config.hook.pytest_deselected(items=[item for item in items if not _about_us(item)])
-    items[:] = filter(_about_us, items)
+    config.hook.pytest_deselected(
+        items=[item for item in items if not _uses_only_our_backend(item)]
+    )
+    items[:] = filter(_uses_only_our_backend, items)
     for item in items:
         for pattern, reason in EXCLUDED.items():
             if fnmatch(item.nodeid.rpartition("/")[2], f"suite_{pattern}"):
                 item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
                 if item.path.name in HANGING_SUITES:  # the cluster's start may take longer
-                    item.add_marker(pytest.mark.timeout(PATIENCE_S, func_only=True), append=False)
+                    item.add_marker(pytest.mark.timeout(TIMEOUT_S, func_only=True), append=False)

@@ -24,17 +24,17 @@ class Atomicity(Invariant):
         # the decision was durable before it was sent.
         for role, transaction, outcome in outputs.apply:
             if role == "participant":
-                self._saw(transaction, outcome, f"participant {node}")
+                self._record(transaction, outcome, f"participant {node}")
 
-    def told(self, transaction: int, outcome: str) -> None:
-        """A client received the coordinator's word."""
-        self._saw(transaction, outcome, "the client")
+    def record_reply(self, transaction: int, outcome: str) -> None:
+        """A client received the coordinator's decision."""
+        self._record(transaction, outcome, "the client")
 
-    def _saw(self, transaction: int, outcome: str, who: str) -> None:
-        known, witness = self.outcomes.setdefault(transaction, (outcome, who))
+    def _record(self, transaction: int, outcome: str, observer: str) -> None:
+        known, witness = self.outcomes.setdefault(transaction, (outcome, observer))
         self.require(
             known == outcome,
-            f"transaction {transaction} is {known} at {witness} but {outcome} at {who}",
+            f"transaction {transaction} is {known} at {witness} but {outcome} at {observer}",
         )
 
 
@@ -99,7 +99,7 @@ class TransactionClient:
     def step(self, message: Any, now: int) -> Outputs:
         """Takes a coordinator's answer."""
         self.told[message.transaction] = message.kind
-        self._atomicity.told(message.transaction, message.kind)
+        self._atomicity.record_reply(message.transaction, message.kind)
         return NOTHING
 
     def tick(self, now: int) -> Outputs:

@@ -51,7 +51,7 @@ class WritingClient:
         return Outputs((Message(CLIENT, target, "put", item),))
 
 
-class NothingFromThinAir(Invariant):
+class OnlyWrittenValues(Invariant):
     """A replica holds only values that were written."""
 
     name = "nothing from thin air"
@@ -65,7 +65,7 @@ class NothingFromThinAir(Invariant):
             self.require(item in self._client.written, f"node {node} holds {item}, never written")
 
 
-class NeverBackwards(Invariant):
+class VersionsOnlyGrow(Invariant):
     """A replica's version of a key only grows, even across a restart from its durable state."""
 
     name = "never backwards"
@@ -93,7 +93,7 @@ class NeverBackwards(Invariant):
             held[key] = version
 
 
-class DigestsTell(Invariant):
+class DigestsMatchItems(Invariant):
     """The incrementally updated digests equal those of a tree that is rebuilt from all items."""
 
     name = "digests are sums"
@@ -133,7 +133,7 @@ class ReplicaTrial(Trial):
             plan=self.plan if plan is None else plan,
             client=client,
             conditions=Conditions(drop=0.03, duplicate=0.03),
-            invariants=[NothingFromThinAir(client), NeverBackwards(), DigestsTell(), agreed],
+            invariants=[OnlyWrittenValues(client), VersionsOnlyGrow(), DigestsMatchItems(), agreed],
             trace=trace,
         )
         simulation.run_until(FAULTS_US + CALM_US)

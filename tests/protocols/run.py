@@ -52,7 +52,7 @@ def attempt(task):
     return name, seed, outcome, failure, time.perf_counter() - start
 
 
-def tell(name, seed):
+def describe_failure(name, seed):
     """The shortest failing run of a seed that was found to fail."""
     trial = TRIALS[name](seed)
     plan = shrink(trial.run, trial.plan)
@@ -67,7 +67,7 @@ def run_one(name, seed, with_trace):
     try:
         outcome = TRIALS[name](seed).run(trace=trace)
     except Exception:  # any exception is the finding here
-        tell(name, seed)
+        describe_failure(name, seed)
         return 1
     finally:
         print("\n".join(trace or ()))
@@ -124,7 +124,7 @@ def run_many(names, first, minutes, seeds, jobs):
     seconds = time.monotonic() - start
     report(totals, seconds)
     for name, seed in sorted(failed)[:1]:
-        tell(name, seed)
+        describe_failure(name, seed)
     return totals, failed
 
 

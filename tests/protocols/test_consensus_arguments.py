@@ -54,7 +54,7 @@ def register():
     return Register(1, THREE, Identity(0, 1), PaxosOptions())
 
 
-def asked():
+def preparing_participant():
     """A participant that was asked to prepare."""
     side = Participant(1, 1, 0)
     side.receive(TwoPhaseMessage(0, 1, "prepare", 1))
@@ -107,7 +107,7 @@ CORES = {
     "participants": lambda it: coordinator(participants=it),
     "a time to begin": lambda it: coordinator().begin(it),
     "a two-phase message": lambda it: coordinator().receive(it),
-    "a vote": lambda it: asked().vote(it),
+    "a vote": lambda it: preparing_participant().vote(it),
     "an outcome": lambda it: coordinator().decided(it),
     "a time-out": lambda it: Options(vote_timeout_us=it),
 }  # fmt: skip
@@ -164,8 +164,8 @@ def test_a_node_beyond_the_last_one_is_refused_and_never_another_one(call):
         lambda: Options(vote_timeout_us=2**56 + 1),
         lambda: coordinator(participants=()),
         lambda: coordinator().decided("committed"),
-        lambda: asked().vote("maybe"),
-        lambda: asked().receive(TwoPhaseMessage(0, 1, "commit", 1)),
+        lambda: preparing_participant().vote("maybe"),
+        lambda: preparing_participant().receive(TwoPhaseMessage(0, 1, "commit", 1)),
         lambda: register().change(b"x", 0),
         lambda: PaxosMessage(0, 1, "accept", 1, (1, 0, 1), value=b"x" * 121),
     ],

@@ -12,7 +12,7 @@ from dsm_native.testing.protocol import CLIENT, Message
 RANK = {"alive": 1, "suspect": 2, "dead": 3, "left": 4}
 
 
-def news_strategy(nodes):
+def update_strategy(nodes):
     return st.builds(
         MemberUpdate,
         st.sampled_from(nodes),
@@ -22,7 +22,7 @@ def news_strategy(nodes):
     )
 
 
-@given(st.lists(news_strategy([1, 2, 3])), st.randoms())
+@given(st.lists(update_strategy([1, 2, 3])), st.randoms())
 def test_updates_converge_in_any_order(news, shuffler):
     """The table holds the greatest (incarnation, state) received, so its naive twin is `max`."""
     twin = {}
@@ -42,7 +42,7 @@ def test_updates_converge_in_any_order(news, shuffler):
         assert node.counts == (states.count(1), states.count(2))
 
 
-@given(st.lists(news_strategy([0])))
+@given(st.lists(update_strategy([0])))
 def test_member_refutes_every_accusation(news):
     node = MembershipNode(0, {}, 1, 0, capacity=4, seeds=())
     for item in news:

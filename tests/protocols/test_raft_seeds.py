@@ -48,7 +48,7 @@ def test_client_histories_under_faults_are_linearizable(seed):
     assert kinds == {"get", "put"}
 
 
-def made_stale(seen):
+def with_stale_read(seen):
     """The history with one get that returns a put which another had overwritten by then."""
     puts = [item for item in seen if item[1] == "put" and item[5] is not None]
     for number, (session, kind, key, value, invoked, returned) in enumerate(seen):
@@ -64,7 +64,7 @@ def made_stale(seen):
 
 @pytest.mark.parametrize("seed", range(len(SHAPES)))
 def test_a_stale_answer_to_a_client_is_found(seed):
-    assert not check_linearizable(made_stale(seen_by_clients(seed)))
+    assert not check_linearizable(with_stale_read(seen_by_clients(seed)))
 
 
 def fingerprint(seed):

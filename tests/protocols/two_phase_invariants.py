@@ -21,17 +21,17 @@ class Atomicity(Invariant):
 
     def stepped(self, node: int, protocol: Protocol, outputs: Outputs, now: int) -> None:
         for role, transaction, outcome in outputs.apply:
-            self._saw(transaction, outcome, f"{role} {node}")
+            self._record(transaction, outcome, f"{role} {node}")
 
-    def told(self, transaction: int, outcome: str) -> None:
-        """A client received the coordinator's word."""
-        self._saw(transaction, outcome, "the client")
+    def record_reply(self, transaction: int, outcome: str) -> None:
+        """A client received the coordinator's decision."""
+        self._record(transaction, outcome, "the client")
 
-    def _saw(self, transaction: int, outcome: str, who: str) -> None:
-        known, witness = self.outcomes.setdefault(transaction, (outcome, who))
+    def _record(self, transaction: int, outcome: str, observer: str) -> None:
+        known, witness = self.outcomes.setdefault(transaction, (outcome, observer))
         self.require(
             known == outcome,
-            f"transaction {transaction} is {known} at {witness} but {outcome} at {who}",
+            f"transaction {transaction} is {known} at {witness} but {outcome} at {observer}",
         )
 
 
@@ -91,7 +91,7 @@ class TransactionClient:
     def step(self, message: Any, now: int) -> Outputs:
         """Takes a coordinator's answer."""
         self.told[message.transaction] = message.kind
-        self._atomicity.told(message.transaction, message.kind)
+        self._atomicity.record_reply(message.transaction, message.kind)
         return NOTHING
 
     def tick(self, now: int) -> Outputs:

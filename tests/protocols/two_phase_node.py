@@ -20,7 +20,7 @@ class TwoPhaseNode:
     A client's message has kind "begin" and body (transaction, participants). The answer is
     "committed" or "aborted". `vote(transaction)` returns the application's vote: "yes", "no", or
     None for "not yet". `words` holds "none", "committed" or "aborted" for each started transaction,
-    and the first write decides. A participant that has waited for `patience_us` writes "aborted".
+    and the first write decides. A participant that has waited for `timeout_us` writes "aborted".
     """
 
     def __init__(
@@ -33,13 +33,13 @@ class TwoPhaseNode:
         options: Options,
         vote: Callable[[int], str | None],
         words: MutableMapping[int, str],
-        patience_us: int,
+        timeout_us: int,
     ) -> None:
         self.node = node
         self.options = options
         self.vote = vote
         self.words = words
-        self.patience_us = patience_us
+        self.timeout_us = timeout_us
         self.coordinators: dict[int, Coordinator] = {}
         self.participants: dict[int, Participant] = {}
         self.since: dict[int, int] = {}
@@ -63,7 +63,7 @@ class TwoPhaseNode:
         for coordinator in self.coordinators.values():
             total = _joined(total, self._coordinate(coordinator, coordinator.tick(now)))
         for transaction, since in list(self.since.items()):
-            if now - since >= self.patience_us:
+            if now - since >= self.timeout_us:
                 held = "commit" if self._decide(transaction, "aborted") == "committed" else "abort"
                 coordinator_node = self.participants[transaction].coordinator
                 told = TwoPhaseMessage(coordinator_node, self.node, held, transaction)

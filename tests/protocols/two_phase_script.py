@@ -27,7 +27,7 @@ class TwoPhaseScript(NodeScript):
         return TwoPhaseNode(
             node, durable, seed, self.now, options=Options(vote_timeout_us=100, resend_us=30),
             vote=lambda transaction: self._votes.get((node, transaction), "yes"),
-            words=self._words, patience_us=50,
+            words=self._words, timeout_us=50,
         )  # fmt: skip
 
     def do_begin(self, node: str, transaction: str, *participants: str) -> None:

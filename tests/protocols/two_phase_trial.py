@@ -24,7 +24,7 @@ TRANSACTIONS = 12
 FAULTS_US = 1_500_000
 END_US = 4_000_000
 TIMES = {"vote_timeout_us": 150_000, "resend_us": 30_000}
-PATIENCE_US = 50_000
+TIMEOUT_US = 50_000
 # A clock 2 % slow and a tick of 10 ms late.
 BOUND_US = 80_000
 
@@ -52,7 +52,7 @@ class TwoPhaseTrial(Trial):
         ) -> TwoPhaseNode:
             return TwoPhaseNode(
                 node, durable, seed, now, options=Options(**TIMES), words=words,
-                vote=lambda transaction: vote(node, transaction), patience_us=PATIENCE_US,
+                vote=lambda transaction: vote(node, transaction), timeout_us=TIMEOUT_US,
             )  # fmt: skip
 
         self.atomicity = Atomicity()

@@ -38,13 +38,13 @@ def cluster(protocol):
 @pytest.fixture
 def region(cluster):
     found = cluster.region("config")
-    whole(cluster, found)
+    await_healthy(cluster, found)
     found.clear()
     yield found
     cluster.links.heal()
 
 
-def whole(cluster, region, idle=True):
+def await_healthy(cluster, region, idle=True):
     """Waits until every node serves, and every member is driven, and no request waits."""
     end = time.monotonic() + 30
     while time.monotonic() < end:
@@ -130,7 +130,7 @@ def test_clients_of_a_hung_node_continue():
         regions = [made.region(name, protocol=name).at(2) for name in PROTOCOLS[1:]]
         for region in regions:
             region["x"] = 1
-            whole(made, region)
+            await_healthy(made, region)
 
         stop(made.nodes[2].pid)
         assert all(region.put("x", 2, timeout=20) for region in regions)
@@ -179,7 +179,7 @@ def test_nodes_sleep_while_a_replica_is_cut_off(cluster, region):
 
 
 def test_nothing_is_lost_nor_done_twice_while_members_are_killed(cluster, region):
-    whole(cluster, region)
+    await_healthy(cluster, region)
     sums, going = [], threading.Event()
 
     def count():
@@ -196,7 +196,7 @@ def test_nothing_is_lost_nor_done_twice_while_members_are_killed(cluster, region
         time.sleep(0.1)
         pid = cluster.faults.kill(node)
         eventually(lambda node=node, pid=pid: cluster.nodes[node].pid != pid, "its end is seen")
-        whole(cluster, region, idle=False)
+        await_healthy(cluster, region, idle=False)
     going.set()
     for thread in threads:
         thread.join()
@@ -204,13 +204,13 @@ def test_nothing_is_lost_nor_done_twice_while_members_are_killed(cluster, region
 
 
 def test_region_continues_after_all_nodes_are_killed_at_once(cluster, region):
-    whole(cluster, region)
+    await_healthy(cluster, region)
     region["kept"] = 1
     for node in (0, 1, 2):
         cluster.faults.kill(node)
     assert region.put("after", 2, timeout=30)
     assert (region["kept"], region["after"]) == (1, 2)
-    whole(cluster, region)
+    await_healthy(cluster, region)
 
 
 def test_removed_node_passes_its_replica_slot_on():
@@ -235,7 +235,7 @@ def test_a_member_that_lost_its_vote_is_unresponsive_until_it_is_readmitted(monk
         assert region.at(0).add("n") == 1
         region.at(1)["first of seat 1"] = 1
         made.links.heal()
-        whole(made, region)
+        await_healthy(made, region)
         before = made.nodes[1].incarnation
         stop(made.nodes[1].pid)  # so that it does not vote again before its end
         flip_bit(made, find_member_state(made, "first of seat 1") + JOURNAL_END_OFFSET + 1)
@@ -255,7 +255,7 @@ def test_a_member_that_lost_its_vote_is_unresponsive_until_it_is_readmitted(monk
 
 
 def test_leadership_can_be_transferred(cluster, region, protocol):
-    whole(cluster, region)
+    await_healthy(cluster, region)
     if protocol != "raft":
         with pytest.raises(dsm.UsageError, match="raft"):
             region.transfer(1)

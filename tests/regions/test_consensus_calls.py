@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 
 import pytest
-from processes import PATIENCE_S, eventually
+from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
 from dsm_native.regions.consensus import PROTOCOLS
@@ -15,17 +15,17 @@ OUTSTANDING = 512  # requests of one member, as in csrc/replica/request.c
 
 
 @pytest.fixture(scope="module")
-def made():
-    with dsm.Cluster(nodes=3, stripes=64, faults=True, lock_timeout=PATIENCE_S) as cluster:
+def consensus_cluster():
+    with dsm.Cluster(nodes=3, stripes=64, faults=True, lock_timeout=TIMEOUT_S) as cluster:
         for protocol in PROTOCOLS[1:]:
             cluster.region(protocol, protocol=protocol)["x"] = 0
         yield cluster
 
 
 @pytest.fixture
-def cluster(made):
-    yield made
-    made.links.heal()
+def cluster(consensus_cluster):
+    yield consensus_cluster
+    consensus_cluster.links.heal()
 
 
 def is_at_rest(region):
@@ -77,7 +77,7 @@ def test_coroutines_store_after_all_tasks_were_cancelled(cluster):
             task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await first
-        await asyncio.wait_for(region.put_async("x", 2), PATIENCE_S)
+        await asyncio.wait_for(region.put_async("x", 2), TIMEOUT_S)
 
     asyncio.run(store())
     assert region["x"] == 2
@@ -104,7 +104,7 @@ def test_the_term_of_two_phase_commit_counts_transactions(cluster):
 
 def test_requests_that_wait_are_not_promised_more_memory_than_there_is():
     """A decided request must be applied before any read and any delete."""
-    settings = {"stripes": 16, "segment_bytes": 24 << 20, "lock_timeout": PATIENCE_S}
+    settings = {"stripes": 16, "segment_bytes": 24 << 20, "lock_timeout": TIMEOUT_S}
     with dsm.Cluster(nodes=3, faults=True, **settings) as cluster:
         region = cluster.region("config", protocol="raft").at(0)
         cluster.links.delay(0, 1, 10)

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from campaigns import choose_seed
 from consensus_damage import corrupt_control
-from processes import PATIENCE_S, ROOT, eventually, stop
+from processes import ROOT, TIMEOUT_S, eventually, stop
 
 import dsm_native as dsm
 from dsm_native.testing import NOTHING, Outputs
@@ -42,7 +42,7 @@ def count_objects(cluster, *regions):
     """Count the objects of all nodes, once every replica of the regions has applied its log."""
     for region in regions:
         for node in region.members:
-            region.at(node).catch_up(PATIENCE_S)
+            region.at(node).catch_up(TIMEOUT_S)
     return sum(node.objects for node in cluster.nodes)
 
 
@@ -69,13 +69,13 @@ def test_a_stopped_member_never_halts_the_others(protocol):
         region = cluster.region("r", protocol=protocol)
         load = subprocess.Popen([sys.executable, "-c", LOAD, cluster.name])
         try:
-            region.wait(399, newer_than=0, timeout=PATIENCE_S)
+            region.wait(399, newer_than=0, timeout=TIMEOUT_S)
             for number in range(int(os.environ.get("DSM_STOPS", 1000 if LONG else 4))):
                 time.sleep(chance.random() * 0.004)
                 stopped, other = chance.sample(range(3), 2)
                 stop(cluster.nodes[stopped].pid)
                 start = time.monotonic()
-                region.at(other).put("key", number, timeout=PATIENCE_S)
+                region.at(other).put("key", number, timeout=TIMEOUT_S)
                 waits.append(time.monotonic() - start)
                 assert region.at(3 - stopped - other)["key"] == number
                 cluster.faults.resume(stopped)
@@ -94,13 +94,13 @@ def test_three_writers_are_decided_on_slow_links(delay_ms):
     def write(region, node):
         start = time.monotonic()
         for number in range(5 if LONG else 1):
-            assert region.at(node).add(node, timeout=PATIENCE_S) == number + 1
+            assert region.at(node).add(node, timeout=TIMEOUT_S) == number + 1
         return time.monotonic() - start
 
     with dsm.Cluster(nodes=3, stripes=16, faults=True) as cluster, ThreadPoolExecutor(12) as pool:
         regions = [cluster.region(f"r{i}", protocol=name) for i, name in enumerate(PROTOCOLS)]
         for region in regions:
-            region.put("ready", 1, timeout=PATIENCE_S)
+            region.put("ready", 1, timeout=TIMEOUT_S)
         for link in itertools.combinations(range(3), 2):
             cluster.links.delay(*link, ms=delay_ms)
         writers = [[pool.submit(write, region, node) for node in range(3)] for region in regions]
@@ -116,7 +116,7 @@ def test_raft_elects_a_leader_on_slow_links():
         for link in itertools.combinations(range(3), 2):
             cluster.links.delay(*link, ms=500 if LONG else 200)
         stop(cluster.nodes[leader].pid)
-        assert region.at((leader + 1) % 3).put("key", 1, timeout=PATIENCE_S)
+        assert region.at((leader + 1) % 3).put("key", 1, timeout=TIMEOUT_S)
         cluster.faults.resume(leader)
 
 
@@ -125,18 +125,18 @@ def test_deletes_work_in_a_full_store():
         regions = [cluster.region(f"r{i}", protocol=name) for i, name in enumerate(PROTOCOLS)]
         regions.append(cluster.region("sequential", consistency="sequential"))
         for region in regions:
-            region.put_many({"small": 1, "large": bytes(200_000), "other": 2}, timeout=PATIENCE_S)
+            region.put_many({"small": 1, "large": bytes(200_000), "other": 2}, timeout=TIMEOUT_S)
         fill_store(cluster)
         for key in ("small", "large"):
             for region in regions:
                 with pytest.raises(dsm.StoreFullError):
                     region.put("new", bytes(4 << 20))
-                region.delete(key, timeout=PATIENCE_S)
+                region.delete(key, timeout=TIMEOUT_S)
         for region, node in itertools.product(regions, range(3)):
             assert dict(region.at(node).items(consistency="strong")) == {"other": 2}
 
 
-class Hoarder:
+class LargeStateNode:
     """Persists 40 KB with each decision, and checks after a restart that all of it is intact."""
 
     def __init__(self, node, durable, seed, now):
@@ -154,49 +154,49 @@ class Hoarder:
 
 def test_large_state_spills_survives_a_kill_and_is_freed_by_readmit():
     with dsm.Cluster(nodes=3, stripes=16, segment_bytes=16 << 20, faults=True) as cluster:
-        region = cluster.region("r", protocol=f"{Path(__file__).stem}:Hoarder").at(0)
-        region.add("n", timeout=PATIENCE_S)
+        region = cluster.region("r", protocol=f"{Path(__file__).stem}:LargeStateNode").at(0)
+        region.add("n", timeout=TIMEOUT_S)
         before = count_objects(cluster, region)
         for _ in range(10):
-            region.add("n", timeout=PATIENCE_S)
+            region.add("n", timeout=TIMEOUT_S)
         assert count_objects(cluster, region) > before + 8
         pid = cluster.faults.kill(0)
         eventually(lambda: cluster.nodes[0].pid not in (pid, None), "the node is replaced")
         eventually(lambda: not region.status().unresponsive, "its member has loaded its state")
-        region.readmit(PATIENCE_S)
+        region.readmit(TIMEOUT_S)
         assert count_objects(cluster, region) <= before
         assert region["n"] == 11
 
 
 def test_members_that_cannot_save_their_state_blame_the_store():
     with dsm.Cluster(nodes=3, stripes=16, segment_bytes=16 << 20) as cluster:
-        region = cluster.region("r", protocol=f"{Path(__file__).stem}:Hoarder")
-        region.put("key", 1, timeout=PATIENCE_S)
+        region = cluster.region("r", protocol=f"{Path(__file__).stem}:LargeStateNode")
+        region.put("key", 1, timeout=TIMEOUT_S)
         filler = fill_store(cluster)
 
-        def is_store_blamed():
+        def reports_full_store():
             try:
                 with contextlib.suppress(dsm.KeyNotFoundError):
-                    region.delete("missing", timeout=PATIENCE_S)
+                    region.delete("missing", timeout=TIMEOUT_S)
             except dsm.StoreFullError:
                 return True
 
-        eventually(is_store_blamed, "the journals are full")
+        eventually(reports_full_store, "the journals are full")
         filler.clear()
-        eventually(lambda: not is_store_blamed(), "the members continue")
+        eventually(lambda: not reports_full_store(), "the members continue")
 
 
 def test_decided_entries_and_old_epochs_take_no_memory():
     with dsm.Cluster(nodes=3, stripes=16) as cluster:
         regions = [cluster.region(f"r{i}", protocol=name) for i, name in enumerate(PROTOCOLS)]
         for region in regions:
-            region.put("key", 0, timeout=PATIENCE_S)
+            region.put("key", 0, timeout=TIMEOUT_S)
         before = count_objects(cluster, *regions)
         for region in regions:
             for number in range(1500):
-                region.put("key", number, timeout=PATIENCE_S)
-            region.readmit(PATIENCE_S)
-            region.put("key", 0, timeout=PATIENCE_S)
+                region.put("key", number, timeout=TIMEOUT_S)
+            region.readmit(TIMEOUT_S)
+            region.put("key", 0, timeout=TIMEOUT_S)
         assert count_objects(cluster, *regions) == before
 
 
@@ -208,7 +208,7 @@ def test_two_phase_commit_replaces_a_corrupt_decision_record():
             region.add("n")
         # A step has its number, and then the request count of each of five members.
         corrupt_control(cluster, struct.pack("=5Q", 0, 77, 0, 0, 0))
-        assert region.add("n", timeout=PATIENCE_S) == 78
+        assert region.add("n", timeout=TIMEOUT_S) == 78
         assert not region.status().unresponsive
 
 

@@ -119,20 +119,20 @@ def test_transaction_can_be_discarded(regions):
 def test_concurrent_transactions_lose_no_update(regions):
     stop = time.monotonic() + 2
 
-    def work(say):
+    def work(send):
         pairs = random.Random(os.getpid())
         done = 0
         while time.monotonic() < stop or not done:
             first, second = pairs.sample(regions, 2)
             first.transact(move(pairs.randrange(50), first, second))
             done += 1
-        say(done)
+        send(done)
 
     with Child(work) as one, Child(work) as other:
         while time.monotonic() < stop:
             assert sum_of(regions) == MONEY
-        assert one.hears() > 0
-        assert other.hears() > 0
+        assert one.receive() > 0
+        assert other.receive() > 0
     assert sum_of(regions) == MONEY
 
 
@@ -142,13 +142,13 @@ def test_reader_that_sees_one_region_changed_sees_all_changed(regions):
     stop = threading.Event()
     seen = []
 
-    def look():
+    def read_both():
         while not stop.is_set():
             before = second["all"]
             after = first["all"]
             seen.append(before + after <= MONEY)  # money only goes from the first to the second
 
-    thread = threading.Thread(target=look)
+    thread = threading.Thread(target=read_both)
     thread.start()
     for _ in range(100):
         first.transact(move(5, first, second))
@@ -189,14 +189,14 @@ def die_at(step):
 
 @pytest.mark.parametrize("step", STEPS)
 def test_a_kill_at_any_step_leaves_all_or_nothing(regions, step):
-    def work(say):
+    def work(send):
         die_at(step)
         with regions[0].transaction() as change:
             for region in regions:
                 change.region(region)["new"] = step
 
     with Child(work) as child:
-        assert child.ends() == signal.SIGKILL
+        assert child.wait() == signal.SIGKILL
     found = [region.get("new", consistency="strong") for region in regions]
     assert found == [step if step == "decided" else None] * 3
     assert sum_of(regions) == MONEY
@@ -205,22 +205,22 @@ def test_a_kill_at_any_step_leaves_all_or_nothing(regions, step):
 def test_blocking_transaction_waits_until_it_is_resolved(regions):
     cash, bank, _ = regions
 
-    def work(say):
+    def work(send):
         die_at("prepared 1")
         with cash.transaction(blocking=True) as change:
             change["all"] = change.region(bank)["all"] = 0
 
     with Child(work) as child:
-        assert child.ends() == signal.SIGKILL
+        assert child.wait() == signal.SIGKILL
     number = cash.status().undecided
     assert number == bank.status().undecided
 
-    def waits_behind_it():
+    def put_is_blocked():
         with pytest.raises(dsm.DSMError) as caught:  # a stall may keep it from being decided
             cash.put("b", 1, timeout=0.2)
         return caught.type is dsm.ReplicaBehindError and "will be applied" in str(caught.value)
 
-    eventually(waits_behind_it, "a change is in the log")
+    eventually(put_is_blocked, "a change is in the log")
     bank.abort(number)
     assert (cash["all"], cash["b"], bank.get("all")) == (MONEY, 1, None)
     with pytest.raises(dsm.UsageError, match="not undecided"):
@@ -231,13 +231,13 @@ def test_undecided_transaction_blocks_only_its_own_regions(regions):
     """This holds even if more requests wait behind it than fit into the log."""
     cash, _, loans = regions
 
-    def work(say):
+    def work(send):
         die_at("prepared 0")
         with cash.transaction(blocking=True) as change:
             change["all"] = 0
 
     with Child(work) as child:
-        assert child.ends() == signal.SIGKILL
+        assert child.wait() == signal.SIGKILL
     items = [(i, i) for i in range(2 * LOG)]
     writer = threading.Thread(target=lambda: cash.put_many(items, timeout=60))
     writer.start()
@@ -259,14 +259,14 @@ def test_unstorable_value_is_refused_immediately(cluster, regions):
 
 
 def test_checkpoint_contains_all_of_a_transaction_or_none(cluster, regions, tmp_path):
-    def work(say):
-        say("ready")
+    def work(send):
+        send("ready")
         while True:
             for first, second in itertools.permutations(regions, 2):
                 first.transact(move(1, first, second))
 
     with Child(work) as child:
-        child.hears()
+        child.receive()
         eventually(lambda: all("all" in region for region in regions), "all have some")
         for _ in range(5):
             cluster.checkpoint(tmp_path, full=True)
@@ -276,7 +276,7 @@ def test_checkpoint_contains_all_of_a_transaction_or_none(cluster, regions, tmp_
 
 @pytest.mark.parametrize("blocking", [False, True])
 def test_decision_of_a_coordinator_killed_before_its_first_record_is_removed(regions, blocking):
-    def work(say):
+    def work(send):
         die_at("begun")
         with regions[0].transaction(blocking=blocking) as change:
             change["new"] = 1
@@ -287,7 +287,7 @@ def test_decision_of_a_coordinator_killed_before_its_first_record_is_removed(reg
     decisions[2] = 1  # a writer was killed after it had overwritten the record
     needed = set(decisions) - {2}
     with Child(work) as child:
-        assert child.ends() == signal.SIGKILL
+        assert child.wait() == signal.SIGKILL
     eventually(lambda: set(decisions) == needed, "only the needed decisions are left")
     del decisions[1]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from processes import PATIENCE_S, said, started
+from processes import TIMEOUT_S, expect_line, started
 from stopped_holder import stop_inside
 
 import dsm_native as dsm
@@ -23,9 +23,9 @@ def test_a_transaction_reads_a_large_value_while_its_stripe_changes(name):
     with dsm.Cluster(nodes=1, name=name, stripes=16) as cluster, ThreadPoolExecutor(1) as thread:
         cluster["large"] = bytes(96 << 20)
         with started(WRITER, name) as writer:
-            said(writer, "ready")
+            expect_line(writer, "ready")
             read = thread.submit(cluster.transact, lambda transaction: len(transaction["large"]))
-            assert read.result(PATIENCE_S) == 96 << 20
+            assert read.result(TIMEOUT_S) == 96 << 20
 
 
 JOINER = """
@@ -48,7 +48,7 @@ def test_opening_a_replicated_region_waits_for_the_registry_as_long_as_reported(
         region._join_group(number, 0)
 
     with started(JOINER, cluster.name) as holder:
-        said(holder, "ready")
+        expect_line(holder, "ready")
         region._handle.lock_timeout = 0.5
         stop_inside(holder.pid, join)
         assert time.monotonic() - began[-1] > 0.4

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from segments import KEYS, SMALL, Segment, filled, is_whole, needle, value_of
+from segments import KEYS, SMALL, Segment, create_filled_cluster, is_intact, needle, value_of
 
 import dsm_native as dsm
 
@@ -20,7 +20,7 @@ def damage_values(cluster: dsm.Cluster, nodes: range) -> int:
 @pytest.mark.parametrize("copies", [2, 3])
 @pytest.mark.parametrize("how", ["get", "get_many", "view", "items", "transaction"])
 def test_reads_are_served_by_a_replica_that_validates(how, copies):
-    with filled(3, copies) as cluster:
+    with create_filled_cluster(3, copies) as cluster:
         assert damage_values(cluster, range(1)) > 10
         for index in range(KEYS):
             key, value = f"key {index}", value_of(index)
@@ -40,11 +40,11 @@ def test_reads_are_served_by_a_replica_that_validates(how, copies):
             }
         cluster.check(repair=True)
         assert cluster.check().clean
-        assert is_whole(cluster)
+        assert is_intact(cluster)
 
 
 def test_changes_use_a_replica_that_validates():
-    with filled(2, 2, scrub_bytes_per_s=0) as cluster:
+    with create_filled_cluster(2, 2, scrub_bytes_per_s=0) as cluster:
         region = cluster.region("numbers")
         for index in range(50):
             region.put(f"number {index}", 0x5EED00000000 + index)
@@ -64,7 +64,7 @@ def test_changes_use_a_replica_that_validates():
 
 
 def test_without_a_replica_the_key_is_named_and_others_are_unaffected():
-    with filled(2, 1, scrub_bytes_per_s=0) as cluster:
+    with create_filled_cluster(2, 1, scrub_bytes_per_s=0) as cluster:
         damaged = {f"key {index}" for index in range(0, KEYS, 3)}
         damage_values(cluster, range(2))
         for index in range(KEYS):
@@ -85,7 +85,7 @@ def test_without_a_replica_the_key_is_named_and_others_are_unaffected():
 
 
 def test_lost_table_is_rebuilt_from_its_objects():
-    with filled(1, 1, stripes=16) as cluster:
+    with create_filled_cluster(1, 1, stripes=16) as cluster:
         segment = Segment(cluster.name, 0)
         stripe_copies = 192 * 16
         start = segment.bytes.find(value_of(1)) // 4096 * 4096  # far behind the stripe copies
@@ -111,7 +111,7 @@ def test_arrays_are_read_from_an_intact_replica():
 
 @pytest.mark.parametrize("part", ["magic", "configuration", "routes", "regions"])
 def test_nodes_report_a_corrupt_control_segment(part):
-    with filled(2, 2, stripes=16) as cluster:
+    with create_filled_cluster(2, 2, stripes=16) as cluster:
         control = Segment(cluster.name)
         ranges = {"magic": (1, 3), "configuration": (16, 60)}
         if part in ranges:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from campaigns import length
 from processes import eventually
-from small_shm import MIB, in_full_house
+from small_shm import MIB, run_in_small_shm
 
 import dsm_native as dsm
 
@@ -139,7 +139,7 @@ def test_deletes_that_need_memory_work_on_the_last_page_of_shared_memory(kind):
         with dsm.Cluster(3, detection="relaxed") as cluster:
             delete_on_last_page(cluster, {kind!r})
     """
-    assert in_full_house(source, 32 * MIB) == ""
+    assert run_in_small_shm(source, 32 * MIB) == ""
 
 
 def starve_a_repair(cluster, kind, value):

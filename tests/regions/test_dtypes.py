@@ -80,10 +80,10 @@ def test_arrays_keep_their_dtype_on_every_path(shared, region, label, count):
     queue = shared.queue("dtypes")
     queue.put(array)
     assert same(queue.get(timeout=20), array)
-    assert same(shared.submit(_itself, array).result(timeout=60), array)
+    assert same(shared.submit(_identity, array).result(timeout=60), array)
 
 
-def _itself(array):
+def _identity(array):
     return array
 
 
@@ -129,7 +129,7 @@ def test_byte_order_stays_where_numpy_s_pickles_would_change_it(shared, region, 
     for array in (numbers[::2], numbers.astype(">M8[s]"), np.ma.masked_less(numbers, 2)):
         for sent in (array, [array]):
             region["k"] = sent
-            for back in (region["k"], region.view("k"), shared.submit(_itself, sent).result(60)):
+            for back in (region["k"], region.view("k"), shared.submit(_identity, sent).result(60)):
                 assert same(back if sent is array else back[0], array)
 
 

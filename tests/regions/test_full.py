@@ -6,13 +6,13 @@ Each scenario is a script in its own mount namespace, with 64 MiB on /dev/shm.
 from __future__ import annotations
 
 import pytest
-from small_shm import MIB, in_full_house
+from small_shm import MIB, run_in_small_shm
 
 import dsm_native as dsm
 
 
 def test_full_store_raises_loses_nothing_and_stays_usable():
-    output = in_full_house("""
+    output = run_in_small_shm("""
 import dsm_native as dsm, os, random
 draw = random.Random(7)
 with dsm.Cluster(nodes=2, replication_factor=2, stripes=256) as cluster:
@@ -74,7 +74,7 @@ print("done")
 
 
 def test_the_message_names_node_and_bytes():
-    output = in_full_house("""
+    output = run_in_small_shm("""
 import dsm_native as dsm
 with dsm.Cluster(nodes=1, stripes=64) as cluster:
     cluster["half"] = bytes(40 << 20)
@@ -96,7 +96,7 @@ with dsm.Cluster(nodes=1, stripes=64) as cluster:
 
 
 def test_a_cluster_that_does_not_fit_is_refused_and_leaves_nothing():
-    output = in_full_house("""
+    output = run_in_small_shm("""
 import dsm_native as dsm, os
 def fill(left):
     with open("/dev/shm/ballast", "wb") as ballast:
@@ -139,7 +139,7 @@ for size in (20_000, 1_000, 10):
 
 
 def test_full_store_can_be_inspected_saved_and_stopped():
-    output = in_full_house(
+    output = run_in_small_shm(
         FULL
         + """
 import re
@@ -169,7 +169,7 @@ print(subprocess.run([sys.executable, "-m", "dsm_native", "stop", "full"]).retur
 
 
 def test_deleted_space_is_reusable_by_every_kind_of_object():
-    output = in_full_house(
+    output = run_in_small_shm(
         FULL
         + """
 region.clear()
@@ -220,13 +220,13 @@ with dsm.Cluster(nodes=1, replication_factor=1, segment_bytes=1 << 30) as cluste
     assert cluster["small"] == b"still works" and "large" not in cluster
     assert cluster.check().clean
 """
-    message = in_full_house(source, 1024 * MIB, prelude)
+    message = run_in_small_shm(source, 1024 * MIB, prelude)
     assert "node 0" in message
     assert "bytes" in message
 
 
 def test_the_error_names_the_limit_that_was_met():
-    output = in_full_house("""
+    output = run_in_small_shm("""
 import dsm_native as dsm, itertools
 for segment_bytes in (0, 8 << 20):
     with dsm.Cluster(nodes=2, segment_bytes=segment_bytes) as cluster:
@@ -248,7 +248,7 @@ for segment_bytes in (0, 8 << 20):
 
 @pytest.mark.parametrize("size", [100, 3000, 1 << 20])
 def test_replicated_region_reserves_space_for_its_deletes(size):
-    in_full_house(
+    run_in_small_shm(
         f"""
 import contextlib, dsm_native as dsm
 with dsm.Cluster(nodes=2, stripes=16, segment_bytes=1 << 30) as cluster:

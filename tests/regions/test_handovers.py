@@ -79,7 +79,7 @@ def begin(cluster, kind):
 held = []
 
 
-def give(cluster, kind):
+def hand_over(cluster, kind):
     if kind == "lock":
         cluster.lock(kind).release()
     elif kind == "key lock":
@@ -127,7 +127,7 @@ def test_receiver_sees_the_writes_of_the_sender(cluster, feed, kind):
         future = executor._submit_to(away, reader, (feed.name, kind), {})
         cluster.default.wait("begun", newer_than=0, timeout=10)
         feed["x"] = 1
-        give(cluster, kind)
+        hand_over(cluster, kind)
         assert future.result(10) == (None, 1)
 
 
@@ -246,7 +246,7 @@ def test_only_tasks_of_clusters_with_replicated_regions_pay_for_causality():
         assert (plain(weak._handle, 1), plain(strong._handle, 1)) == (False, True)
 
 
-def owes(cluster, feed, lock):
+def required_timestamp(cluster, feed, lock):
     """The latest stamp that a session at node 2 has to see once it has had the lock."""
     with cluster.session(home=2) as session, lock:
         return max(session.region(feed.name)._observed())
@@ -260,7 +260,10 @@ def test_next_owner_of_a_lock_passes_on_regions_that_it_never_opened():
             assert executor._submit_to(1, take_and_die, (feed.name,), {}).exception(30)
         with dsm.attach(cluster.name) as heir, heir.lock("of the dead"):
             pass
-        assert owes(cluster, feed, cluster.lock("of the dead")) == feed.at(1).get_stamped("x")[1]
+        assert (
+            required_timestamp(cluster, feed, cluster.lock("of the dead"))
+            == feed.at(1).get_stamped("x")[1]
+        )
 
 
 def die_at_line(last):
@@ -296,8 +299,8 @@ def test_kill_at_any_point_of_a_handover_loses_nothing(of_key):
         cluster.links.delay(1, 2, 50_000)
         for line in itertools.count():  # noqa: B007
             with Child(work) as child:
-                killed = child.ends()
-            assert owes(cluster, feed, lock()) >= feed.at(1).get_stamped("n")[1]
+                killed = child.wait()
+            assert required_timestamp(cluster, feed, lock()) >= feed.at(1).get_stamped("n")[1]
             if not killed:
                 break
         assert 10 < feed.at(1)["n"] < line

@@ -8,7 +8,7 @@ import threading
 import time
 
 import pytest
-from processes import said, started
+from processes import expect_line, started
 
 import dsm_native as dsm
 
@@ -52,8 +52,8 @@ def test_every_key_that_is_present_throughout_appears_exactly_once(cluster):
     permanent = {("permanent", number) for number in range(2000)}
     region.put_many((key, b"first") for key in permanent)
     with started(CHURN, cluster.name, "1") as first, started(CHURN, cluster.name, "2") as second:
-        said(first, "ready")
-        said(second, "ready")
+        expect_line(first, "ready")
+        expect_line(second, "ready")
         end = time.monotonic() + 4
         rounds = 0
         while time.monotonic() < end or rounds < 4:

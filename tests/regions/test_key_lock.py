@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from children import Child
-from processes import eventually, run, said, started
+from processes import eventually, expect_line, run, started
 
 import dsm_native as dsm
 from dsm_native._native.primitives import event_loops
@@ -143,7 +143,7 @@ def taken_from_the_dead(cluster, how):
     """Seconds from the death of a holder until this process has the lock."""
     lock = cluster.default.lock("till")
     with started(HOLDER, cluster.name) as holder:
-        said(holder, "held")
+        expect_line(holder, "held")
         assert lock.locked()
         assert not lock.acquire(False)
         with pytest.raises(dsm.LockTimeoutError, match=str(holder.pid)):
@@ -182,7 +182,7 @@ def test_dead_holder_loses_the_lock(cluster, how):
 
 def test_stopped_holder_keeps_the_lock_and_is_named(cluster):
     with started(HOLDER, cluster.name) as holder:
-        said(holder, "held")
+        expect_line(holder, "held")
         os.kill(holder.pid, signal.SIGSTOP)
         eventually(lambda: "(stopped" in message(cluster), "the state is told")
         os.kill(holder.pid, signal.SIGCONT)
@@ -225,7 +225,7 @@ def test_processes_count_under_the_lock_and_one_is_killed(cluster):
 def test_close_ends_an_acquire(name):
     cluster = dsm.Cluster(nodes=1, name=name)
     with started(HOLDER, name) as holder:
-        said(holder, "held")
+        expect_line(holder, "held")
         closer = threading.Timer(0.1, cluster.close)
         closer.start()
         start = time.monotonic()

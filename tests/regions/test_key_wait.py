@@ -11,7 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from processes import REPEAT_DROPPED_INTERRUPTS, eventually, run, said, started
+from processes import REPEAT_DROPPED_INTERRUPTS, eventually, expect_line, run, started
 
 import dsm_native as dsm
 from dsm_native._native.waiting import version_of, wait_version
@@ -162,10 +162,10 @@ except KeyboardInterrupt:
 
 def test_control_c_ends_a_wait(cluster):
     with started(REPEAT_DROPPED_INTERRUPTS + WAITING, cluster.name) as waiter:
-        said(waiter, "waiting")
+        expect_line(waiter, "waiting")
         time.sleep(0.05)
         waiter.send_signal(signal.SIGINT)
-        said(waiter, "interrupted")
+        expect_line(waiter, "interrupted")
 
 
 KILLED = """
@@ -184,7 +184,7 @@ def test_change_completed_by_another_process_wakes_waiters(cluster):
     The repair of the stripe then wakes the waiter.
     """
     with started(KILLED, cluster.name) as writer:
-        said(writer, "ready")
+        expect_line(writer, "ready")
         eventually(lambda: version_of(cluster.default, "held"), "the first put")
         for _ in range(5):
             seen = version_of(cluster.default, "held")

@@ -14,16 +14,16 @@ import time
 
 import pytest
 from campaigns import choose_seed, length
-from kill_clients import judge
+from kill_clients import check_results
 from processes import (
     REPEAT_DROPPED_INTERRUPTS,
     TESTS,
+    await_removal,
     environment,
     eventually,
-    gone,
+    expect_line,
     node_pids,
     run,
-    said,
     segments_of,
     started,
     stop,
@@ -51,7 +51,7 @@ def test_histories_under_kills_are_linearizable(name, tmp_path, replicas, keys):
         assert (result.returncode, result.stderr) == (0, "")
         kills = int(result.stdout)
         assert kills >= SECONDS / SHARES * 4
-        assert judge(cluster, tmp_path, SEED) > 20 * kills
+        assert check_results(cluster, tmp_path, SEED) > 20 * kills
         eventually(lambda: len(cluster.stats()["participants"]) == 4, "the dead are retired")
         eventually(  # a node pins what it is hashing
             lambda: not any(entry["pins"] for entry in cluster.stats()["participants"]), "no pins"
@@ -100,15 +100,15 @@ except dsm.ClosedError:
 
 
 def test_program_can_restart_after_all_processes_are_killed(name, tmp_path):
-    def massacre():
+    def kill_whole_cluster():
         """Return the leftover segments.
 
         There are none if another test's cluster has just swept them.
         """
         with started(OWNER, name, str(tmp_path)) as owner:
-            said(owner, "ready")
+            expect_line(owner, "ready")
             with started(CLIENT, name) as client:
-                said(client, "ready")
+                expect_line(client, "ready")
                 # The owner is last, because the kernel ends the stopped children of a dead process.
                 victims = [*node_pids(name), client.pid, owner.pid]
                 assert len(victims) == 5
@@ -119,7 +119,7 @@ def test_program_can_restart_after_all_processes_are_killed(name, tmp_path):
         return segments_of(name)
 
     for _ in range(3):
-        eventually(massacre, "segments are left behind")
+        eventually(kill_whole_cluster, "segments are left behind")
     with dsm.Cluster(nodes=2, name=name, stripes=64) as cluster:
         assert len(cluster.default) == 0
         cluster["k"] = 1
@@ -131,13 +131,13 @@ def test_nodes_and_names_end_with_the_owner(name, tmp_path, end):
     flag = tmp_path / "go on"
     flag.touch()
     with started(OWNER, name, str(flag)) as owner:
-        said(owner, "ready")
+        expect_line(owner, "ready")
         if end == "killed":
             owner.kill()
         else:
             flag.unlink()
         owner.wait()
-        gone(name)
+        await_removal(name)
     assert owner.returncode == (-signal.SIGKILL if end == "killed" else -signal.SIGABRT)
 
 
@@ -169,8 +169,8 @@ def test_owner_that_exits_without_closing_leaves_the_cluster_to_attached_process
         return [worker.stdout.readline().split() for worker in workers]
 
     with started(WORKER, name) as owner, started(WORKER, name) as other:
-        said(owner, "ready")
-        said(other, "ready")
+        expect_line(owner, "ready")
+        expect_line(other, "ready")
         assert sorted(hits(owner, other)) == [["1", "5"], ["2", "5"]]
         if end == "killed":
             owner.kill()
@@ -179,11 +179,11 @@ def test_owner_that_exits_without_closing_leaves_the_cluster_to_attached_process
             leave(owner)
         assert hits(other) == [["3", "5"]]
         with started(WORKER, name) as successor:
-            said(successor, "ready")
+            expect_line(successor, "ready")
             assert sorted(hits(other, successor)) == [["4", "5"], ["5", "5"]]
             leave(successor)
         leave(other)
-    gone(name)
+    await_removal(name)
 
 
 CTRL_C = """
@@ -249,7 +249,7 @@ def test_ctrl_c_at_any_moment_exits_cleanly(name, turn):
     assert status == -signal.SIGINT, told
     assert told.count("KeyboardInterrupt") == 1, told
     assert "node.py" not in told
-    gone(name)
+    await_removal(name)
 
 
 BACKGROUND_EXEC = """
@@ -291,7 +291,7 @@ def test_a_second_ctrl_c_leaves_nothing_either(name):
             process.kill()
             process.wait()
             os.close(terminal)
-        gone(name)
+        await_removal(name)
 
 
 @pytest.mark.sweep

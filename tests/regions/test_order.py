@@ -9,7 +9,7 @@ import time
 
 import numpy as np
 import pytest
-from processes import PATIENCE_S, ROOT, eventually, fresh_name, run, said, started, stop
+from processes import ROOT, TIMEOUT_S, eventually, expect_line, fresh_name, run, started, stop
 
 import dsm_native as dsm
 from dsm_native.regions.sessions import Seen
@@ -55,7 +55,7 @@ def test_get_many_waits_for_a_repair_that_starts_during_the_call(linked, level):
     def await_first_repaired_key():
         linked.links.heal()
         copy = feed._replica_regions()[2]
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while len(copy) < 2:  # a sleep could miss the repair
             assert time.monotonic() < deadline
 
@@ -74,7 +74,7 @@ def test_get_many_never_goes_back_before_a_transaction_that_it_has_seen(linked, 
     region = linked.region(label, **settings).at(0)
     seen = 0
     with started(TRANSACTIONS, linked.name, label):
-        region.wait(199, newer_than=0, timeout=PATIENCE_S)
+        region.wait(199, newer_than=0, timeout=TIMEOUT_S)
         while seen < 150:
             found = region.get_many([0, 199] * 500)
             assert found == sorted(found)
@@ -114,7 +114,7 @@ def kill_holder_with_undecided_requests(cluster, region, kind):
     region["owner"] = "initial"
     cluster.links.partition([0], [1, 2])
     with started(HOLDER, cluster.name, region.name, kind) as holder:
-        said(holder, "holding")
+        expect_line(holder, "holding")
         eventually(lambda: region.status().requests == 3, "the requests are written")
         holder.kill()
         holder.wait()
@@ -122,7 +122,7 @@ def kill_holder_with_undecided_requests(cluster, region, kind):
 
 def decide_all(cluster, region):
     cluster.links.heal()
-    region.at(0).put("flush", 1, timeout=PATIENCE_S)  # follows all requests of that member
+    region.at(0).put("flush", 1, timeout=TIMEOUT_S)  # follows all requests of that member
 
 
 def open_lock(cluster, region, kind):
@@ -137,7 +137,7 @@ def test_killed_holders_requests_do_not_overwrite_the_next_holder(linked, label,
     region = linked.region(label, protocol=protocol).at(1)
     kill_holder_with_undecided_requests(linked, region, kind)
     with open_lock(linked, region, kind):
-        region.put("owner", "next", timeout=PATIENCE_S)
+        region.put("owner", "next", timeout=TIMEOUT_S)
     decide_all(linked, region)
     assert dict(region) == {"owner": "next", "flush": 1}
 
@@ -156,7 +156,7 @@ def test_next_holder_completes_an_interrupted_takeover(linked, label, monkeypatc
         lock.acquire()
     monkeypatch.undo()
     with lock:
-        region.put("owner", "next", timeout=PATIENCE_S)
+        region.put("owner", "next", timeout=TIMEOUT_S)
     decide_all(linked, region)
     assert dict(region) == {"owner": "next", "flush": 1}
     monkeypatch.setattr(Seen, "withdraw_abandoned", lambda _seen: pytest.fail("no holder died"))
@@ -185,7 +185,7 @@ def test_takeover_leaves_the_requests_of_living_processes(linked, label):
         with region.lock("owner"):
             pass
         decide_all(linked, region)
-        assert writer.wait(PATIENCE_S) == 0
+        assert writer.wait(TIMEOUT_S) == 0
     assert dict(region) == {"owner": "initial", "other": "alive", "flush": 1}
 
 
@@ -209,15 +209,15 @@ def test_write_that_a_stopped_client_blocks_names_it_and_has_a_true_outcome(link
         return errors[key] is not None
 
     with started(LOAD, linked.name, label) as load:
-        region.wait(399, newer_than=0, timeout=PATIENCE_S)
+        region.wait(399, newer_than=0, timeout=TIMEOUT_S)
         blocked = 0
         while blocked < 6:
-            region.wait(399, timeout=PATIENCE_S)
+            region.wait(399, timeout=TIMEOUT_S)
             stop(load.pid)
             blocked += is_blocked()
             os.kill(load.pid, signal.SIGCONT)
     for node in region.members:
-        region.at(node).put("flush", 1, timeout=PATIENCE_S)
+        region.at(node).put("flush", 1, timeout=TIMEOUT_S)
     for key, error in errors.items():
         if error is not None:
             assert f"pid {load.pid}" in str(error) or isinstance(error, dsm.LockTimeoutError)

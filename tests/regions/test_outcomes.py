@@ -9,7 +9,7 @@ import pickle
 import signal
 
 import pytest
-from processes import PATIENCE_S, fresh_name, stop
+from processes import TIMEOUT_S, fresh_name, stop
 
 import dsm_native as dsm
 from dsm_native import exceptions
@@ -79,7 +79,7 @@ def test_writes_without_a_majority_change_nothing(linked, label):
     assert outcome_of(asyncio.run, region.put_async("d", 4, timeout=BRIEF_S)) == "unchanged"
     assert outcome_of(commit) == "unchanged"
     linked.links.heal()
-    region.put("flush", 0, timeout=PATIENCE_S)
+    region.put("flush", 0, timeout=TIMEOUT_S)
     assert list(region) == ["flush"]
 
 
@@ -105,7 +105,7 @@ def test_put_many_is_partial_exactly_if_it_stored_an_item(linked, kind, form, st
 
 def test_write_without_a_majority_names_the_stopped_members(linked, label):
     region = linked.region(label, protocol="paxos").at(0)
-    region.put("key", 0, timeout=PATIENCE_S)
+    region.put("key", 0, timeout=TIMEOUT_S)
     pids = [node.pid for node in linked.nodes[1:]]
     stop(*pids)
     try:

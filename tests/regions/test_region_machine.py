@@ -19,7 +19,7 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
-from processes import fresh_name, gone
+from processes import await_removal, fresh_name
 
 import dsm_native as dsm
 
@@ -163,4 +163,4 @@ def test_regions_behave_as_a_dict(replicas: int) -> None:
                 suppress_health_check=list(HealthCheck),
             ),
         )
-    gone(name)
+    await_removal(name)

@@ -7,7 +7,7 @@ import random
 
 import pytest
 from processes import eventually
-from segments import KEYS, Segment, filled, is_whole, value_of
+from segments import KEYS, Segment, create_filled_cluster, is_intact, value_of
 
 import dsm_native as dsm
 
@@ -53,7 +53,7 @@ def count_lost(cluster: dsm.Cluster) -> int:
 
 def test_miss_in_an_unrepairable_stripe_is_not_trusted():
     """The only replica's memory is unaccounted for, so a missing key is lost and never absent."""
-    with filled(3, 1, recovery="none", scrub_bytes_per_s=0) as cluster:
+    with create_filled_cluster(3, 1, recovery="none", scrub_bytes_per_s=0) as cluster:
         segment = Segment(cluster.name, 1)
         pages = used_pages(segment)
         gaps = [at for at in range(1, len(pages)) if pages[at] - pages[at - 1] > 4096]
@@ -68,7 +68,7 @@ def test_miss_in_an_unrepairable_stripe_is_not_trusted():
 @pytest.mark.parametrize("how", ["zeroed", "header", "pages", "flips"])
 def test_repair_leaves_nothing_to_be_repaired(how, copies):
     """A segment that is beyond repair is replaced before the call returns."""
-    with filled(3, copies, scrub_bytes_per_s=0) as cluster:
+    with create_filled_cluster(3, copies, scrub_bytes_per_s=0) as cluster:
 
         def repaired_by_the_check():
             damage(cluster, how, random.Random(copies))
@@ -84,11 +84,11 @@ def test_repair_leaves_nothing_to_be_repaired(how, copies):
 
 
 def test_with_recovery_none_repair_reports_unrepairable_corruption():
-    with filled(3, 2, recovery="none", scrub_bytes_per_s=0) as cluster:
+    with create_filled_cluster(3, 2, recovery="none", scrub_bytes_per_s=0) as cluster:
         damage(cluster, "zeroed", random.Random(1))
         cluster.check(repair=True)
         assert any("tile" in text for text in cluster.check().texts)
-        assert is_whole(cluster)
+        assert is_intact(cluster)
 
 
 @pytest.mark.parametrize("bit", [18, 27])

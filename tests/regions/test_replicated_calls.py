@@ -36,7 +36,7 @@ def region(cluster, level, label):
     cluster.links.heal()
 
 
-def apart(cluster, region):
+def partitioned_replicas(cluster, region):
     """The replicas at nodes 0 and 2. The second one receives nothing, but can still send."""
     for node in (0, 1):
         cluster.links.cut(node, 2, one_way=True)
@@ -52,7 +52,7 @@ def at_rest(cluster, region, key):
 
 def test_reads_use_the_home_replica(cluster, region):
     version = region.put("key", b"old", consistency="strong")
-    here, there = apart(cluster, region)
+    here, there = partitioned_replicas(cluster, region)
     here.update(key=b"new", more=1)
     assert there.get("key") == there["key"] == there.view("key") == b"old"
     assert there.get_versioned("key") == there.get_stamped("key") == (b"old", version)
@@ -66,7 +66,7 @@ def test_reads_use_the_home_replica(cluster, region):
 @unordered
 def test_without_a_total_order_the_home_replica_evaluates_changes(cluster, region):
     region.put("both", 1, consistency="strong")
-    here, there = apart(cluster, region)
+    here, there = partitioned_replicas(cluster, region)
     here["key"] = "first"
     with pytest.raises(dsm.KeyNotFoundError):
         there.delete("key")
@@ -167,7 +167,7 @@ def test_modified_token_blocks_no_caller(cluster, region):
 
 @unordered
 def test_an_addition_replaces_no_put_that_it_has_not_seen(cluster, region):
-    here, there = apart(cluster, region)
+    here, there = partitioned_replicas(cluster, region)
     here["n"] = 100
     there.add("n")
     assert at_rest(cluster, region, "n") == 101
@@ -175,7 +175,7 @@ def test_an_addition_replaces_no_put_that_it_has_not_seen(cluster, region):
 
 @unordered
 def test_addition_does_not_revive_deleted_additions(cluster, region):
-    here, there = apart(cluster, region)
+    here, there = partitioned_replicas(cluster, region)
     here.add("n", 100)
     del here["n"]
     there.add("n")
@@ -191,7 +191,7 @@ def test_counter_with_sum_zero_is_present(cluster, region):
 
 
 def test_a_large_value_in_the_place_of_a_counter(cluster, region):
-    here, there = apart(cluster, region)
+    here, there = partitioned_replicas(cluster, region)
     here.add("n")
     here["n"] = bytes(5000)
     with pytest.raises(dsm.ReplicaBehindError):
@@ -200,7 +200,7 @@ def test_a_large_value_in_the_place_of_a_counter(cluster, region):
 
 
 def test_resynchronized_replica_can_set_a_counter(cluster, region):
-    here, there = apart(cluster, region)
+    here, there = partitioned_replicas(cluster, region)
     for _ in range(2 * LOG_SLOTS):
         here.add("n")
     assert region.lag()[2].lost
@@ -253,7 +253,7 @@ def test_atomic_calls_take_a_level_where_there_is_a_total_order(cluster, region)
 
 
 def test_timeout_covers_the_pending_writes_of_a_session(cluster, region):
-    _, there = apart(cluster, region)
+    _, there = partitioned_replicas(cluster, region)
     with cluster.session(home=0) as session:
         session.region(region.name)["key"] = 1
     moved = cluster.session(home=2, after=session.token()).region(region.name)
@@ -306,7 +306,7 @@ def total(siblings):
 @pytest.mark.parametrize("conflict", [None, total])
 def test_waiter_is_woken_by_an_older_write_that_arrives_late(cluster, label, conflict, awaits):
     region = cluster.region(label, consistency="eventual", conflict=conflict)
-    here, there = apart(cluster, region)
+    here, there = partitioned_replicas(cluster, region)
     for copy in (here, there):
         (copy.put if conflict else copy.add)("n", 1)
 
@@ -328,7 +328,7 @@ def test_waiter_is_woken_by_an_older_write_that_arrives_late(cluster, label, con
 @pytest.mark.parametrize("conflict", [None, total])
 def test_an_older_write_that_comes_between_a_read_and_the_wait(cluster, label, conflict):
     region = cluster.region(label, consistency="eventual", conflict=conflict)
-    here, there = apart(cluster, region)
+    here, there = partitioned_replicas(cluster, region)
     for copy in (here, there):
         for key in "mn":
             (copy.put if conflict else copy.add)(key, 1)

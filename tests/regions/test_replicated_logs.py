@@ -98,25 +98,25 @@ def overtaken(region, then=lambda: None):
     go_on = hold(region)
     before = region._log_progress()[0]
 
-    def away(*_):
+    def overrun_in_handler(*_):
         go_on()
         region.put_many((number % 7, number) for number in range(2 * LOG_SLOTS))
         then()
 
-    def call_away():
+    def send_signal():
         eventually(lambda: region._log_progress()[0] > before, "it is in the log")
         signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
-    usual = signal.signal(signal.SIGUSR1, away)
+    usual = signal.signal(signal.SIGUSR1, overrun_in_handler)
     try:
         with ThreadPoolExecutor(1) as other:
-            other.submit(call_away)
+            other.submit(send_signal)
             yield
     finally:
         signal.signal(signal.SIGUSR1, usual)
 
 
-def set_aside(region):
+def stored_payloads(region):
     """Return the region of payloads, and its keys without the members' saved state."""
     hidden = RegionCore(region._handle, region.name, region._number + 1, 2, True)
     keys = [key for stripe in range(16) for key in hidden._keys_in_stripe(stripe)]
@@ -131,7 +131,7 @@ def test_overtaken_writer_receives_the_outcome_of_its_change(region):
 
 def test_lost_outcome_is_reported_as_unknown(region):
     def lose():
-        hidden, keys = set_aside(region)
+        hidden, keys = stored_payloads(region)
         for key in keys:
             hidden.delete(key)
 
@@ -144,15 +144,15 @@ def test_nothing_is_retained_for_a_writer_that_timed_out(cluster):
     region = cluster.region("feed", consistency="sequential")
     go_on = hold(region)
 
-    def gives_up():
+    def write_is_refused():
         # While a follower holds the replica's lock, nothing is written.
         with contextlib.suppress(dsm.LockTimeoutError):
             with pytest.raises(dsm.ReplicaBehindError):
                 region.add("n", timeout=0.05)
             return True
 
-    eventually(gives_up, "the change is in the log")
+    eventually(write_is_refused, "the change is in the log")
     go_on()
     for _ in range(2 * LOG_SLOTS):
         region.add("n")
-    assert not set_aside(region)[1]
+    assert not stored_payloads(region)[1]

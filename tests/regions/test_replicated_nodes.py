@@ -6,7 +6,7 @@ import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from members import PATIENT
+from members import NEVER_SUSPECT
 from processes import eventually, run, stop
 from segments import Segment
 
@@ -100,7 +100,7 @@ def test_full_store_leaves_all_replicas_equal(lagging):
 
 
 def test_a_writer_applies_the_backlog_before_it_calls_the_store_full():
-    settings = {"segment_bytes": SIZE, "scrub_bytes_per_s": 0, "detection": PATIENT}
+    settings = {"segment_bytes": SIZE, "scrub_bytes_per_s": 0, "detection": NEVER_SUSPECT}
     with dsm.Cluster(nodes=3, stripes=64, faults=True, **settings) as cluster:
         stop(*(node.pid for node in cluster.nodes))
         region = cluster.region("feed", consistency="causal")

@@ -6,7 +6,7 @@ import os
 import signal
 
 import pytest
-from processes import run, said, started
+from processes import expect_line, run, started
 from stopped_holder import stop_inside
 
 import dsm_native as dsm
@@ -85,7 +85,7 @@ def test_stopped_committer_is_named_and_readers_continue(name):
     with dsm.Cluster(nodes=2, name=name, stripes=64) as cluster:
         cluster["held"] = b"first"
         with started(WRITER, name) as writer:
-            said(writer, "ready")
+            expect_line(writer, "ready")
             message = stop_inside(writer.pid, probe)
             assert f"pid {writer.pid}, state T (stopped)" in message
             assert "held" in cluster

@@ -126,11 +126,11 @@ def test_memory_is_freed_with_the_views(cluster):
     assert all(view == bytes([number]) * LARGE for number, view in enumerate(views))
     del views
 
-    def is_back():  # a node pins a replaced value until it has hashed it
+    def memory_is_released():  # a node pins a replaced value until it has hashed it
         cluster["k"] = bytes(LARGE)
         return used_bytes(cluster) <= base + 2 * LARGE
 
-    eventually(is_back, "their memory comes back")
+    eventually(memory_is_released, "their memory comes back")
     assert cluster.check().clean
 
 
@@ -168,11 +168,11 @@ def test_memory_around_long_lived_views_is_freed(cluster):
     for turn in range(350):
         region[f"other {turn % 50}"] = bytes(LARGE)
 
-    def is_back():  # a node pins a replaced value until it has hashed it
+    def memory_is_released():  # a node pins a replaced value until it has hashed it
         region.update({f"other {turn}": bytes(LARGE) for turn in range(50)})
         return waiting() < (len(held) + 1) * (LARGE + 4096)
 
-    eventually(is_back, "only the held values wait")
+    eventually(memory_is_released, "only the held values wait")
     held.clear()
 
 
@@ -238,11 +238,11 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
     assert run(source, cluster.name).returncode == -signal.SIGKILL
 
-    def is_back():
+    def memory_is_released():
         cluster["k"] = bytes(LARGE)
         return used_bytes(cluster) <= base + 2 * LARGE
 
-    eventually(is_back, "its memory comes back")
+    eventually(memory_is_released, "its memory comes back")
     assert cluster.check().clean
 
 
@@ -262,13 +262,13 @@ def test_child_does_not_release_the_view_of_its_parent(cluster):
     view = handle.region("r").view("key")
     handle.close()
 
-    def work(say):
+    def work(send):
         nonlocal view
         del view
-        say("let go")
+        send("let go")
 
     with Child(work) as child:
-        child.hears()
+        child.receive()
     for i in range(100):
         region["key"] = bytes([i]) * 100_000
     assert view == bytes(100_000)

@@ -96,12 +96,12 @@ def test_value_read_beside_a_view_is_private(region):
 def test_every_process_sees_the_same_bytes(shared, region):
     region["k"] = frame()
 
-    def look(region):
+    def summarize_view(region):
         seen = region.view("k")
         return float(seen["price"].sum()), seen["city"].cat.categories.tolist()
 
     wanted = (frame()["price"].sum(), ["Bern", "Rom", "Wien"])
-    assert shared.map(look, [region] * 4) == [wanted] * 4
+    assert shared.map(summarize_view, [region] * 4) == [wanted] * 4
 
 
 def test_a_view_of_a_frame_outlives_node_and_cluster(name):

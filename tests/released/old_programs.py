@@ -17,7 +17,7 @@ import textwrap
 import history
 import pytest
 from etcd_members import ETCD, etcd
-from processes import environment, gone
+from processes import await_removal, environment
 
 ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
 EXCLUDED = {
@@ -147,7 +147,7 @@ def test_released_page_prints_what_it_says(source, pattern, name, tmp_path):
         result = run_python(tmp_path, "program.py")
     assert UNFINISHED_TASKS.sub("", result.stderr) == ""
     assert re.fullmatch(pattern, result.stdout), result.stdout
-    gone(name)
+    await_removal(name)
 
 
 @pytest.mark.parametrize("commands", parameters(find_commands()))

@@ -222,10 +222,10 @@ def test_an_initializer_that_failed_breaks_no_later_executor(pool, tmp_path):
 def test_running_call_is_not_reported_as_cancelled(pool, tmp_path):
     def work():
         (tmp_path / "begun").touch()
-        eventually((tmp_path / "go on").exists, "the test goes on", patience_s=60)
+        eventually((tmp_path / "go on").exists, "the test goes on", timeout_s=60)
 
     future = pool.submit(work)
-    eventually((tmp_path / "begun").exists, "it has begun", patience_s=60)
+    eventually((tmp_path / "begun").exists, "it has begun", timeout_s=60)
     cancelled = future.cancel()
     pool.shutdown(wait=False, cancel_futures=True)
     (tmp_path / "go on").touch()
@@ -236,7 +236,7 @@ def test_running_call_is_not_reported_as_cancelled(pool, tmp_path):
 def test_cancelled_call_never_runs(pool, tmp_path):
     def work(number):
         (tmp_path / str(number)).touch()
-        eventually((tmp_path / "go on").exists, "the test goes on", patience_s=60)
+        eventually((tmp_path / "go on").exists, "the test goes on", timeout_s=60)
 
     sent = [pool.submit(work, number) for number in range(pool.node_count + 2)]
     cancelled = [future.cancel() for future in sent]
@@ -275,24 +275,24 @@ def test_a_host_is_killed(pool, hosts, tmp_path, retries):
             time.sleep(0.01)
         return number
 
-    def begun():
+    def started_tasks():
         file = tmp_path / "begun"
         return file.read_text().splitlines() if file.exists() else []
 
     with pool.executor(retries=retries) as again:
         sent = [again.submit(work, number) for number in range(2)]
-        eventually(lambda: len(begun()) == 2, "both have begun", patience_s=60)
-        victim = begun()[0]
-        lost = begun().count(victim)
+        eventually(lambda: len(started_tasks()) == 2, "both have begun", timeout_s=60)
+        victim = started_tasks()[0]
+        lost = started_tasks().count(victim)
         hosts.kill(victim)
         (tmp_path / "go on").touch()
         came = [future.exception() or future.result() for future in sent]
     if retries:
         assert came == [0, 1]
-        assert len(begun()) == 2 + lost
+        assert len(started_tasks()) == 2 + lost
     else:
         assert [type(each) for each in came].count(dsm.WorkerLostError) == lost
-        assert len(begun()) == 2
+        assert len(started_tasks()) == 2
 
 
 def test_joblib(pool):
@@ -321,11 +321,11 @@ def test_a_large_function_outlives_the_host_that_had_it(pool, hosts, tmp_path):
 
     def work(at):
         (tmp_path / dsm.current().name).touch()
-        eventually((tmp_path / "go on").exists, "the test goes on", patience_s=60)
+        eventually((tmp_path / "go on").exists, "the test goes on", timeout_s=60)
         return table[at]
 
     results = pool.map(work, [0])
-    eventually(lambda: os.listdir(tmp_path), "it has begun", patience_s=60)
+    eventually(lambda: os.listdir(tmp_path), "it has begun", timeout_s=60)
     hosts.kill(*os.listdir(tmp_path))
     (tmp_path / "go on").touch()
     assert list(results) == [0]

@@ -61,7 +61,7 @@ def python() -> list[Path]:
     return found("dsm_native/**/*.py", "setup.py")
 
 
-def skins() -> list[Path]:
+def bindings() -> list[Path]:
     return found("dsm_native/_native/**/*.p[yx][xdi]")
 
 
@@ -70,7 +70,7 @@ def tests() -> list[Path]:
 
 
 def everything() -> list[Path]:
-    return [*core(), *python(), *skins(), *tests()]
+    return [*core(), *python(), *bindings(), *tests()]
 
 
 @cache

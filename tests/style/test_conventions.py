@@ -7,12 +7,12 @@ import subprocess
 
 from sources import (
     ROOT,
+    bindings,
     core,
     each,
     everything,
     found,
     python,
-    skins,
     text,
     without_comments,
 )
@@ -81,15 +81,15 @@ def test_structures_in_segments_have_no_pointers_and_only_fixed_width_integers(p
         assert not re.search(r"\b(?:int|long|size_t|unsigned|bool)\s+\w+;", body), name
 
 
-@each([*core(), *python(), *skins()])
+@each([*core(), *python(), *bindings()])
 def test_plain_assert_is_not_used_in_c(path):
     if path.suffix in (".c", ".h"):
         assert not re.search(r"(?<![\w_])assert\s*\(", without_comments(path))
 
 
 def test_every_extension_has_a_stub():
-    compiled = {path.with_suffix("") for path in skins() if path.suffix == ".pyx"}
-    assert {path.with_suffix("") for path in skins() if path.suffix == ".pyi"} == compiled
+    compiled = {path.with_suffix("") for path in bindings() if path.suffix == ".pyx"}
+    assert {path.with_suffix("") for path in bindings() if path.suffix == ".pyi"} == compiled
 
 
 def test_the_license_is_there():

@@ -7,7 +7,7 @@ import re
 import runpy
 from graphlib import TopologicalSorter
 
-from sources import ROOT, core, each, python, relative, skins, text, without_comments
+from sources import ROOT, bindings, core, each, python, relative, text, without_comments
 
 MAY_INCLUDE = {
     "base": {"base"},
@@ -87,7 +87,7 @@ def test_raw_atomics_are_in_one_header(path):
         assert ("<", "stdatomic.h") not in includes(path)
 
 
-@each(skins())
+@each(bindings())
 def test_bindings_import_only_lower_layers(path):
     for line in text(path).splitlines():
         match = re.match(r"\s*(?:from|import|cimport)\s+(dsm_native[\w.]*)(.*)", line)
@@ -97,7 +97,7 @@ def test_bindings_import_only_lower_layers(path):
             assert below or (module == "dsm_native" and rest.strip() == "import exceptions"), line
 
 
-@each([path for path in [*skins(), *python()] if "/_native/" in relative(path)])
+@each([path for path in [*bindings(), *python()] if "/_native/" in relative(path)])
 def test_the_bindings_call_upward_only_through_hooks(path):
     assert not re.search(r"""import_module\(\s*f?["'](?:dsm_native|\.)""", text(path))
 
@@ -109,7 +109,7 @@ def test_python_imports_run_one_way():
         f"{module} imports {other}"
         for module, others in modules.items()
         for other in others
-        if room(other) != room(module) and floor(other) >= floor(module)
+        if package_of(other) != package_of(module) and floor(other) >= floor(module)
     ]
     assert not upwards, "\n".join(upwards)
     TopologicalSorter(modules).prepare()  # CycleError names the modules of a circle
@@ -131,13 +131,13 @@ def module_of(path):
     return relative(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
-def room(module):
+def package_of(module):
     return (module.split(".") + ["__init__"])[1]
 
 
 def floor(module):
-    assert room(module) in PYTHON_ORDER, f"where does {module} stand? say so in this test"
-    return PYTHON_ORDER.index(room(module))
+    assert package_of(module) in PYTHON_ORDER, f"where does {module} stand? say so in this test"
+    return PYTHON_ORDER.index(package_of(module))
 
 
 def imported(path):

@@ -6,7 +6,7 @@ import ast
 import re
 
 import sources
-from sources import core, each, everything, found, python, skins, text, without_comments
+from sources import bindings, core, each, everything, found, python, text, without_comments
 
 FUNCTION_MAX = 70
 COLUMNS_MAX = 100
@@ -50,7 +50,7 @@ def test_c_functions_are_short(path):
             start = None
 
 
-@each([path for path in skins() if path.suffix in (".pyx", ".pxi")])
+@each([path for path in bindings() if path.suffix in (".pyx", ".pxi")])
 def test_cython_functions_are_short(path):
     start, indent = None, 0
     lines = re.sub(r'""".*?"""', '""', text(path), flags=re.S).splitlines()  # without docstrings

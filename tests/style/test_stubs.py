@@ -8,9 +8,9 @@ import sys
 from importlib import import_module, util
 
 import pytest
-from sources import ROOT, relative, skins
+from sources import ROOT, bindings, relative
 
-MODULES = [relative(path)[:-4].replace("/", ".") for path in skins() if path.suffix == ".pyx"]
+MODULES = [relative(path)[:-4].replace("/", ".") for path in bindings() if path.suffix == ".pyx"]
 # Names that Cython adds to every module, and those of the buffer protocol from Python 3.12 on. A
 # constructor with only keyword arguments is reported as (*args, **kwargs).
 ADDED = [

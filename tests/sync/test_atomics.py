@@ -126,7 +126,7 @@ def test_elements_do_not_touch_each_other(shared):
 def test_no_addition_is_lost_between_processes(shared):
     counter, array = shared.counter("raced"), shared.atomic("raced", "uint32", 2)
 
-    def work(say):
+    def work(send):
         for _ in range(3000):
             counter.add(2)
             array.fetch_add(1, 0)
@@ -138,7 +138,7 @@ def test_no_addition_is_lost_between_processes(shared):
 
     for child in [Child(work) for _ in range(3)]:
         with child:
-            assert child.ends() == 0
+            assert child.wait() == 0
     assert counter.get() == 18000
     assert (array.load(0), array.load(1)) == (9000, 9000)
 

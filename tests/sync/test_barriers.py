@@ -147,16 +147,16 @@ def test_a_barrier_breaks_whether_its_party_waits_or_works(shared):
     for waits in (True, False):
         barrier = shared.barrier(f"breaks {waits}", 2)
 
-        def party(say, barrier=barrier, waits=waits):
+        def party(send, barrier=barrier, waits=waits):
             barrier.wait()
-            say("passed")
+            send("passed")
             if waits:
                 barrier.wait()
-            forever(say)
+            forever(send)
 
         with Child(party) as child:
             barrier.wait(20)
-            assert child.hears() == "passed"
+            assert child.receive() == "passed"
             if waits:
                 eventually(lambda barrier=barrier: barrier.n_waiting == 1, "it waits again")
                 child.kill()
@@ -165,7 +165,7 @@ def test_a_barrier_breaks_whether_its_party_waits_or_works(shared):
                 threading.Timer(0.1, child.kill).start()
             with pytest.raises(dsm.BrokenBarrierError):
                 barrier.wait(20)
-            child.ends()
+            child.wait()
         barrier.reset()
         assert not barrier.broken
 
@@ -176,13 +176,13 @@ def test_party_that_left_cleanly_is_not_missed_once_it_is_replaced(shared):
     first.start()
     barrier.wait(60)
     first.join()
-    second = Process(target=come_late, args=(barrier,))
+    second = Process(target=arrive_last, args=(barrier,))
     second.start()
     assert barrier.wait(60) == 0
     second.join()
 
 
-def come_late(barrier):
+def arrive_last(barrier):
     assert not barrier.broken  # it has joined
     while not barrier.n_waiting:
         time.sleep(0.01)
@@ -193,14 +193,14 @@ def come_late(barrier):
 def test_barrier_breaks_when_its_action_is_killed(shared):
     barrier = shared.barrier("breaks in its action", 2)
 
-    def act(say):
-        say("acting")
-        forever(say)
+    def act(send):
+        send("acting")
+        forever(send)
 
-    def party(say):
+    def party(send):
         # The other one waits by now, so this is the last, and its action counts.
         eventually(lambda: barrier.n_waiting == 1, "the other one waits")
-        shared.barrier("breaks in its action", 2, lambda: act(say)).wait()
+        shared.barrier("breaks in its action", 2, lambda: act(send)).wait()
 
     told = []
 
@@ -212,13 +212,13 @@ def test_barrier_breaks_when_its_action_is_killed(shared):
     with Child(party) as child:
         thread = threading.Thread(target=wait)
         thread.start()
-        assert child.hears() == "acting"
+        assert child.receive() == "acting"
         with pytest.raises(dsm.BrokenBarrierError):
             barrier.wait(0.05)  # a third one, which does not come in between
         barrier.reset()
         thread.join(20)
         child.kill()
-        child.ends()
+        child.wait()
     assert told == ["broken"]
     eventually(lambda: barrier.broken, "the dead child was a party of the round before")
     barrier.reset()
@@ -226,9 +226,9 @@ def test_barrier_breaks_when_its_action_is_killed(shared):
     with Child(party) as child:
         thread = threading.Thread(target=wait)
         thread.start()
-        assert child.hears() == "acting"
+        assert child.receive() == "acting"
         child.kill()
         thread.join(20)
-        child.ends()
+        child.wait()
     assert told == ["broken", "broken"]
     assert barrier.broken

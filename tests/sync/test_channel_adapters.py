@@ -33,9 +33,9 @@ async def numbers(layer, channel, count):
 
 
 def test_group_message_of_another_process_reaches_each_member(cluster):
-    def send(say):
+    def send(report):
         asyncio.run(ChannelLayer(cluster.name).group_send("room", message(1)))
-        say("sent")
+        report("sent")
 
     async def listen():
         layer = ChannelLayer(cluster.name)
@@ -54,13 +54,13 @@ def test_group_message_of_another_process_reaches_each_member(cluster):
 
     layer, outsider, members = asyncio.run(listen())
     with Child(send) as child:
-        assert child.hears() == "sent"
+        assert child.receive() == "sent"
     asyncio.run(receive())
 
 
 def test_each_message_has_one_receiver(cluster):
-    def receive(say):
-        say(asyncio.run(numbers(ChannelLayer(cluster.name), "work", 500)))
+    def receive(report):
+        report(asyncio.run(numbers(ChannelLayer(cluster.name), "work", 500)))
 
     async def send():
         layer = ChannelLayer(cluster.name, capacity=1000)
@@ -69,7 +69,7 @@ def test_each_message_has_one_receiver(cluster):
 
     with Child(receive) as one, Child(receive) as other:
         asyncio.run(send())
-        first, second = one.hears(), other.hears()
+        first, second = one.receive(), other.receive()
     assert first == sorted(first)
     assert sorted(first + second) == list(range(1000))
 
@@ -103,7 +103,7 @@ def test_members_and_messages_of_an_exited_worker_are_freed(cluster):
         await layer.group_add("room", await layer.new_channel())
 
     with Child(lambda _say: asyncio.run(join())) as child:
-        assert child.ends() == 0
+        assert child.wait() == 0
     layer = ChannelLayer(cluster.name, expiry=0.2)
 
     def is_empty_after_send():
@@ -123,14 +123,14 @@ def test_invalid_setting_of_a_layer_is_refused(settings):
 
 
 def emit_from_another_process(name):
-    def emit(say):
+    def emit(report):
         manager = Manager(name, write_only=True)
         manager.emit("skipped", 0, room="elsewhere")
         manager.emit("news", {"page": 7}, room="lobby")
-        say("sent")
+        report("sent")
 
     with Child(emit) as child:
-        assert child.hears() == "sent"
+        assert child.receive() == "sent"
 
 
 def event_of(packet):

@@ -20,7 +20,7 @@ CLEAN = multiprocessing.get_context("forkserver")
 
 
 @pytest.fixture
-def open_news(shared, request):
+def open_channel(shared, request):
     def open_one(**settings):
         return shared.channel(request.node.name[:60], **settings)
 
@@ -36,8 +36,8 @@ def read(news, count, told):
     told.put([news.get(timeout=60) for _ in range(count)])
 
 
-def test_every_process_gets_every_message_in_one_order(open_news, shared):
-    news, told = open_news(), shared.queue("told")
+def test_every_process_gets_every_message_in_one_order(open_channel, shared):
+    news, told = open_channel(), shared.queue("told")
     readers = [CLEAN.Process(target=read, args=(news, 300, told)) for _ in range(2)]
     writers = [CLEAN.Process(target=write, args=(news, me, 150)) for me in range(2)]
     for process in [*readers, *writers]:
@@ -49,8 +49,8 @@ def test_every_process_gets_every_message_in_one_order(open_news, shared):
     assert sorted(got[0]) == [(me, number) for me in range(2) for number in range(150)]
 
 
-def test_a_killed_writer_leaves_no_gap(open_news):
-    news = open_news(history=1 << 20)
+def test_a_killed_writer_leaves_no_gap(open_channel):
+    news = open_channel(history=1 << 20)
     for me in range(3):
         writer = CLEAN.Process(target=write, args=(news, me, 1 << 30))
         writer.start()
@@ -63,8 +63,8 @@ def test_a_killed_writer_leaves_no_gap(open_news):
         assert left == [(me, 21 + number) for number in range(len(left))]
 
 
-def test_lagging_reader_learns_how_many_messages_it_lost(open_news):
-    slow, prompt = open_news(history=4), open_news()
+def test_lagging_reader_learns_how_many_messages_it_lost(open_channel):
+    slow, prompt = open_channel(history=4), open_channel()
     for number in range(10):
         prompt.put(number)
         assert prompt.get() == number
@@ -85,16 +85,16 @@ def stored_messages(cluster):
     return len(cached_region(cluster._handle, channels.REGION))
 
 
-def test_reader_resumes_after_a_number(open_news):
-    news = open_news(history=4)
+def test_reader_resumes_after_a_number(open_channel):
+    news = open_channel(history=4)
     assert [news.put(letter) for letter in "abcdef"] == [1, 2, 3, 4, 5, 6]
-    assert (news.position, open_news().position) == (0, 6)
-    assert drain(open_news(after=0)) == list("cdef")
-    assert drain(open_news(after=6)) == []
-    resumed = open_news(after=4)
+    assert (news.position, open_channel().position) == (0, 6)
+    assert drain(open_channel(after=0)) == list("cdef")
+    assert drain(open_channel(after=6)) == []
+    resumed = open_channel(after=4)
     assert (resumed.get(), resumed.position) == ("e", 5)
     assert drain(pickle.loads(pickle.dumps(resumed))) == ["f"]
-    late = open_news(after=1)
+    late = open_channel(after=1)
     with pytest.raises(dsm.MessagesLostError, match="missed 1"):
         late.get()
     assert (late.position, late.get()) == (2, "c")
@@ -135,14 +135,14 @@ def test_delete_frees_the_messages_and_the_name(cluster):
 
 
 def test_channel_expires_only_after_its_last_handle_is_gone(cluster):
-    def hold(say):
+    def hold(send):
         held = cluster.channel("held", ttl=0.01)
-        say(held.put("message"))
-        forever(say)
+        send(held.put("message"))
+        forever(send)
 
     cluster.channel("lasting").put("message")
     with Child(hold) as child:
-        assert child.hears() == 1
+        assert child.receive() == 1
         cluster.channel("dropped", ttl=0.02).put("message")
         eventually(lambda: stored_messages(cluster) == 2, "the memory is freed")
         assert drain(cluster.channel("held", after=0)) == ["message"]
@@ -168,17 +168,17 @@ def test_ten_thousand_channels_take_little_memory(cluster):
     assert (shutil.disk_usage("/dev/shm").used - before) / len(readers) < 2000
 
 
-def test_in_an_event_loop(open_news):
-    async def hear():
-        news = open_news()
+def test_in_an_event_loop(open_channel):
+    async def receive():
+        news = open_channel()
         heard = asyncio.create_task(news.get_async(timeout=60))
         await asyncio.sleep(0)
-        open_news().put("open")
+        open_channel().put("open")
         assert await heard == "open"
-        open_news().put("closed")
+        open_channel().put("closed")
         return await anext(aiter(news))
 
-    assert asyncio.run(hear()) == "closed"
+    assert asyncio.run(receive()) == "closed"
 
 
 class Unpickled:
@@ -191,8 +191,8 @@ class Unpickled:
         return self.call
 
 
-def test_a_message_that_cannot_be_read_stops_no_reader(open_news):
-    news = open_news()
+def test_a_message_that_cannot_be_read_stops_no_reader(open_channel):
+    news = open_channel()
     news.put(Unpickled(int, "no number"))
     news.put("next")
     with pytest.raises(ValueError, match="no number"):
@@ -209,8 +209,8 @@ def overtaken():
     return "first"
 
 
-def test_overtaken_thread_of_a_shared_reader_gets_the_next_message(open_news):
-    news, got = open_news(), []
+def test_overtaken_thread_of_a_shared_reader_gets_the_next_message(open_channel):
+    news, got = open_channel(), []
     for message in (Unpickled(overtaken), "second"):
         news.put(message)
     MEANWHILE.append(lambda: got.append(news.get()))  # as another thread would

@@ -30,16 +30,16 @@ def skip_deaths(cluster, count):
 def kill_holder(cluster, open_lock, names):
     """Return the pid of a process that was killed while it held these locks."""
 
-    def hold(say):
+    def hold(send):
         locks = [open_lock(name) for name in names]
-        say(all(lock.acquire() for lock in locks))
-        forever(say)
+        send(all(lock.acquire() for lock in locks))
+        forever(send)
 
     before = count_deaths(cluster)
     with Child(hold) as holder:
-        assert holder.hears()
+        assert holder.receive()
         holder.kill()
-        assert holder.ends() == signal.SIGKILL
+        assert holder.wait() == signal.SIGKILL
     eventually(lambda: count_deaths(cluster) == before + 1, "the death is counted once")
     return holder.pid
 

@@ -107,17 +107,17 @@ def test_objects_of_changing_kinds_never_share_memory(small):
 
 
 def test_a_deleted_array_stays_until_its_last_user_is_killed(small):
-    def use(say):
+    def use(send):
         array = array_of(small, "shared", 8)
         array.store(5, 0)
         array.delete()
         array_of(small, "other", 8).delete()
-        say(array.load(0))
-        forever(say)
+        send(array.load(0))
+        forever(send)
 
     before = taken_mib(small)
     with Child(use) as child:
-        assert child.hears() == 5
+        assert child.receive() == 5
         assert taken_mib(small) > before + 7
     eventually(lambda: taken_mib(small) < before + 1, "its memory is freed")
 
@@ -126,8 +126,8 @@ def test_an_array_per_forked_job_is_freed(small):
     before = taken_mib(small)
     for _ in range(3):
         array = array_of(small, "job", 8)
-        with Child(lambda say: None) as child:
-            child.ends()
+        with Child(lambda send: None) as child:
+            child.wait()
         array.delete()
         del array
         assert taken_mib(small) < before + 1

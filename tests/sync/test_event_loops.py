@@ -25,7 +25,7 @@ from dsm_native._native.primitives import event_loops
 from dsm_native._native.primitives.listener import KeyWatch, Listener, ObjectWatch
 from dsm_native.regions.timestamp_wait import StampedWait
 
-PATIENCE_S = 20
+TIMEOUT_S = 20
 GATES = {
     "lock": lambda cluster: cluster.lock("gate"),
     "semaphore": lambda cluster: cluster.semaphore("gate", 1),
@@ -53,11 +53,11 @@ def corner(shared):
 def run_loop(request):
     run = pytest.importorskip(request.param).run
 
-    async def patiently(coroutine):
-        async with asyncio.timeout(PATIENCE_S):
+    async def with_timeout(coroutine):
+        async with asyncio.timeout(TIMEOUT_S):
             return await coroutine
 
-    return lambda coroutine: run(patiently(coroutine))
+    return lambda coroutine: run(with_timeout(coroutine))
 
 
 @pytest.fixture
@@ -88,8 +88,8 @@ def test_another_process_wakes_each_kind_of_waiter(corner, run_loop, without_tim
     queue, event, barrier = corner.queue("jobs"), corner.event("go"), corner.barrier("meet", 2)
     gates, cue = [open_gate(corner) for open_gate in GATES.values()], corner.event("cue")
 
-    def write(say):
-        say([gate.acquire() for gate in gates])
+    def write(send):
+        send([gate.acquire() for gate in gates])
         cue.wait()
         region["key"] = 1
         channel.put(2)
@@ -116,7 +116,7 @@ def test_another_process_wakes_each_kind_of_waiter(corner, run_loop, without_tim
         return value, *others
 
     with Child(write) as child:
-        assert child.hears() == [True] * 3
+        assert child.receive() == [True] * 3
         assert run_loop(main()) == (1, 2, 3, True, 0, True, True, True)
         for gate in gates:
             gate.release()
@@ -196,10 +196,10 @@ def test_writers_signal_only_what_is_watched(corner):
 def test_timer_finds_a_change_whose_writer_sent_no_signal(corner, run_loop):
     region, queue, cue = corner.region("keys"), corner.queue("jobs"), corner.event("cue")
 
-    def write(say):
+    def write(send):
         region["joined"] = True
         resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))  # it cannot open a socket any more
-        say("ready")
+        send("ready")
         cue.wait()
         region["key"] = 1
         queue.put(2)
@@ -211,7 +211,7 @@ def test_timer_finds_a_change_whose_writer_sent_no_signal(corner, run_loop):
         return (await key)[0], await item
 
     with Child(write) as child:
-        assert child.hears() == "ready"
+        assert child.receive() == "ready"
         assert run_loop(main()) == (1, 2)
 
 
@@ -228,20 +228,20 @@ def test_audit_finds_a_key_whose_change_was_never_announced(corner):
 def test_loop_without_a_free_descriptor_still_wakes(corner):
     event = corner.event("go")
 
-    def wait(say):
+    def wait(send):
         async def main():
             event.is_set()
             resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
             (task,) = await started(event.wait_async())
-            say([waker.listener.descriptor for waker in event_loops._wakers.values()][-1])
-            say(await task)
+            send([waker.listener.descriptor for waker in event_loops._wakers.values()][-1])
+            send(await task)
 
         asyncio.run(main())
 
     with Child(wait) as child:
-        assert child.hears() == -1
+        assert child.receive() == -1
         event.set()
-        assert child.hears() is True
+        assert child.receive() is True
 
 
 def test_one_waiter_polls_a_replica_for_all(corner, monkeypatch):
@@ -263,7 +263,7 @@ def test_one_waiter_polls_a_replica_for_all(corner, monkeypatch):
         while polled.count(1) < 10:
             await asyncio.sleep(0.001)
 
-    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+    asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
 def test_waiters_of_a_cache_load_wake_when_it_ends(corner, run_loop, without_timer, monkeypatch):
@@ -288,8 +288,8 @@ def test_waiters_of_a_cache_load_wake_when_it_ends(corner, run_loop, without_tim
 def test_killed_writers_lose_no_wakeup_in_a_cluster_without_owner(name):
     """Each writer dies at a random point, and the loop must still see its last change."""
 
-    def write(say):
-        say("started")
+    def write(send):
+        send("started")
         while True:
             region.add("count")
             queue.put(None)
@@ -310,7 +310,7 @@ def test_killed_writers_lose_no_wakeup_in_a_cluster_without_owner(name):
         tasks = await started(follow(), consume())
         for _ in range(10):
             with Child(write) as child:
-                child.hears()
+                child.receive()
                 await asyncio.sleep(random.uniform(0, 0.005))
             while seen != region.get("count", 0) or queue.qsize():
                 await asyncio.sleep(0.001)
@@ -319,36 +319,36 @@ def test_killed_writers_lose_no_wakeup_in_a_cluster_without_owner(name):
 
     with dsm.open(name, linger=0) as cluster:
         region, queue = cluster.region("counts"), cluster.queue("jobs")
-        asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+        asyncio.run(asyncio.wait_for(main(), TIMEOUT_S))
 
 
 @each_gate
 def test_killed_holder_is_noticed_in_a_cluster_without_owner(name, open_gate):
-    def hold(say):
-        say(open_gate(cluster).acquire())
+    def hold(send):
+        send(open_gate(cluster).acquire())
         signal.pause()
 
     async def main():
         (task,) = await started(open_gate(cluster).acquire_async())
         child.kill()
-        return await asyncio.wait_for(task, PATIENCE_S)
+        return await asyncio.wait_for(task, TIMEOUT_S)
 
     with dsm.open(name, linger=0) as cluster, Child(hold) as child:
-        assert child.hears() is True
+        assert child.receive() is True
         assert asyncio.run(main()) is True
 
 
 def test_one_audit_finds_killed_holders_behind_many_idle_processes(name):
-    def idle(say):
-        say(cluster.counter("joined").add() > 0)
+    def idle(send):
+        send(cluster.counter("joined").add() > 0)
         signal.pause()
 
     with dsm.open(name, linger=0) as cluster, contextlib.ExitStack() as stack:
         for _ in range(9):
-            assert stack.enter_context(Child(idle)).hears()
+            assert stack.enter_context(Child(idle)).receive()
         for gate in [open_gate(cluster) for open_gate in GATES.values()]:
-            with Child(lambda say, gate=gate: (say(gate.acquire()), signal.pause())) as holder:
-                assert holder.hears() is True
+            with Child(lambda send, gate=gate: (send(gate.acquire()), signal.pause())) as holder:
+                assert holder.receive() is True
                 if isinstance(gate, dsm.KeyLock):
                     assert gate.locked()
                     watch = KeyWatch(gate._table.region, gate._name)
@@ -392,16 +392,16 @@ def test_forked_child_continues_the_loop_of_its_parent(corner):
         waker._audit = lambda: None  # only a signal ends the wait
         assert waker.listener.descriptor == descriptor
         loop.call_soon(own.set)
-        async with asyncio.timeout(PATIENCE_S / 4):
+        async with asyncio.timeout(TIMEOUT_S / 4):
             await own.wait_async()
         event.set()
-        return await asyncio.wait_for(task, PATIENCE_S)
+        return await asyncio.wait_for(task, TIMEOUT_S)
 
     with contextlib.closing(asyncio.new_event_loop()) as loop:
         (task,) = loop.run_until_complete(started(event.wait_async()))
         descriptor = event_loops._wakers[id(loop), event._handle].listener.descriptor
-        with Child(lambda say: say(loop.run_until_complete(finish()))) as child:
-            assert child.hears() is True
+        with Child(lambda send: send(loop.run_until_complete(finish()))) as child:
+            assert child.receive() is True
         assert loop.run_until_complete(task) is True
 
 
@@ -410,22 +410,22 @@ def test_forked_child_continues_the_loop_of_its_parent(corner):
 def test_killed_or_stopped_waiter_does_not_keep_its_turn(corner, open_gate, end):
     gate = open_gate(corner)
 
-    def wait(say):
+    def wait(send):
         async def main():
             (task,) = await started(open_gate(corner).acquire_async())
             await asyncio.sleep(0.01)  # its claim is due after a millisecond
-            say("waiting")
+            send("waiting")
             await task
 
         asyncio.run(main())
 
     gate.acquire()
     with Child(wait) as child:
-        assert child.hears() == "waiting"
+        assert child.receive() == "waiting"
         child.signal(end)
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WSTOPPED | os.WNOWAIT)
         gate.release()
-        assert asyncio.run(asyncio.wait_for(gate.acquire_async(), PATIENCE_S))
+        assert asyncio.run(asyncio.wait_for(gate.acquire_async(), TIMEOUT_S))
         gate.release()
 
 
@@ -488,7 +488,7 @@ def test_tasks_acquire_in_turn(corner, run_loop, open_gate, without_timer):
 def test_busy_rival_does_not_starve_a_waiter(corner, open_gate, waiter, rival):
     gate, rounds, done = open_gate(corner), corner.counter("rounds"), corner.event("done")
 
-    def hog(say=lambda _: None):
+    def hog(send=lambda _: None):
         own = open_gate(corner)
         while not done.is_set():
             with own:
@@ -534,5 +534,5 @@ def test_pool_thread_waits_for_a_key_lock_that_it_took_for_another_request(corne
         assert not pool.submit(contextvars.Context().run, second.acquire, timeout=0.01).result()
         waiting = pool.submit(contextvars.Context().run, second.acquire)
         first.release()
-        assert waiting.result(PATIENCE_S)
+        assert waiting.result(TIMEOUT_S)
         second.release()

@@ -81,22 +81,22 @@ def test_a_name_without_a_user_takes_new_settings(shared):
 
 
 def test_name_is_retained_until_its_last_user_is_killed(shared):
-    def hold(say):
+    def hold(send):
         lock = shared.lock("of a child")
-        say(lock._index)
-        forever(say)
+        send(lock._index)
+        forever(send)
 
     def is_free():
         with contextlib.suppress(dsm.UsageError):
             return shared.lock("of a child", reentrant=True).reentrant
 
     with Child(hold) as child:
-        index = child.hears()
+        index = child.receive()
         others = [shared.lock(f"beside {number}") for number in range(200)]
         assert index not in {lock._index for lock in others}
         assert not is_free()
         child.kill()
-        child.ends()
+        child.wait()
     eventually(is_free, "the name of the dead is free")
 
 

@@ -20,7 +20,7 @@ from hypothesis.stateful import (
     precondition,
     rule,
 )
-from processes import fresh_name, run, said, started
+from processes import expect_line, fresh_name, run, started
 from stopped_holder import stop_inside
 
 import dsm_native as dsm
@@ -355,7 +355,7 @@ def test_queue_stays_available_during_a_check(shared):
         found = shared.queue("checked", acknowledge=True)
         for number in range(20_000):
             found.put(number)
-        turns = threading.Thread(target=said, args=(other, "checked"))
+        turns = threading.Thread(target=expect_line, args=(other, "checked"))
         turns.start()
         while turns.is_alive():  # items and blocks come and go between the checker's looks
             for _ in range(500):

@@ -100,9 +100,9 @@ def test_in_an_event_loop(corner, work):
 def test_a_cancelled_task_takes_nothing(corner):
     lock = corner.lock("l")
 
-    def hold(say):
+    def hold(send):
         with lock:
-            say("held")
+            send("held")
             signal.pause()
 
     async def work(child):
@@ -117,7 +117,7 @@ def test_a_cancelled_task_takes_nothing(corner):
         assert not lock.locked()
 
     with Child(hold) as child:
-        assert child.hears() == "held"
+        assert child.receive() == "held"
         asyncio.run(work(child))
 
 

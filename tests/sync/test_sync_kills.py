@@ -27,10 +27,10 @@ def _seed():
 def test_the_next_owner_has_the_lock_at_once_and_sees_why(shared):
     lock, granted = shared.lock("at once"), []
 
-    def hold(say):
+    def hold(send):
         lock.acquire()
-        say("held")
-        forever(say)
+        send("held")
+        forever(send)
 
     def wait():
         with lock:
@@ -39,23 +39,23 @@ def test_the_next_owner_has_the_lock_at_once_and_sees_why(shared):
     # A waiter also checks the holder after each 50 ms. This one never does, so only the wake-up
     # that follows the death can change the word on which it would sleep.
     with Child(hold) as child:
-        assert child.hears() == "held"
+        assert child.receive() == "held"
         prepared = lock._prepare_wait(0)
         child.kill()
-        child.ends()
+        child.wait()
         eventually(lambda: lock._prepare_wait(0) != prepared, "waiters are woken")
         wait()
         assert granted == [(True, child.pid)]
     for _ in range(14):
         with Child(hold) as child:
-            assert child.hears() == "held"
+            assert child.receive() == "held"
             waiting = threading.Thread(target=wait)
             waiting.start()
             time.sleep(0.02)
             child.kill()
             waiting.join(20)
             assert granted[-1] == (True, child.pid)
-            child.ends()
+            child.wait()
     assert lock.acquire(timeout=5)
     assert not lock.previous_owner_died
     assert lock.previous_owner_pid is None
@@ -65,27 +65,27 @@ def test_the_next_owner_has_the_lock_at_once_and_sees_why(shared):
 def test_waiter_detects_the_death_without_a_service_thread(name):
     """The nodes and the owner are dead, so the waiters check for the death themselves."""
 
-    def own(say):
+    def own(send):
         with dsm.Cluster(nodes=1, name=name, stripes=64, detach=True) as cluster:
-            say(cluster.nodes[0].pid)
-            forever(say)
+            send(cluster.nodes[0].pid)
+            forever(send)
 
     with Child(own) as owner:
-        node = owner.hears()
+        node = owner.receive()
         other = dsm.attach(name)
         lock = other.lock("l")
 
-        def hold(say):
+        def hold(send):
             mine = dsm.attach(name)
             mine.lock("l").acquire()
             mine.semaphore("s", 1).acquire()
-            say("held")
-            forever(say)
+            send("held")
+            forever(send)
 
         with Child(hold) as child:
-            assert child.hears() == "held"
+            assert child.receive() == "held"
             owner.kill()
-            owner.ends()
+            owner.wait()
             os.kill(node, 9)
             eventually(
                 lambda: (
@@ -98,7 +98,7 @@ def test_waiter_detects_the_death_without_a_service_thread(name):
                 "owner and node are dead",
             )
             child.kill()
-            child.ends()
+            child.wait()
             assert lock.acquire(timeout=5)
             assert lock.previous_owner_died
             assert other.semaphore("s", 1).acquire(timeout=5)
@@ -111,44 +111,44 @@ def test_waiter_detects_the_death_without_a_service_thread(name):
 def test_permits_return(shared):
     permits = shared.semaphore("permits", 3)
 
-    def hold(say):
+    def hold(send):
         permits.acquire()
         permits.acquire()
-        say(permits.value)
-        forever(say)
+        send(permits.value)
+        forever(send)
 
     for _ in range(5):
         with Child(hold) as child:
-            assert child.hears() == 1
+            assert child.receive() == 1
             child.kill()
             assert all(permits.acquire(timeout=5) for _ in range(3))
             permits.release(3)
-            child.ends()
+            child.wait()
     assert permits.value == 3
 
 
 def test_notification_is_not_lost_when_its_receiver_is_killed(shared):
     condition = shared.condition("passed on")
 
-    def wait(say):
+    def wait(send):
         with condition:
-            say("waits")
+            send("waits")
             condition.wait(20)
-            say("notified")
-        forever(say)
+            send("notified")
+        forever(send)
 
     with Child(wait) as first:
-        assert first.hears() == "waits"
+        assert first.receive() == "waits"
         eventually(lambda: not condition.lock.locked(), "the first is in the list")
         with Child(wait) as second:
-            assert second.hears() == "waits"
+            assert second.receive() == "waits"
             eventually(lambda: not condition.lock.locked(), "the second is behind it")
             with condition:
                 condition.notify()
                 # It has been notified, but cannot continue until the lock is released.
                 first.kill()
-                first.ends()
-            assert second.hears() == "notified"
+                first.wait()
+            assert second.receive() == "notified"
 
 
 def test_unacknowledged_item_is_delivered_again(shared):
@@ -157,15 +157,15 @@ def test_unacknowledged_item_is_delivered_again(shared):
     for item in ("small", large, "third"):
         queue.put(item)
 
-    def take(say):
-        say([queue.get(), queue.take().item])
-        forever(say)
+    def take(send):
+        send([queue.get(), queue.take().item])
+        forever(send)
 
     for _ in range(3):
         with Child(take) as child:
-            assert child.hears() == ["small", large]
+            assert child.receive() == ["small", large]
             child.kill()
-            child.ends()
+            child.wait()
             eventually(lambda: queue.qsize() == 3, "both are back")
     first, second, third = (queue.take(timeout=5) for _ in range(3))
     assert [first.item, second.item, third.item] == ["small", large, "third"]
@@ -193,8 +193,8 @@ def test_leftovers_of_a_killed_producer_are_removed(shared, acknowledge):
         return [key for key in region if key.startswith(struct.pack("I", queue._index))]
 
     half = Half(queue._handle, name, 4, acknowledge)
-    with Child(lambda say: half.put(bytes(10_000))) as child:
-        assert child.ends() == 9
+    with Child(lambda send: half.put(bytes(10_000))) as child:
+        assert child.wait() == 9
     assert len(left()) == 1
     queue.put("waits")
     eventually(lambda: child.pid not in pids(shared), "its end is noticed")
@@ -222,7 +222,7 @@ class Chaos:
 
     def start(self) -> Child:
         self.serial += 1
-        return Child(lambda say, serial=self.serial: self.work(serial))
+        return Child(lambda send, serial=self.serial: self.work(serial))
 
     def run(self, seconds: float) -> None:
         end = time.monotonic() + seconds
@@ -230,14 +230,14 @@ class Chaos:
             time.sleep(self.draw.uniform(0.001, 0.03))
             which = self.draw.randrange(len(self.clients))
             self.clients[which].kill()
-            assert self.clients[which].ends() == 9
+            assert self.clients[which].wait() == 9
             self.kills += 1
             self.clients[which] = self.start()
 
     def stop(self) -> None:
         for child in self.clients:
             child.kill()
-            child.ends()
+            child.wait()
 
 
 def test_a_lock_under_random_kills(shared):

@@ -28,7 +28,7 @@ def corner(shared):
 def test_a_lock_excludes_processes(corner):
     lock, total = corner.lock("total"), corner.atomic("total")
 
-    def add(say):
+    def add(send):
         for _ in range(2000):
             with lock:
                 total.store(total.load(order="relaxed") + 1, order="relaxed")
@@ -36,7 +36,7 @@ def test_a_lock_excludes_processes(corner):
     children = [Child(add) for _ in range(3)]
     for child in children:
         with child:
-            assert child.ends() == 0
+            assert child.wait() == 0
     assert total.load() == 6000
 
 
@@ -44,7 +44,7 @@ def test_a_barrier_keeps_processes_in_step(corner):
     barrier, phases = corner.barrier("phases", 3), corner.atomic("phases", "int64", 3)
 
     def walk(number):
-        def work(say):
+        def work(send):
             for phase in range(200):
                 phases.store(phase, number)
                 barrier.wait()
@@ -55,30 +55,30 @@ def test_a_barrier_keeps_processes_in_step(corner):
 
     for child in [Child(walk(number)) for number in range(3)]:
         with child:
-            assert child.ends() == 0
+            assert child.wait() == 0
 
 
 def test_an_event_and_a_condition_reach_other_processes(corner):
     event, condition = corner.event("go"), corner.condition("turn")
     turns = corner.counter("turns")
 
-    def work(say):
+    def work(send):
         assert event.wait(20)
-        say("seen")
+        send("seen")
         with condition:
             turns.add()
             condition.notify()
             assert condition.wait_for(lambda: turns.get() == 2, 20)
 
     with Child(work) as child:
-        assert child.silent(0.05)
+        assert child.is_silent(0.05)
         with condition:
             event.set()
-            assert child.hears() == "seen"
+            assert child.receive() == "seen"
             assert condition.wait_for(lambda: turns.get() == 1, 20)
             turns.add()
             condition.notify_all()
-        assert child.ends() == 0
+        assert child.wait() == 0
 
 
 def test_unpickled_objects_attach_to_their_cluster(corner):
@@ -156,7 +156,7 @@ def test_child_holds_no_lock_of_its_parent(corner):
     queue.put(2)
     delivery, _ = queue.take(), queue.get()
 
-    def work(say):
+    def work(send):
         assert not lock.acquire(False)
         assert not again.acquire(False)
         for held in (lock, again):
@@ -171,16 +171,16 @@ def test_child_holds_no_lock_of_its_parent(corner):
         queue.task_done()  # its own
         with pytest.raises(dsm.NotOwnerError):
             corner.lock("l").release()
-        say("waits")
-        say(lock.acquire(timeout=20))
+        send("waits")
+        send(lock.acquire(timeout=20))
 
     with lock, again:
         child = Child(work)
-        assert child.hears() == "waits"
-        assert child.silent(0.1)
+        assert child.receive() == "waits"
+        assert child.is_silent(0.1)
     with child:
-        assert child.hears() is True
-        assert child.ends() == 0
+        assert child.receive() is True
+        assert child.wait() == 0
     delivery.ack()
     queue.task_done()
     assert queue.join(0)
@@ -222,13 +222,13 @@ def test_close_releases_everything_that_the_process_holds(cluster):
 def test_a_stopped_holder_is_named(corner):
     lock = corner.lock("l")
 
-    def stopped(say):
+    def stopped(send):
         with lock:
-            say("held")
+            send("held")
             signal.pause()
 
     with Child(stopped) as child:
-        assert child.hears() == "held"
+        assert child.receive() == "held"
         child.signal(signal.SIGSTOP)
         eventually(lambda: lock.holder.state == "T", "the holder is stopped")
         started = time.monotonic()
@@ -255,26 +255,26 @@ WAITS = {
 def test_control_c_ends_a_wait(shared, wait):
     held = shared.lock("held")
 
-    def work(say):
+    def work(send):
         signal.signal(signal.SIGINT, signal.default_int_handler)
         cluster = dsm.attach(shared.name)
         try:
-            say("ready")
+            send("ready")
             eval(wait, {"cluster": cluster})
         except KeyboardInterrupt:
-            say("interrupted")
+            send("interrupted")
         cluster.close()
 
     if not held._is_owned():
         held.acquire()
     with Child(work) as child:
-        assert child.hears() == "ready"
+        assert child.receive() == "ready"
         # Python drops an interrupt in some parts of an import, which the first call may run.
         eventually(lambda: psutil.Process(child.pid).status() == "sleeping", "it waits")
         time.sleep(0.05)
         child.signal(signal.SIGINT)
-        assert child.hears() == "interrupted"
-        assert child.ends() == 0
+        assert child.receive() == "interrupted"
+        assert child.wait() == 0
 
 
 def test_the_end_of_the_cluster_ends_every_wait(name):
@@ -282,20 +282,20 @@ def test_the_end_of_the_cluster_ends_every_wait(name):
     cluster.lock("held").acquire()
 
     def waits(wait):
-        def work(say):
+        def work(send):
             other = dsm.attach(name)
-            say("ready")
+            send("ready")
             with pytest.raises(dsm.ClosedError):
                 eval(wait, {"cluster": other})
-            say("closed")
+            send("closed")
 
         return work
 
     with contextlib.ExitStack() as opened:
         children = [opened.enter_context(Child(waits(wait))) for wait in WAITS.values()]
-        assert {child.hears() for child in children} == {"ready"}
+        assert {child.receive() for child in children} == {"ready"}
         cluster.close()
-        assert {child.hears() for child in children} == {"closed"}
+        assert {child.receive() for child in children} == {"closed"}
 
 
 def test_other_threads_run_while_one_waits(corner):

@@ -95,7 +95,7 @@ def test_an_import_is_finished_before_its_task_is_interrupted(tmp_path):
         time.sleep(seconds)
         return os.getpid()
 
-    def spared():
+    def node_survives():
         """On a busy machine the half second may be over first, and the node killed."""
         module = tmp_path / f"once_{time.monotonic_ns()}.py"
         module.write_text(ONCE)
@@ -108,7 +108,7 @@ def test_an_import_is_finished_before_its_task_is_interrupted(tmp_path):
         return pool.submit(load, module, 0).result(QUICK_S) == pid
 
     with dsm.Cluster(nodes=1) as cluster, cluster.executor() as pool:
-        eventually(spared, "the task is interrupted, and its node lives on")
+        eventually(node_survives, "the task is interrupted, and its node lives on")
 
 
 def first_quick_then_long(number):

@@ -11,13 +11,13 @@ import numpy as np
 import psutil
 import pytest
 from journal import Journal
-from processes import await_exit, eventually, gone, run
+from processes import await_exit, await_removal, eventually, run
 
 import dsm_native as dsm
 from dsm_native.cli.top import resident_lines
 from dsm_native.dashboard.page import _actors
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def journal(one):
 def test_calls_of_each_thread_run_in_order(journal):
     def call(thread):
         calls = [journal.add((thread, number)) for number in range(300)]
-        return [future.result(PATIENCE_S) for future in calls]
+        return [future.result(TIMEOUT_S) for future in calls]
 
     with futures.ThreadPoolExecutor(4) as threads:
         lengths = [length for part in threads.map(call, range(4)) for length in part]
@@ -55,7 +55,7 @@ def test_handle_works_in_tasks_forks_and_asyncio(one, journal):
     assert asyncio.run(main()) == list(range(50))
     if (child := os.fork()) == 0:
         try:
-            os._exit(journal.pid().result(PATIENCE_S) != pid)
+            os._exit(journal.pid().result(TIMEOUT_S) != pid)
         finally:
             os._exit(2)
     assert os.waitpid(child, 0)[1] == 0
@@ -80,7 +80,7 @@ def test_future_as_an_argument_holds_later_calls(journal):
     calls = [journal.add(argument), journal.add(failing), journal.add("last")]
     failing.set_exception(KeyError("input"))
     argument.set_result("first")
-    futures.wait(calls, PATIENCE_S)
+    futures.wait(calls, TIMEOUT_S)
     assert isinstance(calls[1].exception(0), KeyError)
     assert journal.take().result() == ["first", "last"]
 
@@ -91,7 +91,7 @@ def test_held_call_has_the_arguments_of_its_submission(journal):
     words.append("late")
     array += 1
     argument.set_result(7)
-    (number, seen_words, seen_array), keywords = call.result(PATIENCE_S)
+    (number, seen_words, seen_array), keywords = call.result(TIMEOUT_S)
     assert (number, seen_words, seen_array.sum(), keywords) == (7, ["first"], 0, {"again": 7})
     assert seen_array.flags.writeable
 
@@ -100,8 +100,8 @@ def test_held_call_fails_with_one_argument_while_another_is_unfinished(journal):
     failing = futures.Future()
     call, later = journal.echo(futures.Future(), failing), journal.echo(1)
     failing.set_exception(KeyError("input"))
-    assert isinstance(call.exception(PATIENCE_S), KeyError)
-    assert later.result(PATIENCE_S) == ((1,), {})
+    assert isinstance(call.exception(TIMEOUT_S), KeyError)
+    assert later.result(TIMEOUT_S) == ((1,), {})
 
 
 def test_unfinished_future_of_the_parent_is_refused_in_a_fork(one, journal):
@@ -112,13 +112,13 @@ def test_unfinished_future_of_the_parent_is_refused_in_a_fork(one, journal):
             for inherited in (blocked, held):
                 with pytest.raises(dsm.ForkedError):
                     journal.echo(inherited)
-            os._exit(journal.echo(1).result(PATIENCE_S) != ((1,), {}))
+            os._exit(journal.echo(1).result(TIMEOUT_S) != ((1,), {}))
         finally:
             os._exit(2)
     status = os.waitpid(child, 0)[1]
     assert blocked.cancel()
     with pytest.raises(futures.CancelledError):
-        held.result(PATIENCE_S)
+        held.result(TIMEOUT_S)
     assert status == 0
 
 
@@ -127,7 +127,7 @@ def test_stopping_an_actor_fails_its_held_calls(one):
     calls = [actor.add(futures.Future()), actor.add("behind")]
     one.stop_actor(actor)
     for call in calls:
-        assert isinstance(call.exception(PATIENCE_S), dsm.ClosedError)
+        assert isinstance(call.exception(TIMEOUT_S), dsm.ClosedError)
 
 
 def test_only_a_queued_call_can_be_cancelled(one, journal):
@@ -148,15 +148,15 @@ def test_kill_fails_the_running_call_and_queued_calls_continue(one):
     eventually(running.running, "the call has started")
     os.kill(pid, signal.SIGKILL)
     with pytest.raises(dsm.WorkerLostError, match=r"Journal\.hold"):
-        running.result(PATIENCE_S)
-    assert [future.result(PATIENCE_S) for future in queued] == [1, 2, 3]
+        running.result(TIMEOUT_S)
+    assert [future.result(TIMEOUT_S) for future in queued] == [1, 2, 3]
     assert one["killed constructed"] == 2
 
     pid, one["killed fails"] = actor.pid().result(), True
     os.kill(pid, signal.SIGKILL)
     await_exit(pid)
     with pytest.raises(dsm.InitializerError, match="no model file"):
-        actor.pid().result(PATIENCE_S)
+        actor.pid().result(TIMEOUT_S)
     one.stop_actor(actor)
 
 
@@ -169,7 +169,7 @@ def test_concurrent_creators_get_one_actor_and_stop_ends_its_calls(one):
     one.stop_actor(actor)
     one.stop_actor(actor)
     eventually(lambda: not psutil.pid_exists(pid), "the process is reaped")
-    assert all(isinstance(call.exception(PATIENCE_S), dsm.ClosedError) for call in calls)
+    assert all(isinstance(call.exception(TIMEOUT_S), dsm.ClosedError) for call in calls)
     with pytest.raises(dsm.ClosedError):
         actor.add(1)
     with pytest.raises(dsm.KeyNotFoundError):
@@ -200,9 +200,9 @@ print(cluster.actor(Process).pid().result(), cluster.actor(Process, name="a").pi
         assert cluster.actor(name="a").pid().result() == named
         os.kill(named, signal.SIGKILL)
         await_exit(named)
-        named = cluster.actor(name="a").pid().result(PATIENCE_S)
+        named = cluster.actor(name="a").pid().result(TIMEOUT_S)
     await_exit(named)
-    gone(name)
+    await_removal(name)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ import joblib
 import pytest
 from batch_items import (
     COUNT,
-    PATIENCE_S,
+    TIMEOUT_S,
     VICTIM,
     Box,
     Fatal,
@@ -25,7 +25,7 @@ from batch_items import (
     fail_at,
     hang_or_die,
     meet,
-    spoil,
+    mutate_box,
 )
 from campaigns import choose_seed
 from members import await_idle_nodes
@@ -107,7 +107,7 @@ def test_return_exceptions_puts_each_failure_in_the_place_of_its_item(shared):
 
 def test_a_timeout_of_a_pool_counts_for_one_item_and_not_for_its_chunk(shared):
     with dsm.Pool(cluster=shared, task_timeout=1) as pool:
-        results = pool.imap(time.sleep, [0.02] * 60 + [PATIENCE_S, 0], 62)
+        results = pool.imap(time.sleep, [0.02] * 60 + [TIMEOUT_S, 0], 62)
         assert list(itertools.islice(results, 60)) == [None] * 60
         with pytest.raises(dsm.TaskTimeoutError, match=r"task 60 of sleep\(\)"):
             next(results)
@@ -166,13 +166,13 @@ def test_items_are_serialized_when_consumed_and_share_nothing(shared, kind):
             box.content[0] = number
             yield box
 
-    found = map_with(kind, shared, spoil, refilled(Box([0])))
+    found = map_with(kind, shared, mutate_box, refilled(Box([0])))
     assert found == [Box([number, None]) for number in range(COUNT)]
 
 
 def test_items_of_every_form_mix_in_one_map(shared):
     forms = [0, -(1 << 70), 2.5, None, True, "é\udc80", b"x" * 5000, [1, {"a": (2,)}], {3}, Box([])]
-    items = [*forms, "y" * 40_000, list(range(9000)), Box, spoil] * 60
+    items = [*forms, "y" * 40_000, list(range(9000)), Box, mutate_box] * 60
     for kind in KINDS:
         assert map_with(kind, shared, lambda item: item, items) == items
 
@@ -302,7 +302,7 @@ sys.exit(number != 19_999)
 def test_a_stopped_caller_blocks_no_node_and_loses_nothing_to_a_kill(cluster):
     with started(STOPS_IN_A_MAP, cluster.name) as client:
         os.waitpid(client.pid, os.WUNTRACED)  # its batches now fill the rings
-        pids = [cluster.submit(os.getpid, node=node).result(PATIENCE_S) for node in range(3)]
+        pids = [cluster.submit(os.getpid, node=node).result(TIMEOUT_S) for node in range(3)]
         os.kill(pids[0], signal.SIGKILL)
         client.send_signal(signal.SIGCONT)
-        assert client.wait(PATIENCE_S) == 0
+        assert client.wait(TIMEOUT_S) == 0

@@ -13,7 +13,7 @@ import numpy as np
 import psutil
 import pytest
 from members import await_idle_nodes
-from processes import PATIENCE_S, eventually
+from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
 from dsm_native._native.tasks.worker_channel import AHEAD_BYTES
@@ -35,7 +35,7 @@ def increment(array):
 
 
 def wait_for(flag, _data=None):
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not os.path.exists(flag) and time.monotonic() < deadline:
         time.sleep(0.005)
     return os.getpid()
@@ -182,7 +182,7 @@ def test_joblib_limits_its_batches_by_bytes(shared):
     for arguments in ([common], [common], [np.ones(2 * MIB, "u1")]):
         done = threading.Event()
         backend.submit(partial(len, arguments), lambda _, done=done: done.set())
-        assert done.wait(PATIENCE_S)
+        assert done.wait(TIMEOUT_S)
         backend._effective_batch_size = 100
         sizes.append(backend.compute_batch_size())
     backend.terminate()

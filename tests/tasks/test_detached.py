@@ -13,7 +13,7 @@ from concurrent import futures
 
 import numpy as np
 import pytest
-from processes import eventually, gone, run
+from processes import await_removal, eventually, run
 
 import dsm_native as dsm
 from dsm_native.cli.top import resident_lines
@@ -21,7 +21,7 @@ from dsm_native.residents import registry
 from dsm_native.residents.ledger import Ledger
 from dsm_native.scale import HostsExecutor
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 LEAVES = """
 import dsm_native as dsm, os, signal, sys, time
@@ -70,7 +70,7 @@ def test_tasks_keep_the_cluster_alive_until_they_end(name, tmp_path, how):
     pid = os.spawnv(os.P_NOWAIT, sys.executable, [sys.executable, script, name, tmp_path, how])
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == (-9 if "killed" in how else 0)
     (tmp_path / "go").touch()
-    gone(name)
+    await_removal(name)
     assert sorted(path.name for path in tmp_path.glob("report-*")) == [
         f"report-{day}" for day in range(3)
     ]
@@ -132,22 +132,22 @@ def test_cancel_and_interrupt_apply_to_all_processes(one):
     assert one.task(running.id).interrupt()
     for future in (running, queued):
         with pytest.raises(futures.CancelledError):
-            future.result(PATIENCE_S)
-    assert one.executor(detach=True).submit(abs, -1).result(PATIENCE_S) == 1
+            future.result(TIMEOUT_S)
+    assert one.executor(detach=True).submit(abs, -1).result(TIMEOUT_S) == 1
     assert "never starts" not in one
 
 
 def test_settings_of_the_executor_apply(one):
     late = one.executor(detach=True, task_timeout=0.05, retries=0).submit(time.sleep, 60)
-    assert isinstance(late.exception(PATIENCE_S), dsm.TaskTimeoutError)
+    assert isinstance(late.exception(TIMEOUT_S), dsm.TaskTimeoutError)
     assert "sleep()" in str(late.exception())
     limited = one.executor(detach=True, memory_limit="32M")
-    assert isinstance(limited.submit(bytearray, 1 << 28).exception(PATIENCE_S), MemoryError)
-    assert len(limited.submit(bytearray, 24 << 20).result(PATIENCE_S)) == 24 << 20
+    assert isinstance(limited.submit(bytearray, 1 << 28).exception(TIMEOUT_S), MemoryError)
+    assert len(limited.submit(bytearray, 24 << 20).result(TIMEOUT_S)) == 24 << 20
     jobs = one.executor(detach=True, initializer=os.umask, initargs=(0o27,))
-    assert jobs.submit(os.umask, 0o22).result(PATIENCE_S) == 0o27
+    assert jobs.submit(os.umask, 0o22).result(TIMEOUT_S) == 0o27
     broken = one.executor(detach=True, initializer=int, initargs=("x",)).submit(abs, 1)
-    assert isinstance(broken.exception(PATIENCE_S), dsm.InitializerError)
+    assert isinstance(broken.exception(TIMEOUT_S), dsm.InitializerError)
 
 
 def test_forced_interrupt_frees_the_worker_of_a_stubborn_task(one):
@@ -160,7 +160,7 @@ def test_forced_interrupt_frees_the_worker_of_a_stubborn_task(one):
     future = jobs.submit(stubborn)
     eventually(lambda: "stubborn starts" in one, "the task has started")
     assert future.interrupt(force=True)
-    assert jobs.submit(abs, -1).result(PATIENCE_S) == 1
+    assert jobs.submit(abs, -1).result(TIMEOUT_S) == 1
 
 
 def test_executors_for_several_hosts_refuse_detached_tasks():
@@ -177,7 +177,7 @@ def test_killed_keeper_uses_one_retry(one, retries):
     eventually(lambda: future.done() or one[f"{label} starts"] == 2, "the task was taken over")
     one[label] = True
     if retries:
-        assert future.result(PATIENCE_S) == label
+        assert future.result(TIMEOUT_S) == label
     else:
         assert isinstance(future.exception(), dsm.WorkerLostError)
     assert one[f"{label} starts"] == 1 + retries
@@ -185,7 +185,7 @@ def test_killed_keeper_uses_one_retry(one, retries):
 
 def test_record_of_a_killed_idle_keeper_is_deleted(one):
     registry.write(one._handle, "keeper:gone", 0, registry.Resident("gone", process=(1, 1 << 60)))
-    one.executor(detach=True).submit(abs, 1).result(PATIENCE_S)
+    one.executor(detach=True).submit(abs, 1).result(TIMEOUT_S)
     eventually(lambda: registry.read(one._handle, "keeper:gone") == (None, 0), "a node deletes it")
 
 

@@ -13,7 +13,7 @@ from functools import partial
 
 import pytest
 from members import await_idle_nodes
-from processes import PATIENCE_S, eventually
+from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
 from dsm_native.tasks import maps, result_pump
@@ -253,8 +253,8 @@ def test_threads_submit_and_wait_together(pool):
 
 def test_a_wait_for_a_long_task_makes_no_other_thread_wait(shared, tmp_path, monkeypatch):
     # The thread that waits for the long task receives the results for all threads.
-    monkeypatch.setattr(result_pump, "SLICE_S", PATIENCE_S)  # so a missed wake-up is a hang
-    monkeypatch.setattr(maps, "PROGRESS_INTERVAL_S", PATIENCE_S)
+    monkeypatch.setattr(result_pump, "SLICE_S", TIMEOUT_S)  # so a missed wake-up is a hang
+    monkeypatch.setattr(maps, "PROGRESS_INTERVAL_S", TIMEOUT_S)
     flag = str(tmp_path / "go on")
     with shared.executor() as pool:
         long = pool.submit(first_after, flag, 0)
@@ -265,7 +265,7 @@ def test_a_wait_for_a_long_task_makes_no_other_thread_wait(shared, tmp_path, mon
             start = time.monotonic()
             assert pool.submit(abs, -number).result() == number
             assert shared.map(abs, [-number]) == [number]
-            assert time.monotonic() - start < PATIENCE_S
+            assert time.monotonic() - start < TIMEOUT_S
         open(flag, "w").close()
         leader.join()
 

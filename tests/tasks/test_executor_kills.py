@@ -143,12 +143,12 @@ def test_all_nodes_killed_while_a_map_runs(cluster):
         time.sleep(0.02)
         return x
 
-    def massacre():
+    def kill_all_nodes():
         eventually(lambda: region.get("begun", 0) > 5, "it runs")
         for node in cluster.nodes:
             os.kill(node.pid, signal.SIGKILL)
 
-    killer = threading.Thread(target=massacre)
+    killer = threading.Thread(target=kill_all_nodes)
     killer.start()
     # One task can move to the next victim and meet all three kills.
     assert cluster.map(slow, range(60), retries=3) == list(range(60))
@@ -234,13 +234,13 @@ cluster.close()
 
 
 def test_an_initializer_runs_again_in_a_replacement(cluster):
-    def look(_):
+    def read_environment(_):
         if tried("look") == 3:
             die("SIGKILL")
         return os.environ.get("COLOUR")
 
     with cluster.executor(initializer=paint, initargs=("red",)) as pool:
-        assert list(pool.map(look, range(20))) == ["red"] * 20
+        assert list(pool.map(read_environment, range(20))) == ["red"] * 20
 
 
 def test_large_values_under_kills_leave_nothing_behind(cluster):

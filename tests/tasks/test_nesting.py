@@ -45,12 +45,12 @@ def by_event_loop(count):
 def by_callbacks(count):
     told, got = threading.Semaphore(0), []
 
-    def heard(future):
+    def on_done(future):
         got.append(dsm.current().submit(later, future.result()).result(20))
         told.release()
 
     for number in range(count):
-        dsm.current().submit(later, number).add_done_callback(heard)
+        dsm.current().submit(later, number).add_done_callback(on_done)
     assert all(told.acquire(timeout=20) for _ in range(count))
     return sorted(got)
 
@@ -87,13 +87,13 @@ def tree(depth):
     return sum(future.result() for future in asked)
 
 
-def threads_meanwhile(_):
+def count_threads(_):
     time.sleep(0.005)
     return threading.active_count()
 
 
 def widest(count):
-    asked = [dsm.current().submit(threads_meanwhile, number) for number in range(count)]
+    asked = [dsm.current().submit(count_threads, number) for number in range(count)]
     return max(future.result() for future in futures.as_completed(asked))
 
 
@@ -102,19 +102,19 @@ def test_thread_count_follows_the_nesting_depth_and_not_the_task_count(shared):
     assert shared.submit(widest, 100).result(timeout=60) < 12
 
 
-def for_ever():
-    asked = [dsm.current().submit(for_ever)]
+def recurse_forever():
+    asked = [dsm.current().submit(recurse_forever)]
     futures.wait(asked)
     return asked[0].result()
 
 
 def test_endless_nesting_ends_with_an_error(shared):
     with pytest.raises(dsm.UsageError, match="100 deep"):
-        shared.submit(for_ever).result(timeout=60)
+        shared.submit(recurse_forever).result(timeout=60)
 
 
-def map_for_ever(_):
-    return dsm.current().map(map_for_ever, [1])
+def map_forever(_):
+    return dsm.current().map(map_forever, [1])
 
 
 def map_of_odd_items(_):
@@ -125,7 +125,7 @@ def map_of_odd_items(_):
 
 def test_maps_in_tasks_fail_as_others_do(shared):
     with pytest.raises(dsm.UsageError, match="100 deep"):
-        shared.submit(map_for_ever, 0).result(timeout=60)
+        shared.submit(map_forever, 0).result(timeout=60)
     assert shared.submit(map_of_odd_items, 0).result(timeout=60) == [1]
 
 
@@ -140,11 +140,11 @@ def test_tasks_may_ask_for_tasks_on_their_own_node(shared):
 def test_nested_task_never_waits_behind_an_independent_one(shared, tmp_path):
     flag = str(tmp_path / "go on")
 
-    def stay():
+    def wait_for_flag():
         while not os.path.exists(flag):
             time.sleep(0.01)
 
-    long = [shared.submit(stay, node=number) for number in (0, 1)]
+    long = [shared.submit(wait_for_flag, node=number) for number in (0, 1)]
     try:
         assert shared.submit(by_wait, 12, node=2).result(timeout=20) == list(range(12))
     finally:

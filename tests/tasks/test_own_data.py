@@ -38,7 +38,7 @@ def test_each_task_changes_an_array_of_its_own(shared, length):
     assert array[0] == -1
 
 
-def made(kind, length):
+def read_only_value(kind, length):
     """Read-only as many libraries hand them out."""
     array = np.arange(length * 1.0)
     array.flags.writeable = False
@@ -73,11 +73,11 @@ def change(value):
 @pytest.mark.parametrize("length", LENGTHS)
 @pytest.mark.parametrize("kind", ["in a list", "fortran", "records", "frame", "of a frame", "none"])
 def test_arguments_and_results_are_writable(shared, kind, length):
-    result = shared.submit(made, kind, length).result()
+    result = shared.submit(read_only_value, kind, length).result()
     sent = shared.submit(change, result).result()
     assert sent == change(result)  # so the task did not change ours
     region = shared.region("own")
-    region["k"] = made(kind, length)
+    region["k"] = read_only_value(kind, length)
     assert change(region["k"]) == sent
 
 

@@ -10,7 +10,7 @@ import signal
 import time
 
 import pytest
-from processes import run, said, started
+from processes import expect_line, run, started
 
 import dsm_native as dsm
 
@@ -76,10 +76,10 @@ print(sum(region[number] == number for number in range(500)))
 """
     )
     with started(source, cluster.name) as poor:
-        said(poor, "ready")
+        expect_line(poor, "ready")
         cluster.add_node()
-        said(poor, "EMFILE works EMFILE False")
-        said(poor, "500")
+        expect_line(poor, "EMFILE works EMFILE False")
+        expect_line(poor, "500")
     assert sum(region[number] == number for number in range(500)) == 500
     assert cluster.check().clean
     assert not cluster.lost()

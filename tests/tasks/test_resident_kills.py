@@ -21,7 +21,7 @@ from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, ledger, registry
 from dsm_native.sync import queues
 
-PATIENCE_S = 120
+TIMEOUT_S = 120
 VICTIMS = ("submitter", "node", "keeper", "actor")
 
 SUBMITTER = """
@@ -90,11 +90,11 @@ def test_random_kills_lose_no_accepted_task_and_leave_nothing(name):
                         actor_kills += victim == "actor"
                         with contextlib.suppress(ProcessLookupError):
                             os.kill(rng.choice(pids), signal.SIGKILL)
-            assert not futures.wait(calls, PATIENCE_S).not_done
+            assert not futures.wait(calls, TIMEOUT_S).not_done
         lost = [call for call in calls if isinstance(call.exception(), dsm.WorkerLostError)]
         assert len(lost) <= actor_kills
         assert all(call in lost or call.result() == number for number, call in enumerate(calls))
-        results = {task_id: cluster.task(task_id).result(PATIENCE_S) for task_id in accepted}
+        results = {task_id: cluster.task(task_id).result(TIMEOUT_S) for task_id in accepted}
         assert {task_id: result[0] for task_id, result in results.items()} == dict(accepted.items())
         cluster.stop_actor(journal)
         eventually(lambda: not residents_of(name), "the keeper leaves")

@@ -31,7 +31,7 @@ def increment_and_die_once(tensor, tries):
     return tensor
 
 
-def pass_on(tensor):
+def forward_to_subtask(tensor):
     return dsm.current().submit(increment, tensor).result()
 
 
@@ -53,7 +53,7 @@ def test_every_call_copies_a_batch_and_shares_a_shared_tensor(strategy):
         calls = [
             lambda one: cluster.submit(increment, one).result(),
             lambda one: cluster.submit(lambda: increment(one)).result(),
-            lambda one: cluster.submit(pass_on, one).result(),
+            lambda one: cluster.submit(forward_to_subtask, one).result(),
             lambda one: cluster.map(increment, [one])[0],
             lambda one: next(cluster.executor().map(increment, [one])),
             lambda one: pool.map(increment, [one])[0],

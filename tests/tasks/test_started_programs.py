@@ -10,7 +10,7 @@ import time
 
 import psutil
 import pytest
-from processes import PATIENCE_S, environment, eventually
+from processes import TIMEOUT_S, environment, eventually
 
 import dsm_native as dsm
 
@@ -29,7 +29,7 @@ def run_programs(where):
     os.system(LONG.format(where / "program"))
 
 
-def lives(path):
+def is_running(path):
     """Return whether the process whose pid is in the file is running."""
     try:
         return psutil.Process(int(path.read_text())).status() != psutil.STATUS_ZOMBIE
@@ -41,7 +41,7 @@ def timed_out(cluster, where):
     cluster.submit(start, where / "daemon", start_new_session=True).result()  # with no time limit
     cluster.submit(start, where / "program").result()
     with cluster.executor(task_timeout=0.2, retries=0) as pool:
-        lost = pool.submit(os.wait).exception(PATIENCE_S)
+        lost = pool.submit(os.wait).exception(TIMEOUT_S)
     assert isinstance(lost, dsm.WorkerLostError)
 
 
@@ -71,8 +71,8 @@ def closed(cluster, where):
 def test_a_program_ends_with_the_worker_of_its_task(name, tmp_path, make, end):
     with make(name=name, nodes=1, stripes=64) as cluster:
         end(cluster, tmp_path)
-        eventually(lambda: not lives(tmp_path / "program"), "the program ends")
-    assert lives(tmp_path / "daemon")
+        eventually(lambda: not is_running(tmp_path / "program"), "the program ends")
+    assert is_running(tmp_path / "daemon")
     os.kill(int((tmp_path / "daemon").read_text()), signal.SIGKILL)
 
 

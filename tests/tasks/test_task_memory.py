@@ -17,31 +17,31 @@ import pandas as pd
 import psutil
 import pytest
 from members import await_idle_nodes
-from processes import PATIENCE_S, eventually, started
+from processes import TIMEOUT_S, eventually, started
 
 import dsm_native as dsm
 from dsm_native._native.tasks.worker_channel import Task
 from dsm_native.tasks.payloads import Payloads
 
 
-class Told(Exception):  # noqa: N818 - a task raises it
+class NumberedError(Exception):  # noqa: N818 - a task raises it
     """An exception of a task."""
 
 
-def tell(number):
-    raise Told(number)
+def raise_numbered(number):
+    raise NumberedError(number)
 
 
 def make(number):
     return np.full(100, number)
 
 
-def let_go(reference, patience_s=20):
+def is_freed_soon(reference, timeout_s=20):
     """Return whether the referent is freed soon.
 
     A thread that just delivered it may still hold it.
     """
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     while reference() is not None and time.monotonic() < deadline:
         time.sleep(0.001)
     return reference() is None
@@ -63,7 +63,7 @@ def test_a_map_keeps_no_result_that_it_has_passed_on(shared, settings):
         for result in pool.map(make, range(10), **settings):
             passed = weakref.ref(result)
             del result
-            assert let_go(passed)
+            assert is_freed_soon(passed)
 
 
 def test_a_map_keeps_no_task_that_is_done(shared):
@@ -83,27 +83,27 @@ def test_results_live_as_long_as_the_caller_wants(shared):
         seen = weakref.ref(future.result())
         assert seen() is not None
         del future
-        assert let_go(seen)
+        assert is_freed_soon(seen)
         (seen,) = [weakref.ref(result) for result in shared.map(make, [1])]
-        assert let_go(seen)
+        assert is_freed_soon(seen)
 
 
 def raises_by_result(cluster):
-    cluster.submit(tell, 1).result()
+    cluster.submit(raise_numbered, 1).result()
 
 
 def raises_by_map(cluster):
-    cluster.map(tell, range(3))
+    cluster.map(raise_numbered, range(3))
 
 
 def raises_by_executor_map(cluster):
     with cluster.executor() as pool:
-        list(pool.map(tell, range(3)))
+        list(pool.map(raise_numbered, range(3)))
 
 
 def raises_by_buffered_map(cluster):
     with cluster.executor() as pool:
-        list(pool.map(tell, range(3), buffersize=2))
+        list(pool.map(raise_numbered, range(3), buffersize=2))
 
 
 @pytest.mark.usefixtures("_uncollected")
@@ -119,9 +119,9 @@ def raises_by_buffered_map(cluster):
 def test_an_exception_is_part_of_no_cycle(shared, call):
     try:
         call(shared)
-    except Told as error:
+    except NumberedError as error:
         seen = weakref.ref(error)
-    assert let_go(seen)
+    assert is_freed_soon(seen)
 
 
 # ---- arguments ---------------------------------------------------------------------------------
@@ -134,9 +134,9 @@ def used(cluster):
     return sum(node["used_bytes"] for node in cluster.stats()["nodes"].values())
 
 
-def comes_to(cluster, limit):
+def usage_falls_to(cluster, limit):
     """Return whether the stored data falls to that limit, now or soon."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while used(cluster) > limit and time.monotonic() < deadline:
         time.sleep(0.005)
     return used(cluster) <= limit
@@ -144,7 +144,7 @@ def comes_to(cluster, limit):
 
 def when(flag, *_args, **_kwargs):
     """Waits for the file."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not os.path.exists(flag):
         assert time.monotonic() < deadline
         time.sleep(0.005)
@@ -203,10 +203,10 @@ def test_argument_of_many_tasks_is_stored_once(shared, tmp_path, how):
         open(flag, "w").close()
         for future in waiting:
             future.result()
-    assert comes_to(shared, before + LENGTH // 2)
+    assert usage_falls_to(shared, before + LENGTH // 2)
 
 
-def ends(array):
+def sample_elements(array):
     return float(array[0]), float(array[len(array) // 2]), float(array[-1])
 
 
@@ -217,12 +217,17 @@ def refilled(buffer, count):
 
 
 def test_a_buffer_that_is_changed_arrives_as_it_was(shared):
-    wanted = [ends(buffer) for buffer in refilled(np.zeros(50_000), 30)]
-    assert shared.map(ends, refilled(np.zeros(50_000), 30)) == wanted
+    wanted = [sample_elements(buffer) for buffer in refilled(np.zeros(50_000), 30)]
+    assert shared.map(sample_elements, refilled(np.zeros(50_000), 30)) == wanted
     with shared.executor() as pool:
-        assert list(pool.map(ends, refilled(np.zeros(50_000), 30))) == wanted
-        assert list(pool.map(ends, refilled(np.zeros(50_000), 30), buffersize=9)) == wanted
-        calls = [pool.submit(partial(ends, buffer)) for buffer in refilled(np.zeros(50_000), 30)]
+        assert list(pool.map(sample_elements, refilled(np.zeros(50_000), 30))) == wanted
+        assert (
+            list(pool.map(sample_elements, refilled(np.zeros(50_000), 30), buffersize=9)) == wanted
+        )
+        calls = [
+            pool.submit(partial(sample_elements, buffer))
+            for buffer in refilled(np.zeros(50_000), 30)
+        ]
         assert [call.result() for call in calls] == wanted
 
 
@@ -246,7 +251,7 @@ def test_arrays_that_are_sent_one_by_one_arrive_intact_and_are_deleted(shared, r
             assert received.tobytes() == array.tobytes() == expected
             if array.flags.forc and array.dtype.isnative:
                 assert writable is not read_only
-    assert comes_to(shared, before + LENGTH // 2)
+    assert usage_falls_to(shared, before + LENGTH // 2)
 
 
 # ---- maps --------------------------------------------------------------------------------------
@@ -261,7 +266,7 @@ def test_a_map_stores_a_bounded_number_of_items_ahead(shared):
             yield np.full(LENGTH // 8, 1.0 * number)
             most = max(most, used(shared))
 
-    assert shared.map(ends, arrays())[-1] == (149, 149, 149)
+    assert shared.map(sample_elements, arrays())[-1] == (149, 149, 149)
     assert most < before + 50 * LENGTH
 
 
@@ -274,7 +279,7 @@ def awaited(region, numbers):
     """Items each of which comes when the task of the one before has run."""
     for number in numbers:
         yield number
-        region.wait(f"noted {number}", newer_than=0, timeout=PATIENCE_S)
+        region.wait(f"noted {number}", newer_than=0, timeout=TIMEOUT_S)
         del region[f"noted {number}"]
 
 
@@ -288,13 +293,13 @@ def test_the_first_task_of_a_map_runs_while_items_are_still_to_come(shared):
 def test_a_map_ends_with_the_first_failure_however_many_items_there_are(shared):
     def broken():
         yield from range(5)
-        raise Told("by the items")
+        raise NumberedError("by the items")
 
     with pytest.raises(ZeroDivisionError):
         shared.map(lambda number: 1 // (number - 1000), itertools.count())
-    with pytest.raises(Told, match="by the items"):
+    with pytest.raises(NumberedError, match="by the items"):
         shared.map(abs, broken())
-    with shared.executor() as pool, pytest.raises(Told, match="by the items"):
+    with shared.executor() as pool, pytest.raises(NumberedError, match="by the items"):
         pool.map(abs, broken())
     with pytest.raises(TypeError, match="pickle"):
         shared.map(id, [1, 2, gc, threading.Lock()])
@@ -317,16 +322,18 @@ def test_arguments_are_freed_with_their_task_whatever_its_outcome(shared, tmp_pa
     with shared.executor() as pool:
         running = [pool.submit(when, flag) for _ in range(3)]
         eventually(lambda: all(future.running() for future in running), "no node is free")
-        queued = [pool.submit(ends, np.full(LENGTH // 8, 1.0 * number)) for number in range(9)]
+        queued = [
+            pool.submit(sample_elements, np.full(LENGTH // 8, 1.0 * number)) for number in range(9)
+        ]
         assert all(future.cancel() for future in queued)
-        assert comes_to(shared, before + LENGTH // 2)
+        assert usage_falls_to(shared, before + LENGTH // 2)
         open(flag, "w").close()
         for future in running:
             future.result()
     for call, error in ((fail, LookupError), (die, dsm.WorkerLostError)):
         with pytest.raises(error):
             shared.submit(call, np.ones(LENGTH // 8)).result()
-        assert comes_to(shared, before + LENGTH // 2)
+        assert usage_falls_to(shared, before + LENGTH // 2)
 
 
 LEAVES = """
@@ -390,7 +397,7 @@ def test_functions_that_differ_per_call_do_not_pile_up(shared, size, calls, most
     with shared.executor() as pool:
         for _ in range(calls):
             assert pool.submit(partial(weigh, Weight(size))).result() == size
-        assert comes_to(shared, before + 2 * size)
+        assert usage_falls_to(shared, before + 2 * size)
         assert max(pool.at(node=node).submit(alive, size).result() for node in range(3)) <= most
         assert alive(size) <= most
 
@@ -405,7 +412,7 @@ def test_initializers_are_freed_with_their_executors(shared):
         with shared.executor(initializer=begin, initargs=(Weight(50_000),)) as pool:
             pool.submit(abs, 1).result()
     del pool
-    assert comes_to(shared, before + 200_000)
+    assert usage_falls_to(shared, before + 200_000)
     assert shared.submit(alive, 50_000).result() <= 4
 
 

@@ -15,7 +15,7 @@ from concurrent import futures
 
 import pytest
 from members import await_idle_nodes
-from processes import eventually, said, started
+from processes import eventually, expect_line, started
 
 import dsm_native as dsm
 
@@ -46,7 +46,7 @@ def in_forked_child(work):
     return pid, reader
 
 
-def told(child):
+def read_child_result(child):
     pid, reader = child
     with os.fdopen(reader) as pipe:
         text = pipe.read()
@@ -56,7 +56,7 @@ def told(child):
 
 def by_fork(numbers):
     child = in_forked_child(lambda: answers(range(100, 120)))
-    return answers(numbers), told(child)
+    return answers(numbers), read_child_result(child)
 
 
 def by_process(numbers):
@@ -78,8 +78,10 @@ def by_pool(numbers):
 
 
 def by_grandchild(numbers):
-    child = in_forked_child(lambda: told(in_forked_child(lambda: answers(range(100, 120)))))
-    return answers(numbers), told(child).strip("'")
+    child = in_forked_child(
+        lambda: read_child_result(in_forked_child(lambda: answers(range(100, 120))))
+    )
+    return answers(numbers), read_child_result(child).strip("'")
 
 
 @pytest.mark.parametrize("way", [by_fork, by_process, by_pool, by_grandchild])
@@ -145,11 +147,11 @@ time.sleep(60)
 def test_no_task_waits_for_a_node_that_another_process_keeps_busy(shared, tmp_path):
     flag = str(tmp_path / "go on")
 
-    def stay():
+    def wait_for_flag():
         while not os.path.exists(flag):
             time.sleep(0.01)
 
-    long = [shared.submit(stay, node=number) for number in (0, 1)]
+    long = [shared.submit(wait_for_flag, node=number) for number in (0, 1)]
     try:
         with dsm.attach(shared.name) as other:
             assert [other.submit(double, n).result(20) for n in range(30)] == [*range(0, 60, 2)]
@@ -161,12 +163,12 @@ def test_no_task_waits_for_a_node_that_another_process_keeps_busy(shared, tmp_pa
 def test_a_node_inside_a_long_task_is_not_sent_the_same_again_and_again(shared, tmp_path):
     flag = str(tmp_path / "go on")
 
-    def stay():
+    def wait_for_flag():
         while not os.path.exists(flag):
             time.sleep(0.01)
         return len(dsm.current()._subtasks._endpoint.deferred_tasks)
 
-    long = shared.submit(stay, node=1)
+    long = shared.submit(wait_for_flag, node=1)
     try:
         eventually(long.running, "the node is inside the task")
         with dsm.attach(shared.name) as other:
@@ -218,13 +220,13 @@ def test_a_task_that_waits_keeps_its_locks_to_itself(name, work):
 def test_task_that_another_task_waits_for_is_started(name):
     """The first task does not wait for a future, but for a side effect of its subtask."""
 
-    def wait_for_it():
+    def wait_for_subtask():
         queue = dsm.current().queue("news")
         dsm.current().submit(queue.put, "done")
         return queue.get(timeout=50)
 
     with dsm.Cluster(nodes=1, name=name, stripes=64) as cluster:
-        assert cluster.submit(wait_for_it).result(60) == "done"
+        assert cluster.submit(wait_for_subtask).result(60) == "done"
 
 
 def test_node_with_unread_messages_recognizes_a_successor(name, tmp_path):
@@ -273,7 +275,7 @@ print(asked.result(20), cluster.submit(work, 0).result(20))
 def test_a_child_submits_though_a_thread_of_its_parent_was_just_beginning_to(shared):
     with dsm.attach(shared.name) as attached, type(attached)._creation_lock:
         child = in_forked_child(lambda: attached.submit(double, 4).result(20))
-    assert told(child) == "8"
+    assert read_child_result(child) == "8"
 
 
 def test_a_child_submits_though_a_thread_of_its_parent_was_importing_for_that(shared):
@@ -324,7 +326,7 @@ def test_timely_result_is_not_a_timeout_if_its_submitter_is_late(shared):
 def test_short_lived_clients_leak_nothing(shared, tmp_path):
     flag = str(tmp_path / "go on")
 
-    def stay(_data):
+    def wait_for_flag(_data):
         while not os.path.exists(flag):
             time.sleep(0.01)
 
@@ -332,7 +334,7 @@ def test_short_lived_clients_leak_nothing(shared, tmp_path):
         for size in range(100_000, 100_010):
             with dsm.attach(shared.name) as attached:
                 for _ in range(4):
-                    attached.submit(stay, bytes(size))
+                    attached.submit(wait_for_flag, bytes(size))
     finally:
         open(flag, "w").close()
     lent = shared._scheduler.payloads._keys
@@ -395,7 +397,7 @@ with dsm.Cluster(nodes=1, name=sys.argv[1]):
 
 def test_futures_end_with_a_cluster_that_another_process_stops(name):
     with started(OWNER, name) as owner:
-        said(owner, "ready")
+        expect_line(owner, "ready")
         with dsm.attach(name) as cluster:
             waiting = [cluster.submit(time.sleep, 60) for _ in range(3)]
             called = threading.Event()

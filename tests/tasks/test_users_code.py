@@ -94,21 +94,21 @@ def overflow():
     return overflow()
 
 
-class WaywardError(Exception):
+class ExitsWhenUnpickledError(Exception):
     """Cannot be unpickled where `here` is not empty."""
 
     def __reduce__(self):
-        return leave_here, ()
+        return exit_in_caller, ()
 
 
-def leave_here():
+def exit_in_caller():
     if here:
         sys.exit("usage: tool FILE")
-    return WaywardError()
+    return ExitsWhenUnpickledError()
 
 
-def raise_wayward():
-    raise WaywardError
+def raise_unloadable():
+    raise ExitsWhenUnpickledError
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, MemoryError, GeneratorExit])
@@ -130,7 +130,7 @@ def test_outcome_is_the_same_through_every_accessor(shared, monkeypatch):
     with shared.executor() as pool:
         deep = pool.submit(Unpickles, overflow)
         assert isinstance(deep.exception(20), RecursionError)
-        left = pool.submit(raise_wayward)
+        left = pool.submit(raise_unloadable)
         assert isinstance(left.exception(20), SystemExit)
         done, _ = futures.wait([deep, left], return_when=futures.FIRST_EXCEPTION)
         assert done == {deep, left}

@@ -32,16 +32,18 @@ def test_first_step_that_breaks_the_invariant_is_reported(bank):
     def setup():
         bank.update(alice=100, bob=0)
 
-    def hasty():
+    def unsafe_transfer():
         bank["alice"] -= 10
         bank["bob"] += 10
 
-    def whole():
+    def check_total():
         assert bank["alice"] + bank["bob"] == 100, "money is missing"
 
-    broken = r"before call 3 of .*hasty\(\), Region.__getitem__\('bob'\) at .*money is missing"
+    broken = (
+        r"before call 3 of .*unsafe_transfer\(\), Region.__getitem__\('bob'\) at .*money is missing"
+    )
     with pytest.raises(InvariantError, match=broken):
-        every_kill(hasty, whole, setup=setup)
+        every_kill(unsafe_transfer, check_total, setup=setup)
 
 
 def test_exception_of_the_function_is_reported(bank):
@@ -73,12 +75,12 @@ def test_spontaneous_death_is_not_counted_as_a_kill():
 
 
 def test_a_coroutine_function_is_run(bank):
-    async def hasty():
+    async def unsafe_transfer():
         bank.add("alice", -10)
         bank.add("bob", 10)
 
     with pytest.raises(InvariantError, match="before call 2"):
-        every_kill(hasty, lambda: bank["alice"] + bank["bob"] == 100)
+        every_kill(unsafe_transfer, lambda: bank["alice"] + bank["bob"] == 100)
 
 
 def test_a_function_that_was_never_killed_does_not_pass(bank):

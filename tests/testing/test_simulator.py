@@ -14,7 +14,7 @@ from dsm_native.testing.simulator import Simulation
 STILL = Conditions(delay_us_min=100, delay_us_max=100)
 
 
-class Scribe:
+class RecordingNode:
     """Node 0 answers `go` with two immediate messages, three writes, two later messages (one to
     itself) and one application. Every node records the messages that it receives.
     """
@@ -43,7 +43,7 @@ class Scribe:
 
 def simulation(plan=(), **more):
     more = {"seed": 1, "conditions": STILL, "plan": plan, "tick_us": 1_000_000} | more
-    return Simulation(Scribe, 2, **more)
+    return Simulation(RecordingNode, 2, **more)
 
 
 def go(sim, at=1_000):
