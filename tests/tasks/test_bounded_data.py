@@ -91,8 +91,8 @@ def test_maps_limit_their_read_ahead_by_bytes(shared, kind, large):
 
     def items():
         nonlocal taken
-        for taken in range(1, 61):
-            yield render(taken // 30) if large == "arguments" else 0
+        for taken in range(1, 61):  # all differ, because equal arrays may share one stored copy
+            yield render(taken) if large == "arguments" else 0
 
     await_idle_nodes(shared, partial(render, 0))  # a map reads ahead while nodes import this module
     function = len if large == "arguments" else render
