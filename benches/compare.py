@@ -17,13 +17,13 @@ from pathlib import Path
 import machine
 import plot
 import table
-from agreement import agreement
 from anti_entropy import anti_entropy
 from arrays import arrays
 from broadcast import broadcast
 from caches import caches
 from checkpoint import checkpoints
 from compute import compute
+from consensus import consensus
 from data_set import data_set
 from everyday import everyday_calls
 from executor import tasks
@@ -46,7 +46,7 @@ from rounds import Findings
 from scale_out import scale_out
 from scaling import scaling
 from stored_objects import stored_objects
-from sync import synchronisation
+from sync import synchronization
 from threads import threads
 from transactions import transactions
 from vector_clocks import vector_clocks
@@ -62,7 +62,7 @@ PARTS = (
     "kill",
     "transactions",
     "replicas",
-    "agreement",
+    "consensus",
     "sync",
     "waiters",
     "workers",
@@ -106,7 +106,7 @@ class Effort:
     kills: int = 120
     seen: int = 5_000
     anti_entropy: tuple[int, int, float] = (1_000_000, 9, 8.0)
-    agreement: tuple[int, int, int, float] = (5_000, 200_000, 100, 20.0)
+    consensus: tuple[int, int, int, float] = (5_000, 200_000, 100, 20.0)
     scale_out: tuple[int, int, int] = (12, 30, 100_000)
     sync_rounds: int = 30
     waiters: tuple[int, int] = (40, 10_000)
@@ -145,7 +145,7 @@ QUICK = Effort(
     workers=(2, (2, 4)),
     seen=20,
     anti_entropy=(4_000, 2, 0.1),
-    agreement=(50, 2_000, 2, 0.2),
+    consensus=(50, 2_000, 2, 0.2),
     scale_out=(2, 5, 1_000),
     sync_rounds=3,
     queue_items=500,
@@ -215,7 +215,7 @@ def four_keys(effort: Effort) -> Findings:
 
 def locks_and_queues(effort: Effort) -> Findings:
     with open_peer(OURS) as ours:
-        found = synchronisation(
+        found = synchronization(
             ours.cluster, effort.sync_rounds, effort.window_ms, effort.queue_items
         )
         found.merge(broadcast(ours.cluster, effort.sync_rounds))
@@ -259,7 +259,7 @@ def measure(effort: Effort, parts: tuple[str, ...]) -> tuple[Findings, dict[str,
         "replicas": lambda effort: replicas(Population(effort.keys), effort.rounds, effort.seen),
         "vector_clocks": lambda effort: vector_clocks(effort.rounds),
         "anti_entropy": lambda effort: anti_entropy(*effort.anti_entropy),
-        "agreement": lambda effort: agreement(*effort.agreement),
+        "consensus": lambda effort: consensus(*effort.consensus),
         "scale_out": lambda effort: scale_out(*effort.scale_out),
         "sync": locks_and_queues,
         "waiters": lambda effort: waiters(*effort.waiters),

@@ -14,7 +14,7 @@ import tempfile
 import time
 from unittest import mock
 
-from agreement import etcd
+from consensus import etcd
 from rounds import Findings, Measurement, interleave, one_round, percentiles, quantile, ratio
 
 import dsm_native as dsm

@@ -169,7 +169,7 @@ def alone_loop(lock) -> Callable[[], float]:
     return one_round(lambda: (lock, LOCKS_PER_ROUND), take_turns, LOCKS_PER_ROUND)
 
 
-def synchronisation(cluster, rounds: int, window_ms: float, items: int) -> Findings:
+def synchronization(cluster, rounds: int, window_ms: float, items: int) -> Findings:
     """All rows of locks and queues."""
     found = Findings(raw={"sync_ns": {}})
     window_ns, handovers = int(window_ms * 1e6), max(5, items // 500)

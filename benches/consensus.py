@@ -194,8 +194,8 @@ def once(value: float, rounds: int = 1) -> Measurement:
     return Measurement(value, value, value, rounds)
 
 
-def agreement(puts: int, many: int, kills: int, idle_s: float) -> Findings:
-    """The rows of the table."""
+def consensus(puts: int, many: int, kills: int, idle_s: float) -> Findings:
+    """Measure write latency, throughput, failover and idle CPU use."""
     found = Findings()
     with dsm.Cluster(nodes=3, faults=True) as cluster:
         region = cluster.region("config", protocol="raft")
