@@ -39,8 +39,8 @@ from dsm_native.testing import (
 from dsm_native.testing.history import Operation
 from dsm_native.testing.verdict import Verdict
 
-AGREED = PROTOCOLS[1:]  # the protocols whose regions are linearizable
-LEVELS = ("sequential", "causal", "eventual", *AGREED)
+CONSENSUS_PROTOCOLS = PROTOCOLS[1:]  # their regions are linearizable
+LEVELS = ("sequential", "causal", "eventual", *CONSENSUS_PROTOCOLS)
 KEYS = "xyz"
 KINDS = 60 * ("get",) + 40 * ("put",) + ("delete",)
 ROUND_S = 0.25
@@ -64,7 +64,7 @@ def own_region(cluster: Cluster, name: str, **settings: Any) -> Region:
 
 def open_level(cluster: Cluster, level: str) -> ReplicatedRegion:
     """Open the region that tests a level, creating it if necessary."""
-    uses_consensus = level in AGREED
+    uses_consensus = level in CONSENSUS_PROTOCOLS
     region = own_region(
         cluster,
         region_name(level),
@@ -173,7 +173,7 @@ def check_history(cluster: Cluster, folder: Path, level: str) -> tuple[int, str]
 def _verdict(level: str, operations: list[Operation], held: dict[str, object]) -> Verdict:
     if level == "sequential":
         return check_sequential(operations)
-    if level in AGREED:
+    if level in CONSENSUS_PROTOCOLS:
         return check_linearizable(operations)
     if level == "causal":
         return check_causal(operations)

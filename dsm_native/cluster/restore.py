@@ -46,7 +46,7 @@ from dsm_native.cluster import Cluster
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 from dsm_native.health.detection import Detection
 from dsm_native.regions.consensus import warn_if_fragile
-from dsm_native.regions.kinds import seats_for
+from dsm_native.regions.kinds import choose_nodes
 
 _CLOCKS = ("taken_at", "monotonic")
 
@@ -169,7 +169,7 @@ class Loader:
         level = reader.field(entry, "level", int, 1, len(LEVELS) - 1)
         choice = reader.field(entry, "conflict", str)
         protocol = reader.field(entry, "protocol", int, 0, 255) if "protocol" in entry else 0
-        copies = seats_for(self._handle, reader.field(entry, "copies", int, 1, GROUP_SIZE_MAX))
+        copies = choose_nodes(self._handle, reader.field(entry, "copies", int, 1, GROUP_SIZE_MAX))
         learners = reader.field({"learners": 0} | entry, "learners", int, 0, len(copies) - 1)
         resolves = int(bool(choice) and not protocol)
         group = open_group(

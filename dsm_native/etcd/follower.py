@@ -52,7 +52,7 @@ from dsm_native.exceptions import (
     UnreachableError,
     UsageError,
 )
-from dsm_native.regions.sessions import seen_by
+from dsm_native.regions.sessions import process_clocks
 
 if TYPE_CHECKING:
     from dsm_native.etcd.gateway import Gateway
@@ -107,7 +107,7 @@ class Follower:
         self.mark = Watermark(self._handle, replica_name(name))
         self.mark.help = self._advance
         # Sessions identify the application by the number of an empty region.
-        seen_by(self._handle).add(_Revisions(self.mark, self.open_region("")[0]))
+        process_clocks(self._handle).add(_Revisions(self.mark, self.open_region("")[0]))
         self._writers: dict[str, MirrorWriter] = {}
         self._id = os.urandom(8)  # the value of ETCD_ID_KEY
         self._verified_id = b""  # that value when the replica last matched etcd

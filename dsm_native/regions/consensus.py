@@ -90,8 +90,8 @@ class ConsensusRegion(ReplicatedRegion):
     @property
     def voters(self) -> tuple[int, ...]:
         """The `members` that count toward a majority. The others are learners."""
-        *_, seats, learners, _, _ = open_group(self._handle, self.name, 1, True, 0, (), 0, "")
-        return self.members[: seats - learners]
+        *_, size, learners, _, _ = open_group(self._handle, self.name, 1, True, 0, (), 0, "")
+        return self.members[: size - learners]
 
     def put_many(
         self,

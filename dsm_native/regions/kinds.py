@@ -71,7 +71,7 @@ def _open_with_settings(
         warn_if_fragile,
     )
     from dsm_native.regions.replicated import LAST, ReplicatedRegion, chooser_name, open_replicated
-    from dsm_native.regions.sessions import seen_by
+    from dsm_native.regions.sessions import process_clocks
 
     consistency, protocol = check_level(consistency), as_text(as_choice(protocol, PROTOCOLS))
     if replication_factor is not None:
@@ -94,19 +94,19 @@ def _open_with_settings(
     if consensus == CUSTOM:
         resolver = str(protocol)
         note_path(handle, name)
-    nodes = seats_for(handle, replication_factor) if level else ()
+    nodes = choose_nodes(handle, replication_factor) if level else ()
     copies = handle.replicas if level or replication_factor is None else replication_factor
     if not level:
         check_count("replication_factor", copies, 1, handle.replicas)
     _check_learners(name, learners, protocol, len(nodes))
-    number, has_copies, pickles, has_level, seats, nonvoters, rule, has_protocol = open_group(
+    number, has_copies, pickles, has_level, size, nonvoters, rule, has_protocol = open_group(
         handle, name, copies, allow_pickle is not False, level, nodes,
         int(bool(resolver) and not consensus), resolver, consensus, learners or 0,
     )  # fmt: skip
     for label, requested, found in (
         ("protocol", protocol, protocol_name(has_protocol, rule)),
         ("consistency", consistency, LEVELS[0 if has_protocol else has_level]),
-        ("replication_factor", replication_factor, seats or has_copies),
+        ("replication_factor", replication_factor, size or has_copies),
         ("learners", learners, nonvoters),
         ("allow_pickle", allow_pickle, pickles),
         ("conflict", None if conflict is None else resolver or LAST, rule or LAST),
@@ -121,12 +121,12 @@ def _open_with_settings(
     if not has_level:
         return DirectRegion(handle, name, number, has_copies, pickles)
     kind, resolver = (ConsensusRegion, "") if has_protocol else (ReplicatedRegion, rule)
-    region = open_replicated(handle, name, number, has_copies, pickles, seats, resolver, kind)
+    region = open_replicated(handle, name, number, has_copies, pickles, size, resolver, kind)
     if is_new and has_protocol:
-        warn_if_fragile(handle.name, name, region.members[: seats - nonvoters])
+        warn_if_fragile(handle.name, name, region.members[: size - nonvoters])
     if is_new or interval is not None:
         _set_interval(region, interval_us, interval is not None)
-    return seen_by(handle).only(region)
+    return process_clocks(handle).intern(region)
 
 
 def _check_conflict(
@@ -188,7 +188,7 @@ def _no_rounds_error(name: str) -> UsageError:
     )
 
 
-def seats_for(handle: Handle, count: int | None) -> tuple[int, ...]:
+def choose_nodes(handle: Handle, count: int | None) -> tuple[int, ...]:
     """Return a node for each replica, lowest ids first. Nodes repeat if there are too few."""
     nodes = sorted(node for node, (state, *_) in node_table(handle).items() if state == "up")
     if count is None:

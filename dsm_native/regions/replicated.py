@@ -182,8 +182,8 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         """Return the hidden strong regions that hold the replicas, for use in repairs."""
         first, factor = self._number + FIRST_COPY, self.replication_factor
         return [
-            RegionCore(self._handle, self.name, first + seat, factor, True)
-            for seat in range(len(self.members))
+            RegionCore(self._handle, self.name, first + replica, factor, True)
+            for replica in range(len(self.members))
         ]
 
     def lag(self) -> list[Lag]:
@@ -598,7 +598,7 @@ def open_replicated(
     number: int,
     copies: int,
     pickles: bool,
-    seats: int,
+    group_size: int,
     choice: str,
     kind: type[ReplicatedRegion] = ReplicatedRegion,
 ) -> ReplicatedRegion:
@@ -607,7 +607,7 @@ def open_replicated(
     A node's home is its own replica. Any other process picks one by its pid.
     """
     region = (ResolvingRegion if choice else kind)(handle, name, number, copies, pickles)
-    region._join_group(number, os.getpid() % seats)
+    region._join_group(number, os.getpid() % group_size)
     node = handle.participant - 1
     if 0 <= node < NODES_MAX:
         region._join_group(number, region._home_of(node))

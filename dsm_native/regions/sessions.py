@@ -4,8 +4,9 @@ A session has a vector clock for each region, stored as a tuple with one timesta
 replica has such a clock too, so one comparison shows whether it has all that the session has seen.
 The threads of a process share their home and the clocks that the process has received.
 
-    a token             the clocks of all regions, which the application passes on itself
-    handed(), give()    the clocks that go along with tasks, results, queue items and locks
+    a token                           the clocks of all regions, which the application passes on
+    attach_clocks()                   the clocks that accompany tasks, results and queue items
+    publish_clocks(), merge_clocks()  the clocks that are recorded for a lock or an event
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ class Replica(Protocol):
     def _require(self, stamps: tuple[int, ...]) -> None: ...
 
 
-class Seen:
+class SessionClocks:
     """The vector clocks that a set of region handles has seen or received."""
 
     def __init__(self) -> None:
@@ -80,9 +81,9 @@ class Seen:
         self._pending: Stamps = {}  # received for regions that are not open here
         self._sought: set[int] = set()  # pending regions that `open_all` has looked for
         self._needs_all_logs = False  # those regions must also apply their complete logs
-        self.sessions: list[Seen] = []  # sessions with their own home, which share our handovers
+        self.sessions: list[SessionClocks] = []  # those with their own home share our handovers
 
-    def only(self, region: ReplicatedRegion) -> ReplicatedRegion:
+    def intern(self, region: ReplicatedRegion) -> ReplicatedRegion:
         """Return the first handle opened for this region, which holds the pending clock."""
         first = cast(ReplicatedRegion, self._regions.setdefault(region._number, region))
         if first is region:
@@ -124,7 +125,7 @@ class Seen:
                 return True
         return bool(self.sessions) and any(each.needs_handover(handle) for each in self.sessions[:])
 
-    def take(self, stamps: Stamps) -> None:
+    def require(self, stamps: Stamps) -> None:
         """Make the next call on each region wait until its home covers these clocks."""
         for number, incoming in stamps.items():
             region = self._regions.get(number)
@@ -133,19 +134,19 @@ class Seen:
             else:
                 region._require(incoming)
         for session in list(self.sessions):
-            session.take(stamps)
+            session.require(stamps)
 
     def open_all(self, handle: Handle) -> None:
         """Open every causal and sequential region that the program has not opened."""
         for number, name in enumerate(handle.region_names()):
             if number not in self._regions:
-                _, copies, pickles, level, seats, *_, protocol = open_group(
+                _, copies, pickles, level, size, *_, protocol = open_group(
                     handle, name, 1, True, 0, (), 0, ""
                 )
                 if LEVELS[level] in ("sequential", "causal"):
                     kind = ConsensusRegion if protocol else ReplicatedRegion
-                    region = open_replicated(handle, name, number, copies, pickles, seats, "", kind)
-                    self.only(region)
+                    region = open_replicated(handle, name, number, copies, pickles, size, "", kind)
+                    self.intern(region)
 
     def is_everywhere(self, handle: Handle, stamps: Stamps) -> bool:
         """Return True if every replica covers these clocks."""
@@ -157,7 +158,7 @@ class Seen:
             for number, row in stamps.items()
         )
 
-    def spread(self, handle: Handle, stamps: Stamps) -> None:
+    def await_everywhere(self, handle: Handle, stamps: Stamps) -> None:
         """Wait until every replica covers these clocks."""
         self.open_all(handle)
         for number, row in stamps.items():
@@ -172,21 +173,21 @@ class Seen:
             if isinstance(region, ConsensusRegion):
                 region._withdraw_abandoned()
 
-    def take_all(self) -> None:
+    def require_all(self) -> None:
         """Treat every record in the logs as seen, unless it is behind a cut link."""
         self._needs_all_logs = True
         for region in list(self._regions.values()):
             if region.consistency != "eventual":
                 region._require(region._log_ends())
         for session in list(self.sessions):
-            session.take_all()
+            session.require_all()
 
 
-def seen_by(handle: Handle) -> Seen:
+def process_clocks(handle: Handle) -> SessionClocks:
     """Return the clocks of the regions that this process opened without a session."""
-    found: Seen | None = handle.kept.get(SEEN)
+    found: SessionClocks | None = handle.kept.get(SEEN)
     if found is None:
-        found = handle.kept.setdefault(SEEN, Seen())
+        found = handle.kept.setdefault(SEEN, SessionClocks())
     return found
 
 
@@ -239,10 +240,10 @@ class Session:
         if home is not None:
             home = check_node(cluster._handle, home, "home")
         self._cluster, self._home = cluster, home  # other nodes take over if that node leaves
-        self._process = seen_by(cluster._handle)
-        self._seen = self._process if home is None else Seen()
+        self._process = process_clocks(cluster._handle)
+        self._seen = self._process if home is None else SessionClocks()
         if after is not None:
-            self._seen.take(_decode_token(cluster._handle, after))
+            self._seen.require(_decode_token(cluster._handle, after))
 
     def region(
         self,
@@ -280,7 +281,7 @@ class Session:
         )
         if self._home is None or not isinstance(region, ReplicatedRegion):
             return region
-        return self._seen.only(region._from_node(self._home))
+        return self._seen.intern(region._from_node(self._home))
 
     def token(self) -> bytes:
         """Return a token of all that the session has seen, for `session(after=)` in any process."""
@@ -299,7 +300,7 @@ class Session:
 # ---- handovers ----
 
 
-class _Handed:
+class _WithClocks:
     """A value with its sender's clocks. Unpickling returns the value and receives the clocks."""
 
     __slots__ = ("parts",)
@@ -315,44 +316,45 @@ class _Handed:
 def _arrive(cluster: str, stamps: Stamps, value: Any) -> Any:
     for handle in list(handles):
         if handle.name == cluster and not handle.closed:
-            seen_by(handle).take(stamps)
+            process_clocks(handle).require(stamps)
     return value
 
 
-def handed(handle: Handle, value: Any) -> Any:
+def attach_clocks(handle: Handle, value: Any) -> Any:
     """Return the object to pickle in place of a value sent to a process of the same cluster."""
-    seen: Seen | None = handle.kept.get(SEEN)
+    seen: SessionClocks | None = handle.kept.get(SEEN)
     if seen is None or not any_stamps(handle) or not seen.needs_handover(handle):
         return value
     stamps = seen.stamps(eventual=False)
-    return _Handed(handle.name, stamps, value) if stamps else value
+    return _WithClocks(handle.name, stamps, value) if stamps else value
 
 
-def give(handle: Handle, *by: Any) -> None:
-    """Record the clocks of this process before it releases the lock or event that `by` names."""
-    seen: Seen | None = handle.kept.get(SEEN)
+def publish_clocks(handle: Handle, *key: Any) -> None:
+    """Record the clocks of this process before it releases the lock or event that `key` names."""
+    seen: SessionClocks | None = handle.kept.get(SEEN)
     own_stamps = seen.stamps(eventual=False) if seen and seen.needs_handover(handle) else None
-    is_binary = by[0] == BINARY_SEMAPHORE
+    is_binary = key[0] == BINARY_SEMAPHORE
     if own_stamps or is_binary:
         try:
-            _record_handover(handle, by, own_stamps or {}, False if is_binary else None)
+            _record_handover(handle, key, own_stamps or {}, False if is_binary else None)
         except (StoreFullError, LimitError, NoReplicasAvailableError):
             if own_stamps:
-                seen_by(handle).spread(handle, own_stamps)  # then no record is needed
+                # No record is needed once every replica covers the clocks.
+                process_clocks(handle).await_everywhere(handle, own_stamps)
 
 
-def _mark_unreleased(handle: Handle, by: Any, unreleased: bool) -> None:
+def _mark_unreleased(handle: Handle, key: Any, unreleased: bool) -> None:
     with contextlib.suppress(StoreFullError, LimitError, NoReplicasAvailableError):
-        _record_handover(handle, by, {}, unreleased)
+        _record_handover(handle, key, {}, unreleased)
 
 
-def _record_handover(handle: Handle, by: Any, own_stamps: Stamps, unreleased: bool | None) -> None:
+def _record_handover(handle: Handle, key: Any, own_stamps: Stamps, unreleased: bool | None) -> None:
     """Merge clocks into a handover record. Unless `unreleased` is None, set or clear that mark."""
     region = cached_region(handle, REGION)
     while True:
         stamps, found, version = dict(own_stamps), None, 0
         with contextlib.suppress(KeyNotFoundError):
-            found, version = region.get_versioned(by)
+            found, version = region.get_versioned(key)
             for number, row in _decode_token(handle, found).items():
                 stamps[number] = merge_stamps(stamps.get(number, ()), row)
         if unreleased:
@@ -363,7 +365,7 @@ def _record_handover(handle: Handle, by: Any, own_stamps: Stamps, unreleased: bo
         if packed == found:
             return
         try:
-            region.put(by, packed, if_version=version)
+            region.put(key, packed, if_version=version)
             break
         except VersionConflictError:
             continue
@@ -375,16 +377,16 @@ def _record_handover(handle: Handle, by: Any, own_stamps: Stamps, unreleased: bo
 def _sweep(handle: Handle) -> None:
     """Delete the handover records of one stripe that every replica covers."""
     region = cached_region(handle, REGION)
-    for by in region._keys_in_stripe(chance.randrange(handle.stripes)):
+    for key in region._keys_in_stripe(chance.randrange(handle.stripes)):
         with contextlib.suppress(KeyNotFoundError, VersionConflictError):
-            found, version = region.get_versioned(by)
+            found, version = region.get_versioned(key)
             stamps = _decode_token(handle, found)
-            if _UNRELEASED not in stamps and seen_by(handle).is_everywhere(handle, stamps):
-                region.delete(by, if_version=version)
+            if _UNRELEASED not in stamps and process_clocks(handle).is_everywhere(handle, stamps):
+                region.delete(key, if_version=version)
 
 
-def take(handle: Handle, died: bool, *by: Any) -> None:
-    """Receive the clocks recorded for the lock or event that `by` names.
+def merge_clocks(handle: Handle, died: bool, *key: Any) -> None:
+    """Receive the clocks recorded for the lock or event that `key` names.
 
     `died` means that the previous holder was killed and recorded nothing. Every reachable record in
     the logs then counts as seen, and its requests that are not in a log yet never take effect.
@@ -393,7 +395,7 @@ def take(handle: Handle, died: bool, *by: Any) -> None:
     A semaphore reports none, so the record of one with a single permit is marked while it is held.
     """
     try:
-        found = cached_region(handle, REGION).get(by)
+        found = cached_region(handle, REGION).get(key)
     except (StoreFullError, LimitError):  # the region could not be created, so it has no records
         found = None
     except NoReplicasAvailableError:
@@ -402,18 +404,18 @@ def take(handle: Handle, died: bool, *by: Any) -> None:
     if found is not None:
         stamps = _decode_token(handle, found)
         is_marked = stamps.pop(_UNRELEASED, None) is not None
-        seen_by(handle).take(stamps)
+        process_clocks(handle).require(stamps)
     if died or is_marked:
         try:
-            seen_by(handle).open_all(handle)  # so that the inherited timestamps can be passed on
-            seen_by(handle).withdraw_abandoned()
-            seen_by(handle).take_all()
+            process_clocks(handle).open_all(handle)  # to pass on the inherited timestamps
+            process_clocks(handle).withdraw_abandoned()
+            process_clocks(handle).require_all()
         except BaseException:
             if died:
-                _mark_unreleased(handle, by, True)
+                _mark_unreleased(handle, key, True)
             raise
-    if is_marked != (by[0] == BINARY_SEMAPHORE):
-        _mark_unreleased(handle, by, not is_marked)
+    if is_marked != (key[0] == BINARY_SEMAPHORE):
+        _mark_unreleased(handle, key, not is_marked)
 
 
-on_handover(give, take, handed)
+on_handover(publish_clocks, merge_clocks, attach_clocks)

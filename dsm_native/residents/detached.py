@@ -26,7 +26,7 @@ from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.nodes.lifetimes import ensure_nodes
 from dsm_native.nodes.preparation import NodeEnvironment, current_environment
 from dsm_native.regions.hidden import cached_region
-from dsm_native.regions.sessions import handed
+from dsm_native.regions.sessions import attach_clocks
 from dsm_native.residents import registry
 from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture
 from dsm_native.residents.ledger import FINISHED, Header, Ledger, find_ledger, new_id
@@ -245,7 +245,7 @@ class DetachedExecutor(futures.Executor):
         tasks_are_submitted()
         positional = [_replace_future(handle, value, inputs) for value in args]
         keywords = {name: _replace_future(handle, value, inputs) for name, value in kwargs.items()}
-        call = pickled(handed(handle, (fn, positional, keywords)))
+        call = pickled(attach_clocks(handle, (fn, positional, keywords)))
         header = Header(
             name_of(fn),
             self._result_ttl,

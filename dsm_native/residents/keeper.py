@@ -35,7 +35,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.nodes.preparation import take_over
 from dsm_native.regions.hidden import cached_region
-from dsm_native.regions.sessions import handed
+from dsm_native.regions.sessions import attach_clocks
 from dsm_native.residents import registry
 from dsm_native.residents.detached import TaskResult
 from dsm_native.residents.futures import CANCELLED, FAILURE, RESULT, encode_failure
@@ -106,7 +106,7 @@ class _Runner:
             return
         try:
             try:
-                kind, data = RESULT, pickled(handed(ledger.handle, call()))
+                kind, data = RESULT, pickled(attach_clocks(ledger.handle, call()))
             except KeyboardInterrupt:
                 raise  # it is no outcome if the keeper's death has caused it
             except BaseException as error:

@@ -11,7 +11,7 @@ import time
 from typing import Any
 
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.regions.sessions import handed
+from dsm_native.regions.sessions import attach_clocks
 from dsm_native.shipping.pickling import pickled
 from dsm_native.sync.queues import Queue
 from dsm_native.tasks.payloads import LARGE_BYTES
@@ -26,7 +26,7 @@ _ATOMS = frozenset({int, float, bool, str, bytes, type(None)})
 
 def encode(handle: Handle, value: Any, *parts: Any) -> Body:
     """Pickle a value. If its `parts` are all atoms, the plain pickler suffices."""
-    sent = handed(handle, value)
+    sent = attach_clocks(handle, value)
     if sent is value and _ATOMS.issuperset(map(type, parts)):
         return pickle.dumps(value, 5), ()
     buffers: list[pickle.PickleBuffer] = []

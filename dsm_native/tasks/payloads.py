@@ -57,7 +57,7 @@ from dsm_native.exceptions import (
     StoreFullError,
 )
 from dsm_native.regions.hidden import hidden_region
-from dsm_native.regions.sessions import handed
+from dsm_native.regions.sessions import attach_clocks
 from dsm_native.shipping.pickling import Encoded as Encoded
 from dsm_native.shipping.pickling import Extension, pickled
 from dsm_native.tasks.item_types import check_for
@@ -214,7 +214,7 @@ class Payloads:
 
     def encode(self, value: Any) -> Encoded:
         """Encode a single argument or a result."""
-        with_session = handed(self._handle, value)
+        with_session = attach_clocks(self._handle, value)
         if with_session is not value:
             return self._encode(with_session, PICKLE, SPLIT_PICKLE)
         arrays = arrays_among((value,), LARGE_BYTES)
@@ -227,7 +227,7 @@ class Payloads:
         args = tuple(_wrap_large_bytes(value) for value in args)
         kwargs = {name: _wrap_large_bytes(value) for name, value in kwargs.items()}
         call = (args, kwargs)
-        with_session = handed(self._handle, call)
+        with_session = attach_clocks(self._handle, call)
         if with_session is not call:
             return self._encode(with_session, CALL, SPLIT_CALL)
         arrays = arrays_among(args, LARGE_BYTES)

@@ -184,7 +184,7 @@ def test_lock_of_a_killed_process_blocks_no_eventual_region(cluster, label):
         copy = session.region(label)
         cluster.links.delay(away, likes.home, 50_000)
         likes.at(away)["x"] = 1
-        sessions.take(heir._handle, True, "lock", label)
+        sessions.merge_clocks(heir._handle, True, "lock", label)
         assert copy.get("x") is None
     cluster.links.heal()
 
@@ -267,12 +267,13 @@ def test_next_owner_of_a_lock_passes_on_regions_that_it_never_opened():
 
 
 def die_at_line(last):
-    """SIGKILL before the so-manieth line of `give` and `take`: each has one store at most."""
+    """Send SIGKILL before line number `last` of a handover. A line has at most one store."""
     lines = itertools.count()
 
     def trace(frame, _event, _argument):
         if frame.f_code not in [
-            one.__code__ for one in (sessions.give, sessions._record_handover, sessions.take)
+            one.__code__
+            for one in (sessions.publish_clocks, sessions._record_handover, sessions.merge_clocks)
         ]:
             return None
         if next(lines) == last:
@@ -328,7 +329,9 @@ def test_message_carries_clocks_only_while_a_replica_lacks_them(cluster, feed):
     message = object()
     cluster.links.partition([0], [1, 2])
     feed["post"] = 1
-    assert sessions.handed(cluster._handle, message) is not message
+    assert sessions.attach_clocks(cluster._handle, message) is not message
     cluster.links.heal()
-    eventually(lambda: sessions.handed(cluster._handle, message) is message, "no clock is sent")
+    eventually(
+        lambda: sessions.attach_clocks(cluster._handle, message) is message, "no clock is sent"
+    )
     assert [feed.at(node)["post"] for node in feed.members] == [1, 1, 1]

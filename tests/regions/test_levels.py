@@ -28,7 +28,7 @@ from trace_invariants import INVARIANTS, check_trace
 import dsm_native as dsm
 from dsm_native.chaos import injectors
 from dsm_native.chaos.levels import (
-    AGREED,
+    CONSENSUS_PROTOCOLS,
     LEVELS,
     check_history,
     open_level,
@@ -99,7 +99,7 @@ def one_run(name: str, folder: Path, level: str, draw: random.Random) -> int:
     with dsm.Cluster(nodes=3, name=name, stripes=64, faults=True) as cluster:
         region = open_level(cluster, level)
         faults = {injectors.links: 80, injectors.kill: 12, stop: 4, injectors.remove: 2}
-        if level in AGREED:
+        if level in CONSENSUS_PROTOCOLS:
             faults[lambda _: region.readmit(60)] = 1
         with traced(region) as messages, clients(name, folder, level) as kill_client:
             victim = injectors.Victim(cluster, draw, kill_client, 3)
@@ -110,7 +110,7 @@ def one_run(name: str, folder: Path, level: str, draw: random.Random) -> int:
             cluster.links.heal()
         operations, wrong = check_history(cluster, folder, level)
         assert not wrong
-        if level in AGREED:
+        if level in CONSENSUS_PROTOCOLS:
             assert messages
             check_trace(level, messages)
         report = cluster.check()

@@ -12,7 +12,7 @@ import pytest
 from processes import ROOT, TIMEOUT_S, eventually, expect_line, fresh_name, run, started, stop
 
 import dsm_native as dsm
-from dsm_native.regions.sessions import Seen
+from dsm_native.regions.sessions import SessionClocks
 
 PROTOCOLS = ("raft", "paxos", "two_phase_commit", "custom_protocol:Synod")
 KEYS = 30_000  # far more than a log holds
@@ -151,7 +151,7 @@ def test_next_holder_completes_an_interrupted_takeover(linked, label, monkeypatc
     def interrupt(_seen):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(Seen, "withdraw_abandoned", interrupt)
+    monkeypatch.setattr(SessionClocks, "withdraw_abandoned", interrupt)
     with pytest.raises(KeyboardInterrupt):
         lock.acquire()
     monkeypatch.undo()
@@ -159,7 +159,9 @@ def test_next_holder_completes_an_interrupted_takeover(linked, label, monkeypatc
         region.put("owner", "next", timeout=TIMEOUT_S)
     decide_all(linked, region)
     assert dict(region) == {"owner": "next", "flush": 1}
-    monkeypatch.setattr(Seen, "withdraw_abandoned", lambda _seen: pytest.fail("no holder died"))
+    monkeypatch.setattr(
+        SessionClocks, "withdraw_abandoned", lambda _seen: pytest.fail("no holder died")
+    )
     with lock:
         pass
 

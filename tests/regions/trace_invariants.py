@@ -20,24 +20,24 @@ class Facts(dict):
 def raft(messages):
     facts, terms, commits = Facts(), Counter(), Counter()
     logs = defaultdict(dict)  # index -> a leader's term -> the term of its entry there
-    for kind, said in messages:
-        seat, term, index = said["from_seat"], said["term"], said["index"]
+    for kind, fields in messages:
+        member, term, index = fields["from_seat"], fields["term"], fields["index"]
         if kind in ("append", "heartbeat", "snapshot"):
-            facts.one("election safety", term, is_=seat)
-            commits[term] = max(commits[term], said["commit"])
-        if kind == "vote" or (kind == "vote_reply" and not said["no"]):
-            facts.one("one vote", seat, term, is_=seat if kind == "vote" else said["to_seat"])
+            facts.one("election safety", term, is_=member)
+            commits[term] = max(commits[term], fields["commit"])
+        if kind == "vote" or (kind == "vote_reply" and not fields["no"]):
+            facts.one("one vote", member, term, is_=member if kind == "vote" else fields["to_seat"])
         if kind in ("vote", "vote_reply", "append_reply"):  # sent once the term is saved
-            assert term >= terms[seat], f"terms of seat {seat}: {terms[seat]}, then {term}"
-            terms[seat] = term
+            assert term >= terms[member], f"terms of member {member}: {terms[member]}, then {term}"
+            terms[member] = term
         if kind == "append":
-            for at, its in ((index, said["log_term"]), (index + 1, said["entry_term"])):
+            for at, its in ((index, fields["log_term"]), (index + 1, fields["entry_term"])):
                 if its:
                     facts.one("leader append-only", term, at, is_=its)
                     logs[at][term] = its
-            if said["entry_term"]:
-                entry = said["entry"], said["log_term"]
-                facts.one("log matching", index + 1, said["entry_term"], is_=entry)
+            if fields["entry_term"]:
+                entry = fields["entry"], fields["log_term"]
+                facts.one("log matching", index + 1, fields["entry_term"], is_=entry)
     for index, held in logs.items():
         for term, its in held.items():
             if any(commits[earlier] >= index for earlier in commits if earlier <= term):
@@ -46,26 +46,26 @@ def raft(messages):
 
 def paxos(messages):
     facts, promised, accepted = Facts(), Counter(), Counter()
-    for kind, said in messages:
-        seat, ballot = said["from_seat"], said["ballot"]
+    for kind, fields in messages:
+        member, ballot = fields["from_seat"], fields["ballot"]
         if kind == "accept":
-            facts.one("one value", ballot, is_=said["value"])
+            facts.one("one value", ballot, is_=fields["value"])
         elif kind == "chosen":
-            facts.one("agreement", said["step"], is_=said["value"])
-        elif kind == "promise" or (kind == "accepted" and ballot != accepted[seat]):
-            has = said["accepted"] if kind == "promise" else ballot
-            assert ballot >= promised[seat], f"promise kept: {promised[seat]}, then {said}"
-            assert has >= accepted[seat], f"promise kept: took {accepted[seat]}, then {said}"
-            promised[seat], accepted[seat] = ballot, has
+            facts.one("agreement", fields["step"], is_=fields["value"])
+        elif kind == "promise" or (kind == "accepted" and ballot != accepted[member]):
+            has = fields["accepted"] if kind == "promise" else ballot
+            assert ballot >= promised[member], f"promise kept: {promised[member]}, then {fields}"
+            assert has >= accepted[member], f"promise kept: took {accepted[member]}, then {fields}"
+            promised[member], accepted[member] = ballot, has
 
 
 def two_phase_commit(messages):
     facts = Facts()
-    for kind, said in messages:
+    for kind, fields in messages:
         if kind in ("commit", "abort"):
-            facts.one("atomicity", said["transaction"], is_=kind)
+            facts.one("atomicity", fields["transaction"], is_=kind)
         if kind == "commit":
-            facts.one("agreement", said["step"], is_=said["transaction"])
+            facts.one("agreement", fields["step"], is_=fields["transaction"])
 
 
 INVARIANTS = {check.__name__: check for check in (raft, paxos, two_phase_commit)}
@@ -76,5 +76,5 @@ def check_trace(protocol, messages):
     epochs = defaultdict(list)
     for message in sorted(messages, key=lambda message: message.sent):
         epochs[message.fields["epoch"]].append((message.text.split()[0], Counter(message.fields)))
-    for said in epochs.values():
-        INVARIANTS[protocol](said)
+    for epoch in epochs.values():
+        INVARIANTS[protocol](epoch)
