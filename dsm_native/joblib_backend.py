@@ -309,7 +309,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._sizes, self._jobs = CallSizes(), jobs
         overrides = {name: settings[name] for name in SETTINGS if name in settings}
         executor = self._executor = self.cluster.executor(**self._settings | overrides)
-        variables = self._prepare_worker_env(jobs)
+        variables = upstream.read_joblib_environment(self, jobs)
         threads = {name: variables[name] for name in THREADS if name in variables}
         if isinstance(self.cluster, Cluster):
             self._resources.enter_context(self.cluster._at_least(jobs))

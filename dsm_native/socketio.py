@@ -17,6 +17,7 @@ import socketio
 from socketio.async_pubsub_manager import AsyncPubSubManager
 
 from dsm_native._base.validation import check_name, check_object_name
+from dsm_native._native import upstream
 from dsm_native._native.parsing import Count
 from dsm_native.cluster.adapters import LINGER_S, open_cluster_of
 from dsm_native.cluster.cluster import Cluster
@@ -78,7 +79,9 @@ class _LinkedManager:
 
 def _report(manager: Any, error: DSMError) -> float:
     """Log a failure of the listener, and return the seconds to pause before it continues."""
-    manager._get_logger().error("cannot receive events from other workers: %s", error)
+    upstream.logger_of_socketio(manager).error(
+        "cannot receive events from other workers: %s", error
+    )
     return 0.0 if isinstance(error, MessagesLostError) else _RETRY_S
 
 

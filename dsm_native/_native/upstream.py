@@ -6,6 +6,10 @@ fallbacks. This module imports no optional package that the program has not impo
 
 These patches need no private name: `open` while a worker runs a script's top level, `os._exit` in a
 client, the pickler and resource tracker of `multiprocessing` on a node, and glibc's thresholds.
+
+Other modules may use the underscored names that Python documents or exports, such as `_thread`,
+`sys._getframe` and `asyncio._get_running_loop`, and may import the modules in `C_MODULES`.
+An adapter may override the protected methods and fields of the class that it extends.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ SYMBOLS = {
     "threading:_register_atexit": "Executors finish their tasks in an ordinary exit handler.",
     "threading:Thread()._target": "More threads count as the program's, and prevent a fork.",
     "logging:_lock": "A fork waits for a background import without releasing this lock.",
+    "queue:_PySimpleQueue": "Under gevent, callbacks wait in a `queue.Queue`.",
     "subprocess:_args_from_interpreter_flags": "Nodes start without the interpreter's options.",
     "multiprocessing:current_process()._identity": "A pool's worker has only a name.",
     "multiprocessing:process._ParentProcess": "`parent_process()` is not the pool's owner.",
@@ -44,6 +49,8 @@ SYMBOLS = {
         "Mapped arrays are copied."
     ),
     "joblib._memmapping_reducer:has_shareable_memory": "Mapped arrays are copied.",
+    "joblib:parallel.ParallelBackendBase._prepare_worker_env": "Nodes retain their thread limits.",
+    "socketio:PubSubManager._get_logger": "Errors go to the logger `socketio`.",
     "loguru:logger._core.levels": "Workers use their own sinks.",
     "loguru:logger._core.handlers": "Workers use their own sinks.",
     "loguru:logger._core.min_level": "Workers use their own sinks.",
@@ -54,6 +61,15 @@ SYMBOLS = {
     "torch:UntypedStorage._share_filename_cpu_": "Passing a shared tensor raises UsageError.",
     "torch:UntypedStorage._new_shared_fd_cpu": "Passing a shared tensor raises UsageError.",
     "torch:UntypedStorage._new_shared_filename_cpu": "Passing a shared tensor raises UsageError.",
+}
+
+# CPython's C modules that the package imports directly, because the public module is slow to import
+# or is patched by gevent. Each entry has that public module and the names that it offers too.
+C_MODULES = {
+    "_blake2": ("hashlib", "blake2b"),
+    "_pickle": ("pickle", "PickleBuffer Pickler dumps loads"),
+    "_queue": ("queue", "Empty SimpleQueue"),
+    "_socket": ("socket", "SHUT_RDWR"),
 }
 
 
@@ -199,6 +215,11 @@ def is_importing_main(process: Any) -> bool:
     return bool(getattr(process, "_inheriting", False))
 
 
+def is_raw_value(value: Any) -> bool:
+    """Return whether a ctypes object comes from `multiprocessing.RawValue`."""
+    return hasattr(value, "_wrapper")
+
+
 def is_unnamed_lock(value: Any) -> bool:
     """Return whether a lock or semaphore can reach another process only through a fork."""
     return getattr(getattr(value, "_semlock", None), "name", "") is None
@@ -225,6 +246,23 @@ def track_no_shared_memory(tracker: Any) -> None:
 
 
 # ---- other packages ------------------------------------------------------------------------------
+
+
+def is_being_imported(spec: Any) -> bool:
+    """Return whether the module with this `__spec__` is still running its top level."""
+    return bool(getattr(spec, "_initializing", False))
+
+
+def logger_of_socketio(manager: Any) -> Any:
+    """Return the logger of a client manager of python-socketio."""
+    if has_all("socketio:"):
+        return manager._get_logger()
+    return sys.modules["logging"].getLogger("socketio")
+
+
+def read_joblib_environment(backend: Any, jobs: int) -> dict[str, str]:
+    """Return the environment variables that joblib would give to each of `jobs` workers."""
+    return dict(backend._prepare_worker_env(jobs)) if has_all("joblib:") else {}
 
 
 def is_measuring_coverage() -> bool:

@@ -12,6 +12,7 @@ import sys
 import time
 from types import FrameType
 
+from dsm_native._native import upstream
 from dsm_native._native.cluster import members
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._typing import Any
@@ -50,7 +51,7 @@ class Refusals:
         frame: FrameType | None = sys._getframe()
         while frame is not None:
             spec: Any = frame.f_globals.get("__spec__")
-            if getattr(spec, "_initializing", False):
+            if upstream.is_being_imported(spec):
                 self._importing.add(spec.name)
             frame = frame.f_back
 

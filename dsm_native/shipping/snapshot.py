@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from types import FunctionType
 from typing import Any
 
+from dsm_native._native import upstream
 from dsm_native.shipping import script_globals
 from dsm_native.shipping.script_globals import DEFINITIONS, Key, Known
 
@@ -104,7 +105,7 @@ def _needs_no_copy(value: Any) -> bool:
         return len(value) >= ASKED_BYTES_MIN
     module = str(kind.__module__)
     if module == "ctypes":
-        return hasattr(value, "_wrapper")  # a RawValue
+        return upstream.is_raw_value(value)
     if issubclass(kind, getattr(sys.modules.get("numpy"), "ndarray", ())):
         return _is_in_shared_memory(value)
     return module.startswith("multiprocessing.")

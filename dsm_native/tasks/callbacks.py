@@ -13,9 +13,9 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from dsm_native._base.threads import Thread, green, guarded
+from dsm_native._native import upstream
 
 
 class Calls:
@@ -26,8 +26,8 @@ class Calls:
 
     def __init__(self, internal: bool = False) -> None:
         # Other OS threads add calls, which gevent's patched queue does not support.
-        queue_module: Any = queue
-        queue_class = _queue.SimpleQueue if internal or not green() else queue_module._PySimpleQueue
+        green_class = upstream.find("queue:_PySimpleQueue", queue.Queue)
+        queue_class = _queue.SimpleQueue if internal or not green() else green_class
         self.calls: queue.SimpleQueue[Callable[[], None] | None] = queue_class()
         self._internal = internal
         self._thread: threading.Thread | None = None

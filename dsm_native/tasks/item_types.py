@@ -12,7 +12,7 @@ from collections.abc import Callable
 from types import BuiltinMethodType, FunctionType, MethodType
 from typing import Any
 
-from dsm_native._native import containers
+from dsm_native._native import containers, upstream
 from dsm_native.shipping.pickling import is_importable
 
 ARRAY_BYTES_MAX = 8192
@@ -29,12 +29,11 @@ def check_for(kind: type) -> bool | Callable[[Any], bool]:
         return _is_small_and_writable
     if kind is pickle.PickleBuffer:
         return _is_writable
-    reduction: Any = sys.modules.get("multiprocessing.reduction")
     return not (
         kind in (MethodType, BuiltinMethodType)
         or issubclass(kind, array)
         or kind in containers.reducers(False)
-        or (reduction is not None and kind in reduction.ForkingPickler._extra_reducers)
+        or kind in upstream.find("multiprocessing.reduction:ForkingPickler._extra_reducers", ())
         or _package_of(kind) in _WRAPPERS
         or not _SPECIAL_BASES.isdisjoint(map(_package_of, kind.__mro__))
     )

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import ast
+import ctypes
 import importlib
+import logging
+import multiprocessing
+import re
 import sys
 import types
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -38,8 +44,70 @@ def test_objects_without_their_private_fields_have_a_fallback():
     assert upstream.target_of(bare) is None
     assert not upstream.is_unnamed_lock(bare)
     assert not upstream.is_importing_main(bare)
-    importlib.import_module("multiprocessing")
-    assert upstream.authkey_of(bare) == sys.modules["multiprocessing"].current_process().authkey
+    assert not upstream.is_being_imported(bare)
+    assert upstream.authkey_of(bare) == multiprocessing.current_process().authkey
+
+
+def test_raw_value_is_distinguished_from_a_private_ctypes_object():
+    assert upstream.is_raw_value(multiprocessing.RawValue("i"))
+    assert not upstream.is_raw_value(ctypes.c_int())
+
+
+def test_module_counts_as_being_imported_only_during_its_top_level(monkeypatch, tmp_path):
+    source = "from dsm_native._native.upstream import is_being_imported as f\nduring = f(__spec__)"
+    (tmp_path / "importing_probe.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    module = importlib.import_module("importing_probe")
+    del sys.modules["importing_probe"]
+    assert module.during
+    assert not upstream.is_being_imported(module.__spec__)
+
+
+def test_socketio_and_joblib_have_fallbacks(monkeypatch):
+    for package in ("socketio", "joblib"):
+        monkeypatch.delitem(sys.modules, package, raising=False)
+    assert upstream.logger_of_socketio(object()) is logging.getLogger("socketio")
+    assert upstream.read_joblib_environment(object(), 2) == {}
+
+
+@pytest.mark.parametrize("private", upstream.C_MODULES)
+def test_c_module_has_the_objects_of_its_public_module(private):
+    public, names = upstream.C_MODULES[private]
+    modules = importlib.import_module(private), importlib.import_module(public)
+    for name in names.split():
+        assert getattr(modules[0], name) == getattr(modules[1], name), name
+
+
+def find_private_uses(source):
+    """Yield the underscored paths that start at an import of another package."""
+    nodes, imported = list(ast.walk(ast.parse(source))), {}
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            imported |= {alias.asname or alias.name: prefix + alias.name for alias in node.names}
+    paths = set(imported.values())
+    for node in nodes:
+        if isinstance(node, ast.Attribute) and re.fullmatch(r"[\w.]+", text := ast.unparse(node)):
+            root, _, rest = text.partition(".")
+            if root in imported:
+                paths.add(f"{imported[root]}.{rest}")
+    for path in paths:
+        private = re.match(r"(?:\w+\.)*?_[a-zA-Z]\w*", path)
+        if private and not path.startswith("dsm_native"):
+            yield private[0]
+
+
+def test_no_other_module_imports_a_private_name():
+    documented = {"_thread", "os._exit", "sys._getframe", "sys._current_frames"}
+    allowed = {*documented, "asyncio._get_running_loop", *upstream.C_MODULES}
+    assert set(find_private_uses("import queue as q\nq._Private.x")) == {"queue._Private"}
+    uses = {
+        (path.name, name)
+        for path in Path(dsm.__file__).parent.rglob("*.py")
+        for name in find_private_uses(path.read_text())
+        if name not in allowed and path.name != "upstream.py"
+    }
+    assert not uses
 
 
 WITHOUT = """
