@@ -19,7 +19,7 @@ typedef struct fixture {
 } fixture;
 
 typedef struct fixture_shape {
-  const char *name; /* begins with "ctest-" */
+  const char *name; /* starts with "ctest-" */
   uint32_t nodes, replicas, stripes;
   uint64_t node_bytes;
 } fixture_shape;
@@ -47,8 +47,8 @@ dsm_status fixture_put(fixture *self, uint64_t number, uint64_t seed, uint64_t b
 dsm_status fixture_delete(fixture *self, uint64_t number);
 dsm_status fixture_add(fixture *self, uint64_t number, int64_t difference, int64_t *result);
 
-/* What a key holds: its value's length and the seed of its pattern, or its counter. A torn value is
- * a failure. */
+/* The state of a key: its value's length and the seed of its pattern, or its counter. A torn value
+ * is a failure. */
 typedef enum item_kind { ITEM_ABSENT, ITEM_VALUE, ITEM_COUNTER } item_kind;
 typedef struct item {
   item_kind kind;

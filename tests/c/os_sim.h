@@ -28,7 +28,7 @@ void dsm_sim_stop(void);
 uint32_t dsm_sim_process_new(void);
 /* Pid of the process that runs. */
 uint32_t dsm_sim_process_pid(void);
-/* Calls are made by that process from now on. */
+/* That process makes all further calls. */
 void dsm_sim_process_run(uint32_t pid);
 /* The process is dead: its mappings and presence locks are gone, its mutexes report it. */
 void dsm_sim_process_kill(uint32_t pid);

@@ -240,7 +240,7 @@ bool dsm_os_process_reap(const dsm_os_process *process, int32_t *status) {
   return life_of(process->pid) == SIM_DEAD;
 }
 
-/* Nobody is woken: one process runs at a time. */
+/* No process is woken, because only one runs at a time. */
 int dsm_os_wakeup_socket_open(uint64_t number) {
   (void)number;
   return -1;

@@ -172,7 +172,7 @@ bool replica_follow(replica_fixture *self) {
       if (status != DSM_OK)
         fprintf(stderr, "%s: %s\n", dsm_status_name(status),
                 self->by->call.fault.what ? self->by->call.fault.what : "-");
-      fixture_require(status == DSM_OK, "a seat follows");
+      fixture_require(status == DSM_OK, "a replica follows");
       behind |=
           all.behind || dsm_load_relaxed_u32(&self->group.replicas[replica].digest->resyncing);
     }

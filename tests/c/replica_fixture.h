@@ -12,12 +12,12 @@ typedef struct replica_fixture {
   dsm_group group;
 } replica_fixture;
 
-/* Opens or makes the region "feed" of that level, with three seats. */
+/* Opens or creates the region "feed" of that level, with three replicas. */
 replica_fixture replica_open(fixture *by, dsm_level level, uint8_t conflict);
 /* Opens or creates a consensus region whose requests are all decided immediately. */
 replica_fixture replica_open_consensus(fixture *by);
 
-/* Changes of a key from a seat; *result is the version, or the sum. */
+/* These change a key at one replica. *result is the version or the sum. */
 dsm_status replica_put(replica_fixture *self, unsigned replica, uint64_t number, uint64_t seed,
                        uint64_t bytes, uint64_t *result);
 dsm_status replica_put_if(replica_fixture *self, unsigned replica, uint64_t number, uint64_t seed,

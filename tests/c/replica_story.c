@@ -12,7 +12,7 @@ enum { COUNTER, SMALL, LARGE, GONE, SPENT, KEYS };
 const replica_kind replica_kinds[] = {
     {"sequential", DSM_LEVEL_SEQUENTIAL, 0, false}, {"causal", DSM_LEVEL_CAUSAL, 0, false},
     {"eventual", DSM_LEVEL_EVENTUAL, 0, false},     {"siblings", DSM_LEVEL_EVENTUAL, 1, false},
-    {"agreed", DSM_LEVEL_SEQUENTIAL, 0, true},
+    {"consensus", DSM_LEVEL_SEQUENTIAL, 0, true},
 };
 
 static void collect(replica_fixture *feed) {
@@ -89,7 +89,7 @@ void replica_story_verify(const replica_kind *kind, const replica_tally *self, f
     for (unsigned replica = 0; sum && replica < REPLICAS; replica++)
       fixture_require(dsm_group_ordered(&feed.group) ||
                           dsm_load_relaxed_u32(&feed.group.replicas[replica].state->counted),
-                      "a put at any seat would replace the additions");
+                      "a put at any replica would replace the additions");
   }
   for (uint64_t key = 0; key < KEYS; key++) {
     dsm_status status = replica_delete(&feed, 0, key);

@@ -25,11 +25,11 @@ extern const replica_kind replica_kinds[REPLICA_KINDS];
 typedef struct replica_tally {
   uint64_t started, added;
   uint64_t large;   /* seed of the latest acknowledged large value */
-  uint64_t pending; /* … and of one that may have come after it */
+  uint64_t pending; /* seed of a later value that is not acknowledged */
 } replica_tally;
 
 replica_fixture replica_story_open(fixture *by, const replica_kind *kind);
-/* Works at every seat, beginning with `from`. */
+/* Works at every replica, starting with `from`. */
 void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *by, unsigned from);
 /* Checks the postconditions. */
 void replica_story_verify(const replica_kind *kind, const replica_tally *self, fixture *by);

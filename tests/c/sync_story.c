@@ -235,8 +235,8 @@ static dsm_status acknowledge(sync_world *world, fixture *by, const dsm_sync_ite
   return dsm_sync_queue_acknowledge(&by->call, &world->sync, item->claim, item->receipt);
 }
 
-/* The items begin as many positions later: at the end of a block, or behind it. */
-static void go_on(sync_world *world, uint32_t positions) {
+/* Advances the queue's head, so that the next items are at the end of a block or beyond it. */
+static void advance_head(sync_world *world, uint32_t positions) {
   dsm_sync_item item;
   dsm_call *call = &world->owner.call;
   sync_story_run_as(world->owner_pid);
@@ -250,11 +250,11 @@ static void go_on(sync_world *world, uint32_t positions) {
 }
 
 static void prepare_full_block(sync_world *world) {
-  go_on(world, 64 - STORY_ITEMS);
+  advance_head(world, 64 - STORY_ITEMS);
 }
 
 static void prepare_next_block(sync_world *world) {
-  go_on(world, 64);
+  advance_head(world, 64);
 }
 
 /* Two blocks of claims are in use, by items that the owner has taken. */
@@ -302,8 +302,8 @@ static void act_get_and_give_back(sync_world *world) {
        "given back");
 }
 
-/* Takes everything; items must come in order, from `first` on. Returns the number after the last.
- * What is taken is acknowledged, and a second acknowledgement is refused. */
+/* Takes all items, which must be in order from `first` on. Returns the number after the last. Each
+ * item is acknowledged, and a second acknowledgment is refused. */
 static uint32_t take_all(sync_world *world, fixture *by, uint32_t first, uint32_t *times) {
   dsm_sync_item item;
   bool acknowledges = world->sync.settings[DSM_SYNC_QUEUE_ACKNOWLEDGE];

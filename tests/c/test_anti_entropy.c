@@ -18,7 +18,7 @@ static uint64_t random_next(void) {
   return random_state ^= random_state << 17;
 }
 
-/* Versions by key; a stamp of 0 stands for "never heard of". Keys ascend, some hashes coincide. */
+/* Versions by key. A timestamp of 0 means an unknown key. Keys ascend, and some hashes coincide. */
 typedef struct replica {
   dsm_digest_tree tree;
   uint64_t *words;
@@ -60,7 +60,7 @@ static dsm_conflict_version random_version(void) {
       .stamp = stamp, .checksum = random_next() % 3, .node = (uint32_t)(random_next() % 4)};
 }
 
-static void test_digests_forget_their_history(void) {
+static void test_digests_do_not_depend_on_history(void) {
   replica one, other;
   make_replica(&one, DEPTH);
   make_replica(&other, DEPTH);
@@ -89,7 +89,7 @@ static uint32_t level_of(uint32_t node) {
   return node == 0 ? 0 : 1 + level_of((node - 1) / DSM_DIGEST_CHILDREN);
 }
 
-/* Deeper nodes lie nearer to the end of the stack, which is what bounds it. */
+/* Deeper nodes are nearer to the end of the stack, which bounds its size. */
 static void check_pending_order(const dsm_anti_entropy *exchange) {
   for (uint32_t i = 1; i < exchange->pending_count; i++)
     CHECK(level_of(exchange->pending[i - 1]) <= level_of(exchange->pending[i]));
@@ -127,7 +127,7 @@ static int exchange_over_bad_link(const dsm_digest_tree *mine, const dsm_digest_
   return answers;
 }
 
-static void test_an_exchange_finds_what_differs(void) {
+static void test_an_exchange_finds_the_differing_keys(void) {
   for (int round = 0; round < 12; round++) {
     replica one, other;
     make_replica(&one, DEPTH);
@@ -281,8 +281,8 @@ static void test_repair_arguments(void) {
 
 int main(void) {
   make_keys();
-  test_digests_forget_their_history();
-  test_an_exchange_finds_what_differs();
+  test_digests_do_not_depend_on_history();
+  test_an_exchange_finds_the_differing_keys();
   test_a_deep_tree_stays_in_bounds(1);
   test_a_deep_tree_stays_in_bounds(300);
   test_a_deep_tree_stays_in_bounds(20000);

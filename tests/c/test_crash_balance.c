@@ -19,7 +19,7 @@ static void act(void *context, fixture *self) {
   balance_story_act(self);
 }
 
-static void go_on(void *context, fixture *self) {
+static void resume_work(void *context, fixture *self) {
   (void)context;
   balance_story_complete(self, true);
 }
@@ -32,7 +32,7 @@ static bool try_death(uint32_t replicas, unsigned at) {
   deaths += killed;
   if (killed && at % 2) {
     unsigned second = 1 + at * 7919u % 900;
-    second_deaths += crash_child_killed(crash_child_start(second, cluster_name, go_on, NULL));
+    second_deaths += crash_child_killed(crash_child_start(second, cluster_name, resume_work, NULL));
     crash_child_describe(second);
   }
   balance_story_verify(&owner);

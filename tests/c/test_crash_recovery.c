@@ -22,7 +22,7 @@ static void act(void *context, fixture *self) {
   repair_story_repair(story, self);
 }
 
-static void go_on(void *context, fixture *self) {
+static void resume_work(void *context, fixture *self) {
   repair_story_repair(context, self);
 }
 
@@ -35,7 +35,8 @@ static bool try_death(const repair_story *story, uint32_t replicas, unsigned at)
   deaths += killed;
   if (killed && at % 2 == 0) {
     unsigned second = 1 + at * 7919u % 150;
-    second_deaths += crash_child_killed(crash_child_fork(second, &owner, go_on, (void *)story));
+    second_deaths +=
+        crash_child_killed(crash_child_fork(second, &owner, resume_work, (void *)story));
     crash_child_describe(second);
   }
   repair_story_verify(story, &owner);

@@ -60,7 +60,7 @@ static void acceptor_by_hand(void) {
   DSM_ASSERT(dsm_acceptor_receive(&acceptor, 1, &message, fresh()) == DSM_USAGE);
 }
 
-/* What the acceptors of a walk hold: the state that counts, and the durable one. */
+/* Each acceptor of a random walk has a current state and a durable one. */
 enum { ACCEPTORS = 3, PROPOSERS = 3, NET_MAX = 256 };
 
 static struct walk {
@@ -190,7 +190,8 @@ static void step(void) {
   if (action < 70 && walk.net_count != 0) {
     uint32_t chosen = dice(walk.net_count);
     dsm_paxos_message message = walk.net[chosen];
-    if (dice(12) != 0) walk.net[chosen] = walk.net[--walk.net_count]; /* else it comes again */
+    if (dice(12) != 0)
+      walk.net[chosen] = walk.net[--walk.net_count]; /* otherwise it is delivered again */
     if (dice(12) != 0) deliver(&message);
   } else if (action < 85) {
     flush(dice(ACCEPTORS));
@@ -242,7 +243,7 @@ static void one_round_when_stable(void) {
     calm(3);
     DSM_ASSERT(walk.registers[0].stable);
   }
-  /* The first change asks for promises; the other four begin with the ACCEPT at once. */
+  /* The first change asks for promises. The other four start with ACCEPT. */
   DSM_ASSERT(prepares == ACCEPTORS && accepts == 4 * ACCEPTORS && walk.highest == 5);
 }
 
@@ -258,7 +259,7 @@ int main(int argc, char **argv) {
     begin(0);
     calm(200);
     DSM_ASSERT(!walk.registers[0].busy);
-    /* At most once: what the register counts lies between the done and the possibly done. */
+    /* At most once: the register's count is between the completed and the possibly completed. */
     DSM_ASSERT(walk.done <= walk.highest && walk.highest <= walk.started - walk.refused);
     done += walk.done;
     unknown += walk.started - walk.refused - walk.done;

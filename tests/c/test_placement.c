@@ -130,7 +130,7 @@ static void weights_count(void) {
   CHECK(load_of(1024, 3, 0, 2) >= 1000);
 }
 
-/* A list with its primary gone, and one with damage in it. */
+/* One list has lost its primary, and another is corrupt. */
 static void holes_are_filled(void) {
   memset(weights, 0, sizeof weights);
   for (uint32_t node = 0; node < 5; node++) weights[node] = 1000;
@@ -168,7 +168,7 @@ static void first_plan_follows_the_ring(uint32_t virtual_nodes) {
   }
 }
 
-static void refused(void) {
+static void invalid_rules_are_refused(void) {
   dsm_placement_rules placement = {16, 1, weights, 1};
   memset(weights, 0, sizeof weights);
   weights[1] = 1;
@@ -199,6 +199,6 @@ int main(void) {
   first_plan_follows_the_ring(160);
   weights_count();
   holes_are_filled();
-  refused();
+  invalid_rules_are_refused();
   return check_result("placement");
 }

@@ -154,7 +154,7 @@ static void test_random(uint64_t random, unsigned steps, unsigned holders) {
   if (holders == HOLDERS) CHECK(full > 0);
 }
 
-/* Every page can be handed out one by one, and comes back as one run. */
+/* Every page can be allocated singly, and the freed pages merge into one run. */
 static void test_to_the_last_page(void) {
   uint64_t pages = self.call.space->layout.page_count - self.call.space->layout.data_page;
   uint64_t each = pages / HOLDERS, rest = pages - each * HOLDERS;
@@ -170,7 +170,7 @@ static void test_to_the_last_page(void) {
 }
 
 /* Only a run's owner can free it. */
-static void test_strangers_are_refused(void) {
+static void test_only_the_owner_frees_a_run(void) {
   CHECK_EQUAL(take(0, 3), DSM_OK);
   uint64_t page = holder_page(0);
   dsm_atomic_u64 *other = holder_word(WORDS); /* of the next stripe */
@@ -198,7 +198,7 @@ int main(int argc, char **argv) {
   test_random(seed * 2654435761u + 1, 6000, 60);
   test_random(seed * 2654435761u + 2, 6000, HOLDERS);
   test_to_the_last_page();
-  test_strangers_are_refused();
+  test_only_the_owner_frees_a_run();
   free(twin);
   fixture_close(&self, true);
   dsm_sim_stop();

@@ -85,7 +85,7 @@ static void a_move_ends_although_every_second_step_is_blocked(void) {
   end(&self);
 }
 
-static void who_keeps_the_stripe_is_named_and_not_waited_for(void) {
+static void a_stripe_holder_is_named_and_not_waited_for(void) {
   world self;
   begin(&self);
   dsm_balance_report report = steps_blocked(&self, STEPS_MAX);
@@ -96,6 +96,6 @@ static void who_keeps_the_stripe_is_named_and_not_waited_for(void) {
 
 int main(void) {
   a_move_ends_although_every_second_step_is_blocked();
-  who_keeps_the_stripe_is_named_and_not_waited_for();
+  a_stripe_holder_is_named_and_not_waited_for();
   return check_result("sim_balance");
 }

@@ -17,7 +17,7 @@ static void act(void *context) {
   balance_story_act(context);
 }
 
-static void go_on(void *context) {
+static void resume_work(void *context) {
   balance_story_complete(context, true);
 }
 
@@ -32,7 +32,7 @@ static bool killed_at(uint32_t replicas, unsigned at, unsigned second) {
   dsm_sim_process_kill(victim_pid);
   fixture_abandon(&victim);
   fixture first = crash_attach(CLUSTER, &first_pid);
-  bool again = crash_jump(second, go_on, &first);
+  bool again = crash_jump(second, resume_work, &first);
   dsm_sim_process_kill(first_pid);
   dsm_sim_process_run(owner_pid);
   fixture_abandon(&first);

@@ -33,7 +33,7 @@ static cut_taker taken;
 static unsigned taker_deaths, writer_deaths;
 
 /* Continues a checkpoint to its end, with changes between its steps. */
-static void go_on(void *context) {
+static void resume_work(void *context) {
   trial *self = context;
   if (self->step == 0) {
     cut_open(&taken, &self->taker);
@@ -65,7 +65,7 @@ static void after_death(trial *self, unsigned at) {
     dsm_sim_process_run(self->taker_pid);
     if (at % 2) fixture_retire_dead(&self->taker);
     self->step = STEPS; /* no more writes */
-    go_on(self);
+    resume_work(self);
     checkpoint_story_require_same(taken.sink.items, self->expected,
                                   "the checkpoint is the instant of its cut");
   } else {
@@ -83,7 +83,7 @@ static bool try_death(void *context, unsigned at) {
   self->writer = crash_attach(CLUSTER, &self->writer_pid);
   self->taker = crash_attach(CLUSTER, &self->taker_pid);
   checkpoint_story_inspect(&self->taker, self->expected);
-  bool left = crash_jump(at, go_on, self);
+  bool left = crash_jump(at, resume_work, self);
   snprintf(fixture_story, sizeof fixture_story, "replication %u, point %u %s, %s", self->replicas,
            at, crash_point_name(), dsm_sim_process_pid() == self->writer_pid ? "writer" : "taker");
   if (left) {

@@ -143,7 +143,7 @@ static void test_silence_is_evaluated_in_steps(void) {
 }
 
 /* All processes were suspended. The first to resume must not suspect the others. */
-static void test_own_absence_is_forgiven(void) {
+static void test_a_resumed_node_suspects_no_other(void) {
   scene self;
   begin(&self, 2);
   for (int i = 0; i < 5; i++) round_of(&self, 7, 7);
@@ -172,7 +172,7 @@ static void test_when_heartbeats_become_due(void) {
   dsm_sim_stop();
 }
 
-static void test_who_is_coordinator(void) {
+static void test_choice_of_the_coordinator(void) {
   scene self;
   begin(&self, 4);
   const dsm_space *space = &self.owner->space;
@@ -195,7 +195,7 @@ static void verify_action(void *context) {
   dsm_node_coordinator_evaluate(&self->call, self->peers, &self->watch);
 }
 
-/* Node 2 hangs. Coordinator 0 dies at each of its steps; then node 1 judges. The hung one ends by
+/* Node 2 hangs. Coordinator 0 dies at each of its steps, and node 1 takes over. Node 2 gets
  * SIGKILL, and is recorded as suspected and as fenced exactly once. */
 static void test_a_coordinator_is_killed_while_it_fences(void) {
   bool left = true;
@@ -330,9 +330,9 @@ static void test_a_restart_is_no_failed_start(void) {
 
 int main(void) {
   test_silence_is_evaluated_in_steps();
-  test_own_absence_is_forgiven();
+  test_a_resumed_node_suspects_no_other();
   test_when_heartbeats_become_due();
-  test_who_is_coordinator();
+  test_choice_of_the_coordinator();
   test_a_coordinator_is_killed_while_it_fences();
   test_a_coordinator_is_killed_while_it_starts();
   test_the_start_of_an_exit_is_reported();

@@ -294,7 +294,7 @@ static void test_owner_and_successor_die(void) {
   }
 }
 
-/* A node's process dies with a pin and is replaced before anybody retired it. */
+/* A node's process dies with a pin and is replaced before another process has retired it. */
 static void test_node_is_started_again(void) {
   dsm_sim_start(6);
   fixture owner = fixture_create(&shape);

@@ -39,7 +39,7 @@ static void stop(void) {
   dsm_sim_stop();
 }
 
-static void test_finds_what_was_put(void) {
+static void test_stored_values_are_found(void) {
   start("what was put");
   for (uint64_t key = 0; key < KEYS; key++) {
     uint64_t seed, bytes = 16 + key * 20;
@@ -104,7 +104,7 @@ static void test_other_bytes(void) {
 }
 
 int main(void) {
-  test_finds_what_was_put();
+  test_stored_values_are_found();
   test_overtaken();
   test_another_route();
   test_other_bytes();

@@ -17,7 +17,7 @@ static dsm_mailbox_shm *box_of(uint32_t sender, uint32_t node) {
   return dsm_mailbox_at(boxes, NODES, sender, node);
 }
 
-/* The end of sender 0, for two nodes, that knows of so many changes. */
+/* Returns the end of sender 0 for two nodes, which has seen this number of changes. */
 static dsm_mailbox_end *sender_end(uint32_t changes) {
   static dsm_mailbox_end end;
   end = (dsm_mailbox_end){.all = boxes,
@@ -104,7 +104,7 @@ static void test_random_runs_equal_a_naive_queue(void) {
   CHECK(next > 5000);
 }
 
-static void test_records_have_a_largest_size_that_fits_wherever_the_ring_stands(void) {
+static void test_the_largest_record_fits_at_every_position(void) {
   begin();
   dsm_mailbox_ring_shm *ring = &box_of(0, 0)->to_sender;
   dsm_record_shm record;
@@ -215,7 +215,7 @@ static void test_the_listener_on_duty_is_woken(void) {
   CHECK(!dsm_mailbox_has_input(sender_end(1)));
 }
 
-/* A task comes after *ns of the node's sleep, and the kernel takes long to wake the node. */
+/* A task arrives after *ns of the node's sleep, and the kernel is slow to wake the node. */
 static void send_and_wake_late(void *ns) {
   dsm_sim_clock_advance(*(uint64_t *)ns);
   CHECK_EQUAL(append(&box_of(0, 1)->to_node, 9, 16), DSM_OK);
@@ -223,7 +223,7 @@ static void send_and_wake_late(void *ns) {
   dsm_sim_clock_advance(400000);
 }
 
-/* How long node 1 would spin next, after a task that came so late in its sleep. */
+/* Returns how long node 1 spins next, after a task has arrived `ns` into its sleep. */
 static uint32_t spin_after(uint64_t ns, uint32_t spin_ns) {
   dsm_record_shm record;
   dsm_sim_while_waiting(send_and_wake_late, &ns);
@@ -243,7 +243,7 @@ static void test_spinning_is_for_short_waits(void) {
   CHECK(spin_after(40000, 32000) >= 40000);
 }
 
-/* When the sleep began, and what came then. */
+/* Records the start of the sleep, and sends a task. */
 static void note_and_send(void *began_ns) {
   *(uint64_t *)began_ns = dsm_os_monotonic_ns();
   CHECK_EQUAL(append(&box_of(0, 1)->to_node, 9, 16), DSM_OK);
@@ -261,7 +261,7 @@ static uint64_t spun(int node, dsm_listener listener) {
   return slept - start;
 }
 
-static void test_who_shares_a_processor_with_the_other_does_not_spin(void) {
+static void test_a_listener_on_the_senders_cpu_does_not_spin(void) {
   begin();
   CHECK(spun(1, DSM_LISTENER_FIRST) >= 64000);
   dsm_sim_processor_set(5);
@@ -323,13 +323,13 @@ static void test_a_session_ends_with_either_process(void) {
 int main(void) {
   test_a_session_ends_with_either_process();
   test_random_runs_equal_a_naive_queue();
-  test_records_have_a_largest_size_that_fits_wherever_the_ring_stands();
+  test_the_largest_record_fits_at_every_position();
   test_corruption_is_reported();
   test_a_killed_producer_leaves_whole_records();
   test_a_task_is_started_or_taken_back_but_not_both();
   test_the_listener_on_duty_is_woken();
   test_spinning_is_for_short_waits();
-  test_who_shares_a_processor_with_the_other_does_not_spin();
+  test_a_listener_on_the_senders_cpu_does_not_spin();
   free(boxes);
   dsm_sim_stop();
   return check_result("sim_mailbox");

@@ -122,7 +122,7 @@ static void random_moves(uint32_t replicas, uint64_t seed) {
 }
 
 /* An empty stripe still takes its generation along. */
-static void no_version_comes_twice(void) {
+static void no_version_repeats(void) {
   fixture owner = begin(1);
   fixture_key name;
   uint64_t deleted = 0, version = 0;
@@ -233,7 +233,7 @@ int main(void) {
   tombstones_are_not_counted();
   for (uint32_t replicas = 1; replicas <= 3; replicas++)
     for (uint64_t seed = 1; seed <= 4; seed++) random_moves(replicas, seed);
-  no_version_comes_twice();
+  no_version_repeats();
   corruption_is_not_copied();
   without_space();
   return check_result("sim_move");

@@ -23,8 +23,8 @@
 #define STEPS_MAX 400u
 #define SECOND_STRIDE 61u
 
-/* What becomes of each place of the route: a number below 10 is the node at that place before, from
- * 10 on a node that the route did not name. */
+/* The new node at each position of the route. A number below 10 is a position of the old route. A
+ * higher one is a node that the old route did not include. */
 typedef struct kind {
   const char *name;
   uint8_t places[3];
@@ -124,7 +124,7 @@ static void verify_keys(fixture *by) {
                   "the region counts its keys");
 }
 
-/* What a survivor does: it reads, writes, and brings the stripe to where it is to be, or back. */
+/* A survivor reads, writes, and completes or reverses the move. */
 static void recover(crash_story *story, fixture *by) {
   const trial *self = story->context;
   verify_keys(by);

@@ -167,7 +167,7 @@ static void an_id_is_used_again(void) {
 /* The mover died between publishing a route and its copies. A process that has never seen the new
  * node must neither treat the new word as corrupt nor trust an old copy, even if it starts with a
  * scan. */
-static void a_route_to_an_unknown_node_is_whole(void) {
+static void a_route_to_an_unknown_node_is_intact(void) {
   fixture owner = begin(2, 1);
   uint32_t owner_pid = dsm_sim_process_pid(), scanner_pid = run_new();
   fixture scanner = fixture_attach(CLUSTER);
@@ -192,7 +192,7 @@ static void a_route_to_an_unknown_node_is_whole(void) {
   end(&owner);
 }
 
-static void what_is_refused(void) {
+static void invalid_node_changes_are_refused(void) {
   fixture owner = begin(2, 2);
   unsigned node;
   CHECK_EQUAL(dsm_node_drain(&owner.call, 1), DSM_USAGE);
@@ -276,7 +276,7 @@ static void a_lost_node_is_left_out(void) {
   fixture_key_make(&owner, &key, 1);
   CHECK_EQUAL(dsm_read_begin(&owner.call, &key.key, &read), DSM_OK);
   version_before = read.header.version;
-  entry.state = DSM_NODE_LEAVING; /* nobody maps its segment any more */
+  entry.state = DSM_NODE_LEAVING; /* no process maps its segment */
   CHECK_EQUAL(dsm_registry_take(&owner.call), DSM_OK);
   dsm_nodes_write(owner.call.space, 3, &entry);
   dsm_registry_drop(&owner.call);
@@ -448,8 +448,8 @@ int main(void) {
   a_mover_meets_a_busy_arena();
   a_node_leaves_during_a_check();
   an_id_is_used_again();
-  a_route_to_an_unknown_node_is_whole();
-  what_is_refused();
+  a_route_to_an_unknown_node_is_intact();
+  invalid_node_changes_are_refused();
   a_stopped_mover_blocks_its_stripe_alone();
   a_lost_node_is_left_out();
   an_incomplete_segment_is_left_alone();

@@ -216,7 +216,7 @@ static void test_limits_of_keys(void) {
     CHECK_EQUAL(dsm_put(&self.call, &key, &value, condition, &version), expected);
     if (expected != DSM_OK) continue;
     CHECK_EQUAL(dsm_read_begin(&self.call, &key, &read), DSM_OK);
-    /* The same bytes as a text, and in another region, are other keys. */
+    /* The same bytes are a different key as a string, or in another region. */
     key.kind = DSM_KEY_TEXT;
     key.hash = dsm_key_hash(self.call.space, bytes, length, key.kind, key.region);
     CHECK_EQUAL(dsm_read_begin(&self.call, &key, &read), DSM_NOT_FOUND);

@@ -58,7 +58,7 @@ static void after_store(const char *point) {
   }
 }
 
-/* What each replica holds of the key, and where. */
+/* Records the key's object and its location in each replica. */
 static void inspect(void) {
   fixture_key name;
   dsm_space *space = self.call.space;

@@ -108,7 +108,7 @@ static void make_again(scene *self) {
   fixture_require(status == DSM_EXISTS || status == DSM_OS, "the cluster is not taken for dead");
 }
 
-/* Before it, somebody has added a node. */
+/* Another process has added a node before this call. */
 static void add_node(scene *self) {
   unsigned node;
   dsm_sim_process_run(self->witness_pid);

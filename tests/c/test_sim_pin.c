@@ -81,7 +81,7 @@ static void test_overwritten_and_deleted_while_pinned(void) {
   end(true);
 }
 
-static void test_the_dead_let_go(void) {
+static void test_pins_of_dead_processes_are_released(void) {
   begin();
   CHECK_EQUAL(fixture_put(&owner, 1, 10, BYTES), DSM_OK);
   dsm_read read = pin(&other, 1);
@@ -96,7 +96,7 @@ static void test_the_dead_let_go(void) {
   end(false);
 }
 
-static void test_leaving_lets_go(void) {
+static void test_leaving_releases_pins(void) {
   begin();
   CHECK_EQUAL(fixture_put(&owner, 1, 10, BYTES), DSM_OK);
   pin(&other, 1);
@@ -166,7 +166,7 @@ static void test_the_table_is_full(void) {
   end(true);
 }
 
-static void test_a_fork_keeps_them(void) {
+static void test_a_fork_retains_pins(void) {
   begin();
   CHECK_EQUAL(fixture_put(&owner, 1, 10, BYTES), DSM_OK);
   dsm_read read = pin(&owner, 1);
@@ -182,11 +182,11 @@ static void test_a_fork_keeps_them(void) {
 
 int main(void) {
   test_overwritten_and_deleted_while_pinned();
-  test_the_dead_let_go();
-  test_leaving_lets_go();
+  test_pins_of_dead_processes_are_released();
+  test_leaving_releases_pins();
   test_many_in_limbo();
   test_small_values_are_not_pinned();
   test_the_table_is_full();
-  test_a_fork_keeps_them();
+  test_a_fork_retains_pins();
   return check_result("sim_pin");
 }

@@ -37,7 +37,7 @@ static const sync_story unbounded = {
     .name = "unbounded", .kind = DSM_SYNC_QUEUE, .settings = {0, 1}};
 
 /* Whenever memory runs out, the items already put can be taken and acknowledged. */
-static void test_memory_ends(void) {
+static void test_items_survive_a_lack_of_memory(void) {
   for (uint32_t calls = 0; calls < 10; calls++) {
     begin(14);
     dsm_sim_process_run(owner_pid);
@@ -62,7 +62,7 @@ static void test_memory_ends(void) {
   }
 }
 
-/* Takes and acknowledges `count` items, which come in order; the time that it took. */
+/* Takes and acknowledges `count` items, which must be in order. Returns the elapsed time. */
 static clock_t take_in_order(fixture *by, const dsm_sync *sync, uint32_t count, uint32_t times) {
   clock_t start = clock();
   for (uint32_t i = 0; i < count; i++) {
@@ -103,7 +103,7 @@ static void test_many_are_delivered_again(void) {
 }
 
 /* A leaving process that holds nothing in a record does not take its lock. */
-static void test_leaving_beside_a_stopped_one(void) {
+static void test_a_stopped_process_does_not_block_leaving(void) {
   begin(16);
   bool more;
   dsm_sync_item item;
@@ -156,9 +156,9 @@ static void test_corrupted_long_item(void) {
 }
 
 int main(void) {
-  test_memory_ends();
+  test_items_survive_a_lack_of_memory();
   test_corrupted_long_item();
   test_many_are_delivered_again();
-  test_leaving_beside_a_stopped_one();
+  test_a_stopped_process_does_not_block_leaving();
   return check_result("sim_queue");
 }

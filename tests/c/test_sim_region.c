@@ -70,7 +70,7 @@ static void test_no_memory_for_its_counters(void) {
   CHECK_EQUAL(open_named("starved", 2, true, &region, &actual), DSM_OK);
 }
 
-/* Lists the whole region; seen[n] counts how often key n came. */
+/* Lists the whole region. seen[n] counts the occurrences of key n. */
 static uint64_t scan(fixture *by, uint8_t *seen, uint64_t keys) {
   uint64_t total = 0;
   memset(seen, 0, keys);

@@ -41,7 +41,7 @@ static void require_copies(const fixture *by) {
 static bool try_death(void *context, unsigned at) {
   trial *self = context;
   uint32_t next_pid, victim_pid;
-  /* Both are there before the damage: an unlinked segment cannot be opened. */
+  /* Both attach before the loss, because an unlinked segment cannot be opened. */
   fixture next = crash_attach(CLUSTER, &next_pid), victim = crash_attach(CLUSTER, &victim_pid);
   self->by = &victim;
   self->story->corruption(&victim);
@@ -104,7 +104,7 @@ static bool try_filling(void *context, unsigned at) {
   return left;
 }
 
-static void test_a_lost_key_comes_back_as_a_whole(void) {
+static void test_a_lost_key_is_restored_atomically(void) {
   static const fixture_shape shape = {CLUSTER, 2, 2, 1, 1u << 20};
   dsm_sim_start(1);
   fixture owner = fixture_create(&shape);
@@ -115,7 +115,7 @@ static void test_a_lost_key_comes_back_as_a_whole(void) {
 }
 
 int main(void) {
-  test_a_lost_key_comes_back_as_a_whole();
+  test_a_lost_key_is_restored_atomically();
   for (unsigned i = 0; i < repair_story_count; i++)
     for (uint32_t replicas = repair_stories[i].replicas;
          replicas <= 3 && replicas <= repair_stories[i].nodes; replicas++)

@@ -56,7 +56,7 @@ static void replace(void (*meanwhile)(const char *name)) {
   dsm_crash_hook = NULL;
 }
 
-/* What a repairer would answer to the writer who holds the stripe. */
+/* A repair under the writer's lock succeeds and records no leftovers. */
 static void expect_sound(uint32_t stripe) {
   uint64_t before = dsm_load_relaxed_u64(dsm_space_leftovers(other.call.space, stripe));
   CHECK_EQUAL(dsm_stripe_repair_locked(&other.call, stripe, &held), DSM_OK);
@@ -95,14 +95,14 @@ static void take_one(const char *name) {
   dsm_sim_process_run(owner_pid);
 }
 
-/* Its mapping is the old segment's, whose memory has gone back. */
-static void the_segment_goes_while_a_stripe_is_held(bool replaced) {
+/* The holder still maps the old segment, whose memory has been released. */
+static void a_segment_is_removed_while_a_stripe_is_held(bool replaced) {
   begin();
   if (replaced) {
     replace(take_one);
   } else {
     CHECK_EQUAL(dsm_node_drain(&owner.call, 0), DSM_OK);
-    /* It takes the stripe after who leaves has had each once. */
+    /* The writer takes the stripe after the leaving node has locked each stripe once. */
     dsm_node_entry entry;
     CHECK_EQUAL(dsm_nodes_read(&owner.call, 0, &entry), DSM_OK);
     take_one("node.unlinked");
@@ -118,8 +118,8 @@ static void the_segment_goes_while_a_stripe_is_held(bool replaced) {
 int main(void) {
   stripes_are_sound_at_every_instant();
   for (wanted = 0; wanted < STRIPES; wanted++) {
-    the_segment_goes_while_a_stripe_is_held(true);
-    the_segment_goes_while_a_stripe_is_held(false);
+    a_segment_is_removed_while_a_stripe_is_held(true);
+    a_segment_is_removed_while_a_stripe_is_held(false);
   }
   return check_result("sim_replace");
 }

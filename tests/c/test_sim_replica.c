@@ -38,7 +38,7 @@ static void cut_off(fixture *by, unsigned node) {
 }
 
 /* Timestamps must increase, whatever the system clock does and however many share a microsecond. */
-static void stamps_only_rise(void) {
+static void timestamps_only_rise(void) {
   dsm_sim_start(1);
   fixture owner = world();
   const dsm_space *space = owner.call.space;
@@ -146,7 +146,7 @@ static void sums_survive_puts(void) {
   CHECK_EQUAL(replica_delete(&feed, 2, 0), DSM_OK);
   replica_require_equal(&feed, 1);
   CHECK_EQUAL(replica_get(&feed, 0, 0).kind, ITEM_ABSENT);
-  CHECK_EQUAL(replica_add(&feed, 0, 0, 1, &sum), DSM_OK); /* both begin anew */
+  CHECK_EQUAL(replica_add(&feed, 0, 0, 1, &sum), DSM_OK); /* the counter restarts */
   CHECK_EQUAL(sum, 1);
   CHECK_EQUAL(replica_add(&feed, 1, 0, 1, &sum), DSM_OK);
   replica_require_equal(&feed, 1);
@@ -154,7 +154,7 @@ static void sums_survive_puts(void) {
   end(&owner);
 }
 
-static void tombstones_go(void) {
+static void tombstones_are_collected(void) {
   dsm_sim_start(5);
   fixture owner = world();
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_CAUSAL, 0);
@@ -178,7 +178,7 @@ static void tombstones_go(void) {
   end(&owner);
 }
 
-/* Causal: an answer never comes before its question; eventual: it may. */
+/* An answer never precedes its question in a causal region. In an eventual one it may. */
 static void answers_wait(dsm_level level, bool wait) {
   dsm_sim_start(6);
   fixture owner = world();
@@ -225,7 +225,8 @@ static void requests_are_withdrawn(void) {
   end(&owner);
 }
 
-/* Seat 1 has chosen seat 0, which has since taken its place from seat 2, and no objects yet. */
+/* Replica 1 resynchronizes from replica 0, which has copied the position of replica 2 but none of
+ * its objects yet. */
 static void a_source_is_resynchronizing(void) {
   dsm_sim_start(1);
   fixture owner = world();
@@ -241,7 +242,8 @@ static void a_source_is_resynchronizing(void) {
   end(&owner);
 }
 
-/* Both have lost the log of seat 2, which is cut off: seat 0 after a question, seat 1 before. */
+/* Replicas 0 and 1 have lost the log of replica 2, which is cut off. Only replica 0 has received
+ * its write. */
 static void a_source_has_lost_a_log_too(void) {
   dsm_sim_start(1);
   fixture owner = world();
@@ -320,8 +322,8 @@ int main(void) {
   outcomes_wait_for_their_writers(true);
   a_source_is_resynchronizing();
   a_source_has_lost_a_log_too();
-  stamps_only_rise();
-  changes_arrive(DSM_LEVEL_STRONG); /* agreed */
+  timestamps_only_rise();
+  changes_arrive(DSM_LEVEL_STRONG); /* consensus */
   requests_are_withdrawn();
   for (dsm_level level = DSM_LEVEL_SEQUENTIAL; level <= DSM_LEVEL_EVENTUAL; level++) {
     changes_arrive(level);
@@ -332,7 +334,7 @@ int main(void) {
   partitions_heal(DSM_LEVEL_EVENTUAL, 1);
   conditions_are_evaluated_in_order();
   sums_survive_puts();
-  tombstones_go();
+  tombstones_are_collected();
   answers_wait(DSM_LEVEL_CAUSAL, true);
   answers_wait(DSM_LEVEL_EVENTUAL, false);
   return check_result("test_sim_replica");

@@ -10,8 +10,7 @@
 
 #define CLUSTER "ctest-replicas"
 
-/* The tally goes back with the world to where the victim died, as often as somebody goes on there.
- */
+/* The tally is reset with the world each time a survivor continues from the victim's death. */
 typedef struct trial {
   const replica_kind *kind;
   replica_tally now, at_death;
@@ -82,7 +81,7 @@ static void overtake(crash_story *story, fixture *by, bool rescued) {
   replica_require_equal(&feed, 2);
 }
 
-/* The slot into which a killed one was moving a request goes to another seat's. */
+/* A killed process was moving a request into a slot, which another member's request then takes. */
 static void try_overtaking(void) {
   crash_story story = {.cluster = CLUSTER,
                        .name = "overtaken",

@@ -102,7 +102,7 @@ static void test_corruption_is_refused(void) {
   take(64);
   uint64_t offset = out[0], slab_page = offset / DSM_ARENA_PAGE_BYTES;
   dsm_slab_shm *slab = (dsm_slab_shm *)(void *)extent_at(slab_page * DSM_ARENA_PAGE_BYTES);
-  /* Bits that say free over a live extent must not give it out twice. */
+  /* Bits that mark a live extent as free must not cause a second allocation of it. */
   uint64_t bits = dsm_load_relaxed_u64(&slab->bits);
   dsm_store_relaxed_u64(&slab->bits, 0);
   dsm_log log = make_log();

@@ -65,7 +65,7 @@ static void reap_first(void *context) {
   reap(&world.first);
 }
 
-/* What a death leaves, apart from the simulated world. */
+/* The state after a death that the simulated world does not hold. */
 typedef struct aftermath {
   sync_world then;
   const char *last; /* the victim's point, NULL if it had finished */
@@ -121,7 +121,7 @@ static void make(void *context) {
 }
 
 /* A record under construction is complete or absent, and the next process can create it. */
-static bool try_making(void *context, unsigned at) {
+static bool try_creation(void *context, unsigned at) {
   (void)context;
   dsm_sim_process_run(world.victim_pid);
   bool left = crash_jump(at, make, NULL);
@@ -135,9 +135,9 @@ static bool try_making(void *context, unsigned at) {
   return left;
 }
 
-static void test_making(void) {
+static void test_creator_is_killed(void) {
   begin(8);
-  CHECK(crash_each(1, 1, try_making, NULL) > 0);
+  CHECK(crash_each(1, 1, try_creation, NULL) > 0);
   end();
 }
 
@@ -426,7 +426,7 @@ int main(void) {
       by_registry = registry;
       try_story();
     }
-  test_making();
+  test_creator_is_killed();
   test_many_names();
   test_naming();
   test_releasing();

@@ -33,7 +33,7 @@ static void test_sizes(void) {
   }
 }
 
-static void test_it_grows_and_goes(void) {
+static void test_the_table_grows_and_is_freed(void) {
   uint32_t sizes = 0, before = 0;
   CHECK_EQUAL(capacity(), 0);
   for (uint64_t key = 0; key < KEYS; key++) {
@@ -55,7 +55,7 @@ static void test_it_grows_and_goes(void) {
   fixture_check_clean(&self);
 }
 
-/* Keys come and go while a few stay: tombstones must not make the table grow without end. */
+/* Keys are put and deleted while a few stay. Tombstones must not grow the table without bound. */
 static void test_tombstones_are_swept(void) {
   enum { STAY = 20 };
   for (uint64_t key = 0; key < STAY; key++) CHECK_EQUAL(fixture_put(&self, key, key, 16), DSM_OK);
@@ -97,7 +97,7 @@ int main(void) {
   test_sizes();
   dsm_sim_start(31);
   self = fixture_create(&shape);
-  test_it_grows_and_goes();
+  test_the_table_grows_and_is_freed();
   test_tombstones_are_swept();
   test_a_corrupt_table_word();
   fixture_close(&self, true);

@@ -15,7 +15,7 @@
 #define CLUSTER "ctest-txcrash"
 #define SECOND_STRIDE 97u
 
-static workspace space_of[3]; /* the victim's, the survivor's, the judge's */
+static workspace space_of[3]; /* of the victim, the survivor and the checker */
 
 static void act(crash_story *self, fixture *victim) {
   const tale *tale = self->context;

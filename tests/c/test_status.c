@@ -27,7 +27,7 @@ static void test_exceptions_end_in_error(void) {
   }
 }
 
-static void test_rows_stand_where_the_enum_says(void) {
+static void test_rows_are_in_the_order_of_the_enum(void) {
 #define CHECK_ROW(name, exception, message)                                                        \
   CHECK(strcmp(dsm_status_name(DSM_##name), #name) == 0);                                          \
   CHECK(strcmp(dsm_status_exception(DSM_##name), exception) == 0);                                 \
@@ -46,7 +46,7 @@ static void test_numbers_outside_the_list(void) {
 int main(void) {
   test_every_status_has_its_row();
   test_exceptions_end_in_error();
-  test_rows_stand_where_the_enum_says();
+  test_rows_are_in_the_order_of_the_enum();
   test_numbers_outside_the_list();
   return check_result("status");
 }

@@ -93,7 +93,7 @@ static struct walk {
   uint64_t now_us, random;
   bool coordinator_known, committed, aborted;
   dsm_two_phase_outcome word;
-  dsm_two_phase_vote votes[PARTIES]; /* a node that is asked again says the same */
+  dsm_two_phase_vote votes[PARTIES]; /* a node repeats its vote when it is asked again */
 } walk;
 
 static uint32_t dice(uint32_t sides) {
@@ -172,7 +172,8 @@ static void step(void) {
   if (action < 700 && walk.net_count != 0) {
     uint32_t chosen = dice(walk.net_count);
     dsm_two_phase_message message = walk.net[chosen];
-    if (dice(10) != 0) walk.net[chosen] = walk.net[--walk.net_count]; /* else it comes again */
+    if (dice(10) != 0)
+      walk.net[chosen] = walk.net[--walk.net_count]; /* otherwise it is delivered again */
     if (dice(10) != 0) deliver(message);
   } else if (action < 980) {
     tick();

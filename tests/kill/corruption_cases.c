@@ -40,7 +40,7 @@ static dsm_status look_up(const corruption_world *world, dsm_call *call, uint32_
   return dsm_read_begin(call, &key, &read);
 }
 
-/* True if all keys but one hold what the image says. */
+/* True if all keys but one have their values from the image. */
 static bool others_hold(corruption_world *world, dsm_call *call, uint32_t but) {
   static uint8_t found[CORRUPTION_VALUE_BYTES_MAX], wanted[CORRUPTION_VALUE_BYTES_MAX];
   for (uint32_t index = 0; index < CORRUPTION_KEYS; index++) {
@@ -68,7 +68,7 @@ static const char *zeroed_slot(corruption_world *world, dsm_call *call) {
     place at = find(world, call, key);
     if (dsm_table_read(call, at.node, at.stripe, &table) != DSM_OK) return "no table";
     dsm_atomic_u64 *home = &table.slots[dsm_slot_home(name.hash, table.capacity)];
-    if (home == at.found.slot) continue; /* nothing lies before it */
+    if (home == at.found.slot) continue; /* nothing precedes it */
     dsm_store_relaxed_u64(home, 0);
     corruption_item item = {true, 7, 64, 1};
     if (corruption_put(world, call, key, &item, DSM_ANY_VERSION) != DSM_OK) return "put refused";
@@ -140,8 +140,8 @@ static const char *region_of_a_key(corruption_world *world, dsm_call *call) {
   return "a scan missed a key without a word";
 }
 
-/* add to an object whose codec was flipped, and a conditional put: both damage, not the caller's
- * mistake. */
+/* An add and a conditional put on an object with a flipped codec both report corruption, not a
+ * mistake of the caller. */
 static const char *codec_of_a_counter(corruption_world *world, dsm_call *call) {
   place at = find(world, call, 1);
   dsm_object_shm *object = object_of(call, &at);

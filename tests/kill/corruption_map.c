@@ -111,7 +111,7 @@ static void map_sub(corruption_world *self, corruption_image *image, unsigned no
     if (header.flags & DSM_OBJECT_ALIGNED) continue;
     uint64_t bytes = header.value_offset + header.value_bytes;
     append(image, AREA_OBJECT, node + 1, offset, bytes);
-    /* What follows in the slab is free, or a neighbour's. */
+    /* The following bytes of the slab are free, or belong to a neighbor. */
     uint64_t end = (offset + bytes + DSM_ALLOC_UNIT_BYTES - 1) & ~(DSM_ALLOC_UNIT_BYTES - 1ull);
     if (end % DSM_ARENA_PAGE_BYTES != 0)
       append(image, AREA_FREE_EXTENT, node + 1, end,

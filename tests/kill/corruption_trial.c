@@ -146,7 +146,7 @@ static void add(run *self) {
   dsm_status status = dsm_add(&self->call, &name, 7, 2, &result, &version);
   corruption_item now = {true, DSM_CODEC_INT64, 8, (old->present ? old->tag : 0) + 7};
   if (status == DSM_OK && old->present && result == 7) {
-    missed(self, key); /* a damaged slot: the counter begins anew */
+    missed(self, key); /* a corrupt slot restarts the counter */
     now.tag = 7;
   } else if (status == DSM_OK && (result != now.tag || (old->present && !counter))) {
     wrong(self, "add gives another number", key, status);
@@ -197,8 +197,7 @@ static void length(run *self) {
     expected += self->items[key].present;
   dsm_status status = dsm_region_length(&self->call, self->world->regions[region], &found);
   if (status != DSM_OK && !refused(self, status)) wrong(self, "length", region, status);
-  /* A key whose slot is damaged is missed by a put as well, and counted twice: for check to find.
-   */
+  /* A put also misses a key with a corrupt slot, so the key counts twice until a check. */
   if (status == DSM_OK && found != expected && self->in_doubt < 0 &&
       self->trial->image->in_doubt < 0)
     missed(self, region);

@@ -126,7 +126,7 @@ static void punch(int descriptor, uint64_t start, uint64_t end) {
               (off_t)(end - start));
 }
 
-/* Gives back the pages that the segment holds and the picture does not. */
+/* Releases the pages that the segment holds and the picture does not. */
 static void punch_others(const picture *self, const outside *to, unsigned segment) {
   int descriptor = to->segment[segment].descriptor;
   off_t end = 0, start;

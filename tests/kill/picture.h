@@ -35,11 +35,11 @@ _Noreturn void give_up(const char *format, ...);
 
 /* Opens the segments of a cluster with that many nodes. */
 void outside_open(outside *out, const char *cluster, unsigned node_count);
-/* Makes the empty segments of a copy, of the same sizes. */
+/* Creates the empty segments of a copy, with the same sizes. */
 void outside_make(outside *out, const char *cluster, const outside *like);
 void outside_close(outside *self);
 void outside_unlink(const outside *self);
-/* Blocks of memory that the segments hold; changes when a page is backed or given back. */
+/* The blocks of memory that the segments hold. Backing or releasing a page changes the count. */
 uint64_t outside_blocks(const outside *self);
 
 void picture_take(const outside *from, picture *out);

@@ -210,7 +210,7 @@ static dsm_status operate(dsm_call *call, const void *context) {
   return DSM_USAGE;
 }
 
-/* What a survivor finds: a bit for each key. */
+/* The keys that a survivor finds, with one bit for each. */
 typedef struct census {
   uint32_t present, dirty, changed;
 } census;

@@ -139,7 +139,7 @@ static void note_visit(trace *self, uint64_t address) {
 }
 
 bool trace_step(trace *self) {
-  /* The child was forked from us, so its code lies at the same place here. */
+  /* The child is our fork, so its code has the same address here. */
   uint64_t address = READ_REGISTER(self, rip);
   const uint8_t *code = (const uint8_t *)address;
   if (*code == BREAKPOINT_CODE) return false;
