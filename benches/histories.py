@@ -83,8 +83,8 @@ def sequential(count: int, seed: int = 0, sessions: int = SESSIONS) -> list[Oper
 def causal(
     count: int, seed: int = 0, sessions: int = SESSIONS, *, keeps_order: bool = True
 ) -> tuple[list[Operation], dict[str, dict]]:
-    """A replica per session; puts travel with vector clocks and are applied when what they depend
-    on has been. The last writer by Lamport time wins. Also returns what the replicas hold in the
+    """Each session has a replica. Puts carry vector clocks and are applied after their
+    dependencies. The last writer by Lamport time wins. Also returns what the replicas hold in the
     end. Without `keeps_order` puts are applied as they come, which is eventual consistency."""
     writer = _Writer(seed)
     clocks = [[0] * sessions for _ in range(sessions)]
@@ -143,7 +143,7 @@ def causal(
 
 
 def first_values(operations: list[Operation]) -> dict:
-    """Of each key what was put to it first."""
+    """Return the first value that was put to each key."""
     first: dict = {}
     for item in operations:
         if item.kind == "put":
@@ -152,7 +152,7 @@ def first_values(operations: list[Operation]) -> dict:
 
 
 def with_one_stale_read(operations: list[Operation]) -> list[Operation]:
-    """The same, but a late read returns a value that its session knew and then overwrote itself,
+    """Return a copy in which a late read returns a value that its own session has overwritten,
     which all levels but eventual consistency forbid."""
     known: dict = {}
     overwritten: dict = {}

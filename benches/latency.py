@@ -14,7 +14,7 @@ WARM_UP_OPERATIONS = 100
 
 
 def latencies(population: Population, operations: int, budget_seconds: float, names=None):
-    """Findings whose raw data hold the figures and histograms by store; and who was absent."""
+    """Return the latencies and histograms of each store, and the stores that are missing."""
     found = Findings(raw={"latency_us": {}, "latency_histograms": {}})
     absent: dict[str, str] = {}
     record(found, "clock alone", {"get": clock_alone(operations)})

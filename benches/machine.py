@@ -34,7 +34,7 @@ def describe() -> dict:
 
 
 def versions(packages: Iterable[str]) -> dict[str, str | None]:
-    """The installed version of each package, None for what is not installed."""
+    """Return the version of each package, or None if it is not installed."""
     found = {}
     for package in packages:
         try:
@@ -45,7 +45,7 @@ def versions(packages: Iterable[str]) -> dict[str, str | None]:
 
 
 def cpu_model() -> str:
-    """The kernel's name of the processor; arm64 has none, so the architecture stands in."""
+    """Return the kernel's name of the CPU, or the architecture on arm64, which has none."""
     for line in Path("/proc/cpuinfo").read_text().splitlines():
         if line.startswith("model name"):
             return line.split(":", 1)[1].strip()

@@ -24,7 +24,7 @@ VALUE_BYTES = 64 << 10
 IDLE_NODES = 16
 WINDOW_S = 0.25
 KILL_AT_S = 0.05
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 
 
 def overwrite(_: object) -> None:
@@ -36,7 +36,7 @@ def overwrite(_: object) -> None:
 
 
 def listen(_: object) -> None:
-    """On a survivor: notes when it hears of each death."""
+    """Record the time at which this survivor is notified of each death."""
     cluster = dsm.current()
     cluster.heard_of = heard = []
     cluster.subscribe(
@@ -67,7 +67,7 @@ class Victim:
 
     def work(self) -> None:
         task = self.cluster.submit(overwrite, None, node=VICTIM, retries=0)
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while not task.running() and time.monotonic() < deadline:
             time.sleep(0.001)
 
@@ -78,7 +78,7 @@ class Victim:
     def replaced(self) -> dsm.NodeEvent:
         """Waits for its next incarnation to serve, and puts that to work."""
         self.incarnation += 1
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             for event in self.cluster.events():
                 served = event.kind == "replaced" and event.node == VICTIM
@@ -90,21 +90,21 @@ class Victim:
 
 
 def deaths(cluster: dsm.Cluster, count: int) -> Findings:
-    """`count` kills: until the last survivor was told, and until the next incarnation served."""
+    """Time `count` kills until the last survivor is notified, and until the replacement serves."""
     mine: list[tuple[int, int]] = []
     cluster.subscribe(
         lambda event: event.kind == "dead" and mine.append((event.sequence, time.monotonic_ns()))
     )
     survivors = [node for node in range(NODES) if node != VICTIM]
     for node in survivors:
-        cluster.submit(listen, None, node=node).result(PATIENCE_S)
+        cluster.submit(listen, None, node=node).result(TIMEOUT_S)
     victim, struck, serving = Victim(cluster), [], []
     for _ in range(count):
         pid = victim.pid
         struck.append(time.monotonic_ns())
         os.kill(pid, signal.SIGKILL)
         serving.append(victim.replaced().monotonic * 1e3 - struck[-1] / 1e6)
-    told = [mine, *(cluster.submit(heard, None, node=n).result(PATIENCE_S) for n in survivors)]
+    told = [mine, *(cluster.submit(heard, None, node=n).result(TIMEOUT_S) for n in survivors)]
     known = [
         max(times[number][1] for times in told) / 1e6 - struck[number] / 1e6
         for number in range(count)
@@ -170,7 +170,7 @@ def beyond_control(found: dict[str, list[float]], note: str) -> Measurement:
 
 
 def pauses(count: int) -> Findings:
-    """SIGSTOP until the next incarnation serves, beyond the configured time-out."""
+    """Time a SIGSTOP until the replacement serves, minus the configured timeout."""
     chosen = dsm.Detection(heartbeat_ms=50, suspect_ms=250, timeout_ms=1000)
     taken = []
     with opened(detection=chosen) as cluster:
@@ -200,7 +200,7 @@ def heartbeats(count: int, seconds: float) -> Findings:
     shares = []
     with dsm.Cluster(nodes=IDLE_NODES) as cluster:
         pids = [info.pid for info in cluster.nodes]
-        time.sleep(2)  # until what starting left over is done
+        time.sleep(2)  # until the background work of the start is done
         for _ in range(count):
             before, started = processor_ns(pids), time.monotonic_ns()
             time.sleep(seconds)

@@ -24,7 +24,7 @@ HELD_BYTES_PER_S = 1
 
 
 def shares(objects: int, turns: int) -> list[dict]:
-    """Of each change of the nodes: what was moved, and what ideally is, in copies of objects."""
+    """Return the actual and the ideal number of moved replicas for each change of the nodes."""
     found = []
     for _ in range(turns):
         with dsm.Cluster(nodes=4, replication_factor=REPLICAS) as cluster:
@@ -81,7 +81,7 @@ class Writer:
 
 
 def noticed(keys: int, operations: int, rounds: int, bytes_per_s: int) -> Findings:
-    """What writers notice, and how long nodes take to come and to go beside them."""
+    """Measure the latency of writers, and the time to add and remove nodes beside them."""
     puts: dict[str, list[dict]] = {"quiet": [], "beside": []}
     told: dict[str, list[dict]] = {"quiet": [], "beside": []}
     seconds: dict[str, list[float]] = {"add": [], "balance": [], "remove": []}

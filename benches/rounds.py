@@ -28,7 +28,7 @@ ATTEMPTS = 5
 
 @dataclass
 class Measurement:
-    """One figure of the table, with its spread and how it came about."""
+    """One measurement of the table, with its spread and its method."""
 
     value: float
     low: float
@@ -39,7 +39,7 @@ class Measurement:
 
 @dataclass
 class Findings:
-    """What one part of the run found: figures by target name, and the raw data behind them."""
+    """The measurements of one part of the run by target name, and their raw data."""
 
     figures: dict[str, Measurement] = field(default_factory=dict)
     raw: dict = field(default_factory=dict)

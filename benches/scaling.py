@@ -115,7 +115,9 @@ class Duo(contextlib.AbstractContextManager):
 
     def __exit__(self, *_: object) -> None:
         for pipe, worker in zip(self.pipes, self.workers, strict=True):
-            with contextlib.suppress(BrokenPipeError):  # a worker that failed has said so itself
+            with contextlib.suppress(
+                BrokenPipeError
+            ):  # a worker that failed has reported that itself
                 pipe.send(None)
             worker.join()
             pipe.close()

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Target:
-    """One row. `at_least` tells the direction; a bound of None promises nothing."""
+    """One row. `at_least` sets the direction. A bound of None means no target."""
 
     name: str
     what: str

@@ -80,5 +80,5 @@ def anywhere(room: np.ndarray, count: int) -> np.ndarray:
 
 
 def batches(keys: list, size: int = BATCH) -> list[list]:
-    """The same keys, cut into lists of `size`."""
+    """Split the keys into lists of `size`."""
     return [keys[i : i + size] for i in range(0, len(keys), size)]

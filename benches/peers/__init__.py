@@ -22,7 +22,7 @@ OPENERS = {
 
 
 def open_peer(name: str, **options) -> Peer:
-    """Start and open one store; PeerAbsentError says why it is not to be had."""
+    """Start and open one store. Raise PeerAbsentError if it is unavailable."""
     try:
         module, opener = OPENERS[name].split(":")
         return getattr(importlib.import_module(f"peers.{module}"), opener)(**options)

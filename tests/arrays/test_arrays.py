@@ -269,7 +269,7 @@ def test_block_uses_the_state_of_the_array_at_its_start(triple, label):
         def __index__(self):
             if array.shape == (4,):
                 triple.array(label).resize(6)
-            assert array.shape == (6,)  # as another thread looks at the same object
+            assert array.shape == (6,)  # as if another thread used the same object
             return 0
 
     with array.writing(slice(ResizesWhenRead(), None)) as block:

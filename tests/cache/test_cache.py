@@ -43,7 +43,7 @@ def test_threads_that_ask_for_a_cold_key_load_it_once(shared, label):
 
 
 def test_next_caller_loads_immediately_after_the_loader_is_killed(shared, label):
-    """In some round, since the machine may be busy: below the slice in which waits look."""
+    """One round must be faster than the polling interval. Others may meet a busy machine."""
     cache = shared.cache(label)
     keys = itertools.count()
 
@@ -334,7 +334,7 @@ def test_local_copies_are_bounded(shared, label):
 
 
 class Decoded:
-    """Knows the thread that decoded it."""
+    """A value that records the thread that decoded it."""
 
     def __init__(self, number):
         self.number = number

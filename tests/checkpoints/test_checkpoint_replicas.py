@@ -99,7 +99,7 @@ def test_write_after_a_restore_replaces_the_restored_value(tmp_path):
 
 
 def test_ordered_regions_stay_available_while_arrays_are_copied(cluster):
-    """They stand still for two seconds at most, and a large array may take longer."""
+    """The regions pause for at most two seconds, and a large array may take longer."""
     region = cluster.region("feed", consistency="sequential")
     region.transact(lambda transaction: transaction.put(0, 0))
     cluster.array("large", 32 << 20, "u1")

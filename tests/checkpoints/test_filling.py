@@ -226,7 +226,7 @@ def test_another_process_continues_a_killed_recovery(tmp_path):
         assert cluster["key 2"] == "put since"
         assert all(cluster[f"more {index}"] == b"x" * 3000 for index in range(2000))
         left = cluster.lost()
-        # Of the keys that were put since, each may stand for one that was lost unknown.
+        # Each key that was put since then may replace a lost key of unknown name.
         assert sum(left.unknown.values()) <= 2
         cluster.accept_loss()
         told = sum(event.amount for event in cluster.events() if event.kind == "filled")

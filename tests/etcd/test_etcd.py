@@ -21,7 +21,7 @@ from dsm_native.etcd import leases, lock
 
 @pytest.fixture
 def other(members, application):
-    """The same application on another host."""
+    """Open the application on a second host."""
     host = fresh_name()
     with dsm.open(application.url, host=host) as opened:
         yield opened

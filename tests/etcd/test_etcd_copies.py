@@ -18,7 +18,7 @@ from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 
 @pytest.fixture
 def other(application):
-    """The same application on another host."""
+    """Open the application on a second host."""
     host = fresh_name()
     with dsm.open(application.url, host=host) as opened:
         yield opened

@@ -197,7 +197,7 @@ def test_cluster_continues_after_all_its_processes_were_stopped(name):
 import os, signal, sys, time
 for pid in map(int, sys.argv[1:]):
     os.kill(pid, signal.SIGSTOP)
-time.sleep(4)  # longer than the time-out of 3 s
+time.sleep(4)  # longer than the timeout of 3 s
 for pid in map(int, sys.argv[1:]):
     os.kill(pid, signal.SIGCONT)
 """

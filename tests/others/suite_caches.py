@@ -53,8 +53,8 @@ class TestDogpileSerializer(fixtures._GenericSerializerTestSuite, TestDogpileBac
 
 
 class CachetoolsTest(unittest.TestCase, cachetools_tests.CacheTestMixin):
-    test_iter_update = None  # it wants keys in the order of their coming, as ours are by luck only
-    test_pickle = None  # it wants another cache, where ours is another handle
+    test_iter_update = None  # it expects insertion order, which our cache does not promise
+    test_pickle = None  # it expects a copy, but our cache unpickles as another handle
 
     def setUp(self):
         for name in ("maxsize", "currsize"):

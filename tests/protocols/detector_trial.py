@@ -164,7 +164,7 @@ class CrashesFound(Invariant):
         self._now = now
         if not isinstance(protocol, BeatingNode):
             return
-        # Beats in flight, silence up to the threshold as this observer stretches it, a look.
+        # The sum of heartbeats in flight, this observer's extended threshold, and one check.
         bound = 60_000 + (MISSED_SUSPECTED + 2) * BEAT_US * (protocol.observer.score + 1) * 2
         for peer, since in self._down.items():
             if peer == node or now - max(since, self._up[node]) < bound:

@@ -16,7 +16,7 @@ from dsm_native.testing.two_phase_node import TwoPhaseNode
 
 
 class TwoPhaseScript(NodeScript):
-    """Time-outs: votes 100 us, work 200 us, resend 30 us, inquiry 50 us."""
+    """Timeouts: votes 100 us, work 200 us, resend 30 us, inquiry 50 us."""
 
     def __init__(self) -> None:
         super().__init__()

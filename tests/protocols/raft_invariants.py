@@ -49,7 +49,7 @@ class LogMatching(Invariant):
     def __init__(self) -> None:
         super().__init__()
         self._terms: dict[int, dict[int, int]] = {}
-        """node -> index -> term: the node's log as its writes tell it."""
+        """node -> index -> term: each node's log, reconstructed from its writes."""
         self._seen: dict[tuple[int, int], tuple[int | None, Any]] = {}
 
     def started(self, node: int, protocol: Any, durable: Mapping[Hashable, Any], now: int) -> None:

@@ -110,7 +110,7 @@ def test_digests_do_not_depend_on_the_order(rows, source):
 
 
 def exchange(mine, theirs, source, loss):
-    """Buckets found over a link that loses and repeats messages, and how many answers came."""
+    """Return the buckets found over a lossy, duplicating link, and the number of answers."""
     run, found, answers = Exchange(mine, source.getrandbits(40)), [], 0
     while (query := run.next_query()) is not None:
         if source.random() < loss:

@@ -89,7 +89,7 @@ def test_lost_table_is_rebuilt_from_its_objects():
         segment = Segment(cluster.name, 0)
         stripe_copies = 192 * 16
         start = segment.bytes.find(value_of(1)) // 4096 * 4096  # far behind the stripe copies
-        layout = 4096 + 4096 + 4096 + 512 * 256  # header, owed checksums, routes, regions
+        layout = 4096 + 4096 + 4096 + 512 * 256  # header, pending checksums, routes, regions
         assert start > layout + stripe_copies
         segment.zero(layout, layout + stripe_copies)
         for index in range(KEYS):
@@ -118,7 +118,7 @@ def test_nodes_report_a_corrupt_control_segment(part):
             start, end = ranges[part]
         else:
             routes = 172_032  # docs/segment-format.md: behind header and participants
-            record = control.bytes.find(b"default", routes) - 20  # where a region's name stands
+            record = control.bytes.find(b"default", routes) - 20  # the offset of a region's name
             start, end = (record, record + 256) if part == "regions" else (routes, routes + 16 * 8)
         before = control.bytes[start:end]
         control.bytes[start:end] = bytes(byte ^ 0xFF for byte in before)

@@ -180,7 +180,7 @@ def test_wait_sees_a_change_at_another_replica(region):
     assert there.wait("key", newer_than=version, timeout=5) == (None, 0)
 
 
-# ---- runs that tell the levels apart ----
+# ---- runs that distinguish the levels ----
 
 
 def test_sequential_a_later_read_may_be_old(cluster):

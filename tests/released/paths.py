@@ -16,7 +16,7 @@ from pathlib import Path
 import dsm_native as dsm
 
 PACKAGE = Path(dsm.__file__).parent
-# Their pickles only travel between the processes of one running cluster.
+# Their pickles are only sent between the processes of one running cluster.
 TRANSIENT = {"namespaces", "outcomes", "parcels", "payloads", "pickling", "memoize"}
 
 

@@ -69,7 +69,7 @@ def idle(monkeypatch):
 
 
 def test_all_results_are_available_after_shutdown(idle):
-    """Though engines tell of an end after their futures are done."""
+    """An engine may run its callbacks only after its futures are done."""
     over = threading.Event()
     idle.chunk.add_done_callback(lambda _: over.wait(0.5))  # until `shutdown` returns, if it does
     with HostsExecutor(None) as pool:

@@ -45,7 +45,7 @@ C_HEADERS = {
     "string.h", "immintrin.h", "x86intrin.h", "arm_neon.h", "arm_acle.h", "nmmintrin.h",
 }  # fmt: skip
 PURE_HEADERS = C_HEADERS - {"stdio.h", "stdlib.h", "stdatomic.h"}
-# The packages and modules of dsm_native, low to high: each imports only what stands before it.
+# The packages and modules of dsm_native, low to high. Each imports only earlier ones.
 PYTHON_ORDER = [
     "_checkout", "_typing", "exceptions", "_native", "_base", "testing", "attached",
     "regions", "arrays", "sync", "checkpoints", "health", "shipping", "nodes", "tasks", "residents",

@@ -357,7 +357,7 @@ def test_queue_stays_available_during_a_check(shared):
             found.put(number)
         turns = threading.Thread(target=expect_line, args=(other, "checked"))
         turns.start()
-        while turns.is_alive():  # items and blocks come and go between the checker's looks
+        while turns.is_alive():  # items and blocks change between the checker's reads
             for _ in range(500):
                 found.put(found.get(block=False), block=False)
                 found.task_done()

@@ -211,7 +211,7 @@ def pids(cluster):
 
 
 class Chaos:
-    """Clients that are killed at random instants and replaced, while the test looks on."""
+    """Clients that are killed at random instants and replaced."""
 
     def __init__(self, work, clients: int) -> None:
         self.draw = random.Random(SEED)

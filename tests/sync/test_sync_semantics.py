@@ -204,7 +204,7 @@ def test_event_that_is_cleared_immediately_still_wakes_waiters(kit):
     waiting = [in_thread(lambda: event.wait(20)) for _ in range(3)]
 
     def all_sleep():
-        time.sleep(0.05)  # so that none of them sleeps for want of the interpreter
+        time.sleep(0.05)  # so that none of them is only waiting for the GIL
         return {psutil.Process(thread.native_id).status() for thread, _ in waiting} == {"sleeping"}
 
     eventually(all_sleep, "all wait")

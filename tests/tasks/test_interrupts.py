@@ -53,7 +53,7 @@ def work(pool, cluster):
             thread.start()
             until_interrupted(draw.choice(steps))
             thread.join()
-        except KeyboardInterrupt:  # it came a moment too early or late for the one above
+        except KeyboardInterrupt:  # the signal arrived just outside the block above
             thread.join()
         if pool.submit(abs, -9).result(20) != 9 or cluster.map(abs, [-1]) != [1]:
             problems.append("afterwards")

@@ -276,7 +276,7 @@ def note(number):
 
 
 def awaited(region, numbers):
-    """Items each of which comes when the task of the one before has run."""
+    """Yield each item only after the previous item's task has run."""
     for number in numbers:
         yield number
         region.wait(f"noted {number}", newer_than=0, timeout=TIMEOUT_S)

@@ -25,7 +25,7 @@ def test_transaction_is_atomic_wherever_its_process_is_killed(bank):
 
     calls = every_kill(move, lambda: bank["alice"] + bank["bob"] == 100)
     assert calls >= 6
-    assert bank["bob"] == 10  # only the last run came through
+    assert bank["bob"] == 10  # only the last run completed
 
 
 def test_first_step_that_breaks_the_invariant_is_reported(bank):
