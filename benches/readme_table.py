@@ -96,7 +96,7 @@ def format_headlines(result: dict, _: dict) -> str:
 def format_machine(result: dict, _: dict) -> str:
     """Return the machine and its load during the run."""
     noise = machine.quietness(result["noise"]["before"], result["noise"]["after"])
-    repeats = "".join(f" Measured separately: {parts}." for parts in result.get("again", ()))
+    repeats = f" Measured separately: {'; '.join(again)}." if (again := result.get("again")) else ""
     return f"Machine: {machine.one_line(result['machine'])}. Load: {noise}.{repeats}\n"
 
 
