@@ -2,11 +2,12 @@
 
 import itertools
 import os
+import signal
 import threading
 
 import numpy as np
 import pytest
-from processes import eventually, run
+from processes import TIMEOUT_S, eventually, run
 from racing import FREE_THREADED, THREADS, campaign, in_threads
 
 import dsm_native as dsm
@@ -90,6 +91,35 @@ def test_all_threads_of_a_forked_child_start_with_an_inherited_handle(shared, re
             done.set()
 
     in_threads(fork_children, keep_busy)
+
+
+def test_a_forked_child_uses_objects_that_other_threads_were_waiting_for(shared, region, label):
+    done, contended = threading.Event(), {"rows": [[number] for number in range(100)]}
+
+    def use():
+        shared.event(label).is_set()  # locks the handle
+        region["record"] = contended  # locks the dict and the lists
+
+    def keep_busy():
+        while not done.is_set():
+            use()
+
+    def fork_children():
+        try:
+            for _ in itertools.chain(range(20), campaign()):
+                if (pid := os.fork()) == 0:
+                    try:
+                        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                        signal.alarm(int(TIMEOUT_S))
+                        use()
+                        os._exit(0)
+                    finally:
+                        os._exit(1)
+                assert os.waitpid(pid, 0)[1] == 0
+        finally:
+            done.set()
+
+    in_threads(fork_children, *[keep_busy] * 2 * THREADS)
 
 
 @pytest.mark.skipif(not FREE_THREADED, reason="this Python always has the GIL")

@@ -20,7 +20,7 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.cluster.members cimport dsm_lifetime_hand_over
 from dsm_native._native.free_threading cimport (
-    first_lock_waiter, increment, resume_threads, stop_threads,
+    HAS_GIL, first_lock_waiter, increment, resume_threads, stop_threads,
 )
 from libc.stdlib cimport atexit
 from libc.string cimport memset
@@ -32,6 +32,8 @@ import weakref
 from dsm_native._native.cluster.fork_holds import ForkHolds
 from dsm_native._native.upstream import call_before_immediate_exit
 from dsm_native.exceptions import ClosedError, CorruptError, LockTimeoutError, UsageError
+
+include "inherited_locks.pxi"
 
 cdef extern from "mem/user.h" nogil:
     unsigned dsm_user_claim(const dsm_space *space) noexcept
