@@ -21,6 +21,15 @@ FORBIDDEN_NAMES = re.compile(r"(?:^|_)(?:util|utils|helper|helpers|common|misc)(
 PROMISES = "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "HA" + "CK"))
 
 
+@each([path for path in bindings() if path.suffix in (".pyx", ".pxi")])
+def test_a_deallocator_looks_up_no_python_method(path):
+    """At exit, the collector may have cleared the class before it frees an instance."""
+    for source in re.split(r"^cdef class ", text(path), flags=re.M):
+        body = re.search(r"def __dealloc__\(self\):\n((?: {8}.*\n)+)", source)
+        for method in re.findall(r"self\.(\w+)\(", body[1] if body else ""):
+            assert f"    def {method}(" not in source
+
+
 @each(everything())
 def test_file_names_are_specific_and_lowercase(path):
     assert not FORBIDDEN_NAMES.search(path.stem)

@@ -79,7 +79,7 @@ cdef class Cut:
 
     def __dealloc__(self):
         if self.cluster != NULL:
-            self.end()
+            self.end_scan()
             dsm_cluster_unref(self.cluster)
         free(self.scan)
         free(self.gens)
@@ -180,6 +180,9 @@ cdef class Cut:
 
     def end(self):
         """End the checkpoint and free the preserved values. Calling this again does nothing."""
+        self.end_scan()
+
+    cdef void end_scan(self) noexcept:
         cdef dsm_call call
         if not self.taken:
             return

@@ -113,7 +113,8 @@ cdef class Reader:
         readers.add(self)
 
     def __dealloc__(self):
-        self.release()
+        if self.cluster != NULL:
+            dsm_cluster_unref(self.cluster)
 
     @cython.critical_section
     def release(self):

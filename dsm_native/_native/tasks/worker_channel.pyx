@@ -709,7 +709,8 @@ cdef class Wakeup:
         wakeups.add(self)
 
     def __dealloc__(self):
-        self.release()
+        if self.cluster != NULL:
+            dsm_cluster_unref(self.cluster)
 
     cdef dsm_mailbox_end end(self, uint32_t changes):
         cdef dsm_mailbox_end end
