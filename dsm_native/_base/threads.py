@@ -9,6 +9,7 @@ and locks.
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import os
 import sys
 import threading
@@ -64,6 +65,14 @@ def guarded(call: Callable[..., object], *arguments: object, what: str = "a call
             sys.unraisablehook(types["UnraisableHookArgs"](details))
 
 
+def start_in_new_context(start: Callable[[], None]) -> None:
+    """Call a thread's `start` method, so that the thread has no context variable set.
+
+    In a free-threaded Python, a background thread would otherwise retain those of its first caller.
+    """
+    contextvars.Context().run(start)
+
+
 class Thread(threading.Thread):
     """A native daemon thread. It must never wait for a greenlet.
 
@@ -91,7 +100,7 @@ class Thread(threading.Thread):
             start_native = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
             start_native(self._run_native, ())
         else:
-            super().start()
+            start_in_new_context(super().start)
 
     def _run_native(self) -> None:
         placeholder: Any = threading.current_thread()  # a dummy thread object

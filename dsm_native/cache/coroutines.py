@@ -15,9 +15,12 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from dsm_native._base.threads import start_in_new_context
 from dsm_native.exceptions import UsageError
 
 THREADS = 32  # separate from the loop's executor, which the backing store may need
+# Between checks for a closed loop. Frequent checks of many threads could starve the loop of the GIL.
+PAUSE_MIN_S, PAUSE_MAX_S = 0.25, 4.0
 
 _awaiting: contextvars.ContextVar[asyncio.AbstractEventLoop] = contextvars.ContextVar("awaiting")
 _pools: dict[int, ThreadPoolExecutor] = {}  # both by pid, because threads do not survive a fork
@@ -47,8 +50,10 @@ def result_of(awaitable: Awaitable[Any]) -> Any:
     future = asyncio.run_coroutine_threadsafe(awaited(), loop)
     done = threading.Event()
     future.add_done_callback(lambda _: done.set())
+    pause = PAUSE_MIN_S
     try:
-        while not done.wait(0.05):
+        while not done.wait(pause):
+            pause = min(2 * pause, PAUSE_MAX_S)
             if loop.is_closed():
                 raise UsageError(
                     "the event loop was closed before the backing store answered; retry the call"
@@ -63,7 +68,8 @@ def own_loop() -> asyncio.AbstractEventLoop:
     if os.getpid() not in _loops:
         loop = asyncio.new_event_loop()
         if _loops.setdefault(os.getpid(), loop) is loop:
-            threading.Thread(target=loop.run_forever, name="dsm-storage", daemon=True).start()
+            thread = threading.Thread(target=loop.run_forever, name="dsm-storage", daemon=True)
+            start_in_new_context(thread.start)
         else:
             loop.close()
     return _loops[os.getpid()]

@@ -16,6 +16,7 @@ import time
 import weakref
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.threads import start_in_new_context
 from dsm_native.cache.reads import publish_reads
 from dsm_native.exceptions import DSMError
 
@@ -123,7 +124,7 @@ class Maintenance:
     def _start_saver(self) -> None:
         if not (self._saver and self._saver.is_alive()):
             self._saver = threading.Thread(target=self._save, name="dsm-cache-saver", daemon=True)
-            self._saver.start()
+            start_in_new_context(self._saver.start)
 
     def _save(self) -> None:
         busy_at = time.monotonic()
@@ -170,7 +171,7 @@ class _Scheduler:
             if self._thread is None or not self._thread.is_alive():
                 self._thread = threading.Thread(target=self._run, name="dsm-caches", daemon=True)
                 with contextlib.suppress(RuntimeError):  # no thread: writers still sweep and evict
-                    self._thread.start()
+                    start_in_new_context(self._thread.start)
             elif pause < PAUSE_S:
                 self._wakeup.set()
 

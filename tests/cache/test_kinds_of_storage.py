@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import errno
 import pickle
 import shutil
@@ -89,6 +90,23 @@ def test_blocking_calls_run_coroutines_in_one_loop(shared, label, write):
     cache.update(new=cache.pop("old") + cache.get("absent", 1), brief=0)
     del cache["brief"]
     assert (cache.flush(), storage, len(loops)) == ({}, {"new": 2}, 1)
+
+
+def test_background_saves_see_no_context_variable_of_a_caller(shared, label):
+    request, seen = contextvars.ContextVar("request", default=None), []
+
+    def save(_key, _value):
+        seen.append(request.get())
+
+    def serve():
+        request.set("the first request")
+        cache = shared.cache(label, save=save, write="back", flush_delay=0.001)
+        cache["key"] = 1
+        eventually(lambda: seen, "the value is saved")
+
+    with pytest.warns(RuntimeWarning, match="no process saves"):
+        contextvars.copy_context().run(serve)
+    assert seen == [None]
 
 
 def test_awaited_calls_run_coroutines_in_the_callers_loop(shared, label):

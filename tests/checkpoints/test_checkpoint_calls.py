@@ -161,11 +161,11 @@ def test_timer_continues_after_any_failed_checkpoint(path, monkeypatch):
                 raise failing.pop()
             succeeded.append(real(place))
 
-        with warnings.catch_warnings(record=True) as warned:
-            warnings.simplefilter("always")
-            monkeypatch.setattr(cluster, "checkpoint", checkpoint)
-            eventually(lambda: succeeded and cluster._timer.taken, "the last one succeeds")
-        assert {str(entry.message).split(";")[0][-1] for entry in warned} >= {"m", "d", "v"}
+        warned = []  # a free-threaded Python's catch_warnings does not see other threads
+        monkeypatch.setattr(warnings, "warn", lambda message, *_, **__: warned.append(message))
+        monkeypatch.setattr(cluster, "checkpoint", checkpoint)
+        eventually(lambda: succeeded and cluster._timer.taken, "the last one succeeds")
+        assert {message.split(";")[0][-1] for message in warned} >= {"m", "d", "v"}
 
 
 def test_full_disk_leaves_no_partial_file(path):
