@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import functools
 import gc
-import mmap
 import time
 from collections.abc import Callable
+
+from dsm_native.tasks.process_size import HAS_RESERVE, read_sizes
 
 CHECKED_BYTES = 1 << 23  # the arguments that a node loads between two measurements
 GARBAGE_BYTES_MIN = 1 << 25  # the growth that starts a collection, or a quarter of a larger peak
@@ -65,10 +66,11 @@ def _collect() -> int:
 def _measure() -> int:
     """Return the size of all private writable mappings, less the free space in the heap."""
     try:
-        with open("/proc/self/statm", "rb") as file:
-            return int(file.read().split()[5]) * mmap.PAGESIZE - _free_heap_reader()()
+        mapped, resident = read_sizes()
     except OSError:  # no descriptor is available
         return _Meter.peak
+    # Objects in the reserve show only as resident pages. Other pages then count twice.
+    return mapped - _free_heap_reader()() + (resident if HAS_RESERVE else 0)
 
 
 @functools.cache

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import gc
 import mmap
-import os
 import resource
 import threading
 from collections.abc import Callable
@@ -20,12 +19,14 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import check_size
+from dsm_native.tasks.process_size import occupy_reserve, read_sizes
 
 EXECUTORS_MAX = 256  # whose usage a worker remembers
 _MARK = 0xD5D  # every ceiling ends in this page offset, which `ulimit` cannot produce
 
 _ceilings: dict[object, int | None] = {}  # by running task, in the order of their starts
 _unlimited: list[tuple[int, int]] = []  # the limits to restore, while a ceiling is in force
+_reserve: list[bytes] = []  # occupied while a ceiling is in force; see process_size
 _lock = threading.RLock()
 
 
@@ -75,11 +76,9 @@ def _usage_of(_executor_id: bytes) -> _Usage:
 
 
 def _private_bytes() -> int:
-    descriptor = os.open("/proc/self/statm", os.O_RDONLY)
-    try:
-        return int(os.read(descriptor, 256).split()[5]) * mmap.PAGESIZE
-    finally:
-        os.close(descriptor)
+    with _lock:
+        unused = occupy_reserve(_reserve.copy())
+        return read_sizes()[0] - unused
 
 
 class Limited:
@@ -128,6 +127,7 @@ def leave(task: object) -> None:
 
 
 def _apply(ceiling: int | None) -> None:
+    _reserve.clear()
     if ceiling is None:
         if _unlimited:
             resource.setrlimit(resource.RLIMIT_DATA, _unlimited[0])
@@ -136,6 +136,7 @@ def _apply(ceiling: int | None) -> None:
     if not _unlimited:
         _unlimited.append(resource.getrlimit(resource.RLIMIT_DATA))
     soft, hard = _unlimited[0]
+    ceiling += occupy_reserve(_reserve)
     ceiling += _MARK - ceiling % mmap.PAGESIZE
     if soft != resource.RLIM_INFINITY:
         ceiling = min(ceiling, soft)

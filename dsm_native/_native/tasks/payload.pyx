@@ -224,6 +224,11 @@ def address(data):
     return <size_t>view.buf
 
 
+def untouched_bytes(Py_ssize_t size):
+    """Allocate a bytes object without writing its contents."""
+    return PyBytes_FromStringAndSize(NULL, size)
+
+
 def primary_node(Handle handle, uint16_t region, key):
     """Return the node that holds the key's primary."""
     cdef unsigned char scratch[8]
