@@ -37,7 +37,7 @@ typedef enum dsm_key_kind {
   DSM_KEY_INTEGER = 3,
   DSM_KEY_TUPLE = 4,
   DSM_KEY_REAL = 5,
-  DSM_KEY_OTHER = 6,  /* see dsm_native/_native/keys.py */
+  DSM_KEY_OTHER = 6,  /* see dsm_native/_native/values/keys.py */
   DSM_KEY_KINDS = 15, /* higher bits select how the key is shown, and are not compared */
 } dsm_key_kind;
 

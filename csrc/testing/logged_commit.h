@@ -1,6 +1,6 @@
 /* Two-phase commit with presumed abort: the coordinator and the participant of one transaction.
  *
- * This protocol decides in a durable log and is offered to simulations (_native/two_phase.pyx).
+ * This protocol decides in a durable log and is offered to simulations by dsm_native.testing.
  * Regions use two_phase_commit.h, which has no log. A C file can include only one of the two.
  *
  * Source: Mohan, Lindsay, Obermarck, "Transaction Management in the R* Distributed Database

@@ -302,14 +302,7 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
     try:
         settings.check_matches(cluster._handle)
         settings.apply(cluster._handle)
-        if lock_timeout not in (10.0, cluster._handle.lock_timeout):
-            warnings.warn(
-                f"this process has cluster {name!r} open with lock_timeout="
-                f"{cluster._handle.lock_timeout:g}, so lock_timeout={lock_timeout:g} has no "
-                "effect; pass it to the first call of open()",
-                RuntimeWarning,
-                stacklevel=2,
-            )
+        _warn_of_ignored_timeout(name, cluster._handle.lock_timeout, lock_timeout)
         if threads_per_node is not None:
             cluster._handle.kept[THREADS_PER_NODE] = threads_per_node
         if nodes is not None:
@@ -320,6 +313,16 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         cluster.close()
         raise
     return cluster
+
+
+def _warn_of_ignored_timeout(name: str, current: float, requested: float) -> None:
+    if requested not in (10.0, current):
+        warnings.warn(
+            f"this process has cluster {name!r} open with lock_timeout={current:g}, so "
+            f"lock_timeout={requested:g} has no effect; pass it to the first call of open()",
+            RuntimeWarning,
+            stacklevel=3,
+        )
 
 
 def _open_etcd(url: str, lock_timeout: float, host: str | None, **settings: Any) -> Application:
