@@ -10,7 +10,7 @@ PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist w
 
 .PHONY: help build demo test test-rest test-releases test-old test-lowest test-all test-long \
 	others bench microbench wheel test-wheel \
-	wheels tools docs lint types ctest asan asan-sim asan-linux brief-sim tsan sanitizer-programs \
+	wheels tools docs lint types ctest asan brief-sim brief-linux tsan \
 	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release-fixtures clean
 
 # Prints the lines that start with "## ".
@@ -165,16 +165,11 @@ types: $(VENV)/lint
 
 ## ctest: Run the C tests on the real and a simulated kernel
 ## asan: Run the C tests under AddressSanitizer and UBSan
-## asan-sim: Run the part of asan that uses the simulated kernel
-## asan-linux: Run the part of asan that uses the real kernel
-## brief-sim: Run asan-sim, but its slowest programs without sanitizers
+## brief-sim: Run a shorter asan on the simulated kernel
+## brief-linux: Run a shorter asan on the real kernel
 ## tsan: Run the threaded C tests under ThreadSanitizer
-ctest asan asan-sim asan-linux brief-sim tsan:
+ctest asan brief-sim brief-linux tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
-
-## sanitizer-programs: Compile the programs of asan and tsan without running them
-sanitizer-programs:
-	$(MAKE) -C tests/c sanitizer-programs
 
 ## kill-programs: Compile the programs of kill and crash without running them
 kill-programs:

@@ -3,8 +3,9 @@
 #   ctest   release flags, crash points compiled in      asan   AddressSanitizer and UBSan
 #   tsan    ThreadSanitizer, the tests with threads      crash  the crash tests, every round
 #
-# asan has two halves. asan-sim uses no real clock or segment, so it can run beside anything.
-# brief-sim runs the same programs, but the slowest ones without sanitizers, which is what CI does.
+# CI runs every program through brief-sim and brief-linux. They sample the kills during recovery,
+# and run the slowest programs without sanitizers. brief-sim uses no real clock or segment, so it
+# can run beside anything.
 #
 # test_sim_* link the simulated kernel, all others the Linux one; every other object is the same.
 # Flavours live in build directories of their own: ../../build/c/<flavour>/.
@@ -32,12 +33,12 @@ HEADERS := $(wildcard $(ROOT)/csrc/*/*.h *.h)
 TESTS := $(patsubst %.c,%,$(wildcard test_*.c))
 SIM_TESTS := $(filter test_sim_%,$(TESTS))
 LINUX_TESTS := $(filter-out test_sim_%,$(TESTS))
-SLOW_SIM_TESTS := $(addprefix test_sim_,crash array_crash checkpoint_crash replica_crash \
-  transaction_crash sync)
-QUICK_SIM_TESTS := $(filter-out $(SLOW_SIM_TESTS),$(SIM_TESTS))
+SLOW_TESTS := test_membership $(filter test_crash_%,$(TESTS)) $(addprefix test_sim_,crash \
+  array_crash array_repair create full move_crash repair replica_crash sync transaction_crash)
+QUICK_TESTS := $(filter-out $(SLOW_TESTS),$(TESTS))
 THREAD_TESTS := $(filter test_thread_%,$(TESTS))
 
-.PHONY: ctest asan asan-sim asan-linux brief-sim tsan sanitizer-programs crash clean
+.PHONY: ctest asan brief-sim brief-linux tsan brief-programs crash clean
 .DEFAULT_GOAL := ctest
 
 # run <flavour> <tests>: runs JOBS tests at a time, and fails if any of them fails. Tests name their
@@ -86,22 +87,21 @@ $(eval $(call flavour,tsan,$(TSAN_CC)))
 ctest: $(addprefix $(OUT)/ctest/,$(TESTS))
 	$(call run,ctest,$(TESTS))
 
-asan: asan-sim asan-linux
+asan: $(addprefix $(OUT)/asan/,$(TESTS))
+	$(call run,asan,$(TESTS))
 
-asan-sim: $(addprefix $(OUT)/asan/,$(SIM_TESTS))
-	$(call run,asan,$(SIM_TESTS))
-
-brief-sim: $(addprefix $(OUT)/asan/,$(QUICK_SIM_TESTS)) $(addprefix $(OUT)/ctest/,$(SLOW_SIM_TESTS))
-	$(call run,asan,$(QUICK_SIM_TESTS))
-	$(call run,ctest,$(SLOW_SIM_TESTS))
-
-asan-linux: $(addprefix $(OUT)/asan/,$(LINUX_TESTS))
-	$(call run,asan,$(LINUX_TESTS))
+brief-sim brief-linux: export DSM_TEST_ROUNDS := brief
+brief-sim: PART := $(SIM_TESTS)
+brief-linux: PART := $(LINUX_TESTS)
+brief-sim brief-linux: brief-programs
+	$(call run,asan,$(filter $(PART),$(QUICK_TESTS)))
+	$(call run,ctest,$(filter $(PART),$(SLOW_TESTS)))
 
 tsan: $(addprefix $(OUT)/tsan/,$(THREAD_TESTS))
 	$(call run,tsan,$(THREAD_TESTS))
 
-sanitizer-programs: $(addprefix $(OUT)/asan/,$(TESTS)) $(addprefix $(OUT)/tsan/,$(THREAD_TESTS))
+brief-programs: $(addprefix $(OUT)/asan/,$(QUICK_TESTS)) $(addprefix $(OUT)/ctest/,$(SLOW_TESTS)) \
+  $(addprefix $(OUT)/tsan/,$(THREAD_TESTS))
 
 CRASH_TESTS := $(filter %_crash test_crash_%,$(TESTS))
 crash: export DSM_TEST_ROUNDS := all

@@ -56,7 +56,7 @@ static bool try_death(void *context, unsigned at) {
            self->replicas, at, crash_point_name());
   dsm_sim_process_kill(pid);
   fixture_abandon(&self->victim);
-  if (left && self->second_every && at % self->second_every == 0)
+  if (left && self->second_every && at % (self->second_every * rounds_thinning()) == 0)
     crash_second_deaths +=
         crash_each(1 + at % self->second_stride, self->second_stride, try_second_death, self);
   dsm_sim_process_run(self->first_pid);

@@ -285,7 +285,15 @@ uint64_t random_below(uint64_t *state, uint64_t bound) {
   return random_next(state) % bound;
 }
 
-bool rounds_all(void) {
+static bool rounds_are(const char *name) {
   const char *rounds = getenv("DSM_TEST_ROUNDS");
-  return rounds && strcmp(rounds, "all") == 0;
+  return rounds && strcmp(rounds, name) == 0;
+}
+
+bool rounds_all(void) {
+  return rounds_are("all");
+}
+
+unsigned rounds_thinning(void) {
+  return rounds_are("brief") ? 11 : 1;
 }

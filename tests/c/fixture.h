@@ -77,5 +77,7 @@ uint64_t random_next(uint64_t *state);
 uint64_t random_below(uint64_t *state, uint64_t bound);
 /* "all" in DSM_TEST_ROUNDS: every combination; otherwise a thinned selection. */
 bool rounds_all(void);
+/* The factor by which "brief" in DSM_TEST_ROUNDS thins the costliest kills further, or else 1. */
+unsigned rounds_thinning(void);
 
 #endif

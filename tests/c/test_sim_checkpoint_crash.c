@@ -107,7 +107,7 @@ static void try_deaths(uint32_t replicas) {
   fixture_shape shape = {CLUSTER, CUT_NODES, replicas, CUT_STRIPES, 4u << 20};
   self.owner = fixture_create(&shape);
   checkpoint_story_fill(&self.owner);
-  crash_each(1 + replicas, rounds_all() ? 1 : 5, try_death, &self);
+  crash_each(1 + replicas, rounds_all() ? 1 : 5 * rounds_thinning(), try_death, &self);
   fixture_close(&self.owner, true);
   CHECK_EQUAL(dsm_sim_named_segments(), 0);
   CHECK_EQUAL(dsm_sim_backed_bytes(), 0);
@@ -208,7 +208,7 @@ int main(void) {
   try_corruption(2);
   try_full();
   try_without_pins();
-  CHECK(taker_deaths > 20);
+  CHECK(taker_deaths > 20 / rounds_thinning());
   CHECK(writer_deaths > 20);
   printf("%u deaths of takers, %u of writers\n", taker_deaths, writer_deaths);
   return check_result("sim_checkpoint_crash");

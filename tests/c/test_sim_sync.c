@@ -97,7 +97,8 @@ static bool try_death(void *context, unsigned at) {
            current_story->name, at, left ? self.last : "(end)",
            by_registry ? "the registry" : "a waiter");
   dsm_sim_process_kill(world.victim_pid);
-  second_deaths += crash_each(1, 1, try_second_death, &self);
+  unsigned stride = rounds_thinning();
+  second_deaths += crash_each(1 + at % stride, stride, try_second_death, &self);
   return left;
 }
 

@@ -31,7 +31,7 @@ _serial = itertools.count()
 
 def theirs(module: str) -> Any:
     """A module of CPython's own tests, which some distributions pack separately or leave out."""
-    why = f"not run: Python {sys.version.split()[0]} has no test.{module} (libpython3-testsuite)"
+    why = f"not run: Python {sys.version.split()[0]} has no test.{module} (libpython3.*-testsuite)"
     return pytest.importorskip(f"test.{module}", reason=why)
 
 
