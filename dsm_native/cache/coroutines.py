@@ -19,7 +19,7 @@ from dsm_native._base.threads import start_in_new_context
 from dsm_native.exceptions import UsageError
 
 THREADS = 32  # separate from the loop's executor, which the backing store may need
-# Between checks for a closed loop. Frequent checks of many threads could starve the loop of the GIL.
+# Between checks for a closed loop. Many threads that check often could starve the loop of the GIL.
 PAUSE_MIN_S, PAUSE_MAX_S = 0.25, 4.0
 
 _awaiting: contextvars.ContextVar[asyncio.AbstractEventLoop] = contextvars.ContextVar("awaiting")

@@ -94,28 +94,21 @@ def _open_with_settings(
     if consensus == CUSTOM:
         resolver = str(protocol)
         note_path(handle, name)
-    nodes = choose_nodes(handle, replication_factor) if level else ()
-    copies = handle.replicas if level or replication_factor is None else replication_factor
-    if not level:
-        check_count("replication_factor", copies, 1, handle.replicas)
+    nodes, copies = _choose_replicas(handle, replication_factor, bool(level))
     _check_learners(name, learners, protocol, len(nodes))
     number, has_copies, pickles, has_level, size, nonvoters, rule, has_protocol = open_group(
         handle, name, copies, allow_pickle is not False, level, nodes,
         int(bool(resolver) and not consensus), resolver, consensus, learners or 0,
     )  # fmt: skip
-    for label, requested, found in (
+    _check_matches(
+        name,
         ("protocol", protocol, protocol_name(has_protocol, rule)),
         ("consistency", consistency, LEVELS[0 if has_protocol else has_level]),
         ("replication_factor", replication_factor, size or has_copies),
         ("learners", learners, nonvoters),
         ("allow_pickle", allow_pickle, pickles),
         ("conflict", None if conflict is None else resolver or LAST, rule or LAST),
-    ):
-        if requested is not None and requested != found:
-            raise UsageError(
-                f"region {name!r} exists with {label}={found!r}, not {requested!r}; omit the "
-                "setting, or use another name"
-            )
+    )
     if wants_rounds and not has_level:
         raise _no_rounds_error(name)
     if not has_level:
@@ -127,6 +120,24 @@ def _open_with_settings(
     if is_new or interval is not None:
         _set_interval(region, interval_us, interval is not None)
     return process_clocks(handle).intern(region)
+
+
+def _choose_replicas(handle: Handle, requested: int | None, is_group: bool) -> tuple[Any, int]:
+    """Return the nodes of a replica group, and the number of copies of each stored object."""
+    if is_group:
+        return choose_nodes(handle, requested), handle.replicas
+    copies = handle.replicas if requested is None else requested
+    check_count("replication_factor", copies, 1, handle.replicas)
+    return (), copies
+
+
+def _check_matches(name: str, *settings: tuple[str, Any, Any]) -> None:
+    for label, requested, found in settings:
+        if requested is not None and requested != found:
+            raise UsageError(
+                f"region {name!r} exists with {label}={found!r}, not {requested!r}; omit the "
+                "setting, or use another name"
+            )
 
 
 def _check_conflict(

@@ -305,13 +305,19 @@ def test_timeout_from_a_signal_handler_reaches_the_caller(shared):
         os.kill(pid, signal.SIGALRM)
         signal.pause()
 
+    def first_of(imap):  # an exception inside Thread.start can become a KeyError
+        items = queue.SimpleQueue()
+        results = imap(signals, (items.get() for _ in range(1)))
+        items.put(os.getpid())
+        return results.next(timeout=60)
+
     before = signal.signal(signal.SIGALRM, late)
     try:
         for wait in (
             lambda pool: pool.map(signals, [os.getpid()]),
             lambda pool: pool.map_async(signals, [os.getpid()]).get(timeout=60),
-            lambda pool: pool.imap(signals, [os.getpid()]).next(timeout=60),
-            lambda pool: pool.imap_unordered(signals, [os.getpid()]).next(timeout=60),
+            lambda pool: first_of(pool.imap),
+            lambda pool: first_of(pool.imap_unordered),
             lambda pool: (pool.map_async(signals, [os.getpid()]), pool.close(), pool.join()),
         ):
             with dsm.Pool(cluster=shared) as pool, pytest.raises(TimeoutError, match="late"):

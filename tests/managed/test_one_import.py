@@ -50,7 +50,7 @@ queue = Queue()
 with Pool(1, begin, (queue,), maxtasksperchild=2) as pool:
     pool.map(work, range(4), 1)
     print(sorted(queue.get(timeout=30) for _ in range(4)))
-child = Process(target=lock.acquire)
+child = get_context("fork").Process(target=lock.acquire)
 child.start()
 child.join()
 print(total.value, squares[:], lock.acquire(False))

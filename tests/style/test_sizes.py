@@ -25,18 +25,19 @@ def test_files_end_in_a_newline_and_have_no_trailing_blanks(path):
     assert text(path) == "" or text(path).endswith("\n")
 
 
+def count_string_lines(node):
+    """Count the further lines of strings, such as a script that a test runs elsewhere."""
+    if isinstance(node, ast.JoinedStr | ast.Constant):
+        return node.end_lineno - node.lineno
+    return sum(map(count_string_lines, ast.iter_child_nodes(node)))
+
+
 @each([path for path in [*python(), *sources.tests()] if path.suffix == ".py"])
 def test_python_functions_are_short(path):
     for node in ast.walk(ast.parse(text(path))):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             length = node.end_lineno - node.lineno + 1
-            # A script that a test runs elsewhere is text, not statements.
-            scripts = [
-                part.end_lineno - part.lineno
-                for part in ast.walk(node)
-                if isinstance(part, ast.Constant) and isinstance(part.value, str)
-            ]
-            assert length - sum(scripts) <= FUNCTION_MAX, f"{node.name} has {length} lines"
+            assert length - count_string_lines(node) <= FUNCTION_MAX, f"{node.name} has {length} lines"
 
 
 @each([path for path in [*core(), *sources.tests()] if path.suffix in (".c", ".h")])
