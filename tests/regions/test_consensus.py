@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import pickle
 import threading
 import time
 import xml.etree.ElementTree as ElementTree
@@ -66,7 +67,7 @@ def test_coroutines_store_together(region):
         refused, stored = await asyncio.gather(
             region.put_async(1, lambda: None), region.put_async(300, ""), return_exceptions=True
         )
-        assert isinstance(refused, AttributeError)  # as put() raises it
+        assert isinstance(refused, AttributeError | pickle.PicklingError)  # the latter from 3.14
         assert stored is None
 
     asyncio.run(store())

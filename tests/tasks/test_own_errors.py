@@ -104,8 +104,9 @@ for spare in range(12):  # until it suffices
 
 def test_a_bounded_address_space_is_named():
     found = run(
-        "import dsm_native as dsm, resource\n"
-        "resource.setrlimit(resource.RLIMIT_AS, (1 << 29, 1 << 29))\n"
+        "import dsm_native as dsm, psutil, resource\n"
+        "limit = psutil.Process().memory_info().vms + (1 << 28)\n"
+        "resource.setrlimit(resource.RLIMIT_AS, (limit, limit))\n"
         "dsm.Cluster(nodes=1)"
     )
     assert "ulimit -v" in found.stderr.splitlines()[-1]
