@@ -75,7 +75,8 @@ dsm_status dsm_array_check_torn(dsm_call *call, const dsm_array *array, uint64_t
 }
 
 /* Backs the tiles' undo image, for an array without backups. */
-static dsm_status back_image(dsm_call *call, const dsm_array *array, const dsm_array_block *block) {
+static dsm_status populate_image(dsm_call *call, const dsm_array *array,
+                                 const dsm_array_block *block) {
   const dsm_array_geometry_shm *geometry = &array->geometry;
   for (uint64_t tile = block->first; tile <= block->last; tile++) {
     dsm_atomic_u32 *imaged = &dsm_array_tile(array, tile)->imaged;
@@ -96,7 +97,7 @@ static dsm_status back_image(dsm_call *call, const dsm_array *array, const dsm_a
 dsm_status dsm_array_image(dsm_call *call, const dsm_array *array, const dsm_array_block *block) {
   const dsm_array_geometry_shm *geometry = &array->geometry;
   bool only_image = geometry->replicas == 1;
-  if (geometry->undo && only_image) DSM_TRY(back_image(call, array, block));
+  if (geometry->undo && only_image) DSM_TRY(populate_image(call, array, block));
   if (geometry->undo && (only_image || dsm_array_is_raw(array))) {
     dsm_array_phase_set(array, block->session, DSM_ARRAY_IMAGING);
     DSM_CRASH_POINT("array.imaging");

@@ -170,7 +170,7 @@ uint32_t dsm_tickets_refresh(const dsm_space *space, dsm_cache *cache) {
   return known < high ? (uint32_t)high : known;
 }
 
-static dsm_status back_pages(dsm_call *call, uint64_t page, uint64_t pages) {
+static dsm_status populate_pages(dsm_call *call, uint64_t page, uint64_t pages) {
   uint64_t offset = dsm_cache_page_offset(call->space, page), bytes = pages * DSM_PAGE_BYTES;
   return dsm_fail_if_full(call, dsm_backing_acquire(call, &call->space->control, offset, bytes),
                           "no space for the cache's metadata", -1, bytes);
@@ -179,7 +179,7 @@ static dsm_status back_pages(dsm_call *call, uint64_t page, uint64_t pages) {
 static dsm_status create(dsm_call *call, uint32_t region, uint32_t traits, uint64_t *page) {
   const dsm_space *space = call->space;
   DSM_TRY(dsm_cache_pool_take(call, 2, page));
-  DSM_TRY(back_pages(call, *page, 2));
+  DSM_TRY(populate_pages(call, *page, 2));
   dsm_cache_shm *record = (dsm_cache_shm *)(void *)dsm_cache_link(space, *page);
   DSM_TRY(dsm_os_mutex_init(&record->lock.mutex));
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &record->link.traits, traits);
@@ -272,7 +272,7 @@ static dsm_status grow(dsm_call *call, const locked *self, uint32_t *number) {
       dsm_sealed_store(self->space, DSM_CONTROL_SEGMENT, &self->record->chunks[chunk], page);
     }
     uint64_t batch = pages < PAGES_AT_ONCE ? pages : PAGES_AT_ONCE;
-    if (within % batch == 0) DSM_TRY(back_pages(call, page + within, batch));
+    if (within % batch == 0) DSM_TRY(populate_pages(call, page + within, batch));
   }
   dsm_sealed_store(self->space, DSM_CONTROL_SEGMENT, &self->record->high, *number + 1);
   return DSM_OK;

@@ -26,16 +26,17 @@ static dsm_status full(dsm_call *call, unsigned node, uint64_t pages) {
 }
 
 /* Backs the page map entries of a run, and the entry that follows it. */
-static dsm_status back_entries(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
+static dsm_status populate_entries(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
   const dsm_layout *layout = &call->space->layout;
   uint64_t last = page + pages < layout->page_count ? page + pages : layout->page_count - 1;
-  return dsm_os_segment_back(&call->space->nodes[node], layout->pages + page * sizeof(dsm_page_shm),
-                             (last - page + 1) * sizeof(dsm_page_shm));
+  return dsm_os_segment_populate(&call->space->nodes[node],
+                                 layout->pages + page * sizeof(dsm_page_shm),
+                                 (last - page + 1) * sizeof(dsm_page_shm));
 }
 
-static dsm_status back_pages(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
-  return dsm_os_segment_back(&call->space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
-                             pages * DSM_ARENA_PAGE_BYTES);
+static dsm_status populate_pages(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
+  return dsm_os_segment_populate(&call->space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
+                                 pages * DSM_ARENA_PAGE_BYTES);
 }
 
 /* First unbacked run that starts with `pages` outside the window, which may be NULL; 0 if none. */
@@ -83,8 +84,8 @@ static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages, const dsm_
   if (chunk > found) chunk = found;
   dsm_status status = DSM_STORE_FULL;
   for (; chunk >= pages; chunk = chunk > pages && chunk / 2 < pages ? pages : chunk / 2) {
-    status = back_entries(call, node, page, chunk);
-    if (status == DSM_OK) status = back_pages(call, node, page, chunk);
+    status = populate_entries(call, node, page, chunk);
+    if (status == DSM_OK) status = populate_pages(call, node, page, chunk);
     if (status != DSM_STORE_FULL || chunk == pages) break;
   }
   if (status != DSM_OK) return status == DSM_STORE_FULL ? full(call, node, pages) : status;
@@ -216,7 +217,7 @@ static dsm_status take_cold(dsm_call *call, unsigned node, uint32_t stripe, uint
   *page = find_unbacked(&log, node, pages, NULL, &found);
   if (log.status != DSM_OK) return log.status;
   if (*page == 0) return full(call, node, pages);
-  dsm_status status = back_entries(call, node, *page, pages);
+  dsm_status status = populate_entries(call, node, *page, pages);
   if (status != DSM_OK) return status == DSM_STORE_FULL ? full(call, node, pages) : status;
   carve(&log, node, *page, found, pages);
   dsm_run_set(&log, node, *page, DSM_RUN_COLD, pages);
@@ -236,7 +237,7 @@ static dsm_status warm(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_k
                      (uint64_t)kind << 28 | pages);
     return DSM_OK;
   }
-  DSM_TRY(dsm_arena_give(call, node, stripe, target));
+  DSM_TRY(dsm_arena_free(call, node, stripe, target));
   return status == DSM_STORE_FULL ? full(call, node, pages) : status;
 }
 
@@ -304,7 +305,7 @@ dsm_status dsm_arena_take_outside(dsm_call *call, const dsm_window *window, bool
   return status == DSM_NOT_FOUND ? full(call, node, pages) : status;
 }
 
-static dsm_status give_locked(dsm_call *call, unsigned node, uint32_t stripe,
+static dsm_status free_locked(dsm_call *call, unsigned node, uint32_t stripe,
                               dsm_atomic_u64 *source) {
   dsm_log log = dsm__arena_log(call, node);
   dsm_arena_shm *arena = &dsm_space_node(call->space, node)->arena;
@@ -335,12 +336,12 @@ static dsm_status give_locked(dsm_call *call, unsigned node, uint32_t stripe,
   return dsm_log_commit(&log);
 }
 
-dsm_status dsm_arena_give(dsm_call *call, unsigned node, uint32_t stripe, dsm_atomic_u64 *source) {
+dsm_status dsm_arena_free(dsm_call *call, unsigned node, uint32_t stripe, dsm_atomic_u64 *source) {
   DSM_TRY(dsm__arena_lock(call, node));
-  dsm_status status = give_locked(call, node, stripe, source);
+  dsm_status status = free_locked(call, node, stripe, source);
   if (DSM_UNLIKELY(status == DSM_CORRUPT)) {
     DSM_TRY(dsm__arena_rebuild(call, node));
-    status = give_locked(call, node, stripe, source);
+    status = free_locked(call, node, stripe, source);
   }
   dsm__arena_unlock(call, node);
   return status;

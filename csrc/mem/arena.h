@@ -17,7 +17,7 @@
  *
  *   operation       blocks                    may be killed
  *   dsm_arena_take  arena lock, page backing  anywhere; the next lock holder finishes the intent
- *   dsm_arena_give  arena lock                anywhere; as above
+ *   dsm_arena_free  arena lock                anywhere; as above
  */
 #ifndef DSM_MEM_ARENA_H
 #define DSM_MEM_ARENA_H
@@ -57,7 +57,7 @@ dsm_status dsm_arena_take(dsm_call *call, unsigned node, uint32_t stripe, dsm_ru
 
 /* Frees the run whose first page is in `source`, a sealed word of a stripe copy, and clears that
  * word. A pinned value run goes to limbo. Does nothing if the word holds 0. */
-dsm_status dsm_arena_give(dsm_call *call, unsigned node, uint32_t stripe, dsm_atomic_u64 *source);
+dsm_status dsm_arena_free(dsm_call *call, unsigned node, uint32_t stripe, dsm_atomic_u64 *source);
 
 /* Completes the work of a dead holder of the arena's lock, by taking and releasing that lock. */
 dsm_status dsm_arena_repair(dsm_call *call, unsigned node);

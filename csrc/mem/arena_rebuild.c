@@ -89,8 +89,8 @@ dsm_status dsm_arena_init(dsm_call *call, unsigned node) {
   uint64_t map = space->layout.pages, entry = sizeof(dsm_page_shm);
   dsm_run all = {.kind = DSM_RUN_UNBACKED, .pages = last - first + 1};
   dsm_arena_usage seen = {0};
-  DSM_TRY(dsm_os_segment_back(&space->nodes[node], map + first * entry, entry));
-  DSM_TRY(dsm_os_segment_back(&space->nodes[node], map + last * entry, entry));
+  DSM_TRY(dsm_os_segment_populate(&space->nodes[node], map + first * entry, entry));
+  DSM_TRY(dsm_os_segment_populate(&space->nodes[node], map + last * entry, entry));
   dsm_sealed_store(space, node + 1, &dsm_space_page(space, node, first)->run,
                    (uint64_t)all.kind << 28 | all.pages);
   clear(space, node, arena);

@@ -11,7 +11,7 @@
 #define TRIES 4                /* other processes may take the reclaimed memory */
 
 /* Releases up to `pages` of a free run. Returns about how many bytes the kernel received. */
-static uint64_t give(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
+static uint64_t release_run(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
   dsm_log log = dsm__arena_log(call, node);
   dsm_run run = dsm_run_get(&log, node, page);
   dsm_arena_usage usage;
@@ -35,26 +35,26 @@ static uint64_t give(dsm_call *call, unsigned node, uint64_t page, uint64_t page
 }
 
 /* Starts with long runs, because they are few. */
-static uint64_t give_of(dsm_call *call, unsigned node, uint64_t bytes, uint64_t pages_min) {
-  uint64_t given = 0, wanted = bytes / DSM_ARENA_PAGE_BYTES;
+static uint64_t release_runs(dsm_call *call, unsigned node, uint64_t bytes, uint64_t pages_min) {
+  uint64_t released = 0, wanted = bytes / DSM_ARENA_PAGE_BYTES;
   if (wanted > call->space->layout.page_count) wanted = call->space->layout.page_count;
-  while (given < bytes && wanted >= pages_min) {
+  while (released < bytes && wanted >= pages_min) {
     dsm_log log = dsm__arena_log(call, node);
     uint64_t page = dsm_run_find(&log, node, wanted);
     uint64_t most = bytes == UINT64_MAX ? bytes : wanted;
-    uint64_t got = page && log.status == DSM_OK ? give(call, node, page, most) : 0;
-    if (log.status != DSM_OK) return given;
+    uint64_t got = page && log.status == DSM_OK ? release_run(call, node, page, most) : 0;
+    if (log.status != DSM_OK) return released;
     if (got == 0) wanted /= 2;
-    given += got;
+    released += got;
   }
-  return given;
+  return released;
 }
 
 uint64_t dsm_backing_release_free(dsm_call *call, unsigned node) {
   dsm_call own = dsm_call_make(call->space, 0);
   uint64_t reserve = dsm_arena_reserve_pages(call->space) * DSM_ARENA_PAGE_BYTES;
   own.uses_reserve = reserve && dsm_os_available_bytes() >= reserve + SPARE_BYTES;
-  return give_of(&own, node, UINT64_MAX, 1);
+  return release_runs(&own, node, UINT64_MAX, 1);
 }
 
 /* True if reclaiming could satisfy the request. A hopeless request must not strip the arenas. */
@@ -80,18 +80,18 @@ uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held) {
     dsm_call own = dsm_call_make(call->space, 0);
     if (!dsm_space_intact(space, node)) continue;
     if ((int)node != held && dsm__arena_lock(&own, node) != DSM_OK) continue;
-    given += give_of(&own, node, bytes - given, PAGES_MIN);
+    given += release_runs(&own, node, bytes - given, PAGES_MIN);
     if ((int)node != held) dsm__arena_unlock(&own, node);
   }
   return given;
 }
 
-static dsm_status back_reclaiming(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
-                                  uint64_t bytes) {
-  dsm_status status = dsm_os_segment_back(segment, offset, bytes);
+static dsm_status populate_reclaiming(dsm_call *call, const dsm_os_segment *segment,
+                                      uint64_t offset, uint64_t bytes) {
+  dsm_status status = dsm_os_segment_populate(segment, offset, bytes);
   for (int tries = 0; status == DSM_STORE_FULL && tries < TRIES; tries++) {
     if (dsm_backing_reclaim(call, bytes, -1) == 0) break;
-    status = dsm_os_segment_back(segment, offset, bytes);
+    status = dsm_os_segment_populate(segment, offset, bytes);
   }
   return status;
 }
@@ -104,11 +104,11 @@ static uint64_t shortfall(uint64_t bytes) {
 
 dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
                                uint64_t bytes) {
-  dsm_status status = back_reclaiming(call, segment, offset, bytes);
+  dsm_status status = populate_reclaiming(call, segment, offset, bytes);
   for (unsigned attempt = 0; status == DSM_STORE_FULL && attempt < DSM_EVICTION_ATTEMPTS;
        attempt++) {
     if (!dsm_evict_memory(call, -1, shortfall(bytes))) break;
-    status = back_reclaiming(call, segment, offset, bytes);
+    status = populate_reclaiming(call, segment, offset, bytes);
   }
   return status;
 }

@@ -19,7 +19,7 @@
 
 #include "arena.h"
 
-/* Like dsm_os_segment_back, but reclaims memory if needed. No arena lock may be held. */
+/* Like dsm_os_segment_populate, but reclaims memory if needed. No arena lock may be held. */
 dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
                                uint64_t bytes);
 /* Makes the kernel able to grant `bytes` for a new file, if possible. No arena lock may be held. */

@@ -34,7 +34,7 @@ static bool read_node_config(const char *cluster, uint32_t node, dsm_config_shm 
   if (dsm_os_segment_open(name, &segment) != DSM_OK) return false;
   const dsm_node_shm *header = (const dsm_node_shm *)(const void *)segment.base;
   bool valid = segment.bytes >= DSM_PAGE_BYTES &&
-               dsm_os_segment_back(&segment, 0, DSM_PAGE_BYTES) == DSM_OK &&
+               dsm_os_segment_populate(&segment, 0, DSM_PAGE_BYTES) == DSM_OK &&
                node_config_is_valid(header, node) &&
                strncmp(header->config.name, cluster, sizeof header->config.name) == 0;
   if (valid) *out = header->config;

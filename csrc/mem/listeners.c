@@ -54,7 +54,7 @@ static void free_abandoned(const dsm_space *space, dsm_listeners_shm *table, uin
   }
 }
 
-static bool back_range(dsm_call *call, const void *start, uint64_t bytes) {
+static bool populate_range(dsm_call *call, const void *start, uint64_t bytes) {
   const dsm_os_segment *control = &call->space->control;
   uint64_t offset = (uint64_t)((const uint8_t *)start - control->base);
   return dsm_backing_acquire(call, control, offset, bytes) == DSM_OK;
@@ -63,14 +63,14 @@ static bool back_range(dsm_call *call, const void *start, uint64_t bytes) {
 dsm_listener_shm *dsm_listener_open(dsm_call *call, uint64_t socket) {
   dsm_listeners_shm *table = dsm_space_listeners(call->space);
   uint64_t self = owner_in(call->space, call->space->participant);
-  if (!self || !back_range(call, table, sizeof table->count)) return NULL;
+  if (!self || !populate_range(call, table, sizeof table->count)) return NULL;
   free_abandoned(call->space, table, self);
   for (uint32_t i = 0; i < DSM_LISTENERS_MAX; i++) {
     dsm_listener_shm *listener = &table->listeners[i];
     uint32_t count = i;
     uint64_t owner = 0;
     if (i >= count_of(table)) {
-      if (!back_range(call, listener, sizeof *listener)) return NULL;
+      if (!populate_range(call, listener, sizeof *listener)) return NULL;
       dsm_cas_acq_rel_u32(&table->count, &count, i + 1); /* fails if another loop was faster */
     }
     if (!dsm_cas_acq_rel_u64(&listener->owner, &owner, self)) continue;

@@ -10,7 +10,7 @@
 
 /* Backs the pins up to `end`. The pins before `first`, and thus their last page, are already
  * backed. */
-static bool back_pins(dsm_space *space, uint32_t participant, uint32_t first, uint32_t end) {
+static bool populate_pins(dsm_space *space, uint32_t participant, uint32_t first, uint32_t end) {
   dsm_call call = dsm_call_make(space, 0);
   uint64_t pins = space->layout.pins;
   if (end <= DSM_PINS_BLOCK) return true;
@@ -45,7 +45,7 @@ uint32_t dsm_pin_claim(dsm_space *space, unsigned node, uint64_t page) {
   for (uint32_t visited = 0, i = first; visited < space->layout.pin_max; visited++, i++) {
     high = dsm_load_relaxed_u32(&self->pins_high);
     if (i >= space->layout.pin_max ||
-        (i >= high && !back_pins(space, space->participant, high, i + 1))) {
+        (i >= high && !populate_pins(space, space->participant, high, i + 1))) {
       if (first == floor) return DSM_PIN_NONE;
       i = first = floor; /* the hint may have skipped a free pin */
     }
@@ -96,7 +96,7 @@ void dsm_pin_clear(dsm_space *space, uint32_t participant) {
 
 uint32_t dsm_pin_copy(dsm_space *space, uint32_t to) {
   uint32_t high = dsm_pin_high_of(space, space->participant);
-  if (to == DSM_NOBODY || (high && !back_pins(space, to, 0, high))) return high;
+  if (to == DSM_NOBODY || (high && !populate_pins(space, to, 0, high))) return high;
   dsm_store_release_u32(&dsm_space_participant(space, to)->pins_high, high);
   for (uint32_t i = 0; i < high; i++)
     dsm_store_relaxed_u64(dsm_space_pin(space, to, i),

@@ -21,20 +21,20 @@ const dsm_region_shm *dsm_region_record(const dsm_space *space, uint32_t region)
   return NULL;
 }
 
-static dsm_status back_record(dsm_call *call, const dsm_os_segment *segment, uint64_t records,
-                              uint32_t first, uint32_t end) {
+static dsm_status populate_record(dsm_call *call, const dsm_os_segment *segment, uint64_t records,
+                                  uint32_t first, uint32_t end) {
   uint64_t bytes = (uint64_t)(end - first) * sizeof(dsm_region_shm);
   return bytes ? dsm_backing_acquire(call, segment, records + first * sizeof(dsm_region_shm), bytes)
                : DSM_OK;
 }
 
-dsm_status dsm_region_record_back(dsm_call *call, uint32_t region) {
+dsm_status dsm_region_record_populate(dsm_call *call, uint32_t region) {
   const dsm_space *space = call->space;
-  DSM_TRY(back_record(call, &space->control, space->layout.regions, region, region + 1));
+  DSM_TRY(populate_record(call, &space->control, space->layout.regions, region, region + 1));
   for (uint32_t node = 0; node < space->node_count; node++)
     if (dsm_space_present(space, node))
-      DSM_TRY(
-          back_record(call, &space->nodes[node], space->layout.node_regions, region, region + 1));
+      DSM_TRY(populate_record(call, &space->nodes[node], space->layout.node_regions, region,
+                              region + 1));
   return DSM_OK;
 }
 
@@ -42,7 +42,8 @@ dsm_status dsm_region_records_copy(dsm_call *call, unsigned node) {
   const dsm_space *space = call->space;
   uint64_t count;
   DSM_TRY(dsm_region_count(call, &count));
-  DSM_TRY(back_record(call, &space->nodes[node], space->layout.node_regions, 0, (uint32_t)count));
+  DSM_TRY(
+      populate_record(call, &space->nodes[node], space->layout.node_regions, 0, (uint32_t)count));
   for (uint32_t region = 0; region < count; region++)
     dsm_copy_in(dsm_space_node_region(space, node, region), dsm_space_region(space, region),
                 sizeof(dsm_region_shm));
@@ -67,7 +68,7 @@ dsm_status dsm_region_count(dsm_call *call, uint64_t *count) {
   *count = dsm_unseal(raw, locator, &ok);
   if (DSM_LIKELY(ok && *count <= space->layout.region_max)) return DSM_OK;
   for (*count = 0; *count < space->layout.region_max; ++*count)
-    if (dsm_region_record_back(call, (uint32_t)*count) != DSM_OK ||
+    if (dsm_region_record_populate(call, (uint32_t)*count) != DSM_OK ||
         !dsm_region_record(space, (uint32_t)*count))
       break;
   if (*count == 0)

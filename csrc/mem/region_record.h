@@ -12,7 +12,7 @@
 /* Returns the verified record, or NULL if the record and all its copies are corrupt. */
 const dsm_region_shm *dsm_region_record(const dsm_space *space, uint32_t region);
 /* Backs a new record and its copies with memory. */
-dsm_status dsm_region_record_back(dsm_call *call, uint32_t region);
+dsm_status dsm_region_record_populate(dsm_call *call, uint32_t region);
 /* Writes the copies of a record. This function and the next need the registry lock. */
 void dsm_region_record_copy(const dsm_space *space, uint32_t region);
 /* Writes copies of all records into the segment of a new node. */

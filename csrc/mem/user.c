@@ -73,13 +73,13 @@ unsigned dsm_user_claim(const dsm_space *space) {
 
 /* The second pass finds a file that was created during the first. The creator of a later one sees
  * the control segment's new owner. */
-static void give_files(const dsm_space *space, unsigned user) {
+static void chown_files(const dsm_space *space, unsigned user) {
   char name[DSM_SEGMENT_NAME_BYTES];
   dsm_segment_name_of_user(name, ROOT, space->config.name, -1);
   if (dsm_os_segment_named(name, &space->control) != DSM_OK) return;
-  dsm_os_segments_give(name, user);
-  dsm_os_segment_give(&space->control, user);
-  dsm_os_segments_give(name, user);
+  dsm_os_segments_chown(name, user);
+  dsm_os_segment_chown(&space->control, user);
+  dsm_os_segments_chown(name, user);
 }
 
 void dsm_user_serve_request(const dsm_space *space) {
@@ -87,7 +87,7 @@ void dsm_user_serve_request(const dsm_space *space) {
   if (space->user != ROOT) return;
   if (needs_files(space)) post_request(space);
   if ((user = read_request(space, &group)) == ROOT || dsm_os_user() != ROOT) return;
-  if (owned_by_root(space)) give_files(space, user);
+  if (owned_by_root(space)) chown_files(space, user);
   if (is_node(space) && dsm_os_segment_owner(&space->control, &owner) && owner != ROOT)
     dsm_os_user_switch(owner, group);
 }
@@ -95,5 +95,5 @@ void dsm_user_serve_request(const dsm_space *space) {
 void dsm_user_share(const dsm_space *space, const dsm_os_segment *file) {
   unsigned owner;
   if (dsm_os_user() == ROOT && dsm_os_segment_owner(&space->control, &owner) && owner != ROOT)
-    dsm_os_segment_give(file, owner);
+    dsm_os_segment_chown(file, owner);
 }

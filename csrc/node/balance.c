@@ -122,7 +122,7 @@ static void report_event(dsm_call *call, uint64_t epoch, bool done, uint64_t amo
                      .status = DSM_STATUS_UNKNOWN,
                      .amount = amount,
                      .bytes = bytes};
-  dsm_event_post(call, &event); /* continue even if the post fails */
+  dsm_event_publish(call, &event); /* continue even if the post fails */
 }
 
 static dsm_status plan(dsm_call *call, uint64_t epoch) {

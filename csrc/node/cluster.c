@@ -36,7 +36,7 @@ static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char
   dsm_control_shm *control = dsm_space_control(space);
   /* The creator may not have backed this page yet, or may have been killed first. Reading it would
    * then raise SIGBUS if the file system is full (I-9). */
-  DSM_TRY(dsm_os_segment_back(&space->control, 0, DSM_PAGE_BYTES));
+  DSM_TRY(dsm_os_segment_populate(&space->control, 0, DSM_PAGE_BYTES));
   if (!dsm_headers_control_valid(control)) dsm_headers_control_restore(name, control);
   uint64_t magic = dsm_load_acquire_u64((const dsm_atomic_u64 *)(const void *)&control->magic);
   if (magic != DSM_CONTROL_MAGIC)

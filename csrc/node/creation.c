@@ -26,8 +26,8 @@ static dsm_status store_full(dsm_call *call, dsm_status status, uint64_t bytes) 
   return dsm_fail_if_full(call, status, "no space for the cluster's tables", -1, bytes);
 }
 
-static dsm_status back_range(dsm_call *call, uint64_t offset, uint64_t bytes) {
-  return store_full(call, dsm_os_segment_back(&call->space->control, offset, bytes), bytes);
+static dsm_status populate_range(dsm_call *call, uint64_t offset, uint64_t bytes) {
+  return store_full(call, dsm_os_segment_populate(&call->space->control, offset, bytes), bytes);
 }
 
 static dsm_status init_locks(const dsm_space *space) {
@@ -46,30 +46,31 @@ static dsm_status init_locks(const dsm_space *space) {
 static dsm_status reserve(dsm_call *call) {
   const dsm_layout *layout = &call->space->layout;
   uint64_t stripes = call->space->stripe_count;
-  DSM_TRY(back_range(call, layout->snapshot, sizeof(dsm_snapshot_shm)));
-  DSM_TRY(back_range(call, layout->snapshot_stripes, stripes * sizeof(dsm_snapshot_stripe_shm)));
-  DSM_TRY(back_range(call, layout->snapshot_pins, (uint64_t)DSM_SNAPSHOT_PINS_MAX * 8));
+  DSM_TRY(populate_range(call, layout->snapshot, sizeof(dsm_snapshot_shm)));
+  DSM_TRY(
+      populate_range(call, layout->snapshot_stripes, stripes * sizeof(dsm_snapshot_stripe_shm)));
+  DSM_TRY(populate_range(call, layout->snapshot_pins, (uint64_t)DSM_SNAPSHOT_PINS_MAX * 8));
   return store_full(call, dsm_commit_slot_reserve(call), sizeof(dsm_decision_shm));
 }
 
 /* Backs the tables that every cluster uses, but of the slots only the first ones. */
-static dsm_status back_tables(dsm_call *call) {
+static dsm_status populate_tables(dsm_call *call) {
   const dsm_layout *layout = &call->space->layout;
   uint64_t facts = layout->events + offsetof(dsm_events_shm, facts);
-  DSM_TRY(back_range(call, 0, layout->participants));
-  DSM_TRY(back_range(call, layout->routes, facts - layout->routes));
-  DSM_TRY(back_range(call, layout->sync_names, layout->region_counts - layout->sync_names));
-  DSM_TRY(back_range(call, layout->mailboxes, offsetof(dsm_mailboxes_shm, wakeups)));
-  DSM_TRY(back_range(call, layout->mailboxes + offsetof(dsm_mailboxes_shm, workers),
-                     layout->worker_max * sizeof(dsm_worker_shm)));
-  return dsm_registry_back(call, 0, layout->backed_slots);
+  DSM_TRY(populate_range(call, 0, layout->participants));
+  DSM_TRY(populate_range(call, layout->routes, facts - layout->routes));
+  DSM_TRY(populate_range(call, layout->sync_names, layout->region_counts - layout->sync_names));
+  DSM_TRY(populate_range(call, layout->mailboxes, offsetof(dsm_mailboxes_shm, wakeups)));
+  DSM_TRY(populate_range(call, layout->mailboxes + offsetof(dsm_mailboxes_shm, workers),
+                         layout->worker_max * sizeof(dsm_worker_shm)));
+  return dsm_registry_populate(call, 0, layout->backed_slots);
 }
 
 static dsm_status create_control(dsm_call *call, const dsm_config_shm *config,
                                  const dsm_options *options) {
   dsm_space *space = call->space;
   dsm_control_shm *control = dsm_space_control(space);
-  DSM_TRY(back_tables(call));
+  DSM_TRY(populate_tables(call));
   control->layout_version = DSM_LAYOUT_VERSION;
   control->word_bytes = sizeof(void *);
   control->config = *config;

@@ -86,7 +86,7 @@ static void note_fact(const dsm_space *space, const dsm_event *event) {
                    &dsm_space_events(space)->facts[event->subject][event->fact], event->value);
 }
 
-static void post_locked(dsm_call *call, dsm_event *event, uint64_t sequence) {
+static void publish_locked(dsm_call *call, dsm_event *event, uint64_t sequence) {
   dsm_space *space = call->space;
   dsm_events_shm *events = dsm_space_events(space);
   event->sequence = sequence;
@@ -102,7 +102,7 @@ static void post_locked(dsm_call *call, dsm_event *event, uint64_t sequence) {
   dsm_fetch_add_relaxed_u32(&events->wakeup, 1);
 }
 
-dsm_status dsm_event_post(dsm_call *call, dsm_event *event) {
+dsm_status dsm_event_publish(dsm_call *call, dsm_event *event) {
   dsm_space *space = call->space;
   dsm_events_shm *events = dsm_space_events(space);
   dsm_event latest;
@@ -113,7 +113,7 @@ dsm_status dsm_event_post(dsm_call *call, dsm_event *event) {
   uint64_t head = dsm_event_latest(space);
   if (head && read_record(record_of(space, head), head, &latest)) note_fact(space, &latest);
   if (!has_fact(event) || dsm_event_known(space, event->fact, event->subject) < event->value)
-    post_locked(call, event, head + 1);
+    publish_locked(call, event, head + 1);
   dsm_lock_drop(&events->lock);
   /* Wake even if nothing was posted, because the previous poster may have been killed before
    * waking. */

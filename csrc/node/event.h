@@ -12,7 +12,7 @@
  *      it missed events, and the sequence numbers show how many
  *
  *   operation       caller       blocks           if killed
- *   dsm_event_post  any process  ≤ call->wait_ms  record and fact are both posted, or neither
+ *   dsm_event_publish  any process  ≤ call->wait_ms  record and fact are both posted, or neither
  *   dsm_event_read  any process  no               –
  *   dsm_event_wait  any process  ≤ wait_us        –
  */
@@ -111,7 +111,7 @@ static inline uint64_t dsm_suspicion(uint32_t incarnation, uint32_t turn) {
 dsm_status dsm_event_init(const dsm_space *space);
 
 /* Records the event if its fact is new. On DSM_LOCK_TIMEOUT nothing was recorded, so retry. */
-dsm_status dsm_event_post(dsm_call *call, dsm_event *event);
+dsm_status dsm_event_publish(dsm_call *call, dsm_event *event);
 
 /* The recorded value of a fact, or 0. It may lag behind the ring. */
 uint64_t dsm_event_known(const dsm_space *space, dsm_fact fact, uint32_t subject);

@@ -206,7 +206,7 @@ static dsm_status drain(dsm_call *call, unsigned node,
   if (status == DSM_OK && started) {
     dsm_event event = {
         .kind = DSM_EVENT_DRAINING, .node = (int32_t)node, .status = DSM_STATUS_UNKNOWN};
-    dsm_event_post(call, &event); /* the node drains even if the post fails */
+    dsm_event_publish(call, &event); /* the node drains even if the post fails */
   }
   return status;
 }

@@ -125,7 +125,7 @@ static void report_event(dsm_call *call, dsm_event_kind kind, dsm_fact fact, uin
                      .bytes = done->bytes,
                      .recovery_ns = done->recovery_ns};
   dsm_call own = dsm_call_make(call->space, DSM_LOCK_SLICE_MS);
-  dsm_event_post(&own, &event);
+  dsm_event_publish(&own, &event);
 }
 
 static dsm_status rebuild(dsm_call *call, unsigned node, dsm_loss loss, uint64_t lost,

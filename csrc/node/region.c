@@ -26,12 +26,12 @@ static dsm_status find(dsm_call *call, const char *name, uint32_t name_bytes, ui
   return DSM_OK;
 }
 
-static dsm_status back_region(dsm_call *call, uint32_t region) {
+static dsm_status populate_region(dsm_call *call, uint32_t region) {
   dsm_space *space = call->space;
   uint64_t bytes = (uint64_t)space->stripe_count * 8;
   dsm_status status = dsm_backing_acquire(call, &space->control,
                                           space->layout.region_counts + region * bytes, bytes);
-  if (status == DSM_OK) status = dsm_region_record_back(call, region);
+  if (status == DSM_OK) status = dsm_region_record_populate(call, region);
   return dsm_fail_if_full(call, status, "no space for the region's counters", -1, bytes);
 }
 
@@ -43,13 +43,13 @@ static void clear_counters(const dsm_space *space, uint32_t region) {
 /* The first transaction of a replicated region creates the region of decisions. It may only delete,
  * in a full store, so the region after `last` is backed in advance until then. The kernel
  * reports pages as backed only after they have been written. */
-static dsm_status back_decisions(dsm_call *call, uint32_t last) {
+static dsm_status populate_decisions(dsm_call *call, uint32_t last) {
   uint16_t found;
   if (!dsm_arena_reserve_pages(call->space) || last + 1 >= call->space->layout.region_max ||
       dsm_region_is_hidden_as(call->space, last, DSM_REGION_DECISIONS) ||
       dsm_region_find_hidden(call, DSM_REGION_DECISIONS, &found) == DSM_OK)
     return DSM_OK;
-  DSM_TRY(back_region(call, last + 1));
+  DSM_TRY(populate_region(call, last + 1));
   clear_counters(call->space, last + 1);
   *dsm_space_region(call->space, last + 1) = (dsm_region_shm){0};
   dsm_region_record_copy(call->space, last + 1);
@@ -62,7 +62,7 @@ static dsm_status fill(dsm_call *call, uint32_t region, const char *name, uint32
   dsm_space *space = call->space;
   if (region >= space->layout.region_max)
     return dsm_fail(call, DSM_TOO_MANY, "regions per cluster", -1, -1, space->layout.region_max, 0);
-  DSM_TRY(back_region(call, region));
+  DSM_TRY(populate_region(call, region));
   clear_counters(space, region);
   DSM_CRASH_POINT("region.counted");
   dsm_region_shm *record = dsm_space_region(space, region);
@@ -98,7 +98,7 @@ static dsm_status create(dsm_call *call, uint32_t region, const char *name, uint
   }
   DSM_TRY(fill(call, region, name, name_bytes, settings));
   if (settings->level) dsm_arena_start_reserve(call);
-  DSM_TRY(back_decisions(call, region + behind));
+  DSM_TRY(populate_decisions(call, region + behind));
   dsm_atomic_u64 *count = &dsm_space_control(space)->region_count;
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT, count, region + 1 + behind);
   if (settings->protocol) dsm_registry_wake(space); /* its members need drivers */

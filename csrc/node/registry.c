@@ -60,21 +60,21 @@ static void raise_high(dsm_space *space, uint32_t participant) {
   if (dsm_load_relaxed_u32(high) < participant + 1) dsm_store_release_u32(high, participant + 1);
 }
 
-static dsm_status back_range(dsm_call *call, const void *start, uint64_t bytes) {
+static dsm_status populate_range(dsm_call *call, const void *start, uint64_t bytes) {
   const dsm_os_segment *control = &call->space->control;
   uint64_t offset = (uint64_t)((const uint8_t *)start - control->base);
   dsm_status status = dsm_backing_acquire(call, control, offset, bytes);
   return dsm_fail_if_full(call, status, "no space for the tables of a process", -1, bytes);
 }
 
-dsm_status dsm_registry_back(dsm_call *call, uint32_t first, uint32_t count) {
+dsm_status dsm_registry_populate(dsm_call *call, uint32_t first, uint32_t count) {
   const dsm_space *space = call->space;
-  DSM_TRY(
-      back_range(call, dsm_space_participant(space, first), count * sizeof(dsm_participant_shm)));
-  DSM_TRY(back_range(call, dsm_space_events(space)->facts[first], count * DSM_FACTS_MAX * 8));
-  DSM_TRY(back_range(call, dsm_space_pin(space, first, 0), count * DSM_PINS_BLOCK * 8));
-  return back_range(call, &dsm_space_mailboxes(space)->wakeups[first],
-                    count * sizeof(dsm_wakeup_shm));
+  DSM_TRY(populate_range(call, dsm_space_participant(space, first),
+                         count * sizeof(dsm_participant_shm)));
+  DSM_TRY(populate_range(call, dsm_space_events(space)->facts[first], count * DSM_FACTS_MAX * 8));
+  DSM_TRY(populate_range(call, dsm_space_pin(space, first, 0), count * DSM_PINS_BLOCK * 8));
+  return populate_range(call, &dsm_space_mailboxes(space)->wakeups[first],
+                        count * sizeof(dsm_wakeup_shm));
 }
 
 /* Backs a slot that was never used. The first such slot also needs the records' further openers. */
@@ -82,8 +82,9 @@ static dsm_status extend(dsm_call *call, uint32_t participant) {
   uint32_t records = 0;
   if (participant == DSM_SYNC_OPENERS_INLINE) DSM_TRY(dsm_sync_count(call, &records));
   const uint8_t *openers = call->space->control.base + call->space->layout.sync_openers;
-  if (records) DSM_TRY(back_range(call, openers, (uint64_t)records * DSM_SYNC_MORE_OPENERS * 8));
-  return dsm_registry_back(call, participant, 1);
+  if (records)
+    DSM_TRY(populate_range(call, openers, (uint64_t)records * DSM_SYNC_MORE_OPENERS * 8));
+  return dsm_registry_populate(call, participant, 1);
 }
 
 /* Finds the lowest free slot for a client. */

@@ -77,6 +77,6 @@ bool dsm_region_name(const dsm_space *space, uint32_t region, char *name, uint32
 dsm_status dsm_region_length(dsm_call *call, uint32_t region, uint64_t *length);
 
 /* Backs everything that `count` slots from `first` on use without checking for space. */
-dsm_status dsm_registry_back(dsm_call *call, uint32_t first, uint32_t count);
+dsm_status dsm_registry_populate(dsm_call *call, uint32_t first, uint32_t count);
 
 #endif

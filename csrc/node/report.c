@@ -74,7 +74,7 @@ dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incar
   /* Service stops now. A process that never served leaves its predecessor's time unchanged. */
   if (reported != DSM_EVENT_LEFT && dsm_load_relaxed_u32(&slot->ready) == 1)
     dsm_store_relaxed_u64(&slot->died_ns, dsm_os_monotonic_ns());
-  return dsm_event_post(call, &event);
+  return dsm_event_publish(call, &event);
 }
 
 /* True if the node's latest draining or leaving event says that it has left. */
@@ -99,7 +99,7 @@ dsm_status dsm_report_left(dsm_call *call, uint32_t node, uint32_t segment_numbe
   event.value = segment_number;
   event.node = (int32_t)node;
   event.pid = 0;
-  return dsm_event_post(call, &event);
+  return dsm_event_publish(call, &event);
 }
 
 dsm_status dsm_report_repair(dsm_call *call, uint32_t participant, uint32_t incarnation) {
@@ -109,7 +109,7 @@ dsm_status dsm_report_repair(dsm_call *call, uint32_t participant, uint32_t inca
   if (is_no_member(slot, incarnation) || has_left(call, participant)) return DSM_OK;
   event.amount = dsm_load_relaxed_u32(&slot->repaired);
   event.recovery_ns = since(dsm_load_relaxed_u64(&slot->died_ns));
-  return dsm_event_post(call, &event);
+  return dsm_event_publish(call, &event);
 }
 
 dsm_status dsm_report_exit(dsm_call *call, uint32_t node, uint32_t pid, int32_t status) {
@@ -124,7 +124,7 @@ dsm_status dsm_report_exit(dsm_call *call, uint32_t node, uint32_t pid, int32_t 
     event.pid = pid;
   }
   event.status = status;
-  return dsm_event_post(call, &event);
+  return dsm_event_publish(call, &event);
 }
 
 dsm_status dsm_report_serving(dsm_call *call, uint32_t repaired) {
@@ -137,7 +137,7 @@ dsm_status dsm_report_serving(dsm_call *call, uint32_t repaired) {
   dsm_event event = new_event(call->space, kind, DSM_FACT_SERVING, self, incarnation);
   event.recovery_ns = since(dsm_load_relaxed_u64(&slot->died_ns));
   event.amount = repaired;
-  return dsm_event_post(call, &event);
+  return dsm_event_publish(call, &event);
 }
 
 bool dsm_report_suspected(const dsm_space *space, uint32_t participant, uint32_t incarnation) {
@@ -156,7 +156,7 @@ dsm_status dsm_report_suspicion(dsm_call *call, uint32_t participant, uint32_t i
   event.found = DSM_FINDING_HEARTBEAT;
   event.detection_ns =
       since(dsm_load_relaxed_u64(&dsm_space_participant(call->space, participant)->heartbeat_ns));
-  return dsm_event_post(call, &event);
+  return dsm_event_publish(call, &event);
 }
 
 dsm_status dsm_report_fence(dsm_call *call, uint32_t participant, uint32_t incarnation) {
@@ -166,7 +166,7 @@ dsm_status dsm_report_fence(dsm_call *call, uint32_t participant, uint32_t incar
   event.found = DSM_FINDING_HEARTBEAT;
   event.detection_ns =
       since(dsm_load_relaxed_u64(&dsm_space_participant(call->space, participant)->heartbeat_ns));
-  return dsm_event_post(call, &event);
+  return dsm_event_publish(call, &event);
 }
 
 void dsm_report_kill(const dsm_space *space, uint32_t participant, dsm_finding why) {
@@ -189,7 +189,7 @@ static void report_growth(dsm_call *call, int node, dsm_event_kind kind, dsm_ato
                      .found = DSM_FINDING_CHECKSUM,
                      .status = DSM_STATUS_UNKNOWN,
                      .amount = take_unreported(counter, reported)};
-  if (event.amount == 0 || dsm_event_post(call, &event) == DSM_OK) return;
+  if (event.amount == 0 || dsm_event_publish(call, &event) == DSM_OK) return;
   dsm_fetch_add_relaxed_u64(reported, 0 - event.amount); /* report it next time */
 }
 
@@ -212,7 +212,7 @@ dsm_status dsm_report_unfilled(dsm_call *call, int node, uint32_t stripes) {
                      .status = DSM_STATUS_UNKNOWN,
                      .stripes = stripes};
   dsm_report_repairs(call, node); /* the loss is recorded first */
-  return dsm_event_post(call, &event);
+  return dsm_event_publish(call, &event);
 }
 
 dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_t bytes,
@@ -232,7 +232,7 @@ dsm_status dsm_report_filled(dsm_call *call, int node, uint32_t stripes, uint64_
   event.amount = now - before;
   if (now == before || !dsm_cas_acq_rel_u32(&recovery->reported_filled, &before, now))
     return DSM_OK;
-  dsm_status status = dsm_event_post(call, &event);
+  dsm_status status = dsm_event_publish(call, &event);
   if (status != DSM_OK)
     dsm_fetch_add_relaxed_u32(&recovery->reported_filled, 0 - (uint32_t)event.amount);
   return status;

@@ -4,7 +4,7 @@
  * duplicates. All functions may be called concurrently, including under the registry lock, because
  * the ring's lock is last in the lock order.
  *
- * All functions return the status of dsm_event_post. After DSM_LOCK_TIMEOUT the caller retries
+ * All functions return the status of dsm_event_publish. After DSM_LOCK_TIMEOUT the caller retries
  * later.
  */
 #ifndef DSM_NODE_REPORT_H

@@ -17,7 +17,7 @@ uint32_t dsm_sender_serving(dsm_call *call, uint32_t node) {
              : 0;
 }
 
-dsm_status dsm_sender_back(dsm_call *call, uint32_t node) {
+dsm_status dsm_sender_populate(dsm_call *call, uint32_t node) {
   const dsm_space *space = call->space;
   const dsm_layout *layout = &space->layout;
   if (space->participant >= layout->observers_first && space->participant < layout->backed_slots)

@@ -14,7 +14,7 @@ uint32_t dsm_sender_serving(dsm_call *call, uint32_t node);
 
 /* Backs this process's mailbox for a node, before its first access. Can fail with
  * DSM_STORE_FULL. */
-dsm_status dsm_sender_back(dsm_call *call, uint32_t node);
+dsm_status dsm_sender_populate(dsm_call *call, uint32_t node);
 /* Starts a session with that process. Tasks sent to an earlier one must already be resolved. */
 void dsm_sender_open(dsm_call *call, uint32_t node, uint32_t incarnation);
 /* False if the session's mailbox is corrupt, in which case the node no longer reads it. */

@@ -15,7 +15,7 @@
 #include "report.h"
 #include "spawner.h"
 
-#define POST_WAIT_MS 1u
+#define PUBLISH_WAIT_MS 1u
 #define ABANDONMENT_CHECK_ROUNDS 10u
 
 struct dsm_service {
@@ -37,7 +37,7 @@ struct dsm_service {
 };
 
 static dsm_call short_call(const struct dsm_service *self) {
-  return dsm_call_make(&self->cluster->space, POST_WAIT_MS);
+  return dsm_call_make(&self->cluster->space, PUBLISH_WAIT_MS);
 }
 
 static void handle_death(void *context, uint32_t participant, uint32_t incarnation,

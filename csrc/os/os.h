@@ -89,7 +89,7 @@ dsm_status dsm_os_segment_size(const char *name, uint64_t *bytes);
 /* Unlinks the name only if it still refers to this segment. */
 dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *segment);
 /* Backs the range with memory. On DSM_STORE_FULL, nothing is allocated. */
-dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes);
+dsm_status dsm_os_segment_populate(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes);
 /* Returns the whole pages inside the range to the kernel, and zeroes its partial first and last
  * pages. */
 void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes);
@@ -126,9 +126,9 @@ void dsm_os_user_switch(unsigned user, unsigned group);
 bool dsm_os_name_owner(const char *name, unsigned *user);
 bool dsm_os_segment_owner(const dsm_os_segment *segment, unsigned *user);
 /* Changes the owner of a segment's file, if this process is permitted to. */
-void dsm_os_segment_give(const dsm_os_segment *segment, unsigned user);
+void dsm_os_segment_chown(const dsm_os_segment *segment, unsigned user);
 /* Does so for all of our segments and named semaphores whose names start with `name` and "-". */
-void dsm_os_segments_give(const char *name, unsigned user);
+void dsm_os_segments_chown(const char *name, unsigned user);
 
 #define DSM_OS_MUTEX_BYTES 48
 typedef struct dsm_os_mutex_shm {

@@ -98,7 +98,7 @@ static bool reopen_by_name(const char *name, int *descriptor) {
 
 static dsm_status write_mark(const dsm_os_segment *file, uint64_t mark) {
   if (mark == 0) return DSM_OK;
-  DSM_TRY(dsm_os_segment_back(file, 0, DSM_PAGE_BYTES));
+  DSM_TRY(dsm_os_segment_populate(file, 0, DSM_PAGE_BYTES));
   return pwrite(file->handle, &mark, sizeof mark, 0) == (ssize_t)sizeof mark ? DSM_OK : DSM_OS;
 }
 
@@ -212,8 +212,8 @@ dsm_status dsm_os_segment_regrow(const char *name, uint64_t bytes) {
   dsm_status status = fstat(descriptor, &info) == 0 ? DSM_OK : DSM_OS;
   if (status == DSM_OK && (uint64_t)info.st_size < bytes) {
     dsm_os_segment file = {.bytes = bytes, .file = identity(&info), .handle = descriptor};
-    status =
-        ftruncate(descriptor, (off_t)bytes) == 0 ? dsm_os_segment_back(&file, 0, bytes) : DSM_OS;
+    status = ftruncate(descriptor, (off_t)bytes) == 0 ? dsm_os_segment_populate(&file, 0, bytes)
+                                                      : DSM_OS;
   }
   close(descriptor);
   return status;
@@ -249,7 +249,7 @@ static bool has_space(uint64_t bytes) {
   return bytes <= dsm_os_linux_memory_available(bytes); /* slower, because it reads files */
 }
 
-dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
+dsm_status dsm_os_segment_populate(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
   if (offset > segment->bytes || bytes > segment->bytes - offset) return DSM_USAGE;
   struct stat info;
   if (!ours(segment, &info)) return DSM_OS;

@@ -65,14 +65,14 @@ bool dsm_os_segment_owner(const dsm_os_segment *segment, unsigned *user) {
   return true;
 }
 
-void dsm_os_segment_give(const dsm_os_segment *segment, unsigned user) {
+void dsm_os_segment_chown(const dsm_os_segment *segment, unsigned user) {
   struct stat info;
   if (ours(segment, &info)) (void)!fchown(segment->handle, user, (gid_t)-1);
 }
 
 /* Any user can create names in the directory, so links are not followed and the open file is
  * checked. */
-static void give_entry(int folder, const char *name, unsigned user) {
+static void chown_entry(int folder, const char *name, unsigned user) {
   struct stat info;
   int file = openat(folder, name, O_PATH | O_NOFOLLOW | O_CLOEXEC);
   if (file < 0) return;
@@ -81,7 +81,7 @@ static void give_entry(int folder, const char *name, unsigned user) {
   close(file);
 }
 
-void dsm_os_segments_give(const char *name, unsigned user) {
+void dsm_os_segments_chown(const char *name, unsigned user) {
   const char *stem = name + 1;
   size_t length = strlen(stem), skipped = strlen(SEMAPHORE_PREFIX);
   DIR *folder = opendir(SHM_FOLDER);
@@ -90,7 +90,7 @@ void dsm_os_segments_give(const char *name, unsigned user) {
     const char *rest = entry->d_name;
     if (strncmp(rest, SEMAPHORE_PREFIX, skipped) == 0) rest += skipped;
     if (strncmp(rest, stem, length) == 0 && rest[length] == '-')
-      give_entry(dirfd(folder), entry->d_name, user);
+      chown_entry(dirfd(folder), entry->d_name, user);
   }
   closedir(folder);
 }

@@ -186,7 +186,7 @@ static void remember_slab(dsm_repair *repair, unsigned node, uint64_t slot) {
 }
 
 /* Frees the slabs that have become empty, because the rebuilt lists do not include them. */
-static void give_empty_slabs(dsm_repair *repair, unsigned node) {
+static void free_empty_slabs(dsm_repair *repair, unsigned node) {
   dsm_verify *verify = repair->verify;
   dsm_space *space = verify->call->space;
   bool ok;
@@ -308,7 +308,7 @@ bool dsm_repair_copy(dsm_repair *repair, uint32_t replica) {
     count = dsm_repair_orphans(verify, node, &orphans);
   if (rebuild_slabs(verify, node, orphans, count)) {
     repaired = true;
-    give_empty_slabs(repair, node);
+    free_empty_slabs(repair, node);
   }
   for (uint64_t i = 0; i < count; i++) {
     if (verify->starved || !dsm_repair_attach(verify, node, &orphans[i])) continue;

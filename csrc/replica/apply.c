@@ -61,7 +61,7 @@ void dsm_replica_move(const dsm_space *space, const dsm_group *group, unsigned r
     dsm_store_release_u64(&self->digest->followed[log], stamp);
   else if (group->level != DSM_LEVEL_EVENTUAL || stamp > dsm_replica_applied(self, log))
     dsm_store_release_u64(&applied->stamp, stamp);
-  DSM_CRASH_POINT("seat.stamped");
+  DSM_CRASH_POINT("replica.stamped");
   dsm_sync_set(space, &applied->position, position);
 }
 
@@ -246,7 +246,7 @@ dsm_status dsm_replica_apply(dsm_call *call, const dsm_group *group, unsigned re
     return DSM_OK;
   }
   DSM_TRY(take_effect(call, group, replica, record, result));
-  DSM_CRASH_POINT("seat.merged");
+  DSM_CRASH_POINT("replica.merged");
   pass_record(call, group, replica, record);
   return DSM_OK;
 }

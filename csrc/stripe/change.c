@@ -114,7 +114,7 @@ void dsm_change_free(dsm_change *self, dsm_log *log, uint32_t replica) {
   const dsm_found *found = &self->found[replica];
   if (!(found->header.flags & DSM_OBJECT_ALIGNED)) {
     if (log->status == DSM_OK) log->status = dsm_change_verify_length(self, replica);
-    dsm_slab_give(log, node, stripe, found->offset,
+    dsm_slab_free(log, node, stripe, found->offset,
                   found->header.value_offset + found->header.value_bytes);
     return;
   }

@@ -25,7 +25,7 @@ static void list_delete(dsm_change *self, dsm_log *log, uint32_t replica) {
   dsm_change_free(self, log, replica);
   if (last) dsm_table_drop(log, node, self->stripe);
   dsm_slab_finish(log, node, self->stripe);
-  if (last) dsm_slab_give_spare(log, node, self->stripe);
+  if (last) dsm_slab_free_spare(log, node, self->stripe);
 }
 
 dsm_status dsm_delete_locked(dsm_change *self) {

@@ -74,7 +74,7 @@ dsm_status dsm_pending_extents_take(dsm_call *call, dsm_pending_extent_shm *pend
   return dsm_log_commit(&log);
 }
 
-static void give_run(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page) {
+static void free_run(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page) {
   dsm_run run;
   log->status = dsm_run_read(log->call, node, page, &run);
   if (log->status == DSM_OK && (run.kind != DSM_RUN_VALUE || run.stripe != stripe))
@@ -95,15 +95,15 @@ static void list_give(dsm_log *log, dsm_pending_extent_shm *pending, unsigned no
   }
   log->first = log->count;
   if (value & RUN_BIT)
-    give_run(log, node, stripe, value & ~RUN_BIT);
+    free_run(log, node, stripe, value & ~RUN_BIT);
   else
-    dsm_slab_give(log, node, stripe, (value & UNIT_MASK) * DSM_ALLOC_UNIT_BYTES,
+    dsm_slab_free(log, node, stripe, (value & UNIT_MASK) * DSM_ALLOC_UNIT_BYTES,
                   (value >> UNIT_BITS) * DSM_ALLOC_UNIT_BYTES);
   dsm_log_once(log, DSM_CONTROL_SEGMENT, &pending->extent, 0);
   dsm_slab_finish(log, node, stripe);
 }
 
-dsm_status dsm_pending_extents_give(dsm_call *call, dsm_pending_extent_shm *pending,
+dsm_status dsm_pending_extents_free(dsm_call *call, dsm_pending_extent_shm *pending,
                                     const uint8_t *nodes, uint32_t count, uint32_t stripe) {
   dsm_log log = dsm_stripe_log(call, stripe);
   for (uint32_t i = 0; i < count; i++) list_give(&log, &pending[i], nodes[i], stripe);
@@ -144,7 +144,7 @@ dsm_status dsm_pending_extents_release(dsm_call *call, uint32_t stripe) {
       if (dsm_load_acquire_u64(&pending[i].extent) == 0) continue;
       if (!place_read(call->space, &pending[i], &node, &held) || held != stripe) continue;
       uint8_t nodes[] = {(uint8_t)node};
-      DSM_TRY(dsm_pending_extents_give(call, &pending[i], nodes, 1, stripe));
+      DSM_TRY(dsm_pending_extents_free(call, &pending[i], nodes, 1, stripe));
     }
   }
   return DSM_OK;
@@ -162,7 +162,7 @@ dsm_status dsm_stripe_tidy(dsm_call *call, uint32_t stripe, unsigned node) {
                      dsm_log_get_sealed(&log, node + 1, &copy->gen) + 1);
   dsm_table_drop(&log, node, stripe);
   dsm_slab_finish(&log, node, stripe);
-  dsm_slab_give_spare(&log, node, stripe);
+  dsm_slab_free_spare(&log, node, stripe);
   DSM_TRY(dsm_log_commit(&log));
   return dsm_stripe_release_reserved(call, stripe, node);
 }

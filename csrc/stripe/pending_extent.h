@@ -39,7 +39,7 @@ dsm_status dsm_pending_extents_take(dsm_call *call, dsm_pending_extent_shm *pend
 uint64_t dsm_pending_extent_word(const dsm_space *space, const dsm_pending_extent_shm *pending,
                                  uint64_t offset, const dsm_extent *extent);
 /* Frees the extents of these pending extents. Empty ones are skipped. */
-dsm_status dsm_pending_extents_give(dsm_call *call, dsm_pending_extent_shm *pending,
+dsm_status dsm_pending_extents_free(dsm_call *call, dsm_pending_extent_shm *pending,
                                     const uint8_t *nodes, uint32_t count, uint32_t stripe);
 
 /* Frees the stripe's pending extents in all decision records. */

@@ -21,7 +21,7 @@ dsm_status dsm_release_spare(const dsm_relocation *self) {
   dsm_log log = dsm_stripe_log(self->call, self->stripe);
   uint64_t spare = dsm_log_get_sealed(&log, node + 1, &copy_of(self)->spare);
   if (!dsm_window_overlaps(self->window, spare, 1)) return log.status;
-  dsm_slab_give_spare(&log, node, self->stripe);
+  dsm_slab_free_spare(&log, node, self->stripe);
   return commit(self, &log);
 }
 
@@ -141,7 +141,7 @@ dsm_status dsm_relocate_table(const dsm_relocation *self) {
                      offset / DSM_ALLOC_UNIT_BYTES << 6 | table.size);
   list_generation(self, &log);
   if (kind == DSM_RUN_SLAB) {
-    dsm_slab_give(&log, node, self->stripe, table.offset, bytes);
+    dsm_slab_free(&log, node, self->stripe, table.offset, bytes);
   } else {
     dsm_log_set(&log, node + 1, table.slots - 1, 0);
     dsm_slab_retire(&log, node, self->stripe, table.offset / DSM_ARENA_PAGE_BYTES);

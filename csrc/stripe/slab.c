@@ -201,7 +201,7 @@ uint64_t dsm_slab_take(dsm_log *log, unsigned node, uint32_t stripe, uint64_t by
   return offset;
 }
 
-void dsm_slab_give(dsm_log *log, unsigned node, uint32_t stripe, uint64_t offset, uint64_t bytes) {
+void dsm_slab_free(dsm_log *log, unsigned node, uint32_t stripe, uint64_t offset, uint64_t bytes) {
   const dsm_space *space = log->call->space;
   dsm_slab *slab = touch(log, node, stripe, dsm_slab_page_of(space, node, offset, bytes));
   if (!slab) return;
@@ -270,7 +270,7 @@ void dsm_slab_retire(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page
   dsm_log_corrupt(log, "all slots for retired runs are in use", node + 1, page, stripe);
 }
 
-void dsm_slab_give_spare(dsm_log *log, unsigned node, uint32_t stripe) {
+void dsm_slab_free_spare(dsm_log *log, unsigned node, uint32_t stripe) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
   uint64_t page = dsm_log_get_sealed(log, node + 1, &copy->spare);
   if (log->status != DSM_OK || page == 0) return;

@@ -17,7 +17,7 @@
  *   I  every change goes through the stripe's intent, except for the initialization of a new slab,
  *      to which nothing refers yet
  *
- * All functions need the stripe's lock. After dsm_slab_take or dsm_slab_give, the caller calls
+ * All functions need the stripe's lock. After dsm_slab_take or dsm_slab_free, the caller calls
  * dsm_slab_finish before it commits.
  */
 #ifndef DSM_STRIPE_SLAB_H
@@ -42,11 +42,11 @@ uint64_t dsm_slab_find(dsm_log *log, unsigned node, uint32_t stripe, uint64_t by
  * Page 0 means a new slab. Corruption gives 0 and a failed log. */
 uint64_t dsm_slab_take(dsm_log *log, unsigned node, uint32_t stripe, uint64_t bytes, uint64_t page);
 /* Frees the extent: logs its first word as not live. dsm_slab_finish clears its bits. */
-void dsm_slab_give(dsm_log *log, unsigned node, uint32_t stripe, uint64_t offset, uint64_t bytes);
+void dsm_slab_free(dsm_log *log, unsigned node, uint32_t stripe, uint64_t offset, uint64_t bytes);
 /* Logs the bitmaps of the slabs that changed, and moves those slabs to their lists. */
 void dsm_slab_finish(dsm_log *log, unsigned node, uint32_t stripe);
 /* Logs the release of the spare page, for a copy that has become empty. */
-void dsm_slab_give_spare(dsm_log *log, unsigned node, uint32_t stripe);
+void dsm_slab_free_spare(dsm_log *log, unsigned node, uint32_t stripe);
 /* Logs the return of one of the copy's page runs to the arena. */
 void dsm_slab_retire(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page);
 

@@ -18,7 +18,7 @@ typedef struct dsm_slab_overwrite {
  * before it commits. */
 void dsm_slab_overwrite_find(dsm_log *log, unsigned node, uint32_t stripe, uint64_t old_offset,
                              uint64_t old_bytes, uint64_t bytes, dsm_slab_overwrite *out);
-/* Logs the release of the old extent and the new bitmap. Replaces dsm_slab_take, dsm_slab_give and
+/* Logs the release of the old extent and the new bitmap. Replaces dsm_slab_take, dsm_slab_free and
  * dsm_slab_finish, and is called in place of the last of these. */
 void dsm_slab_overwrite_list(dsm_log *log, unsigned node, uint32_t stripe,
                              const dsm_slab_overwrite *overwrite, uint64_t old_offset);

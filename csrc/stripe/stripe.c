@@ -16,10 +16,10 @@ dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   dsm_log log = dsm_stripe_log(call, stripe);
   if (dsm_log_get_sealed(&log, node + 1, &copy->reserved) != 0)
-    DSM_TRY(dsm_arena_give(call, node, stripe, &copy->reserved));
+    DSM_TRY(dsm_arena_free(call, node, stripe, &copy->reserved));
   for (unsigned i = 0; i < DSM_RETIRE_MAX && log.status == DSM_OK; i++)
     if (dsm_log_get_sealed(&log, node + 1, &copy->retire[i]) != 0)
-      DSM_TRY(dsm_arena_give(call, node, stripe, &copy->retire[i]));
+      DSM_TRY(dsm_arena_free(call, node, stripe, &copy->retire[i]));
   return log.status;
 }
 
@@ -59,7 +59,7 @@ dsm_status dsm_stripe_reserve_run(dsm_call *call, unsigned node, uint32_t stripe
     dsm_run run;
     DSM_TRY(dsm_run_read(call, node, held, &run));
     if (run.pages == pages && run.kind == kind) return DSM_OK;
-    DSM_TRY(dsm_arena_give(call, node, stripe, &copy->reserved));
+    DSM_TRY(dsm_arena_free(call, node, stripe, &copy->reserved));
   }
   dsm_fetch_or_acq_rel_u32(&dsm_space_lock(call->space, stripe)->pending, DSM_PENDING_RELEASE);
   return dsm_arena_take(call, node, stripe, kind, pages, &copy->reserved);

@@ -138,9 +138,9 @@ static uint64_t extent_for(dsm_log *log, unsigned node, uint32_t stripe, unsigne
   return dsm_stripe_take_run(log, node, stripe);
 }
 
-static void extent_give(dsm_log *log, unsigned node, uint32_t stripe, const dsm_table *table) {
+static void extent_free(dsm_log *log, unsigned node, uint32_t stripe, const dsm_table *table) {
   if (table->size != DSM_TABLE_INLINE && dsm_table_bytes(table->size) <= DSM_SMALL_BYTES_MAX) {
-    dsm_slab_give(log, node, stripe, table->offset, dsm_table_bytes(table->size));
+    dsm_slab_free(log, node, stripe, table->offset, dsm_table_bytes(table->size));
     return;
   }
   if (table->size == DSM_TABLE_INLINE) return;
@@ -198,7 +198,7 @@ static dsm_status replace(dsm_call *call, unsigned node, uint32_t stripe, const 
   dsm_log_set_sealed(&log, node + 1, &copy->used, live * DSM_LIVE_ONE + live);
   dsm_log_set_sealed(&log, node + 1, &copy->gen,
                      dsm_log_get_sealed(&log, node + 1, &copy->gen) + 1);
-  if (old->slots) extent_give(&log, node, stripe, old);
+  if (old->slots) extent_free(&log, node, stripe, old);
   dsm_slab_finish(&log, node, stripe);
   DSM_TRY(dsm_log_commit(&log));
   return dsm_stripe_release_reserved(call, stripe, node);
@@ -235,5 +235,5 @@ void dsm_table_drop(dsm_log *log, unsigned node, uint32_t stripe) {
   if (log->status != DSM_OK || !table.slots) return;
   dsm_log_set_sealed(log, node + 1, &copy->table, 0);
   dsm_log_set_sealed(log, node + 1, &copy->used, 0);
-  extent_give(log, node, stripe, &table);
+  extent_free(log, node, stripe, &table);
 }

@@ -49,7 +49,7 @@ void dsm_sync_block_drop(const dsm_space *space, uint32_t block) {
 }
 
 /* Backs the block's word. Words are backed page by page from the start, and *pages counts them. */
-static dsm_status back_word(dsm_call *call, uint64_t block, uint64_t *pages) {
+static dsm_status populate_word(dsm_call *call, uint64_t block, uint64_t *pages) {
   uint64_t page = block / WORDS_PER_PAGE;
   if (page < *pages) return DSM_OK;
   *pages = page + 1;
@@ -64,7 +64,7 @@ void dsm_sync_blocks_drop_all(dsm_call *call, const dsm_sync *sync) {
   uint64_t hint = dsm_sync_get(space, &dsm_space_control(space)->sync_block_hint, &ok), pages = 0;
   uint64_t end = ((hint >> NEXT_BITS) + 1) * WORDS_PER_PAGE; /* the hint can be one page behind */
   for (uint32_t block = 1; block < end && block <= space->layout.sync_block_count; block++) {
-    if (back_word(call, block, &pages) != DSM_OK) return;
+    if (populate_word(call, block, &pages) != DSM_OK) return;
     if (dsm_sync_block_ours(space, sync, block)) dsm_sync_block_drop(space, block);
   }
 }
@@ -88,7 +88,7 @@ static uint32_t claim(const dsm_space *space, const dsm_sync *sync, dsm_atomic_u
   return got;
 }
 
-static dsm_status back_blocks(dsm_call *call, uint32_t first, uint32_t count) {
+static dsm_status populate_blocks(dsm_call *call, uint32_t first, uint32_t count) {
   const dsm_space *space = call->space;
   uint64_t offset = (uint64_t)(dsm_sync_block(space, first) - space->control.base);
   uint64_t bytes = (uint64_t)count * DSM_SYNC_BLOCK_BYTES;
@@ -101,11 +101,11 @@ static dsm_status back_blocks(dsm_call *call, uint32_t first, uint32_t count) {
 static dsm_status fill(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *note, uint32_t first,
                        uint32_t *count) {
   const dsm_space *space = call->space;
-  dsm_status status = back_blocks(call, first, *count);
+  dsm_status status = populate_blocks(call, first, *count);
   while (status != DSM_OK && *count > 0) {
     uint32_t left = status == DSM_STORE_FULL ? *count / 2 : 0;
     while (*count > left) dsm_store_release_u64(word_of(space, first + --*count), 0);
-    if (left) status = back_blocks(call, first, left);
+    if (left) status = populate_blocks(call, first, left);
   }
   if (status != DSM_OK) {
     dsm_sync_set(space, note, 0);
@@ -132,7 +132,7 @@ dsm_status dsm_sync_blocks_take(dsm_call *call, const dsm_sync *sync, dsm_atomic
   for (uint32_t tries = 0; tries < all; tries++) {
     uint64_t at = (tries < backed ? (start - 1 + tries) % backed : tries) + 1;
     *first = (uint32_t)at;
-    DSM_TRY(back_word(call, at, &pages));
+    DSM_TRY(populate_word(call, at, &pages));
     uint32_t got = claim(space, sync, note, *first, *count);
     if (got == 0) continue;
     *count = got;

@@ -108,7 +108,8 @@ dsm_status dsm__sync_heap_allocate(dsm_call *call, uint32_t count, dsm_sync_shm 
   DSM_CRASH_POINT("sync.heap.owned");
   record->heap_offset = first * DSM_PAGE_BYTES;
   record->heap_bytes = bytes;
-  dsm_status status = dsm__sync_back(call, space->layout.sync_heap + record->heap_offset, bytes);
+  dsm_status status =
+      dsm__sync_populate(call, space->layout.sync_heap + record->heap_offset, bytes);
   DSM_CRASH_POINT("sync.heap.backed");
   if (status != DSM_OK) dsm__sync_heap_free(space, record);
   return status;

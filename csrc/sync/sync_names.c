@@ -354,7 +354,7 @@ static dsm_status append(dsm_call *call, uint32_t index) {
   const dsm_space *space = call->space;
   if (index >= space->layout.sync_max)
     return dsm_fail(call, DSM_TOO_MANY, "named objects", -1, -1, space->layout.sync_max, 0);
-  DSM_TRY(dsm__sync_back_record(call, index));
+  DSM_TRY(dsm__sync_populate_record(call, index));
   dsm_sync_shm *record = dsm_space_sync(space, index);
   memset(record, 0, sizeof *record);
   DSM_TRY(dsm_os_mutex_init(&record->lock.mutex));

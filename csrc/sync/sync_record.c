@@ -43,7 +43,7 @@ void dsm__sync_point(const dsm_space *space, uint32_t index, dsm_sync *out) {
   memcpy(out->settings, record->settings, sizeof out->settings);
 }
 
-dsm_status dsm__sync_back(dsm_call *call, uint64_t offset, uint64_t bytes) {
+dsm_status dsm__sync_populate(dsm_call *call, uint64_t offset, uint64_t bytes) {
   dsm_status status = dsm_backing_acquire(call, &call->space->control, offset, bytes);
   return dsm_fail_if_full(call, status, "no space for a named object", -1, bytes);
 }
@@ -55,13 +55,14 @@ static uint64_t more_openers_of(const dsm_space *space, uint32_t index) {
 }
 
 /* Backs a record's 16 KiB chunk, if it is the first record to reach into it. */
-dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index) {
+dsm_status dsm__sync_populate_record(dsm_call *call, uint32_t index) {
   if (dsm_space_slots(call->space) > DSM_SYNC_OPENERS_INLINE)
-    DSM_TRY(dsm__sync_back(call, more_openers_of(call->space, index), DSM_SYNC_MORE_OPENERS * 8));
+    DSM_TRY(
+        dsm__sync_populate(call, more_openers_of(call->space, index), DSM_SYNC_MORE_OPENERS * 8));
   uint64_t end = (index + 1ull) * sizeof(dsm_sync_shm) - 1, before = end - sizeof(dsm_sync_shm);
   if (index && end / BACKED_BYTES == before / BACKED_BYTES) return DSM_OK;
-  return dsm__sync_back(call, call->space->layout.syncs + end / BACKED_BYTES * BACKED_BYTES,
-                        BACKED_BYTES);
+  return dsm__sync_populate(call, call->space->layout.syncs + end / BACKED_BYTES * BACKED_BYTES,
+                            BACKED_BYTES);
 }
 
 /* Recounts the records. They are never removed, and a record's checksum is written last. */
@@ -69,7 +70,7 @@ static dsm_status recount_all(dsm_call *call, uint64_t corrupt, uint32_t *count)
   const dsm_space *space = call->space;
   dsm_atomic_u64 *word = &dsm_space_control(space)->sync_count;
   for (*count = 0; *count < call->space->layout.sync_max; ++*count) {
-    DSM_TRY(dsm__sync_back_record(call, *count));
+    DSM_TRY(dsm__sync_populate_record(call, *count));
     if (!dsm__sync_record_is_valid(space, *count)) break;
   }
   uint64_t salt = dsm_space_locator(space, DSM_CONTROL_SEGMENT, word);

@@ -19,7 +19,7 @@ bool dsm__sync_is_unused(const dsm_space *space, uint32_t index);
 /* True if the record holds state that others will need, even though no process has it open. */
 bool dsm__sync_keeps(const dsm_space *space, const dsm_sync *sync);
 /* Back a record, and its part of the heap, with memory. */
-dsm_status dsm__sync_back_record(dsm_call *call, uint32_t index);
-dsm_status dsm__sync_back(dsm_call *call, uint64_t offset, uint64_t bytes);
+dsm_status dsm__sync_populate_record(dsm_call *call, uint32_t index);
+dsm_status dsm__sync_populate(dsm_call *call, uint64_t offset, uint64_t bytes);
 
 #endif

@@ -103,8 +103,8 @@ static void refute(dsm_membership *membership, const dsm_member_update *update, 
   put(membership, &alive, now_us, outputs);
 }
 
-dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *update,
-                               uint64_t now_us, dsm_membership_outputs *outputs) {
+dsm_status dsm_membership_apply(dsm_membership *membership, const dsm_member_update *update,
+                                uint64_t now_us, dsm_membership_outputs *outputs) {
   if (update->node >= membership->capacity || update->accuser >= membership->capacity ||
       update->state < DSM_MEMBER_ALIVE || update->state > DSM_MEMBER_LEFT ||
       update->incarnation == UINT64_MAX)

@@ -114,8 +114,8 @@ dsm_status dsm_membership_init(dsm_membership *membership, dsm_member_record *me
                                uint32_t capacity, uint32_t node, uint64_t incarnation,
                                const dsm_membership_options *options, uint64_t now_us);
 /* Applies an update from an external source. A node learns of its first members this way. */
-dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *update,
-                               uint64_t now_us, dsm_membership_outputs *outputs);
+dsm_status dsm_membership_apply(dsm_membership *membership, const dsm_member_update *update,
+                                uint64_t now_us, dsm_membership_outputs *outputs);
 /* Adds a live member without gossip, from a list that all nodes share. Use it to start many nodes
  * at once. Returns DSM_USAGE for this node itself or for a known member. */
 dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node, uint64_t incarnation);

@@ -119,7 +119,7 @@ static void expire_suspects(dsm_membership *membership, uint64_t now_us,
                                  options->suspicion_max_us);
     if (now_us - member->suspect_since_us < timeout_us) continue;
     dsm_member_update dead = {member->incarnation, node, membership->node, DSM_MEMBER_DEAD};
-    (void)dsm_membership_hear(membership, &dead, now_us, outputs);
+    (void)dsm_membership_apply(membership, &dead, now_us, outputs);
   }
 }
 
@@ -158,7 +158,7 @@ dsm_status dsm_membership_receive(dsm_membership *membership, const dsm_membersh
       message->about >= membership->capacity || message->update_count > DSM_MEMBERSHIP_UPDATES_MAX)
     return DSM_USAGE;
   for (uint32_t i = 0; i < message->update_count; i++)
-    DSM_TRY(dsm_membership_hear(membership, &message->updates[i], now_us, outputs));
+    DSM_TRY(dsm_membership_apply(membership, &message->updates[i], now_us, outputs));
   if (membership->members[membership->node].state == DSM_MEMBER_LEFT) return DSM_OK;
   switch (message->kind) {
   case DSM_MEMBERSHIP_PING:

@@ -67,7 +67,7 @@ static uint64_t rounded_up(uint64_t pending) {
 }
 
 /* Backs the pending extents and the log. The memory is retained for later commits. */
-static dsm_status back_slot(dsm_call *call, uint32_t record, uint64_t pending) {
+static dsm_status populate_slot(dsm_call *call, uint32_t record, uint64_t pending) {
   const dsm_space *space = call->space;
   dsm_decision_shm *decision = dsm_space_decision(space, record);
   uint64_t backed, wanted = rounded_up(pending);
@@ -90,7 +90,7 @@ static dsm_status back_slot(dsm_call *call, uint32_t record, uint64_t pending) {
 }
 
 dsm_status dsm_commit_slot_reserve(dsm_call *call) {
-  return back_slot(call, 0, 1);
+  return populate_slot(call, 0, 1);
 }
 
 /* If there is no memory for another record's log, commits share the records that are backed. */
@@ -120,7 +120,7 @@ dsm_status dsm_commit_slot_take(dsm_call *call, uint64_t pending, dsm_commit_slo
   }
   DSM_TRY(status);
   DSM_CRASH_POINT("slot.taken");
-  status = back_slot(call, out->record, pending);
+  status = populate_slot(call, out->record, pending);
   if (status != DSM_OK) dsm_lock_drop(&dsm_space_decision(call->space, out->record)->lock);
   return status == DSM_STORE_FULL ? take_backed(call, pending, out) : status;
 }

@@ -193,7 +193,7 @@ static bool free_group(dsm_commit *self, uint32_t first) {
   for (uint32_t at = first; at < first + group->members && status == DSM_OK; at++) {
     const dsm_access *access = self->accesses[at];
     if (access->kind != DSM_ACCESS_READ)
-      status = dsm_pending_extents_give(&own, dsm_commit_pending_extent(self, access, 0),
+      status = dsm_pending_extents_free(&own, dsm_commit_pending_extent(self, access, 0),
                                         group->route.nodes, access->replicas, access->stripe);
   }
   uint32_t stripe = self->accesses[first]->stripe;

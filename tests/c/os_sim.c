@@ -110,7 +110,7 @@ dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark
   if (!segment) return DSM_OS;
   segment->used = true;
   map(segment, out);
-  dsm_status status = mark ? dsm_os_segment_back(out, 0, DSM_PAGE_BYTES) : DSM_OK;
+  dsm_status status = mark ? dsm_os_segment_populate(out, 0, DSM_PAGE_BYTES) : DSM_OK;
   if (status != DSM_OK) {
     dsm_os_segment_close(out);
     return status;
@@ -216,7 +216,7 @@ dsm_status dsm_os_segment_regrow(const char *name, uint64_t bytes) {
   unback(segment, 0, dsm__sim_pages(segment));
   dsm_os_segment entire = {
       .base = segment->base, .bytes = bytes, .handle = (int)(segment - world->segments)};
-  DSM_TRY(dsm_os_segment_back(&entire, 0, bytes));
+  DSM_TRY(dsm_os_segment_populate(&entire, 0, bytes));
   segment->truncated = false;
   return DSM_OK;
 }
@@ -240,7 +240,7 @@ dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *seg
   return status == DSM_OK ? dsm_os_segment_unlink(name) : status == DSM_OS ? status : DSM_OK;
 }
 
-dsm_status dsm_os_segment_back(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
+dsm_status dsm_os_segment_populate(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
   sim_segment *slot = &world->segments[segment->handle];
   if (offset > slot->bytes || bytes > slot->bytes - offset) return DSM_USAGE;
   if (world->back_calls++ >= world->refuse_at) return DSM_STORE_FULL;
@@ -340,11 +340,11 @@ bool dsm_os_segment_owner(const dsm_os_segment *segment, unsigned *user) {
   return segment->base != NULL;
 }
 
-void dsm_os_segment_give(const dsm_os_segment *segment, unsigned user) {
+void dsm_os_segment_chown(const dsm_os_segment *segment, unsigned user) {
   (void)segment, (void)user;
 }
 
-void dsm_os_segments_give(const char *name, unsigned user) {
+void dsm_os_segments_chown(const char *name, unsigned user) {
   (void)name, (void)user;
 }
 

@@ -84,7 +84,7 @@ static void start(uint32_t wanted) {
       dsm_member_update update = {0, seed, seed, DSM_MEMBER_ALIVE};
       dsm_membership_outputs_clear(&outputs);
       if (seed != node)
-        DSM_ASSERT(dsm_membership_hear(&nodes[node], &update, 0, &outputs) == DSM_OK);
+        DSM_ASSERT(dsm_membership_apply(&nodes[node], &update, 0, &outputs) == DSM_OK);
     }
   }
 }
@@ -128,7 +128,7 @@ static void every_member_is_probed_once_per_round(void) {
   for (uint32_t other = 3; other < CAPACITY; other++) {
     dsm_member_update update = {1, other, other, DSM_MEMBER_ALIVE};
     dsm_membership_outputs_clear(&outputs);
-    DSM_ASSERT(dsm_membership_hear(&nodes[0], &update, 0, &outputs) == DSM_OK);
+    DSM_ASSERT(dsm_membership_apply(&nodes[0], &update, 0, &outputs) == DSM_OK);
   }
   uint64_t now_us = 0;
   for (int round = 0; round < 20; round++) {

@@ -68,7 +68,7 @@ static void give(unsigned holder) {
     CHECK_EQUAL(twin[page + i], holder + 1);
     twin[page + i] = 0;
   }
-  CHECK_EQUAL(dsm_arena_give(&self.call, NODE, holder / WORDS, holder_word(holder)), DSM_OK);
+  CHECK_EQUAL(dsm_arena_free(&self.call, NODE, holder / WORDS, holder_word(holder)), DSM_OK);
   CHECK_EQUAL(holder_page(holder), 0);
   held[holder] = 0;
   /* A stale page number must not find a run in use. */
@@ -176,14 +176,14 @@ static void test_only_the_owner_frees_a_run(void) {
   dsm_atomic_u64 *other = holder_word(WORDS); /* of the next stripe */
   uint64_t before = dsm_load_relaxed_u64(other);
   dsm_store_relaxed_u64(other, dsm_seal(page, dsm_space_locator(self.call.space, NODE + 1, other)));
-  CHECK_EQUAL(dsm_arena_give(&self.call, NODE, 1, other), DSM_CORRUPT);
+  CHECK_EQUAL(dsm_arena_free(&self.call, NODE, 1, other), DSM_CORRUPT);
   dsm_store_relaxed_u64(other, before);
   /* A page inside a run, or a free page, cannot be freed. */
   dsm_store_relaxed_u64(other,
                         dsm_seal(page + 2, dsm_space_locator(self.call.space, NODE + 1, other)));
-  CHECK_EQUAL(dsm_arena_give(&self.call, NODE, 1, other), DSM_CORRUPT);
+  CHECK_EQUAL(dsm_arena_free(&self.call, NODE, 1, other), DSM_CORRUPT);
   dsm_store_relaxed_u64(other, before ^ 1ull << 50);
-  CHECK_EQUAL(dsm_arena_give(&self.call, NODE, 1, other), DSM_CORRUPT);
+  CHECK_EQUAL(dsm_arena_free(&self.call, NODE, 1, other), DSM_CORRUPT);
   dsm_store_relaxed_u64(other, before);
   give(0);
   compare_all();

@@ -23,7 +23,7 @@ static dsm_event death_of(uint32_t participant, uint32_t incarnation) {
 }
 
 static uint64_t post(fixture *self, dsm_event event) {
-  CHECK_EQUAL(dsm_event_post(&self->call, &event), DSM_OK);
+  CHECK_EQUAL(dsm_event_publish(&self->call, &event), DSM_OK);
   return event.sequence;
 }
 
@@ -107,7 +107,7 @@ static void test_corruption_is_reported(void) {
 
 static void post_action(void *context) {
   dsm_event event = death_of(1, 8);
-  CHECK_EQUAL(dsm_event_post(&((fixture *)context)->call, &event), DSM_OK);
+  CHECK_EQUAL(dsm_event_publish(&((fixture *)context)->call, &event), DSM_OK);
 }
 
 /* Wherever the poster was killed, the next one completes its fact, exactly once. */

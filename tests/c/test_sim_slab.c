@@ -77,7 +77,7 @@ static void give(unsigned i) {
     CHECK_EQUAL(seed, offset);
   }
   dsm_log log = make_log();
-  dsm_slab_give(&log, NODE, STRIPE, offset, bytes_of_out[i]);
+  dsm_slab_free(&log, NODE, STRIPE, offset, bytes_of_out[i]);
   dsm_slab_finish(&log, NODE, STRIPE);
   CHECK_EQUAL(dsm_log_commit(&log), DSM_OK);
   out[i] = out[--out_count];
@@ -111,13 +111,13 @@ static void test_corruption_is_refused(void) {
   dsm_store_relaxed_u64(&slab->bits, bits);
   /* Freeing fails for a free extent, an invalid extent, or another stripe's. */
   log = make_log();
-  dsm_slab_give(&log, NODE, STRIPE, offset + 512, 64);
+  dsm_slab_free(&log, NODE, STRIPE, offset + 512, 64);
   CHECK_EQUAL(dsm_log_commit(&log), DSM_CORRUPT);
   log = make_log();
-  dsm_slab_give(&log, NODE, STRIPE, offset + 8, 64);
+  dsm_slab_free(&log, NODE, STRIPE, offset + 8, 64);
   CHECK_EQUAL(dsm_log_commit(&log), DSM_CORRUPT);
   log = make_log();
-  dsm_slab_give(&log, NODE, 0, offset, 64);
+  dsm_slab_free(&log, NODE, 0, offset, 64);
   CHECK_EQUAL(dsm_log_commit(&log), DSM_CORRUPT);
   give(0);
 }

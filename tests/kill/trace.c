@@ -145,7 +145,7 @@ bool trace_step(trace *self) {
   if (*code == BREAKPOINT_CODE) return false;
   note_visit(self, address);
   self->steps++;
-  if (address == (uint64_t)(uintptr_t)dsm_os_segment_back) {
+  if (address == (uint64_t)(uintptr_t)dsm_os_segment_populate) {
     step_over_backing(self);
     return true;
   }

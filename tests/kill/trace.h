@@ -4,8 +4,8 @@
  * executes one instruction. trace_changed compares all backed bytes of the segments with their
  * state at its previous call. The child never outlives the tracer.
  *
- * dsm_os_segment_back counts as a single step. It reads small kernel files through the C library
- * and requests memory, and its effects on a segment are seen when it returns.
+ * dsm_os_segment_populate counts as a single step. It reads small kernel files through the C
+ * library and requests memory, and its effects on a segment are seen when it returns.
  *
  * To reach the same instruction in another child, the tracer runs at full speed to a landmark and
  * steps from there. The landmark is the last rarely executed instruction before the target.

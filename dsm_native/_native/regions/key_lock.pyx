@@ -317,9 +317,9 @@ cdef class KeyLockCore:
 
     def _acquire(self, double seconds):
         """Acquire the lock and return None, or return its holder after `seconds`."""
-        return self.take(seconds)
+        return self.lock_key(seconds)
 
-    cdef object take(self, double seconds):
+    cdef object lock_key(self, double seconds):
         cdef dsm_key_holder_shm caller, holder
         cdef bint acquired = False
         identify(&caller)
@@ -400,9 +400,9 @@ cdef class KeyLockCore:
 
     def _release(self):
         """Release the lock and wake its waiters."""
-        self.give()
+        self.unlock_key()
 
-    cdef int give(self) except -1:
+    cdef int unlock_key(self) except -1:
         cdef dsm_key_holder_shm caller
         identify(&caller)
         if self.held.pid == 0:
@@ -449,7 +449,7 @@ cdef class KeyLockCore:
         # Releases the lock unless that has happened, or another thread has acquired it since.
         if self.held.pid and self.acquisitions == acquisition:
             try:
-                self.give()
+                self.unlock_key()
             except Exception:
                 pass
         return 0
@@ -458,7 +458,7 @@ cdef class KeyLockCore:
         cdef uint64_t before = self.acquisitions
         try:
             if type(self).acquire is plain_acquire:
-                self.take(INFINITY)
+                self.lock_key(INFINITY)
             else:
                 self.acquire()
         except BaseException:
@@ -472,7 +472,7 @@ cdef class KeyLockCore:
         cdef uint64_t acquisition = self.acquisitions
         try:
             if type(self).release is plain_release:
-                self.give()
+                self.unlock_key()
             else:
                 self.release()
         except BaseException:

@@ -117,7 +117,7 @@ cdef extern from "mem/space.h" nogil:
 
 cdef extern from "node/sender.h" nogil:
     uint32_t dsm_sender_serving(dsm_call *call, uint32_t node) noexcept
-    dsm_status dsm_sender_back(dsm_call *call, uint32_t node) noexcept
+    dsm_status dsm_sender_populate(dsm_call *call, uint32_t node) noexcept
     cbool dsm_sender_valid(dsm_call *call, uint32_t node, uint32_t incarnation) noexcept
     void dsm_sender_open(dsm_call *call, uint32_t node, uint32_t incarnation) noexcept
 

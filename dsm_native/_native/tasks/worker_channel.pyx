@@ -25,9 +25,10 @@ from dsm_native._native.tasks.mailbox cimport (
     dsm_mailbox_end, dsm_mailbox_revoke, dsm_mailbox_shm, DSM_MAILBOX_SLOTS, dsm_mailbox_wait,
     dsm_mailboxes_shm, dsm_record_shm, dsm_mailbox_ring_consume, dsm_mailbox_ring_head,
     dsm_mailbox_ring_has_input, dsm_mailbox_ring_next, dsm_mailbox_ring_publish,
-    dsm_mailbox_ring_tail, dsm_space_mailbox, dsm_sender_back, dsm_sender_valid, dsm_sender_open,
-    dsm_sender_serving, dsm_space_mailboxes, dsm_store_relaxed_u64, dsm_store_release_u64, listen,
-    Mailbox, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO,
+    dsm_mailbox_ring_tail, dsm_space_mailbox, dsm_sender_populate, dsm_sender_valid,
+    dsm_sender_open, dsm_sender_serving, dsm_space_mailboxes, dsm_store_relaxed_u64,
+    dsm_store_release_u64, listen, Mailbox,
+    PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO,
     RECORD_REFUSED, RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm,
     dsm_fetch_add_relaxed_u32,
 )
@@ -193,7 +194,7 @@ cdef class WorkerChannel(Mailbox):
         handle_ready(handle)
         self.sender = handle.space.participant
         cdef dsm_call call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
-        raise_for(dsm_sender_back(&call, self.node), &call, handle.name)
+        raise_for(dsm_sender_populate(&call, self.node), &call, handle.name)
         self.forget_all()
 
     cdef dsm_mailbox_shm *box(self):

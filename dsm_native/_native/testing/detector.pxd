@@ -115,8 +115,8 @@ cdef extern from "testing/membership.h" nogil:
                                    uint32_t capacity, uint32_t node, uint64_t incarnation,
                                    const dsm_membership_options *options,
                                    uint64_t now_us) noexcept
-    dsm_status dsm_membership_hear(dsm_membership *membership, const dsm_member_update *update,
-                                   uint64_t now_us, dsm_membership_outputs *outputs) noexcept
+    dsm_status dsm_membership_apply(dsm_membership *membership, const dsm_member_update *update,
+                                    uint64_t now_us, dsm_membership_outputs *outputs) noexcept
     dsm_status dsm_membership_know(dsm_membership *membership, uint32_t node,
                                    uint64_t incarnation) noexcept
     dsm_status dsm_membership_receive(dsm_membership *membership,

@@ -292,7 +292,7 @@ cdef class MembershipNode:
         for member in seeds:
             if member != node:
                 raw = _raw_update(MemberUpdate(member, "alive", 0, member))
-                _check(dsm_membership_hear(&self.core, &raw, now, &self.outputs))
+                _check(dsm_membership_apply(&self.core, &raw, now, &self.outputs))
                 dsm_membership_outputs_clear(&self.outputs)
 
     def view(self):
@@ -330,7 +330,7 @@ cdef class MembershipNode:
         """Apply one membership update that did not arrive by gossip."""
         now = PyNumber_Index(now)
         cdef dsm_member_update raw = _raw_update(update)
-        _check(dsm_membership_hear(&self.core, &raw, now, &self.outputs))
+        _check(dsm_membership_apply(&self.core, &raw, now, &self.outputs))
         return self._taken()
 
     def step(self, message, now):
