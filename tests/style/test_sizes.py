@@ -37,7 +37,9 @@ def test_python_functions_are_short(path):
     for node in ast.walk(ast.parse(text(path))):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             length = node.end_lineno - node.lineno + 1
-            assert length - count_string_lines(node) <= FUNCTION_MAX, f"{node.name} has {length} lines"
+            assert length - count_string_lines(node) <= FUNCTION_MAX, (
+                f"{node.name} has {length} lines"
+            )
 
 
 @each([path for path in [*core(), *sources.tests()] if path.suffix in (".c", ".h")])
