@@ -22,23 +22,22 @@ cdef extern from "Python.h":
       return 1;
     }
 
-    static void dsm__release_inherited_locks(void) {
-      /* A thread that forks inside a critical section has a lock that must stay held. */
-      if (dsm__had_lock_waiter && !PyThreadState_Get()->critical_section)
-        PyUnstable_GC_VisitObjects(dsm__release_lock, NULL);
-    }
-
+    /* A thread that forks inside a critical section has a lock that must stay held. */
+    #define dsm__must_unlock() (dsm__had_lock_waiter && !PyThreadState_Get()->critical_section)
+    #define dsm__unlock_all() PyUnstable_GC_VisitObjects(dsm__release_lock, NULL)
     #define dsm__watch_forks() pthread_atfork(NULL, NULL, dsm__note_lock_waiters)
     #define dsm__set_forking(value) (dsm__is_forking = (value))
     #else
-    #define dsm__release_inherited_locks() ((void)0)
+    #define dsm__must_unlock() 0
+    #define dsm__unlock_all() ((void)0)
     #define dsm__watch_forks() 0
     #define dsm__set_forking(value) ((void)0)
     #endif
     """
     int watch_forks "dsm__watch_forks"() noexcept
     void set_forking "dsm__set_forking"(bint value) noexcept
-    void release_inherited_locks "dsm__release_inherited_locks"() noexcept
+    bint must_unlock "dsm__must_unlock"() noexcept
+    void unlock_all "dsm__unlock_all"() noexcept
 
 
 def _start_fork():
@@ -51,10 +50,18 @@ def _finish_fork():
 
 def _unlock_in_child():
     set_forking(False)
-    release_inherited_locks()
+    if not must_unlock():
+        return
+    unlock_all()
+    if gc.get_freeze_count():  # frozen objects are not visited
+        gc.unfreeze()
+        unlock_all()
+        gc.freeze()
 
 
 if not HAS_GIL:
+    import gc
+
     if watch_forks():
         raise MemoryError("cannot register a fork handler")
     os.register_at_fork(before=_start_fork, after_in_parent=_finish_fork,
