@@ -27,6 +27,7 @@ from dsm_native._native.waiting import pidfd_open
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent
 PREFIX = f"t{os.getpid()}."
+FREE_THREADED = "t" in sys.abiflags
 TIMEOUT_S = 20.0
 _serial = itertools.count(1)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from processes import run
+from processes import FREE_THREADED, run
 
 import dsm_native as dsm
 
@@ -16,6 +16,7 @@ from dsm_native.multiprocessing import Pool
 resource.setrlimit(resource.RLIMIT_AS, (int(sys.argv[1]) << 10,) * 2)
 """
 FOUR_GIB = str(4 << 20)
+RESERVE_KIB = 1 << 20 if FREE_THREADED else 0  # Python has mapped it for objects already
 
 
 def stated_need(stderr: str) -> str:
@@ -42,7 +43,7 @@ with dsm.open(sys.argv[2], nodes=2, linger=0) as cluster:
 
 def test_limit_that_is_too_low_is_refused_with_a_need_that_suffices():
     source = LIMITED + "with Pool(2) as pool:\n    assert pool.map(abs, [-1]) == [1]"
-    refused = run(source, str(500 << 10))
+    refused = run(source, str(RESERVE_KIB + (500 << 10)))
     assert "SystemCallError" in refused.stderr.splitlines()[-1]
     found = run(source, stated_need(refused.stderr))
     assert found.returncode == 0, found.stderr
@@ -63,7 +64,11 @@ def test_chosen_segment_size_is_not_reduced():
 
 
 @pytest.mark.parametrize(
-    ("hard", "expected"), [(-1, "20 MemoryError"), (1 << 30, "RLIMIT_DATA RLIMIT_DATA")]
+    ("hard", "expected"),
+    [
+        (-1, "20 MemoryError"),
+        (1 << 30, "20 RLIMIT_DATA" if RESERVE_KIB else "RLIMIT_DATA RLIMIT_DATA"),
+    ],
 )
 def test_limit_set_by_an_initializer_counts_only_own_memory_or_is_explained(hard, expected):
     source = f"""

@@ -8,8 +8,11 @@ import threading
 import time
 
 import pytest
+from processes import FREE_THREADED
 
 import dsm_native as dsm
+
+pytestmark = pytest.mark.skipif(FREE_THREADED, reason="this Python has no GIL")
 
 SIZES = [10, 10_000, 500_000]
 

@@ -1,13 +1,12 @@
 """Runs a step in several threads at once, and raises the first error of any of them."""
 
 import sys
-import sysconfig
 import threading
 import time
 
 from campaigns import length
+from processes import FREE_THREADED
 
-FREE_THREADED = bool(sysconfig.get_config_var("Py_GIL_DISABLED"))
 THREADS = 4
 SECONDS = length(0.5 if FREE_THREADED else 0.05, 20.0, "DSM_THREAD_SECONDS")
 ROUNDS_MIN = 3

@@ -7,8 +7,8 @@ import threading
 
 import numpy as np
 import pytest
-from processes import TIMEOUT_S, eventually, run
-from racing import FREE_THREADED, THREADS, campaign, in_threads
+from processes import FREE_THREADED, TIMEOUT_S, eventually, run
+from racing import THREADS, campaign, in_threads
 
 import dsm_native as dsm
 
