@@ -1,5 +1,5 @@
 # The functions of faults.pyx that convert the core's statuses to exceptions.
-from dsm_native._native.core cimport DSM_OK, dsm_call, dsm_fault, dsm_status
+from dsm_native._native.core cimport DSM_OK, dsm_call, dsm_call_make, dsm_fault, dsm_status
 
 # Returns the exception for a failed status. `subject` is the key or name of the operation.
 # `changed` means that the change took effect, although there was no space to complete it.
@@ -10,6 +10,10 @@ cdef object lock_error(const dsm_fault *fault, object subject, double waited)
 # Returns a one-line description of a fault, for reports.
 cdef str fault_text(const dsm_fault *fault)
 cdef object lost_error(str array)
+
+
+cdef inline dsm_fault no_fault() noexcept:
+    return dsm_call_make(NULL, 0).fault
 
 
 cdef inline int raise_for(dsm_status status, const dsm_call *call, object subject) except -1:

@@ -10,7 +10,7 @@ from dsm_native._native.core cimport (
     dsm_os_monotonic_ns, dsm_os_process, dsm_os_process_alive, dsm_os_process_state,
     dsm_read_version, dsm_space, dsm_status, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error, lock_error, raise_for
+from dsm_native._native.faults cimport fault_error, lock_error, no_fault, raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 
 import os
@@ -230,7 +230,7 @@ def process_self():
             consider this process dead.
     """
     cdef dsm_os_process process
-    cdef dsm_fault fault
+    cdef dsm_fault fault = no_fault()
     cdef dsm_status status
     found = known_self.get(os.getpid())
     if found is None:  # queried once, and again after a fork

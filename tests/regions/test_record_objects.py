@@ -55,7 +55,10 @@ def test_random_values_come_back_as_from_pickle(draw):
             expected = describe(through_pickle(value))
             assert describe(loads(data)) == expected
             assert describe(pickle.loads(data)) == expected
-    assert native > ROUNDS * 0.98  # the rest are tuples that contain themselves
+    # The rest are tuples that contain themselves. Early releases of 3.11 also pickle enum members
+    # by name, which the codec leaves to pickle.
+    by_name = b"getattr" in pickle.dumps(kinds.Access.READ)
+    assert native > ROUNDS * (0.85 if by_name else 0.98)
 
 
 def test_every_container_returns_values_as_pickle_would(draw, cluster):

@@ -30,6 +30,12 @@ def test_a_deallocator_looks_up_no_python_method(path):
             assert f"    def {method}(" not in source
 
 
+@each([path for path in bindings() if path.suffix in (".pyx", ".pxi")])
+def test_every_fault_is_initialized(path):
+    """Not every failure fills it in, and its description is a pointer."""
+    assert not re.search(r"cdef dsm_fault \w+(,|$)", text(path), re.M)
+
+
 @each(everything())
 def test_file_names_are_specific_and_lowercase(path):
     assert not FORBIDDEN_NAMES.search(path.stem)

@@ -17,7 +17,7 @@ from dsm_native._native.core cimport (
     dsm_region_settings, dsm_service_start, dsm_space, dsm_space_present, dsm_status,
     dsm_os_pause, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error
+from dsm_native._native.faults cimport fault_error, no_fault
 from dsm_native._native.cluster.members cimport dsm_lifetime_hand_over
 from dsm_native._native.free_threading cimport (
     HAS_GIL, first_lock_waiter, increment, resume_threads, stop_threads,
@@ -203,7 +203,7 @@ cdef class Handle:
         """
         cdef Handle self = Handle()
         cdef dsm_options options
-        cdef dsm_fault fault
+        cdef dsm_fault fault = no_fault()
         cdef dsm_status status
         encoded = name.encode()
         options.name = encoded
@@ -246,7 +246,7 @@ cdef class Handle:
         A node's own process passes its id as `node`. A VISITOR does not keep the cluster alive.
         """
         cdef Handle self = Handle()
-        cdef dsm_fault fault
+        cdef dsm_fault fault = no_fault()
         cdef dsm_status status
         encoded = name.encode()
         cdef const char *text = encoded
@@ -290,7 +290,7 @@ cdef class Handle:
     @cython.critical_section
     def rejoin(self):
         """In a forked child, join under a new identity and reuse the inherited mappings."""
-        cdef dsm_fault fault
+        cdef dsm_fault fault = no_fault()
         cdef dsm_status status = DSM_OK
         if self.cluster == NULL or not dsm_cluster_forked(self.cluster):
             return
@@ -408,10 +408,9 @@ cdef class Handle:
     def start_service(self, int node=-1):
         """Start the native service thread. Return a descriptor that signals when to stop."""
         cdef int stopping = -1
-        cdef dsm_fault fault
+        cdef dsm_fault fault = no_fault()
         cdef dsm_status status = dsm_service_start(self.cluster, node, &stopping)
         if status != DSM_OK:
-            fault = dsm_call_make(self.space, 0).fault
             raise fault_error(status, &fault, self.name, 0)
         return stopping
 

@@ -14,7 +14,7 @@ from dsm_native._native.core cimport (
     dsm_os_segment_alone, dsm_os_segment_sweep, dsm_os_user, dsm_participant_info,
     dsm_participant_read, dsm_space, dsm_space_slots, dsm_status, uint16_t, uint32_t, uint64_t,
 )
-from dsm_native._native.faults cimport fault_error
+from dsm_native._native.faults cimport fault_error, no_fault
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport Call
 from libc.stdlib cimport calloc, free
@@ -441,7 +441,7 @@ def clear(str name, bint used=False, bint expired=False):
     With `used`, remove it even if it is in use. With `expired`, remove it only after its linger
     time.
     """
-    cdef dsm_fault fault
+    cdef dsm_fault fault = no_fault()
     cdef dsm_status status
     cdef dsm_clearing which = DSM_CLEAR_UNUSED
     if used or expired:
@@ -462,7 +462,7 @@ def segment_alone(str segment):
     """
     cdef cbool alone = False
     encoded = os.fsencode(segment)
-    cdef dsm_fault fault
+    cdef dsm_fault fault = no_fault()
     cdef dsm_status status = dsm_os_segment_alone(encoded, &alone)
     if status == DSM_OS:
         raise fault_error(status, &fault, segment, 0)
