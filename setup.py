@@ -6,11 +6,13 @@ DSM_CYTHON_CACHE names a directory in which several builds share Cython's output
 """
 
 import os
+import shutil
 import sys
 import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from glob import glob
 
+from Cython import __path__ as cython_path
 from Cython import __version__ as cython_version
 from Cython.Build import cythonize
 from setuptools import Extension, setup
@@ -123,6 +125,20 @@ def check_free_threading() -> None:
         sys.exit("a free-threaded build of dsm_native needs Python 3.14 and Cython 3.3 or later")
 
 
+def choose_cache_options() -> dict[str, object]:
+    """Return the options with which Cython uses DSM_CYTHON_CACHE.
+
+    A cache key includes the paths of Cython's own declarations, which differ between environments.
+    All builds therefore read them from one copy.
+    """
+    if not (folder := os.environ.get("DSM_CYTHON_CACHE")):
+        return {}
+    declarations = f"{folder}/includes-{cython_version}"
+    if not os.path.exists(declarations):
+        shutil.copytree(f"{cython_path[0]}/Includes", declarations)
+    return {"cache": f"{folder}/output", "include_path": [".", declarations]}
+
+
 def binding(path: str) -> Extension:
     return Extension(
         path[:-4].replace("/", "."),
@@ -148,7 +164,6 @@ if __name__ == "__main__":
                 ),
             ],
             nthreads=PROCESSORS,
-            cache=os.environ.get("DSM_CYTHON_CACHE", False),
             shared_utility_qualified_name=SHARED,
             compiler_directives={
                 "language_level": 3,
@@ -158,5 +173,6 @@ if __name__ == "__main__":
                 "embedsignature": True,
                 "freethreading_compatible": True,
             },
+            **choose_cache_options(),
         ),
     )
