@@ -55,11 +55,12 @@ def sources(package: str, *modules: str) -> Any:
 def sleeping_until(module: Any, condition: Callable[[], object]) -> Any:
     """Patch a module of tests, so that its sleeps last until the state that they allow time for."""
 
-    def sleep(_seconds: float) -> None:
+    def sleep(seconds: float) -> None:
         from processes import eventually  # not on the path of the scripts that import this module
 
         time.sleep(0.001)
-        eventually(condition, "the state that the test sleeps for")
+        if seconds > 0.01:  # shorter sleeps belong to the polling loops of the module's helpers
+            eventually(condition, "the state that the test sleeps for")
 
     return mock.patch.object(module, "time", SimpleNamespace(**vars(time) | {"sleep": sleep}))
 

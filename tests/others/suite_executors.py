@@ -50,7 +50,13 @@ class OnNodes(theirs.ExecutorMixin, theirs.BaseTestCase):
 
 
 class ExecutorTest(theirs.ProcessPoolExecutorTest, OnNodes):
-    pass
+    def test_saturation(self):
+        """The original fails on a private field, and would leave every node blocked."""
+        permits = ours.semaphore(0)
+        futures = [self.executor.submit(permits.acquire) for _ in range(15 * ours.NODES)]
+        assert not any(future.done() for future in futures)
+        permits.release(len(futures))
+        assert all(future.result() for future in futures)
 
 
 class WaitTest(theirs.WaitTests, OnNodes):
