@@ -81,11 +81,11 @@ test-lowest:
 ## test-all: Run test, test-rest, test-releases, ctest and kill
 test-all: test test-rest test-releases ctest kill
 
-## test-long: Run every campaign at full length, old tests, old dependencies and wheels (hours)
-test-long: ctest asan crash levels sim fuzz mutations
+## test-long: Run test-all, every campaign in full, old tests, old dependencies and wheels (hours)
+test-long: test-all asan crash levels sim fuzz mutations
 	$(BIN)/python -m pip install -q --group bench
 	DSM_LONG=1 $(BIN)/python -m pytest -q -m long --timeout 3600
-	$(MAKE) test-old test-lowest
+	$(MAKE) others test-old test-lowest
 	$(MAKE) wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14 3.14t 3.15"
 
 PYTHONS ?= 3.11

@@ -6,6 +6,7 @@ import os
 import random
 
 LONG = bool(os.environ.get("DSM_LONG"))
+SAMPLED = bool(os.environ.get("DSM_SAMPLED"))  # set by CI
 
 
 def length(brief, full, variable=None):
@@ -13,6 +14,11 @@ def length(brief, full, variable=None):
     if variable is not None and variable in os.environ:
         return type(brief)(os.environ[variable])
     return full if LONG else brief
+
+
+def sample(cases, count):
+    """Return `count` evenly spaced cases. The last one, usually the hardest, is among them."""
+    return cases[:: -max(1, len(cases) // count)][:count]
 
 
 def choose_seed(variable="DSM_KILL_SEED"):

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from campaigns import LONG
+from campaigns import LONG, SAMPLED, sample
 from hypothesis import HealthCheck, settings
 from members import NEVER_SUSPECT
 from processes import PREFIX, TIMEOUT_S, await_removal, fresh_name
@@ -38,6 +38,18 @@ def pytest_configure(config: pytest.Config) -> None:
     # A shell's background job ignores SIGINT, but the tests of Ctrl-C need the usual handler.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """In CI, run only as many cases of a test as its marker `sampled` says."""
+    cases, omitted = {}, set()
+    for item in items if SAMPLED else ():
+        if marker := item.get_closest_marker("sampled"):
+            cases.setdefault((item.nodeid.partition("[")[0], *marker.args), []).append(item)
+    for (_, count), group in cases.items():
+        omitted |= {*group} - {*sample(group, count)}
+    config.hook.pytest_deselected(items=list(omitted))
+    items[:] = [item for item in items if item not in omitted]
 
 
 def pytest_collection_finish() -> None:

@@ -115,6 +115,7 @@ class Load:
 
 
 @pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.sampled(2)
 def test_workers_killed_under_load_lose_no_hit(name, server, tmp_path):
     pytest.importorskip("gevent" if "gevent" in server else SERVERS[server][0])
     (tmp_path / "app.py").write_text(APP.format(name=name))
@@ -193,6 +194,7 @@ def test_the_application_and_the_command_of_the_documents(name, tmp_path):
 
 
 @pytest.mark.parametrize("options", [["--preload"], ["-k", "gevent"]], ids=["preloaded", "gevent"])
+@pytest.mark.sampled(1)
 def test_detached_tasks_and_an_actor_outlive_recycled_workers(name, tmp_path, options):
     pytest.importorskip("gunicorn")
     pytest.importorskip("gevent")

@@ -26,6 +26,7 @@ ROWS, COLUMNS = 32, 1500
 
 @pytest.mark.parametrize("raw", [False, True], ids=["sessions only", "raw views"])
 @pytest.mark.parametrize("replicas", [1, 2, 3])
+@pytest.mark.sampled(2)
 def test_no_block_is_torn_or_lost(name, tmp_path, replicas, raw):
     print(f"DSM_KILL_SEED={SEED}")
     with dsm.Cluster(nodes=3, replication_factor=replicas, name=name, stripes=64) as cluster:

@@ -108,6 +108,7 @@ def test_stopped_holder_is_named_and_can_continue(short_timeouts, kind):
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
+@pytest.mark.sampled(1)
 def test_block_of_a_killed_writer_is_undone_for_writers_and_snapshots(triplicated, replicas):
     array = triplicated.array("grid", (16, 16), tile_rows=4, replication_factor=replicas)
     array.fill(3)

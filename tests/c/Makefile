@@ -15,7 +15,8 @@ OUT := $(ROOT)/build/c
 CC ?= gcc
 TSAN_CC ?= clang
 WARNINGS := -Wall -Wextra -Werror
-CORE_FLAGS := -std=gnu11 -g $(WARNINGS) -DDSM_CRASH_POINTS -DDSM_DEBUG_CHECKS
+DEBUG_FLAGS ?= -g
+CORE_FLAGS := -std=gnu11 $(DEBUG_FLAGS) $(WARNINGS) -DDSM_CRASH_POINTS -DDSM_DEBUG_CHECKS
 
 FLAGS_ctest := -O2
 FLAGS_asan := -O1 -fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer

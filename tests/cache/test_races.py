@@ -36,6 +36,7 @@ def through(cache, _storage, key, value):
 
 @pytest.mark.parametrize("change", [by_other_means, through])
 @pytest.mark.parametrize("live", [False, True])
+@pytest.mark.sampled(2)
 def test_cache_converges_to_the_backing_store(shared, label, change, live):
     storage = Slow(shared, label)
     storage.trouble["all"] = 0.001

@@ -68,6 +68,7 @@ def path(tmp_path):
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 5])
+@pytest.mark.sampled(1)
 def test_a_directory_holds_objects_arrays_and_versions(path, nodes):
     with dsm.Cluster(nodes=2, stripes=64) as cluster:
         fill(cluster)

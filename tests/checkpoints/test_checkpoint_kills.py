@@ -57,6 +57,7 @@ def numbers(path):
 @pytest.mark.long
 @pytest.mark.parametrize("late", length([True], [False, True]), ids=["before", "after"].__getitem__)
 @pytest.mark.parametrize("full", [False, True], ids=["delta", "full"])
+@pytest.mark.sampled(1)
 def test_killed_at_every_step_of_writing_a_directory(tmp_path, full, late):
     path = str(tmp_path / "checkpoints")
     with dsm.Cluster(nodes=1, stripes=4, lock_timeout=20) as cluster:

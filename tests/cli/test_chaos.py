@@ -50,6 +50,7 @@ def test_a_node_without_data_is_not_corrupted(name):
 @pytest.mark.timeout(int(SECONDS / len(RUNS)) + 240)
 @pytest.mark.parametrize(("kinds", "copies"), RUNS, ids=lambda value: str(value))
 @pytest.mark.long
+@pytest.mark.sampled(2)
 def test_every_promise_is_kept(kinds, copies):
     plan = chaos.Plan(
         kinds=kinds,
@@ -115,6 +116,7 @@ def answer_out_of_thin_air(victim: injectors.Victim) -> str:
     [("kill", lose_a_write), ("kill", steal), ("links", answer_out_of_thin_air)],
 )
 @pytest.mark.usefixtures("_own_journals")
+@pytest.mark.sampled(1)
 def test_a_broken_promise_is_noticed(monkeypatch, kind, broken):
     monkeypatch.setitem(injectors.INJURIES, kind, broken)
     monkeypatch.setattr(trial, "QUIET_S", 0.3)

@@ -39,6 +39,7 @@ def end_of(load):
 
 @pytest.mark.parametrize(("replicas", "keys"), [(1, 8), (2, 8), (2, 400), (3, 40)])
 @pytest.mark.long
+@pytest.mark.sampled(1)
 def test_histories_across_node_changes_are_linearizable(name, tmp_path, replicas, keys):
     print(f"DSM_KILL_SEED={SEED}")
     draw = random.Random(SEED + keys)

@@ -120,6 +120,7 @@ def rows_of(page):
 
 
 @pytest.mark.parametrize("mapped", [False, True])
+@pytest.mark.sampled(1)
 def test_the_page_shows_the_backlog_and_progress_of_all_processes(cluster, mapped):
     gate, page = cluster.event("gate"), cluster.dashboard()
     submitted = cluster.event("submitted")  # the count starts again whenever no task is left

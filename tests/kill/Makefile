@@ -9,7 +9,8 @@ CORE := $(sort $(wildcard ../../csrc/*/*.c))
 CORE_HEADERS := $(wildcard ../../csrc/*/*.h)
 WARN := -std=gnu11 -Wall -Wextra -Werror
 RELEASE := $(WARN) -O3 -DNDEBUG -g
-SANITIZE := $(WARN) -O1 -g -fno-omit-frame-pointer -fsanitize=address,undefined \
+DEBUG_FLAGS ?= -g
+SANITIZE := $(WARN) -O1 $(DEBUG_FLAGS) -fno-omit-frame-pointer -fsanitize=address,undefined \
 	-fno-sanitize-recover=all
 
 STEP := step_main.c step_change.c step_kill.c stage.c trace.c survivor.c world.c picture.c

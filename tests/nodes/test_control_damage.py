@@ -25,6 +25,7 @@ LOCK_WORDS = {"held by nobody alive": (0, 0x3FFFFFF1), "of no kind": (16, 0xFFFF
 
 @pytest.mark.parametrize("how", ["zeroed", "ones", "flips"])
 @pytest.mark.parametrize("owned", [False, True])
+@pytest.mark.sampled(2)
 def test_corrupt_header_is_restored_by_an_attached_process(name, how, owned):
     told = trial(name, AREAS["header"], how, owned, f"header {how} {owned}")
     assert wrong(told, how) == []
@@ -33,6 +34,7 @@ def test_corrupt_header_is_restored_by_an_attached_process(name, how, owned):
 
 
 @pytest.mark.parametrize("area", [*REPAIRED, "events"])
+@pytest.mark.sampled(2)
 def test_corrupt_area_causes_no_wrong_value(name, area):
     """`make crash` tries every area in every way."""
     draw = random.Random(area)

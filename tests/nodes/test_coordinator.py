@@ -83,6 +83,7 @@ def test_the_coordinator_and_others_die_at_once(ownerless):
     assert [info.incarnation for info in ownerless.nodes] == [2, 2, 1]
 
 
+@pytest.mark.sampled(1)
 def test_the_coordinator_dies_while_it_replaces(ownerless):
     """At any point of a successor's start, the next coordinator continues, and never starts two."""
     for round_ in range(12):
@@ -157,6 +158,7 @@ def test_the_stopped_owner_of_a_cluster_keeps_it(name):
 
 
 @pytest.mark.parametrize("detection", [FAST_DETECTION])
+@pytest.mark.sampled(1)
 def test_a_coordinator_that_hangs_as_soon_as_it_has_joined(ownerless):
     """Its first heartbeat is due once it has joined, even before its service thread starts."""
     for _ in range(5):

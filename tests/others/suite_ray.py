@@ -15,6 +15,7 @@ from typing import Any
 
 import psutil
 import pytest
+from campaigns import SAMPLED
 from dask_hosts import end
 from processes import fresh_name, node_pids
 
@@ -27,6 +28,13 @@ local_ray = pytest.importorskip(
 ray = local_ray.ray
 
 from test_hosts import *  # noqa: E402, F403
+
+# CI runs all of these tests on Dask, and on Ray only those that depend most on the engine.
+ON_RAY_IN_CI = ("behaves_like", "find_their_hosts", "errors_come", "cancelled", "host_is_killed")
+if SAMPLED:
+    for test in [name for name in globals() if name.startswith("test_")]:
+        if not any(part in test for part in ON_RAY_IN_CI):
+            del globals()[test]
 
 
 class Hosts:

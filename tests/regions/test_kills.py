@@ -40,6 +40,7 @@ SHARES = 6  # tests that divide the seconds among themselves
 @pytest.mark.parametrize("keys", [4, 400])
 @pytest.mark.parametrize("replicas", [1, 2, 3])
 @pytest.mark.long
+@pytest.mark.sampled(2)
 def test_histories_under_kills_are_linearizable(name, tmp_path, replicas, keys):
     seed = SEED + 10 * replicas + keys
     print(f"DSM_KILL_SEED={SEED}")

@@ -121,6 +121,7 @@ def one_run(name: str, folder: Path, level: str, draw: random.Random) -> int:
 @pytest.mark.timeout(300 + ROUNDS + OPERATIONS // 200)
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.long
+@pytest.mark.sampled(3)
 def test_histories_satisfy_their_level(name, tmp_path_factory, level):
     print(f"DSM_KILL_SEED={SEED}")
     draw, operations, rounds = random.Random(f"{SEED} {level}"), 0, 0
@@ -132,6 +133,7 @@ def test_histories_satisfy_their_level(name, tmp_path_factory, level):
 
 @pytest.mark.timeout(300 + ROUNDS)
 @pytest.mark.parametrize("level", ["sequential", "causal", "eventual"])
+@pytest.mark.sampled(1)
 def test_histories_hold_with_dropped_updates_and_long_partitions(name, tmp_path, level):
     print(f"DSM_KILL_SEED={SEED}")
     draw = random.Random(f"{SEED} {level} repairs")

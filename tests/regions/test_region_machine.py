@@ -145,6 +145,7 @@ class RegionMachine(RuleBasedStateMachine):
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3])
+@pytest.mark.sampled(1)
 def test_regions_behave_as_a_dict(replicas: int) -> None:
     name = fresh_name()
     with (

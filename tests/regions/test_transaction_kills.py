@@ -53,6 +53,7 @@ def history_of(folder):
 
 
 @pytest.mark.parametrize(("replicas", "stripes"), [(1, 64), (2, 2), (2, 64), (3, 2)])
+@pytest.mark.sampled(2)
 def test_the_sum_never_changes_and_the_order_holds(name, tmp_path, replicas, stripes):
     accounts = 12
     print(f"DSM_KILL_SEED={SEED}")

@@ -57,6 +57,7 @@ def die(how):
 
 
 @pytest.mark.parametrize("how", ["SIGKILL", "_exit", "segfault", "real-time signal"])
+@pytest.mark.sampled(2)
 def test_a_lost_task_runs_again_and_its_worker_is_replaced(cluster, how):
     def once(x):
         if tried(x) == 1:

@@ -392,6 +392,7 @@ def alive(size):
 
 
 @pytest.mark.parametrize(("size", "calls", "most"), [(10, 1500, 600), (50_000, 100, 4)])
+@pytest.mark.sampled(1)
 def test_functions_that_differ_per_call_do_not_pile_up(shared, size, calls, most):
     before = used(shared)
     with shared.executor() as pool:
