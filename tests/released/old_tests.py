@@ -20,6 +20,7 @@ from pathlib import Path
 import history
 
 FOLDER = history.HERE.parents[1] / "build/old_tests"
+CHANGED_LIMIT = "it expects an error for another limit, which now takes effect and is logged"
 # Directories, files and single tests, under tests/.
 EXCLUDED = {
     "fuzz": "it feeds internal formats to the readers",
@@ -40,6 +41,18 @@ EXCLUDED = {
     "managed/test_one_import.py::"
     "test_no_tracker_of_a_worker_deletes_shared_memory_that_it_has_opened": (
         "it reads a private field, which a forked worker inherits"
+    ),
+    "nodes/test_control_damage.py::test_check_tells_of_objects_of_synchronisation_by_name": (
+        "it corrupts an offset of the release's segment layout"
+    ),
+    "regions/test_replicated_nodes.py::test_a_store_that_others_have_filled": (
+        "it expects an error for a write that the replicas' reserve now has space for"
+    ),
+    "sync/test_channels.py::test_who_falls_behind_is_told_how_much_he_has_lost": CHANGED_LIMIT,
+    "sync/test_names.py::test_a_name_without_a_user_takes_new_settings": CHANGED_LIMIT,
+    "sync/test_sync_processes.py::test_settings_that_differ_are_an_error": CHANGED_LIMIT,
+    "tasks/test_own_errors.py::test_a_bounded_address_space_is_named": (
+        "it expects an error under an address space limit that a cluster now fits into"
     ),
     "test_benches.py": "it tests the release's benchmarks, which also start Dask and Ray",
     "test_checkout.py": "it tests the release's source tree",
