@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import os
+import sys
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,8 +20,9 @@ from dsm_native._base.threads import start_in_new_context
 from dsm_native.exceptions import UsageError
 
 THREADS = 32  # separate from the loop's executor, which the backing store may need
-# Between checks for a closed loop. Many threads that check often could starve the loop of the GIL.
-PAUSE_MIN_S, PAUSE_MAX_S = 0.25, 4.0
+# The pauses between checks for a closed loop. A free-threaded Python whose GIL was turned back on
+# holds it while a wait spins, so many threads that check often would starve the loop.
+PAUSE_MIN_S, PAUSE_MAX_S = (0.25, 4.0) if "t" in sys.abiflags else (0.05, 0.05)
 
 _awaiting: contextvars.ContextVar[asyncio.AbstractEventLoop] = contextvars.ContextVar("awaiting")
 _pools: dict[int, ThreadPoolExecutor] = {}  # both by pid, because threads do not survive a fork
