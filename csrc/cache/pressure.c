@@ -20,7 +20,9 @@
 #define EVICTION_FACTOR 4u      /* a put evicts at most this many times its size by policy */
 #define PUT_WINDOW_PAGES 64u    /* the shortest window of a cache's put */
 #define OTHER_WINDOW_PAGES 256u /* and of any other allocation */
+#define ATTEMPTS 12u /* and one for each node, because a request may concern all of them */
 #define OPTIONAL_ATTEMPTS 3u
+#define FUTILE_ATTEMPTS 4u /* an attempt that frees nothing ends the request only after these */
 #define FUTILE_WINDOWS 8u
 #define OUTSIDE_WINDOWS 16u            /* evicted to make space for what one window has to move */
 #define SMALL_REQUEST_BYTES (64 * KIB) /* a smaller request is never hopeless */
@@ -71,10 +73,13 @@ static unsigned random_node(const dsm_space *space) {
   return (unsigned)__builtin_ctzll(present);
 }
 
-/* False if eviction is impossible, or if the cluster has no cache to blame for a failure. */
-static bool survey_for_eviction(dsm_space *space, dsm_survey *out) {
+/* False if eviction is impossible, or if the cluster has no cache to blame for a failure. A
+ * request for `bytes` is never refused on the evidence of a sample. */
+static bool survey_for_eviction(dsm_space *space, uint64_t bytes, dsm_survey *out) {
   if (!dsm_cache_directory_next(space, 0) || !dsm_survey_arenas(space, out)) return false;
   dsm_survey_caches(space, out);
+  if (bytes > most(SMALL_REQUEST_BYTES, out->bytes / out->nodes))
+    dsm_survey_caches_exactly(space, out);
   return true;
 }
 
@@ -101,6 +106,13 @@ static void pause_puts(const dsm_space *space, uint32_t ms) {
   }
 }
 
+/* How long puts stay paused after an eviction, so that its caller gets the memory first. Each
+ * attempt that was in vain doubles that time. 0: puts are not paused at all. */
+static uint32_t grace_ms(uint64_t bytes, unsigned attempt) {
+  if (bytes <= PAUSE_BYTES_MIN && attempt == 0) return 0;
+  return (uint32_t)least((uint64_t)PAUSE_GRACE_MS << least(attempt, ATTEMPTS), PAUSE_MS);
+}
+
 dsm_status dsm_cache_await_resumption(dsm_call *call, const dsm_cache *cache) {
   dsm_atomic_u32 *word = &dsm_cache_record(call->space, cache)->paused_until;
   for (uint32_t start = dsm_cache_ms();; dsm_os_pause(1000)) {
@@ -118,10 +130,10 @@ dsm_status dsm_cache_await_resumption(dsm_call *call, const dsm_cache *cache) {
 
 /* Vacates windows until `bytes` are free. Returns whether anything was freed. */
 static bool drain(dsm_call *call, const dsm_survey *first_survey, int node, uint64_t bytes,
-                  uint64_t keep) {
+                  uint64_t keep, unsigned attempt) {
   dsm_space *space = call->space;
   dsm_survey survey = *first_survey;
-  bool pauses = bytes > PAUSE_BYTES_MIN;
+  uint32_t grace = grace_ms(bytes, attempt);
   uint64_t pages = least(most(pages_of(bytes), PUT_WINDOW_PAGES), 16 * OTHER_WINDOW_PAGES);
   uint64_t freed = 0, futile = 0, limit = FUTILE_WINDOWS;
   if (survey.restoring) limit += 4 * pages_of(survey.used) / pages;
@@ -132,7 +144,7 @@ static bool drain(dsm_call *call, const dsm_survey *first_survey, int node, uint
     if (!dsm_window_at_entry(space, survey.largest, node, oldest, pages, &window))
       window =
           dsm_window_sparsest(space, node < 0 ? random_node(space) : (unsigned)node, pages, &live);
-    if (pauses) pause_puts(space, PAUSE_MS);
+    if (grace) pause_puts(space, PAUSE_MS);
     uint64_t before = idle_bytes(space, window.node);
     dsm_vacate(call, &window, DSM_VACATE_EVICT, keep);
     uint64_t after = idle_bytes(space, window.node);
@@ -140,20 +152,25 @@ static bool drain(dsm_call *call, const dsm_survey *first_survey, int node, uint
     futile = after > before ? 0 : futile + 1;
     dsm_survey_caches(space, &survey);
   }
-  if (pauses) pause_puts(space, PAUSE_GRACE_MS);
+  if (grace) pause_puts(space, grace);
   return freed > 0;
 }
 
-static bool evict_memory(dsm_call *call, int node, uint64_t bytes) {
+static dsm_status evict_memory(dsm_call *call, int node, uint64_t bytes, unsigned attempt) {
   dsm_call own = dsm_call_make(call->space, 0);
   dsm_survey survey;
-  if (!survey_for_eviction(call->space, &survey)) return false;
+  if (attempt >= ATTEMPTS + call->space->node_count ||
+      !survey_for_eviction(call->space, bytes, &survey))
+    return DSM_STORE_FULL;
   if (node >= 0 && !dsm_space_intact(call->space, (unsigned)node)) node = -1;
   uint64_t obtainable = reclaimable_bytes(&survey) + (node < 0 ? survey.free : 0);
-  if (!reclaimable_bytes(&survey) || bytes > obtainable + KERNEL_SPARE_BYTES) return false;
+  if (!reclaimable_bytes(&survey) || bytes > obtainable + KERNEL_SPARE_BYTES) return DSM_STORE_FULL;
   /* Free pages in long runs need no eviction, and are released first. */
   if (node < 0 && bytes > survey.free) bytes -= survey.free;
-  return drain(&own, &survey, node, most(bytes, OTHER_WINDOW_PAGES * DSM_ARENA_PAGE_BYTES), 0);
+  bytes = most(bytes, OTHER_WINDOW_PAGES * DSM_ARENA_PAGE_BYTES);
+  bool freed = drain(&own, &survey, node, bytes, 0, attempt);
+  if (attempt > 0) DSM_TRY(dsm_backing_await_arenas(call));
+  return freed || attempt < FUTILE_ATTEMPTS ? DSM_OK : DSM_STORE_FULL;
 }
 
 /* Chooses by turns a window at an evictable entry and a sparse one, which has little to move. */
@@ -168,13 +185,14 @@ static dsm_window choose_window(dsm_space *space, const dsm_survey *survey, unsi
 }
 
 /* Empties the window. What it has to move gets the space of entries next to it. */
-static void clear_window(dsm_call *call, const dsm_window *window, uint64_t keep) {
+static void clear_window(dsm_call *call, const dsm_window *window, uint64_t keep,
+                         unsigned attempt) {
   dsm_space *space = call->space;
-  bool pauses = (window->end - window->first) * DSM_ARENA_PAGE_BYTES > PAUSE_BYTES_MIN;
+  uint32_t grace = grace_ms((window->end - window->first) * DSM_ARENA_PAGE_BYTES, attempt);
   uint64_t step = most((window->end - window->first) / 8, PUT_WINDOW_PAGES);
   uint64_t low = window->first, high = window->end;
   for (unsigned round = 0; round < OUTSIDE_WINDOWS; round++) {
-    if (pauses) pause_puts(space, PAUSE_MS);
+    if (grace) pause_puts(space, PAUSE_MS);
     if (dsm_vacate(call, window, DSM_VACATE_EVICT, keep) != DSM_STORE_FULL) break;
     bool upward = high < dsm_arena_top(space, window->node);
     if (!upward && low <= space->layout.data_page) break;
@@ -185,16 +203,16 @@ static void clear_window(dsm_call *call, const dsm_window *window, uint64_t keep
     low = least(low, outside.first);
     high = most(high, outside.end);
   }
-  if (pauses) pause_puts(space, PAUSE_GRACE_MS);
+  if (grace) pause_puts(space, grace);
 }
 
 bool dsm_cache_evict_for_fault(dsm_call *call, unsigned attempt, bool optional, uint64_t keep) {
   dsm_space *space = call->space;
   const dsm_fault *fault = &call->fault;
   dsm_survey survey;
-  if (attempt >= (optional ? OPTIONAL_ATTEMPTS : DSM_EVICTION_ATTEMPTS) || fault->node < 0 ||
+  if (attempt >= (optional ? OPTIONAL_ATTEMPTS : ATTEMPTS) || fault->node < 0 ||
       fault->stripe >= 0 || !dsm_space_intact(space, (unsigned)fault->node) ||
-      !survey_for_eviction(space, &survey))
+      !survey_for_eviction(space, fault->left, &survey))
     return false;
   unsigned node = (unsigned)fault->node;
   uint64_t bytes = fault->left, needed = pages_of(bytes);
@@ -210,15 +228,16 @@ bool dsm_cache_evict_for_fault(dsm_call *call, unsigned attempt, bool optional, 
   if (dsm_arena_has_unbacked(space, node, most(needed, OTHER_WINDOW_PAGES))) {
     uint64_t lacking = bytes - least(bytes, kernel_bytes());
     return drain(&own, &survey, attempt % 2 ? (int)node : -1,
-                 lacking + (optional ? SMALL_REQUEST_BYTES : CREDIT_BYTES_MIN), keep) ||
-           attempt == 0;
+                 lacking + (optional ? SMALL_REQUEST_BYTES : CREDIT_BYTES_MIN), keep,
+                 optional ? 0 : attempt) ||
+           attempt < (optional ? 1 : FUTILE_ATTEMPTS);
   }
   dsm_window window = choose_window(space, &survey, node, pages, attempt);
   if (optional)
     dsm_vacate_for_cache(&own, &window, DSM_VACATE_EVICT, keep,
                          attempt + 1 < OPTIONAL_ATTEMPTS ? survey.largest : 0);
   else
-    clear_window(&own, &window, keep);
+    clear_window(&own, &window, keep, attempt);
   return true;
 }
 
@@ -345,8 +364,8 @@ static void prepare_node(evictor *self, const dsm_cache *cache, unsigned node,
   dsm_arena_usage usage;
   if (dsm_arena_available_read(self->call, node, &usage) != DSM_OK) return;
   dsm_survey survey;
-  if (put->bytes > SMALL_REQUEST_BYTES &&
-      (!survey_for_eviction(space, &survey) || !could_fit(space, &survey, node, put->bytes)))
+  if (put->bytes > SMALL_REQUEST_BYTES && (!survey_for_eviction(space, put->bytes, &survey) ||
+                                           !could_fit(space, &survey, node, put->bytes)))
     return;
   if (put->adds && dsm_load_relaxed_u32(&state->shrinks))
     wanted = 2 * weight;

@@ -45,23 +45,45 @@ static bool is_evictable(const dsm_ticket_shm *ticket, uint32_t tick) {
          dsm_load_relaxed_u32(&ticket->due) <= tick;
 }
 
-static uint64_t estimate_bytes(const dsm_space *space, dsm_cache *cache) {
-  uint32_t high = dsm_tickets_refresh(space, cache), stride = high / TICKET_SAMPLES + 1;
-  uint32_t tick = last_tick(space, cache), seen = 0;
-  uint64_t bytes = 0;
-  if (tick < dsm_load_relaxed_u32(&dsm_cache_record(space, cache)->earliest)) return 0;
-  for (uint32_t number = 1; number < high; number += stride) {
-    const dsm_ticket_shm *ticket = dsm_ticket(space, cache, number);
-    uint64_t size = dsm_size_unpack(&ticket->bytes);
-    if (dsm_ticket_queue(ticket) < DSM_QUEUE_SMALL || size < DSM_CACHE_ENTRY_BYTES) continue;
-    if (is_evictable(ticket, tick)) bytes += size - DSM_CACHE_ENTRY_BYTES;
-    seen++;
-  }
-  uint64_t each = (seen ? bytes / seen : 0) + OVERHEAD_BYTES;
-  return each * dsm_cache_evictable_count(space, cache);
+/* The entries seen so far, and the bytes of those that are evictable by `tick`. */
+typedef struct tally {
+  uint32_t tick, seen;
+  uint64_t bytes;
+} tally;
+
+static void add_ticket(tally *self, const dsm_ticket_shm *ticket) {
+  uint64_t size = dsm_size_unpack(&ticket->bytes);
+  if (dsm_ticket_queue(ticket) < DSM_QUEUE_SMALL || size < DSM_CACHE_ENTRY_BYTES) return;
+  if (is_evictable(ticket, self->tick)) self->bytes += size - DSM_CACHE_ENTRY_BYTES;
+  self->seen++;
 }
 
-void dsm_survey_caches(dsm_space *space, dsm_survey *out) {
+static void add_oldest(tally *self, const dsm_space *space, dsm_cache *cache, dsm_queue queue) {
+  uint32_t count = dsm_cache_count(space, cache, queue);
+  uint32_t number = dsm_load_relaxed_u32(&dsm_cache_record(space, cache)->queues[queue].first);
+  for (uint32_t step = 0; step < count && step < TICKET_SAMPLES / 2; step++) {
+    const dsm_ticket_shm *ticket = dsm_ticket(space, cache, number);
+    add_ticket(self, ticket);
+    number = dsm_load_relaxed_u32(&ticket->next);
+  }
+}
+
+static uint64_t estimate_bytes(const dsm_space *space, dsm_cache *cache, bool exact) {
+  uint32_t high = dsm_tickets_refresh(space, cache), stride = exact ? 1 : high / TICKET_SAMPLES + 1;
+  uint32_t count = dsm_cache_evictable_count(space, cache);
+  tally sum = {.tick = last_tick(space, cache)};
+  if (sum.tick < dsm_load_relaxed_u32(&dsm_cache_record(space, cache)->earliest)) return 0;
+  for (uint32_t number = 1; number < high && sum.seen < count; number += stride)
+    add_ticket(&sum, dsm_ticket(space, cache, number));
+  /* Most tickets are free if a few large entries have replaced many small ones. */
+  if (stride > 1 && sum.seen < TICKET_SAMPLES / 4) {
+    add_oldest(&sum, space, cache, DSM_QUEUE_SMALL);
+    add_oldest(&sum, space, cache, DSM_QUEUE_MAIN);
+  }
+  return ((sum.seen ? sum.bytes / sum.seen : 0) + OVERHEAD_BYTES) * count;
+}
+
+static void survey_caches(dsm_space *space, bool exact, dsm_survey *out) {
   uint64_t page = 0, most = 0, most_yielding = 0;
   out->bytes = out->largest = out->yielding = 0;
   out->restoring = false;
@@ -70,13 +92,21 @@ void dsm_survey_caches(dsm_space *space, dsm_survey *out) {
     if (!(page = dsm_cache_directory_next(space, page))) break;
     if (!dsm_cache_open_page(space, page, &cache)) continue;
     uint64_t traits = dsm_cache_word(space, &dsm_cache_link(space, page)->traits);
-    uint64_t bytes = estimate_bytes(space, &cache) * cache.replicas;
+    uint64_t bytes = estimate_bytes(space, &cache, exact) * cache.replicas;
     out->restoring |= (traits & DSM_CACHE_RESTORING) != 0;
     out->bytes += bytes;
     if (bytes > most) most = bytes, out->largest = page;
     if (traits & DSM_CACHE_YIELDS && bytes > most_yielding)
       most_yielding = bytes, out->yielding = page;
   }
+}
+
+void dsm_survey_caches(dsm_space *space, dsm_survey *out) {
+  survey_caches(space, false, out);
+}
+
+void dsm_survey_caches_exactly(dsm_space *space, dsm_survey *out) {
+  survey_caches(space, true, out);
 }
 
 /* Finds the offset of the key's object at a node, or at its primary if *node is -1. */

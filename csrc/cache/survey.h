@@ -22,6 +22,8 @@ typedef struct dsm_survey {
 bool dsm_survey_arenas(dsm_space *space, dsm_survey *out);
 /* Fills in the fields about caches. */
 void dsm_survey_caches(dsm_space *space, dsm_survey *out);
+/* The same from all tickets, because a sample can miss a few entries that hold most bytes. */
+void dsm_survey_caches_exactly(dsm_space *space, dsm_survey *out);
 
 /* Finds a window of `pages` at an evictable entry of the cache whose record is at `cache_page`. The
  * entry is at `node`, unless that is -1. With `oldest` the search starts at the next victim. */

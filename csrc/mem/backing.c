@@ -8,6 +8,7 @@
 #define PAGES_MIN 16u          /* shorter runs are not worth two system calls */
 #define BYTES_MIN (256u << 10) /* minimum to reclaim at a time */
 #define SPARE_BYTES (1u << 20) /* at most this much of the free memory is never granted */
+#define WAIT_MS_MIN 20u        /* for an arena, also in a call that otherwise does not wait */
 #define TRIES 4                /* other processes may take the reclaimed memory */
 
 /* Releases up to `pages` of a free run. Returns about how many bytes the kernel received. */
@@ -86,6 +87,20 @@ uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held) {
   return given;
 }
 
+dsm_status dsm_backing_await_arenas(dsm_call *call) {
+  for (unsigned node = 0; node < call->space->node_count; node++) {
+    dsm_call own =
+        dsm_call_make(call->space, call->wait_ms > WAIT_MS_MIN ? call->wait_ms : WAIT_MS_MIN);
+    if (!dsm_space_intact(call->space, node)) continue;
+    dsm_status status = dsm__arena_lock(&own, node);
+    if (status == DSM_OK) dsm__arena_unlock(&own, node);
+    if (status != DSM_LOCK_TIMEOUT) continue;
+    call->fault = own.fault;
+    return status;
+  }
+  return DSM_OK;
+}
+
 static dsm_status populate_reclaiming(dsm_call *call, const dsm_os_segment *segment,
                                       uint64_t offset, uint64_t bytes) {
   dsm_status status = dsm_os_segment_populate(segment, offset, bytes);
@@ -105,16 +120,24 @@ static uint64_t shortfall(uint64_t bytes) {
 dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
                                uint64_t bytes) {
   dsm_status status = populate_reclaiming(call, segment, offset, bytes);
-  for (unsigned attempt = 0; status == DSM_STORE_FULL && attempt < DSM_EVICTION_ATTEMPTS;
-       attempt++) {
-    if (!dsm_evict_memory(call, -1, shortfall(bytes))) break;
+  for (unsigned attempt = 0; status == DSM_STORE_FULL; attempt++) {
+    if ((status = dsm_evict_memory(call, -1, shortfall(bytes), attempt)) != DSM_OK) break;
+    status = populate_reclaiming(call, segment, offset, bytes);
+  }
+  /* Without anything to evict, the free memory may still be in an arena that was locked. */
+  for (int tries = 0;
+       status == DSM_STORE_FULL && tries < TRIES && !call->evicting && suffices(call, bytes);
+       tries++) {
+    DSM_TRY(dsm_backing_await_arenas(call));
     status = populate_reclaiming(call, segment, offset, bytes);
   }
   return status;
 }
 
 void dsm_backing_prepare(dsm_call *call, uint64_t bytes) {
-  for (int tries = 0; tries < TRIES && shortfall(bytes); tries++)
-    if (!dsm_backing_reclaim(call, bytes, -1) && !dsm_evict_memory(call, -1, shortfall(bytes)))
-      return;
+  for (unsigned attempt = 0; shortfall(bytes); attempt++) {
+    for (int tries = 0; tries < TRIES && dsm_backing_reclaim(call, bytes, -1); tries++)
+      if (!shortfall(bytes)) return;
+    if (dsm_evict_memory(call, -1, shortfall(bytes), attempt) != DSM_OK) return;
+  }
 }

@@ -11,8 +11,8 @@
  *      Some kernel pages are reserved for this (os/os_linux.c), because a page fault without memory
  *      would kill the reader
  *
- * dsm_backing_acquire and dsm_backing_reclaim skip arenas that are locked instead of waiting for
- * them. Both may be killed anywhere.
+ * dsm_backing_reclaim skips arenas that are locked. dsm_backing_acquire waits for them before it
+ * gives up, so it may return DSM_LOCK_TIMEOUT. Both may be killed anywhere.
  */
 #ifndef DSM_MEM_BACKING_H
 #define DSM_MEM_BACKING_H
@@ -24,6 +24,8 @@ dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, ui
                                uint64_t bytes);
 /* Makes the kernel able to grant `bytes` for a new file, if possible. No arena lock may be held. */
 void dsm_backing_prepare(dsm_call *call, uint64_t bytes);
+/* Waits until each arena has been unlocked once. No arena lock may be held. */
+dsm_status dsm_backing_await_arenas(dsm_call *call);
 /* Returns free runs to the kernel until `bytes` are released or none are left. Returns the bytes
  * released. `held` is the node whose arena lock the caller holds, or -1. */
 uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held);

@@ -5,8 +5,10 @@
  * of cache/pressure.h. Eviction uses the lower layers in turn, so a caller must expect them to be
  * reentered.
  *
- * Each function returns whether the allocation is worth another attempt, and leaves call->fault as
- * it was. A request that could not be met even without the caches evicts nothing.
+ * A request that could not be met even without the caches evicts nothing. Any other request competes
+ * with the puts of caches, which take the freed memory and hold the locks that eviction needs. The
+ * caller therefore counts its attempts from 0. Later attempts pause those puts for longer, and wait
+ * for the arenas' locks.
  *
  *   operation             locks that the caller may hold  waits for a stripe
  *   dsm_evict_memory      any except an arena's           no
@@ -19,14 +21,17 @@
 
 #include "space.h"
 
-#define DSM_EVICTION_ATTEMPTS 12u
-
-/* Frees about `bytes` in long runs of the node's arena, or of any arena if `node` is -1. */
-static inline bool dsm_evict_memory(dsm_call *call, int node, uint64_t bytes) {
-  return !call->evicting && call->space->evictor->evict_memory(call, node, bytes);
+/* Frees about `bytes` in long runs of the node's arena, or of any arena if `node` is -1. Returns
+ * DSM_OK if the allocation is worth another attempt, and otherwise DSM_STORE_FULL. Both leave
+ * call->fault as it was. DSM_LOCK_TIMEOUT if an arena stays locked for the call's wait. */
+static inline dsm_status dsm_evict_memory(dsm_call *call, int node, uint64_t bytes,
+                                          unsigned attempt) {
+  if (call->evicting) return DSM_STORE_FULL;
+  return call->space->evictor->evict_memory(call, node, bytes, attempt);
 }
 
-/* Frees the run that dsm_arena_take could not find, according to call->fault. */
+/* Frees the run that dsm_arena_take could not find, according to call->fault, which it leaves as it
+ * was. Returns whether the allocation is worth another attempt. */
 static inline bool dsm_evict_for_fault(dsm_call *call, unsigned attempt) {
   return !call->evicting && call->space->evictor->evict_for_fault(call, attempt);
 }

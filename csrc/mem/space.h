@@ -18,7 +18,7 @@ struct dsm_call;
 
 /* The callbacks through which allocations reach the cache layer (eviction.h). */
 typedef struct dsm_evictor {
-  bool (*evict_memory)(struct dsm_call *call, int node, uint64_t bytes);
+  dsm_status (*evict_memory)(struct dsm_call *call, int node, uint64_t bytes, unsigned attempt);
   bool (*evict_for_fault)(struct dsm_call *call, unsigned attempt);
 } dsm_evictor;
 

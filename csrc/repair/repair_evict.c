@@ -8,8 +8,10 @@
 bool dsm_repair_evicts(dsm_verify *verify, dsm_status status, unsigned attempt) {
   dsm_call *call = verify->call;
   if (status != DSM_STORE_FULL || call->fault.node < 0) return false;
-  if (attempt < EVICTION_ATTEMPTS && dsm_evict_memory(call, call->fault.node, call->fault.left))
+  dsm_fault fault = call->fault;
+  if (attempt < EVICTION_ATTEMPTS &&
+      dsm_evict_memory(call, fault.node, fault.left, attempt) == DSM_OK)
     return true;
-  verify->shortage = call->fault;
+  verify->shortage = call->fault = fault;
   return false;
 }

@@ -213,11 +213,10 @@ dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t ta
                              uint64_t waiting, const dsm_op *record) {
   DSM_TRY(can_be_applied(call, group, record));
   dsm_status status = has_memory(call, group, tail, waiting, record);
-  for (unsigned attempt = 0; status == DSM_STORE_FULL && attempt < DSM_EVICTION_ATTEMPTS;
-       attempt++) {
+  for (unsigned attempt = 0; status == DSM_STORE_FULL; attempt++) {
     /* The fault names a node only if its segment, rather than the kernel, lacks the space. */
     const dsm_fault *fault = &call->fault;
-    if (!dsm_evict_memory(call, fault->right ? fault->node : -1, fault->left / 2)) break;
+    DSM_TRY(dsm_evict_memory(call, fault->right ? fault->node : -1, fault->left / 2, attempt));
     status = has_memory(call, group, tail, waiting, record);
   }
   return status;

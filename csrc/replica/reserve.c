@@ -33,8 +33,7 @@ bool dsm_reserve_obtain(dsm_space *space, uint64_t bytes) {
     int fullest;
     uint64_t left = measure_free(space, &fullest);
     if (left >= bytes) return true;
-    if (attempt == DSM_EVICTION_ATTEMPTS + space->node_count ||
-        !dsm_evict_memory(&call, fullest, fullest < 0 ? bytes : bytes - left))
+    if (dsm_evict_memory(&call, fullest, fullest < 0 ? bytes : bytes - left, attempt) != DSM_OK)
       return false;
   }
 }

@@ -81,9 +81,8 @@ static dsm_status populate_slot(dsm_call *call, uint32_t record, uint64_t pendin
   if (status == DSM_OK)
     status = dsm_backing_acquire(
         call, &space->control, space->layout.decision_logs + first * log_bytes, wanted * log_bytes);
-  if (status != DSM_OK)
-    return dsm_fail(call, status, "no space for the transaction's log", -1, -1, wanted * log_bytes,
-                    0);
+  DSM_TRY(
+      dsm_fail_if_full(call, status, "no space for the transaction's log", -1, wanted * log_bytes));
   DSM_CRASH_POINT("slot.backed");
   dsm_sealed_store(space, DSM_CONTROL_SEGMENT, &decision->backed, wanted);
   return DSM_OK;

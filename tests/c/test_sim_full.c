@@ -8,6 +8,8 @@
 #include <string.h>
 
 #include "../../csrc/mem/arena.h"
+#include "../../csrc/mem/backing.h"
+#include "../../csrc/mem/lock.h"
 #include "../../csrc/node/registry.h"
 #include "os_sim.h"
 #include "check_main.h"
@@ -127,6 +129,33 @@ static void test_larger_than_a_segment(void) {
   dsm_sim_stop();
 }
 
+/* Free memory in a locked arena is a reason to wait, and no sign of a full store. */
+static void test_free_memory_in_a_locked_arena(void) {
+  dsm_sim_start(4);
+  uint32_t owner_pid = dsm_sim_process_pid(), holder_pid = dsm_sim_process_new();
+  fixture owner = fixture_create(&(fixture_shape){CLUSTER, 1, 1, 1, 16u << 20});
+  CHECK_EQUAL(fixture_put(&owner, 1, 1, 2u << 20), DSM_OK);
+  CHECK_EQUAL(fixture_delete(&owner, 1), DSM_OK);
+  dsm_sim_process_run(holder_pid);
+  fixture holder = fixture_attach(CLUSTER);
+  dsm_lock_shm *arena = dsm_space_node_lock(holder.call.space, 0);
+  bool must_repair;
+  CHECK_EQUAL(dsm_lock_take(&holder.call, arena, &must_repair), DSM_OK);
+  dsm_sim_process_run(owner_pid);
+  dsm_sim_available_set(0);
+  const dsm_os_segment *segment = &owner.call.space->nodes[0];
+  CHECK_EQUAL(dsm_backing_acquire(&owner.call, segment, 12u << 20, 1u << 20), DSM_LOCK_TIMEOUT);
+  CHECK_EQUAL(owner.call.fault.process.pid, holder_pid);
+  CHECK_EQUAL(dsm_backing_acquire(&owner.call, segment, 12u << 20, 4u << 20), DSM_STORE_FULL);
+  dsm_sim_process_run(holder_pid);
+  dsm_lock_drop(arena);
+  fixture_close(&holder, false);
+  dsm_sim_process_run(owner_pid);
+  CHECK_EQUAL(dsm_backing_acquire(&owner.call, segment, 12u << 20, 1u << 20), DSM_OK);
+  fixture_close(&owner, true);
+  dsm_sim_stop();
+}
+
 int main(void) {
   for (unsigned i = 0; i < story_count; i++)
     for (uint32_t replicas = 1; replicas <= 3 && !stories[i].act; replicas++)
@@ -137,6 +166,7 @@ int main(void) {
   fill_to_the_brim(2, 3u << 20, 8u << 20);
   fill_to_the_brim(3, UINT64_MAX, 2u << 20); /* the segments are the limit */
   test_larger_than_a_segment();
+  test_free_memory_in_a_locked_arena();
   printf("%u refusals\n", refusals);
   return check_result("sim_full");
 }

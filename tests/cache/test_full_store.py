@@ -71,6 +71,49 @@ def test_a_region_can_take_nearly_all_memory_from_a_cache(small):
     assert len(small.default) == 170
 
 
+def test_a_few_large_entries_among_many_small_ones_count_as_evictable(small):
+    pages = small.cache("pages")
+    pages.put_many(dict.fromkeys(range(6400), b""))
+    for number in range(5):
+        assert pages.put(f"large {number}", bytes(MIB))
+    small.default["large"] = value = os.urandom(4 * MIB)
+    assert small.default["large"] == value
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_large_allocations_succeed_while_many_processes_fill_the_cache(nodes):
+    """The writers take the freed memory and hold the arenas' locks, and most tickets are free."""
+    source = f"""if True:
+        import multiprocessing, random, warnings, dsm_native as dsm
+        def write(seed):
+            warnings.simplefilter("ignore", RuntimeWarning)
+            draw = random.Random(seed)
+            while True:
+                pages.put(draw.random(), bytes(draw.choice([100, 3000, 20_000, 200_000])))
+        with dsm.Cluster({nodes}) as cluster:
+            pages = cluster.cache("pages")
+            for number in range(60_000):
+                pages[number] = bytes(1000)
+            fork = multiprocessing.get_context("fork")
+            writers = [fork.Process(target=write, args=(seed,), daemon=True) for seed in range(8)]
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+                for writer in writers:
+                    writer.start()
+            for number in range({length(12, 600)}):
+                array = cluster.array(str(number), 4 << 20, "u1")
+                array.fill(7)
+                array.delete()
+                cluster["large"] = bytes(3_000_000)
+                del cluster["large"]
+            for writer in writers:
+                assert writer.is_alive()
+                writer.kill()
+                writer.join()
+    """
+    assert run_in_small_shm(source, timeout=length(100, 900)) == ""
+
+
 def test_a_hopeless_request_evicts_nothing(small):
     small.default["kept"] = bytes(4 * MIB)
     pages = small.cache("pages")
