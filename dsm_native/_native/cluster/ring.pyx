@@ -289,7 +289,7 @@ cdef class HashRing:
             raise UsageError(
                 f"the weight of node {node!r} must be a number from 0.001 to "
                 f"{DSM_HASH_RING_POINTS_MAX}, not {weight!r}")
-        weight = int(weight) if is_integer(weight) else float(weight)
+        weight = (int if is_integer(weight) else float)(weight)
         cdef uint64_t points = self.count_points(weight)
         cdef dict weights = self.copy_weights()
         if node in weights:

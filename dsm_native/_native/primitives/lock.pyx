@@ -79,7 +79,8 @@ cdef class Acquirable(SyncCore):
         cdef bint acquired = False
         cdef double limit = INFINITY if seconds < 0 else seconds
         try:
-            if (green_wait := greenlet_waits()) is None:
+            green_wait = greenlet_waits()
+            if green_wait is None:
                 acquired = self.block_thread(what, turn, limit)
             else:
                 acquired = self.block_greenlet(green_wait, what, turn, limit)

@@ -333,7 +333,8 @@ cdef class KeyLockCore:
             turn = KeyTurn(self)
             try:
                 with Awaited(self._table.region, self._name):
-                    if (green_wait := greenlet_waits()) is None:
+                    green_wait = greenlet_waits()
+                    if green_wait is None:
                         acquired = self.block_thread(&caller, turn, seconds)
                     else:
                         acquired = self.block_greenlet(green_wait, &caller, turn, seconds)
