@@ -21,6 +21,7 @@ import history
 
 FOLDER = history.HERE.parents[1] / "build/old_tests"
 CHANGED_LIMIT = "it expects an error for another limit, which now takes effect and is logged"
+OLD_OFFSET = "it corrupts an offset of the release's segment layout"
 # Directories, files and single tests, under tests/.
 EXCLUDED = {
     "fuzz": "it feeds internal formats to the readers",
@@ -42,8 +43,13 @@ EXCLUDED = {
     "test_no_tracker_of_a_worker_deletes_shared_memory_that_it_has_opened": (
         "it reads a private field, which a forked worker inherits"
     ),
-    "nodes/test_control_damage.py::test_check_tells_of_objects_of_synchronisation_by_name": (
-        "it corrupts an offset of the release's segment layout"
+    "nodes/test_control_damage.py::test_check_tells_of_objects_of_synchronisation_by_name": OLD_OFFSET,
+    "regions/test_damage.py::test_a_damaged_control_segment_is_told_by_the_nodes": OLD_OFFSET,
+    "regions/test_key_lock.py::test_a_task_that_is_cancelled_as_the_lock_becomes_free_ends": (
+        "it patches asyncio.shield, which the release's wait happened to call"
+    ),
+    "regions/test_key_lock.py::test_owner_is_the_thread": (
+        "it expects an error for a release by another thread, which now succeeds"
     ),
     "regions/test_replicated_nodes.py::test_a_store_that_others_have_filled": (
         "it expects an error for a write that the replicas' reserve now has space for"
