@@ -78,7 +78,8 @@ static unsigned random_node(const dsm_space *space) {
 static bool survey_for_eviction(dsm_space *space, uint64_t bytes, dsm_survey *out) {
   if (!dsm_cache_directory_next(space, 0) || !dsm_survey_arenas(space, out)) return false;
   dsm_survey_caches(space, out);
-  if (bytes > most(SMALL_REQUEST_BYTES, out->bytes / out->nodes))
+  if (bytes > most(SMALL_REQUEST_BYTES, out->bytes / out->nodes) &&
+      bytes <= out->used + out->free + dsm_os_available_bytes())
     dsm_survey_caches_exactly(space, out);
   return true;
 }
@@ -152,8 +153,18 @@ static bool drain(dsm_call *call, const dsm_survey *first_survey, int node, uint
     futile = after > before ? 0 : futile + 1;
     dsm_survey_caches(space, &survey);
   }
-  if (grace) pause_puts(space, grace);
+  if (grace) pause_puts(space, freed ? grace : 0);
   return freed > 0;
+}
+
+/* The most bytes that a request to dsm_evict_memory may name without being hopeless. */
+static uint64_t obtainable_bytes(const dsm_survey *survey, int node) {
+  uint64_t freed = reclaimable_bytes(survey);
+  if (!freed) return 0;
+  if (node >= 0) return freed + KERNEL_SPARE_BYTES;
+  /* A small file system withholds less than the spare that a shortfall includes. */
+  uint64_t overstated = KERNEL_SPARE_BYTES - least(dsm_os_available_bytes(), KERNEL_SPARE_BYTES);
+  return freed + survey->free + overstated + SMALL_REQUEST_BYTES;
 }
 
 static dsm_status evict_memory(dsm_call *call, int node, uint64_t bytes, unsigned attempt) {
@@ -163,14 +174,13 @@ static dsm_status evict_memory(dsm_call *call, int node, uint64_t bytes, unsigne
       !survey_for_eviction(call->space, bytes, &survey))
     return DSM_STORE_FULL;
   if (node >= 0 && !dsm_space_intact(call->space, (unsigned)node)) node = -1;
-  uint64_t obtainable = reclaimable_bytes(&survey) + (node < 0 ? survey.free : 0);
-  if (!reclaimable_bytes(&survey) || bytes > obtainable + KERNEL_SPARE_BYTES) return DSM_STORE_FULL;
+  if (most(bytes, 1) > obtainable_bytes(&survey, node)) return DSM_STORE_FULL;
   /* Free pages in long runs need no eviction, and are released first. */
   if (node < 0 && bytes > survey.free) bytes -= survey.free;
   bytes = most(bytes, OTHER_WINDOW_PAGES * DSM_ARENA_PAGE_BYTES);
-  bool freed = drain(&own, &survey, node, bytes, 0, attempt);
-  if (attempt > 0) DSM_TRY(dsm_backing_await_arenas(call));
-  return freed || attempt < FUTILE_ATTEMPTS ? DSM_OK : DSM_STORE_FULL;
+  if (drain(&own, &survey, node, bytes, 0, attempt)) return DSM_OK;
+  DSM_TRY(dsm_backing_await_arenas(call));
+  return attempt < FUTILE_ATTEMPTS ? DSM_OK : DSM_STORE_FULL;
 }
 
 /* Chooses by turns a window at an evictable entry and a sparse one, which has little to move. */
@@ -190,7 +200,7 @@ static void clear_window(dsm_call *call, const dsm_window *window, uint64_t keep
   dsm_space *space = call->space;
   uint32_t grace = grace_ms((window->end - window->first) * DSM_ARENA_PAGE_BYTES, attempt);
   uint64_t step = most((window->end - window->first) / 8, PUT_WINDOW_PAGES);
-  uint64_t low = window->first, high = window->end;
+  uint64_t low = window->first, high = window->end, before = idle_bytes(space, window->node);
   for (unsigned round = 0; round < OUTSIDE_WINDOWS; round++) {
     if (grace) pause_puts(space, PAUSE_MS);
     if (dsm_vacate(call, window, DSM_VACATE_EVICT, keep) != DSM_STORE_FULL) break;
@@ -203,7 +213,7 @@ static void clear_window(dsm_call *call, const dsm_window *window, uint64_t keep
     low = least(low, outside.first);
     high = most(high, outside.end);
   }
-  if (grace) pause_puts(space, grace);
+  if (grace) pause_puts(space, idle_bytes(space, window->node) > before ? grace : PAUSE_GRACE_MS);
 }
 
 bool dsm_cache_evict_for_fault(dsm_call *call, unsigned attempt, bool optional, uint64_t keep) {

@@ -5,6 +5,7 @@
 #include "vacate.h"
 
 #define TICKET_SAMPLES 64u
+#define SPARSE_FACTOR 4u
 #define WINDOW_SAMPLES 4u
 #define ENTRY_TRIES 256u   /* evictable entries that may turn out to be at other nodes */
 #define OVERHEAD_BYTES 96u /* about what eviction frees beside a value */
@@ -58,10 +59,11 @@ static void add_ticket(tally *self, const dsm_ticket_shm *ticket) {
   self->seen++;
 }
 
-static void add_oldest(tally *self, const dsm_space *space, dsm_cache *cache, dsm_queue queue) {
+static void add_oldest(tally *self, const dsm_space *space, dsm_cache *cache, dsm_queue queue,
+                       uint32_t most) {
   uint32_t count = dsm_cache_count(space, cache, queue);
   uint32_t number = dsm_load_relaxed_u32(&dsm_cache_record(space, cache)->queues[queue].first);
-  for (uint32_t step = 0; step < count && step < TICKET_SAMPLES / 2; step++) {
+  for (uint32_t step = 0; step < count && step < most; step++) {
     const dsm_ticket_shm *ticket = dsm_ticket(space, cache, number);
     add_ticket(self, ticket);
     number = dsm_load_relaxed_u32(&ticket->next);
@@ -73,12 +75,13 @@ static uint64_t estimate_bytes(const dsm_space *space, dsm_cache *cache, bool ex
   uint32_t count = dsm_cache_evictable_count(space, cache);
   tally sum = {.tick = last_tick(space, cache)};
   if (sum.tick < dsm_load_relaxed_u32(&dsm_cache_record(space, cache)->earliest)) return 0;
-  for (uint32_t number = 1; number < high && sum.seen < count; number += stride)
-    add_ticket(&sum, dsm_ticket(space, cache, number));
   /* Most tickets are free if a few large entries have replaced many small ones. */
-  if (stride > 1 && sum.seen < TICKET_SAMPLES / 4) {
-    add_oldest(&sum, space, cache, DSM_QUEUE_SMALL);
-    add_oldest(&sum, space, cache, DSM_QUEUE_MAIN);
+  if (count < high / SPARSE_FACTOR) {
+    for (dsm_queue queue = DSM_QUEUE_SMALL; queue < DSM_QUEUE_COUNT; queue++)
+      add_oldest(&sum, space, cache, queue, exact ? count : TICKET_SAMPLES / 2);
+  } else {
+    for (uint32_t number = 1; number < high; number += stride)
+      add_ticket(&sum, dsm_ticket(space, cache, number));
   }
   return ((sum.seen ? sum.bytes / sum.seen : 0) + OVERHEAD_BYTES) * count;
 }

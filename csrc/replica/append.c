@@ -216,7 +216,9 @@ dsm_status dsm_op_acceptable(dsm_call *call, const dsm_group *group, uint64_t ta
   for (unsigned attempt = 0; status == DSM_STORE_FULL; attempt++) {
     /* The fault names a node only if its segment, rather than the kernel, lacks the space. */
     const dsm_fault *fault = &call->fault;
-    DSM_TRY(dsm_evict_memory(call, fault->right ? fault->node : -1, fault->left / 2, attempt));
+    int node = fault->right ? fault->node : -1;
+    uint64_t bytes = fault->left / 2, present = node < 0 ? dsm_os_available_bytes() : 0;
+    DSM_TRY(dsm_evict_memory(call, node, bytes > present ? bytes - present : 0, attempt));
     status = has_memory(call, group, tail, waiting, record);
   }
   return status;

@@ -33,7 +33,8 @@ bool dsm_reserve_obtain(dsm_space *space, uint64_t bytes) {
     int fullest;
     uint64_t left = measure_free(space, &fullest);
     if (left >= bytes) return true;
-    if (dsm_evict_memory(&call, fullest, fullest < 0 ? bytes : bytes - left, attempt) != DSM_OK)
+    if (fullest < 0) left = dsm_os_available_bytes();
+    if (dsm_evict_memory(&call, fullest, bytes > left ? bytes - left : 0, attempt) != DSM_OK)
       return false;
   }
 }

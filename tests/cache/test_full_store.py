@@ -141,6 +141,23 @@ def test_a_value_whose_replicas_exceed_shared_memory_evicts_nothing():
     assert run_in_small_shm(source) == ""
 
 
+def test_an_array_that_exceeds_a_small_cache_leaves_it_alone():
+    source = """if True:
+        import pytest, dsm_native as dsm
+        with dsm.Cluster(1) as cluster:
+            pages = cluster.cache("pages")
+            with pytest.raises(dsm.StoreFullError):
+                for number in range(1000):
+                    cluster[number] = bytes(100_000)
+            del cluster[0], cluster[1]
+            pages.put_many(dict.fromkeys(range(50), 1))
+            with pytest.raises(dsm.StoreFullError):
+                cluster.array("large", 1 << 20, "u1")
+            assert len(pages) == 50
+    """
+    assert run_in_small_shm(source) == ""
+
+
 def test_other_calls_take_expired_entries_but_no_live_or_dirty_ones(small):
     logins = small.region("logins", ttl=600)
     back = small.cache("back", store={}, write="back", flush_delay=600)

@@ -142,7 +142,8 @@ cdef int fill_geometry(dsm_array_geometry_shm *out, object asked,
 cdef object create_segments(ArrayMap created, uint32_t entry, uint64_t segment_number,
                             object asked):
     cdef dsm_array_geometry_shm geometry
-    cdef dsm_call call = dsm_call_make(&created.cluster.space, DSM_LOCK_SLICE_MS)
+    cdef uint32_t wait_ms = <uint32_t>(created.handle.lock_timeout * 1000)
+    cdef dsm_call call = dsm_call_make(&created.cluster.space, wait_ms)
     cdef dsm_status status
     fill_geometry(&geometry, asked, segment_number)
     description = asked["description"].encode()

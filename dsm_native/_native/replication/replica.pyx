@@ -28,6 +28,7 @@ from dsm_native._native.regions.reader cimport (
 )
 from dsm_native._native.regions.region cimport fill_parts
 from dsm_native._native.replication.replica_reader cimport ReplicaReader, home_ready
+from dsm_native._native.waiting cimport TimedCall
 from libc.string cimport memcpy, memset
 
 from operator import methodcaller
@@ -455,6 +456,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_op record
         cdef unsigned char scratch[8]
         cdef int codec = 0
+        cdef TimedCall timed_call
         region_ready(self)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         _keep = encode_own_key(self, key, scratch, &name)
@@ -472,7 +474,14 @@ cdef class ReplicaCore(ReplicaReader):
         record.key = name
         record.value.length = <uint64_t>len(data)
         record.operation = DSM_OP_DELETE if removes else DSM_OP_PUT
-        raise_for(dsm_op_acceptable(&call, &self.group, 1, 0, &record), &call, key)
+        cdef dsm_status status = dsm_op_acceptable(&call, &self.group, 1, 0, &record)
+        if status == DSM_LOCK_TIMEOUT:  # eviction waits for an arena
+            timed_call = TimedCall(self.handle)
+            while not timed_call.done(status, key):
+                with nogil:
+                    status = dsm_op_acceptable(&timed_call.raw, &self.group, 1, 0, &record)
+        else:
+            raise_for(status, &call, key)
         memset(&head, 0, sizeof(head))
         head.key_bytes = name.length
         head.key_kind = name.kind & DSM_KEY_KINDS if removes else name.kind

@@ -15,7 +15,6 @@ from dsm_native._native.core cimport (
     dsm_os_monotonic_ns, dsm_participant_info, dsm_participant_read, dsm_space_slots, dsm_status,
     uint32_t, uint64_t, uint8_t,
 )
-from dsm_native._native.faults cimport raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.free_threading cimport HAS_GIL, increment
 from dsm_native._native.tasks.mailbox cimport (
@@ -34,7 +33,7 @@ from dsm_native._native.tasks.mailbox cimport (
 )
 from dsm_native._native.tasks.payload cimport Noted
 from dsm_native._native.tasks.task_lock cimport Hold, lock_tasks, unlock_tasks
-from dsm_native._native.waiting cimport Call
+from dsm_native._native.waiting cimport Call, TimedCall
 
 import os
 import weakref
@@ -193,8 +192,9 @@ cdef class WorkerChannel(Mailbox):
     def __init__(self, Handle handle, node):
         handle_ready(handle)
         self.sender = handle.space.participant
-        cdef dsm_call call = dsm_call_make(handle.space, DSM_LOCK_SLICE_MS)
-        raise_for(dsm_sender_populate(&call, self.node), &call, handle.name)
+        cdef TimedCall call = TimedCall(handle)
+        while not call.done(dsm_sender_populate(&call.raw, self.node), handle.name):
+            pass
         self.forget_all()
 
     cdef dsm_mailbox_shm *box(self):
