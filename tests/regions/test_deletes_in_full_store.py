@@ -13,6 +13,8 @@ from small_shm import MIB, run_in_small_shm
 
 import dsm_native as dsm
 
+pytestmark = pytest.mark.long
+
 KINDS = {
     "strong": {},
     "sequential": {"consistency": "sequential"},

@@ -43,7 +43,9 @@ EXCLUDED = {
     "test_no_tracker_of_a_worker_deletes_shared_memory_that_it_has_opened": (
         "it reads a private field, which a forked worker inherits"
     ),
-    "nodes/test_control_damage.py::test_check_tells_of_objects_of_synchronisation_by_name": OLD_OFFSET,
+    "nodes/test_control_damage.py::test_check_tells_of_objects_of_synchronisation_by_name": (
+        OLD_OFFSET
+    ),
     "regions/test_damage.py::test_a_damaged_control_segment_is_told_by_the_nodes": OLD_OFFSET,
     "regions/test_key_lock.py::test_a_task_that_is_cancelled_as_the_lock_becomes_free_ends": (
         "it patches asyncio.shield, which the release's wait happened to call"

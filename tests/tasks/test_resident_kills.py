@@ -11,6 +11,7 @@ import time
 from concurrent import futures
 
 import psutil
+import pytest
 from campaigns import choose_seed, length
 from journal import Journal
 from processes import eventually, node_pids, started
@@ -72,6 +73,7 @@ def leftovers(handle):
     return found + list(cached_region(handle, actor_records.PROGRESS))[1:]
 
 
+@pytest.mark.long
 def test_random_kills_lose_no_accepted_task_and_leave_nothing(name):
     seed = choose_seed()
     print("seed", seed)
