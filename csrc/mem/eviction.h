@@ -5,10 +5,9 @@
  * of cache/pressure.h. Eviction uses the lower layers in turn, so a caller must expect them to be
  * reentered.
  *
- * A request that could not be met even without the caches evicts nothing. Any other request competes
+ * A request that could not be met even without the caches evicts nothing. Any other one competes
  * with the puts of caches, which take the freed memory and hold the locks that eviction needs. The
- * caller therefore counts its attempts from 0. Later attempts pause those puts for longer, and wait
- * for the arenas' locks.
+ * caller therefore counts its attempts from 0, and later attempts pause those puts for longer.
  *
  *   operation             locks that the caller may hold  waits for a stripe
  *   dsm_evict_memory      any except an arena's           no
@@ -21,9 +20,10 @@
 
 #include "space.h"
 
-/* Frees about `bytes` in long runs of the node's arena, or of any arena if `node` is -1. Returns
- * DSM_OK if the allocation is worth another attempt, and otherwise DSM_STORE_FULL. Both leave
- * call->fault as it was. DSM_LOCK_TIMEOUT if an arena stays locked for the call's wait. */
+/* Frees about `bytes` in long runs of the node's arena. If `node` is -1, they are what the kernel
+ * lacks, and any arena serves. Returns DSM_OK if the allocation is worth another attempt, and
+ * otherwise DSM_STORE_FULL. Both leave call->fault as it was. DSM_LOCK_TIMEOUT if nothing was freed
+ * and an arena stays locked for the call's wait. */
 static inline dsm_status dsm_evict_memory(dsm_call *call, int node, uint64_t bytes,
                                           unsigned attempt) {
   if (call->evicting) return DSM_STORE_FULL;
