@@ -177,7 +177,7 @@ class Scheduler:
     @guarded
     def _take_unfinished(self) -> list[Task]:
         in_flight = [task for channel in self.channels for task in channel.tasks_in_flight()]
-        arrived = [entry for entry in self._arrived if isinstance(entry, Task)]
+        arrived = [entry for entry in self._arrived.copy() if isinstance(entry, Task)]
         return [*self._backlog.take_all(), *arrived, *in_flight]
 
     def _fail(self, tasks: Iterable[Task], error: BaseException) -> None:
