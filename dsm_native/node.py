@@ -11,6 +11,7 @@ except for the first node, where it holds the file lock that prevents a second s
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import io
 import os
@@ -25,7 +26,7 @@ import time
 from types import FrameType
 from typing import Any
 
-from dsm_native._base.threads import Thread
+from dsm_native._base.threads import Thread, importing
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import Reader, report_restart, watching
 from dsm_native._native.cluster.nodes import node_state
@@ -48,7 +49,6 @@ from dsm_native.health.failures import DEATHS, MISSED, event_of
 from dsm_native.nodes import output, releases
 from dsm_native.nodes.lifetimes import RECOVER_FROM, note_command
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
-from dsm_native.regions.consensus import factory_finder
 from dsm_native.shipping import definitions, script
 from dsm_native.shipping.namespaces import Namespaces
 from dsm_native.tasks import garbage, memory_limit, reuse
@@ -441,6 +441,13 @@ def _start_filler(handle: Handle, node: int) -> None:
         LossFiller(handle, source, node)
 
 
+def _find_protocol(handle: Handle, number: int) -> Any:
+    with importing:  # most nodes run no custom protocol, and start sooner without these modules
+        from dsm_native.regions.consensus import find_protocol
+
+    return find_protocol(handle, number)
+
+
 def main(arguments: list[str] | None = None) -> None:
     """Run the node with these arguments, or else with those of the command line."""
     gc.freeze()  # exempt the imported modules from all garbage collections
@@ -471,7 +478,7 @@ def main(arguments: list[str] | None = None) -> None:
         sys.stdout.reconfigure(line_buffering=True)
     tasks = TaskRunner(handle, node, release)
     set_current(cluster)
-    drive_custom(handle, factory_finder(handle))
+    drive_custom(handle, functools.partial(_find_protocol, handle))
     cluster._subtasks = tasks.subtasks
     definitions.install_on_node()
     _obey(tasks.endpoint)

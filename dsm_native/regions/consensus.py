@@ -354,15 +354,11 @@ def note_path(handle: Handle, region: str) -> None:
     hidden_region(handle, PATHS)[region] = [os.path.realpath(entry) for entry in sys.path]
 
 
-def factory_finder(handle: Handle) -> Callable[[int], Any]:
-    """Return a function that finds the protocol class for a region number, for use in a node."""
-
-    def find(number: int) -> Any:
-        region = handle.region_names()[number]
-        choice = open_group(handle, region, 1, True, 0, (), 0, "")[6]
-        for entry in hidden_region(handle, PATHS).get(region, ()):
-            if entry not in sys.path:
-                sys.path.append(entry)
-        return named("protocol", choice)
-
-    return find
+def find_protocol(handle: Handle, number: int) -> Any:
+    """Return the protocol class of the region with this number, for use in a node."""
+    region = handle.region_names()[number]
+    choice = open_group(handle, region, 1, True, 0, (), 0, "")[6]
+    for entry in hidden_region(handle, PATHS).get(region, ()):
+        if entry not in sys.path:
+            sys.path.append(entry)
+    return named("protocol", choice)
