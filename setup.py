@@ -117,12 +117,9 @@ def remove_orphans() -> None:
 
 
 def check_free_threading() -> None:
-    """Refuse a free-threaded build whose tools lack what the bindings' locking relies on."""
-    cython = tuple(map(int, cython_version.split(".")[:2]))
-    if sysconfig.get_config_var("Py_GIL_DISABLED") and (
-        sys.version_info < (3, 14) or cython < (3, 3)
-    ):
-        sys.exit("a free-threaded build of dsm_native needs Python 3.14 and Cython 3.3 or later")
+    """Refuse a free-threaded Python that lacks what the bindings' locking relies on."""
+    if sysconfig.get_config_var("Py_GIL_DISABLED") and sys.version_info < (3, 14):
+        sys.exit("a free-threaded build of dsm_native needs Python 3.14 or later")
 
 
 def choose_cache_options() -> dict[str, object]:
