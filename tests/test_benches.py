@@ -42,13 +42,13 @@ def quick(tmp_path_factory):
     folder = tmp_path_factory.mktemp("results")
     command = [sys.executable, str(BENCHES / "compare.py"), "--quick", "--output", str(folder)]
     command += [] if LONG else ["--parts", *BRIEF_PARTS]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=400)
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=3000 if LONG else 400)
     assert ran.returncode == 0, ran.stderr
     return ran.stdout, json.loads((folder / "latest.json").read_text()), folder
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(3600 if LONG else 600)
 def test_every_row_is_there_and_is_measured_or_says_why(quick):
     text, result, _ = quick
     has_lmdb = importlib.util.find_spec("lmdb") is not None
