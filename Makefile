@@ -7,6 +7,9 @@ SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* dsm_native/_nati
 	tests/protocols/*.pyx) setup.py
 # One worker more than CPUs, because the tests spend much of their time waiting.
 PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist worksteal -m "not sweep"
+# The kill tests single-step the library of the package itself.
+CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.implementation.cache_tag)')/libdsm_core.a
+KILL = $(MAKE) -C tests/kill CORE_RELEASE=$(abspath $(CORE_LIBRARY))
 
 .PHONY: help build demo test test-rest test-releases test-old test-lowest test-all test-long \
 	others bench microbench wheel test-wheel \
@@ -56,7 +59,7 @@ CORE_TESTS := tests/style tests/released tests/test_examples.py tests/arrays/tes
 	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/regions/test_levels.py
 ## test: Run the most important tests of every part, within a few minutes
 test: build $(VENV)/test
-	$(MAKE) -C tests/kill -j$(PROCESSORS) put
+	$(KILL) put
 	$(PYTEST) $(CORE_TESTS)
 
 ## test-rest: Run all other Python tests
@@ -91,11 +94,12 @@ test-long: test-all asan crash levels sim fuzz mutations
 PYTHONS ?= 3.11
 ## wheel: Build a wheel from the source distribution for each of PYTHONS
 wheel:
-	.ci/packages build $(PYTHONS)
+	$(WHEEL_ENVIRONMENT) .ci/packages build $(PYTHONS)
 
 ## test-wheel: Test those wheels installed
-test-wheel:
-	.ci/packages test $(PYTHONS)
+test-wheel: $(addprefix test-wheel-,$(PYTHONS))
+test-wheel-%:
+	.ci/packages test $*
 
 # CI installs first, so that no install runs beside a test.
 ## tools: Install everything that the checks of CI need
@@ -109,9 +113,10 @@ build/others: | $(VENV)/built
 	  cachelib==0.17.2 cachetools==8.0.5 django==5.2.20 limits==5.8.0
 	cd $@ && for archive in *.tar.gz; do tar xzf $$archive; done
 
+# Each suite stays in one worker, so that Ray starts only once.
 ## others: Run the test suites of other projects against our classes, and our tests on Ray
 others: build $(VENV)/test build/others
-	$(BIN)/python -m pytest -q -rsf -n 4 --dist worksteal -o 'python_files=suite_*.py' tests/others
+	$(BIN)/python -m pytest -q -rsf -n 4 --dist loadfile -o 'python_files=suite_*.py' tests/others
 
 $(VENV)/bench: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q --group bench
@@ -172,8 +177,8 @@ ctest asan brief-sim brief-linux tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
 
 ## kill-programs: Compile the programs of kill and crash without running them
-kill-programs:
-	$(MAKE) -C tests/kill all
+kill-programs: build
+	+$(KILL) all
 
 # Debian: gcc-aarch64-linux-gnu, libc6-dev-arm64-cross.
 CROSS_CC ?= aarch64-linux-gnu-gcc
@@ -188,13 +193,13 @@ memcheck: build $(VENV)/test
 	$(BIN)/python tests/regions/memcheck.py
 
 ## kill: Kill cache calls at every instruction, and corrupt thousands of segments
-kill:
-	$(MAKE) -C tests/kill -j$(PROCESSORS) quick
+kill: build
+	$(KILL) -j$(PROCESSORS) quick
 
 ## crash: Kill every kind of change at every instruction, and run long chaos campaigns
 crash: build $(VENV)/test
 	$(MAKE) -C tests/c crash
-	$(MAKE) -C tests/kill crash
+	$(KILL) crash
 	DSM_KILL_SEED=$$$$ DSM_KILL_SECONDS=60 $(BIN)/python -m pytest -q tests/regions/test_kills.py \
 	  tests/tasks/test_executor_kills.py --timeout 900
 	PYTHONPATH=tests $(BIN)/python tests/nodes/control_damage.py

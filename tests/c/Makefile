@@ -16,11 +16,12 @@ CC ?= gcc
 TSAN_CC ?= clang
 WARNINGS := -Wall -Wextra -Werror
 DEBUG_FLAGS ?= -g
+BRIEF_OPTIMIZATION ?= -O1
 CORE_FLAGS := -std=gnu11 $(DEBUG_FLAGS) $(WARNINGS) -DDSM_CRASH_POINTS -DDSM_DEBUG_CHECKS
 
 FLAGS_ctest := -O2
 FLAGS_asan := -O1 -fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer
-FLAGS_tsan := -O1 -fsanitize=thread
+FLAGS_tsan := $(BRIEF_OPTIMIZATION) -fsanitize=thread
 
 export ASAN_OPTIONS ?= abort_on_error=0:detect_stack_use_after_return=0
 export TSAN_OPTIONS ?= halt_on_error=1:second_deadlock_stack=1:suppressions=tsan.suppressions
@@ -47,7 +48,8 @@ THREAD_TESTS := $(filter test_thread_%,$(TESTS))
 define run
 	@set -e; printf '%s\n' $(2) | xargs -P $(JOBS) -n 1 sh -c ' \
 	  start=$$(date +%s%N); \
-	  timeout $(TEST_TIMEOUT) $(OUT)/$(1)/$$0 || { echo "$(1): $$0 FAILED"; exit 1; }; \
+	  timeout $(TEST_TIMEOUT) $(OUT)/$(1)/$$0 || \
+	    { echo "$(1): $$0 FAILED with status $$? (124 is a timeout)"; exit 1; }; \
 	  echo "$(1): $$0 ok, $$(( ($$(date +%s%N) - start) / 1000000 )) ms"'
 	@left=$(if $(filter-out $(SIM_TESTS),$(2)),$$(ls /dev/shm | grep '^dsm-[0-9]*-ctest-' || true)); \
 	if [ -n "$$left" ]; then echo "left in /dev/shm: $$left"; exit 1; fi

@@ -80,6 +80,7 @@ def test_a_few_large_entries_among_many_small_ones_count_as_evictable(small):
     assert small.default["large"] == value
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_large_allocations_succeed_while_many_processes_fill_the_cache(nodes):

@@ -24,6 +24,7 @@ def fill_with_cache(cluster):
     return pages
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("consistency", ["sequential", "causal", "eventual"])
 def test_replica_that_was_cut_off_is_repaired_beside_a_full_cache(name, consistency):
     with open_small(name) as cluster:
@@ -38,6 +39,7 @@ def test_replica_that_was_cut_off_is_repaired_beside_a_full_cache(name, consiste
         assert len(pages) > 0
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("how", ["unlink", "empty", "kill"])
 def test_lost_node_is_rebuilt_beside_a_full_cache(name, how):
     with open_small(name, **{"recovery": "rebuild"} if how == "kill" else {}) as cluster:

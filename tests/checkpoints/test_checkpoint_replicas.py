@@ -11,6 +11,7 @@ import dsm_native as dsm
 KEYS = 1000
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("level", ["sequential", "causal", "eventual"])
 def test_replicated_region_is_restored_with_all_replicas(tmp_path, level):
     with dsm.Cluster(nodes=3, stripes=64) as cluster:
@@ -71,6 +72,7 @@ class Busy(io.BytesIO):
         return super().write(data)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("level", ["sequential", "causal", "eventual"])
 def test_value_changed_during_a_checkpoint_is_saved_in_its_earlier_state(level):
     with dsm.Cluster(nodes=2, stripes=16) as cluster:

@@ -99,6 +99,7 @@ def test_regions_keep_their_settings(cluster):
     assert cluster.regions == ["default", "r"]
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("bad", ["", "x" * 65, "é" * 33, b"x", None, 1, [], "\udc80"])
 def test_names_of_regions_are_checked(cluster, bad):
     with pytest.raises(dsm.UsageError, match="region"):

@@ -10,11 +10,13 @@ CORE_HEADERS := $(wildcard ../../csrc/*/*.h)
 WARN := -std=gnu11 -Wall -Wextra -Werror
 RELEASE := $(WARN) -O3 -DNDEBUG -g
 DEBUG_FLAGS ?= -g
-SANITIZE := $(WARN) -O1 $(DEBUG_FLAGS) -fno-omit-frame-pointer -fsanitize=address,undefined \
+BRIEF_OPTIMIZATION ?= -O1
+SANITIZE := $(WARN) $(BRIEF_OPTIMIZATION) $(DEBUG_FLAGS) -fno-omit-frame-pointer -fsanitize=address,undefined \
 	-fno-sanitize-recover=all
 
 STEP := step_main.c step_change.c step_kill.c stage.c trace.c survivor.c world.c picture.c
-CORE_RELEASE := $(patsubst ../../csrc/%.c,$(BUILD)/release/%.o,$(CORE))
+# The project's Makefile passes the library that the package was linked with.
+CORE_RELEASE ?= $(patsubst ../../csrc/%.c,$(BUILD)/release/%.o,$(CORE))
 
 CORRUPTION := corruption_main.c corruption_cases.c corruption_trial.c corruption_mutate.c corruption_map.c corruption_world.c picture.c guard.c
 CORE_SANITIZED := $(patsubst ../../csrc/%.c,$(BUILD)/sanitized/%.o,$(CORE))

@@ -254,6 +254,7 @@ def needs(module, *values, marks=()):
     return pytest.param(*values, marks=[skip, *marks], id=module)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("source", "method"),
     [

@@ -289,6 +289,7 @@ def outcome(folder, source):
     return done.stdout, done.stderr, {path.relative_to(folder): path.read_bytes() for path in paths}
 
 
+@pytest.mark.sampled(7)
 @pytest.mark.parametrize("title", SCRIPTS)
 def test_output_and_files_equal_those_of_the_standard_pool(tmp_path, title):
     expected = outcome(tmp_path / "standard", FORK + SCRIPTS[title])

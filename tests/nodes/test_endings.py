@@ -48,6 +48,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_interpreter_exits_silently_in_any_order(name, ending):
     source = f"import dsm_native as dsm\ncluster = dsm.Cluster({SMALL}, name={name!r})\n"
@@ -129,6 +130,7 @@ def test_a_handle_may_be_closed_while_threads_open_names(cluster, opens):
                 worker.result()
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("call", ["get", "put", "delete", "add", "get_many", "put_many"])
 def test_a_handle_may_be_closed_while_a_key_is_encoded(cluster, call):
     class Closing(datetime.tzinfo):  # where another thread could come in

@@ -72,6 +72,7 @@ class Load:
         assert self.rounds
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("copies", [2, 3])
 @pytest.mark.parametrize("how", ["unlink", "zero"])
 def test_lost_segment_is_replaced_while_clients_continue(how, copies):

@@ -18,11 +18,17 @@ from dsm_native.cli import service
 # could leave the shared cluster in the middle of a change.
 HANGING_SUITES = ("suite_executors.py", "suite_locks.py", "suite_memoize.py")
 TIMEOUT_S = 5
+SLOW_CASES = ("test_dispatch_race_condition[", "test_parallel_with_unpicklable_functions_in_args[")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     for name in ("thread_unsafe", "no_cover"):  # joblib's own
         config.addinivalue_line("markers", name)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.name.startswith(SLOW_CASES):
+        item.add_marker(pytest.mark.sampled(3))
 
 
 @pytest.fixture(scope="session", autouse=True)

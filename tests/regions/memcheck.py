@@ -23,6 +23,7 @@ KINDS = [
 ]
 KEYS = ("short", "long" * 80, 7)
 VALUES = (1, bytes(100), bytes(200_000), {"a": 1})
+SAMPLED = bool(os.environ.get("DSM_SAMPLED"))
 SEGMENT_BYTES = 1 << 28  # valgrind has no addresses for segments as large as the memory
 
 
@@ -42,7 +43,9 @@ def use_key(region: dsm.Region, key: object, value: object) -> None:
 
 
 def use(cluster: dsm.Cluster) -> None:
-    for (number, kind), key, value in itertools.product(enumerate(KINDS), KEYS, VALUES):
+    # CI tries each key and each value, but not each pair of them.
+    pairs = [*zip(itertools.cycle(KEYS), VALUES)] if SAMPLED else [*itertools.product(KEYS, VALUES)]
+    for (number, kind), (key, value) in itertools.product(enumerate(KINDS), pairs):
         use_key(cluster.region(str(number), **kind), key, value)
     queue, cache = cluster.queue("queue"), cluster.cache("cache", load=str, maxsize=10, ttl=60)
     for value in VALUES:

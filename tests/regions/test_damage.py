@@ -17,6 +17,7 @@ def damage_values(cluster: dsm.Cluster, nodes: range) -> int:
     return hits
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("copies", [2, 3])
 @pytest.mark.parametrize("how", ["get", "get_many", "view", "items", "transaction"])
 def test_reads_are_served_by_a_replica_that_validates(how, copies):
@@ -129,6 +130,7 @@ def test_nodes_report_a_corrupt_control_segment(part):
         assert control.bytes[start:end] == before
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("bit", [4, 5])
 @pytest.mark.parametrize(
     "key", ["text", b"bytes", ("a", 1), 2.5, 77, 2**60 + 1, 2**1030], ids=lambda key: repr(key)[:9]

@@ -246,6 +246,7 @@ for segment_bytes in (0, 8 << 20):
     assert limits == [shm] * 4 + [segment] * 3 + [shm]
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("size", [100, 3000, 1 << 20])
 def test_replicated_region_reserves_space_for_its_deletes(size):
     run_in_small_shm(

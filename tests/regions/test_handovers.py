@@ -283,6 +283,7 @@ def die_at_line(last):
     sys.settrace(trace)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("of_key", [False, True])
 def test_kill_at_any_point_of_a_handover_loses_nothing(of_key):
     def work(_say):

@@ -232,6 +232,7 @@ def read_all(descriptor: int) -> str:
         text += part
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("turn", range(8))
 def test_ctrl_c_at_any_moment_exits_cleanly(name, turn):
     """Start-up, work and close take turns of about a third of a second in the script."""

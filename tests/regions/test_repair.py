@@ -64,6 +64,7 @@ def test_miss_in_an_unrepairable_stripe_is_not_trusted():
         assert count_lost(cluster)
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("copies", [1, 2])
 @pytest.mark.parametrize("how", ["zeroed", "header", "pages", "flips"])
 def test_repair_leaves_nothing_to_be_repaired(how, copies):
@@ -91,6 +92,7 @@ def test_with_recovery_none_repair_reports_unrepairable_corruption():
         assert is_intact(cluster)
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize("bit", [18, 27])
 @pytest.mark.parametrize("use", ["get", "put", "add", "transaction", "checkpoint", "check"])
 def test_corrupt_length_is_not_followed(use, bit, tmp_path):

@@ -57,6 +57,7 @@ KINDS = ["cluster", "executor", "map", "imap", "joblib"]
 STEPS = ["unpickling the item", "in the function", "pickling the result", "after the reply"]
 
 
+@pytest.mark.sampled(4)
 @pytest.mark.parametrize(
     ("kind", "step"),
     [

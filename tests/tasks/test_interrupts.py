@@ -75,6 +75,7 @@ os._exit(0) if problems else None
 """
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(3))
 def test_interrupts_lose_nothing_and_lock_nothing(name, seed):
     result = run(REPEAT_DROPPED_INTERRUPTS + SCRIPT, name, str(seed))

@@ -96,6 +96,7 @@ def run_script(source, *arguments, how="file", folder=None, status=0):
     return done.stdout.strip() if status == 0 else done.stderr
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("how", ["file", "-c", "stdin"])
 @pytest.mark.parametrize("guard", ["if __name__ == '__main__': main()", "main()"])
 def test_script_definitions_work_everywhere_and_in_both_directions(tmp_path, how, guard):
