@@ -47,9 +47,11 @@ $(BUILD)/release/%.o: ../../csrc/%.c $(CORE_HEADERS)
 	$(CC) $(RELEASE) -c $< -o $@
 
 $(BUILD)/step: $(STEP) $(wildcard *.h) $(CORE_RELEASE)
+	@mkdir -p $(@D)
 	$(CC) $(RELEASE) $(STEP) $(CORE_RELEASE) -o $@ -lpthread -lm
 
 $(BUILD)/step_cache: step_cache.c trace.c picture.c $(wildcard *.h) $(CORE_RELEASE)
+	@mkdir -p $(@D)
 	$(CC) $(RELEASE) $(filter %.c,$^) $(CORE_RELEASE) -o $@ -lpthread -lm
 
 $(BUILD)/sanitized/%.o: ../../csrc/%.c $(CORE_HEADERS)
