@@ -94,7 +94,7 @@ test-long: test-all asan crash levels sim fuzz mutations
 PYTHONS ?= 3.11
 ## wheel: Build a wheel from the source distribution for each of PYTHONS
 wheel:
-	$(WHEEL_ENVIRONMENT) .ci/packages build $(PYTHONS)
+	.ci/packages build $(PYTHONS)
 
 ## test-wheel: Test those wheels installed
 test-wheel: $(addprefix test-wheel-,$(PYTHONS))

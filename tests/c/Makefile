@@ -109,7 +109,7 @@ brief-programs: $(addprefix $(OUT)/asan/,$(QUICK_TESTS)) $(addprefix $(OUT)/ctes
 CRASH_TESTS := $(filter %_crash test_crash_%,$(TESTS))
 crash: export DSM_TEST_ROUNDS := all
 crash: TEST_TIMEOUT := 1200
-crash: $(addprefix $(OUT)/ctest/,$(CRASH_TESTS)) $(addprefix $(OUT)/asan/,$(CRASH_TESTS))
+crash: $(addprefix $(OUT)/ctest/,$(CRASH_TESTS))
 	$(call run,ctest,$(CRASH_TESTS))
 
 clean:
