@@ -20,13 +20,14 @@ import sys
 import time
 from pathlib import Path
 
-from processes import ROOT, environment, kill_nodes, node_pids, segments_of
+from processes import ROOT, environment, eventually, kill_nodes, node_pids, segments_of
 from segments import Segment
 
 PROBE = Path(__file__).with_name("control_probe.py")
 LIMIT_S = 120
 PAUSE_S = 0.3  # a few heartbeats
 HOWS = ("zeroed", "ones", "flips")
+OF_NODES = ("participants", "mailboxes")  # an owner replaces a node whose entry there is corrupt
 FILES = ("truncated", "emptied", "unlinked")
 STRIPES, SEGMENT_BYTES = 64, 16 << 20
 
@@ -125,7 +126,7 @@ def answer(process: subprocess.Popen[str]) -> dict[str, str]:
 
 
 def trial(
-    name: str, span: tuple[int, int], how: str, owned: bool, seed: str
+    name: str, span: tuple[int, int], how: str, owned: bool, seed: str, may_replace: bool = False
 ) -> dict[str, dict[str, str]]:
     """Return the outcome by role and step. "nodes" is the number of node processes that exited."""
     owner = start(name, "owner")
@@ -143,6 +144,9 @@ def trial(
         if owned:
             told["owner"] = answer(owner)
         ended = before - set(node_pids(name))
+        if ended and may_replace:
+            eventually(lambda: len(node_pids(name)) == len(before), "the nodes are replaced")
+            ended = set()
         told["nodes"] = {"ended": f"WRONG {len(ended)} nodes" if ended else "ok"}
         return told
     finally:
@@ -177,7 +181,9 @@ def main(wanted: list[str]) -> int:
         for owned in (False, True):
             serial += 1
             label = f"{area} {how} {'owned' if owned else 'detached'}"
-            told = trial(f"c{os.getpid()}.{serial}", span, how, owned, label)
+            told = trial(
+                f"c{os.getpid()}.{serial}", span, how, owned, label, owned and area in OF_NODES
+            )
             lines = [
                 f"    {role} {step}: {said}"
                 for role, steps in told.items()
