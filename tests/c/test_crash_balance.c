@@ -11,6 +11,8 @@
 #include "crash_child.h"
 #include "leaks_ignored.h"
 
+#define TRIES_AT_END 2000u
+
 static char cluster_name[32];
 static unsigned deaths, second_deaths;
 
@@ -45,11 +47,15 @@ int main(void) {
   static const char *const parts[] = {"node.", "balance.", "move.", "nodes.", "remove.", "route."};
   snprintf(cluster_name, sizeof cluster_name, "ctest.balance.%d", (int)getpid());
   unsigned stride = rounds_all() ? 1 : 31;
-  for (uint32_t replicas = 1; replicas <= 2; replicas++)
-    for (unsigned at = 1; try_death(replicas, at); at += stride) {
-    }
+  for (uint32_t replicas = 1; replicas <= 2; replicas++) {
+    unsigned at = 1;
+    while (try_death(replicas, at)) at += stride;
+    /* The number of points varies from run to run, so the last ones may have been missed. */
+    for (unsigned n = 0; rounds_all() && n < TRIES_AT_END && !crash_child_deaths("remove."); n++)
+      at = try_death(replicas, at) ? at + 1 : at - 1;
+  }
   for (unsigned i = 0; rounds_all() && i < sizeof parts / sizeof *parts; i++)
-    CHECK(crash_child_deaths(parts[i]) > 0);
+    fixture_require(crash_child_deaths(parts[i]) > 0, parts[i]);
   CHECK(crash_child_deaths("") == deaths + second_deaths);
   CHECK(deaths > 20);
   CHECK(second_deaths > 5);

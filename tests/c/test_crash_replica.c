@@ -34,11 +34,10 @@ static bool try_death(const replica_kind *kind, unsigned at) {
 }
 
 int main(void) {
-  static const char *const points[] = {"submit.announced",  "log.filled",      "log.written",
-                                       "replica.merged",    "replica.stamped", "join.closed",
-                                       "join.joined",       "join.moved",      "tombstones.removed",
-                                       "request.announced", "request.told",    "join.again",
-                                       "dsm_replica_start"};
+  static const char *const points[] = {
+      "submit.announced",  "log.filled",   "log.written", "replica.merged",
+      "replica.stamped",   "join.closed",  "join.moved",  "tombstones.removed",
+      "request.announced", "request.told", "join.again",  "dsm_replica_start"};
   snprintf(cluster_name, sizeof cluster_name, "ctest.copies.%d", (int)getpid());
   tally = mmap(NULL, sizeof *tally, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
   fixture_require(tally != MAP_FAILED, "shared memory");

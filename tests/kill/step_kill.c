@@ -47,6 +47,7 @@ step_counts step_kill(stage *self) {
 /* The progress that the busy process publishes before and after each change, for the model. */
 typedef struct progress {
   volatile uint64_t started, finished;
+  volatile uint32_t participant;
 } progress;
 
 #define BUSY_KEYS 6u
@@ -78,6 +79,7 @@ _Noreturn static void be_busy(const char *cluster, world *now, uint64_t random,
   dsm_fault fault;
   if (dsm_cluster_attach(cluster, -1, &self, &fault) != DSM_OK) give_up("cannot attach");
   dsm_call call = dsm_call_make(&self->space, 1000);
+  reported->participant = self->space.participant;
   for (uint64_t n = 1;; n++) {
     change next = busy_change(now, &random);
     reported->started = n;
@@ -116,8 +118,7 @@ static const char *random_kill(const stage *self, uint64_t seed, progress *repor
     last = busy_change(&now, &seed);
   else
     last.after = now.items[last.target];
-  return survivor_verify(self->victim.name, &now, &last, self->owner->space.node_count + 1,
-                         outcome);
+  return survivor_verify(self->victim.name, &now, &last, reported->participant, outcome);
 }
 
 step_counts step_random_kills(uint32_t replicas, unsigned kills, uint64_t seed) {

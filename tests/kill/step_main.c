@@ -105,7 +105,8 @@ int main(int argc, char **argv) {
       if (thoroughness != STEP_LONG && plan->slow && !only) continue;
       run_scenario(plan, replicas, thoroughness, &total);
     }
-  for (uint32_t replicas = 1; replicas <= 2 && thoroughness != STEP_QUICK && !only; replicas++) {
+  bool kills_randomly = only ? strcmp(only, "random instants") == 0 : thoroughness != STEP_QUICK;
+  for (uint32_t replicas = 1; replicas <= 2 && kills_randomly; replicas++) {
     step_counts counts = step_random_kills(replicas, RANDOM_KILLS / 2, seed + replicas);
     print_row("random instants", replicas, "SIGKILL", &counts);
     add(&total, &counts);
