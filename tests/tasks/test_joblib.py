@@ -110,6 +110,7 @@ def test_n_jobs_sets_the_number_of_jobs(configured):
 def test_settings_of_the_executor(configured):
     with joblib.parallel_config("dsm_native", cluster=configured, initializer=mark, initargs=(7,)):
         assert Parallel()(delayed(marked)() for _ in range(6)) == [7] * 6
+    pytest.importorskip("joblib", "1.5")  # from then on, Parallel passes options to its backend
     assert Parallel(initializer=mark, initargs=(8,))(delayed(marked)() for _ in range(6)) == [8] * 6
 
 
