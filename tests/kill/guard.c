@@ -38,8 +38,10 @@ void *__wrap_mmap(void *address, size_t bytes, int protection, int flags, int de
   if (guards == MAP_FAILED) return MAP_FAILED;
   void *inside =
       __real_mmap(guards + GUARD_BYTES, bytes, protection, flags | MAP_FIXED, descriptor, offset);
-  (void)address;
-  if (inside == MAP_FAILED) __real_munmap(guards, padded);
+  if (inside == MAP_FAILED)
+    __real_munmap(guards, padded);
+  else if (flags & MAP_FIXED) /* the caller's reservation, which the mapping was to replace */
+    __real_munmap(address, bytes);
   return inside;
 }
 
