@@ -20,9 +20,9 @@
 #define EVICTION_FACTOR 4u      /* a put evicts at most this many times its size by policy */
 #define PUT_WINDOW_PAGES 64u    /* the shortest window of a cache's put */
 #define OTHER_WINDOW_PAGES 256u /* and of any other allocation */
-#define ATTEMPTS 12u /* and one for each node, because a request may concern all of them */
+#define ATTEMPTS 12u            /* of one allocation; evict_memory allows one more for each node */
 #define OPTIONAL_ATTEMPTS 3u
-#define FUTILE_ATTEMPTS 4u /* an attempt that frees nothing ends the request only after these */
+#define FUTILE_ATTEMPTS 4u /* the first attempts are repeated even if they free nothing */
 #define FUTILE_WINDOWS 8u
 #define OUTSIDE_WINDOWS 16u            /* evicted to make space for what one window has to move */
 #define SMALL_REQUEST_BYTES (64 * KIB) /* a smaller request is never hopeless */

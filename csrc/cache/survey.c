@@ -5,7 +5,7 @@
 #include "vacate.h"
 
 #define TICKET_SAMPLES 64u
-#define SPARSE_FACTOR 4u
+#define SPARSE_FACTOR 4u /* with more tickets per entry, walk the queues instead of all tickets */
 #define WINDOW_SAMPLES 4u
 #define ENTRY_TRIES 256u   /* evictable entries that may turn out to be at other nodes */
 #define OVERHEAD_BYTES 96u /* about what eviction frees beside a value */

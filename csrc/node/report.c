@@ -24,7 +24,8 @@ static uint64_t since(uint64_t then_ns) {
 
 static void find(const dsm_participant_shm *slot, uint64_t noticed_ns, dsm_event *event) {
   uint32_t why = dsm_load_acquire_u32(&slot->killed_why);
-  event->found = why && why <= DSM_FINDING_RESTART ? why : DSM_FINDING_KERNEL; /* or corrupt */
+  bool is_valid = why && why <= DSM_FINDING_RESTART; /* the record may be corrupt */
+  event->found = is_valid ? why : DSM_FINDING_KERNEL;
   uint64_t from_ns = noticed_ns;
   if (why == DSM_FINDING_HEARTBEAT)
     from_ns = dsm_load_relaxed_u64(&slot->heartbeat_ns);
