@@ -29,6 +29,16 @@ void dsm_sim_stop(void) {
   memset(world, 0, sizeof *world);
 }
 
+bool dsm__sim_next_run(const sim_segment *segment, bool backed, uint64_t limit, uint64_t *first,
+                       uint64_t *end) {
+  const uint8_t *start = *end < limit ? memchr(segment->backed + *end, backed, limit - *end) : NULL;
+  if (!start) return false;
+  *first = (uint64_t)(start - segment->backed);
+  const uint8_t *after = memchr(start, !backed, limit - *first);
+  *end = after ? (uint64_t)(after - segment->backed) : limit;
+  return true;
+}
+
 void dsm__sim_protect(sim_segment *segment, uint64_t page, uint64_t pages, bool backed) {
   uint8_t *start = segment->base + page * DSM_PAGE_BYTES;
   int result = mprotect(start, pages * DSM_PAGE_BYTES, backed ? PROT_READ | PROT_WRITE : PROT_NONE);
@@ -45,11 +55,8 @@ bool dsm__sim_mapped(const sim_segment *segment) {
 }
 
 static void unback(sim_segment *segment, uint64_t page, uint64_t pages) {
-  uint64_t end = page + pages;
-  while (page < end) {
-    uint64_t from = page;
-    while (page < end && segment->backed[page] == segment->backed[from]) page++;
-    if (!segment->backed[from]) continue;
+  uint64_t limit = page + pages;
+  for (uint64_t from; dsm__sim_next_run(segment, true, limit, &from, &page);) {
     dsm__sim_protect(segment, from, page - from, false);
     world->backed_bytes -= (page - from) * DSM_PAGE_BYTES;
     if (world->available_bytes != UINT64_MAX)

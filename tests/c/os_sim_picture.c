@@ -5,10 +5,16 @@
 #include <stdlib.h>
 #include <string.h>
 
+/* A copy of consecutive backed pages. Segments are sparse, so a picture lists only those. */
+typedef struct saved_run {
+  struct saved_run *next;
+  uint64_t first, end;
+  uint8_t bytes[];
+} saved_run;
+
 struct dsm_sim_picture {
   sim_world world;
-  uint8_t *backed[SIM_SEGMENTS_MAX]; /* copies of the maps … */
-  uint8_t *pages[SIM_SEGMENTS_MAX];  /* … and of the pages they mark, end to end */
+  saved_run *runs[SIM_SEGMENTS_MAX]; /* in ascending order */
 };
 
 static sim_world *const world = &dsm__sim_world;
@@ -19,52 +25,46 @@ dsm_sim_picture *dsm_sim_picture_take(void) {
   picture->world = *world;
   for (unsigned i = 0; i < SIM_SEGMENTS_MAX; i++) {
     const sim_segment *segment = &world->segments[i];
-    uint64_t count = dsm__sim_pages(segment), backed_count = 0;
-    if (!segment->base) continue;
-    for (uint64_t page = 0; page < count; page++) backed_count += segment->backed[page];
-    picture->backed[i] = malloc(count);
-    picture->pages[i] = malloc(backed_count * DSM_PAGE_BYTES + 1);
-    DSM_ASSERT(picture->backed[i] && picture->pages[i]);
-    memcpy(picture->backed[i], segment->backed, count);
-    uint8_t *at = picture->pages[i];
-    for (uint64_t page = 0; page < count; page++) {
-      if (!segment->backed[page]) continue;
-      memcpy(at, segment->base + page * DSM_PAGE_BYTES, DSM_PAGE_BYTES);
-      at += DSM_PAGE_BYTES;
+    saved_run **link = &picture->runs[i];
+    uint64_t first, end = 0;
+    while (dsm__sim_next_run(segment, true, dsm__sim_pages(segment), &first, &end)) {
+      saved_run *run = *link = malloc(sizeof *run + (end - first) * DSM_PAGE_BYTES);
+      DSM_ASSERT(run);
+      *run = (saved_run){.first = first, .end = end};
+      memcpy(run->bytes, segment->base + first * DSM_PAGE_BYTES, (end - first) * DSM_PAGE_BYTES);
+      link = &run->next;
     }
   }
   return picture;
 }
 
-/* Makes exactly the pages accessible that were, run by run. */
-static void restore_protection(sim_segment *segment, const uint8_t *backed, uint64_t known) {
-  uint64_t count = dsm__sim_pages(segment);
-  for (uint64_t page = 0; page < count;) {
-    uint64_t from = page;
-    bool now = segment->backed[from], then = backed && from < known && backed[from];
-    while (page < count && segment->backed[page] == now &&
-           (backed && page < known && backed[page]) == then)
-      page++;
-    if (now != then) dsm__sim_protect(segment, from, page - from, then);
+/* Puts the pages from `end` to `limit` into one state, and changes only those that differ. */
+static void set_backed(sim_segment *segment, uint64_t end, uint64_t limit, bool backed) {
+  for (uint64_t first; dsm__sim_next_run(segment, !backed, limit, &first, &end);)
+    dsm__sim_protect(segment, first, end - first, backed);
+}
+
+static void restore_pages(sim_segment *segment, const saved_run *run) {
+  uint64_t done = 0;
+  for (; run; done = run->end, run = run->next) {
+    set_backed(segment, done, run->first, false);
+    set_backed(segment, run->first, run->end, true);
+    memcpy(segment->base + run->first * DSM_PAGE_BYTES, run->bytes,
+           (run->end - run->first) * DSM_PAGE_BYTES);
   }
+  set_backed(segment, done, dsm__sim_pages(segment), false);
 }
 
 void dsm_sim_picture_restore(const dsm_sim_picture *picture) {
   for (unsigned i = 0; i < SIM_SEGMENTS_MAX; i++) {
     sim_segment *segment = &world->segments[i];
     if (!segment->base) continue;
-    restore_protection(segment, picture->backed[i], picture->world.segments[i].high);
+    restore_pages(segment, picture->runs[i]);
     sim_segment now = *segment;
     *segment = picture->world.segments[i];
     segment->base = now.base; /* a slot that was reserved since then stays reserved */
     segment->backed = now.backed;
     segment->bytes = now.bytes;
-    const uint8_t *at = picture->pages[i];
-    for (uint64_t page = 0; page < dsm__sim_pages(segment); page++) {
-      if (!segment->backed[page]) continue;
-      memcpy(segment->base + page * DSM_PAGE_BYTES, at, DSM_PAGE_BYTES);
-      at += DSM_PAGE_BYTES;
-    }
   }
   sim_world *to = world;
   const sim_world *from = &picture->world;
@@ -84,9 +84,10 @@ void dsm_sim_picture_restore(const dsm_sim_picture *picture) {
 
 void dsm_sim_picture_free(dsm_sim_picture *picture) {
   if (!picture) return;
-  for (unsigned i = 0; i < SIM_SEGMENTS_MAX; i++) {
-    free(picture->backed[i]);
-    free(picture->pages[i]);
-  }
+  for (unsigned i = 0; i < SIM_SEGMENTS_MAX; i++)
+    for (saved_run *run = picture->runs[i], *next; run; run = next) {
+      next = run->next;
+      free(run);
+    }
   free(picture);
 }

@@ -70,6 +70,9 @@ static inline bool dsm__sim_fails(void) {
   return call >= dsm__sim_world.fail_from && call < dsm__sim_world.fail_to;
 }
 
+/* Finds the next run of pages in this state between `*end` and `limit`. False if there is none. */
+bool dsm__sim_next_run(const sim_segment *segment, bool backed, uint64_t limit, uint64_t *first,
+                       uint64_t *end);
 /* Makes pages of a slot accessible or not; the bytes of those that are not are gone. */
 void dsm__sim_protect(sim_segment *segment, uint64_t page, uint64_t pages, bool backed);
 /* Frees an unlinked segment that no process maps. */
