@@ -11,7 +11,6 @@ For Flask-Caching, use `dsm_native.flask.Cache`.
 from __future__ import annotations
 
 import contextlib
-import inspect
 import math
 import warnings
 from collections.abc import Callable, Mapping
@@ -19,6 +18,7 @@ from typing import Any
 
 from cachelib import BaseCache
 
+from dsm_native._native import upstream
 from dsm_native._native.parsing import parse_seconds
 from dsm_native.cache.batches import (
     add_entry,
@@ -52,14 +52,10 @@ def _flask_key_prefix(cache: Cache) -> KeyPrefix:
     Flask-Caching passes no configuration to a backend with "cachelib" in its path, and no
     application context is active. Only its stack frame has the prefix.
     """
-    frame = inspect.currentframe()
-    frame = frame and frame.f_back
-    while frame is not None and frame.f_locals.get("self") is cache:  # subclasses' constructors
-        frame = frame.f_back
-    if frame is None or frame.f_globals.get("__name__", "").partition(".")[0] != "flask_caching":
+    config = upstream.read_flask_caching_config(cache)
+    if config is None:
         return None
-    config = frame.f_locals.get("config")
-    if not isinstance(config, Mapping) or "CACHE_KEY_PREFIX" not in config:
+    if "CACHE_KEY_PREFIX" not in config:
         warnings.warn(
             "cannot read CACHE_KEY_PREFIX from this version of Flask-Caching, so applications on "
             'one cluster may share pages; set CACHE_TYPE = "dsm_native.flask.Cache"',

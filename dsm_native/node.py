@@ -34,6 +34,7 @@ from dsm_native._native.replication.custom import drive_custom
 from dsm_native._native.tasks.item_pickles import ItemPickler
 from dsm_native._native.tasks.mailbox import ERROR, PICKLE, REFUSED, RESULT
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
+from dsm_native._native.upstream import is_import_frame
 from dsm_native.attached import PRIVATE, clusters, set_current
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.residents import Caretaker
@@ -360,7 +361,7 @@ def _obey(endpoint: WorkerEndpoint) -> None:
 
 
 def _imports(frame: FrameType | None) -> bool:
-    while frame and frame.f_code.co_filename != "<frozen importlib._bootstrap>":
+    while frame and not is_import_frame(frame):
         frame = frame.f_back
     return frame is not None
 

@@ -7,6 +7,10 @@ fallbacks. This module imports no optional package that the program has not impo
 These patches need no private name: `open` while a worker runs a script's top level, `os._exit` in a
 client, the pickler and resource tracker of `multiprocessing` on a node, and glibc's thresholds.
 
+Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself.
+CPython's private C functions have no fallback, so a build fails without them. They are declared in
+free_threading.pxd, values/cpython_api.pxd and values/record_borrowing.pxi.
+
 Other modules may use the underscored names that Python documents or exports, such as `_thread`,
 `sys._getframe` and `asyncio._get_running_loop`, and may import the modules in `C_MODULES`.
 An adapter may override the protected methods and fields of the class that it extends.
@@ -21,11 +25,12 @@ import io
 import operator
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 from dsm_native._typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from types import FrameType
     from typing import NoReturn
 
 SYMBOLS = {
@@ -36,6 +41,17 @@ SYMBOLS = {
     "threading:_shutdown": "A forked worker runs its exit handlers before it joins its threads.",
     "threading:_register_atexit": "Executors finish their tasks in an ordinary exit handler.",
     "threading:Thread()._target": "More threads count as the program's, and prevent a fork.",
+    "threading:_DummyThread": "A native thread that has called Python prevents a fork.",
+    "threading:Event()._cond._lock": "A helper thread notifies the callers of `futures.wait`.",
+    "importlib:_bootstrap": "Ctrl-C may interrupt a task's import, and pickling may import.",
+    "argparse:ArgumentParser()._actions": "Shells do not complete the names of clusters.",
+    "dataclasses:_FIELD": "Frozen dataclasses with slots go through pickle.",
+    "dataclasses:Field._field_type": "Frozen dataclasses with slots go through pickle.",
+    "dataclasses:_dataclass_getstate": "Frozen dataclasses with slots go through pickle.",
+    "dataclasses:_dataclass_setstate": "Frozen dataclasses with slots go through pickle.",
+    "enum:Enum._value2member_map_": "A read calls the enum to find a member.",
+    "functools:_lru_cache_wrapper": "Storing a script's cached function does not publish it.",
+    "zoneinfo:ZoneInfo._unpickle": "Time zones go through pickle.",
     "logging:_lock": "A fork waits for a background import without releasing this lock.",
     "queue:_PySimpleQueue": "Under gevent, callbacks wait in a `queue.Queue`.",
     "subprocess:_args_from_interpreter_flags": "Nodes start without the interpreter's options.",
@@ -50,6 +66,8 @@ SYMBOLS = {
     ),
     "joblib._memmapping_reducer:has_shareable_memory": "Mapped arrays are copied.",
     "joblib:parallel.ParallelBackendBase._prepare_worker_env": "Nodes retain their thread limits.",
+    "gevent._hub_local:get_hub_if_exists": "A wait blocks the other greenlets of its thread.",
+    "numpy.ma:MaskedArray()._fill_value": "A masked array is stored with an explicit fill value.",
     "socketio:PubSubManager._get_logger": "Errors go to the logger `socketio`.",
     "loguru:logger._core.levels": "Workers use their own sinks.",
     "loguru:logger._core.handlers": "Workers use their own sinks.",
@@ -120,6 +138,17 @@ def run_exit_handlers() -> None:
 def target_of(thread: Any) -> Any:
     """Return the function that a thread runs, or None."""
     return getattr(thread, "_target", None)
+
+
+def is_foreign_thread(thread: Any) -> bool:
+    """Return whether `threading` only stands in for a thread that it did not start."""
+    return type(thread).__name__ == "_DummyThread"  # gevent has a subclass of the same name
+
+
+def may_block_on_set(event: Any) -> bool:
+    """Return whether the lock of a `threading.Event` is held. Unknown events count as held."""
+    lock = getattr(getattr(event, "_cond", None), "_lock", None)
+    return lock is None or bool(lock.locked())
 
 
 def call_before_threads_are_joined(callback: Callable[[], object]) -> None:
@@ -251,6 +280,59 @@ def track_no_shared_memory(tracker: Any) -> None:
 def is_being_imported(spec: Any) -> bool:
     """Return whether the module with this `__spec__` is still running its top level."""
     return bool(getattr(spec, "_initializing", False))
+
+
+def is_import_frame(frame: FrameType) -> bool:
+    """Return whether the frame belongs to the import system."""
+    return frame.f_code.co_filename == "<frozen importlib._bootstrap>"
+
+
+def patch_after_load(loader: Any, patch: Callable[[Any], None]) -> None:
+    """Have one module's loader call `patch` with the module once it has run."""
+    load = loader.exec_module
+
+    def load_and_patch(module: Any) -> None:
+        load(module)
+        patch(module)
+
+    loader.exec_module = load_and_patch
+
+
+def actions_of(parser: Any) -> list[Any]:
+    """Return the arguments and subcommands of an `argparse` parser."""
+    return list(getattr(parser, "_actions", ()))
+
+
+def find_gevent_hub() -> Any:
+    """Return the gevent hub of this thread, or None. It creates none."""
+    get_hub = getattr(sys.modules.get("gevent._hub_local"), "get_hub_if_exists", None)
+    return None if get_hub is None else get_hub()
+
+
+def fill_value_of(array: Any) -> Any:
+    """Return the fill value of a masked array, or None if it has the default of its dtype."""
+    return array._fill_value if hasattr(array, "_fill_value") else array.fill_value
+
+
+def read_flask_caching_config(backend: Any) -> Any:
+    """Return the settings of the Flask-Caching code that is constructing `backend`.
+
+    They are a local variable of its frame. The result is None if other code constructs the backend,
+    and empty if that variable is gone.
+    """
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and not _is_method_of(backend, frame):
+        frame = frame.f_back
+    while frame is not None and _is_method_of(backend, frame):  # subclasses' constructors
+        frame = frame.f_back
+    if frame is None or frame.f_globals.get("__name__", "").partition(".")[0] != "flask_caching":
+        return None
+    config = frame.f_locals.get("config")
+    return config if isinstance(config, Mapping) else {}
+
+
+def _is_method_of(instance: Any, frame: FrameType) -> bool:
+    return frame.f_locals.get("self") is instance
 
 
 def logger_of_socketio(manager: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 
+from dsm_native._native.upstream import actions_of
 from dsm_native.exceptions import DSMError
 
 SHELLS = ["bash", "zsh", "fish", "tcsh"]
@@ -16,9 +17,9 @@ def script(parser: argparse.ArgumentParser, shell: str) -> str:
         import shtab
     except ImportError:
         raise DSMError("completion needs shtab: pip install 'dsm_native[completion]'") from None
-    for commands in parser._actions:
+    for commands in actions_of(parser):
         for command in commands.choices.values() if isinstance(commands.choices, dict) else ():
-            for action in command._actions:
+            for action in actions_of(command):
                 if action.dest in ("name", "names"):
                     action.complete = shtab.cmd(NAMES)
     return shtab.complete(parser, shell)

@@ -55,7 +55,7 @@ def find_python_thread() -> str:
 def _is_harmless(thread: threading.Thread) -> bool:
     if isinstance(thread, Thread) or thread.name.startswith(("dsm ", "dsm-")):
         return True
-    if type(thread).__name__ == "_DummyThread":  # it may have exited; it counts as a native thread
+    if upstream.is_foreign_thread(thread):  # it may have exited; it counts as a native thread
         return True
     runner = upstream.target_of(thread) or type(thread)
     return str(getattr(runner, "__module__", "")).startswith(_THREAD_MODULES)
@@ -75,7 +75,7 @@ def find_native_thread() -> str:
 def _list_native_threads() -> list[tuple[str, str]]:
     """Return the name and state of each thread that is not known to be harmless."""
     ids, found = os.listdir("/proc/self/task"), []
-    known = {one.native_id for one in threading.enumerate() if type(one).__name__ != "_DummyThread"}
+    known = {one.native_id for one in threading.enumerate() if not upstream.is_foreign_thread(one)}
     for thread in {*map(int, ids)} - known - {threading.get_native_id()}:
         with contextlib.suppress(OSError), open(f"/proc/self/task/{thread}/stat", "rb") as file:
             name, _, rest = os.fsdecode(file.read()).partition("(")[2].rpartition(")")

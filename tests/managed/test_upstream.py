@@ -20,8 +20,13 @@ import dsm_native as dsm
 from dsm_native._native import upstream
 from dsm_native.shipping import tensors
 
+LONG = [pytest.mark.long]  # only the long run installs PyTorch
 
-@pytest.mark.parametrize("symbol", upstream.SYMBOLS)
+
+@pytest.mark.parametrize(
+    "symbol",
+    [pytest.param(one, marks=LONG if one.startswith("torch") else ()) for one in upstream.SYMBOLS],
+)
 def test_the_symbol_exists(symbol):
     module, _, path = symbol.partition(":")
     pytest.importorskip(module.partition(".")[0])
@@ -45,6 +50,10 @@ def test_objects_without_their_private_fields_have_a_fallback():
     assert not upstream.is_unnamed_lock(bare)
     assert not upstream.is_importing_main(bare)
     assert not upstream.is_being_imported(bare)
+    assert not upstream.is_foreign_thread(bare)
+    assert upstream.may_block_on_set(bare)
+    assert upstream.actions_of(bare) == []
+    assert upstream.fill_value_of(types.SimpleNamespace(fill_value=7)) == 7
     assert upstream.authkey_of(bare) == multiprocessing.current_process().authkey
 
 
@@ -108,6 +117,47 @@ def test_no_other_module_imports_a_private_name():
         if name not in allowed and path.name != "upstream.py"
     }
     assert not uses
+
+
+def find_foreign_names(sources):
+    """Return the underscored attributes and names in strings that none of the sources defines."""
+    text = "\n".join(sources)
+    defined = r"(?:\b(?:def|class) |(?:self|cls)\.|^\s*|cp?def [^\n(=]*?[ *])(_[a-zA-Z]\w*)"
+    used = r"""(?:[\w)\]]\.|\bb?")(_[a-zA-Z]\w*)\b(?!\{)"""
+    return {*re.findall(used, text)} - {*re.findall(defined, text, re.MULTILINE)}
+
+
+def test_every_private_attribute_of_another_package_is_listed():
+    assert find_foreign_names(["def _own(x): return x._other, x._own, '_'"]) == {"_other"}
+    files = [*Path(dsm.__file__).parent.rglob("*.p[yx]*")]
+    sources = [path.read_text() for path in files if path.suffix != ".pyc"]
+    own_modules = {name for path in files for name in (path.stem, path.parent.name)}
+    documented = {"_asdict", "_current_frames", "_get_running_loop", "_getframe"}
+    documented |= {"_name_", "_value_"}  # of enums
+    listed = set(re.findall(r"\w+", Path(upstream.__file__).read_text()))
+    assert not find_foreign_names(sources) - own_modules - documented - listed
+
+
+CODEC_WITHOUT = """
+import dataclasses
+import dsm_native as dsm
+@dataclasses.dataclass(frozen=True, slots=True)
+class Point:
+    x: int
+    y: int
+fields = dataclasses.fields(Point)
+with dsm.Cluster(nodes=1) as cluster:
+    cluster["imports"] = Point
+    dataclasses.fields = lambda _: fields  # as a version without the name would work
+    del dataclasses._FIELD
+    cluster["p"] = Point(1, 2)
+    print(cluster["p"].x, cluster["p"].y)
+"""
+
+
+def test_a_frozen_dataclass_is_stored_whole_without_the_symbols_of_dataclasses(tmp_path):
+    done = run(tmp_path, CODEC_WITHOUT, "script.py")
+    assert done.stdout.split() == ["1", "2"], done.stderr
 
 
 WITHOUT = """

@@ -25,6 +25,7 @@ from collections.abc import Hashable
 from contextvars import Context
 from importlib import import_module
 
+from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.primitives.listener import Listener, Watch
 from dsm_native._typing import TYPE_CHECKING, Any
@@ -272,8 +273,7 @@ def has_line(handle: Handle, line: Hashable) -> bool:
 
 def current_hub() -> Any:
     """Return the gevent hub of this thread, or None if the caller cannot switch to one."""
-    hubs = sys.modules.get("gevent._hub_local")
-    hub = None if hubs is None else hubs.get_hub_if_exists()
+    hub = upstream.find_gevent_hub() if "gevent" in sys.modules else None
     return None if hub is None or hub.dead or sys.modules["greenlet"].getcurrent() is hub else hub
 
 

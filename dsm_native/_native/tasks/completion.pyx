@@ -14,6 +14,7 @@ import threading
 from collections import deque
 
 from dsm_native._native.tasks.task_lock import guarded
+from dsm_native._native.upstream import may_block_on_set
 
 cdef extern from "Python.h":
     unsigned long PyThread_get_thread_ident() noexcept nogil
@@ -142,10 +143,7 @@ cdef class WaiterNotifier:
         """Return whether notifying would block, because a waiter holds its lock."""
         for waiter in self.waiters:
             lock = getattr(waiter, "lock", None)
-            condition = getattr(waiter.event, "_cond", None)  # the events of gevent have none
-            if condition is None or condition._lock.locked():
-                return True
-            if lock is not None and lock.locked():
+            if may_block_on_set(waiter.event) or (lock is not None and lock.locked()):
                 return True
         return False
 

@@ -28,6 +28,7 @@ from functools import partial
 from dsm_native._native.values import script_names
 from dsm_native._native.containers import reducers as container_reducers
 from dsm_native._native.hooks import resolve
+from dsm_native._native.upstream import fill_value_of
 
 cdef dict published = script_names.published
 cdef object dispatch_table = copyreg.dispatch_table, pickle_loads = pickle.loads
@@ -119,7 +120,7 @@ def reduce_array(array):
     if dtype.hasobject or dtype.num < 0 or array.nbytes < LARGE_BYTES and dtype.byteorder != ">":
         return writable(array.__reduce_ex__(5))
     if type(array).__name__ == "MaskedArray":
-        constructor = partial(type(array), keep_mask=False, fill_value=array._fill_value)
+        constructor = partial(type(array), keep_mask=False, fill_value=fill_value_of(array))
         return constructor, (array.data, array.mask)
     if type(array) is not numpy.ndarray:
         return numpy.ndarray.view, (numpy.asarray(array), type(array))

@@ -38,13 +38,20 @@ cdef bint next_field(PyObject *fields, Py_ssize_t *at, PyObject **name, PyObject
     return False
 
 
+cdef bint has_field_types(PyObject *field_class, PyObject *method) noexcept:
+    # Whether `dataclasses` has the private names that `next_field` reads (upstream.py).
+    return (field_class != NULL and PyType_Check(field_class)
+            and borrow_attribute(<Class *>field_class, "_field_type") != NULL
+            and borrow_item(PyFunction_GET_GLOBALS(method), "_FIELD") != NULL)
+
+
 cdef PyObject *dataclass_fields(Class *kind, PyObject *method) noexcept:
     # The fields of a dataclass, if they are ordinary `Field` objects. Else NULL.
     cdef PyObject *fields = borrow_attribute(kind, "__dataclass_fields__")
     cdef PyObject *ordinary = borrow_item(PyFunction_GET_GLOBALS(method), "Field")
     cdef PyObject *field
     cdef Py_ssize_t at = 0
-    if fields == NULL or not PyDict_CheckExact(fields):
+    if fields == NULL or not PyDict_CheckExact(fields) or not has_field_types(ordinary, method):
         return NULL
     while PyDict_Next(fields, &at, NULL, &field):
         if <PyObject *>Py_TYPE(field) != ordinary:
@@ -54,7 +61,8 @@ cdef PyObject *dataclass_fields(Class *kind, PyObject *method) noexcept:
 
 # ---- plans ------------------------------------------------------------------------------------
 
-cdef Form form_of_c_type(const char *name) noexcept:
+cdef Form form_of_c_type(Class *kind) noexcept:
+    cdef const char *name = kind.tp_name
     if strcmp(name, b"datetime.datetime") == 0 or strcmp(name, b"datetime.time") == 0:
         return REDUCED_WITH_FOLD
     if (strcmp(name, b"decimal.Decimal") == 0 or strcmp(name, b"datetime.date") == 0
@@ -62,7 +70,9 @@ cdef Form form_of_c_type(const char *name) noexcept:
         return REDUCED
     if strcmp(name, b"datetime.timezone") == 0:
         return TIMEZONE
-    return ZONE_INFO if strcmp(name, b"zoneinfo.ZoneInfo") == 0 else UNSUPPORTED
+    if strcmp(name, b"zoneinfo.ZoneInfo") == 0 and borrow_attribute(kind, "_unpickle") != NULL:
+        return ZONE_INFO
+    return UNSUPPORTED
 
 
 cdef Form form_with_getstate(Class *kind, PyObject *getstate, PyObject **names) noexcept:
@@ -83,7 +93,7 @@ cdef Form form_of(Class *kind, PyObject **names) noexcept:
     if not is_unregistered(kind):
         return UNSUPPORTED
     if kind.tp_flags & Py_TPFLAGS_IMMUTABLETYPE:
-        return form_of_c_type(kind.tp_name)
+        return form_of_c_type(kind)
     if kind.tp_getattro != PyBaseObject_Type.tp_getattro or not inherits_default(kind, "__class__"):
         return UNSUPPORTED
     if not inherits_default(kind, "__reduce_ex__"):
