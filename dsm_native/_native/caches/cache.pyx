@@ -32,7 +32,7 @@ from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.values.pickles cimport pickle_is_intact
-from dsm_native._native.regions.reader cimport level_of
+from dsm_native._native.regions.reader cimport SMALL_BYTES, level_of
 from dsm_native._native.values.record_codec cimport (
     RECORD_BYTES_MAX, decode_record, encode_record, is_record,
 )
@@ -68,7 +68,6 @@ cdef extern from "Python.h":
     int PyContextVar_Reset(object variable, object token) except -1
 
 cdef enum:
-    SMALL_BYTES = 4096  # larger values are pinned and copied without the GIL
     CALL_COPIES_MAX = 4096  # of one memoized function
     RECENT_NS = 10_000_000  # how far dsm_os_recent_ns may lag
     COPY_BYTES = 256  # about what a process-local copy takes beside its value

@@ -8,6 +8,7 @@ from dsm_native._native.values.codec cimport encode_key, encode_sought_key
 
 cdef enum:
     BATCH = 16  # keys whose cache lines are prefetched together
+    SMALL_BYTES = 4096  # values up to this size are copied and validated; larger ones are pinned
 
 
 cdef int level_of(object consistency) except -1

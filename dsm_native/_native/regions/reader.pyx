@@ -44,9 +44,6 @@ cdef extern from "Python.h":
         PyMethodDef *d_method
     object PyDescr_NewMethod(PyTypeObject *owner, PyMethodDef *method)
 
-cdef enum:
-    SMALL_BYTES = 4096   # copied and validated; above, pinned
-
 
 class Missing:
     """The marker of an absent value. It stays a singleton when it is pickled."""

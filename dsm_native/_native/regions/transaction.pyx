@@ -23,6 +23,7 @@ from dsm_native._native.core cimport (
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.regions.reader cimport SMALL_BYTES
 from dsm_native._native.regions.transaction cimport (
     DSM_ACCESS_DELETE, DSM_ACCESS_PUT, DSM_ACCESS_READ, dsm_access, dsm_observation,
     dsm_read_set_revalidate, dsm_read_set_lookup, dsm_read_set_is_current, dsm_read_set_wait,
@@ -37,7 +38,6 @@ from dsm_native.exceptions import (
 include "../durations.pxi"
 
 cdef enum:
-    UNPINNED_BYTES = 4096  # smaller values are copied and then validated
     FEW_READS = 256  # revalidated one by one; further reads are revalidated by stripe
 
 MISSING = object()  # the result of a lookup of an absent key
@@ -233,7 +233,7 @@ cdef class TransactionCore:
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
         # Pin it if possible. Otherwise any change of the stripe would restart a long copy.
-        if length > UNPINNED_BYTES and dsm_read_pin(call, &access.observation.read) == DSM_RETRY:
+        if length > SMALL_BYTES and dsm_read_pin(call, &access.observation.read) == DSM_RETRY:
             return AGAIN
         try:
             copy = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>length)
