@@ -12,6 +12,7 @@
  * other (docs/segment-format.md). */
 _Static_assert(offsetof(dsm_control_shm, layout_version) == 8, "fixed in all layouts");
 _Static_assert(offsetof(dsm_control_shm, config.cluster_id) == 16, "fixed in all layouts");
+_Static_assert(offsetof(dsm_node_shm, config.cluster_id) == 16, "fixed in all layouts");
 _Static_assert(offsetof(dsm_control_shm, state) == 184, "fixed in all layouts");
 _Static_assert(offsetof(dsm_control_shm, detached) == 188, "fixed in all layouts");
 

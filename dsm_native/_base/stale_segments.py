@@ -30,7 +30,7 @@ from dsm_native._native.cluster.members import (
 
 FOLDER = "/dev/shm"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
-IDENTITY_OFFSET = 16  # of cluster_id in the control segment, docs/segment-format.md
+IDENTITY_OFFSET = 16  # of cluster_id in control and node segments, docs/segment-format.md
 DETACHED_OFFSET, DETACHED = 188, 0x58E1934D
 CONTROL_MAGIC = int.from_bytes(b"\0DSMCTRL", "little")
 LAYOUT_OFFSET = 8
@@ -134,12 +134,17 @@ def is_retained(segment: str) -> bool:
         return False
     if found.re.pattern == NODE:
         return True
-    return _read(found["control"], IDENTITY_OFFSET, 8) == int(found["identity"], 16)
+    control, identity = found["control"], int(found["identity"], 16)
+    if _read(control, IDENTITY_OFFSET, 8) == identity:
+        return True
+    # The node headers repeat the identity, so one corrupt header cannot make an array look stale.
+    nodes = (other for other in segments() if other.startswith(f"{control}-n"))
+    return any(_read(node, IDENTITY_OFFSET, 8) == identity for node in nodes)
 
 
-def _read(control: str, offset: int, count: int) -> int:
+def _read(segment: str, offset: int, count: int) -> int:
     try:
-        with open(f"{FOLDER}/{control}", "rb") as file:
+        with open(f"{FOLDER}/{segment}", "rb") as file:
             file.seek(offset)
             return int.from_bytes(file.read(count), "little")
     except FileNotFoundError:

@@ -16,6 +16,7 @@ from control_damage import areas, trial, wrong
 from segments import Segment
 
 import dsm_native as dsm
+from dsm_native._base import stale_segments
 
 AREAS = areas()
 REPAIRED = ("routes", "regions", "node_table", "leftovers", "region_counts")
@@ -31,6 +32,28 @@ def test_corrupt_header_is_restored_by_an_attached_process(name, how, owned):
     assert wrong(told, how) == []
     if how != "ones":  # of which the registry's lock would be refused
         assert {said for steps in told.values() for said in steps.values()} == {"ok"}
+
+
+def test_sweep_that_meets_a_corrupt_header_removes_no_array(name, monkeypatch):
+    """Every new cluster sweeps /dev/shm, so the sweep may be that of an unrelated program."""
+    with dsm.open(name, linger=3600, stripes=64) as cluster:
+        with cluster.array("grid", shape=(4,), dtype="i8").writing(slice(0, 4)) as block:
+            block[...] = 7
+        del block
+    clear = stale_segments.clear
+
+    def clear_and_corrupt(other, expired):
+        cleared = clear(other, expired=expired)  # it restores a header that is corrupt already
+        if other == name:
+            Segment(name).bytes[stale_segments.IDENTITY_OFFSET] ^= 1
+        return cleared
+
+    with monkeypatch.context() as patch:
+        patch.setattr(stale_segments, "clear", clear_and_corrupt)
+        removed = stale_segments.clean_expired()
+    with dsm.open(name, linger=0) as cluster:
+        assert not [segment for segment in removed if stale_segments.belongs(segment, [name])]
+        assert list(cluster.array("grid").snapshot(slice(0, 4))) == [7] * 4
 
 
 @pytest.mark.parametrize("area", [*REPAIRED, "events"])
