@@ -8,6 +8,7 @@ and locks.
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import contextvars
 import os
@@ -17,6 +18,8 @@ from collections.abc import Callable
 
 from dsm_native._native import upstream
 from dsm_native._typing import Any
+
+_START_TIMEOUT_S = 10.0  # a thread that has no memory for its first frame never reports
 
 # Background threads hold this lock while they import. A child that was forked in the middle of an
 # import would wait forever for the half-imported module.
@@ -51,6 +54,35 @@ def green() -> bool:
     """Return whether gevent has patched `threading`."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def unpatched(module: str, name: str) -> Any:
+    """Return a function of an imported standard module, as it was before gevent patched it."""
+    if green():
+        return sys.modules["gevent.monkey"].get_original(module, name)
+    return getattr(sys.modules[module], name)
+
+
+def start_native(target: Callable[..., object], *arguments: object) -> None:
+    """Start a thread that `threading` does not know, and wait until it runs. No greenlet runs.
+
+    Before Python 3.11.6 and 3.12.1, a process crashes if such a thread first runs after the
+    interpreter has finalized (gh-108987).
+
+    Raises:
+        RuntimeError: If no thread can be started.
+    """
+    if sys.is_finalizing():  # the thread would never run
+        raise RuntimeError("cannot start a thread while the interpreter exits")
+    starting: _thread.LockType = unpatched("_thread", "allocate_lock")()
+    starting.acquire()
+
+    def run() -> None:
+        starting.release()
+        target(*arguments)
+
+    unpatched("_thread", "start_new_thread")(run, ())
+    starting.acquire(timeout=_START_TIMEOUT_S)
 
 
 def guarded(call: Callable[..., object], *arguments: object, what: str = "a callback") -> None:
@@ -97,8 +129,7 @@ class Thread(threading.Thread):
         """Start the thread, bypassing gevent if it is active."""
         if green():
             self._finished, self._native_pid = threading.Event(), os.getpid()
-            start_native = sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")
-            start_native(self._run_native, ())
+            start_native(self._run_native)
         else:
             start_in_new_context(super().start)
 

@@ -7,17 +7,13 @@ once they use the cluster. One thread polls all their clusters, and exits after 
 
 from __future__ import annotations
 
-import _thread
 import contextlib
 import os
-import sys
-import time
 import weakref
 
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._base.threads import green, importing
+from dsm_native._base.threads import importing, start_native, unpatched
 from dsm_native._native.cluster.handle import ON_REJOIN, Handle
-from dsm_native._typing import Any
 
 POLL_S = 0.5
 _CONTROL = "control file"  # in `Handle.kept`: its path and inode
@@ -47,18 +43,14 @@ def watch_in_children(handle: Handle) -> None:
 
 
 def watch(handle: Handle) -> None:
-    """Watch a cluster that `watch_in_children` has prepared. This call never blocks."""
+    """Watch a cluster that `watch_in_children` has prepared. This call waits for no lock."""
     pid, claim = os.getpid(), object()
     _watched.setdefault(pid, []).append(weakref.ref(handle))
     if _pollers.setdefault(pid, claim) is claim:
         try:
-            _native("_thread", "start_new_thread", _thread.start_new_thread)(_poll, (pid, claim))
+            start_native(_poll, pid, claim)
         except RuntimeError:  # no thread can be started
             del _pollers[pid]
-
-
-def _native(module: str, name: str, function: Any) -> Any:
-    return sys.modules["gevent.monkey"].get_original(module, name) if green() else function
 
 
 def _inode(path: str) -> int:
@@ -90,7 +82,7 @@ def _poll(pid: int, claim: object) -> None:
                 if not _check(reference()):
                     watched.remove(reference)
         if watched:
-            _native("time", "sleep", time.sleep)(POLL_S)
+            unpatched("time", "sleep")(POLL_S)
             continue
         del _pollers[pid]
         if not watched:  # a later `watch` starts its own thread

@@ -75,8 +75,9 @@ class Guard:
             time.sleep(POLL_S)
         return False
 
-    def serve_user_change(self, command: list[str]) -> None:
+    def serve_user_change(self, command: list[str], starting: _thread.LockType) -> None:
         """Run the command whenever a request is pending, until the files have another owner."""
+        starting.release()
         while os.fstat(self.descriptor).st_uid == 0:
             if any(os.pread(self.descriptor, 8, NEXT_USER_OFFSET)):
                 os.waitpid(os.posix_spawn(command[0], command, os.environ), 0)
@@ -101,5 +102,8 @@ if __name__ == "__main__":
     signal.signal(signal.SIGTERM, guard.terminate)
     *python, serve_code, remove_code = sys.argv[3:]
     if os.geteuid() == 0:
-        _thread.start_new_thread(guard.serve_user_change, ([*python, serve_code],))
+        starting = _thread.allocate_lock()  # see `start_native` in _base/threads.py
+        starting.acquire()
+        _thread.start_new_thread(guard.serve_user_change, ([*python, serve_code], starting))
+        starting.acquire(timeout=RETRY_S)
     guard.watch([*python, remove_code])

@@ -193,11 +193,48 @@ for leave in (lambda: sys.exit(0), cluster.close, lambda: cluster.__exit__(None,
         cluster["k"]
         leave()
         sys.exit(0)
-    assert os.waitpid(child, 0)[1] == 0
+    status = os.waitpid(child, 0)[1]
+    assert status == 0, status
 print(cluster["k"], cluster.map(abs, [-1]))
 """
     result = run(source)
-    assert (result.stdout, result.stderr) == ("1 [1]\n", "")
+    assert (result.stdout, result.stderr) == ("1 [1]\n", ""), result.stderr
+
+
+@pytest.mark.parametrize("first_use", ["cluster['k']", "attached = dsm.attach(cluster.name)"])
+def test_a_childs_background_thread_runs_before_the_call_that_starts_it_returns(name, first_use):
+    """Python 3.11.5 crashes if a thread first runs after the interpreter has finalized."""
+    source = f"""
+import _thread, dsm_native as dsm, os, sys
+cluster = dsm.Cluster(nodes=1, name={name!r}, stripes=64)
+cluster["k"] = 1
+if os.fork() == 0:
+    sys.setswitchinterval(100)  # the new thread runs only if this one waits
+    before = _thread._count()
+    {first_use}
+    print(_thread._count() - before)
+    sys.exit(0)
+print(os.wait()[1])
+"""
+    result = run(source)
+    assert (result.stdout, result.stderr) == ("1\n0\n", "")
+
+
+def test_a_finalizing_interpreter_does_not_wait_for_a_thread_that_cannot_run():
+    source = """
+import os
+from dsm_native._base import threads
+threads._START_TIMEOUT_S = 1000
+class Late:
+    def __del__(self, start=threads.start_native, write=os.write, refusal=RuntimeError):
+        try:
+            start(int)
+        except refusal:
+            write(1, b"refused")
+late = Late()
+"""
+    result = run(source)
+    assert (result.stdout, result.stderr) == ("refused", "")
 
 
 def test_a_child_survives_its_parent_for_a_while(name):
