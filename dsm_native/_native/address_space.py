@@ -17,7 +17,9 @@ def _get_limits() -> tuple[int, int]:
     """Return the soft and the hard limit. Each is negative if it is not set."""
     import resource
 
-    return resource.getrlimit(resource.RLIMIT_AS)
+    soft, hard = resource.getrlimit(resource.RLIMIT_AS)
+    unlimited = resource.RLIM_INFINITY  # positive from Python 3.15
+    return -1 if soft == unlimited else soft, -1 if hard == unlimited else hard
 
 
 def _count_mapped_bytes() -> int:
@@ -49,7 +51,7 @@ def explain_refusal(subject: str, needed_bytes: int) -> str:
         return ""
     text = f" within the address space limit of {limit // MIB:,} MiB"
     if needed_bytes:
-        other = "use fewer nodes or a smaller segment_bytes"
+        other = "use fewer nodes or workers, or lower segment_bytes if you have set it"
     elif needed_bytes := _count_segment_bytes(subject):
         needed_bytes += PROGRAM_BYTES
         other = "create the cluster under the same limit"
@@ -64,7 +66,8 @@ def explain_refusal(subject: str, needed_bytes: int) -> str:
 def _count_shared_bytes() -> int:
     """Return the size of this process's mappings of segments."""
     total = 0
-    with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as lines:
+    # The process may be above its limit, and the default buffer needs a mapping from Python 3.14.
+    with contextlib.suppress(OSError), open("/proc/self/maps", "rb", buffering=4096) as lines:
         for line in lines:
             if b" /dev/shm/" in line:
                 start, end = line.split(b" ", 1)[0].split(b"-")
@@ -85,7 +88,8 @@ def exempting_segments() -> Iterator[None]:
     soft, hard = _get_limits()
     if soft >= 0 and soft != before:
         soft += _count_shared_bytes()
-        resource.setrlimit(resource.RLIMIT_AS, (soft if hard < 0 else min(soft, hard), hard))
+        limits = (soft, resource.RLIM_INFINITY) if hard < 0 else (min(soft, hard), hard)
+        resource.setrlimit(resource.RLIMIT_AS, limits)
 
 
 def explain_memory_error(error: MemoryError) -> None:

@@ -16,7 +16,7 @@ from dsm_native._base.threads import guarded
 from dsm_native._native.parsing import Duration
 from dsm_native._native.tasks.completion import Condition
 from dsm_native.tasks.callbacks import Calls
-from dsm_native.tasks.outcomes import failure, failure_of
+from dsm_native.tasks.outcomes import failure, failure_of, snapshot_of
 
 Result = TypeVar("Result")
 
@@ -35,6 +35,8 @@ def encode_failure(error: BaseException) -> bytes:
 
 class ResidentFuture(futures.Future[Result]):
     """A `concurrent.futures.Future` whose outcome is fetched from shared memory."""
+
+    _get_snapshot = snapshot_of
 
     def __init__(self, callbacks: Calls) -> None:
         # The base class's constructor would create a condition that Ctrl-C can leave locked.

@@ -22,6 +22,7 @@ from dsm_native._typing import defer_imports
 from dsm_native.exceptions import UsageError
 from dsm_native.tasks.callbacks import notifications
 from dsm_native.tasks.inputs import Input
+from dsm_native.tasks.outcomes import snapshot_of
 
 if TYPE_CHECKING:
     from dsm_native.tasks.executor import ClusterExecutor
@@ -54,6 +55,7 @@ class TaskFuture(futures.Future[Result]):
     _is_interrupted = False  # whether the future is cancelled when its task ends
     _dependents: list[Any] | None = None  # see dependencies.py
     _shared: Input | None = None  # the result, while it is in shared memory
+    _get_snapshot = snapshot_of
 
     def __init__(self, scheduler: Scheduler, executor: ClusterExecutor) -> None:
         # Set the base class's fields here, because its constructor creates a condition that would
@@ -275,7 +277,8 @@ class TaskFuture(futures.Future[Result]):
         """
         try:
             self._await(timeout)
-            self._read()
+            if self._unread is not None:
+                self._read()
             if isinstance(self._exception, BaseException):
                 raise self._exception.with_traceback(None)  # the cause has the remote traceback
             if self._state == "FINISHED":  # set after the outcome, so no lock

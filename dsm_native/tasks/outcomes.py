@@ -16,10 +16,13 @@ import re
 import traceback
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.address_space import explain_memory_error
 from dsm_native.shipping.pickling import Extension, pickled
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 _CALLERS = {
     "node.py",
@@ -128,3 +131,17 @@ def failure_of(data: bytes, trace: str) -> BaseException:
         error = cause.with_traceback(None)  # the traceback refers to this frame
     error.__cause__ = RemoteTraceback(_with_lines(trace))
     return error
+
+
+def snapshot_of(future: Future[Any]) -> tuple[bool, bool, Any, BaseException | None]:
+    """Return whether a future is done and cancelled, and its result and exception.
+
+    From Python 3.15, asyncio reads a future through `_get_snapshot`. The inherited method returns
+    the future's fields, which are empty until the outcome is unpickled.
+    """
+    if not future.done():
+        return False, False, None, None
+    if future.cancelled():
+        return True, True, None, None
+    error = future.exception()
+    return True, False, future.result() if error is None else None, error

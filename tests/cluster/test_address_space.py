@@ -8,6 +8,7 @@ import pytest
 from processes import FREE_THREADED, run
 
 import dsm_native as dsm
+from dsm_native._native import address_space
 
 LIMITED = """
 import resource, sys
@@ -45,6 +46,7 @@ def test_limit_that_is_too_low_is_refused_with_a_need_that_suffices():
     source = LIMITED + "with Pool(2) as pool:\n    assert pool.map(abs, [-1]) == [1]"
     refused = run(source, str(RESERVE_KIB + (500 << 10)))
     assert "SystemCallError" in refused.stderr.splitlines()[-1]
+    assert "fewer nodes or workers" in refused.stderr.splitlines()[-1]
     found = run(source, stated_need(refused.stderr))
     assert found.returncode == 0, found.stderr
 
@@ -58,6 +60,10 @@ def test_attaching_states_the_need_of_the_running_cluster(name):
     assert found.returncode == 0, found.stderr
 
 
+def test_refusal_without_a_limit_does_not_blame_one():
+    assert address_space.explain_refusal("any", 1 << 30) == ""
+
+
 def test_chosen_segment_size_is_not_reduced():
     found = run(LIMITED + "dsm.Cluster(nodes=2, segment_bytes='4g')", FOUR_GIB)
     assert int(stated_need(found.stderr)) > 8 << 20
@@ -66,7 +72,7 @@ def test_chosen_segment_size_is_not_reduced():
 @pytest.mark.parametrize(
     ("hard", "expected"),
     [
-        (-1, "20 MemoryError"),
+        ("resource.RLIM_INFINITY", "20 MemoryError"),
         (1 << 30, "20 RLIMIT_DATA" if RESERVE_KIB else "RLIMIT_DATA RLIMIT_DATA"),
     ],
 )

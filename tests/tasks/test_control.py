@@ -126,10 +126,10 @@ def test_memory_limit_applies_to_each_call_of_its_executor_only(shared):
     def grow(size):
         return len(bytes(size * MIB))
 
-    def runaway():
-        items = []
+    def runaway():  # no list, because a failed `append` can crash Python 3.15 (gh-151818)
+        chain = ()
         while True:
-            items.append([len(items)])
+            chain = (chain, None)
 
     with shared.executor(max_workers=1, memory_limit="32M") as limited:
         pid = limited.submit(os.getpid).result(WAIT_S)

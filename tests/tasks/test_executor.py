@@ -16,7 +16,9 @@ from members import await_idle_nodes
 from processes import TIMEOUT_S, eventually
 
 import dsm_native as dsm
+from dsm_native.residents.futures import ResidentFuture
 from dsm_native.tasks import maps, result_pump
+from dsm_native.tasks.future import TaskFuture
 
 # Forked from a process of many threads, as this one is, a pool of the standard library may hang.
 CLEAN = multiprocessing.get_context("forkserver")
@@ -228,6 +230,27 @@ def test_asyncio_can_run_in_it(pool):
         return await asyncio.gather(*(loop.run_in_executor(pool, add, n, 1) for n in range(20)))
 
     assert asyncio.run(ask()) == list(range(1, 21))
+
+
+def test_asyncio_gets_pickled_results_and_exceptions(pool):
+    async def ask():
+        loop = asyncio.get_running_loop()
+        assert await loop.run_in_executor(pool, divmod, 7, 2) == (3, 1)
+        assert await loop.run_in_executor(pool, dict.fromkeys, "a") == {"a": None}
+        with pytest.raises(LookupError, match="lost"):
+            await loop.run_in_executor(pool, fail, "lost")
+
+    asyncio.run(ask())
+
+
+@pytest.mark.parametrize("kind", [TaskFuture, ResidentFuture])
+def test_no_inherited_method_exposes_an_outcome_that_is_still_pickled(kind):
+    readers = {
+        name
+        for name, method in vars(futures.Future).items()
+        if hasattr(method, "__code__") and {"_result", "_exception"} & {*method.__code__.co_names}
+    }
+    assert readers - {*vars(kind)} == {"_Future__get_result", "set_result", "set_exception"}
 
 
 def test_threads_submit_and_wait_together(pool):
