@@ -9,6 +9,7 @@ Safe from any thread. A module that is marked as unimportable stays so.
 
 from __future__ import annotations
 
+import contextlib
 import copyreg
 import enum
 import functools
@@ -34,7 +35,15 @@ from dsm_native._native.values.pickles import (
     reducers,
 )
 from dsm_native.exceptions import UsageError
-from dsm_native.shipping import inheritance, libraries, namespaces, script, tensors
+from dsm_native.shipping import (
+    deferred,
+    inheritance,
+    libraries,
+    namespaces,
+    script,
+    symbols,
+    tensors,
+)
 from dsm_native.shipping.import_guard import being_imported
 
 # Called with each object and with cloudpickle's reducer. Returns a reduction, or None to decline.
@@ -241,8 +250,22 @@ WRAPPER_REDUCERS: dict[type, Callable[[Any], Any]] = {
 }
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """cloudpickle's pickler, plus the reducers of `multiprocessing` for connections and sockets.
+class _DefinitionPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """cloudpickle's pickler, plus reducers for more kinds of definitions."""
+
+    dispatch_table = ChainMap(
+        {**WRAPPER_REDUCERS, **deferred.REDUCERS, **symbols.REDUCERS, CodeType: _reduce_code},
+        cloudpickle.Pickler.dispatch_table,
+    )
+
+    def reducer_override(self, value: Any) -> Any:
+        if type(value) in symbols.KINDS:
+            return symbols.reduce_symbol(value, is_pickled_by_value)
+        return deferred.reduce_with_annotations(super().reducer_override, value)
+
+
+class _Pickler(_DefinitionPickler):
+    """Also has the reducers of arrays, and those of `multiprocessing` for connections and sockets.
 
     A manager's proxy is pickled with its authentication key, so that any receiver can use it.
     """
@@ -252,14 +275,11 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     extension: Extension | None
     shared: list[Any] | None
     containers: containers.Reducers
-    dispatch_table = ChainMap(
-        {**WRAPPER_REDUCERS, CodeType: _reduce_code}, cloudpickle.Pickler.dispatch_table
-    )
 
     def reducer_override(self, value: Any) -> Any:
         if type(value) in self.containers and type(value) not in copyreg.dispatch_table:
             return _reduce_container(self.containers[type(value)], self.shared, value)
-        if self.extension and (extended := self.extension(value, super().reducer_override)):
+        if self.extension and (extended := self.extension(value, self._reduce_by_value)):
             return extended
         is_method = type(value) in (MethodType, BuiltinMethodType)
         if is_method and (by_name := libraries.reduce_random_function(value)):
@@ -279,8 +299,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 return reducer(value)
         managers: Any = sys.modules.get("multiprocessing.managers")
         if managers is None or not isinstance(value, managers.BaseProxy):
-            reduced = super().reducer_override(value)
-            if type(reduced) is not tuple or len(reduced) != 6:
+            reduced = self._reduce_by_value(value)
+            if type(reduced) is not tuple or len(reduced) != 6 or type(value) in symbols.KINDS:
                 return reduced
             if self.by_value is not None:
                 self.by_value.append(value)
@@ -288,6 +308,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         rebuild, (function, token, serializer, settings) = value.__reduce__()
         key = {"authkey": upstream.authkey_of(value)}
         return rebuild, (function, token, serializer, {**settings, **key})
+
+    def _reduce_by_value(self, value: Any) -> Any:
+        return super().reducer_override(value)
 
 
 # A node also binds definitions of `__main__` to their names (definitions.py).
@@ -307,13 +330,29 @@ def _known_by_name(value: Any, reduction: Any) -> Any:
     else:
         namespace, slots = value.__globals__, state[1]
         arguments[1][namespaces.ORIGIN] = namespace.get(namespaces.ORIGIN, id(namespace))
-        slots["__globals__"] = namespaces.globals_to_send(namespace, slots["__globals__"])
+        used = _add_globals_of_class_bodies(value, slots["__globals__"])
+        slots["__globals__"] = namespaces.globals_to_send(namespace, used)
         make, arguments = namespaces.function_among, (make, *arguments)
     name = value.__qualname__
     number = 0
     if value.__module__ in MAIN and getattr(sys.modules[MAIN[0]], name, None) is value:
         number = _numbers.get(value) or _numbers.setdefault(value, next(_next))
     return make, arguments, (set_up, state, name, number), None, None, _set_up
+
+
+def _add_globals_of_class_bodies(function: FunctionType, found: dict[str, Any]) -> dict[str, Any]:
+    """Add the globals that cloudpickle misses: those of nested class bodies and their annotations.
+
+    The function may never evaluate such a name, so a value that cannot be pickled is left out.
+    """
+    namespace = function.__globals__
+    for name in sorted(namespaces.globals_of(function.__code__).difference(found)):
+        if name in namespace and not name.startswith("__"):
+            trial = _DefinitionPickler(io.BytesIO(), 5, buffer_callback=lambda _: False)
+            with contextlib.suppress(Exception):
+                trial.dump(namespace[name])
+                found = {**found, name: namespace[name]}
+    return found
 
 
 def _member_attributes(member: enum.Enum) -> dict[str, Any]:
@@ -400,21 +439,14 @@ class _Finder:
         If a definition's module is not imported on this node, the definition arrived by value.
         """
         frame = sys._getframe(1)
-        while frame.f_back and frame.f_globals.get("__name__") == "importlib._bootstrap":
+        while frame.f_back and upstream.is_import_frame(frame):
             frame = frame.f_back
         if frame.f_code in (pickled.__code__, _dump_by_name.__code__):
             raise ModuleNotFoundError(f"{name!r} is not imported on this node", name=name)
         if name not in _PATCHES:
             return None
         spec = PathFinder.find_spec(name, path)
-        loader: Any = spec and spec.loader
-        load = loader.exec_module
-
-        def load_and_patch(module: Any) -> None:
-            load(module)
-            _PATCHES[name](module)
-
-        loader.exec_module = load_and_patch
+        upstream.patch_after_load(spec and spec.loader, _PATCHES[name])
         return spec
 
 
