@@ -92,6 +92,7 @@ FACTORIES = {
     "shared_list": lambda s: s["manager"].list(range(100)),
     "shared_value": lambda s: s["manager"].Value("i", 0),
     "shared_array": lambda s: s["manager"].Array("i", range(100)),
+    "shared_set": lambda s: s["manager"].set(range(100)),
     "namespace": lambda s: s["manager"].Namespace(a=1),
     "executor": lambda s: s.enter(s.cluster.executor()),
     "future": lambda s: finished(s.cluster.submit(abs, 1)),

@@ -1,9 +1,12 @@
 """Managed dictionaries, which keep their keys in insertion order.
 
     (dict,)               root: the number of keys, and the highest chunk number ever used
-    (dict, number)        chunk: [previous, next, keys]; chunk 0 has no keys and closes the ring
-    (dict, "chunk", key)  the number of the key's chunk
-    (dict, "value", key)  the value, so that a read touches one object
+    (dict, number)        chunk: [previous, next, addresses, originals]; chunk 0 closes the ring
+    (dict, "chunk", at)   the number of the chunk that lists the address `at`
+    (dict, "value", at)   the value, so that a read touches one object
+
+A key's address is the key itself if a region accepts it. `originals` maps the other addresses to
+their keys. An address is never computed from a stored key, whose copy may have another pickle.
 
 Chunk numbers increase along the ring, and an empty chunk is unlinked. Every change is one
 transaction over a constant number of objects, or one conditional put of an existing key's value.
@@ -12,68 +15,43 @@ A kill therefore leaves the old state or the new one.
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
 import itertools
-import pickle
 from collections.abc import Iterable, Iterator, MutableMapping
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
-from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.waiting import version_of
 from dsm_native.exceptions import (
     CorruptError,
-    KeyTypeError,
     NoReplicasAvailableError,
     VersionConflictError,
 )
+from dsm_native.managed.addresses import address_of
 from dsm_native.managed.proxy import MISSING, Proxy, new_number
 from dsm_native.regions.region import DirectRegion
 from dsm_native.regions.transaction import Transaction, await_commit
 
 CHUNK_MAX = 64
 BATCH = 16  # keys per transaction in `update` and `clear`
-PREVIOUS, NEXT, KEYS = range(3)
+PREVIOUS, NEXT, ADDRESSES, ORIGINALS = range(4)
 
 
 class DictProxy(Proxy, MutableMapping[Any, Any]):
     """A `dict` that processes share. Create one with `Manager.dict`.
 
     Each method for a single key is atomic and takes constant time. Iteration, `copy`, `update` and
-    `clear` are not atomic, and a concurrent change never makes them raise. Frozen sets and
-    dataclasses as keys are compared by their members. Other keys that a region does not accept are
-    compared by their pickles.
+    `clear` are not atomic, and a concurrent change never makes them raise. Region keys, real
+    numbers, paths, frozen sets, frozen dicts and dataclasses are compared by value. All other keys
+    are compared by their pickles.
     """
 
     @classmethod
     def _create(cls, region: DirectRegion, items: Any = (), more: Any = None) -> Any:
         proxy = cls._at(region, new_number())
         region.put((proxy._number,), [0, 0])
-        region.put((proxy._number, 0), [0, 0, []])
+        region.put((proxy._number, 0), [0, 0, [], {}])
         proxy.update(items, **(more or {}))
         return proxy
-
-    def _address(self, key: Any) -> Any:
-        """Return the form of `key` that is used inside the region's keys."""
-        if type(key) in (str, int, bytes):
-            return key
-        try:
-            encoded_key(key)  # raises if a region does not accept it
-        except KeyTypeError:
-            hash(key)
-        else:
-            return key
-        if isinstance(key, tuple):
-            return tuple(map(self._address, key))
-        if isinstance(key, frozenset):  # equal sets can iterate in different orders
-            return ("\0set", *sorted(encoded_key((self._address(item),)) for item in key))
-        if getattr(vars(type(key)).get("__dataclass_params__"), "eq", False):
-            compared = [getattr(key, one.name) for one in dataclasses.fields(key) if one.compare]
-            module = type(key).__module__.replace("__mp_main__", "__main__")
-            with contextlib.suppress(TypeError):  # a custom hash allows unhashable fields
-                return ("\0record", module, type(key).__qualname__, *map(self._address, compared))
-        return ("\0pickled", pickle.dumps(key))
 
     # ---- reading ---------------------------------------------------------------------------------
 
@@ -81,9 +59,10 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
         count: int = self._region[(self._number,)][0]
         return count
 
-    def keys(self) -> list[Any]:  # type: ignore[override]
-        """Return a list of the keys, as `multiprocessing` does."""
-        keys: list[Any] = []
+    def _list(self) -> tuple[list[Any], list[Any]]:
+        """Return the addresses and the keys, in the same order."""
+        addresses: list[Any] = []
+        originals: dict[Any, Any] = {}
         path, latest = [0], 0
         missed: list[int] = []
         while True:
@@ -100,15 +79,22 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
                 continue
             if path[-1] > latest:
                 latest = path[-1]
-                keys += chunk[KEYS]
+                addresses += chunk[ADDRESSES]
+                originals.update(chunk[ORIGINALS])
             if not chunk[NEXT]:
-                return list(dict.fromkeys(keys))  # a key may have been deleted and added again
+                break
             path.append(chunk[NEXT])
+        addresses = list(dict.fromkeys(addresses))  # a key may have been deleted and added again
+        return addresses, [*map(originals.get, addresses, addresses)] if originals else addresses
+
+    def keys(self) -> list[Any]:  # type: ignore[override]
+        """Return a list of the keys, as `multiprocessing` does."""
+        return self._list()[1]
 
     def items(self) -> list[tuple[Any, Any]]:  # type: ignore[override]
         """Return a list of the (key, value) pairs."""
-        keys = self.keys()
-        places = [(self._number, "value", self._address(key)) for key in keys]
+        addresses, keys = self._list()
+        places = [(self._number, "value", address) for address in addresses]
         values = self._region.get_many(places, MISSING)
         return [pair for pair in zip(keys, values, strict=True) if pair[1] is not MISSING]
 
@@ -125,6 +111,24 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
     def __iter__(self) -> Iterator[Any]:
         return iter(self.keys())
 
+    def __reversed__(self) -> Iterator[Any]:
+        return iter(self.keys()[::-1])
+
+    def __or__(self, other: Any) -> Any:
+        return self.copy() | (other.copy() if isinstance(other, DictProxy) else other)
+
+    def __ror__(self, other: Any) -> Any:
+        return other | self.copy()
+
+    def __ior__(self, other: Any) -> Self:
+        self.update(other)
+        return self
+
+    @staticmethod
+    def fromkeys(keys: Iterable[Any], value: Any = None) -> dict[Any, Any]:
+        """Return a plain dict that maps each of the keys to `value`, as `multiprocessing` does."""
+        return dict.fromkeys(keys, value)
+
     def __getitem__(self, key: Any) -> Any:
         value = self.get(key, MISSING)
         if value is MISSING:
@@ -133,10 +137,10 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
 
     def get(self, key: Any, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if the key is absent."""
-        return self._region.get((self._number, "value", self._address(key)), default)
+        return self._region.get((self._number, "value", address_of(key)), default)
 
     def __contains__(self, key: object) -> bool:
-        return (self._number, "value", self._address(key)) in self._region
+        return (self._number, "value", address_of(key)) in self._region
 
     # ---- changing --------------------------------------------------------------------------------
 
@@ -146,12 +150,14 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
             count, highest = transaction[(self._number,)]
             last = transaction[(self._number, 0)][PREVIOUS]
             chunk = transaction[(self._number, last)]
-            if not last or len(chunk[KEYS]) >= CHUNK_MAX:
+            if not last or len(chunk[ADDRESSES]) >= CHUNK_MAX:
                 highest += 1
                 self._link(transaction, last, NEXT, highest)
                 self._link(transaction, 0, PREVIOUS, highest)
-                chunk, last = [last, 0, []], highest
-            chunk[KEYS].append(key)
+                chunk, last = [last, 0, [], {}], highest
+            chunk[ADDRESSES].append(address)
+            if address is not key:
+                chunk[ORIGINALS][address] = key
             transaction.put((self._number, last), chunk)
             transaction.put(place, last)
             transaction.put((self._number,), [count + 1, highest])
@@ -162,17 +168,17 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
         chunk[direction] = target
         transaction.put((self._number, number), chunk)
 
-    def _remove(self, transaction: Transaction, key: Any, address: Any) -> Any:
+    def _remove(self, transaction: Transaction, address: Any) -> Any:
         value = transaction.pop((self._number, "value", address), MISSING)
         if value is MISSING:
             return value
         number = transaction.pop((self._number, "chunk", address))
-        previous, following, keys = chunk = transaction[(self._number, number)]
-        try:
-            keys.remove(key)
-        except ValueError:  # an unpickled key need not equal its original
-            del keys[[*map(self._address, keys)].index(address)]
-        if keys:
+        previous, following, addresses, originals = chunk = transaction[(self._number, number)]
+        kept = dict.fromkeys(addresses)  # `list.remove` would compare numpy scalars with tuples
+        del kept[address]
+        originals.pop(address, None)
+        if kept:
+            chunk[ADDRESSES] = [*kept]
             transaction.put((self._number, number), chunk)
         else:
             transaction.delete((self._number, number))
@@ -183,7 +189,7 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
         return value
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        address = self._address(key)
+        address = address_of(key)
         place = (self._number, "value", address)
         try:
             if version := version_of(self._region, place):
@@ -198,8 +204,8 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
 
     def pop(self, key: Any, default: Any = MISSING) -> Any:
         """Remove `key` and return its value. No other process receives the same value."""
-        address = self._address(key)
-        value = self._transact(lambda transaction: self._remove(transaction, key, address))
+        address = address_of(key)
+        value = self._transact(lambda transaction: self._remove(transaction, address))
         if value is not MISSING:
             return value
         if default is MISSING:
@@ -213,14 +219,15 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
             number = transaction[(self._number, 0)][PREVIOUS]
             if not number:
                 raise KeyError("popitem(): dictionary is empty")
-            key = transaction[(self._number, number)][KEYS][-1]
-            return key, self._remove(transaction, key, self._address(key))
+            chunk = transaction[(self._number, number)]
+            address = chunk[ADDRESSES][-1]
+            return chunk[ORIGINALS].get(address, address), self._remove(transaction, address)
 
         return self._transact(last)
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
         """Return the value of `key`. If the key is absent, store and return `default`."""
-        address = self._address(key)
+        address = address_of(key)
 
         def change(transaction: Transaction) -> Any:
             value = transaction.get((self._number, "value", address), MISSING)
@@ -240,14 +247,17 @@ class DictProxy(Proxy, MutableMapping[Any, Any]):
 
     def _set_all(self, batch: list[tuple[Any, Any]], transaction: Transaction) -> None:
         for key, value in batch:
-            self._set(transaction, key, self._address(key), value)
+            self._set(transaction, key, address_of(key), value)
 
     def clear(self) -> None:
         """Remove every key that is present throughout the call."""
-        left = iter(self.keys())
+        self._discard(self._list()[0])
+
+    def _discard(self, addresses: Iterable[Any]) -> None:
+        left = iter(addresses)
         while batch := list(itertools.islice(left, BATCH)):
             self._transact(partial(self._remove_all, batch))
 
     def _remove_all(self, batch: list[Any], transaction: Transaction) -> None:
-        for key in batch:
-            self._remove(transaction, key, self._address(key))
+        for address in batch:
+            self._remove(transaction, address)

@@ -1,7 +1,7 @@
 """`Manager`: the interface of `multiprocessing.Manager()`, without a server process.
 
-Lists and dictionaries are stored in a cluster, and locks and queues are the cluster's own. All
-processes access them directly and concurrently. A killed process loses no completed change.
+Lists, sets and dictionaries are stored in a cluster, and locks and queues are the cluster's own.
+All processes access them directly and concurrently. A killed process loses no completed change.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from dsm_native.managed.dicts import DictProxy
 from dsm_native.managed.lists import ListProxy
 from dsm_native.managed.pool import Pool
 from dsm_native.managed.proxy import managed_region
+from dsm_native.managed.sets import SetProxy
 from dsm_native.managed.values import ArrayProxy, NamespaceProxy, ValueProxy
 from dsm_native.sync import barriers, locks, queues
 
@@ -75,6 +76,17 @@ class Manager:
             A picklable proxy with the interface of `dict`.
         """
         return DictProxy._create(self._region, items, more)  # type: ignore[no-any-return]
+
+    def set(self, members: Iterable[Any] = (), /) -> SetProxy:
+        """Create a shared set.
+
+        Args:
+            members: The initial members.
+
+        Returns:
+            A picklable proxy with the interface of `set`.
+        """
+        return SetProxy._create(self._region, members)  # type: ignore[no-any-return]
 
     def Namespace(self, **attributes: Any) -> NamespaceProxy:
         """Create an object whose attributes are shared.

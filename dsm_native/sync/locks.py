@@ -201,6 +201,10 @@ class Condition(Guarded):
         """Release the condition's lock."""
         self.lock.release()
 
+    def locked(self) -> bool:
+        """Return True if any thread of any process holds the condition's lock."""
+        return self.lock.locked()
+
     async def __aenter__(self) -> None:
         await self.lock.acquire_async()
 

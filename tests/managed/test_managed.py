@@ -12,7 +12,11 @@ import re
 import signal
 import subprocess
 import sys
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path
 
+import numpy as np
 import pytest
 from campaigns import choose_seed
 from children import Child
@@ -208,6 +212,24 @@ DICT_CALLS = [
 ]
 
 
+def test_a_dict_has_the_operators_of_a_plain_one(manager):
+    shared = before = manager.dict(a=1, b=2)
+    assert shared | {"a": 3} == {"a": 3, "b": 2}
+    assert {"a": 3, "c": 4} | shared == {"a": 1, "c": 4, "b": 2}
+    assert shared | manager.dict(c=4) == {"a": 1, "b": 2, "c": 4}
+    shared |= {"c": 5}
+    assert shared is before
+    assert list(reversed(shared)) == ["c", "b", "a"]
+    assert shared.fromkeys("x", 0) == {"x": 0}
+
+
+def test_a_condition_reports_whether_its_lock_is_held(manager):
+    condition = manager.Condition()
+    with condition:
+        assert condition.locked()
+    assert not condition.locked()
+
+
 def test_a_dict_is_a_dict_in_its_order(manager, monkeypatch):
     monkeypatch.setattr(dicts, "CHUNK_MAX", 2)
     seed = choose_seed()
@@ -386,6 +408,66 @@ def test_equal_keys_match_even_if_their_pickles_differ(manager):
     some = manager.dict({frozenset([0, 8]): 1, (1, Edge(word, word)): 2})
     assert some.pop(frozenset([8, 0])) == 1
     assert some.pop((1, Edge(word, word.upper().lower()))) == 2
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (Path("data/a.txt"), Path("data") / "a.txt"),
+        (Decimal("1.1"), Decimal("1.10")),
+        (Decimal("1.1"), Fraction(11, 10)),
+        (Decimal("1.5"), 1.5),
+        (2, Fraction(2)),
+        ((Decimal(10) ** 30, "a"), (10**30, "a")),
+    ],
+    ids=str,
+)
+def test_equal_numbers_and_paths_are_one_key(manager, first, second):
+    some = manager.dict({first: 1})
+    some[second] = 2
+    assert (len(some), repr(some.items())) == (1, repr([(first, 2)]))
+    del some[second]
+    assert (len(some), some.keys()) == (0, [])
+
+
+def test_numpy_scalars_and_nan_are_keys_beside_tuples(manager):
+    keys = [np.int64(1), (1,), (1, 2), float("nan")]
+    some = manager.dict(dict.fromkeys(keys))
+    for left in (3, 2, 1, 0):
+        del some[keys.pop()]
+        assert repr(some.keys()) == repr(keys)
+        assert len(some) == left
+
+
+class Column:
+    """Compared by name alone, so that equal columns can have different pickles."""
+
+    def __init__(self, name, order, has_cycle=False):
+        self.name, self.order, self.table = name, order, [self] if has_cycle else []
+
+    def __eq__(self, other):
+        return isinstance(other, Column) and self.name == other.name
+
+    def __hash__(self):
+        return 1
+
+
+@pytest.mark.parametrize("has_cycle", [False, True])
+def test_keys_that_are_compared_by_pickle_can_be_listed_and_removed(manager, has_cycle):
+    """The order "name" is the same string object as an attribute's name, but its copy is not."""
+    orders = ["name", "size", "age"]
+    some = manager.dict()
+    for order in orders:
+        some[Column("x", order, has_cycle)] = order
+    assert [(key.order, value) for key, value in some.items()] == [(one, one) for one in orders]
+    if not has_cycle:
+        assert [some[key] for key in some] == orders
+    del some[Column("x", "size", has_cycle)]
+    assert some.values() == ["name", "age"]
+    assert [some.popitem()[1], some.popitem()[1], len(some)] == ["age", "name", 0]
+    some[Column("x", "name", has_cycle)] = some[Decimal("1e999999999")] = 1
+    some.clear()
+    assert len(some) == 0
 
 
 def test_a_deep_copy_is_not_shared(manager):

@@ -1,0 +1,85 @@
+"""Maps the keys of managed dictionaries to addresses, which a region accepts within its keys.
+
+Equal keys have equal addresses, unless their type defines an equality that is unknown here.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import dataclasses
+import io
+import pickle
+import sys
+from typing import Any
+
+from dsm_native._native.regions.mirror import encoded_key
+from dsm_native.exceptions import KeyTypeError
+
+FROZEN_DICT: Any = getattr(builtins, "frozendict", ())  # from Python 3.15
+EXPONENT_MAX = 400  # of a Decimal that is converted to a ratio; no float is beyond it
+
+
+def address_of(key: Any) -> Any:
+    """Return the key itself if a region accepts it, or else a value that stands in for it.
+
+    Raises:
+        TypeError: If the key is not hashable.
+    """
+    if type(key) in (str, int, bytes) or _is_region_key(key):
+        return key
+    hash(key)
+    if isinstance(key, tuple):
+        return tuple(map(address_of, key))
+    if isinstance(key, frozenset):  # equal sets can iterate in different orders
+        return ("\0set", *sorted(encoded_key((address_of(item),)) for item in key))
+    if isinstance(key, FROZEN_DICT):
+        return ("\0dict", *sorted(encoded_key(address_of(item)) for item in key.items()))
+    if getattr(vars(type(key)).get("__dataclass_params__"), "eq", False):
+        compared = [getattr(key, one.name) for one in dataclasses.fields(key) if one.compare]
+        module = type(key).__module__.replace("__mp_main__", "__main__")
+        with contextlib.suppress(TypeError):  # a custom hash allows unhashable fields
+            return ("\0record", module, type(key).__qualname__, *map(address_of, compared))
+    if _is_instance(key, "pathlib", "PurePosixPath"):
+        return ("\0path", bytes(key))
+    is_decimal = _is_instance(key, "decimal", "Decimal")
+    if _is_instance(key, "fractions", "Fraction") or (
+        is_decimal and key.is_finite() and abs(key.adjusted()) < EXPONENT_MAX
+    ):
+        return _address_of_ratio(*key.as_integer_ratio())
+    return ("\0pickled", _pickle_by_content(key))
+
+
+def _is_region_key(key: Any) -> bool:
+    try:
+        encoded_key(key)
+    except KeyTypeError:
+        return False
+    return True
+
+
+def _is_instance(key: Any, module: str, name: str) -> bool:
+    """Check the type without importing its module."""
+    return isinstance(key, getattr(sys.modules.get(module), name, ()))
+
+
+def _address_of_ratio(numerator: int, denominator: int) -> Any:
+    """Return the int or float that equals the ratio, if there is one."""
+    if denominator == 1:
+        return numerator
+    with contextlib.suppress(OverflowError):
+        if (numerator / denominator).as_integer_ratio() == (numerator, denominator):
+            return numerator / denominator
+    return ("\0ratio", numerator, denominator)
+
+
+def _pickle_by_content(key: Any) -> bytes:
+    """Pickle without the memo, which records whether two equal parts are the same object."""
+    with io.BytesIO() as file:
+        pickler = pickle.Pickler(file)
+        pickler.fast = True
+        try:
+            pickler.dump(key)
+        except (RecursionError, ValueError):  # the key refers to itself
+            return pickle.dumps(key)
+        return file.getvalue()
