@@ -174,6 +174,8 @@ class Tasks(Data):
             ClosedError: If the cluster is closed.
         """
         executor = self._shared_executor(retries, task_timeout)
+        if node is None and near is None and region is None:
+            return executor._submit_to(-1, function, args, kwargs)
         if near is not None and region is None:
             region = self.default
         return executor._submit_to(

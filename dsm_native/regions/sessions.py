@@ -7,6 +7,8 @@ The threads of a process share their home and the clocks that the process has re
     a token                           the clocks of all regions, which the application passes on
     attach_clocks()                   the clocks that accompany tasks, results and queue items
     publish_clocks(), merge_clocks()  the clocks that are recorded for a lock or an event
+
+Every node imports this module, so its large dependencies are imported on use.
 """
 
 from __future__ import annotations
@@ -17,7 +19,6 @@ from _blake2 import blake2b  # importing hashlib would load OpenSSL into every n
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from dsm_native._base.aliases.names import pickled_as
-from dsm_native._base.entropy import chance
 from dsm_native._base.validation import OWN_REGIONS, check_node
 from dsm_native._native.cluster.handle import Handle, handles
 from dsm_native._native.cluster.members import sizes
@@ -25,6 +26,7 @@ from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.primitives.sync import BINARY_SEMAPHORE, on_handover
 from dsm_native._native.regions.reader import LEVELS
 from dsm_native._native.replication.groups import any_stamps, open_group
+from dsm_native._native.replication.replica import ReplicaCore
 from dsm_native._native.replication.vector_clock import merge_stamps
 from dsm_native._native.tasks.mailbox import SEEN
 from dsm_native._typing import defer_imports
@@ -37,18 +39,17 @@ from dsm_native.exceptions import (
     UsageError,
     VersionConflictError,
 )
-from dsm_native.regions.consensus import ConsensusRegion
 from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.region import Region
-from dsm_native.regions.replicated import ReplicatedRegion, open_replicated
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from types import EllipsisType
 
     from dsm_native.attached import ClusterLike
+    from dsm_native.regions.replicated import ReplicatedRegion
 else:
-    defer_imports(globals(), "Callable ClusterLike EllipsisType")
+    defer_imports(globals(), "Callable ClusterLike EllipsisType ReplicatedRegion")
 
 Stamps = dict[int, tuple[int, ...]]  # by the number of the region
 
@@ -85,7 +86,7 @@ class SessionClocks:
 
     def intern(self, region: ReplicatedRegion) -> ReplicatedRegion:
         """Return the first handle opened for this region, which holds the pending clock."""
-        first = cast(ReplicatedRegion, self._regions.setdefault(region._number, region))
+        first = cast("ReplicatedRegion", self._regions.setdefault(region._number, region))
         if first is region:
             self.add(region)
         return first
@@ -138,6 +139,9 @@ class SessionClocks:
 
     def open_all(self, handle: Handle) -> None:
         """Open every causal and sequential region that the program has not opened."""
+        from dsm_native.regions.consensus import ConsensusRegion
+        from dsm_native.regions.replicated import ReplicatedRegion, open_replicated
+
         for number, name in enumerate(handle.region_names()):
             if number not in self._regions:
                 _, copies, pickles, level, size, *_, protocol = open_group(
@@ -153,8 +157,7 @@ class SessionClocks:
         if stamps.keys() - [*self._regions]:
             self.open_all(handle)
         return all(
-            isinstance(region := self._regions.get(number), ReplicatedRegion)
-            and region._all_have(row)
+            isinstance(region := self._regions.get(number), ReplicaCore) and region._all_have(row)
             for number, row in stamps.items()
         )
 
@@ -162,13 +165,15 @@ class SessionClocks:
         """Wait until every replica covers these clocks."""
         self.open_all(handle)
         for number, row in stamps.items():
-            if isinstance(region := self._regions.get(number), ReplicatedRegion):
+            if isinstance(region := self._regions.get(number), ReplicaCore):
                 region._await_everywhere(
                     row, "a handover", "The handover could not be recorded either"
                 )
 
     def withdraw_abandoned(self) -> None:
         """Withdraw the requests that dead processes have left in the open consensus regions."""
+        from dsm_native.regions.consensus import ConsensusRegion
+
         for region in list(self._regions.values()):
             if isinstance(region, ConsensusRegion):
                 region._withdraw_abandoned()
@@ -267,6 +272,8 @@ class Session:
         Returns:
             The region at the session's home node. A strong region is the same in all sessions.
         """
+        from dsm_native.regions.replicated import ReplicatedRegion
+
         region: Region = cast(Any, self._cluster).region(
             name,
             consistency=consistency,
@@ -369,13 +376,17 @@ def _record_handover(handle: Handle, key: Any, own_stamps: Stamps, unreleased: b
             break
         except VersionConflictError:
             continue
-    if not version and not chance.randrange(SWEEP_EVERY):
+    if not version:
         with contextlib.suppress(LockTimeoutError, NoReplicasAvailableError):
             _sweep(handle)
 
 
 def _sweep(handle: Handle) -> None:
-    """Delete the handover records of one stripe that every replica covers."""
+    """Now and then, delete the handover records of one stripe that every replica covers."""
+    from dsm_native._base.entropy import chance
+
+    if chance.randrange(SWEEP_EVERY):
+        return
     region = cached_region(handle, REGION)
     for key in region._keys_in_stripe(chance.randrange(handle.stripes)):
         with contextlib.suppress(KeyNotFoundError, VersionConflictError):

@@ -51,7 +51,6 @@ from dsm_native._native.tasks.payload import (
 from dsm_native._native.tasks.worker_channel import Outcome, Task
 from dsm_native.exceptions import (
     CorruptError,
-    InitializerError,
     KeyNotFoundError,
     LimitError,
     StoreFullError,
@@ -367,6 +366,8 @@ class Payloads:
             return True, value
         if task.kind == REFUSED:
             message = f"the initializer failed on node {task.channel}:\n{value}"
+            from dsm_native.exceptions import InitializerError  # nodes need no concurrent.futures
+
             return False, InitializerError(message)
         return False, failure_of(*value)
 

@@ -227,6 +227,8 @@ class TaskPayloads(Payloads):
 
     def sweep(self) -> None:
         """Delete the buffers that are no longer referenced."""
+        if not self._unreferenced:  # called twice for each task
+            return
         for key in self._unreferenced[:]:
             self.drop((key,))
             try:  # noqa: SIM105 - suppress() would add a microsecond to each task

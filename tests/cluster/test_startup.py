@@ -43,6 +43,16 @@ def test_reading_one_key_imports_no_slow_module():
     assert not imported & SLOW_IMPORTS
 
 
+def test_node_imports_no_module_for_replicated_regions_or_submitters():
+    script = "from sys import modules as m; old = {*m}; import dsm_native.node; print(*{*m} - old)"
+    imported = set(run_python(script).split())
+    assert "dsm_native.regions.sessions" in imported
+    assert not imported & {
+        "asyncio", "concurrent.futures", "numpy", "random",
+        "dsm_native.regions.consensus", "dsm_native.regions.replicated",
+    }  # fmt: skip
+
+
 def test_every_public_name_resolves_in_a_new_process():
     run_python("from dsm_native import *; from dsm_native.exceptions import *; WorkerLostError")
 
