@@ -3,6 +3,7 @@
 import datetime
 import os
 import platform
+import time
 from collections.abc import Iterable
 from importlib import metadata
 from pathlib import Path
@@ -56,6 +57,11 @@ def noise() -> dict:
     """Load average and the ticks that the hypervisor gave to others, to be read as a difference."""
     ticks = Path("/proc/stat").read_text().splitlines()[0].split()[1:]
     return {"load_average_1min": os.getloadavg()[0], "steal_ticks": int(ticks[7])}
+
+
+def processor_ns(pids: Iterable[int]) -> int:
+    """Return the CPU time of these processes from their own clocks, which are finer than ticks."""
+    return sum(time.clock_gettime_ns(~pid << 3 | 2) for pid in pids)
 
 
 def one_line(described: dict) -> str:

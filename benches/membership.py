@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from machine import processor_ns
 from rounds import Findings, Measurement, quantile
 from workload import value_of
 
@@ -183,16 +184,6 @@ def pauses(count: int) -> Findings:
             taken.append(served - started / 1e6 - chosen.timeout_ms)
     note = f"{count} pauses, time-out {chosen.timeout_ms} ms; until the next incarnation serves"
     return Findings({"hung_replaced": tail(taken, 0.99, note)}, {"hung_replaced_ms": taken})
-
-
-def processor_ns(pids: list[int]) -> int:
-    """Return the CPU time of all threads of these processes."""
-    total = 0
-    for pid in pids:
-        for thread in os.listdir(f"/proc/{pid}/task"):
-            with open(f"/proc/{pid}/task/{thread}/schedstat") as file:
-                total += int(file.read().split()[0])
-    return total
 
 
 def heartbeats(count: int, seconds: float) -> Findings:

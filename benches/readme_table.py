@@ -13,6 +13,7 @@ any run and writes nothing.
 import argparse
 import json
 import re
+import statistics
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -147,6 +148,16 @@ def format_hit_ratios(result: dict, _: dict) -> str:
     return format_table(("Trace", "dsm_native", "LRU"), lines) if lines else "Not measured.\n"
 
 
+def format_workers(result: dict, _: dict) -> str:
+    """Return the median costs of each size of pool."""
+    lines = [
+        (count, *(number(statistics.median(costs[cost])) for cost in ("memory", "idle", "task")))
+        for count, costs in result["raw"].get("workers", {}).items()
+    ]
+    heading = ("Workers", "Memory, MiB", "Idle CPU, % of a core", "One task, µs")
+    return format_table(heading, lines) if lines else "Not measured.\n"
+
+
 def format_instructions(_: dict, instructions: dict) -> str:
     """Return the instruction count of each basic call."""
     counts = instructions.get("each", {})
@@ -165,6 +176,7 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "slower": partial(format_comparisons, faster=False),
     "targets": format_targets,
     "hit_ratios": format_hit_ratios,
+    "workers": format_workers,
     "instructions": format_instructions,
 }
 

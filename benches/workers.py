@@ -5,10 +5,12 @@ grow, and not a speedup. Each row divides the growth by that of the number of wo
 linear. Run this file to measure only these rows.
 """
 
+import os
 import statistics
 import time
 
 import psutil
+from machine import processor_ns
 from rounds import Findings, ratio
 
 from dsm_native.multiprocessing import Pool
@@ -17,25 +19,21 @@ TASKS = 200  # per round
 IDLE_S = 0.5  # one window of the CPU measurement
 
 
-def processor_ns(processes: list[psutil.Process]) -> int:
-    """The CPU time so far, from each process's own clock, which is finer than /proc's ticks."""
-    return sum(time.clock_gettime_ns(~process.pid << 3 | 2) for process in processes)
-
-
 def measure(count: int, rounds: int) -> dict[str, list[float]]:
     """Return each round's MiB, idle share of a core in percent, and microseconds per task."""
     found = {"memory": [], "idle": [], "task": []}
     with Pool(count, start_method="fork") as pool:
         pool.map(time.sleep, [0.01] * 2 * count, 1)
         processes = psutil.Process().children(recursive=True)
+        pids = [os.getpid(), *(process.pid for process in processes)]
         for _ in range(rounds):
             started = time.perf_counter()
             for number in range(TASKS):
                 pool.apply(abs, (number,))
             found["task"].append((time.perf_counter() - started) / TASKS * 1e6)
-            used, started = processor_ns(processes) + time.process_time_ns(), time.monotonic_ns()
+            used, started = processor_ns(pids), time.monotonic_ns()
             time.sleep(IDLE_S)
-            used = processor_ns(processes) + time.process_time_ns() - used
+            used = processor_ns(pids) - used
             found["idle"].append(100 * used / (time.monotonic_ns() - started))
         memory = sum(process.memory_full_info().pss for process in processes) / (1 << 20)
         found["memory"] = [memory] * rounds

@@ -6,6 +6,7 @@ Unless it is given a cluster, a pool starts a private one with one node per proc
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import resource
 import threading
@@ -29,7 +30,6 @@ from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
-from dsm_native.health.log import WARNING, get_logger
 from dsm_native.managed import forking
 from dsm_native.managed.logs import LogServer, LogSettings
 from dsm_native.managed.mapping import PoolCalls
@@ -207,8 +207,8 @@ class Pool(PoolCalls):
 def _count_workers(requested: int) -> int:
     """Cap the number of workers, and let this process open the descriptors for them."""
     count = min(requested, WORKERS_MAX)
-    if count < requested and (logger := get_logger(WARNING)):
-        logger.warning(
+    if count < requested:
+        logging.getLogger("dsm_native").warning(
             "the pool starts %d workers instead of %d, which is its limit", count, requested
         )
     if count > NODES_MAX:

@@ -65,6 +65,11 @@ def test_larger_request_is_capped_and_logged(monkeypatch, caplog):
     assert "starts 2 workers instead of 3" in caplog.text
 
 
+def test_cap_is_reported_to_a_program_that_has_not_configured_logging():
+    done = run("from dsm_native.managed import pool as p\np.WORKERS_MAX = 1\np.Pool(2).terminate()")
+    assert "starts 1 workers instead of 2" in done.stderr
+
+
 LAST_CLIENT = """
 import sys
 import dsm_native as dsm
