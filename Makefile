@@ -11,7 +11,7 @@ PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist w
 CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.implementation.cache_tag)')/libdsm_core.a
 KILL = $(MAKE) -C tests/kill CORE_RELEASE=$(abspath $(CORE_LIBRARY))
 
-.PHONY: help build demo test test-rest test-releases test-old test-lowest test-all test-long \
+.PHONY: help build demo test test-rest test-releases test-old test-lowest test-newest test-all test-long \
 	others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan brief-sim brief-linux tsan \
 	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release-fixtures clean
@@ -81,14 +81,18 @@ test-lowest:
 	.ci/packages build-lowest
 	.ci/packages test-lowest
 
+## test-newest: Run test and test-rest on Python 3.15 and on free-threaded 3.14
+test-newest:
+	.ci/packages suite 3.15; status=$$?; .ci/packages suite 3.14t && exit $$status
+
 ## test-all: Run test, test-rest, test-releases, ctest and kill
 test-all: test test-rest test-releases ctest kill
 
-## test-long: Run test-all, every campaign in full, old tests, old dependencies and wheels (hours)
-test-long: test-all asan crash levels sim fuzz mutations
+## test-long: Run test-all, every campaign in full, old tests, other Pythons and dependencies (hours)
+test-long: test-all asan tsan memcheck crash levels sim fuzz mutations
 	$(BIN)/python -m pip install -q --group bench
 	DSM_LONG=1 $(BIN)/python -m pytest -q -m long --timeout 3600
-	$(MAKE) others test-old test-lowest
+	$(MAKE) others test-old test-lowest test-newest
 	$(MAKE) wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14 3.14t 3.15"
 
 PYTHONS ?= 3.11

@@ -14,7 +14,7 @@ import pytest
 from campaigns import LONG, SAMPLED, sample
 from hypothesis import HealthCheck, settings
 from members import NEVER_SUSPECT
-from processes import PREFIX, TIMEOUT_S, await_removal, fresh_name
+from processes import PREFIX, TIMEOUT_S, WARNING_RULES, await_removal, fresh_name
 
 import dsm_native as dsm
 
@@ -24,17 +24,12 @@ settings.register_profile(
 )
 settings.load_profile("loaded")
 
-WARNING_RULES = (
-    "error::DeprecationWarning",
-    "error::PendingDeprecationWarning",
-    "ignore:This process .* is multi-threaded:DeprecationWarning",  # the tests fork on purpose
-)
-
 
 def pytest_configure(config: pytest.Config) -> None:
     # Set here, because the tests of an installed wheel run without pyproject.toml.
     for rule in WARNING_RULES:
         config.addinivalue_line("filterwarnings", rule)
+    os.environ["PYTHONWARNINGS"] = ",".join(WARNING_RULES)
     # A shell's background job ignores SIGINT, but the tests of Ctrl-C need the usual handler.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -28,6 +28,13 @@ TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent
 PREFIX = f"t{os.getpid()}."
 FREE_THREADED = "t" in sys.abiflags
+# Deprecations are errors in the tests, their scripts and their nodes. From 3.12, Python also warns
+# when a process with threads forks, which the tests do on purpose.
+WARNING_RULES = (
+    "error::DeprecationWarning",
+    "error::PendingDeprecationWarning",
+    "ignore:This process:DeprecationWarning",
+)
 TIMEOUT_S = 20.0
 _serial = itertools.count(1)
 
@@ -134,14 +141,11 @@ def await_collection(name: str) -> None:
 
 def environment(**more: str) -> dict[str, str]:
     """Return this process's environment, with the package importable and `more` added."""
-    # From 3.12, Python warns when a process with threads forks. Some scripts test exactly that, and
-    # the service thread holds no lock that a child could inherit.
-    quiet = "ignore:This process:DeprecationWarning"
     return {
         **os.environ,
         "PYTHONPATH": f"{ROOT}:{TESTS}",
         "PYTHONUNBUFFERED": "1",
-        "PYTHONWARNINGS": quiet,
+        "PYTHONWARNINGS": ",".join(WARNING_RULES),
         **more,
     }
 

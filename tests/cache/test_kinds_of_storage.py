@@ -247,6 +247,7 @@ with dsm.open({!r}) as cluster:
 
 
 def test_greenlets_wait_for_each_other(name):
+    pytest.importorskip("gevent")
     ran = run(GREEN.format(name))
     assert ran.stdout == "{} [1, 2, 2, 2, 3]\n", ran.stderr
 

@@ -471,7 +471,7 @@ def test_the_newest_ttl_and_bound_win(cluster, caplog):
         dsm.open(cluster.name, linger=5)
 
 
-def test_a_cluster_that_was_to_stay_ends_after_a_new_linger(site):
+def test_a_permanent_cluster_stops_after_its_linger_is_made_finite(site):
     dsm.open(site, linger=None).close()
     dsm.open(site, linger=0.2).close()
     await_removal(site)

@@ -40,6 +40,10 @@ def kill_holder(cluster, open_lock, names):
         assert holder.receive()
         holder.kill()
         assert holder.wait() == signal.SIGKILL
+    eventually(
+        lambda: all(entry["pid"] != holder.pid for entry in cluster._handle.participants()),
+        "all named locks of the holder are released and closed",
+    )
     eventually(lambda: count_deaths(cluster) == before + 1, "the death is counted once")
     return holder.pid
 
@@ -61,12 +65,14 @@ def test_named_locks_of_a_forgotten_holder_are_reused(cluster, limit, later_deat
     pid = kill_holder(cluster, cluster.lock, names)
     indices = {cluster.lock(name)._index for name in names}
     skip_deaths(cluster, later_deaths)
+    others = []
 
     def count_reused():
-        locks = [cluster.lock(f"other {number}") for number in range(NAMES)]
-        return len(indices & {lock._index for lock in locks})
+        """Open new names each time, because an existing name keeps its record."""
+        others.extend(cluster.lock(f"other {len(others)}") for _ in range(NAMES))
+        return len(indices & {lock._index for lock in others})
 
-    if later_deaths == REMEMBERED:
+    if later_deaths == REMEMBERED:  # a dropped lock stays open while another thread opens an object
         eventually(lambda: count_reused() > NAMES / 2, "the records are reused")
         return
     assert count_reused() == 0
