@@ -16,6 +16,9 @@ from dsm_native._native.tasks.payload import untouched_bytes
 
 HAS_RESERVE = "t" in sys.abiflags
 BLOCK_BYTES = 32 << 20  # the unit in which mimalloc divides its reserve
+_PIECE_BYTES = 1 << 20  # the unit in which the free part of a block is measured
+_HEADER_BYTES = 64  # at least that of a `bytes` object
+_IMPOSSIBLE_BYTES = 1 << 60
 
 
 def read_sizes() -> tuple[int, int]:
@@ -29,21 +32,36 @@ def read_sizes() -> tuple[int, int]:
 
 
 def occupy_reserve(blocks: list[bytes]) -> int:
-    """Append an object for each free block of the reserve, and return the bytes of all blocks.
+    """Append an object for each free block of the reserve, and return all unused bytes.
 
-    The objects take almost no physical memory. The caller serializes all changes of RLIMIT_DATA.
+    Those are the bytes of `blocks`, and the free parts of the blocks that are in use. A few
+    surviving objects can retain several such blocks. The objects take almost no physical memory.
+    The caller serializes all changes of RLIMIT_DATA.
     """
     if not HAS_RESERVE:
         return 0
+    pieces: list[bytes] = []
+    _allocate_all(blocks, BLOCK_BYTES * 7 // 8)
+    _allocate_all(pieces, _PIECE_BYTES - _HEADER_BYTES)
+    return len(blocks) * BLOCK_BYTES + len(pieces) * _PIECE_BYTES
+
+
+def _allocate_all(objects: list[bytes], size: int) -> None:
+    """Append objects of this size until the next one needs a new block."""
+    # A failed allocation makes mimalloc unmap its empty blocks. If that happened below, the objects
+    # would take their place under the ceiling, and the process would grow with every task.
+    try:  # noqa: SIM105 - suppress() needs memory
+        untouched_bytes(_IMPOSSIBLE_BYTES)
+    except MemoryError:
+        pass
     limits = soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
     ceiling = read_sizes()[0] + BLOCK_BYTES // 2
     try:
         if soft == resource.RLIM_INFINITY or ceiling < soft:
             resource.setrlimit(resource.RLIMIT_DATA, (ceiling, hard))
-        for _ in range(ceiling // BLOCK_BYTES):  # this also ends if the kernel ignores the limit
-            blocks.append(untouched_bytes(BLOCK_BYTES * 7 // 8))
+        for _ in range(ceiling // size):  # this also ends if the kernel ignores the limit
+            objects.append(untouched_bytes(size))
     except MemoryError:
         pass
     finally:
         resource.setrlimit(resource.RLIMIT_DATA, limits)
-    return len(blocks) * BLOCK_BYTES
