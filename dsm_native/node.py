@@ -23,7 +23,6 @@ import stat
 import sys
 import threading
 import time
-from types import FrameType
 from typing import Any
 
 from dsm_native._base.threads import Thread, importing
@@ -34,7 +33,6 @@ from dsm_native._native.replication.custom import drive_custom
 from dsm_native._native.tasks.item_pickles import ItemPickler
 from dsm_native._native.tasks.mailbox import ERROR, PICKLE, REFUSED, RESULT
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
-from dsm_native._native.upstream import is_import_frame
 from dsm_native.attached import PRIVATE, clusters, set_current
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.residents import Caretaker
@@ -58,7 +56,6 @@ from dsm_native.tasks.outcomes import failure
 from dsm_native.tasks.payloads import CALLS, Payloads
 from dsm_native.tasks.spill import SpillFile
 
-IMPORT_POLL_S = 0.01
 GRACE_S = 0.5  # for the main thread to notice that the cluster has stopped
 EXIT_S = 4.0  # for the exit handlers of libraries that tasks have used
 FLUSH_S = 1.0  # for the reader of the tasks' output to consume it
@@ -336,36 +333,6 @@ def _write_back_caches() -> list[Any]:
     return [cache for one in opened for cache in [*one._caches.values()] if cache._writes_back]
 
 
-def _obey(endpoint: WorkerEndpoint) -> None:
-    """Make SIGINT interrupt a running task that was abandoned, and nothing else.
-
-    A terminal's Ctrl-C does not reach nodes, which have their own process groups. An import
-    finishes first, because later tasks need it and a half-imported package such as numpy cannot be
-    imported again.
-    """
-    node, main = os.getpid(), threading.get_ident()
-
-    def again() -> None:
-        time.sleep(IMPORT_POLL_S)
-        signal.pthread_kill(main, signal.SIGINT)
-
-    def end_task(number: int, frame: FrameType | None) -> None:
-        if os.getpid() == node and not endpoint.unwanted():
-            return
-        if os.getpid() != node or not _imports(frame):
-            signal.default_int_handler(number, frame)
-        with contextlib.suppress(RuntimeError):  # no thread can be started; the task is killed soon
-            Thread(again).start()
-
-    signal.signal(signal.SIGINT, end_task)
-
-
-def _imports(frame: FrameType | None) -> bool:
-    while frame and not is_import_frame(frame):
-        frame = frame.f_back
-    return frame is not None
-
-
 def _flush() -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
@@ -482,7 +449,7 @@ def main(arguments: list[str] | None = None) -> None:
     drive_custom(handle, functools.partial(_find_protocol, handle))
     cluster._subtasks = tasks.subtasks
     definitions.install_on_node()
-    _obey(tasks.endpoint)
+    tasks.subtasks.interrupts.install()
     served = threading.Event()
     Thread(_watch, (handle, tasks, stopping, descriptor, served)).start()
     _start_filler(handle, node)

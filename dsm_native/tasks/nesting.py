@@ -29,6 +29,7 @@ from dsm_native._native.tasks.worker_channel import Task
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native.exceptions import ClosedError, UsageError
 from dsm_native.tasks import memory_limit
+from dsm_native.tasks.interrupts import Interrupts
 
 DEPTH_MAX = 100
 GRACE_S = 0.002  # a task that has just submitted may not be waiting yet
@@ -74,6 +75,7 @@ class Subtasks:
     def __init__(self, endpoint: WorkerEndpoint) -> None:
         self._endpoint = endpoint
         self.pid = os.getpid()
+        self.interrupts = Interrupts(endpoint)
         self.leaving = False  # whether the process is to be replaced when its tasks finish
         self._main = _Run(0)
         self._main_thread = threading.main_thread().native_id
@@ -147,6 +149,7 @@ class Subtasks:
     def _serve_once(self) -> None:
         self._endpoint.await_call(IDLE_SLICES)
         self._end_orphan()
+        self.interrupts.repeat_if_missed()
         self._endpoint.slow.check_processes()
         time.sleep(GRACE_S)
         while self._endpoint.receive() or (self._endpoint.inside and self._endpoint.nested):
@@ -160,7 +163,7 @@ class Subtasks:
         serial, now = self._endpoint.task, time.monotonic()
         if self._orphan[0] != serial:
             self._orphan = serial, now
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+            self.interrupts.send()
         elif now - self._orphan[1] > ORPHAN_GRACE_S:
             end_at_once()
 

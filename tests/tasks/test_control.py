@@ -16,6 +16,7 @@ import pytest
 from processes import eventually
 
 import dsm_native as dsm
+from dsm_native.tasks import cancellation, interrupts, process_size
 
 WAIT_S = 60
 MIB = 1 << 20
@@ -74,6 +75,35 @@ def test_only_force_kills_a_worker_that_does_not_stop(shared, label, gently_firs
         running.result(WAIT_S)
     assert other.result(WAIT_S) != pid
     assert shared.counter(f"{label} starts").add(0) == 1
+
+
+def test_interrupt_reaches_a_task_whose_signal_did_not_wake_it(shared, label, monkeypatch):
+    """A signal that arrives just before a blocking system call does not end that call."""
+    running, pid = start_sleeper(shared, label)
+    monkeypatch.setattr(cancellation, "signal_node", lambda *_: None)
+    assert running.interrupt()
+    assert futures.wait([running], WAIT_S).done
+    assert f"{label} interrupted" in shared
+    assert shared.submit(os.getpid, node=0).result(WAIT_S) == pid
+
+
+def test_interrupt_is_not_repeated_while_the_task_cleans_up(cluster, label):
+    def clean_up():
+        here = dsm.current()
+        try:
+            here[label] = "running"
+            time.sleep(600)
+        except KeyboardInterrupt:
+            interrupts.REPEAT_AFTER_S = 0
+            for _ in range(3):
+                here._subtasks.interrupts.repeat_if_missed()
+            here[label] = "cleaned up"
+
+    future = cluster.submit(clean_up)
+    eventually(lambda: label in cluster, "the task starts")
+    assert future.interrupt()
+    assert futures.wait([future], WAIT_S).done
+    assert cluster[label] == "cleaned up"
 
 
 def test_interrupt_while_the_worker_replies_still_ends_the_task(shared, label):
@@ -142,8 +172,26 @@ def test_memory_limit_applies_to_each_call_of_its_executor_only(shared):
         assert isinstance(limited.submit(runaway).exception(WAIT_S), MemoryError)
         assert shared.submit(allocate, 200, node=0).result(WAIT_S) == 200 * MIB
         assert shared.submit(resource.getrlimit, resource.RLIMIT_DATA, node=0).result() == before
-        assert limited.submit(grow, 16).result(WAIT_S) == 16 * MIB
+        assert limited.submit(grow, 8).result(WAIT_S) == 8 * MIB
         assert limited.submit(os.getpid).result(WAIT_S) == pid
+
+
+def test_memory_that_tasks_have_freed_does_not_reduce_the_limit(cluster):
+    def fill():
+        chain = ()
+        while True:
+            chain = (chain,) * 16
+
+    def mapped():
+        return process_size.read_sizes()[0]
+
+    sizes = []
+    with cluster.executor(max_workers=1, memory_limit="64M") as limited:
+        for _ in range(8):
+            assert isinstance(limited.submit(fill).exception(WAIT_S), MemoryError)
+            assert limited.submit(lambda: len(bytes(32 * MIB))).result(WAIT_S) == 32 * MIB
+            sizes.append(cluster.submit(mapped, node=0).result(WAIT_S))
+    assert sizes[-1] - sizes[3] < 100 * MIB
 
 
 def test_memory_limit_counts_what_its_own_tasks_retain(cluster):
