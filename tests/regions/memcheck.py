@@ -85,4 +85,8 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    use(dsm.attach(sys.argv[1], lock_timeout=60)) if sys.argv[1:] else main()
+    if not sys.argv[1:]:
+        main()
+    # With XML output, Valgrind always searches for leaks, which reads every page still mapped.
+    with dsm.attach(sys.argv[1], lock_timeout=60) as attached:
+        use(attached)
