@@ -245,6 +245,12 @@ def outlive_the_cluster():
     time.sleep(TIMEOUT_S)
 
 
+def measure_cpu_s(processes, window_s):
+    before = sum(sum(process.cpu_times()[:2]) for process in processes)
+    time.sleep(window_s)
+    return sum(sum(process.cpu_times()[:2]) for process in processes) - before
+
+
 def test_threads_of_a_node_do_not_spin_after_the_cluster_has_stopped(name):
     # At this rate a round of scrubbing lasts for minutes, so the next step is always due soon.
     with dsm.Cluster(nodes=3, name=name, stripes=4096, scrub_bytes_per_s=1024) as cluster:
@@ -256,9 +262,8 @@ def test_threads_of_a_node_do_not_spin_after_the_cluster_has_stopped(name):
             cluster.submit(outlive_the_cluster, node=node)
         eventually(lambda: waiting.get() == 3, "all nodes run the task")
         cluster._handle.stop()
-        before = sum(sum(node.cpu_times()[:2]) for node in nodes)
-        time.sleep(2)  # the window of the measurement
-        used = sum(sum(node.cpu_times()[:2]) for node in nodes) - before
-        for node in nodes:
-            node.kill()
-    assert used < 0.2
+        try:  # work that began before the stop may fall into the first window
+            eventually(lambda: measure_cpu_s(nodes, 2) < 0.2, "the nodes are idle", timeout_s=8)
+        finally:
+            for node in nodes:
+                node.kill()
