@@ -1,0 +1,28 @@
+"""Warnings about a likely mistake, which a user must see even if logging is not configured.
+
+The logger "dsm_native" has no handler of its own, so `logging.lastResort` writes these to standard
+error. Routine events use `health.log.get_logger` instead, which stays silent without a handler.
+"""
+
+from __future__ import annotations
+
+from dsm_native._base.threads import importing
+
+_reported: dict[object, object] = {}
+
+
+def warn(message: str, *arguments: object, once: object = None) -> None:
+    """Log a warning on the logger "dsm_native". Any thread may call this.
+
+    Args:
+        message: The text, with %-style placeholders.
+        *arguments: The values for the placeholders.
+        once: A hashable key. If given, this process logs only the first warning with that key.
+    """
+    token = object()
+    if once is not None and _reported.setdefault(once, token) is not token:
+        return
+    with importing:
+        import logging  # slow to import
+
+    logging.getLogger("dsm_native").warning(message, *arguments, stacklevel=2)
