@@ -10,6 +10,7 @@ on first use take these names from `typing`.
 __all__ = [
     "TYPE_CHECKING",
     "Any",
+    "Generic",
     "Self",
     "SupportsIndex",
     "TypeAlias",
@@ -21,9 +22,12 @@ __all__ = [
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, Self, SupportsIndex, TypeAlias, TypeVar, cast, overload
+    from typing import Any, Generic, Self, SupportsIndex, TypeAlias, TypeVar, cast, overload
 else:
     Any = Self = SupportsIndex = TypeAlias = object
+
+    class Generic:
+        __class_getitem__ = classmethod(type(list[int]))
 
     def TypeVar(name, *, bound=object):  # noqa: N802
         return bound

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
+from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import check_level, check_seconds
 from dsm_native._native.caches.cache import PRESENT, Entry
 from dsm_native._native.cluster.handle import Handle
@@ -26,7 +27,7 @@ from dsm_native.cache.storage import NO_VALUE, Storage
 from dsm_native.cache.writes import release
 from dsm_native.exceptions import DSMError, VersionConflictError
 
-MAINTENANCE = "maintenance:"  # followed by the cache's name, in `Handle.kept`
+MAINTENANCE = PerHandle(lambda handle, cache_name: Maintenance(), inherited=True)
 _RELEASE_S = 0.1  # how long a failed call tries to remove its holder before maintenance does
 
 
@@ -45,7 +46,7 @@ class CacheBase(Entries):
         self._loader = storage.load if storage.loads else None
         self._published_reads = [0, 0]  # see reads.py
         self._notifier = Notifier(self)
-        self._maintenance: Maintenance = handle.kept.setdefault(MAINTENANCE + name, Maintenance())
+        self._maintenance: Maintenance = MAINTENANCE.get(handle, name)
         self._abandoned = self._maintenance.abandoned
         self._maintenance.serve(self, self._maintenance_pause())
 

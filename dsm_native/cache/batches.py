@@ -26,6 +26,7 @@ from functools import partial
 from numbers import Number
 from typing import Any
 
+from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.caches.cache import PRESENT, Entry
 from dsm_native._native.regions.mirror import encoded_key
@@ -50,6 +51,8 @@ RECORD_BYTES_MAX = 16 << 20  # a larger record would evict too many entries
 _BATCHES = OWN_REGIONS + "batches"
 _PASSES_MAX = 64  # so that a key that changes all the time cannot starve a reader
 _KEY_BYTES_MAX = 1 << 16  # including the byte for the key's type
+
+_locks = PerHandle(lambda handle, name: Lock(handle, name, False), inherited=True)
 
 
 def put_batch(
@@ -278,7 +281,7 @@ def _run_exclusively(cache: Cache[Any, Any], work: Callable[[], object]) -> None
             _complete(cache, batches)
         work()
 
-    lock = handle.kept.get(name) or handle.kept.setdefault(name, Lock(handle, name, False))
+    lock = _locks.get(handle, name)
     if not run_locked(lock, handle.lock_timeout, complete_and_work):
         raise LockTimeoutError(
             f"cannot access cache {cache.name!r}: {lock.holder} did not finish writing several "

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import os
 import sys
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import start_in_new_context
 from dsm_native.exceptions import UsageError
 
@@ -25,16 +25,14 @@ THREADS = 32  # separate from the loop's executor, which the backing store may n
 PAUSE_MIN_S, PAUSE_MAX_S = (0.25, 4.0) if "t" in sys.abiflags else (0.05, 0.05)
 
 _awaiting: contextvars.ContextVar[asyncio.AbstractEventLoop] = contextvars.ContextVar("awaiting")
-_pools: dict[int, ThreadPoolExecutor] = {}  # both by pid, because threads do not survive a fork
-_loops: dict[int, asyncio.AbstractEventLoop] = {}
+_pool = PerProcess(lambda: ThreadPoolExecutor(THREADS))
 
 
 async def beside(call: Callable[[], Any]) -> Any:
     """Make a call in another thread. Once it has started, cancelling does not stop it."""
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
     context.run(_awaiting.set, loop)
-    pool = _pools.get(os.getpid()) or _pools.setdefault(os.getpid(), ThreadPoolExecutor(THREADS))
-    return await loop.run_in_executor(pool, context.run, call)
+    return await loop.run_in_executor(_pool.get(), context.run, call)
 
 
 def result_of(awaitable: Awaitable[Any]) -> Any:
@@ -65,13 +63,18 @@ def result_of(awaitable: Awaitable[Any]) -> Any:
         future.cancel()  # if this thread was interrupted
 
 
+def _start_loop() -> asyncio.AbstractEventLoop:
+    loop = asyncio.new_event_loop()
+    thread = threading.Thread(target=loop.run_forever, name="dsm-storage", daemon=True)
+    start_in_new_context(thread.start)
+    return loop
+
+
+_loop = PerProcess(_start_loop)
+_starting = PerProcess(threading.RLock)
+
+
 def own_loop() -> asyncio.AbstractEventLoop:
     """Return this process's own event loop, and start it if needed."""
-    if os.getpid() not in _loops:
-        loop = asyncio.new_event_loop()
-        if _loops.setdefault(os.getpid(), loop) is loop:
-            thread = threading.Thread(target=loop.run_forever, name="dsm-storage", daemon=True)
-            start_in_new_context(thread.start)
-        else:
-            loop.close()
-    return _loops[os.getpid()]
+    with _starting.get():
+        return _loop.get()

@@ -16,6 +16,7 @@ import time
 import weakref
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import start_in_new_context
 from dsm_native.cache.reads import publish_reads
 from dsm_native.exceptions import DSMError
@@ -62,7 +63,7 @@ class Maintenance:
     def start(self) -> None:
         """Start the work, unless it runs."""
         self._stopped = False
-        _scheduler.add(self, self.idle_pause())
+        _scheduler.get().add(self, self.idle_pause())
 
     def stop(self) -> None:
         """Stop the work."""
@@ -198,7 +199,7 @@ class _Scheduler:
         maintenance.run(now)
 
 
-_scheduler = _Scheduler()
+_scheduler = PerProcess(_Scheduler)
 
 
 def _before_fork() -> None:
@@ -213,8 +214,6 @@ def _after_fork() -> None:
 
 
 def _in_child() -> None:
-    global _scheduler
-    _scheduler = _Scheduler()
     for maintenance in list(_all):
         maintenance.reset_in_child()
 

@@ -16,9 +16,10 @@ import math
 import os
 import time
 import warnings
-from typing import Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.per_process import HandleSlot
 from dsm_native._native.caches.cache import Entry
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Duration, optional_timeout
@@ -40,13 +41,16 @@ from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.region import Key, Value
 from dsm_native.sync.locks import Lock
 
+if TYPE_CHECKING:
+    from subprocess import Popen
+
 ATTEMPTS = 6  # failures after which a key is parked and its pauses stop growing
 BATCH = 200
 # Writers help to save if more entries than this are dirty and the oldest is overdue by LAG_MAX_S.
 BACKLOG_MAX = 10_000
 LAG_MAX_S = 5.0
 FLUSH_S = 10.0  # when the cluster is closed
-STANDBY = "standby:"  # followed by the cache's name, in `Handle.kept`
+_standbys: HandleSlot[Popen[bytes]] = HandleSlot()  # by the cache's name
 
 
 class Failure(NamedTuple):
@@ -192,7 +196,7 @@ class WriteBackCache(Cache[Key, Value]):
 
     def _ensure_standby(self) -> None:
         """Start a process that saves if the cluster's owner is killed, or warn that none can."""
-        if STANDBY + self.name in self._handle.kept or isinstance(self._settings.store, dict):
+        if _standbys.peek(self._handle, self.name) or isinstance(self._settings.store, dict):
             return
         from dsm_native.shipping.pickling import pickled
 
@@ -209,7 +213,7 @@ class WriteBackCache(Cache[Key, Value]):
                 stacklevel=6,
             )
         else:
-            self._handle.kept[STANDBY + self.name] = standby
+            _standbys.set(self._handle, standby, self.name)
 
     def _suspend(self) -> None:
         """Stop saving until this process uses the cache again, unless entries are dirty."""
@@ -225,7 +229,7 @@ class WriteBackCache(Cache[Key, Value]):
         try:
             self._save_last()
         finally:
-            standby = self._handle.kept.pop(STANDBY + self.name, None)
+            standby = _standbys.pop(self._handle, self.name)
             if standby is not None and self._handle.owner and self._maintenance.pid == os.getpid():
                 standby.kill()
                 standby.wait()

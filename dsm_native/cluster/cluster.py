@@ -21,6 +21,7 @@ from functools import partial
 from dsm_native import attached
 from dsm_native._base import stale_segments
 from dsm_native._base.aliases import RETIRED_COUNTERS, with_former
+from dsm_native._base.per_process import close_values
 from dsm_native._base.validation import (
     SCRUB_BYTES_PER_S,
     STRIPES,
@@ -408,7 +409,10 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         for subscription in list(self._subscriptions):
             subscription.close()
         self._refusals.withdraw_if_fatal()
-        handle.close()
+        try:
+            close_values(handle)
+        finally:
+            handle.close()
 
     def close(self) -> None:
         """Detach from the cluster. In the owner, also stop the nodes and remove the segments.

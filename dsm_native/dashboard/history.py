@@ -85,7 +85,7 @@ class Lane:
 
 
 def _use(handle: Handle, name: str) -> CacheUse:
-    if maintenance := handle.kept.get(MAINTENANCE + name):
+    if maintenance := MAINTENANCE.peek(handle, name):
         maintenance.publish_reads()
     bound = lookup(handle, BOUNDS, name)
     return CacheUse(*read_totals(handle, name), bound and SizeLimit(*bound))

@@ -7,16 +7,17 @@ host's own cluster, which is opened on first use.
 from __future__ import annotations
 
 import atexit
-import os
 import re
 import struct
 import threading
 from collections.abc import Callable, Iterable
+from functools import partial
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 from dsm_native import attached
 from dsm_native._base.aliases.names import pickled_as
+from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.validation import (
     OWN_REGIONS,
     check_level,
@@ -120,14 +121,14 @@ class Application:
         self._url_with_password = url
         self._prefix = application_prefix(self.name)
         self._gateway = Gateway(members, timeout_s, access)
-        self._leases = Leases(self._gateway)
-        self._held_locks = threading.local()
+        self._process_leases = PerProcess(partial(Leases, self._gateway))
+        self._held_locks = PerProcess(lambda: threading.local())
         self._open_host = open_host
         self._host: Any = None
         self._follower: Follower | None = None
         self._observed = 0
         self._replica_regions: dict[tuple[str, str, bool], NearRegion] = {}
-        self._host_lock = threading.RLock()
+        self._host_lock = PerProcess(threading.RLock)
         self._open_count = 0
         self._locks = EtcdRegion()
         self._locks._bind(self, OWN_REGIONS + "locks", False)
@@ -283,7 +284,7 @@ class Application:
     @property
     def host(self) -> Any:
         """This host's own `Cluster`, for arrays, queues and other shared-memory objects."""
-        with self._host_lock:
+        with self._host_lock.get():
             if self._host is None or self._host.closed:
                 if not self._open_count:
                     raise ClosedError(f"cannot use {redact(self.url)}: it is closed; open it again")
@@ -292,7 +293,7 @@ class Application:
             return self._host
 
     def _start_follower(self) -> Follower:
-        with self._host_lock:
+        with self._host_lock.get():
             host, follower = self.host, self._follower
             if follower is None or follower.mark._handle.closed:
                 follower = Follower(self._gateway, self.name, self._prefix, host)
@@ -379,7 +380,7 @@ class Application:
         The last call releases this process's locks and leaves the host's cluster. The application's
         regions then raise ClosedError.
         """
-        with self._host_lock:
+        with self._host_lock.get():
             self._open_count = max(0, self._open_count - 1)
             if self._open_count:
                 return
@@ -407,11 +408,9 @@ class Application:
         token = self.session().token()
         return arrive, (self._url_with_password, self.host_name, self._gateway.timeout_s, token)
 
-    def _reset_after_fork(self) -> None:
-        self._host_lock = threading.RLock()
-        self._leases = Leases(self._gateway)
-        if self._follower is not None:
-            self._follower.reset_after_fork()
+    @property
+    def _leases(self) -> Leases:
+        return self._process_leases.get()
 
     def _reduce_region(self, *settings: Any) -> tuple[Any, ...]:
         """Return the result of `__reduce__` for one of the application's regions."""
@@ -451,7 +450,7 @@ def _region_again(
 
 _applications: dict[tuple[str, str], Application] = {}
 _received_revisions: dict[str, int] = {}  # by URL, also for applications that are not open
-_opening = threading.Lock()
+_opening = declare_lock()
 
 
 def open_application(
@@ -459,7 +458,7 @@ def open_application(
 ) -> Application:
     """Return this process's application for a URL and host name, and count one use of it."""
     key = url, host_name or parse(url)[1]
-    with _opening:
+    with _opening.get():
         application = _applications.get(key)
         if application is None or application.closed:
             application = Application(url, timeout_s, key[1], open_host)
@@ -499,7 +498,7 @@ def observed_revisions() -> list[tuple[str, int]]:
 def observe_revisions(seen: list[tuple[str, int]]) -> None:
     """Make later reads return nothing older than another host's `observed_revisions`."""
     for url, revision in seen:
-        with _opening:
+        with _opening.get():
             _received_revisions[url] = max(revision, _received_revisions.get(url, 0))
             for application in _applications.values():  # also a lower one, as etcd may be restored
                 if application.url == url:
@@ -511,12 +510,4 @@ def _revoke_leases() -> None:
         application._leases.close()
 
 
-def _after_fork() -> None:
-    global _opening
-    _opening = threading.Lock()  # another thread of the parent may have been opening
-    for application in _applications.values():
-        application._reset_after_fork()
-
-
 atexit.register(_revoke_leases)
-os.register_at_fork(after_in_child=_after_fork)

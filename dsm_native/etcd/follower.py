@@ -28,6 +28,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
 import dsm_native.sync.locks  # noqa: F401 - a fork must not find the thread importing it
+from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
 from dsm_native._native.regions.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
 from dsm_native._typing import defer_imports
@@ -118,15 +119,11 @@ class Follower:
         self._pid = 0
         self._thread = threading.Thread()
         self._error: DSMError | None = None
-        self.reset_after_fork()
-
-    def reset_after_fork(self) -> None:
-        """Replace the lock, which another thread of the parent may have held."""
-        self._thread_lock = threading.RLock()  # a signal handler may call `close`
+        self._thread_lock = PerProcess(threading.RLock)  # a signal handler may call `close`
 
     def start(self) -> None:
         """Start the thread unless it is running."""
-        with self._thread_lock:
+        with self._thread_lock.get():
             if self._pid != os.getpid() or not self._thread.is_alive():
                 self._pid, self._verified = os.getpid(), False
                 self._stopping = threading.Event()
@@ -163,7 +160,7 @@ class Follower:
 
     def close(self) -> None:
         """Stop the thread, so that another process takes over."""
-        with self._thread_lock:  # otherwise a reader's `start` could replace the stop event
+        with self._thread_lock.get():  # or a reader's `start` could replace the stop event
             if self._pid != os.getpid():
                 return
             self._pid = 0

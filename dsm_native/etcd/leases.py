@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import threading
 from typing import TYPE_CHECKING
 
@@ -31,10 +30,6 @@ class Leases:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._lock = threading.Lock()
-        self._reset()
-
-    def _reset(self) -> None:
-        self._pid = os.getpid()
         self._ttls: dict[str, int] = {}
         self._wakeup = threading.Event()
         self._thread: threading.Thread | None = None
@@ -48,8 +43,6 @@ class Leases:
     def keep_alive(self, lease: str, ttl: float) -> None:
         """Renew a lease until it is revoked or this process exits."""
         with self._lock:
-            if self._pid != os.getpid():
-                self._reset()
             self._ttls[lease] = math.ceil(ttl)
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="dsm leases", daemon=True)
@@ -83,7 +76,7 @@ class Leases:
     def close(self) -> None:
         """Revoke all leases, so that other processes need not wait for them to expire."""
         deadline = self._gateway.deadline_after(REQUEST_S)
-        for lease in list(self._ttls) if self._pid == os.getpid() else ():
+        for lease in list(self._ttls):
             if seconds_left(deadline):
                 self.drop(lease, seconds_left(deadline))
         self._ttls.clear()

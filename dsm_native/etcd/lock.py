@@ -55,9 +55,9 @@ class EtcdLock(Taken):
         self._etcd_key = encode_key(region._application._locks._prefix, self._address)
 
     @property
-    def _held(self) -> dict[str, tuple[int, str, int]]:
-        """The locks of this thread, through any handle: (pid, lease, revision) by etcd key."""
-        return vars(self._region._application._held_locks)
+    def _held(self) -> dict[str, tuple[str, int]]:
+        """The locks of this thread, through any handle: (lease, revision) by etcd key."""
+        return vars(self._region._application._held_locks.get())
 
     @property
     def _address(self) -> tuple[str, Any]:
@@ -66,17 +66,17 @@ class EtcdLock(Taken):
     @property
     def fence(self) -> int:
         """A fencing token, which grows from one holder to the next."""
-        return self._ownership()[2]
+        return self._ownership()[1]
 
-    def _ownership(self) -> tuple[int, str, int]:
+    def _ownership(self) -> tuple[str, int]:
         held = self._held.get(self._etcd_key)
-        if held is None or held[0] != os.getpid():
+        if held is None:
             raise NotOwnerError(f"{self!r} is not held by this thread; acquire it first")
         return held
 
     def _condition(self) -> dict[str, Any]:
         """Return the etcd condition that this thread still holds the lock."""
-        revision = str(self._ownership()[2])
+        revision = str(self._ownership()[1])
         return {
             "key": self._etcd_key,
             "target": "CREATE",
@@ -100,7 +100,7 @@ class EtcdLock(Taken):
         return self._take(time.monotonic() + limit_of(blocking, timeout))
 
     def _take(self, deadline: float) -> bool:
-        if self._held.get(self._etcd_key, (0,))[0] == os.getpid():
+        if self._etcd_key in self._held:
             raise UsageError(
                 f"cannot acquire {self!r}: this thread already holds it, and it is not reentrant"
             )
@@ -113,7 +113,7 @@ class EtcdLock(Taken):
                 revision = self._attempt(lease, request_deadline)
                 if revision > 0:
                     application._leases.keep_alive(lease, LEASE_S)
-                    self._held[self._etcd_key] = os.getpid(), lease, revision
+                    self._held[self._etcd_key] = lease, revision
                     acquired = True
                     return True
             except GoneError:  # the lease expired while this process was stopped
@@ -177,7 +177,7 @@ class EtcdLock(Taken):
         Raises:
             NotOwnerError: If this thread does not hold the lock, or its lease has expired.
         """
-        _, lease, _ = self._ownership()
+        lease, _ = self._ownership()
         del self._held[self._etcd_key]
         try:
             self._region._application._leases.revoke(lease)

@@ -11,12 +11,13 @@ import contextlib
 import os
 import weakref
 
+from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import importing, start_native, unpatched
 from dsm_native._native.cluster.handle import ON_REJOIN, Handle
 
 POLL_S = 0.5
-_CONTROL = "control file"  # in `Handle.kept`: its path and inode
+_control_file: HandleSlot[tuple[str, int]] = HandleSlot()  # its path and inode
 _MESSAGE = (
     "cluster %r: its files in %s were unlinked while it is in use, so processes that start now "
     "get a separate, empty cluster. Restart all its processes. If systemd removed the files at a "
@@ -38,7 +39,7 @@ def report_unlinked(name: str) -> None:
 def watch_in_children(handle: Handle) -> None:
     """Make each forked child watch the cluster from its first use of it."""
     path = f"{FOLDER}/{control_of(handle.name)}"
-    handle.kept[_CONTROL] = path, _inode(path)
+    _control_file.set(handle, (path, _inode(path)))
     handle.kept[ON_REJOIN] = watch
 
 
@@ -62,9 +63,9 @@ def _inode(path: str) -> int:
 
 def _check(handle: Handle | None) -> bool:
     """Report the cluster if it was unlinked. Return whether it must be checked again."""
-    if handle is None:
+    if handle is None or (control := _control_file.peek(handle)) is None:
         return False
-    path, original = handle.kept[_CONTROL]
+    path, original = control
     inode = _inode(path)
     if handle.closed:  # read second, because an orderly stop comes before the unlinking
         return False

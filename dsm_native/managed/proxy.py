@@ -13,6 +13,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native.attached import keep, reattach
 from dsm_native.regions.region import DirectRegion
@@ -28,20 +29,13 @@ MISSING: Any = object()
 Result = TypeVar("Result")
 
 
-def _restart_numbers() -> None:
-    """Each process starts at one of 2**62 numbers, so two ranges practically never overlap."""
-    global _numbers
-    _numbers = itertools.count(NUMBER_MIN + (int.from_bytes(os.urandom(8)) >> 2))
-
-
-_numbers: itertools.count[int]
-_restart_numbers()
-os.register_at_fork(after_in_child=_restart_numbers)
+# Each process starts at one of 2**62 numbers, so two ranges practically never overlap.
+_numbers = PerProcess(lambda: itertools.count(NUMBER_MIN + (int.from_bytes(os.urandom(8)) >> 2)))
 
 
 def new_number() -> int:
     """Return a number, at least NUMBER_MIN, that no other object has."""
-    return next(_numbers)
+    return next(_numbers.get())
 
 
 def managed_region(handle: Handle) -> DirectRegion:

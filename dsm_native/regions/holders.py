@@ -11,6 +11,7 @@ import contextlib
 import os
 import select
 
+from dsm_native._base.per_process import PerHandle
 from dsm_native._base.threads import Thread
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import pidfd_open, wake_all
@@ -18,14 +19,13 @@ from dsm_native.exceptions import DSMError
 
 WATCH_MS = 1000
 
-_watched: set[tuple[Handle, int]] = set()
-os.register_at_fork(after_in_child=_watched.clear)
+_watched: PerHandle[set[int]] = PerHandle(lambda handle: set())  # the pids of holders
 
 
 def watch_holder(handle: Handle, pid: int) -> None:
     """Make sure that a thread watches the process. Call this before each slice of a wait."""
-    if not handle.owner and pid != os.getpid() and (handle, pid) not in _watched:
-        _watched.add((handle, pid))
+    if not handle.owner and pid != os.getpid() and pid not in _watched.get(handle):
+        _watched.get(handle).add(pid)
         with contextlib.suppress(RuntimeError):  # the thread cannot be started
             Thread(_watch, (handle, pid), name="dsm-holder").start()
 
@@ -36,4 +36,4 @@ def _watch(handle: Handle, pid: int) -> None:
         poller.register(process, select.POLLIN)
         if poller.poll(WATCH_MS):
             wake_all(handle)
-    _watched.discard((handle, pid))
+    _watched.get(handle).discard(pid)

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import os
 import pickle
-import threading
 from functools import partial
 from typing import Any, NamedTuple
 
+from dsm_native._base.per_process import declare_lock
 from dsm_native._base.stale_segments import detached
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
@@ -67,11 +67,11 @@ def initialize(initializer: tuple[Any, Any]) -> None:
 
 
 _executors: dict[bytes, ClusterExecutor] = {}
-_opening = threading.Lock()
+_opening = declare_lock()
 
 
 def _get_executor(settings: bytes) -> ClusterExecutor:
-    with _opening:
+    with _opening.get():
         executor = _executors.pop(settings, None)
         if (
             executor is None

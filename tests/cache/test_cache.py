@@ -393,7 +393,7 @@ def test_death_of_a_loader_is_detected_in_a_cluster_without_nodes(name, monkeypa
             loader.receive()
             waiter = threading.Thread(target=cache.get_or_load, args=(1, str))
             waiter.start()
-            eventually(lambda: (cache._handle, loader.pid) in holders._watched, "it waits")
+            eventually(lambda: loader.pid in holders._watched.get(cache._handle), "it waits")
             assert not woken
             loader.kill()
             eventually(lambda: woken, "it is woken")
