@@ -7,6 +7,7 @@
 #include "../mem/lock.h"
 #include "../mem/pin.h"
 #include "../mem/user.h"
+#include "adoption.h"
 #include "takeover.h"
 #include "lifetime.h"
 #include "registry.h"
@@ -54,13 +55,13 @@ static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char
   if (space->control.bytes != space->layout.control_bytes)
     return dsm_fail(call, DSM_CORRUPT, "the control segment has the wrong size", -1, -1,
                     space->control.bytes, space->layout.control_bytes);
-  if (config.pid_namespace != dsm_os_pid_namespace())
-    return dsm_fail(call, DSM_USAGE,
-                    "this process is in PID namespace {left}, but the cluster is in {right}; share "
-                    "one PID namespace",
-                    -1, -1, dsm_os_pid_namespace(), config.pid_namespace);
   dsm__cluster_configure(cluster, &config);
   return DSM_OK;
+}
+
+/* Whether the recorded pids are those of another PID namespace. */
+static bool is_foreign(const dsm_space *space) {
+  return space->config.pid_namespace != dsm_os_pid_namespace();
 }
 
 /* Takes a participant slot. If none is free, the slots of exited processes are reclaimed first. */
@@ -104,6 +105,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   bool alone = false;
   if (node == DSM_CLIENT) DSM_TRY(dsm_lifetime_enter(call, &alone));
   DSM_TRY(await_control(call, cluster, name));
+  if (is_foreign(call->space)) return dsm_adopt_cluster(call);
   dsm_user_serve_request(call->space); /* before any lock, which the requesting process may hold */
   dsm_cluster_state state = dsm_cluster_state_read(cluster);
   if (state == DSM_STATE_STOPPING)
@@ -226,9 +228,10 @@ static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, 
   bool exclusive = dsm_os_file_lock(&space->control, 0, DSM_OS_EXCLUSIVE);
   dsm_status status = check_control(call, cluster, name);
   if (status == DSM_NO_CLUSTER) return exclusive ? remove_incomplete(space, name) : DSM_RETRY;
-  if (status == DSM_CORRUPT || status == DSM_LAYOUT || status == DSM_USAGE) {
-    /* The cluster is corrupt, or of another version or PID namespace. Only the presence lock shows
-     * use. */
+  abandoned = abandoned && exclusive;
+  if (status == DSM_CORRUPT || status == DSM_LAYOUT ||
+      (status == DSM_OK && is_foreign(space) && !abandoned)) {
+    /* The participants cannot be checked, so only the presence lock shows use. */
     if (which == DSM_CLEAR_ANY) dsm_cluster_unlink(name);
     if (which == DSM_CLEAR_ANY) return DSM_OK;
     return abandoned ? remove_incomplete(space, name) : DSM_EXISTS;

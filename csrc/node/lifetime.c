@@ -134,7 +134,7 @@ bool dsm_lifetime_needs_nodes(const dsm_cluster *cluster) {
 static bool due(const dsm_cluster *cluster) {
   const dsm_space *space = &cluster->space;
   uint64_t linger = dsm_lifetime_linger_ms(space), ends = ends_ms(space), now = now_ms();
-  bool longer = linger > DSM_ABANDONED_MS && linger < DSM_LINGER_SERVED;
+  bool longer = linger > DSM_ABANDONED_MS;
   if (ends == 0) note_end(space, now + (longer ? linger : DSM_ABANDONED_MS));
   return ends && now >= ends;
 }
@@ -146,5 +146,5 @@ bool dsm_lifetime_over(const dsm_cluster *cluster) {
 
 bool dsm_lifetime_expired(const dsm_cluster *cluster) {
   return !dsm_header_guard_detached(&cluster->guard, &cluster->space) ||
-         (dsm_lifetime_linger_ms(&cluster->space) != DSM_LINGER_FOREVER && due(cluster));
+         (dsm_lifetime_linger_ms(&cluster->space) < DSM_LINGER_SERVED && due(cluster));
 }

@@ -106,7 +106,7 @@ def stop(name: str) -> list[int]:
         if clear(name, used=True):
             return []
         raise
-    nodes = [entry["pid"] for entry in handle.participants() if entry["kind"] == "node"]
+    nodes = [one["pid"] for one in handle.participants() if one["kind"] == "node" and one["alive"]]
     handle.stop()
     deadline = time.monotonic() + END_TIMEOUT_S
     while (left := [pid for pid in nodes if _runs(pid)]) and time.monotonic() < deadline:

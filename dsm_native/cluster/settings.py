@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 
 from dsm_native._base import stale_segments
+from dsm_native._base.log import warn
 from dsm_native._base.validation import (
     NODES_MAX,
     OWN_REGIONS,
@@ -151,6 +152,12 @@ class ClusterSettings:
         stale_segments.clean_expired()
         if stale_segments.other_layout(name) and name in stale_segments.left():
             Handle.attach(name, VISITOR).close()  # raises LayoutError; `create` would delete it
+        if owned and stale_segments.detached(name) and name in stale_segments.left():
+            warn(
+                "Cluster(name=%r) deletes the data of the unused cluster of that name; "
+                "dsm_native.open(%r) would have resumed it",
+                name, name,
+            )  # fmt: skip
         return Handle.create(
             name,
             nodes=nodes,

@@ -90,7 +90,9 @@ class Guard:
             file_lock(self.descriptor, F_OFD_SETLKW, fcntl.F_WRLCK)
             file_lock(self.descriptor, F_OFD_SETLK, fcntl.F_UNLCK)
             if self.deserted():
-                os.spawnv(os.P_WAIT, remove[0], remove)
+                # A brief visit can restart the linger time before the command runs.
+                lingers = self.seconds_at(LINGER_OFFSET) and self.seconds_at(ENDS_OFFSET)
+                os.spawnv(os.P_WAIT, remove[0], [*remove, "expired"] if lingers else remove)
             time.sleep(POLL_S)
 
 

@@ -129,7 +129,10 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S) -> None:
     """
     if sizes(handle)["linger"] / 1000 > LINGER_MAX_S or has_guard(handle):
         return
-    remove = f"from dsm_native._native.cluster.members import clear; clear({handle.name!r})"
+    remove = (
+        "import sys; from dsm_native._native.cluster.members import clear; "
+        f"clear({handle.name!r}, expired='expired' in sys.argv)"
+    )
     attach = f"Handle.attach({handle.name!r}, {VISITOR})"
     serve = f"from dsm_native._native.cluster.handle import Handle; {attach}"
     program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "guard.py")

@@ -38,6 +38,8 @@ void dsm_sim_process_end(uint32_t pid);
 void dsm_sim_process_freeze(uint32_t pid, bool frozen);
 
 void dsm_sim_clock_advance(uint64_t ns);
+/* Selects the PID namespace of all later calls. The initial one is 0. */
+void dsm_sim_namespace_set(uint64_t number);
 /* Sets the running process's CPU. Each process starts on its own. */
 void dsm_sim_processor_set(uint32_t processor);
 /* The next wait on a word runs this callback, which stands for other processes, instead of

@@ -157,8 +157,14 @@ bool dsm_os_process_alive(const dsm_os_process *process) {
   return dsm__sim_fails() || dsm_os_process_state(process) != '?';
 }
 
+static uint64_t namespace_number;
+
+void dsm_sim_namespace_set(uint64_t number) {
+  namespace_number = number;
+}
+
 uint64_t dsm_os_pid_namespace(void) {
-  return 4026531836u;
+  return 4026531836u + namespace_number;
 }
 
 static int handle_open(sim_handle_kind kind, uint32_t pid) {

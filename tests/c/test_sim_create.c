@@ -330,7 +330,45 @@ static void test_node_is_started_again(void) {
   dsm_sim_stop();
 }
 
+static void write_detached_action(void *context) {
+  (void)context;
+  fixture self = fixture_create(&shape);
+  dsm_cluster_detach(self.cluster);
+  CHECK_EQUAL(fixture_put(&self, 1, 1, 5000), DSM_OK);
+}
+
+static void adopt_action(void *context) {
+  (void)context;
+  dsm_cluster *cluster;
+  dsm_fault fault;
+  dsm_status status = dsm_cluster_attach(shape.name, -1, &cluster, &fault);
+  CHECK(status == DSM_OK || status == DSM_RETRY);
+}
+
+/* The next process is in the creator's namespace, in the adopter's, or in a third. */
+static void test_adopter_is_killed(uint64_t next_namespace) {
+  const unsigned never = 1u << 30;
+  unsigned at = 0;
+  for (bool killed = true; killed;) {
+    dsm_sim_start(9);
+    killed_at(never, write_detached_action, NULL);
+    dsm_sim_namespace_set(1);
+    killed = killed_at(++at, adopt_action, NULL);
+    dsm_sim_namespace_set(next_namespace);
+    CHECK_EQUAL(dsm_cluster_clear(shape.name, DSM_CLEAR_EXPIRED), DSM_EXISTS);
+    killed_at(never, adopt_action, NULL);
+    fixture self = fixture_attach(shape.name);
+    CHECK_EQUAL(fixture_get(&self, 1).bytes, 5000);
+    fixture_check_clean(&self);
+    fixture_close(&self, true);
+    dsm_sim_namespace_set(0);
+    dsm_sim_stop();
+  }
+  CHECK(at > shape.nodes);
+}
+
 int main(void) {
+  for (uint64_t next = 0; next < 3; next++) test_adopter_is_killed(next);
   test_node_is_started_again();
   test_owner_and_successor_die();
   test_creator_is_killed();
