@@ -20,6 +20,7 @@ from dsm_native._native import upstream
 from dsm_native._typing import Any
 
 _START_TIMEOUT_S = 10.0  # a thread that has no memory for its first frame never reports
+_JOIN_SLICE_S = 0.05
 
 # Background threads hold this lock while they import. A child that was forked in the middle of an
 # import would wait forever for the half-imported module.
@@ -164,5 +165,8 @@ class Thread(threading.Thread):
             return
         if self._native_pid is None:
             super().join(timeout)
-        else:
+        elif timeout is not None:
             self._finished.wait(timeout)
+        else:  # without a timer, gevent would see nothing to wait for and raise LoopExit
+            while not self._finished.wait(_JOIN_SLICE_S):
+                pass

@@ -20,7 +20,7 @@ import os
 import re
 import stat
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -32,7 +32,16 @@ from dsm_native._native.parsing import is_path, parse_path
 from dsm_native.checkpoints.arrays import SavedArray
 from dsm_native.checkpoints.checkpoint import Before, CheckpointReport, write_checkpoint
 from dsm_native.checkpoints.file import CheckpointFile, write_all
-from dsm_native.checkpoints.frames import ARRAY, END, FORMAT, GENS, TILES, FrameReader, check_format
+from dsm_native.checkpoints.frames import (
+    ARRAY,
+    END,
+    FORMAT,
+    GENS,
+    TILES,
+    FrameReader,
+    begin_of,
+    check_format,
+)
 from dsm_native.exceptions import CorruptError, LockTimeoutError, UsageError
 
 GENERATIONS = 2
@@ -191,6 +200,13 @@ def valid_manifests(path: str) -> Iterator[Manifest]:
                 yield found
 
 
+def read_header(path: str, manifest: Manifest) -> dict[str, Any]:
+    """Read the header of a checkpoint's newest file."""
+    name = os.path.join(path, manifest.files[-1].name)
+    with open(name, "rb") as file:
+        return begin_of(FrameReader(file.read, name))
+
+
 def read_state(path: str, entry: ChainFile) -> Before:
     """Read the stripe generations and array versions from the last file of a chain."""
     name = os.path.join(path, entry.name)
@@ -262,10 +278,10 @@ def retained_names(path: str) -> set[str]:
     return retained
 
 
-def sweep(path: str) -> None:
+def sweep(path: str, spared: Collection[str] = ()) -> None:
     """Remove obsolete files. Remove nothing if the manifests cannot be read."""
     try:
-        retained = retained_names(path)
+        retained = retained_names(path).union(spared)
     except OSError:
         return
     # Remove manifests first, so that none refers to a missing file.
@@ -280,6 +296,15 @@ def directory_checkpoint(
 ) -> CheckpointReport:
     """Write a checkpoint to a directory, creating it if needed. See `Cluster.checkpoint`."""
     started = time.perf_counter()
+    with writing(handle, path, timeout) as cut:
+        _, report = write_generation(handle, cut, path, full)
+        sweep(path)
+    return replace(report, seconds=time.perf_counter() - started)
+
+
+@contextlib.contextmanager
+def writing(handle: Handle, path: str, timeout: float | None) -> Iterator[Cut]:
+    """Exclude other checkpoints of the cluster, and other writers of the directory."""
     deadline = time.monotonic() + (handle.lock_timeout if timeout is None else timeout)
     if os.path.exists(path) and not os.path.isdir(path):
         raise UsageError(
@@ -291,7 +316,7 @@ def directory_checkpoint(
     try:
         create_directory(path)
         with locked(path, deadline):
-            return _write_generation(handle, cut, path, full, started)
+            yield cut
     finally:
         cut.end()
 
@@ -303,9 +328,10 @@ def _refuse_newer_format(path: str) -> None:
             read_manifest(name)
 
 
-def _write_generation(
-    handle: Handle, cut: Cut, path: str, full: bool, started: float
-) -> CheckpointReport:
+def write_generation(
+    handle: Handle, cut: Cut, path: str, full: bool
+) -> tuple[Manifest, CheckpointReport]:
+    """Write and commit the next checkpoint, inside `writing`. No earlier one is removed."""
     _refuse_newer_format(path)
     cluster = f"{cut.identity[0]:016x}"
     files, before = ((), None) if full else basis(path, cluster, handle.stripes)
@@ -331,5 +357,4 @@ def _write_generation(
     write_synced(final + ".new", encode_manifest(manifest))
     os.rename(final + ".new", final)
     sync_directory(path)
-    sweep(path)
-    return replace(report, seconds=time.perf_counter() - started)
+    return manifest, report

@@ -1,23 +1,44 @@
 """Takes periodic checkpoints, and a final one when the cluster is closed.
 
 A thread of the owner takes them. In an ownerless cluster, each process that requested them has a
-thread, and one of those is active. A failure causes a warning, unless the previous attempt failed
-with the same type of error. The next interval retries, and existing checkpoints stay intact.
+thread, and one of those is active. All of them take the final one, because the active process may
+have taken its last. A failure causes a warning, unless the previous attempt failed with the same
+type of error. The next interval retries, and existing checkpoints stay intact.
 """
 
 from __future__ import annotations
 
+import contextlib
 import threading
+import time
 import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-import dsm_native.checkpoints.directory  # noqa: F401 - a fork must not find the thread importing it
-from dsm_native._base.threads import Thread
-from dsm_native.exceptions import ClosedError
+from dsm_native._base.threads import Thread, unpatched
+from dsm_native._native.cluster.handle import Handle
+from dsm_native.checkpoints.directory import read_header, valid_manifests, write_generation, writing
+from dsm_native.checkpoints.set_aside import sweep_own
+from dsm_native.exceptions import ClosedError, CorruptError
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
+
+FINAL_TIMEOUT_S = 60.0  # the wait for another checkpoint, if no later attempt follows
+
+
+def save(handle: Handle, path: str, *, final: bool = False) -> None:
+    """Ensure that the directory holds every write that has returned. Concurrent calls share one."""
+    requested_at = time.monotonic()
+    timeout = max(FINAL_TIMEOUT_S, handle.lock_timeout) if final else None
+    with writing(handle, path, timeout) as cut:
+        with contextlib.suppress(CorruptError, OSError):
+            last = next(valid_manifests(path), None)
+            is_own = last is not None and last.cluster == f"{cut.identity[0]:016x}"
+            if last and is_own and read_header(path, last)["monotonic"] > requested_at:
+                return
+        manifest, _ = write_generation(handle, cut, path, False)
+        sweep_own(handle, path, manifest)
 
 
 class CheckpointTimer:
@@ -38,7 +59,8 @@ class CheckpointTimer:
         self._interval = interval
         self._path = path
         self._is_active = is_active
-        self._closing = threading.Event()
+        self._open = unpatched("_thread", "allocate_lock")()  # held until `close`
+        self._open.acquire()
         self.latest_error: BaseException | None = None
         self.taken = 0
         self._thread = Thread(self._run, name="dsm-checkpoints", ends=True)
@@ -50,7 +72,7 @@ class CheckpointTimer:
         return self._thread.is_alive()
 
     def _run(self) -> None:
-        while not self._closing.wait(self._interval):
+        while not self._open.acquire(timeout=self._interval):
             try:
                 self._take_checkpoint()
             except RuntimeWarning as error:  # warnings are errors: report it and continue
@@ -60,16 +82,16 @@ class CheckpointTimer:
                     )
                 )
 
-    def _take_checkpoint(self) -> None:
+    def _take_checkpoint(self, final: bool = False) -> None:
         try:
-            if not self._is_active():
+            if not final and not self._is_active():
                 return
-            self._cluster.checkpoint(self._path)
+            save(self._cluster._handle, self._path, final=final)
         except ClosedError:
             return
         except Exception as error:  # no failure stops the cluster or later checkpoints
             previous, self.latest_error = self.latest_error, error
-            if type(error) is not type(previous):
+            if final or type(error) is not type(previous):
                 warnings.warn(
                     f"checkpoint of cluster {self._cluster.name!r} to {self._path} failed: "
                     f"{error}; earlier checkpoints are intact",
@@ -82,6 +104,6 @@ class CheckpointTimer:
 
     def close(self) -> None:
         """Stop the thread and take the final checkpoint."""
-        self._closing.set()
+        self._open.release()
         self._thread.join()
-        self._take_checkpoint()
+        self._take_checkpoint(final=True)

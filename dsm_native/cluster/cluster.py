@@ -136,6 +136,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
 
     _timer: CheckpointTimer | None
     _filler: LossFiller | None = None
+    _saves_without_owner = False  # whether a process that is not the owner takes checkpoints
 
     def __init__(
         self,
@@ -378,15 +379,16 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         timer, self._timer = self._timer, None
         dashboard, self._dashboard = self._dashboard, None
         try:
-            if dashboard is not None:
-                dashboard.close()
-            self._end_caches()
-            if is_owner and not self._detached and self._has_detached_tasks():
-                self._detached = self._handle.hand_over()
-            if self._filler is not None and is_owner:
-                self._filler.close()
-            if timer is not None and is_owner:
-                timer.close()
+            with contextlib.ExitStack() as finishing:
+                if timer is not None and (is_owner or self._saves_without_owner):
+                    finishing.callback(timer.close)  # it also saves what a cache fails to flush
+                if dashboard is not None:
+                    dashboard.close()
+                self._end_caches()
+                if is_owner and not self._detached and self._has_detached_tasks():
+                    self._detached = self._handle.hand_over()
+                if self._filler is not None and is_owner:
+                    self._filler.close()
         finally:  # close even after an interrupt, or a warning that is raised as an error
             stops = is_owner and not self._detached
             with self._ending_residents() if stops else contextlib.nullcontext():

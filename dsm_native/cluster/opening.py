@@ -60,6 +60,7 @@ class OpenedCluster(Cluster):
     """
 
     _open_count = 0
+    _saves_without_owner = True
     _holds_checkpoint_lock = False
     _attachment: Handle
     _region: Region
@@ -138,9 +139,6 @@ class OpenedCluster(Cluster):
         return self._holds_checkpoint_lock
 
     def _shut_down(self) -> None:
-        timer, self._timer = self._timer, None
-        if timer is not None:
-            timer.close()
         self._open_count = 0
         super()._shut_down()
 
@@ -362,9 +360,6 @@ def _attach_or_create(name: str, settings: ClusterSettings) -> Handle:
             return handle
         except ClusterNotFoundError:
             pass
-        except UsageError:  # from another PID namespace, such as a container's previous run
-            if not clear(name):
-                raise
         try:
             return settings.create(name, owned=False)
         except ClusterExistsError:  # another process created it first

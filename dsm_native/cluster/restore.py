@@ -42,6 +42,7 @@ from dsm_native.checkpoints.frames import (
 )
 from dsm_native.checkpoints.losses import read_losses
 from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
+from dsm_native.checkpoints.set_aside import record_source
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 from dsm_native.health.detection import Detection
@@ -69,6 +70,7 @@ class Loader:
     def fill(self, handle: Handle) -> None:
         """Load the complete checkpoint, or raise an exception."""
         self._handle = handle
+        record_source(handle, self._readers[0].file)
         arrays = ArrayLoader(handle, self.header["replicas"], self._readers[0])
         before = ""
         for index, reader in enumerate(self._readers):

@@ -10,6 +10,7 @@ import sys
 
 import numpy as np
 import pytest
+from processes import eventually
 
 import dsm_native as dsm
 from dsm_native import cli
@@ -235,11 +236,7 @@ def test_checkpoints_are_taken_at_intervals_and_at_close(path):
         nodes=1, stripes=16, checkpoint_interval=0.05, checkpoint_path=path
     ) as cluster:
         cluster["key"] = 1
-        deadline = 200
-        while cluster._timer.taken < 2 and deadline:
-            deadline -= 1
-            cluster._timer._closing.wait(0.05)
-        assert cluster._timer.taken >= 2
+        eventually(lambda: cluster._timer.taken >= 2, "the timer saves twice")
         cluster["key"] = "at the end"
     with dsm.restore(path) as cluster:
         assert cluster["key"] == "at the end"

@@ -16,7 +16,7 @@ from children import Child, forever
 from processes import await_removal, eventually, fresh_name
 
 import dsm_native as dsm
-from dsm_native.checkpoints import directory
+from dsm_native.checkpoints import directory, timer
 from dsm_native.cluster.restore import verify
 
 
@@ -154,16 +154,16 @@ def test_warning_raised_as_an_error_leaves_no_cluster_open(tmp_path):
 def test_timer_continues_after_any_failed_checkpoint(path, monkeypatch):
     with dsm.Cluster(1, checkpoint_interval=0.02, checkpoint_path=path) as cluster:
         failing = [MemoryError("m"), RuntimeError("can't start new thread"), ValueError("v")]
-        real, succeeded = cluster.checkpoint, []
+        real, succeeded = timer.save, []
 
-        def checkpoint(place):
+        def save(*arguments, **keywords):
             if failing:
                 raise failing.pop()
-            succeeded.append(real(place))
+            succeeded.append(real(*arguments, **keywords))
 
         warned = []  # a free-threaded Python's catch_warnings does not see other threads
         monkeypatch.setattr(warnings, "warn", lambda message, *_, **__: warned.append(message))
-        monkeypatch.setattr(cluster, "checkpoint", checkpoint)
+        monkeypatch.setattr(timer, "save", save)
         eventually(lambda: succeeded and cluster._timer.taken, "the last one succeeds")
         assert {message.split(";")[0][-1] for message in warned} >= {"m", "d", "v"}
 

@@ -1,0 +1,147 @@
+"""Protects the checkpoints of other clusters from a cluster's periodic checkpoints.
+
+A cluster may replace the checkpoints that it wrote, the one that it was restored from, and the
+predecessors of that one. Any others move to `set-aside/<number>-<cluster>/`, which is a checkpoint
+directory itself. The caller holds the lock of the directory.
+
+A set is complete on disk before its first manifest leaves the directory, and its newest manifest
+leaves last. After a kill, the next periodic checkpoint therefore repeats the move.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+from collections import defaultdict
+from pathlib import Path
+
+from dsm_native._base.log import warn
+from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native.cluster.handle import Handle
+from dsm_native.checkpoints.directory import (
+    CHECKPOINT_FILE,
+    MANIFEST,
+    Manifest,
+    create_directory,
+    manifests,
+    read_header,
+    read_manifest,
+    sweep,
+    sync_directory,
+)
+from dsm_native.exceptions import CorruptError, DSMError
+from dsm_native.sync.atomics import Counter
+
+FOLDER = "set-aside"
+_UNREADABLE = "unreadable"  # in place of the cluster of a manifest
+_SET = re.compile(rf"\d{{8,}}-(?:[0-9a-f]{{16}}|{_UNREADABLE})")
+_SOURCE = OWN_REGIONS + "restored from"  # a counter: 63 bits of the identity of a checkpoint's file
+
+
+def record_source(handle: Handle, file: int) -> None:
+    """Record the newest file of the checkpoint from which a new cluster is filled."""
+    Counter(handle, _SOURCE).reset(file >> 1)
+
+
+def sweep_own(handle: Handle, path: str, newest: Manifest) -> None:
+    """Set aside the checkpoints of other clusters, and remove the obsolete ones of this cluster."""
+    foreign = _find_foreign(handle, path, newest)
+    try:
+        for cluster in list(foreign):
+            target = _move(path, cluster, foreign[cluster])
+            del foreign[cluster]
+            warn(
+                "cluster %r was not restored from the checkpoints that it found in %s, so they "
+                "were moved to %s; to get their data back, run `dsm restore %s NAME`",
+                handle.name, path, target, target,
+            )  # fmt: skip
+            _prune(target.parent)
+    finally:
+        sweep(path, spared=set().union(*foreign.values()))
+
+
+def _find_foreign(handle: Handle, path: str, newest: Manifest) -> dict[str, set[str]]:
+    """Return the names of the files to set aside, by cluster, starting with the oldest."""
+    foreign: dict[str, set[str]] = defaultdict(set)
+    precedes_source = False
+    for number, file in manifests(path):
+        try:
+            manifest = read_manifest(file)
+        except (CorruptError, PermissionError):  # it may refer to any earlier file
+            files = (name for name in os.listdir(path) if CHECKPOINT_FILE.fullmatch(name))
+            data = (name for name in files if name.endswith((".full", ".delta")))
+            names = [name for name in data if int(name.partition(".")[0]) <= number]
+            foreign[_UNREADABLE].update(names, [os.path.basename(file)])
+            continue
+        except IsADirectoryError:
+            continue
+        if manifest.cluster == newest.cluster:
+            continue
+        precedes_source = precedes_source or _is_source(handle, manifest)
+        if not (precedes_source and _are_related(path, manifest, newest)):
+            cluster = manifest.cluster if _SET.fullmatch(f"{0:08}-{manifest.cluster}") else None
+            names = [entry.name for entry in manifest.files]
+            foreign[cluster or _UNREADABLE].update(names, [os.path.basename(file)])
+    return dict(reversed(foreign.items()))
+
+
+def _is_source(handle: Handle, manifest: Manifest) -> bool:
+    with contextlib.suppress(DSMError):  # a full store cannot create the counter
+        return Counter(handle, _SOURCE).get() == int(manifest.files[-1].file, 16) >> 1
+    return False
+
+
+def _are_related(path: str, one: Manifest, other: Manifest) -> bool:
+    """A restored cluster inherits the random hash seed."""
+    with contextlib.suppress(CorruptError, OSError):
+        return bool(read_header(path, one)["seed"] == read_header(path, other)["seed"])
+    return False
+
+
+def _move(path: str, cluster: str, names: set[str]) -> Path:
+    """Move manifests to a new set. Their files stay too, because other manifests may list them."""
+    listings = sorted(filter(MANIFEST.fullmatch, names))
+    target = Path(path, FOLDER, f"{listings[-1].removesuffix('.json')}-{cluster}")
+    create_directory(str(target))
+    for name in [*names.difference(listings), *listings]:
+        if Path(path, name).is_file():
+            _link_or_copy(Path(path, name), target / name)
+    sync_directory(str(target))
+    for name in listings:
+        Path(path, name).unlink()
+    return target
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    target.unlink(missing_ok=True)  # from a killed attempt
+    try:
+        os.link(source, target)
+    except OSError:  # some file systems have no hard links
+        target.touch(0o600)
+        shutil.copyfile(source, target)
+        with target.open("rb") as file:
+            os.fsync(file)
+
+
+def _prune(folder: Path) -> None:
+    """Retain the two newest sets, the largest one, and the two with the largest single files.
+
+    The total alone would prefer several generations of an empty cluster to one of a small cluster.
+    """
+    sets = [one for one in folder.iterdir() if _SET.fullmatch(one.name) and not one.is_symlink()]
+    sets.sort(key=lambda one: (one.stat().st_mtime_ns, one.name))
+    files = {
+        one: [file for file in one.iterdir() if CHECKPOINT_FILE.fullmatch(file.name)]
+        for one in sets
+    }
+    sizes = {one: [file.stat().st_size for file in files[one]] for one in sets if files[one]}
+    by_total = sorted(sizes, key=lambda one: -sum(sizes[one]))
+    by_file = sorted(sizes, key=lambda one: -max(sizes[one]))
+    for one in sizes.keys() - {*list(sizes)[-2:], *by_total[:1], *by_file[:2]}:
+        for file in files[one]:
+            file.unlink()
+        with contextlib.suppress(OSError):  # the user has stored other files there
+            one.rmdir()
+        warn("removed the checkpoints in %s, because larger and newer ones are set aside", one)
