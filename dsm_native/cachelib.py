@@ -3,7 +3,9 @@
 ::
 
     app.config["SESSION_TYPE"] = "cachelib"
-    app.config["SESSION_CACHELIB"] = dsm_native.cachelib.Cache("shop", key_prefix="sessions")
+    app.config["SESSION_CACHELIB"] = dsm_native.cachelib.Cache(
+        "shop", key_prefix="sessions", evict=False
+    )
 
 For Flask-Caching, use `dsm_native.flask.Cache`.
 """
@@ -79,7 +81,8 @@ class Cache(BaseCache):
             CACHE_KEY_PREFIX under Flask-Caching. A function is called for each operation, for
             example to return the current tenant. Such prefixes share one cache and its bound.
         threshold: The most entries, as for cachelib's `SimpleCache`. 0 means no limit.
-        **options: Keywords of `dsm_native.open` and `Cluster.cache`.
+        **options: Keywords of `dsm_native.open` and `Cluster.cache`. With `evict=False`, a full
+            store evicts none of the entries.
     """
 
     def __init__(

@@ -31,6 +31,7 @@ from dsm_native._base.awaiting import give_way
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_name, check_seconds
 from dsm_native._native.parsing import Count, Duration
 from dsm_native.cache.cache import Cache
+from dsm_native.cache.contents import set_retained
 from dsm_native.cluster.adapters import cache_name, open_cluster_of
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError, VersionConflictError
@@ -98,6 +99,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         """Return the cache of memberships. It opens the cluster, or its successor after a stop."""
         if self._memberships is None or self._memberships._handle.closed:
             self._cluster = open_cluster_of(self._cluster_name, self._options)
+            set_retained(self._cluster._handle, self._name, True)
             self._memberships = self._cluster.cache(self._name, ttl=self.group_expiry)
             self._open = {}
         return self._memberships

@@ -32,12 +32,13 @@ from dsm_native.cluster.adapters import CacheOfFramework, cache_name, open_cache
 from dsm_native.exceptions import DSMError, UsageError
 
 _EXPIRED_S = 1e-9  # for an expiry that is not positive
+_CONSTANTS = {"none": None, "true": True, "false": False}
 _HITS = "hits"  # with a key: the entry that holds the times of a moving window, oldest first
 
 
 def _parse_option(text: str) -> Any:
-    if text.lower() == "none":
-        return None
+    if text.lower() in _CONSTANTS:
+        return _CONSTANTS[text.lower()]
     if re.fullmatch(r"\d*\.\d+", text):
         return float(text)
     return int(text) if text.isdecimal() else text
@@ -80,7 +81,9 @@ class Storage(
 
     @CacheOfFramework
     def _cache(self) -> Cache[Any, Any]:
-        return open_cache_of(self._cluster, cache_name("limits", self._prefix), self._options)
+        is_bounded = any(self._options.get(key) is not None for key in ("max_bytes", "maxsize"))
+        options = {"evict": is_bounded} | self._options  # an eviction would reset a limit
+        return open_cache_of(self._cluster, cache_name("limits", self._prefix), options)
 
     @property
     def base_exceptions(self) -> type[Exception]:

@@ -10,12 +10,15 @@ All managers with the same cluster and `channel` exchange their events on one `d
 
 from __future__ import annotations
 
+import os
+import weakref
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import socketio
 from socketio.async_pubsub_manager import AsyncPubSubManager
 
+from dsm_native._base.threads import green
 from dsm_native._base.validation import check_name, check_object_name
 from dsm_native._native import upstream
 from dsm_native._native.parsing import Count
@@ -26,6 +29,8 @@ from dsm_native.sync.channels import Channel, parse_history
 
 _RETRY_S = 1.0  # after a failure of the cluster
 _POLL_S = 0.005  # under eventlet, in which a wait would block all other greenlets
+
+_managers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 class _Link:
@@ -70,11 +75,30 @@ class _LinkedManager:
             channel=channel, write_only=write_only, logger=logger
         )
         self._link = _Link(cluster, channel, history, options)
+        _managers.add(self)
 
     def initialize(self) -> None:
         """Start listening. The server calls this before it accepts its first client."""
         self._link.skip_to_end()
         super().initialize()  # type: ignore[misc]
+
+
+def _after_fork() -> None:
+    """Give each inherited manager an identity and a listener of its own."""
+    for manager in _managers:
+        manager.host_id = os.urandom(16).hex()  # a manager ignores the events that carry its id
+        server = manager.server
+        if server is not None and not _has_green_listener(server):
+            server.manager_initialized = False  # its next client starts the listener
+
+
+def _has_green_listener(server: Any) -> bool:
+    """Return whether the listener is a greenlet, which continues in a forked child."""
+    mode: str = server.async_mode
+    return mode.startswith(("gevent", "eventlet")) or (mode == "threading" and green())
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 def _report(manager: Any, error: DSMError) -> float:

@@ -23,6 +23,7 @@ FAILURES = SAVED_REGIONS + "marks:"
 BOUNDS = SAVED_REGIONS + "bounds"
 EXPIRING = SAVED_REGIONS + "expiring"  # name -> settings of a cache that was opened as a region
 BACKED = SAVED_REGIONS + "backed"  # names of the caches that have a backing store
+RETAINED = SAVED_REGIONS + "retained"  # name -> whether a full store must not evict from the cache
 CLOCK = SAVED_REGIONS + "clock"
 
 
@@ -30,6 +31,12 @@ def lookup(handle: Handle, region: str, key: str, default: Any = None) -> Any:
     """Read from one of the regions above without creating it."""
     known = region in handle.region_numbers()
     return cached_region(handle, region).get(key, default) if known else default
+
+
+def set_retained(handle: Handle, name: str, retained: bool) -> None:
+    """Choose whether a full store spares a cache. It applies when the cache is next opened."""
+    if lookup(handle, RETAINED, name, False) != retained:
+        cached_region(handle, RETAINED)[name] = retained
 
 
 def expiring_regions(handle: Handle) -> list[str]:
@@ -64,13 +71,14 @@ class Entries(CacheCore):
             raise UsageError(f"cluster {handle.name!r} has no cache {name!r}; see `dsm stat`")
         self._objects: RegionCore = cached_region(handle, ENTRIES + name)
         as_region = lookup(handle, EXPIRING, name)
+        evicts = as_region is None or as_region["max_bytes"] is not None
         super().__init__(
             handle,
             name,
             self._objects._index,
             self._objects.replication_factor,
             disposable=as_region is None and FAILURES + name not in known,
-            yields=as_region is None or as_region["max_bytes"] is not None,
+            yields=evicts and not lookup(handle, RETAINED, name),
         )
         self._shift = clock_shift(handle)
 

@@ -28,6 +28,7 @@ from dsm_native.cache.contents import (
     ENTRIES,
     EXPIRING,
     FAILURES,
+    RETAINED,
     Entries,
     cache_names,
     clock_shift,
@@ -65,7 +66,7 @@ def allow_eviction(handle: Handle, marked: list[str]) -> None:
             all of their caches are evictable unless some were opened as regions.
     """
     regions = handle.region_numbers()
-    for name in regions if EXPIRING not in regions else marked:
+    for name in marked if EXPIRING in regions or RETAINED in regions else regions:
         if name.startswith(ENTRIES):
             region = cached_region(handle, name)
             replicas = region.replication_factor

@@ -23,12 +23,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dsm_native._base import stale_segments
-from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_name, redact
+from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_flag, check_name, redact
 from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import LAYOUT_VERSION, sizes
 from dsm_native.cache.cache import Cache
-from dsm_native.cache.contents import Entries, cache_names
+from dsm_native.cache.contents import Entries, cache_names, set_retained
 from dsm_native.cache.opening import check_write_strategy, record_setting
 from dsm_native.cache.settings import NAME_BYTES_MAX, CacheSettings
 from dsm_native.cache.storage import Storage
@@ -125,7 +125,7 @@ def open_cache_of(
     Args:
         name: The name of the cluster.
         cache: The name of the cache.
-        options: Keywords of `open` and of `Cluster.cache`.
+        options: Keywords of `open` and of `Cluster.cache`, and `evict`.
         origins: Caches to fill from their sources first.
     """
     plain = (str, int, float, type(None))
@@ -142,8 +142,12 @@ def open_cache_of(
     check = partial(check_write_strategy, name=cache, settings=valid, storage=storage)
     check(None)
     cluster_options = {key: options[key] for key in options if key not in keywords}
+    evict = cluster_options.pop("evict", True)
+    check_flag("evict", evict)
     cluster = _open_cluster(name, cluster_options, check)
     try:
+        if "evict" in options:
+            set_retained(cluster._handle, cache, not evict)
         if origins:
             lock = Lock(cluster._handle, OWN_REGIONS + "adapters", False)
             if any(one.cache not in cached_region(cluster._handle, _PREPARED) for one in origins):
