@@ -113,6 +113,15 @@ def test_links_lead_somewhere():
                 assert anchor in anchors, f"{page}: {target}#{anchor}"
 
 
+def test_each_place_that_deletes_data_names_existing_tests():
+    sources = "".join(path.read_text() for path in ROOT.glob("tests/*/test_*.py"))
+    rows = re.findall(r"^\| (?!Place|---).*", (ROOT / "docs/deletion.md").read_text(), flags=re.M)
+    assert rows
+    for row in rows:
+        tests = re.findall(r"`(test_\w+)`", row)
+        assert {f"def {test}(" in sources for test in tests} == {True}, row
+
+
 def test_files_that_the_documents_name_exist():
     for page, path in PAGES.items():
         for named in re.findall(
