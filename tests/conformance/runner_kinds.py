@@ -1,0 +1,96 @@
+"""Every way to run a call in another process, and the optional features that each one has.
+
+A new kind gets a row in `RUNNERS`, and then runs every test of test_runners.py. Its opener takes a
+cluster's name, a number of workers and the settings of `Cluster.executor`. It yields a function
+like `Executor.submit`, whose value needs only `result(timeout)`, unless the kind has "futures".
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from types import SimpleNamespace
+from typing import NamedTuple
+
+import dsm_native as dsm
+
+
+class Runner(NamedTuple):
+    opener: Callable
+    workers: int
+    features: str
+    attempts: int = 2  # of a call that kills its process, with the default settings
+
+
+@contextlib.contextmanager
+def open_executor(name, workers, *, is_owned=False, **settings):
+    with dsm.Cluster(workers, name=name) if is_owned else dsm.open(name, nodes=workers) as cluster:
+        yield cluster.executor(**settings).submit
+
+
+class Servant:
+    def __init__(self, initializer=int, initargs=()):
+        initializer(*initargs)
+
+    def run(self, function, /, *args, **kwargs):
+        return function(*args, **kwargs)
+
+
+@contextlib.contextmanager
+def open_actor(name, workers, **settings):
+    with dsm.open(name, nodes=workers) as cluster:
+        yield cluster.actor(Servant, kwargs=settings).run
+
+
+@contextlib.contextmanager
+def open_pool(create, _name, workers, max_tasks_per_child=None, **settings):
+    with create(workers, maxtasksperchild=max_tasks_per_child, **settings) as pool:
+        yield lambda function, *args, **kwargs: SimpleNamespace(
+            result=pool.apply_async(function, args, kwargs).get
+        )
+
+
+@contextlib.contextmanager
+def open_joblib(name, workers, **settings):
+    import joblib
+
+    from dsm_native.joblib_backend import ClusterBackend
+
+    def submit(function, *args, **kwargs):
+        def result(timeout):
+            parallel = joblib.Parallel(backend=ClusterBackend(cluster, **settings), timeout=timeout)
+            return parallel([joblib.delayed(function)(*args, **kwargs)])[0]
+
+        return SimpleNamespace(result=result)
+
+    with dsm.open(name, nodes=workers) as cluster:
+        yield submit
+
+
+# "shipping": lambdas work, and a call sees the script's globals as they were at its submission.
+POOL = "timeouts recycling shipping"
+EXECUTOR = f"{POOL} retries futures interrupts"
+
+RUNNERS = {
+    "open_one_node": Runner(open_executor, 1, EXECUTOR),
+    "open": Runner(open_executor, 2, EXECUTOR),
+    "owner": Runner(partial(open_executor, is_owned=True), 2, EXECUTOR),
+    "owner_one_node": Runner(partial(open_executor, is_owned=True), 1, EXECUTOR),
+    "detached": Runner(partial(open_executor, detach=True), 2, EXECUTOR),
+    "detached_one_node": Runner(partial(open_executor, detach=True), 1, EXECUTOR),
+    "actor": Runner(open_actor, 1, "futures shipping", attempts=1),
+    "forked_pool": Runner(partial(open_pool, partial(dsm.Pool, start_method="fork")), 2, POOL),
+    "spawned_pool": Runner(partial(open_pool, partial(dsm.Pool, start_method="spawn")), 2, POOL),
+    "joblib": Runner(open_joblib, 2, "timeouts retries shipping"),
+}
+
+
+def open_runner(runner, name, **settings):
+    """Return a context manager that yields the `submit` of a new runner."""
+    return RUNNERS[runner].opener(name, RUNNERS[runner].workers, **settings)
+
+
+def find_runners(*features):
+    """Return the names of the kinds that have all of these features."""
+    return [name for name, row in RUNNERS.items() if {*features} <= {*row.features.split()}]

@@ -1,0 +1,206 @@
+"""The rules that hold for every way to run a call. runner_kinds.py lists those ways."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import threading
+import traceback
+from concurrent import futures
+from importlib.util import find_spec
+
+import pytest
+import runner_calls as calls
+from processes import TIMEOUT_S, await_removal, environment, eventually, fresh_name
+from runner_kinds import RUNNERS, find_runners, open_runner
+
+import dsm_native as dsm
+
+
+def runners_with(*features):
+    """Run a test on the kinds that have all of these features."""
+    names = [one for one in find_runners(*features) if one != "joblib" or find_spec("joblib")]
+    return pytest.mark.parametrize("runner", names)
+
+
+@pytest.fixture(scope="module")
+def open_shared():
+    """Opens each kind once with its default settings, because starting workers is slow."""
+    prefix, runners = fresh_name() + ".", {}
+
+    def open_once(runner):
+        if runner not in runners:
+            runners[runner] = stack.enter_context(open_runner(runner, prefix + runner))
+        return runners[runner]
+
+    with contextlib.ExitStack() as stack:
+        yield open_once
+    await_removal(prefix)
+
+
+@pytest.fixture
+def submit(open_shared, runner):
+    return open_shared(runner)
+
+
+@pytest.fixture
+def log(tmp_path):
+    """A file outside the store, in which calls record their starts."""
+    yield tmp_path / "starts"
+    (tmp_path / "starts").unlink(missing_ok=True)
+
+
+def await_starts(log, count):
+    eventually(lambda: len(calls.read_starts(log)) == count, f"{count} calls start")
+
+
+# ---- results and errors --------------------------------------------------------------------------
+
+
+@runners_with()
+def test_call_runs_in_another_process_with_its_arguments(submit):
+    large = os.urandom(300_000)
+    assert submit(os.getpid).result(TIMEOUT_S) != os.getpid()
+    assert submit(calls.echo, 1, large, key=[2]).result(TIMEOUT_S) == ((1, large), {"key": [2]})
+
+
+@runners_with()
+def test_exception_keeps_its_type_arguments_and_traceback(submit):
+    with pytest.raises(calls.RefusedError) as raised:
+        submit(calls.refuse, "order", 7).result(TIMEOUT_S)
+    assert raised.value.args == ("order", 7)
+    assert "in refuse" in "".join(traceback.format_exception(raised.value))
+
+
+@runners_with()
+def test_unpicklable_argument_or_result_fails_only_its_call(submit):
+    with pytest.raises((TypeError, pickle.PicklingError), match="pickle"):
+        submit(calls.echo, threading.Lock()).result(TIMEOUT_S)
+    with pytest.raises(Exception, match="pickle.*lock"):
+        submit(calls.create_lock).result(TIMEOUT_S)
+    assert submit(abs, -1).result(TIMEOUT_S) == 1
+
+
+# ---- futures -------------------------------------------------------------------------------------
+
+
+@runners_with("futures")
+def test_future_argument_passes_on_its_result_or_exception(submit, log):
+    first = submit(calls.block, log)
+    second, failing = submit(calls.echo, first, key=first), submit(calls.refuse, first)
+    dependent = submit(calls.record_start, failing)
+    await_starts(log, 1)
+    log.unlink()
+    assert second.result(TIMEOUT_S) == (("released",), {"key": "released"})
+    assert repr(dependent.exception(TIMEOUT_S)) == "RefusedError('released')"
+
+
+@runners_with("futures")
+def test_future_supports_timeouts_callbacks_and_wait(submit, log):
+    future, called = submit(calls.block, log), []
+    future.add_done_callback(called.append)
+    await_starts(log, 1)
+    eventually(future.running, "the future is running")
+    with pytest.raises(TimeoutError):
+        future.result(0.01)
+    log.unlink()
+    assert futures.wait([future], TIMEOUT_S).done == {future}
+    eventually(lambda: called == [future], "the callback runs")
+
+
+@runners_with("futures")
+def test_cancelled_call_and_its_dependent_never_start(submit, runner, log):
+    running = [submit(calls.block, log) for _ in range(RUNNERS[runner].workers)]
+    await_starts(log, len(running))
+    queued = submit(calls.record_start, log)
+    dependent = submit(calls.echo, queued)
+    assert queued.cancel()
+    assert not running[0].cancel()
+    log.unlink()
+    with pytest.raises(futures.CancelledError):
+        dependent.result(TIMEOUT_S)
+    assert submit(calls.echo, *running).result(TIMEOUT_S)[0] == ("released",) * len(running)
+    assert not log.exists()
+
+
+@runners_with("interrupts")
+def test_interrupted_call_yields_no_result_and_spares_the_next(submit, log):
+    future = submit(calls.swallow_interrupt, log)
+    await_starts(log, 1)
+    following = submit(abs, -1)
+    assert future.interrupt()
+    with pytest.raises(futures.CancelledError):
+        future.result(TIMEOUT_S)
+    assert following.result(TIMEOUT_S) == 1
+    assert len(calls.read_starts(log)) == 1
+
+
+# ---- lost and replaced workers -------------------------------------------------------------------
+
+
+@pytest.mark.sampled(4)
+@runners_with()
+def test_crashing_call_uses_its_attempts_and_spares_the_next(submit, runner, log):
+    crashing, following = submit(calls.crash, log, -signal.SIGKILL), submit(abs, -1)
+    with pytest.raises(dsm.WorkerLostError):
+        crashing.result(TIMEOUT_S)
+    assert following.result(TIMEOUT_S) == 1
+    assert len(calls.read_starts(log)) == RUNNERS[runner].attempts
+
+
+@pytest.mark.sampled(2)
+@runners_with("retries")
+def test_call_without_retries_starts_once(runner, name, log):
+    with open_runner(runner, name, retries=0) as submit, pytest.raises(dsm.WorkerLostError):
+        submit(calls.crash, log, 3).result(TIMEOUT_S)
+    assert len(calls.read_starts(log)) == 1
+
+
+@pytest.mark.sampled(2)
+@runners_with()
+def test_initializer_runs_once_in_a_replacement(runner, name, log):
+    with open_runner(runner, name, initializer=calls.initialize, initargs=(5,)) as submit:
+        with pytest.raises(dsm.WorkerLostError):
+            submit(calls.crash, log, 3).result(TIMEOUT_S)
+        assert submit(calls.read_state).result(TIMEOUT_S) == [5]
+
+
+# ---- scripts -------------------------------------------------------------------------------------
+
+SCRIPT = """
+import sys
+from runner_kinds import find_runners, open_runner
+
+FACTOR = 2
+
+class Amount(int):
+    pass
+
+def scale(number):
+    print("scaling", number, flush=True)
+    print("warning", number, file=sys.stderr, flush=True)
+    return Amount(FACTOR * number)
+
+if __name__ == "__main__":
+    with open_runner(*sys.argv[1:]) as submit:
+        result = submit(scale, 3).result(60)
+        assert (type(result), result) == (Amount, 6)
+        if sys.argv[1] in find_runners("shipping"):
+            FACTOR = 5
+            assert submit(lambda: FACTOR).result(60) == 5
+"""
+
+
+@pytest.mark.sampled(3)
+@runners_with()
+def test_script_shares_its_globals_and_receives_the_output(runner, name, tmp_path):
+    (script := tmp_path / "script.py").write_text(SCRIPT)
+    variables = environment()
+    variables["PYTHONPATH"] += os.pathsep + os.path.dirname(__file__)
+    words = [sys.executable, script, runner, name]
+    ended = subprocess.run(words, env=variables, capture_output=True, text=True, timeout=100)
+    assert (ended.stderr, ended.stdout, ended.returncode) == ("warning 3\n", "scaling 3\n", 0)
