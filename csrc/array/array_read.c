@@ -7,6 +7,7 @@
 #include "../base/crash.h"
 #include "array_directory.h"
 #include "array_phase.h"
+#include "../base/sizes.h"
 
 typedef struct seen {
   uint32_t holder; /* session + 1, or 0 */
@@ -51,21 +52,13 @@ static dsm_status image_range(dsm_call *call, const dsm_array *array, uint64_t t
   return DSM_OK;
 }
 
-static uint64_t least(uint64_t left, uint64_t right) {
-  return left < right ? left : right;
-}
-
-static uint64_t most(uint64_t left, uint64_t right) {
-  return left > right ? left : right;
-}
-
 /* Copies the tile's part of [low, high): [from, to) from the image, and the rest from the
  * primary. */
 static void copy_tile(const dsm_array *array, uint64_t low, uint64_t high, uint32_t copy,
                       uint64_t from, uint64_t to, uint8_t *target) {
   const uint8_t *primary = dsm_array_data(array, 0), *image = dsm_array_data(array, copy);
-  from = least(most(from, low), high);
-  to = least(most(to, from), high);
+  from = dsm_min(dsm_max(from, low), high);
+  to = dsm_min(dsm_max(to, from), high);
   dsm_copy_out(target, primary + low, from - low);
   if (to > from) dsm_copy_out(target + (from - low), image + from, to - from);
   dsm_copy_out(target + (to - low), primary + to, high - to);
@@ -76,7 +69,7 @@ static dsm_status copy_tiles(dsm_call *call, const dsm_array *array, uint64_t lo
   uint64_t tile_bytes = array->geometry.tile_bytes, first = low / tile_bytes;
   uint32_t image;
   for (uint64_t at = low; at < high;) {
-    uint64_t tile = at / tile_bytes, end = least((tile + 1) * tile_bytes, high), from, to;
+    uint64_t tile = at / tile_bytes, end = dsm_min((tile + 1) * tile_bytes, high), from, to;
     DSM_TRY(image_range(call, array, tile, before[tile - first], &image, &from, &to));
     copy_tile(array, at, end, image, from, to, target + (at - low));
     if (image && dsm_array_header(array, image)->magic != DSM_ARRAY_MAGIC) return DSM_RETRY;

@@ -10,9 +10,30 @@
 #define ENTRY_TRIES 256u   /* evictable entries that may turn out to be at other nodes */
 #define OVERHEAD_BYTES 96u /* about what eviction frees beside a value */
 
-uint64_t dsm_survey_draw(uint64_t count) {
+/* A number below `count` that differs from call to call. */
+static uint64_t draw(uint64_t count) {
   uint64_t now = dsm_os_monotonic_ns();
   return count ? dsm_hash64(&now, sizeof now, count) % count : 0;
+}
+
+uint64_t dsm_survey_kernel_bytes(void) {
+  uint64_t available = dsm_os_available_bytes();
+  return available - dsm_min(available, DSM_KERNEL_SPARE_BYTES);
+}
+
+unsigned dsm_survey_random_node(const dsm_space *space) {
+  uint64_t present =
+      dsm_load_relaxed_u64(&space->nodes_present) & ~dsm_load_relaxed_u64(&space->nodes_lost);
+  if (!present) return 0; /* the nodes have changed since the survey */
+  for (uint64_t skip = draw((uint64_t)__builtin_popcountll(present)); skip; skip--)
+    present &= present - 1;
+  return (unsigned)__builtin_ctzll(present);
+}
+
+bool dsm_survey_route(const dsm_space *space, uint64_t hash, dsm_route *route) {
+  uint32_t stripe = dsm_key_stripe(space, hash);
+  return dsm_route_unseal(space, dsm_load_relaxed_u64(dsm_space_route(space, stripe)), stripe,
+                          route);
 }
 
 bool dsm_survey_arenas(dsm_space *space, dsm_survey *out) {
@@ -141,7 +162,7 @@ bool dsm_window_at_entry(dsm_space *space, uint64_t cache_page, int node, bool o
   const dsm_queue_shm *small = &dsm_cache_record(space, &cache)->queues[DSM_QUEUE_SMALL];
   uint32_t high = dsm_tickets_refresh(space, &cache), tick = last_tick(space, &cache);
   uint32_t start = oldest ? dsm_load_relaxed_u32(&small->first) : 0;
-  if (!start) start = (uint32_t)dsm_survey_draw(high);
+  if (!start) start = (uint32_t)draw(high);
   for (uint32_t step = 0, tries = 0; step < high && tries < ENTRY_TRIES; step++) {
     const dsm_ticket_shm *ticket = dsm_ticket(space, &cache, (start + step) % high);
     uint64_t offset;
@@ -159,7 +180,7 @@ dsm_window dsm_window_sparsest(dsm_space *space, unsigned node, uint64_t pages, 
   dsm_window best = {0};
   *live = 0;
   for (unsigned sample = 0; sample < WINDOW_SAMPLES; sample++) {
-    uint64_t page = first + dsm_survey_draw(span > pages ? span - pages + 1 : 0);
+    uint64_t page = first + draw(span > pages ? span - pages + 1 : 0);
     dsm_window window = dsm_window_at(space, node, page, pages);
     uint64_t bytes = dsm_window_live_bytes(space, &window);
     if (!*live || (bytes && bytes < *live)) best = window, *live = bytes;

@@ -5,8 +5,13 @@
 #ifndef DSM_CACHE_SURVEY_H
 #define DSM_CACHE_SURVEY_H
 
+#include "../base/sizes.h"
 #include "../mem/window.h"
+#include "../stripe/route.h"
 #include "tickets.h"
+
+#define DSM_KERNEL_SPARE_BYTES DSM_MIB /* at most this much is never granted (os/os_linux.c) */
+#define DSM_WINDOW_PAGES_MIN 64u       /* a shorter window is not worth its survey */
 
 typedef struct dsm_survey {
   uint64_t bytes;          /* of evictable and expired entries, in all replicas */
@@ -32,7 +37,11 @@ bool dsm_window_at_entry(dsm_space *space, uint64_t cache_page, int node, bool o
 /* The emptiest of a few random windows of `pages` that are not empty. *live: its live bytes. */
 dsm_window dsm_window_sparsest(dsm_space *space, unsigned node, uint64_t pages, uint64_t *live);
 
-/* A number below `count` that differs from call to call. */
-uint64_t dsm_survey_draw(uint64_t count);
+/* The bytes that the kernel would still grant. */
+uint64_t dsm_survey_kernel_bytes(void);
+/* An intact node, which differs from call to call. */
+unsigned dsm_survey_random_node(const dsm_space *space);
+/* Reads the route of a key. False if it is corrupt. */
+bool dsm_survey_route(const dsm_space *space, uint64_t hash, dsm_route *route);
 
 #endif

@@ -73,7 +73,7 @@ typedef struct dsm_cache_shm {
   dsm_atomic_u32 ghosts;            /* size of the ghost table */
   dsm_atomic_u32 earliest;          /* no ticket is due before this tick */
   dsm_atomic_u32 earliest_seen;     /* the running sweep's partial value of `earliest` */
-  dsm_atomic_u32 paused_until;      /* 0, or the time in ms until which puts wait (pressure.h) */
+  dsm_atomic_u32 paused_until;      /* 0, or the time in ms until which puts wait (make_space.h) */
   _Alignas(64) dsm_atomic_u64 high; /* sealed: tickets below this number exist */
   dsm_atomic_u32 sweep_cursor;
   dsm_atomic_u32 swept_at; /* tick at which the latest sweep ended */
@@ -88,7 +88,7 @@ typedef struct dsm_cache_shm {
 _Static_assert(offsetof(dsm_cache_shm, queues[DSM_QUEUE_LOADING]) == 256, "a line of four queues");
 _Static_assert(sizeof(dsm_cache_shm) <= DSM_PAGE_BYTES, "a cache's record fits one page");
 
-/* What this process last learned about the free memory (pressure.h). Sizes are in bytes. */
+/* What this process last learned about the free memory (headroom.h). Sizes are in bytes. */
 typedef struct dsm_pressure {
   dsm_atomic_u64 credit;       /* may be put before the next check */
   dsm_atomic_u64 free_pages;   /* to keep in each arena; 0: the arenas may grow */

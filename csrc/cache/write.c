@@ -5,7 +5,8 @@
 #include "../object/stripe_notify.h"
 #include "../object/fast_read.h"
 #include "access.h"
-#include "pressure.h"
+#include "headroom.h"
+#include "make_space.h"
 #include "reclaim.h"
 
 #define SWEEP_EVERY 16u   /* new keys between two sweeps */
@@ -331,7 +332,7 @@ static uint64_t guess_needed(const dsm_space *space, const dsm_cache *cache, con
   return dsm_cache_weight(space, cache) + weight > bound.limit ? weight : 0;
 }
 
-/* Keeps the store's headroom before a value is stored (pressure.h). */
+/* Keeps the store's headroom before a value is stored (headroom.h). */
 static dsm_status admit(writer *self, dsm_call *call, dsm_cache *cache, const dsm_key *key) {
   const dsm_space *space = call->space;
   const dsm_cache_request *request = self->request;

@@ -47,7 +47,7 @@ typedef struct dsm_cache_request {
 
 /* Besides DSM_OVERFLOW, DSM_VERSION_CONFLICT and DSM_NOT_FOUND, the errors are:
  *   DSM_WRONG_TYPE    the entry has holders or is not a 64-bit counter; the caller must handle it
- *   DSM_STORE_FULL    eviction could not free enough space (pressure.h)
+ *   DSM_STORE_FULL    eviction could not free enough space (make_space.h)
  *   DSM_LOCK_TIMEOUT  the entry is unchanged; call again
  */
 dsm_status dsm_cache_write(dsm_call *call, dsm_cache *cache, const dsm_key *key,

@@ -2,7 +2,7 @@
  *
  * Every layer allocates, but only the cache layer knows which objects may go. The space's `evictor`
  * is the only way from a lower layer to a higher one. node/cluster_state.c sets it to the callbacks
- * of cache/pressure.h. Eviction uses the lower layers in turn, so a caller must expect them to be
+ * of cache/make_space.h. Eviction uses the lower layers in turn, so a caller must expect them to be
  * reentered.
  *
  * A request that could not be met even without the caches evicts nothing. Any other one competes

@@ -6,7 +6,7 @@
 
 #include "../array/array_directory.h"
 #include "../base/crash.h"
-#include "../cache/pressure.h"
+#include "../cache/make_space.h"
 #include "../mem/lock.h"
 #include "../mem/user.h"
 #include "registry.h"

@@ -1,5 +1,6 @@
 /* Tries ever smaller configurations until one fits the address space. */
 #include "fitting.h"
+#include "../base/sizes.h"
 
 #define MIB (1ull << 20)
 #define PROGRAM_BYTES (1024 * MIB) /* always enough for the program, if the segments stay whole */
@@ -13,10 +14,6 @@ static uint64_t mapped_bytes(const dsm_config_shm *config) {
   dsm_layout layout;
   if (dsm_layout_compute(config, &layout) != DSM_OK) return 0;
   return layout.control_bytes + config->node_count * layout.node_bytes;
-}
-
-static uint64_t least(uint64_t one, uint64_t other) {
-  return one < other ? one : other;
 }
 
 /* Chooses the largest segment size from `low` to `high` that fits, or `low` if none does. */
@@ -39,13 +36,13 @@ dsm_status dsm_config_fit(dsm_call *call, dsm_config_shm *config, bool fixed) {
   if (mapped_bytes(config) <= most) return DSM_OK;
 
   if (config->worker_max <= DSM_NODES_MAX)
-    config->worker_max = (uint16_t)least(config->node_count + SPARE_NODES, DSM_NODES_MAX);
+    config->worker_max = (uint16_t)dsm_min(config->node_count + SPARE_NODES, DSM_NODES_MAX);
   uint64_t budget = fixed ? most : half;
   uint64_t heads = config->stripe_count / 4096 * MIB; /* covers the stripes' heads and routes */
-  uint64_t low = fixed ? wanted : least(wanted, SEGMENT_BYTES_USEFUL);
+  uint64_t low = fixed ? wanted : dsm_min(wanted, SEGMENT_BYTES_USEFUL);
   config->tables = DSM_TABLES_COMPACT;
   if (size_segments(config, low, wanted, budget)) return DSM_OK;
-  low = fixed ? wanted : least(wanted, SEGMENT_BYTES_MIN + heads);
+  low = fixed ? wanted : dsm_min(wanted, SEGMENT_BYTES_MIN + heads);
   config->tables = DSM_TABLES_SMALLEST;
   size_segments(config, low, wanted, budget);
   uint64_t needed = mapped_bytes(config) + PROGRAM_BYTES_MIN;

@@ -1,0 +1,29 @@
+"""Mutations of the handling of scarce and of unused memory."""
+
+from __future__ import annotations
+
+from bug import Bug
+
+BUGS = (
+    Bug(
+        "a request that cannot fit empties the caches",
+        "memory",
+        "cache/make_space.c",
+        "  if (!could_fit(space, &survey, node, bytes)) return false;\n",
+        "",
+    ),
+    Bug(
+        "a request is refused on the evidence of a sample",
+        "memory",
+        "cache/make_space.c",
+        "dsm_survey_caches_exactly(space, out);",
+        "dsm_survey_caches(space, out);",
+    ),
+    Bug(
+        "a cache is never compacted",
+        "memory",
+        "cache/compaction.c",
+        "if (bound.kind != DSM_BOUND_BYTES) return",
+        "if (bound.kind == DSM_BOUND_BYTES) return",
+    ),
+)
