@@ -5,23 +5,27 @@ from __future__ import annotations
 import collections
 import copyreg
 import datetime
+import enum
 import gc
+import importlib.machinery
 import itertools
 import os
 import pickle
 import random
 import sys
 import threading
+import types
 import uuid
 import weakref
 
 import pytest
 import value_kinds as kinds
-from processes import run
+from processes import eventually, run
 from value_kinds import describe, random_value, through_pickle
 
 import dsm_native as dsm
 from dsm_native._native.regions.mirror import encoded_key, encoded_value
+from dsm_native._native.values import pickles
 from dsm_native._native.values.keys import encoded
 from dsm_native._native.values.record_codec import dumps, loads
 
@@ -55,8 +59,8 @@ def test_random_values_come_back_as_from_pickle(draw):
             expected = describe(through_pickle(value))
             assert describe(loads(data)) == expected
             assert describe(pickle.loads(data)) == expected
-    # The rest are tuples that contain themselves. Early releases of 3.11 also pickle enum members
-    # by name, which the codec leaves to pickle.
+    # The rest are tuples that contain themselves. Early releases of 3.11 also pickle flags
+    # with a reducer that the codec leaves to pickle.
     by_name = b"getattr" in pickle.dumps(kinds.Access.READ)
     assert native > ROUNDS * (0.85 if by_name else 0.98)
 
@@ -185,6 +189,72 @@ def test_a_class_that_lost_its_name_is_refused_as_by_pickle(region, new_class):
     kinds.Changing = new_class
 
 
+@pytest.mark.parametrize(
+    ("body", "expected", "is_record"),
+    [
+        ("self.__class__, (self._value_,)", "State.OPEN", True),
+        ("getattr, (self.__class__, self._name_)", "State.PAID", True),
+        ("str, (self._name_,)", "PAID", False),
+    ],
+)
+def test_a_member_is_stored_as_this_python_reduces_it(
+    region, monkeypatch, body, expected, is_record
+):
+    exec(f"class Enum:\n def __reduce_ex__(self, _): return {body}", vars(enum), release := {})
+    monkeypatch.setattr(enum.Enum, "__reduce_ex__", release["Enum"].__reduce_ex__)
+    state = enum.Enum("State", "OPEN PAID", module=kinds.__name__)
+    monkeypatch.setattr(kinds, "State", state, raising=False)
+    assert (dumps([state.PAID]) is not None) == is_record
+    region["a"] = [state.PAID]
+    kinds.State = enum.Enum("State", "DRAFT OPEN PAID")
+    assert str(region["a"][0]) == expected
+
+
+def test_a_replaced_lookup_of_members_runs(monkeypatch):
+    data = b"\x80\5\x80\5cvalue_kinds\nColor\n(K\1tR."
+    monkeypatch.setattr(kinds.Color, "__new__", lambda kind, _: kind.BLUE)
+    assert loads(data) is pickle.loads(data) is kinds.Color.BLUE
+
+
+@pytest.mark.parametrize("read", ["keys", "values"])
+def test_a_read_waits_for_an_import_in_another_thread(region, monkeypatch, read):
+    module = types.ModuleType("slow")
+    module.Kind = enum.Enum("Kind", "A", module="slow")
+    monkeypatch.setitem(sys.modules, "slow", module)
+    region.update({module.Kind.A: 1} if read == "keys" else {1: module.Kind.A})
+    module.__spec__ = importlib.machinery.ModuleSpec("slow", None)
+    module.__spec__._initializing = True
+    found = []
+    reader = threading.Thread(target=lambda: found.extend(getattr(region, read)()))
+    with importlib._bootstrap._ModuleLockManager("slow"):
+        reader.start()
+        lock = importlib._bootstrap._get_module_lock("slow")
+        eventually(lambda: found or lock.waiters, "the reader has reached the import")
+        module.Kind = enum.Enum("Kind", "A", module="slow")
+        module.__spec__._initializing = False
+    reader.join()
+    region.clear()
+    assert found == [module.Kind.A]
+
+
+def test_keys_and_values_are_stored_while_numpy_is_being_imported(region, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, "numpy", types.ModuleType("numpy"))
+        region[0.5] = 2
+        assert None not in pickles.reducers()
+        assert not pickles.is_read_only(pickle.PickleBuffer(b"a"))
+    assert region[0.5] == 2
+
+
+def test_computed_attributes_of_modules_and_classes_are_resolved_as_by_pickle(monkeypatch):
+    data = dumps([kinds.Plain.Nested, kinds.Row])
+    monkeypatch.setattr(kinds.Plain, "Nested", staticmethod(int))
+    assert loads(data) == pickle.loads(data) == [int, kinds.Row]
+    lazy = type("Lazy", (types.ModuleType,), {"Row": property(lambda _: str)})
+    monkeypatch.setattr(kinds, "__class__", lazy)
+    assert loads(data) == pickle.loads(data) == [int, str]
+
+
 def test_an_error_of_setstate_reaches_the_reader(region, new_class):
     value = new_class()
     value.a = 1
@@ -246,9 +316,9 @@ def test_attribute_names_are_interned_as_by_pickle(draw):
 
 
 def test_common_keys_have_the_bytes_of_their_definition(draw):
-    named = kinds.enum.Enum("Named", "name value", module=kinds.__name__)
+    named = enum.Enum("Named", "name value", module=kinds.__name__)
     others = [named.name, kinds.Text("t"), kinds.Moment(2020, 1, 2), kinds.Point(1, "y")]
-    covered = (*map(type, others), kinds.enum.Enum, uuid.UUID, datetime.date, datetime.timedelta)
+    covered = (*map(type, others), enum.Enum, uuid.UUID, datetime.date, datetime.timedelta)
     kinds.Named = named
     for key in [*others, *(kinds.random_hashable(draw) for _ in range(ROUNDS * 3))]:
         if isinstance(key, covered):

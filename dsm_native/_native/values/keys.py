@@ -90,8 +90,8 @@ def encoded(key: Any) -> tuple[int, Any]:
         return key.data[0], key.data[1:]
     if isinstance(key, enum.Enum) and not isinstance(key, (*_PLAIN, float)):
         return OTHER, _member(key)
-    numpy: Any = sys.modules.get("numpy")
-    if numpy is not None and isinstance(key, numpy.generic):
+    scalar: Any = getattr(sys.modules.get("numpy"), "generic", ())  # absent during its import
+    if isinstance(key, scalar):
         if key.dtype.kind in "mM":
             return _time(key)
         plain = key.item() if key.dtype.kind in "biufSU" else key
@@ -167,7 +167,7 @@ def _member(key: enum.Enum) -> bytes:
 
 
 def _attribute(module: str, name: str) -> Any:
-    found: Any = sys.modules.get(module) or import_module(module)
+    found: Any = import_module(module)  # waits for an import in another thread
     for part in name.split("."):
         found = getattr(found, part, None)
     return found

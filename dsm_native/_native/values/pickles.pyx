@@ -85,8 +85,8 @@ cpdef bint is_read_only(object buffer) except -1:
     Views and the arrays that pandas exposes are read-only, but a receiver owns its copy.
     """
     cdef const Py_buffer *view = PyPickleBuffer_GetBuffer(buffer)
-    numpy = sys.modules.get("numpy")
-    return view.readonly and numpy is not None and isinstance(<object>view.obj, numpy.ndarray)
+    return view.readonly and isinstance(
+        <object>view.obj, getattr(sys.modules.get("numpy"), "ndarray", ()))
 
 
 @cython.internal
@@ -135,11 +135,10 @@ def reduce_array(array):
 def reducers():
     """Return the dispatch table for values that are stored in a region."""
     numpy = sys.modules.get("numpy")
-    if numpy is None:
-        return {**container_reducers(True), **copyreg.dispatch_table}
-    masked = getattr(sys.modules.get("numpy.ma"), "MaskedArray", numpy.ndarray)
-    kinds = numpy.ndarray, numpy.recarray, numpy.matrix, numpy.memmap, masked
-    arrays = dict.fromkeys(kinds, reduce_array)
+    # A module that is still being imported lacks its classes.
+    kinds = [getattr(numpy, name, None) for name in ("ndarray", "recarray", "matrix", "memmap")]
+    kinds.append(getattr(sys.modules.get("numpy.ma"), "MaskedArray", None))
+    arrays = dict.fromkeys(filter(None, kinds), reduce_array)
     return {**arrays, **container_reducers(True), **copyreg.dispatch_table}
 
 

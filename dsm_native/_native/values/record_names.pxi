@@ -1,6 +1,15 @@
 # Part of record_codec.pyx: creates strings, caches the short ones that recur, and resolves the
 # names of classes. Nothing here runs Python code.
 
+cdef extern from *:
+    """
+    #define dsm__used_names(function) (((PyCodeObject *)PyFunction_GET_CODE(function))->co_names)
+    #define dsm__is_descriptor(value) (Py_TYPE(value)->tp_descr_get != NULL)
+    """
+    PyObject *used_names "dsm__used_names"(PyObject *function)
+    bint is_descriptor "dsm__is_descriptor"(PyObject *value)
+    bint PyModule_CheckExact(PyObject *value)
+
 cdef enum:
     NAME_CACHE_BITS = 10
     NAME_BYTES_MAX = 64
@@ -129,6 +138,24 @@ cdef bint is_function(PyObject *function, const char *module, const char *qualna
     return is_ascii_text(home) and strcmp(<char *>PyUnicode_DATA(home), module) == 0
 
 
+cdef bint uses_names(PyObject *function, tuple names) noexcept:
+    # Whether the function uses exactly these globals and attributes. This distinguishes the bodies
+    # that a function has had in different releases of Python. Both sides are interned.
+    cdef PyObject *used = used_names(function)
+    return Py_SIZE(used) == Py_SIZE(<PyObject *>names) and memcmp(
+        PySequence_Fast_ITEMS(used), PySequence_Fast_ITEMS(<PyObject *>names),
+        Py_SIZE(used) * sizeof(PyObject *)) == 0
+
+
+cdef PyObject *find_nested(PyObject *owner, object name) noexcept:
+    # An attribute of a class, unless its metaclass or a descriptor has a say. Borrowed, or NULL.
+    if (owner == NULL or not PyType_Check(owner) or class_attribute(Py_TYPE(owner), name) != NULL
+            or Py_TYPE(owner).tp_getattro != PyType_Type.tp_getattro):
+        return NULL
+    cdef PyObject *found = borrow_attribute(<Class *>owner, name)
+    return NULL if found == NULL or is_descriptor(found) else found
+
+
 cdef PyObject *find_loaded(const ClassName *name, bint if_published) except? NULL:
     # The object with this name if its module is imported and stores it, else NULL. Borrowed.
     cdef const char *part = name.qualname
@@ -136,19 +163,16 @@ cdef PyObject *find_loaded(const ClassName *name, bint if_published) except? NUL
     cdef const char *dot = <const char *>memchr(part, c'.', name.qualname_length)
     cdef PyObject *found = borrow_item(PyImport_GetModuleDict(),
                                        name_at(name.module, name.module_length))
-    if found == NULL or not PyModule_Check(found):
+    if found == NULL or not PyModule_CheckExact(found):  # a subclass may compute attributes
         return NULL
     top_name = name_at(part, (dot if dot != NULL else end) - part)
     found = borrow_item(PyModule_GetDict(found), top_name)
     if if_published and not is_published(top_name, found):
         return NULL
     while dot != NULL:
-        if found == NULL or not PyType_Check(found):
-            return NULL
         part = dot + 1
         dot = <const char *>memchr(part, c'.', end - part)
-        found = borrow_attribute(<Class *>found,
-                                 name_at(part, (dot if dot != NULL else end) - part))
+        found = find_nested(found, name_at(part, (dot if dot != NULL else end) - part))
     return found
 
 

@@ -87,6 +87,18 @@ cdef Form form_with_getstate(Class *kind, PyObject *getstate, PyObject **names) 
     return UNSUPPORTED
 
 
+cdef Form form_of_member(Class *kind, PyObject *reducer) noexcept:
+    # Early releases of Python 3.11 pickle a member by its name.
+    if (not is_function(reducer, b"enum", b"Enum.__reduce_ex__")
+            or class_attribute(kind, "_value_") != NULL or class_attribute(kind, "_name_") != NULL):
+        return UNSUPPORTED
+    if uses_names(reducer, ("__class__", "_value_")):
+        return MEMBER_BY_VALUE
+    if uses_names(reducer, ("getattr", "__class__", "_name_")):
+        return MEMBER_BY_NAME
+    return UNSUPPORTED
+
+
 cdef Form form_of(Class *kind, PyObject **names) noexcept:
     cdef PyObject *method
     cdef Py_ssize_t i, words
@@ -97,9 +109,7 @@ cdef Form form_of(Class *kind, PyObject **names) noexcept:
     if kind.tp_getattro != PyBaseObject_Type.tp_getattro or not inherits_default(kind, "__class__"):
         return UNSUPPORTED
     if not inherits_default(kind, "__reduce_ex__"):
-        method = borrow_attribute(kind, "__reduce_ex__")
-        return ENUM_MEMBER if (is_function(method, b"enum", b"Enum.__reduce_ex__")
-                               and class_attribute(kind, "_value_") == NULL) else UNSUPPORTED
+        return form_of_member(kind, borrow_attribute(kind, "__reduce_ex__"))
     if (not inherits_default(kind, "__reduce__") or kind.tp_new == NULL
             or kind.tp_flags & (Py_TPFLAGS_LIST_SUBCLASS | Py_TPFLAGS_DICT_SUBCLASS)
             or class_attribute(kind, "__getnewargs_ex__") != NULL):
@@ -281,6 +291,14 @@ cdef bint write_uuid_state(Writer *writer, PyObject *instance, int depth) except
             and write_number(writer, SETITEMS, BUILD, 1))
 
 
+cdef bint write_getattr(Writer *writer, PyObject *owner, PyObject *name, PyObject *shared,
+                        int depth) except -1:
+    return (owner != NULL and name != NULL and write_raw(writer, <char *>GETATTR, len(GETATTR))
+            and write_opcode(writer, MARK) and write_value(writer, owner, depth)
+            and write_item(writer, name, depth, False) and write_opcode(writer, TUPLE)
+            and write_created(writer, REDUCE, shared))
+
+
 cdef bint write_call(Writer *writer, object value, Form form, PyObject *shared,
                      int depth) except -1:
     # For types in C whose reduction is a call. Each argument is new, or is owned by the value.
@@ -295,9 +313,7 @@ cdef bint write_call(Writer *writer, object value, Form form, PyObject *shared,
             arguments = value.__reduce__()[1]
         except Exception:  # it was read from a file; pickle reports that
             return False
-        if not (write_raw(writer, <char *>GETATTR, len(GETATTR)) and write_opcode(writer, MARK)
-                and write_value(writer, kind, depth) and write_text(writer, <PyObject *>"_unpickle")
-                and write_number(writer, TUPLE, REDUCE, 1)):
+        if not write_getattr(writer, kind, <PyObject *>"_unpickle", NULL, depth):
             return False
     else:
         if form == TIMEZONE:
@@ -317,9 +333,12 @@ cdef bint write_instance(Writer *writer, PyObject *value, PyObject *shared, int 
         return False
     if plan.form >= REDUCED:
         return write_call(writer, <object>value, plan.form, shared, depth)
+    if plan.form == MEMBER_BY_NAME:
+        return write_getattr(writer, <PyObject *>plan.kind, stored_attribute(value, "_name_"),
+                             shared, depth)
     if not write_value(writer, <PyObject *>plan.kind, depth):
         return False
-    if plan.form == ENUM_MEMBER:
+    if plan.form == MEMBER_BY_VALUE:
         member_value = stored_attribute(value, "_value_")
         return (member_value != NULL and write_opcode(writer, MARK)
                 and write_value(writer, member_value, depth) and write_opcode(writer, TUPLE)

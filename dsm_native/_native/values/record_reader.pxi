@@ -3,6 +3,14 @@
 # Each `read_` function returns False for malformed bytes. Every length and index is checked. Until
 # the record names a class, no Python code runs.
 
+cdef extern from *:
+    """
+    #if PY_VERSION_HEX < 0x030D0000
+    #define PyObject_GetOptionalAttr _PyObject_LookupAttr
+    #endif
+    """
+    int PyObject_GetOptionalAttr(object owner, object name, PyObject **value) except -1
+
 cdef enum:
     STACK_ITEMS = 256
     # MARK pushes a tagged word instead of an object. It holds the enclosing `base` and `has_keys`.
@@ -249,6 +257,18 @@ cdef inline const char *read_line(Reader *reader, size_t *length) noexcept:
     return line
 
 
+cdef bint is_imported(object name) except -1:
+    # Whether the module has run to its end. The import system makes the same test.
+    cdef PyObject *found = borrow_item(PyImport_GetModuleDict(), name)
+    if found == NULL or not PyModule_Check(found):
+        return False
+    found = borrow_item(PyModule_GetDict(found), "__spec__")
+    if found == NULL:
+        return True
+    spec = <object>found
+    return not (PyObject_GetOptionalAttr(spec, "_initializing", &found) and adopt(found))
+
+
 cdef bint read_global(Reader *reader) except -1:
     cdef const unsigned char *start = reader.at - 1
     cdef ClassName name
@@ -264,8 +284,8 @@ cdef bint read_global(Reader *reader) except -1:
     if reader.find_class != Py_None:
         found = (<object>reader.find_class)(module, qualname)
         return push(reader, Py_NewRef(<PyObject *>found))
-    loaded = find_loaded(&name, False)
-    if loaded == NULL:  # pickle imports the module, or reports the error
+    loaded = find_loaded(&name, False) if is_imported(module) else NULL
+    if loaded == NULL:  # pickle imports the module, waits for its import, or reports the error
         found = unpickled(HEADER + start[:reader.at - start] + b".", None)
     else:
         found = <object>loaded
@@ -296,6 +316,7 @@ cdef PyObject *find_member(PyObject *kind, PyObject *arguments) noexcept:
     cdef PyObject *members = borrow_attribute(<Class *>kind, "_value2member_map_")
     if (members == NULL or not PyDict_CheckExact(members)
             or not (PyLong_CheckExact(value) or PyUnicode_CheckExact(value))
+            or not is_function(borrow_attribute(<Class *>kind, "__new__"), b"enum", b"Enum.__new__")
             or not is_function(borrow_attribute(Py_TYPE(kind), "__call__"), b"enum",
                                b"EnumType.__call__")):
         return NULL

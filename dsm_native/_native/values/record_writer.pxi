@@ -28,7 +28,8 @@ cdef enum Form:  # how the instances of a class are written
     ATTRIBUTES
     NAMED_TUPLE
     FROZEN_SLOTS
-    ENUM_MEMBER
+    MEMBER_BY_VALUE
+    MEMBER_BY_NAME
     UUID
     REDUCED
     REDUCED_WITH_FOLD
