@@ -129,8 +129,7 @@ $(VENV)/bench: $(VENV)/built $(VENV)/test
 
 ## bench: Measure against the peers, and write the tables in the docs
 bench: build $(VENV)/bench
-	$(BIN)/python benches/compare.py
-	$(BIN)/python benches/readme_table.py
+	$(BIN)/python -m benches; status=$$?; $(BIN)/python -m benches.tools.publish && exit $$status
 
 $(VENV)/microbench: $(VENV)/test
 	$(BIN)/python -m pip install -q --group microbench
@@ -139,7 +138,7 @@ $(VENV)/microbench: $(VENV)/test
 # Options go to pytest: make microbench ARGS="-k ring --benchmark-save=before"
 ## microbench: Run the pytest benchmarks; ARGS goes to pytest
 microbench: build $(VENV)/microbench
-	$(BIN)/python -m pytest benches/ $(ARGS)
+	$(BIN)/python -m pytest benches/micro $(ARGS)
 
 ## wheels: Build wheels for all supported Pythons with cibuildwheel (needs Docker or Podman)
 wheels: $(BIN)/python

@@ -5,7 +5,6 @@ No test asserts a speed. A row that needs a missing package must name it.
 
 import importlib.util
 import itertools
-import json
 import statistics
 import subprocess
 import sys
@@ -16,14 +15,18 @@ from campaigns import LONG
 from hypothesis import given
 from hypothesis import strategies as st
 
-BENCHES = Path(__file__).parent.parent / "benches"
-sys.path.append(str(BENCHES))
+ROOT = Path(__file__).parent.parent
+sys.path.append(str(ROOT))
 
-import against  # noqa: E402
-import rounds  # noqa: E402
-import table  # noqa: E402
-import targets  # noqa: E402
-import workload  # noqa: E402
+from benches.harness import (  # noqa: E402
+    comparisons,
+    parts,
+    results,
+    rounds,  # noqa: E402
+    table,  # noqa: E402
+    workload,  # noqa: E402
+)
+from benches.tools import against  # noqa: E402
 
 pytestmark = pytest.mark.timeout(420)  # a minute where nothing else runs
 MAY_BE_ABSENT = {"agreed_pysyncobj", "agreed_etcd", "hosts_dask", "memoize_diskcache"}
@@ -32,19 +35,24 @@ MAY_BE_ABSENT |= {"memoize_dogpile", "memoize_django", "hit_ratio"}
 MAY_BE_ABSENT |= {"cache_bounded", "cache_evict", "memoize_miss", "cache_write_back"}
 MAY_BE_ABSENT |= {"task_grid_search", "task_state_dict", "task_state_dict_read"}
 MAY_BE_ABSENT |= {"threads_read", "threads_write", "threads_cache"}
-BRIEF_PARTS = ["ratios", "scaling", "kill", "rebalance", "ring", "memory", "latency"]
-LMDB_ROWS = {name for name in targets.BY_NAME if "lmdb" in name or name.startswith("view")}
+BRIEF_PARTS = [f"regions.{name}" for name in ("basic_calls", "scaling", "memory", "latency")]
+BRIEF_PARTS += ["recovery.killed_holders", "cluster.rebalance", "cluster.ring"]
+PARTS = {name: parts.load_part(name) for name in parts.find_parts()}
+BY_NAME = {target.name: target for part in PARTS.values() for target in part.TARGETS}
+LMDB_ROWS = {name for name in BY_NAME if "lmdb" in name or name.startswith("view")}
 
 
 @pytest.fixture(scope="module")
 def quick(tmp_path_factory):
     """One quick run: its text, its JSON and its folder."""
     folder = tmp_path_factory.mktemp("results")
-    command = [sys.executable, str(BENCHES / "compare.py"), "--quick", "--output", str(folder)]
-    command += [] if LONG else ["--parts", *BRIEF_PARTS]
-    ran = subprocess.run(command, capture_output=True, text=True, timeout=3000 if LONG else 400)
+    command = [sys.executable, "-m", "benches", "--quick", "--output", str(folder)]
+    command += [] if LONG else BRIEF_PARTS
+    ran = subprocess.run(
+        command, capture_output=True, text=True, cwd=ROOT, timeout=3000 if LONG else 400
+    )
     assert ran.returncode == 0, ran.stderr
-    return ran.stdout, json.loads((folder / "latest.json").read_text()), folder
+    return ran.stdout, results.read_results(folder / "latest.json"), folder
 
 
 @pytest.mark.long
@@ -52,12 +60,11 @@ def quick(tmp_path_factory):
 def test_every_row_is_there_and_is_measured_or_says_why(quick):
     text, result, _ = quick
     has_lmdb = importlib.util.find_spec("lmdb") is not None
-    assert [row["name"] for row in result["rows"]] == [t.name for t in targets.TARGETS]
+    asked = [part for name, part in PARTS.items() if LONG or name in BRIEF_PARTS]
+    assert [row["name"] for row in result["rows"]] == [t.name for p in asked for t in p.TARGETS]
     for row in result["rows"]:
         assert row["what"] in text
         assert row["verdict"] in text
-        if not LONG and row["verdict"].endswith("was not asked for"):
-            continue
         if row["name"] in ("heat_joblib", "heat_ray"):
             assert row["measured"] is None
             assert row["verdict"].split(": ", 1)[1].split(":")[0] in ("joblib", "ray")
@@ -116,7 +123,7 @@ def test_latencies_are_ordered_and_absent_stores_have_a_reason(quick):
                 assert 0 < found["p50"] <= found["p99"] <= found["p99.9"] <= found["max"], store
                 counts = result["raw"]["latency_histograms"][store][action]["count"]
                 assert sum(counts) == found["operations"]
-    for name, reason in result["absent"].items():
+    for name, reason in result["raw"]["absent_stores"].items():
         assert f"absent: {name}: {reason}" in text
     assert result["quick"]
     assert "THE FIGURES MEAN NOTHING" in text
@@ -126,7 +133,7 @@ def test_the_machine_is_named_and_the_plot_is_drawn(quick):
     text, result, folder = quick
     for part in ("cpu", "kernel", "python", "date"):
         assert result["machine"][part] in text
-    assert (folder / "latest.png").exists() != ("plot" in result["absent"])
+    assert (folder / "latest.png").exists() != ("no chart: not installed" in text)
 
 
 @pytest.mark.parametrize(
@@ -147,7 +154,7 @@ def test_the_machine_is_named_and_the_plot_is_drawn(quick):
     ],
 )
 def test_verdicts(target, value, verdict):
-    assert targets.BY_NAME[target].verdict(value) == verdict
+    assert BY_NAME[target].verdict(value) == verdict
 
 
 @pytest.mark.parametrize(
@@ -156,7 +163,7 @@ def test_verdicts(target, value, verdict):
 )
 def test_row_regresses_beyond_the_worse_quartile_of_the_previous_run(row, now, lost):
     def run(*figures):
-        return table.rows(rounds.Findings({row: rounds.Measurement(*figures, 9)}))
+        return [table.row(BY_NAME[row], rounds.Findings({row: rounds.Measurement(*figures, 9)}))]
 
     pairs = against.in_both(run(2, 1, 3), run(now, now, now))
     assert [against.has_lost(*pair) for pair in pairs] == [lost]
@@ -164,10 +171,59 @@ def test_row_regresses_beyond_the_worse_quartile_of_the_previous_run(row, now, l
 
 def test_a_row_that_was_not_measured_stays_in_the_report():
     found = rounds.Findings(unmeasured={"get_lmdb": "py-lmdb: gone"})
-    text = table.report(table.rows(found), {}, {"py-lmdb": "gone"}, "a machine")
+    text = table.report(
+        [table.row(BY_NAME["get_lmdb"], found)], {}, {"py-lmdb": "gone"}, "a machine"
+    )
     assert "not measured: py-lmdb: gone" in text
-    assert text.count("not measured:") == len(targets.TARGETS)
     assert "absent: py-lmdb: gone" in text
+
+
+def test_every_part_can_be_measured_and_no_two_rows_share_a_name():
+    assert all(callable(part.measure) for part in PARTS.values())
+    assert len(BY_NAME) == sum(len(part.TARGETS) for part in PARTS.values())
+
+
+FAULTY_PART = """
+import signal
+from benches.harness.rounds import Findings, spread
+from benches.harness.targets import Target
+
+TARGETS = (Target("row", "a row", None, None),)
+TIME_LIMIT_S = {limit_s}
+
+def measure(quick):
+    return {findings}
+"""
+
+
+@pytest.mark.parametrize(
+    ("findings", "limit_s", "error"),
+    [
+        ("1 / 0", 100, "exited with status 1"),
+        ("signal.pause()", 0.3, "exceeded its limit of 0.3 s"),
+        ("Findings()", 100, "reported other rows than its TARGETS: row"),
+        ("Findings({'new': spread([1, 2])})", 100, "reported other rows than its TARGETS: new"),
+        ("Findings({'row': spread([1, 2])}, {'raw': {1}})", 100, "returned invalid findings"),
+    ],
+)
+def test_failed_part_is_reported_in_its_rows(findings, limit_s, error, tmp_path, monkeypatch):
+    subject = tmp_path / tmp_path.name
+    subject.mkdir()
+    (subject / "__init__.py").write_text("'A subject.'")
+    (subject / "part.py").write_text(FAULTY_PART.format(findings=findings, limit_s=limit_s))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    entry = parts.run_part(importlib.import_module(f"{subject.name}.part"), quick=True)
+    assert entry["error"].startswith(error)
+    assert [row["verdict"] for row in entry["rows"]] == [f"not measured: the part {entry['error']}"]
+
+
+def test_comparison_shows_the_median_ratio_to_the_fastest_peer_or_why_there_is_none():
+    row = comparisons.Comparison("a call", "times", "ours", {"slow": "Slow", "fast": "Fast"}, 1)
+    shown = row.evaluate({"times": {"ours": [1, 2, 9], "slow": [9, 9, 9], "fast": [1, 4, 3]}})
+    assert shown == {"what": "a call", "ours_s": 2, "peer": "Fast", "peer_s": 3, "ratio": 1}
+    assert row.evaluate({"times": {"ours": [1, 2]}})["missing"] == "Slow, Fast did not run"
+    assert "no rounds" in row.evaluate({})["missing"]
 
 
 @given(st.lists(st.integers(1, 10**9), min_size=1), st.sampled_from([0.5, 0.99, 0.999]))

@@ -193,8 +193,8 @@ def test_the_readme_links_every_guide():
 
 
 def test_the_published_measurements_are_those_of_the_last_run():
-    called = [sys.executable, ROOT / "benches/readme_table.py", "--print"]
-    printed = subprocess.run(called, capture_output=True, text=True, check=True).stdout
+    called = [sys.executable, "-m", "benches.tools.publish", "--print"]
+    printed = subprocess.check_output(called, text=True, cwd=ROOT)
     published = {
         (page, name): block
         for page, path in (PAGES | {TARGETS: ROOT / TARGETS}).items()
@@ -204,4 +204,4 @@ def test_the_published_measurements_are_those_of_the_last_run():
     }
     assert {page for page, _ in published} == {"README.md", "docs/performance.md", TARGETS}
     for (page, name), block in published.items():
-        assert f"== {name}\n{block}\n" in printed, f"{page}: run benches/readme_table.py"
+        assert f"== {name}\n{block}\n" in printed, f"{page}: run python -m benches.tools.publish"

@@ -232,19 +232,32 @@ def test_measurements_are_written_by_the_script_and_only_between_its_markers(
             "kernel": "Linux 6",
             "python": "CPython 3",
             "date": "today",
+            "packages": {"dsm_native": "9.9"},
         },
         "noise": {key: {"load_average_1min": 0.1, "steal_ticks": 1} for key in ("before", "after")},
         "quick": True,
-        "rows": [],
-        "absent": {"Ray object store": "not installed"},
-        "raw": {"latency_us": {"dsm_native": {"get": percentiles, "put": percentiles}}},
+        "parts": {
+            "regions.latency": {
+                "subject": "Regions",
+                "error": "exited with status 3",
+                "rows": [],
+                "comparisons": [{"what": "A call", "missing": "Ray did not run"}],
+                "raw": {
+                    "absent_stores": {"Ray object store": "not installed"},
+                    "latency_us": {"dsm_native": {"get": percentiles, "put": percentiles}},
+                },
+            }
+        },
     }
     (tmp_path / "latest.json").write_text(json.dumps(result))
-    script = [sys.executable, str(Path(ROOT) / "benches/readme_table.py"), "--results", tmp_path]
-    shown = subprocess.run([*script, "--print"], capture_output=True, text=True, check=True).stdout
+    script = [sys.executable, "-m", "benches.tools.publish", "--results", tmp_path]
+    shown = subprocess.check_output([*script, "--print"], text=True, cwd=ROOT)
+    assert "dsm_native 9.9 on a processor" in shown
+    assert "| The part `regions.latency` | exited with status 3 |" in shown
+    assert "| A call | Ray did not run |" in shown
     assert "| **dsm_native** | 0.123 / 4.56 µs | 0.123 / 4.56 µs |" in shown
     assert "| Ray object store | – | – | not measured: not installed |" in shown
-    refused = subprocess.run(script, capture_output=True, text=True, check=False)
+    refused = subprocess.run(script, capture_output=True, text=True, check=False, cwd=ROOT)
     assert refused.returncode == 1
     assert "figures mean nothing" in refused.stderr
     assert (Path(ROOT) / "README.md").read_text() == README

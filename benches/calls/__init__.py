@@ -1,1 +1,4 @@
-"""One benchmark row for every public method. `cliffs.py` and `test_calls.py` measure the rows."""
+"""One benchmark row for every public method.
+
+`tools/cliffs.py` and `micro/test_calls.py` measure the rows.
+"""

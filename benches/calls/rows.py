@@ -8,7 +8,7 @@ on a subject. `tests/style/test_benchmark_rows.py` fails for a public method tha
 import re
 from typing import NamedTuple
 
-from calls.values import KEYS, VALUES
+from benches.calls.values import KEYS, VALUES
 
 PLAIN = "pickle.loads(plain['a'])"
 ECHO = "echo()"

@@ -8,7 +8,7 @@ import pickle
 import subprocess
 
 import dsm_native as dsm
-from calls.values import KEYS, VALUES, value_of
+from benches.calls.values import KEYS, VALUES, value_of
 from dsm_native import prometheus
 
 HUNDRED = {"a": 1, "n": 0} | {f"user:{number}": number for number in range(98)}

@@ -4,7 +4,7 @@ import ast
 import time
 from collections.abc import Callable
 
-from calls.subjects import FACTORIES, Subjects
+from benches.calls.subjects import FACTORIES, Subjects
 
 Loop = Callable[[int], dict]
 

@@ -6,7 +6,7 @@ reason. dsm_native itself is never absent.
 
 import importlib
 
-from peers.peer import Peer, PeerAbsentError
+from benches.peers.peer import Peer, PeerAbsentError
 
 OURS = "dsm_native"
 OPENERS = {
@@ -25,7 +25,7 @@ def open_peer(name: str, **options) -> Peer:
     """Start and open one store. Raise PeerAbsentError if it is unavailable."""
     try:
         module, opener = OPENERS[name].split(":")
-        return getattr(importlib.import_module(f"peers.{module}"), opener)(**options)
+        return getattr(importlib.import_module(f"benches.peers.{module}"), opener)(**options)
     except ImportError as error:
         if name == OURS:
             raise

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 
 import dsm_native
-from peers.peer import Peer
+from benches.peers.peer import Peer
 
 NODES = 4
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 import lmdb
 
-from peers.peer import Peer
+from benches.peers.peer import Peer
 
 MAP_BYTES = 1 << 30
 

@@ -9,7 +9,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterable
 
-from peers.peer import Peer
+from benches.peers.peer import Peer
 
 BUFFER_BYTES = 1 << 24
 

@@ -6,8 +6,8 @@ private to this process, and a real program would have to share it by other mean
 
 from collections.abc import Callable, Iterable
 
-from peers.local_ray import ray, start_ray
-from peers.peer import Peer, PeerAbsentError
+from benches.peers.local_ray import ray, start_ray
+from benches.peers.peer import Peer, PeerAbsentError
 
 STORE_BYTES = 256 << 20
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import redis
 
-from peers.peer import Peer, PeerAbsentError
+from benches.peers.peer import Peer, PeerAbsentError
 
 START_SECONDS_MAX = 10.0
 

@@ -20,10 +20,10 @@ from dask_hosts import end
 from processes import fresh_name, node_pids
 
 TESTS = Path(__file__).parent.parent
-sys.path += [str(TESTS / "scale"), str(TESTS.parent / "benches")]
+sys.path += [str(TESTS / "scale"), str(TESTS.parent)]
 pytest.register_assert_rewrite("test_hosts")
 local_ray = pytest.importorskip(
-    "peers.local_ray", reason="not run: ray is not installed, or not for this Python"
+    "benches.peers.local_ray", reason="not run: ray is not installed, or not for this Python"
 )
 ray = local_ray.ray
 

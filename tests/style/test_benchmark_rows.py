@@ -17,11 +17,11 @@ from sources import ROOT, found, text
 import dsm_native as dsm
 from dsm_native.managed.proxy import Proxy
 
-sys.path.append(str(ROOT / "benches"))
+sys.path.append(str(ROOT))
 
-from calls import rows  # noqa: E402
-from calls.subjects import Subjects  # noqa: E402
-from calls.timing import compile_loop  # noqa: E402
+from benches.calls import rows  # noqa: E402
+from benches.calls.subjects import Subjects  # noqa: E402
+from benches.calls.timing import compile_loop  # noqa: E402
 
 SUBSCRIPTS = {ast.Load: "__getitem__", ast.Store: "__setitem__", ast.Del: "__delitem__"}
 BUILT_INS = {"len": "__len__", "list": "__iter__"}

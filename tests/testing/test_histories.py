@@ -16,10 +16,9 @@ from dsm_native.testing import (
 )
 
 ROOT = Path(__file__).parents[2]
-BENCHES = ROOT / "benches"
-sys.path.append(str(BENCHES))
+sys.path.append(str(ROOT))
 
-import histories  # noqa: E402
+from benches.micro import histories  # noqa: E402
 
 
 @pytest.mark.parametrize("seed", range(30))

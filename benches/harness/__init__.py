@@ -1,0 +1,1 @@
+"""Finds, runs and reports the parts of the benchmark run."""

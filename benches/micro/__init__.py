@@ -1,0 +1,1 @@
+"""The pytest-benchmark modules that `make microbench` runs."""

@@ -1,0 +1,184 @@
+"""Listings, prefixes, key locks and array rows, each against its peer within one run."""
+
+import multiprocessing
+import statistics
+import time
+from collections.abc import Callable
+
+import numpy as np
+
+import dsm_native
+from benches.harness.comparisons import Comparison
+from benches.harness.rounds import Findings, interleave, one_round, ratio
+from benches.harness.targets import Target
+from benches.peers import PeerAbsentError, open_peer
+
+SMALL_KEYS = 100
+PREFIX, PREFIX_KEYS = "user:7:", 20
+REDIS_SCAN_COUNT = (
+    1000  # keys per round trip; with the default of 10, Redis is several times slower
+)
+REDIS_LOAD_KEYS = 10_000
+CALLS = 2_000
+
+
+def repeated(call: Callable[[], object], count: int) -> Callable:
+    def loop() -> None:
+        for _ in range(count):
+            call()
+
+    return one_round(tuple, loop, count)
+
+
+def timed_once(call: Callable[[], object]) -> Callable:
+    """Adapt a call that is too slow to be repeated within a round."""
+
+    def run() -> tuple[int, int]:
+        started = time.perf_counter_ns()
+        call()
+        return (time.perf_counter_ns() - started,) * 2
+
+    return run
+
+
+def compare(found: Findings, name: str, ours: Callable, peer: Callable, rounds: int) -> None:
+    taken = found.raw[name] = interleave({"ours": ours, "peer": peer}, rounds)
+    medians = [statistics.median(taken[side]) / 1000 for side in ("ours", "peer")]
+    note = "{:,.2f} µs against {:,.2f} µs".format(*medians)
+    found.figures[name] = ratio(taken["ours"], taken["peer"], note)
+
+
+def listings(found: Findings, rounds: int, objects: int) -> None:
+    small = {f"key {number}": number for number in range(SMALL_KEYS)}
+    with dsm_native.Cluster(nodes=2) as crowded, dsm_native.Cluster(nodes=2) as alone:
+        crowded.region("large").put_many((f"key {number}", number) for number in range(objects))
+        regions = [cluster.region("small") for cluster in (crowded, alone)]
+        caches = [cluster.cache("cache", maxsize=10 * SMALL_KEYS) for cluster in (crowded, alone)]
+        for name, mappings, listing in (
+            ("list_keys_beside", regions, list),
+            ("list_items_beside", regions, lambda region: list(region.items())),
+            ("list_cache_beside", caches, list),
+        ):
+            contenders = []
+            for mapping in mappings:
+                mapping.put_many(small)
+                assert len(listing(mapping)) == SMALL_KEYS
+                contenders.append(repeated(lambda m=mapping, call=listing: call(m), 10))
+            compare(found, name, *contenders, rounds)
+
+
+def prefixes(found: Findings, cluster: dsm_native.Cluster, rounds: int, objects: int) -> None:
+    keys = [f"user:{number // PREFIX_KEYS}:{number % PREFIX_KEYS}" for number in range(objects)]
+    try:
+        redis = open_peer("Redis, unix socket")
+    except PeerAbsentError as reason:
+        found.unmeasured["prefix_redis"] = str(reason)
+        return
+    with redis:
+        region = cluster.region("prefixes")
+        region.put_many(dict.fromkeys(keys, b"value"))
+        for first in range(0, objects, REDIS_LOAD_KEYS):
+            redis.client.mset(dict.fromkeys(keys[first : first + REDIS_LOAD_KEYS], b"value"))
+
+        def ours() -> None:
+            assert len(list(region.keys(prefix=PREFIX))) == PREFIX_KEYS
+
+        def peer() -> None:
+            assert len(set(redis.client.scan_iter(PREFIX + "*", REDIS_SCAN_COUNT))) == PREFIX_KEYS
+
+        compare(found, "prefix_redis", timed_once(ours), timed_once(peer), min(rounds, 7))
+
+
+def key_locks(found: Findings, cluster: dsm_native.Cluster, rounds: int) -> None:
+    region, lock, value = (
+        cluster.region("locked"),
+        multiprocessing.Lock(),
+        multiprocessing.Value("q"),
+    )
+    region["count"] = 0
+
+    def ours() -> None:
+        with region.lock("count"):
+            region["count"] += 1
+
+    def peer() -> None:
+        with lock:
+            value.value += 1
+
+    compare(found, "key_lock_value", repeated(ours, CALLS), repeated(peer, CALLS), rounds)
+
+
+def array_rows(found: Findings, cluster: dsm_native.Cluster, rounds: int) -> None:
+    shape, lock = (10_000, 128), multiprocessing.Lock()
+    array = cluster.array("rows", shape, "f4")
+    shared = np.frombuffer(multiprocessing.RawArray("f", array.size), "f4").reshape(shape)
+    random = np.random.default_rng(0)
+
+    def make_rows() -> list:
+        indexes = random.integers(shape[0], size=CALLS).tolist()
+        return [list(zip(indexes, random.random((CALLS, shape[1]), "f4"), strict=True))]
+
+    def ours(rows: list) -> None:
+        for index, row in rows:
+            with array.writing(index) as block:
+                block[...] = row
+
+    def peer(rows: list) -> None:
+        for index, row in rows:
+            with lock:
+                shared[index] = row
+
+    contenders = (one_round(make_rows, loop, CALLS) for loop in (ours, peer))
+    compare(found, "array_row_write", *contenders, rounds)
+
+
+def calls(rounds: int, objects: int) -> Findings:
+    found = Findings()
+    listings(found, rounds, objects)
+    with dsm_native.Cluster(nodes=2) as cluster:
+        key_locks(found, cluster, rounds)
+        array_rows(found, cluster, rounds)
+        prefixes(found, cluster, rounds, objects // 2)
+    return found
+
+
+TARGETS = (
+    Target("list_keys_beside", "list 100 keys beside a region of 1,000,000 / alone", 3.0, 1.2),
+    Target("list_items_beside", "list 100 items beside a region of 1,000,000 / alone", 3.0, 1.2),
+    Target(
+        "list_cache_beside", "list a cache of 100 beside a region of 1,000,000 / alone", 3.0, 1.2
+    ),
+    Target("prefix_redis", "20 keys with a prefix among 500,000 / Redis SCAN MATCH", 0.15, 0.05),
+    Target(
+        "key_lock_value", "lock a key, change it, unlock / multiprocessing.Lock and Value", 3.0, 1.5
+    ),
+    Target(
+        "array_row_write", "atomic write of an array row / multiprocessing.Lock and numpy", 3.0, 1.5
+    ),
+)
+COMPARISONS = (
+    Comparison(
+        "The 20 keys with one prefix among 500,000",
+        "prefix_redis",
+        "ours",
+        {"peer": "Redis `SCAN MATCH`"},
+    ),
+    Comparison(
+        "Lock a key, change it, unlock",
+        "key_lock_value",
+        "ours",
+        {"peer": "`multiprocessing.Lock` and `Value`"},
+    ),
+    Comparison(
+        "Atomic write of one array row",
+        "array_row_write",
+        "ours",
+        {"peer": "`multiprocessing.Lock` and numpy"},
+    ),
+)
+
+
+def measure(quick: bool) -> Findings:
+    if quick:
+        return calls(rounds=3, objects=20_000)
+    return calls(rounds=20, objects=1_000_000)

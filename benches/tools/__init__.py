@@ -1,0 +1,1 @@
+"""Commands beside the main run. Each is started with `python -m benches.tools.NAME`."""
