@@ -45,7 +45,7 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.health.failures import DEATHS, MISSED, event_of
-from dsm_native.nodes import output, releases
+from dsm_native.nodes import output, releases, subprocesses
 from dsm_native.nodes.lifetimes import RECOVER_FROM, note_command
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
 from dsm_native.shipping import definitions, script
@@ -424,6 +424,7 @@ def main(arguments: list[str] | None = None) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     memory_limit.drop_inherited_ceiling()
     releases.follow_handover(name, node)
+    subprocesses.bind_subprocesses()
     release = releases.Release()
     if descriptor >= 0:
         os.set_inheritable(descriptor, False)
@@ -439,6 +440,27 @@ def main(arguments: list[str] | None = None) -> None:
     except UsageError as error:  # another process started this node first
         print(f"node {node} of cluster {name!r} was not started: {error}", file=sys.stderr)
         sys.exit(1)
+    served = threading.Event()
+    try:
+        tasks = _prepare(cluster, node, descriptor, release)
+        Thread(_watch, (handle, tasks, stopping, descriptor, served)).start()
+        _start_filler(handle, node)
+        handle.ready()
+        tasks.work()
+        report_restart(handle, node)
+    except ClosedError:  # the cluster may also stop during the start
+        pass
+    finally:
+        served.set()
+        subprocesses.grant_grace_period()
+        if handle.closed:
+            handle.unlink()
+        cluster._shut_down()
+
+
+def _prepare(cluster: Cluster, node: int, descriptor: int, release: releases.Release) -> TaskRunner:
+    """Set up this process for running tasks."""
+    handle = cluster._handle
     if descriptor < 0:
         output.forward()
     # Or a notebook would show it when the node exits.
@@ -450,20 +472,7 @@ def main(arguments: list[str] | None = None) -> None:
     cluster._subtasks = tasks.subtasks
     definitions.install_on_node()
     tasks.subtasks.interrupts.install()
-    served = threading.Event()
-    Thread(_watch, (handle, tasks, stopping, descriptor, served)).start()
-    _start_filler(handle, node)
-    handle.ready()
-    try:
-        tasks.work()
-        report_restart(handle, node)
-    except ClosedError:
-        pass
-    finally:
-        served.set()
-        if handle.closed:
-            handle.unlink()
-        cluster._shut_down()
+    return tasks
 
 
 if __name__ == "__main__":

@@ -11,17 +11,14 @@
 #include "lifetime.h"
 #include "registry.h"
 #include "report.h"
+#include "restart.h"
 
 #define MS 1000000ull
-#define STARTED_NS (1000 * MS)  /* a process that lived this long counts as a successful start */
 #define OVERDUE_NS (30000 * MS) /* deadline for joining */
-#define BACK_OFF_NS (50 * MS)
-#define BACK_OFF_DOUBLINGS 9u /* at most 25.6 s between two tries */
-#define PROMPT_TRIES 3u
 
 typedef struct successor {
   dsm_os_process process; /* pid 0: no start in progress */
-  uint32_t tries;         /* consecutive failed starts */
+  uint32_t failed_starts;
   uint64_t started_ns, start_at_ns;
 } successor;
 
@@ -94,30 +91,33 @@ static bool joined(const dsm_space *space, uint32_t node, const successor *next)
          dsm_load_acquire_u32(&slot->kind) == DSM_PARTICIPANT_NODE;
 }
 
-/* Whether the process served and then exited to be replaced, which can be soon after its start. */
-static bool restart_requested(const dsm_space *space, uint32_t node, const successor *next) {
+/* A slot retains both fields after its process has exited. */
+static bool was_ready(const dsm_space *space, uint32_t node, const successor *next) {
   const dsm_participant_shm *slot = dsm_space_participant(space, 1 + node);
-  return dsm_load_acquire_u32(&slot->killed_why) == DSM_FINDING_RESTART &&
+  return dsm_load_acquire_u32(&slot->ready) == 1 &&
          dsm_load_relaxed_u32(&slot->pid) == next->process.pid;
+}
+
+/* The spawner never gives up, because no call would make it try again. */
+static void plan_next_start(successor *next, bool ready, uint64_t now_ns) {
+  dsm_restart restart = dsm_restart_decide(next->failed_starts, ready);
+  *next =
+      (successor){.failed_starts = restart.failed_starts, .start_at_ns = now_ns + restart.pause_ns};
 }
 
 /* Reaps a started process that has exited, and kills one that does not join in time. */
 static void check_started_process(dsm_call *call, uint32_t node, successor *next, uint64_t now_ns) {
   int32_t status;
-  bool late = now_ns - next->started_ns > OVERDUE_NS && !joined(call->space, node, next);
+  bool late = now_ns - next->started_ns > OVERDUE_NS && !joined(call->space, node, next) &&
+              !was_ready(call->space, node, next);
   if (late) {
     int descriptor = dsm_os_process_watch(&next->process);
     dsm_os_process_signal(&next->process, descriptor, DSM_OS_SIGNAL_KILL);
     dsm_os_close(descriptor);
   }
-  if (now_ns - next->started_ns > STARTED_NS && joined(call->space, node, next)) next->tries = 0;
   if (!dsm_os_process_reap(&next->process, &status)) return;
   if (status != DSM_STATUS_UNKNOWN) dsm_report_exit(call, node, next->process.pid, status);
-  if (restart_requested(call->space, node, next)) next->tries = 0;
-  next->process.pid = 0;
-  uint32_t failed_starts = next->tries < PROMPT_TRIES ? 0 : next->tries - PROMPT_TRIES;
-  if (failed_starts > BACK_OFF_DOUBLINGS) failed_starts = BACK_OFF_DOUBLINGS;
-  next->start_at_ns = now_ns + (next->tries < PROMPT_TRIES ? 0 : BACK_OFF_NS << failed_starts);
+  plan_next_start(next, was_ready(call->space, node, next), now_ns);
 }
 
 /* `texts` must live as long as the command is used. */
@@ -136,10 +136,8 @@ static void start(struct dsm_spawner *self, uint32_t node, uint64_t now_ns) {
   dsm_status status = dsm_os_process_start(self->command, self->environment, &next->process);
   DSM_CRASH_POINT("spawner.started");
   self->command[self->words] = NULL; /* do not retain pointers to this stack frame */
-  if (status != DSM_OK) next->process.pid = 0;
-  next->tries++;
   next->started_ns = now_ns;
-  next->start_at_ns = now_ns + BACK_OFF_NS;
+  if (status != DSM_OK) plan_next_start(next, false, now_ns);
 }
 
 /* A draining or leaving node needs no process. If deaths are only reported, an added node gets its

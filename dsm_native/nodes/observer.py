@@ -16,14 +16,16 @@ from dsm_native._native.cluster.nodes import node_table
 from dsm_native.exceptions import NodeLostError
 from dsm_native.health.detection import unpacked
 from dsm_native.nodes.lifetimes import ensure_nodes
+from dsm_native.nodes.status import NodeStatus
 from dsm_native.nodes.task_errors import NOT_REPLACED, Ended
 
 
-class Observer:
+class Observer(NodeStatus):
     """Track whether node processes exist or can be expected."""
 
     def __init__(self, handle: Handle) -> None:
-        self._handle = handle
+        super().__init__(handle)
+        self._failure = ""  # why this process has given up starting the first node
         self._seen_at = time.monotonic()  # when a node was last seen alive, or expected
         self._alive = True
         self._replaces = unpacked(watching(handle))[1] != "none"
@@ -36,14 +38,19 @@ class Observer:
         self._dead = {entry["index"] - 1: entry["pid"] for entry in nodes if not entry["alive"]}
         self._alive = len(self._dead) < len(nodes)
         if self._alive:
-            self._seen_at = time.monotonic()
-        elif wanted:
-            ensure_nodes(self._handle)
+            self.try_again()
+        elif wanted and not self._failure:
+            try:
+                ensure_nodes(self._handle)
+            except NodeLostError as error:
+                if not self._replaces:
+                    raise
+                self._failure = f"failed to start; {error}"
 
     def no_node_left(self) -> bool:
         """Whether no node has had a process for longer than a node takes to start."""
         late = time.monotonic() - self._seen_at > START_TIMEOUT_S
-        return not self._alive and (late or not self._replaces)
+        return not self._alive and (late or bool(self._failure) or not self._replaces)
 
     def retired(self) -> list[int]:
         """Return the nodes that will not be restarted. An observer knows of none."""
@@ -55,15 +62,11 @@ class Observer:
             return Ended(node, self._dead[node], "", NOT_REPLACED)
         if not self.no_node_left():
             return None
-        return Ended(node, 0, "", f"has had no process for {START_TIMEOUT_S:g} s")
-
-    def ended(self, node: int, pid: int) -> Ended:
-        """Describe a process's exit. Only its parent knows the exit status."""
-        return Ended(node, pid, "")
+        return Ended(node, 0, "", self._failure or f"has had no process for {START_TIMEOUT_S:g} s")
 
     def try_again(self) -> None:
         """Expect a node to start again."""
-        self._seen_at = time.monotonic()
+        self._seen_at, self._failure = time.monotonic(), ""
 
     def waits_for_one(self) -> bool:
         """Whether a node is starting, so that it will soon be ready or exit."""

@@ -8,7 +8,6 @@ calls these methods, so Ctrl-C does not interrupt them.
 from __future__ import annotations
 
 import time
-from collections import deque
 
 from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native.cluster.handle import Handle
@@ -17,20 +16,21 @@ from dsm_native._native.cluster.nodes import node_state, worker_table
 from dsm_native._native.tasks.mailbox import Mailbox
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.lifetimes import TEMPLATE
+from dsm_native.nodes.status import (
+    NodeStatus,
+    find_ready_pids,
+)
 from dsm_native.nodes.task_errors import NOT_REPLACED, Ended
 from dsm_native.nodes.workers import END_TIMEOUT_S, Worker
 
-ENDED_KEPT = 64
 
-
-class Supervisor:
+class Supervisor(NodeStatus):
     """The processes of all nodes. `workers` has one entry for each node id ever used."""
 
     def __init__(self, handle: Handle, count: int, replaces: bool) -> None:
-        self._handle = handle
+        super().__init__(handle)
         self._replaces = replaces  # whether a node that has died is started again
         self._epoch = 0  # of the node table at the last `_follow_members`
-        self._ended: deque[Ended] = deque(maxlen=ENDED_KEPT)
         self.workers = [Worker(handle, node) for node in range(count)]
 
     def start_all(self) -> None:
@@ -78,25 +78,26 @@ class Supervisor:
         worker = self.workers[node]
         if not worker.given_up:
             return None
-        why = f"failed to start {worker.attempts} times; the next submission tries again"
+        count = worker.restarts.failed_starts
+        why = f"failed to start {count} times; the next submission tries again"
         if worker.retired:
             why = NOT_REPLACED
         return Ended(node, worker.pid, worker.ending, why)
 
-    def ended(self, node: int, pid: int) -> Ended:
-        """Describe how a process exited."""
-        for ended in self._ended.copy():
-            if ended.pid == pid:
-                return ended
+    def watch(self, node: int, pid: int) -> None:
+        """Do nothing, because a parent needs no pidfd."""
+
+    def _read_record(self, node: int, pid: int) -> int | None:
         for worker in self.workers[node : node + 1]:
-            if worker.pid == pid and worker.ended():
-                return Ended(node, pid, worker.ending)
-        return Ended(node, pid, "")
+            worker.ended()
+            if worker.ended_pid == pid:
+                return worker.code
+        return super()._read_record(node, pid)
 
     def try_again(self) -> None:
         """Allow new attempts for the nodes that failed to start."""
         for worker in self.workers:
-            worker.attempts = 0
+            worker.restarts.reset()
 
     def waits_for_one(self) -> bool:
         """Return whether a node is starting, so that it will soon be ready or exit."""
@@ -126,14 +127,12 @@ class Supervisor:
         """Record which processes have marked themselves as ready."""
         if all(worker.ready for worker in self.workers):
             return
-        ready = {
-            entry["pid"] for entry in self._handle.participants(clients=False) if entry["ready"]
-        }
+        ready = find_ready_pids(self._handle)
         for worker in self.workers:
             worker.ready = worker.process is not None and worker.pid in ready
 
     def _start_if_due(self, worker: Worker) -> None:
-        if worker.given_up or time.monotonic() < worker.start_at:
+        if worker.given_up or worker.restarts.pause:
             return
         try:
             worker.start()
@@ -142,10 +141,10 @@ class Supervisor:
             worker.reap()
 
     def _replace(self, worker: Worker) -> None:
+        self._update_ready()  # it may have become ready just before its exit
         if not worker.leaving:
             report_exit(self._handle, worker.node, worker.pid, worker.code)
         worker.retired = worker.leaving or not self._replaces
-        self._ended.append(Ended(worker.node, worker.pid, worker.ending))
         worker.reap()
         self._start_if_due(worker)
 

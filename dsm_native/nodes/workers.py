@@ -22,13 +22,11 @@ from typing import Any
 from dsm_native._base.threads import green
 from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.health.failures import signal_name
 from dsm_native.nodes.launch import command
 from dsm_native.nodes.lifetimes import TEMPLATE, environment_of
+from dsm_native.nodes.restart import Restarts, describe_exit
 
 END_TIMEOUT_S = 5.0
-ATTEMPTS_MAX = 8  # consecutive starts in which the process never became ready
-_BACK_OFF_S = 0.05
 
 
 @cache
@@ -60,20 +58,19 @@ class Worker:
         self.socket: _socket.socket | None = None
         self.ready = False
         self.ending = ""  # how the latest process ended
+        self.ended_pid = 0  # its pid
         self.code = 0  # its exit status, or minus the signal
-        self.retired = False  # it is never restarted, regardless of `attempts`
+        self.retired = False  # it is never restarted, regardless of `restarts`
         self.leaving = False  # its node is being removed or has been removed
         self.dismissed_at = 0.0
         self.pid = 0
         self.started_at = 0.0
-        self.start_at = 0.0  # when to start again
-        self.attempts = 0
+        self.restarts = Restarts()
 
     def start(self) -> None:
         """Start a process. It marks its slot as ready later."""
         self.ready = False
         self.started_at = time.monotonic()
-        self.attempts += 1
         if (template := self._handle.kept.get(TEMPLATE)) is not None:
             child, self.socket = template.start([self._handle.name, str(self.node)])
             self.process, self.pid = child, child.pid
@@ -103,26 +100,22 @@ class Worker:
         code = self.process.poll()
         if code is None:
             return False
-        self.code = code
-        name = signal_name(code)
-        self.ending = f"it was ended by {name}" if name else f"it ended with status {code}"
+        self.ended_pid, self.code = self.pid, code
+        self.ending = describe_exit(code)
         return True
 
     def reap(self) -> None:
         """Forget the exited process, and set the time at which the next may start."""
-        now = time.monotonic()
-        if self.ready:  # the start succeeded, however soon the process was killed
-            self.attempts = 0
+        self.restarts.record_exit(self.ready)
         self.process, self.ready = None, False
         if self.socket is not None:
             self.socket.close()
             self.socket = None
-        self.start_at = now + (0 if self.attempts < 3 else _BACK_OFF_S * 2 ** (self.attempts - 3))
 
     @property
     def given_up(self) -> bool:
         """Whether the node stays without a process, after failed starts or by its settings."""
-        return self.process is None and (self.retired or self.attempts >= ATTEMPTS_MAX)
+        return self.process is None and (self.retired or self.restarts.has_given_up)
 
     @property
     def gone(self) -> bool:
@@ -136,7 +129,8 @@ class Worker:
     def arrive(self) -> None:
         """Reset the state for a new node with this id."""
         self.leaving = self.retired = False
-        self.attempts, self.dismissed_at, self.start_at = 0, 0.0, 0.0
+        self.dismissed_at = 0.0
+        self.restarts.reset()
 
     def dismiss(self) -> None:
         """Close the socket of a removed node, which makes its process exit."""

@@ -431,7 +431,10 @@ class Scheduler:
 
     def _open(self, channel: WorkerChannel, serving: int) -> bool:
         payload, codec = self._encode_settings(current_environment())
-        return channel.open(serving, codec, payload)
+        is_open = channel.open(serving, codec, payload)
+        if is_open:
+            self.processes.watch(channel.node, channel.pid)
+        return is_open
 
     def _reap(self, channel: WorkerChannel) -> None:
         """Requeue the tasks of an exited process. Each task that it had started uses one retry."""
@@ -439,7 +442,7 @@ class Scheduler:
             channel.take(self._arrived)
         self._deliver()
         timed_out = self._timed_out.pop(channel.node, None)
-        last = self.processes.ended(channel.node, channel.pid)
+        last = None
         started, queued = channel.abandon()
         for task in reversed(queued):
             self._backlog.put_back(task)
@@ -448,6 +451,7 @@ class Scheduler:
                 continue  # it was abandoned
             task.tries += timed_out is None or task is timed_out
             if task.tries > task.retries:
+                last = last or self.processes.ended(channel.node, channel.pid)
                 self._fail([task], lost(task, last, timed_out))
             else:
                 self._backlog.put_back(task)

@@ -304,17 +304,17 @@ static void test_a_coordinator_is_killed_while_it_starts(void) {
 }
 
 /* Node 2's processes exit right after they join. That delays the next start, unless they were
- * asked to restart. */
-static void test_a_restart_is_no_failed_start(void) {
+ * ready. */
+static void test_a_ready_process_is_replaced_at_once(void) {
   enum { ROUNDS = 8 };
-  for (int requested = 0; requested < 2; requested++) {
+  for (unsigned ready = 0; ready < 2; ready++) {
     scene self;
     int starts = 0;
     begin(&self, 5);
     orphan(&self);
     CHECK_EQUAL(dsm_spawner_set(self.nodes[0].cluster, command, environment), DSM_OK);
     for (member *node = &self.nodes[2]; starts < ROUNDS; starts++) {
-      if (requested) dsm_report_kill(&node->cluster->space, 3, DSM_FINDING_RESTART);
+      dsm_store_release_u32(&dsm_space_participant(&node->cluster->space, 3)->ready, ready);
       dsm_sim_process_kill(node->pid);
       round_of(&self, 3, 1);
       uint32_t before = newest();
@@ -323,7 +323,7 @@ static void test_a_restart_is_no_failed_start(void) {
       if (started == before + 1) break;
       CHECK(enter(node, started, 2));
     }
-    CHECK_EQUAL(starts == ROUNDS, requested);
+    CHECK_EQUAL(starts == ROUNDS, ready);
     dsm_sim_stop();
   }
 }
@@ -336,6 +336,6 @@ int main(void) {
   test_a_coordinator_is_killed_while_it_fences();
   test_a_coordinator_is_killed_while_it_starts();
   test_the_start_of_an_exit_is_reported();
-  test_a_restart_is_no_failed_start();
+  test_a_ready_process_is_replaced_at_once();
   return check_result("sim_coordinator");
 }

@@ -399,6 +399,20 @@ def set_spawner(Handle handle, command, environment):
         raise MemoryError
 
 
+cdef extern from "node/restart.h" nogil:
+    ctypedef struct dsm_restart:
+        uint32_t failed_starts
+        cbool gives_up
+        uint64_t pause_ns
+    dsm_restart dsm_restart_decide(uint32_t failed_starts, cbool was_ready) noexcept
+
+
+def decide_restart(uint32_t failed_starts, bint was_ready):
+    """After an exit, return the failed starts, whether to give up, and the pause in seconds."""
+    cdef dsm_restart restart = dsm_restart_decide(failed_starts, was_ready)
+    return restart.failed_starts, restart.gives_up, restart.pause_ns / 1e9
+
+
 def nodes_due(Handle handle):
     """Return whether neither an owner nor a node is alive to start the missing nodes."""
     handle_ready(handle)

@@ -1,0 +1,120 @@
+"""Finds out which node processes were ready and how they exited, in any process of a cluster.
+
+A parent records the exit status in shared memory. The first node of an opened cluster has no parent
+in the cluster, and other processes outlive theirs. The kernel then reports the status: in /proc
+until the process is reaped, and from Linux 6.15 also afterwards, through a pidfd.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import struct
+import time
+from collections.abc import Callable
+
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.waiting import pidfd_open, process_alive
+from dsm_native.health.failures import recorded
+from dsm_native.nodes.restart import describe_exit
+from dsm_native.nodes.task_errors import Ended
+
+EXIT_S = 2.0  # a death is announced before the kernel has freed the process's memory
+REPORT_S = 0.1  # for a parent that has reaped a process to record its status
+_POLL_S = 0.002
+_PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 8  # linux/pidfd.h
+_PIDFD_INFO = struct.Struct("Q52xi")  # the mask and the exit code
+_START_TIME, _WCHAN, _EXIT_CODE = 22, 35, 52  # fields of /proc/PID/stat
+
+Process = tuple[int, int]  # a pid and its start time in clock ticks
+
+
+def _read_stat(pid: int, *numbers: int) -> list[int]:
+    """Return fields of /proc/PID/stat, or zeros if they cannot be read."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b")")[2].split()
+        return [int(fields[number - 3]) for number in numbers]
+    except (OSError, IndexError):
+        return [0] * len(numbers)
+
+
+def identify_process(pid: int) -> Process:
+    """Return a pid with its start time, which is 0 if it cannot be read."""
+    return pid, _read_stat(pid, _START_TIME)[0]
+
+
+class ExitWatch:
+    """Reads the exit status of a process that need not be a child. Create it before the exit."""
+
+    _pidfd = -1
+
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        with contextlib.suppress(OSError):  # it is gone, or a sandbox refuses the call
+            self._pidfd = pidfd_open(process[0])
+
+    def __del__(self, _close: Callable[[int], None] = os.close) -> None:
+        if self._pidfd >= 0:
+            _close(self._pidfd)
+
+    def await_code(self, read_record: Callable[[], int | None]) -> int | None:
+        """Return the status or negated signal of an exiting process, or None if it is unknown.
+
+        Args:
+            read_record: Returns what the process's parent has recorded, if anything.
+        """
+        deadline = time.monotonic() + EXIT_S
+        while time.monotonic() < deadline:
+            if not process_alive(*self.process):
+                for read in (self._ask_kernel, read_record):
+                    if (code := read()) is not None:
+                        return code
+                deadline = min(deadline, time.monotonic() + REPORT_S)
+            time.sleep(_POLL_S)
+        return None
+
+    def _ask_kernel(self) -> int | None:
+        pid, ticks = self.process
+        start, is_permitted, status = _read_stat(pid, _START_TIME, _WCHAN, _EXIT_CODE)
+        with contextlib.suppress(OSError, ValueError):
+            if start == ticks and (status or is_permitted):  # another user reads zeros
+                return os.waitstatus_to_exitcode(status)
+            request = _PIDFD_INFO.pack(_PIDFD_INFO_EXIT, 0)
+            mask, status = _PIDFD_INFO.unpack(fcntl.ioctl(self._pidfd, _PIDFD_GET_INFO, request))
+            if mask & _PIDFD_INFO_EXIT:
+                return os.waitstatus_to_exitcode(status)
+        return None
+
+
+def find_ready_pids(handle: Handle) -> set[int]:
+    """Return the pid of each node's latest process, alive or not, if that has been ready."""
+    entries = handle.participants(clients=False)
+    return {entry["pid"] for entry in entries if entry["ready"] and entry["kind"] == "node"}
+
+
+class NodeStatus:
+    """The base of `Supervisor` and `Observer`. Only the collector thread calls it."""
+
+    def __init__(self, handle: Handle) -> None:
+        self._handle = handle
+        self._watches: dict[int, ExitWatch] = {}  # by node
+
+    def watch(self, node: int, pid: int) -> None:
+        """Prepare for the exit of a process that is about to get tasks."""
+        self._watches[node] = ExitWatch(identify_process(pid))
+
+    def ended(self, node: int, pid: int) -> Ended:
+        """Describe the exit of a process that has stopped serving. This may wait briefly."""
+        watch = self._watches.pop(node, None)
+        if watch is None or watch.process[0] != pid:
+            watch = ExitWatch(identify_process(pid))
+        code = watch.await_code(lambda: self._read_record(node, pid))
+        return Ended(node, pid, describe_exit(code))
+
+    def _read_record(self, node: int, pid: int) -> int | None:
+        for event in reversed(list(recorded(self._handle))):
+            if (event.kind, event.node, event.pid) == ("exited", node, pid):
+                return event.exitcode
+        return None
