@@ -19,6 +19,7 @@ from pathlib import Path
 
 from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.directory import (
     CHECKPOINT_FILE,
@@ -30,6 +31,7 @@ from dsm_native.checkpoints.directory import (
     read_manifest,
     sweep,
     sync_directory,
+    valid_manifests,
 )
 from dsm_native.exceptions import CorruptError, DSMError
 from dsm_native.sync.atomics import Counter
@@ -45,6 +47,15 @@ def record_source(handle: Handle, file: int) -> None:
     Counter(handle, _SOURCE).reset(file >> 1)
 
 
+def has_unrestored(handle: Handle, path: str) -> bool:
+    """Return whether the newest checkpoint is neither this cluster's own nor its source."""
+    with contextlib.suppress(OSError):
+        if newest := next(valid_manifests(path), None):
+            is_own = newest.cluster == f"{Cut(handle).identity[0]:016x}"
+            return not is_own and not _is_source(handle, newest)
+    return False
+
+
 def sweep_own(handle: Handle, path: str, newest: Manifest) -> None:
     """Set aside the checkpoints of other clusters, and remove the obsolete ones of this cluster."""
     foreign = _find_foreign(handle, path, newest)
@@ -54,7 +65,8 @@ def sweep_own(handle: Handle, path: str, newest: Manifest) -> None:
             del foreign[cluster]
             warn(
                 "cluster %r was not restored from the checkpoints that it found in %s, so they "
-                "were moved to %s; to get their data back, run `dsm restore %s NAME`",
+                "were moved to %s; to get their data back, run `dsm restore %s NAME`. To start "
+                "from the newest checkpoint, pass restore=True to open()",
                 handle.name, path, target, target,
             )  # fmt: skip
             _prune(target.parent)

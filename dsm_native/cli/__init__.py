@@ -31,7 +31,7 @@ PIPE_CLOSED = 141  # 128 + SIGPIPE
 def _stop(arguments: argparse.Namespace) -> int:
     from dsm_native.cli import service
 
-    left = service.stop(arguments.name)
+    left = service.stop(arguments.name, not arguments.no_checkpoint)
     lines = [f"{arguments.name}: node process {pid} did not exit within 5 s" for pid in left]
     emit(
         arguments, {"stopped": arguments.name, "left": left}, lines or [f"{arguments.name} stopped"]
@@ -42,16 +42,32 @@ def _stop(arguments: argparse.Namespace) -> int:
 def _start(arguments: argparse.Namespace) -> int:
     from dsm_native.cli import service
 
-    if arguments.foreground and len(arguments.names) > 1:
+    path, interval = arguments.checkpoint_path, arguments.checkpoint_interval
+    if (arguments.foreground or path is not None) and len(arguments.names) > 1:
+        option = "--foreground" if arguments.foreground else "--checkpoint-path"
         raise UsageError(
-            f"cannot start {arguments.name}: --foreground takes one name; run it once per cluster"
+            f"cannot start {arguments.name}: {option} takes one name; run it once per cluster"
         )
+    if path is None and (arguments.restore or interval is not None):
+        raise UsageError(
+            f"cannot start {arguments.name}: --restore and --checkpoint-interval need a directory; "
+            "pass --checkpoint-path"
+        )
+    if path is not None and interval is None:
+        interval = 60.0
 
     def ready(name: str) -> None:
         emit(arguments, {"ready": name}, [f"READY {name}"])
 
     settings = (arguments.nodes, arguments.replication_factor, arguments.foreground)
-    service.start(arguments.name, *settings, ready)
+    service.start(
+        arguments.name,
+        *settings,
+        ready,
+        checkpoint_path=path,
+        checkpoint_interval=interval,
+        restore=arguments.restore,
+    )
     return 0
 
 
@@ -256,7 +272,15 @@ def _add_operations(commands: Any, common: argparse.ArgumentParser) -> None:
         action="store_true",
         help="keep running, and stop the cluster on SIGTERM or Ctrl-C",
     )
-    add("stop", _stop, "stop clusters and delete their data", "+")
+    start.add_argument("--checkpoint-path", metavar="DIR", help="save periodically and at the stop")
+    start.add_argument(
+        "--checkpoint-interval", type=float, metavar="S", help="seconds between saves (default: 60)"
+    )
+    start.add_argument(
+        "--restore", action="store_true", help="fill a new cluster from its newest good checkpoint"
+    )
+    stop = add("stop", _stop, "stop clusters and delete their data", "+")
+    stop.add_argument("--no-checkpoint", action="store_true", help="omit the final checkpoint")
     add("clean", inspection.clean, "delete all clusters that no process is attached to")
     check = add("check", inspection.check, "verify the data of running clusters", "+")
     check.add_argument(

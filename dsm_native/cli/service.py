@@ -12,18 +12,26 @@ import signal
 import socket
 import time
 from collections.abc import Callable
+from typing import Any
 
 import psutil
 
 from dsm_native._base import other_releases
-from dsm_native._base.validation import START_TIMEOUT_S, check_name
+from dsm_native._base.validation import START_TIMEOUT_S, check_name, check_saving
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import clear
+from dsm_native.checkpoints.schedule import save_if_scheduled, store_schedule
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.opening import open as join
 from dsm_native.cluster.settings import keep_until_stopped
-from dsm_native.exceptions import ClusterNotFoundError, DSMError, LayoutError, NodeLostError
-from dsm_native.nodes.lifetimes import ensure_nodes
+from dsm_native.exceptions import (
+    ClosedError,
+    ClusterNotFoundError,
+    DSMError,
+    LayoutError,
+    NodeLostError,
+)
+from dsm_native.nodes.lifetimes import ensure_guard, ensure_nodes
 
 POLL_S = 0.02
 END_TIMEOUT_S = 5.0
@@ -35,14 +43,23 @@ def start(
     replication_factor: int | None,
     foreground: bool,
     ready: Callable[[str], None],
+    **saving: Any,
 ) -> None:
-    """Create or join a cluster and call `ready`. With `foreground`, return once it has stopped."""
+    """Create or join a cluster and call `ready`. With `foreground`, return once it has stopped.
+
+    `saving` holds the keywords of `open` for checkpoints.
+    """
     signals: list[int] = []
     if foreground:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda number, _: signals.append(number))
     shape = (check_name(name), nodes, replication_factor)
-    with join(*shape) if foreground else join(*shape, linger=None) as cluster:
+    schedule = check_saving(saving.get("checkpoint_interval"), saving.get("checkpoint_path"))
+    options: dict[str, Any] = saving if foreground else {**saving, "linger": None}
+    with join(*shape, **options) as cluster:
+        if schedule is not None:  # the checkpoints must continue without this process
+            store_schedule(cluster._handle, schedule)
+            ensure_guard(cluster._handle)
         if not foreground:
             keep_until_stopped(cluster._handle)
         if nodes is not None:
@@ -86,8 +103,10 @@ def _notify(state: str) -> None:
             notified.send(state.encode())
 
 
-def stop(name: str) -> list[int]:
+def stop(name: str, checkpoint: bool = True) -> list[int]:
     """Stop a cluster in any state and of any release, and remove its segments.
+
+    With `checkpoint`, a cluster that has a stored schedule is saved first.
 
     Returns:
         The process ids of nodes that did not exit in time.
@@ -106,6 +125,8 @@ def stop(name: str) -> list[int]:
         if clear(name, used=True):
             return []
         raise
+    if checkpoint:
+        _save_before_stop(handle)
     nodes = [one["pid"] for one in handle.participants() if one["kind"] == "node" and one["alive"]]
     handle.stop()
     deadline = time.monotonic() + END_TIMEOUT_S
@@ -114,6 +135,18 @@ def stop(name: str) -> list[int]:
     handle.unlink()
     handle.close()
     return left
+
+
+def _save_before_stop(handle: Handle) -> None:
+    try:
+        with contextlib.suppress(ClosedError):
+            save_if_scheduled(handle)
+    except (DSMError, OSError) as error:
+        handle.close()
+        raise DSMError(
+            f"cannot stop cluster {handle.name!r}: its final checkpoint failed ({error}); correct "
+            "that, or pass --no-checkpoint to `dsm stop` to discard the unsaved writes"
+        ) from error
 
 
 def _runs(pid: int) -> bool:

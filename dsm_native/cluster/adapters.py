@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dsm_native._base import stale_segments
+from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_flag, check_name, redact
 from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.cluster.handle import Handle
@@ -44,10 +45,10 @@ from dsm_native.sync.locks import Lock
 LINGER_S = 60.0
 # Cache name -> whether an adapter that separates prefixes has created it, or has finished copying.
 _PREPARED = SAVED_REGIONS + "adapters"
-_TIMEOUTS = "default timeouts"  # in `Handle.kept`: those that this process has recorded
 _CLUSTER_NAME_MAX = 63
 _CHOICE_TIMEOUT_S = 10.0  # a stopped process may hold the lock
 
+_timeouts: PerHandle[set[tuple[str, float]]] = PerHandle(lambda _: set(), inherited=True)
 # The options are retained because the key holds the ids of some.
 _opened: dict[tuple[Any, ...], tuple[Cache[Any, Any], Mapping[str, Any]]] = {}
 
@@ -176,7 +177,7 @@ def _linger_by_default(handle: Handle, options: Mapping[str, Any]) -> None:
 def record_timeout(cache: Cache[Any, Any], setting: str, seconds: float) -> None:
     """Log an adapter's default timeout if it has changed. A process records each value once."""
     handle, setting = cache._handle, f"{setting} of cache {cache.name!r}"
-    recorded = handle.kept.setdefault(_TIMEOUTS, set())
+    recorded = _timeouts.get(handle)
     if (setting, seconds) not in recorded:
         recorded.add((setting, seconds))
         shown = "unlimited" if seconds == math.inf else f"{seconds:.12g} s"

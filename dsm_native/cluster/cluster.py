@@ -21,6 +21,7 @@ from functools import partial
 from dsm_native import attached
 from dsm_native._base import stale_segments
 from dsm_native._base.aliases import RETIRED_COUNTERS, with_former
+from dsm_native._base.log import warn
 from dsm_native._base.per_process import close_values
 from dsm_native._base.validation import (
     SCRUB_BYTES_PER_S,
@@ -38,6 +39,7 @@ from dsm_native._native.cluster.members import sizes
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, Self, cast, defer_imports
+from dsm_native.checkpoints.schedule import read_schedule, save_if_scheduled
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
@@ -45,7 +47,7 @@ from dsm_native.cluster.refusals import Refusals
 from dsm_native.cluster.residents import Residents
 from dsm_native.cluster.settings import ClusterSettings, default_node_count
 from dsm_native.cluster.tasks import Tasks
-from dsm_native.exceptions import ClosedError, UsageError
+from dsm_native.exceptions import ClosedError, DSMError, UsageError
 from dsm_native.health import unlinking
 from dsm_native.health.log import EventLog
 from dsm_native.nodes.lifetimes import (
@@ -136,6 +138,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
 
     _timer: CheckpointTimer | None
     _filler: LossFiller | None = None
+    _has_schedule = False  # whether the cluster had a stored schedule when this handle attached
     _saves_without_owner = False  # whether a process that is not the owner takes checkpoints
 
     def __init__(
@@ -195,7 +198,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         handle = settings.create(name, owned=True, hash_seed=_seed, workers=_workers)
         if _fill is not None:
             handle.lock_timeout = lock_timeout
-            _fill_hidden(handle, _fill)
+            fill_hidden(handle, _fill)
         self._set_up(handle, lock_timeout)
         set_pace(handle, pace)
         self._detached = detach
@@ -272,6 +275,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         attached.add(self)
         try:
             self.default = self.region(DEFAULT_REGION)
+            self._has_schedule = read_schedule(handle) is not None
         except BaseException:
             self._shut_down()
             raise
@@ -382,6 +386,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
             with contextlib.ExitStack() as finishing:
                 if timer is not None and (is_owner or self._saves_without_owner):
                     finishing.callback(timer.close)  # it also saves what a cache fails to flush
+                elif not self._is_observer and self is not attached.own():
+                    finishing.callback(self._save_if_scheduled)
                 if dashboard is not None:
                     dashboard.close()
                 self._end_caches()
@@ -393,6 +399,15 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
             stops = is_owner and not self._detached
             with self._ending_residents() if stops else contextlib.nullcontext():
                 self._detach(is_owner)
+
+    def _save_if_scheduled(self) -> None:
+        try:
+            if self._has_schedule:
+                save_if_scheduled(self._handle)
+        except ClosedError:
+            pass
+        except (DSMError, OSError) as error:
+            warn("the final checkpoint of cluster %r failed: %s", self._handle.name, error)
 
     def _detach(self, is_owner: bool) -> None:
         handle, scheduler, supervisor = self._handle, self._scheduler, self._supervisor
@@ -457,7 +472,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         return attached.reattach, (self._handle.name,)
 
 
-def _fill_hidden(handle: Handle, fill: Callable[[Handle], None]) -> None:
+def fill_hidden(handle: Handle, fill: Callable[[Handle], None]) -> None:
     """Fill a cluster before any process can attach to it. Remove it if that fails."""
     try:
         fill(handle)

@@ -7,18 +7,19 @@ that race, it attaches again. The cluster has no owner and stops when the last p
 
 from __future__ import annotations
 
-import os
-import threading
 import time
 import warnings
 from collections.abc import Callable
 from functools import partial
 
 from dsm_native import attached
+from dsm_native._base.log import warn
+from dsm_native._base.per_process import declare_lock
 from dsm_native._base.validation import (
     START_TIMEOUT_S,
     THREADS_MAX,
     check_count,
+    check_flag,
     check_lock_timeout,
     check_name,
     check_saving,
@@ -28,6 +29,7 @@ from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import clear
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports, overload
+from dsm_native.checkpoints.schedule import read_schedule, store_schedule
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, DSMError, UsageError
@@ -47,8 +49,9 @@ RETRY_S = 0.001
 CHECKPOINT_LOCK = "\0checkpoints"  # held by the process that takes the periodic checkpoints
 _DEFAULT: Any = object()  # the default of `linger`, for which None is a value
 
+_Schedule = tuple[float, str]  # the interval and the directory of checkpoints
 _opened: dict[str, OpenedCluster] = {}
-_opening = threading.Lock()
+_opening = declare_lock()
 
 
 class OpenedCluster(Cluster):
@@ -95,7 +98,7 @@ class OpenedCluster(Cluster):
         return _arrive, (self._attachment.name,)
 
     def _reattach(self) -> None:
-        with _opening:
+        with _opening.get():
             if not self._open_count or not self._attachment.closed:
                 return
             try:
@@ -115,7 +118,7 @@ class OpenedCluster(Cluster):
 
         When the last process detaches, the cluster stops or starts to linger. Views stay valid.
         """
-        with _opening:
+        with _opening.get():
             self._open_count = max(0, self._open_count - 1)
             if self._open_count:
                 return
@@ -127,7 +130,7 @@ class OpenedCluster(Cluster):
         """Start the checkpoint timer, unless it already runs in this process."""
         from dsm_native.checkpoints.timer import CheckpointTimer
 
-        with _opening:
+        with _opening.get():
             if self._timer is None or not self._timer.running:
                 self._holds_checkpoint_lock = False  # a forked child has neither timer nor lock
                 self._timer = CheckpointTimer(self, interval, path, self._claim_checkpoints)
@@ -172,6 +175,7 @@ def open(  # noqa: A001
     threads_per_node: Count | None = ...,
     checkpoint_interval: Duration | None = ...,
     checkpoint_path: AnyPath | None = ...,
+    restore: bool = ...,
     stripes: Count | None = ...,
     virtual_nodes: Count | None = ...,
     segment_bytes: Size | None = ...,
@@ -208,6 +212,7 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
     threads_per_node: Count | None = None,
     checkpoint_interval: Duration | None = None,
     checkpoint_path: AnyPath | None = None,
+    restore: bool = False,
     stripes: Count | None = None,
     virtual_nodes: Count | None = None,
     segment_bytes: Size | None = None,
@@ -240,6 +245,8 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         checkpoint_interval: Seconds between checkpoints. One of the processes that pass it takes
             them, and another takes over when that process exits.
         checkpoint_path: The directory for those checkpoints.
+        restore: Whether a new cluster starts with the newest good checkpoint in that directory, if
+            there is one. Every client of the cluster then saves it when it leaves.
         stripes: As for `Cluster`.
         virtual_nodes: As for `Cluster`.
         segment_bytes: As for `Cluster`.
@@ -258,7 +265,7 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         UsageError: If a setting is invalid, or differs from that of the running cluster. Only
             `linger` can change: the newest value wins and is logged.
         StoreFullError: If /dev/shm has no space for a new cluster.
-        CorruptError: If the existing segments are corrupt.
+        CorruptError: If the existing segments are corrupt, or all checkpoints to restore from.
         LimitError: If 1,024 processes are already attached.
     """
     name = cluster_name_of(name)
@@ -278,12 +285,8 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
     requested: dict[str, Any] = {key: value for key, value in keywords.items() if value is not None}
     if linger is not _DEFAULT:
         requested["linger"] = linger
+    schedule = _check_schedule(name, checkpoint_interval, checkpoint_path, restore)
     if type(name) is str and "://" in name:
-        if checkpoint_interval is not None or checkpoint_path is not None:
-            raise UsageError(
-                "cannot open an etcd URL with checkpoint_interval or checkpoint_path: its data is "
-                "in etcd; save it with `etcdctl snapshot save`"
-            )
         return _open_etcd(name, lock_timeout, host, threads_per_node=threads_per_node, **requested)
     if host is not None:
         raise UsageError(
@@ -291,12 +294,11 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         )
     if threads_per_node is not None:
         threads_per_node = check_count("threads_per_node", threads_per_node, 1, THREADS_MAX)
-    schedule = check_saving(checkpoint_interval, checkpoint_path)
     settings = ClusterSettings(**requested)
     own = attached.own()
     if isinstance(own, Cluster) and name == own.name:
         return own
-    cluster = _open_shared(check_name(name), settings, lock_timeout)
+    cluster = _open_shared(check_name(name), settings, lock_timeout, schedule if restore else None)
     try:
         settings.check_matches(cluster._handle)
         settings.apply(cluster._handle)
@@ -305,12 +307,40 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
             cluster._handle.kept[THREADS_PER_NODE] = threads_per_node
         if nodes is not None:
             ensure_nodes(cluster._handle)
-        if schedule is not None:
+        if restore and schedule:
+            _require_schedule(cluster._handle, schedule)
+        if schedule := schedule or read_schedule(cluster._handle):
             cluster._start_checkpoints(*schedule)
     except BaseException:
         cluster.close()
         raise
     return cluster
+
+
+def _check_schedule(name: str, interval: Any, path: Any, restore: bool) -> _Schedule | None:
+    check_flag("restore", restore)
+    if type(name) is str and "://" in name and (interval is not None or path is not None):
+        raise UsageError(
+            "cannot open an etcd URL with checkpoint_interval or checkpoint_path: its data is "
+            "in etcd; save it with `etcdctl snapshot save`"
+        )
+    if restore and path is None:
+        raise UsageError("restore=True needs checkpoint_path and checkpoint_interval; pass both")
+    return check_saving(interval, path)
+
+
+def _require_schedule(handle: Handle, schedule: _Schedule) -> None:
+    """Apply `restore=True` to a cluster that another process may have created without it."""
+    from dsm_native.checkpoints.set_aside import has_unrestored
+
+    if read_schedule(handle) is None and has_unrestored(handle, schedule[1]):
+        warn(
+            "cluster %r was not restored from %s, because it was created without restore=True; "
+            "pass the same checkpoint settings to every open() and adapter",
+            handle.name, schedule[1],
+        )  # fmt: skip
+    store_schedule(handle, schedule)
+    ensure_guard(handle)
 
 
 def _warn_of_ignored_timeout(name: str, current: float, requested: float) -> None:
@@ -336,11 +366,13 @@ def _arrive(name: str) -> Cluster:
     return known if known is not None and not known.closed else open(name)
 
 
-def _open_shared(name: str, settings: ClusterSettings, lock_timeout: float) -> OpenedCluster:
-    with _opening:
+def _open_shared(
+    name: str, settings: ClusterSettings, lock_timeout: float, restore: _Schedule | None
+) -> OpenedCluster:
+    with _opening.get():
         cluster = _opened.get(name)
         if cluster is None or cluster._attachment.closed:
-            handle = _attach_or_create(name, settings)
+            handle = _attach_or_create(name, settings, restore)
             ensure_guard(handle)
             cluster = OpenedCluster._of(handle, lock_timeout)
             cluster._start_event_log()
@@ -349,8 +381,8 @@ def _open_shared(name: str, settings: ClusterSettings, lock_timeout: float) -> O
         return cluster
 
 
-def _attach_or_create(name: str, settings: ClusterSettings) -> Handle:
-    deadline = time.monotonic() + START_TIMEOUT_S
+def _attach_or_create(name: str, settings: ClusterSettings, restore: _Schedule | None) -> Handle:
+    deadline = None
     while True:
         if settings.may_conflict:
             check_as_visitor(name, settings.check_matches)
@@ -361,8 +393,13 @@ def _attach_or_create(name: str, settings: ClusterSettings) -> Handle:
         except ClusterNotFoundError:
             pass
         try:
-            return settings.create(name, owned=False)
-        except ClusterExistsError:  # another process created it first
+            if restore is None:
+                return settings.create(name, owned=False)
+            from dsm_native.cluster.resuming import create_restored
+
+            return create_restored(name, settings, restore)
+        except ClusterExistsError:  # another process created it first, however long that took
+            deadline = deadline or time.monotonic() + START_TIMEOUT_S
             if time.monotonic() > deadline:
                 raise
         time.sleep(RETRY_S)
@@ -382,11 +419,3 @@ def check_as_visitor(name: str, check: Callable[[Handle], object]) -> None:
             raise
     finally:
         handle.close()
-
-
-def _after_fork() -> None:
-    global _opening
-    _opening = threading.Lock()  # another thread of the parent may have been opening
-
-
-os.register_at_fork(after_in_child=_after_fork)

@@ -129,6 +129,15 @@ class ClusterSettings:
         """The recovery strategy of a new cluster."""
         return str(self._values.get("recovery", _DEFAULTS["recovery"]))
 
+    def with_saved_stripes(self, stripes: int) -> ClusterSettings:
+        """Return the settings for restoring a checkpoint with that number of stripes."""
+        if self._values.get("stripes", stripes) != stripes:
+            raise UsageError(
+                f"cannot restore with stripes={self._values['stripes']}: the checkpoint has "
+                f"{stripes}; omit the setting"
+            )
+        return ClusterSettings(**self._requested | {"stripes": stripes})
+
     def create(self, name: str, *, owned: bool, hash_seed: int = 0, workers: int = 0) -> Handle:
         """Create the segments of a new cluster.
 

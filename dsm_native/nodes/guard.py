@@ -12,9 +12,12 @@ killed. The guard receives that signal too, and concludes that no new participan
 A guard that runs as root may be the last process that does. It therefore also responds when a
 worker has dropped root and requests the cluster's files (csrc/mem/user.h).
 
-The arguments are the control segment's descriptor, the seconds to wait after kills, a command that
-runs Python code, the code that completes such a request, and the code that removes the cluster. The
-linger time is read from the segment, because it can change.
+If the cluster has a stored schedule (checkpoints/schedule.py), the guard saves it while it has no
+client, after SIGTERM, and before it removes it. A cluster that cannot be saved is not removed.
+
+The arguments are the control segment's descriptor, the seconds to wait after kills, the seconds
+between checkpoints or 0, a command that runs Python code, and the code to complete such a request,
+to save the cluster and to remove it. The linger time is read from the segment, as it can change.
 """
 
 import _thread
@@ -31,6 +34,8 @@ NEXT_USER_OFFSET = 448
 SEALED_BITS = 44
 POLL_S = 0.25
 RETRY_S = 5.0
+DRAIN_S = 10.0  # how long the checkpoint after SIGTERM waits for the clients to exit
+FIRST_SAVE_S = 30.0  # after the last client; a sweep may remove the cluster after a minute
 
 
 def file_lock(descriptor: int, command: int, kind: int) -> int:
@@ -45,6 +50,20 @@ class Guard:
     def __init__(self, descriptor: int, grace_s: float) -> None:
         self.descriptor = descriptor
         self.grace_s = grace_s
+        self.interval_s = 0.0
+        self.save_command: list[str] = []
+
+    def save(self) -> bool:
+        """Take a checkpoint if the cluster has a schedule. Return False if that fails."""
+        if not self.interval_s or self.gone():
+            return True
+        command = self.save_command
+        pid = os.posix_spawn(command[0], command, os.environ, setsigmask=[signal.SIGTERM])
+        return os.waitpid(pid, 0)[1] == 0
+
+    def has_clients(self) -> bool:
+        """Whether a process keeps the cluster alive."""
+        return file_lock(self.descriptor, F_OFD_GETLK, fcntl.F_WRLCK) != fcntl.F_UNLCK
 
     def seconds_at(self, offset: int) -> float:
         """Read a checksummed word of milliseconds. The value for "forever" is centuries."""
@@ -54,7 +73,11 @@ class Guard:
     def terminate(self, *_: object) -> None:
         """Handle SIGTERM, which all processes of a server get."""
         if self.seconds_at(LINGER_OFFSET):
-            sys.exit()
+            file_lock(self.descriptor, F_OFD_SETLK, fcntl.F_UNLCK)
+            deadline = time.monotonic() + DRAIN_S
+            while self.interval_s and self.has_clients() and time.monotonic() < deadline:
+                time.sleep(POLL_S)
+            sys.exit(not self.save())
         self.grace_s = 0.0
 
     def gone(self) -> bool:
@@ -64,14 +87,15 @@ class Guard:
     def deserted(self) -> bool:
         """Whether no process attaches in the last participant's timeout, or else our own."""
         began = time.monotonic()
-        while (
-            file_lock(self.descriptor, F_OFD_GETLK, fcntl.F_WRLCK) == fcntl.F_UNLCK
-            and not self.gone()
-        ):
+        save_at = began + min(self.interval_s, FIRST_SAVE_S)
+        while not self.has_clients() and not self.gone():
             ends, linger = self.seconds_at(ENDS_OFFSET), self.seconds_at(LINGER_OFFSET)
             grace_s = max(linger, self.grace_s)
             if time.monotonic() >= (ends if ends and grace_s else began + grace_s):
                 return True
+            if time.monotonic() >= save_at:
+                self.save()
+                save_at = time.monotonic() + max(self.interval_s, RETRY_S)
             time.sleep(POLL_S)
         return False
 
@@ -90,6 +114,8 @@ class Guard:
             file_lock(self.descriptor, F_OFD_SETLKW, fcntl.F_WRLCK)
             file_lock(self.descriptor, F_OFD_SETLK, fcntl.F_UNLCK)
             if self.deserted():
+                if not self.save():
+                    return
                 # A brief visit can restart the linger time before the command runs.
                 lingers = self.seconds_at(LINGER_OFFSET) and self.seconds_at(ENDS_OFFSET)
                 os.spawnv(os.P_WAIT, remove[0], [*remove, "expired"] if lingers else remove)
@@ -101,8 +127,9 @@ if __name__ == "__main__":
     guard = Guard(int(sys.argv[1]), float(sys.argv[2]))
     import signal  # only the guard process needs it
 
+    *python, serve_code, save_code, remove_code = sys.argv[4:]
+    guard.interval_s, guard.save_command = float(sys.argv[3]), [*python, save_code]
     signal.signal(signal.SIGTERM, guard.terminate)
-    *python, serve_code, remove_code = sys.argv[3:]
     if os.geteuid() == 0:
         starting = _thread.allocate_lock()  # see `start_native` in _base/threads.py
         starting.acquire()

@@ -26,6 +26,7 @@ from dsm_native._native.cluster.members import (
     start_guard,
 )
 from dsm_native._native.cluster.nodes import node_table, worker_table
+from dsm_native.checkpoints.schedule import read_schedule
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.launch import command, environment, interpreter
 
@@ -127,8 +128,10 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S) -> None:
     The guard waits `grace_s` seconds for a new participant. This call does nothing if the cluster
     already has a guard or needs none.
     """
-    if sizes(handle)["linger"] / 1000 > LINGER_MAX_S or has_guard(handle):
+    schedule = read_schedule(handle)
+    if (not schedule and sizes(handle)["linger"] / 1000 > LINGER_MAX_S) or has_guard(handle):
         return
+    save = f"import dsm_native.checkpoints.schedule as s; s.save_as_visitor({handle.name!r})"
     remove = (
         "import sys; from dsm_native._native.cluster.members import clear; "
         f"clear({handle.name!r}, expired='expired' in sys.argv)"
@@ -143,10 +146,12 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S) -> None:
         program,
         str(LOCK_DESCRIPTOR),
         str(grace_s),
+        str(schedule[0] if schedule else 0),
         interpreter(),
         "-P",
         "-c",
         serve,
+        save,
         remove,
     ]
     start_guard(

@@ -11,16 +11,31 @@ def describe_holders(path: str) -> str:
 
     Processes of other users and PID namespaces are not visible, so the result may be empty.
     """
+    return "".join(
+        f". The process with pid {pid} holds the lock"
+        + (f" and is stopped; continue it with `kill -CONT {pid}`" if is_stopped else "")
+        for pid, is_stopped in _find_holders(path).items()
+    )
+
+
+def has_running_holder(path: str) -> bool:
+    """Return whether other processes have an exclusive lock on the file, and none is stopped."""
+    holders = _find_holders(path)
+    return bool(holders) and os.getpid() not in holders and not any(holders.values())
+
+
+def _find_holders(path: str) -> dict[int, bool]:
+    """Map the pid of each holder to whether it is stopped."""
     try:
         file, entries = os.stat(path), os.listdir("/proc")
     except OSError:
-        return ""
-    sentences = []
+        return {}
+    holders = {}
     for pid in sorted(int(entry) for entry in entries if entry.isdigit()):
         with contextlib.suppress(OSError):  # it has exited, or belongs to another user
             if any(_locks(pid, number, file) for number in os.listdir(f"/proc/{pid}/fd")):
-                sentences.append(f". The process with pid {pid} holds the lock{_remedy(pid)}")
-    return "".join(sentences)
+                holders[pid] = _is_stopped(pid)
+    return holders
 
 
 def _locks(pid: int, descriptor: str, file: os.stat_result) -> bool:
@@ -33,7 +48,7 @@ def _locks(pid: int, descriptor: str, file: os.stat_result) -> bool:
         return False
 
 
-def _remedy(pid: int) -> str:
+def _is_stopped(pid: int) -> bool:
     with open(f"/proc/{pid}/stat", "rb") as file:
         state = file.read().rpartition(b") ")[2][:1]
-    return f" and is stopped; continue it with `kill -CONT {pid}`" if state in (b"T", b"t") else ""
+    return state in (b"T", b"t")

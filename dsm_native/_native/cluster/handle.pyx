@@ -127,19 +127,22 @@ def find_user(str name):
     return dsm_user_find(encoded)
 
 
-cdef int wait_for_creator(str name, double started) except -1:
-    # Another process is creating or stopping a cluster of that name, which takes milliseconds.
+cdef double wait_for_creator(str name, double started) except -1:
+    # Another process is creating or stopping a cluster of that name. That takes milliseconds, but a
+    # restore can take any time. Returns the time from which the timeout counts.
     if time.monotonic() - started > TIMEOUT_S:
-        from dsm_native._native.cluster.file_holders import describe_holders
+        from dsm_native._native.cluster.file_holders import describe_holders, has_running_holder
 
         control = f"/dev/shm/dsm-{find_user(name)}-{name.replace('-', '+')}"
+        if has_running_holder(control):
+            return time.monotonic()
         raise LockTimeoutError(
             f"cannot open cluster {name!r}: it has been starting or stopping for {TIMEOUT_S:g} "
             "s; if the process that does this is stopped, continue or kill it"
             + describe_holders(control)
         )
     time.sleep(POLL_S)
-    return 0
+    return started
 
 
 cdef int hold_daemon() except -1:
@@ -228,7 +231,7 @@ cdef class Handle:
                 status = dsm_cluster_create(&options, &self.cluster, &fault)
             if status != DSM_RETRY:
                 break
-            wait_for_creator(name, started)
+            started = wait_for_creator(name, started)
         if status != DSM_OK:
             self.cluster = NULL
             raise fault_error(status, &fault, name, 0)
@@ -257,7 +260,7 @@ cdef class Handle:
                 status = dsm_cluster_attach(text, node, &self.cluster, &fault)
             if status != DSM_RETRY:
                 break
-            wait_for_creator(name, started)
+            started = wait_for_creator(name, started)
         if status != DSM_OK:
             self.cluster = NULL
             raise fault_error(status, &fault, name, 2.0)

@@ -1,0 +1,51 @@
+"""The checkpoint schedule that `restore=True` stores in a cluster.
+
+Any process may be the last to leave. With a stored schedule, every client therefore saves when it
+closes. The guard saves for clients that a signal has ended, and `dsm stop` saves too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native.exceptions import ClosedError, CorruptError, NoReplicasAvailableError
+
+_REGION = OWN_REGIONS + "schedule"
+
+
+def read_schedule(handle: Handle) -> tuple[float, str] | None:
+    """Return the interval and the directory, or None if none can be read."""
+    with contextlib.suppress(ClosedError, CorruptError, NoReplicasAvailableError):
+        if _REGION in handle.region_numbers():
+            from dsm_native.regions.hidden import cached_region
+
+            schedule: tuple[float, str] | None = cached_region(handle, _REGION).get("checkpoints")
+            return schedule
+    return None
+
+
+def store_schedule(handle: Handle, schedule: tuple[float, str]) -> None:
+    """Store the interval and the directory. The newest ones win."""
+    from dsm_native.regions.hidden import cached_region
+
+    if read_schedule(handle) != schedule:
+        cached_region(handle, _REGION)["checkpoints"] = schedule
+
+
+def save_if_scheduled(handle: Handle) -> None:
+    """Take a final checkpoint if the cluster has a stored schedule."""
+    if schedule := read_schedule(handle):
+        from dsm_native.checkpoints.timer import save
+
+        save(handle, schedule[1], final=True)
+
+
+def save_as_visitor(name: str) -> None:
+    """Save a cluster without keeping it alive. The guard runs this in a new process."""
+    handle = Handle.attach(name, VISITOR)
+    try:
+        save_if_scheduled(handle)
+    finally:
+        handle.close()
