@@ -1,8 +1,8 @@
 """Shared arrays: page diff against memory bandwidth, and heat equation and k-means scaling.
 
 The bandwidth is that of the faster of two plain passes over the same shared memory: libc's memcmp
-of equal blocks, and numpy's OR over each block. As in scaling.py, the speedup of two workers is
-divided by that of two independent processes that do the same computation.
+of equal blocks, and numpy's OR over each block. As in regions/scaling.py, the speedup of two
+workers is divided by that of two independent processes that do the same computation.
 """
 
 import contextlib
@@ -16,6 +16,7 @@ import time
 import numpy as np
 
 import dsm_native as dsm
+from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, interleave, ratio
 from benches.harness.targets import Target
 from dsm_native._native.arrays.pages import copy_pages
@@ -245,9 +246,13 @@ def joblib_heat(work: Heat):
 
 def ray_task(own: np.ndarray, edge: np.ndarray, upper: bool) -> np.ndarray:
     """Step one half of the grid, given the other's edge row. Ray's objects are immutable."""
-    halo = np.vstack([own, edge] if upper else [edge, own])
-    out = own.copy()
-    diffuse(halo, out[1:] if upper else out[:-1])
+    out = np.empty_like(own)
+    out[[0, -1]], out[:, [0, -1]] = own[[0, -1]], own[:, [0, -1]]
+    diffuse(own, out[1:-1])
+    if upper:
+        diffuse(np.vstack([own[-2:], edge]), out[-1:])
+    else:
+        diffuse(np.vstack([edge, own[:2]]), out[:1])
     return out
 
 
@@ -333,6 +338,15 @@ TARGETS = (
     ),
     Target("heat_joblib", "2 workers, heat equation / joblib, memmapping", None, None),
     Target("heat_ray", "2 workers, heat equation / Ray", None, None),
+)
+COMPARISONS = (
+    Comparison(
+        "Two steps of a stencil on 2,048 × 2,048, in atomic blocks",
+        "array_heat_joblib_seconds",
+        "ours",
+        {"joblib": "joblib with `np.memmap`"},
+        unit_s=1,
+    ),
 )
 
 

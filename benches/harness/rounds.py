@@ -3,7 +3,7 @@
 The speed of a shared machine changes by tens of percent within seconds. Contenders therefore
 alternate in many short rounds. Each round yields a ratio under equal conditions, and the median
 ratio is reported. The order is reversed in every other round, so that it favors no contender. A
-round in which the process was preempted is repeated a few times.
+short round in which the process was preempted is repeated a few times.
 
 A round has two passes over the same operations with new key objects. The first runs on CPU caches
 that other contenders have filled, and is reported for information. The second is warm and is the
@@ -22,8 +22,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-WARM_UP_ROUNDS = 3
+WARM_UP_ROUNDS = 2
 ATTEMPTS = 5
+SHORT_ROUND_NS = 10_000_000  # a longer round is hardly changed by a preemption, and seldom has none
 
 
 @dataclass
@@ -66,7 +67,7 @@ def one_round(prepare: Callable[[], Sequence], loop: Callable, operations: int) 
             started = clock()
             loop(*arguments)
             taken.append((clock() - started) / operations)
-        return taken, preemptions() == preempted
+        return taken, preemptions() == preempted or min(taken) * operations > SHORT_ROUND_NS
 
     def run() -> tuple[float, float]:
         for _ in range(ATTEMPTS):

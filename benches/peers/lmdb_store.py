@@ -16,15 +16,17 @@ from benches.peers.peer import Peer
 MAP_BYTES = 1 << 30
 
 
+def open_environment(folder: str) -> lmdb.Environment:
+    return lmdb.open(folder, map_size=MAP_BYTES, sync=False, writemap=True, lock=True)
+
+
 class LmdbStore(Peer):
     key_kind = bytes
     note = "/dev/shm, sync=False, writemap=True, a transaction per operation"
 
     def __init__(self) -> None:
         self.folder = tempfile.mkdtemp(prefix="bench-lmdb-", dir="/dev/shm")
-        self.environment = lmdb.open(
-            self.folder, map_size=MAP_BYTES, sync=False, writemap=True, lock=True
-        )
+        self.environment = open_environment(self.folder)
 
     def load(self, keys: Iterable, value: bytes) -> None:
         with self.environment.begin(write=True) as transaction:

@@ -15,7 +15,7 @@ START_SECONDS_MAX = 10.0
 
 
 class RedisServer(Peer):
-    note = "unix socket, no persistence, redis-py"
+    note = "unix socket, no persistence, redis-py" + " with hiredis" * redis.utils.HIREDIS_AVAILABLE
 
     def __init__(self, program: str) -> None:
         self.folder = tempfile.mkdtemp(prefix="bench-redis-")

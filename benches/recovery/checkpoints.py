@@ -155,9 +155,14 @@ TARGETS = (
         0.8,
         at_least=True,
     ),
-    Target("restore", "restore rate, 1 GiB of 1 MiB values", None, None, "GB/s", at_least=True),
+    Target("restore", "restore rate, 256 MiB of 1 MiB values", None, None, "GB/s", at_least=True),
     Target(
-        "restore_small", "restore rate, 1 GiB of 1,000 B values", None, None, "GB/s", at_least=True
+        "restore_small",
+        "restore rate, 256 MiB of 1,000 B values",
+        None,
+        None,
+        "GB/s",
+        at_least=True,
     ),
     Target("checkpoint_put_p99", "put p99 during checkpoints / without", 3.0, None),
     Target("checkpoint_put_max", "slowest put during checkpoints", None, None, "µs"),

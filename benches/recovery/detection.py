@@ -226,16 +226,24 @@ def tail(values: list[float], q: float, note: str) -> Measurement:
 
 TARGETS = (
     Target(
-        "death_known", "SIGKILL of a node until all survivors are notified, p99", 5.0, 1.0, "ms"
+        "death_known",
+        "SIGKILL of a node until all survivors are notified, slowest of 40",
+        5.0,
+        1.0,
+        "ms",
     ),
     Target("stall_reader", "extra stall of a reader when a node dies", 5.0, 1.0, "ms"),
     Target("stall_writer", "extra stall of a writer when a node dies", 20.0, None, "ms"),
     Target(
-        "node_serving", "SIGKILL of a node until its replacement serves, p99", 500.0, None, "ms"
+        "node_serving",
+        "SIGKILL of a node until its replacement serves, slowest of 40",
+        500.0,
+        None,
+        "ms",
     ),
     Target(
         "hung_replaced",
-        "SIGSTOP of a node until its replacement serves, minus the timeout, p99",
+        "SIGSTOP of a node until its replacement serves, minus the timeout, slowest of 4",
         500.0,
         None,
         "ms",

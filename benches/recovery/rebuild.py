@@ -104,7 +104,7 @@ def recoveries(size: int, rounds: int, keys: int, operations: int) -> Findings:
 TARGETS = (
     Target(
         "rebuild_copy",
-        "re-replication rate, 1 GiB of touched pages / np.copyto",
+        "re-replication rate, 256 MiB of touched pages / np.copyto",
         0.5,
         None,
         at_least=True,

@@ -1,5 +1,6 @@
 """Listings, prefixes, key locks and array rows, each against its peer within one run."""
 
+import itertools
 import multiprocessing
 import statistics
 import time
@@ -67,33 +68,55 @@ def listings(found: Findings, rounds: int, objects: int) -> None:
             compare(found, name, *contenders, rounds)
 
 
+def scan_redis(redis, keys: list[str]) -> Callable:
+    for first in range(0, len(keys), REDIS_LOAD_KEYS):
+        redis.client.mset(dict.fromkeys(keys[first : first + REDIS_LOAD_KEYS], b"value"))
+
+    def scan() -> None:
+        assert len(set(redis.client.scan_iter(PREFIX + "*", REDIS_SCAN_COUNT))) == PREFIX_KEYS
+
+    return timed_once(scan)
+
+
+def scan_lmdb(lmdb, keys: list[str]) -> Callable:
+    lmdb.load(map(str.encode, keys), b"value")
+    prefix = PREFIX.encode()
+
+    def scan() -> None:
+        with lmdb.environment.begin() as transaction:
+            cursor = transaction.cursor()
+            cursor.set_range(prefix)
+            following = cursor.iternext(values=False)
+            matches = itertools.takewhile(lambda key: key.startswith(prefix), following)
+            assert len(list(matches)) == PREFIX_KEYS
+
+    return repeated(scan, 10)
+
+
 def prefixes(found: Findings, cluster: dsm_native.Cluster, rounds: int, objects: int) -> None:
     keys = [f"user:{number // PREFIX_KEYS}:{number % PREFIX_KEYS}" for number in range(objects)]
-    try:
-        redis = open_peer("Redis, unix socket")
-    except PeerAbsentError as reason:
-        found.unmeasured["prefix_redis"] = str(reason)
-        return
-    with redis:
-        region = cluster.region("prefixes")
-        region.put_many(dict.fromkeys(keys, b"value"))
-        for first in range(0, objects, REDIS_LOAD_KEYS):
-            redis.client.mset(dict.fromkeys(keys[first : first + REDIS_LOAD_KEYS], b"value"))
+    region = cluster.region("prefixes")
+    region.put_many(dict.fromkeys(keys, b"value"))
 
-        def ours() -> None:
-            assert len(list(region.keys(prefix=PREFIX))) == PREFIX_KEYS
+    def ours() -> None:
+        assert len(list(region.keys(prefix=PREFIX))) == PREFIX_KEYS
 
-        def peer() -> None:
-            assert len(set(redis.client.scan_iter(PREFIX + "*", REDIS_SCAN_COUNT))) == PREFIX_KEYS
-
-        compare(found, "prefix_redis", timed_once(ours), timed_once(peer), min(rounds, 7))
+    for row, name, prepare in (
+        ("prefix_redis", "Redis, unix socket", scan_redis),
+        ("prefix_lmdb", "py-lmdb", scan_lmdb),
+    ):
+        try:
+            with open_peer(name) as peer:
+                compare(found, row, repeated(ours, 1), prepare(peer, keys), min(rounds, 5))
+        except PeerAbsentError as reason:
+            found.unmeasured[row] = f"{name}: {reason}"
 
 
 def key_locks(found: Findings, cluster: dsm_native.Cluster, rounds: int) -> None:
     region, lock, value = (
         cluster.region("locked"),
         multiprocessing.Lock(),
-        multiprocessing.Value("q"),
+        multiprocessing.Value("q", lock=False),
     )
     region["count"] = 0
 
@@ -148,6 +171,7 @@ TARGETS = (
     Target(
         "list_cache_beside", "list a cache of 100 beside a region of 1,000,000 / alone", 3.0, 1.2
     ),
+    Target("prefix_lmdb", "20 keys with a prefix among 500,000 / py-lmdb cursor", None, None),
     Target("prefix_redis", "20 keys with a prefix among 500,000 / Redis SCAN MATCH", 0.15, 0.05),
     Target(
         "key_lock_value", "lock a key, change it, unlock / multiprocessing.Lock and Value", 3.0, 1.5
@@ -158,7 +182,7 @@ TARGETS = (
 )
 COMPARISONS = (
     Comparison(
-        "The 20 keys with one prefix among 500,000",
+        "The 20 keys with one prefix among 500,000, against another hash table",
         "prefix_redis",
         "ours",
         {"peer": "Redis `SCAN MATCH`"},
@@ -174,6 +198,12 @@ COMPARISONS = (
         "array_row_write",
         "ours",
         {"peer": "`multiprocessing.Lock` and numpy"},
+    ),
+    Comparison(
+        "The 20 keys with one prefix among 500,000, against a sorted store",
+        "prefix_lmdb",
+        "ours",
+        {"peer": "LMDB"},
     ),
 )
 

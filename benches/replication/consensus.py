@@ -2,8 +2,10 @@
 
 The peers also run three processes and write nothing to disk. PySyncObj has no journal. etcd runs
 with --unsafe-no-fsync, and receives requests through its JSON gateway on many connections.
+Our throughput is that of `put_many`. Each peer is measured with one put per request, and with 100.
 """
 
+import base64
 import contextlib
 import json
 import multiprocessing
@@ -14,9 +16,8 @@ import tempfile
 import time
 from collections.abc import Iterator
 
-import psutil
-
 import dsm_native as dsm
+from benches.harness.machine import processor_ns
 from benches.harness.rounds import Findings, Measurement, percentiles, quantile
 from benches.harness.targets import Target
 
@@ -49,7 +50,7 @@ def ours_per_second(region: dsm.ConsensusRegion, count: int) -> float:
     return count / (time.perf_counter() - started)
 
 
-def sync_object(addresses: list[str], place: int, count: int, answer) -> None:
+def sync_object(addresses: list[str], place: int, count: int, batch: int, answer) -> None:
     """One of three processes of PySyncObj; the first writes."""
     from pysyncobj import SyncObj
     from pysyncobj.batteries import ReplDict
@@ -64,19 +65,21 @@ def sync_object(addresses: list[str], place: int, count: int, answer) -> None:
     done = []
     started = time.perf_counter()
     for number in range(count):
-        values.set(number % KEYS, number, callback=lambda *_: done.append(None))
+        values.update(dict.fromkeys(range(batch), number), callback=lambda *_: done.append(None))
     while len(done) < count:
         time.sleep(0.001)
-    answer.put(count / (time.perf_counter() - started))
+    answer.put(count * batch / (time.perf_counter() - started))
 
 
-def pysyncobj_per_second(count: int) -> float:
+def pysyncobj_per_second(count: int, batch: int) -> float:
     """Submit changes asynchronously, as PySyncObj's documentation advises."""
     context = multiprocessing.get_context("spawn")
     answer = context.Queue()
     addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     members = [
-        context.Process(target=sync_object, args=(addresses, place, count, answer), daemon=True)
+        context.Process(
+            target=sync_object, args=(addresses, place, count, batch, answer), daemon=True
+        )
         for place in range(3)
     ]
     for member in members:
@@ -109,10 +112,14 @@ def etcd() -> Iterator[int]:
         yield ports[0][0]
 
 
-def etcd_per_second(count: int) -> float:
+def etcd_per_second(count: int, batch: int) -> float:
     """Time pipelined puts, with several outstanding on each connection."""
-    body = json.dumps({"key": "a2V5", "value": "dmFsdWU="}).encode()
-    head = "POST /v3/kv/put HTTP/1.1\r\nHost: etcd\r\nContent-Type: application/json\r\n"
+    keys = [base64.b64encode(b"%d" % number).decode() for number in range(batch)]
+    puts = [{"key": key, "value": "dmFsdWU="} for key in keys]
+    transaction = {"success": [{"request_put": put} for put in puts]}
+    call, content = ("put", puts[0]) if batch == 1 else ("txn", transaction)
+    body = json.dumps(content).encode()
+    head = f"POST /v3/kv/{call} HTTP/1.1\r\nHost: etcd\r\nContent-Type: application/json\r\n"
     request = f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body
     each = max(1, count // ETCD_CONNECTIONS)
     with etcd() as port, contextlib.ExitStack() as opened:
@@ -133,10 +140,10 @@ def etcd_per_second(count: int) -> float:
         for one in connections:
             one.sendall(request * each)
         for one in connections:
-            answered = 0
-            while answered < each:
-                answered += one.recv(1 << 16).count(b"HTTP/1.1 200")
-        return each * ETCD_CONNECTIONS / (time.perf_counter() - started)
+            answers = b""
+            while answers.count(b"HTTP/1.1 200") < each:
+                answers += one.recv(1 << 16)
+        return batch * each * ETCD_CONNECTIONS / (time.perf_counter() - started)
 
 
 def stable_leader(region: dsm.ConsensusRegion) -> int:
@@ -174,10 +181,10 @@ def leader_cut_off(cluster: dsm.Cluster, region: dsm.ConsensusRegion) -> float:
 def idle_share(seconds: float, **settings: str) -> float:
     """Return the CPU use of five idle regions, summed over all nodes, in percent of one CPU."""
     with dsm.Cluster(nodes=3) as cluster:
-        processes = [psutil.Process(node.pid) for node in cluster.nodes]
+        pids = [node.pid for node in cluster.nodes]
 
         def used() -> float:
-            return sum(sum(process.cpu_times()[:2]) for process in processes)
+            return processor_ns(pids) / 1e9
 
         def share() -> float:
             time.sleep(PAUSE_S)
@@ -212,15 +219,19 @@ def consensus(puts: int, many: int, kills: int, idle_s: float) -> Findings:
         cut = [leader_cut_off(cluster, region) for _ in range(1 + kills // 5)]
         found.figures["agreed_cut"] = once(max(cut), len(cut))
     found.raw["agreed_per_second"] = {"ours": rate}
-    for name, installed, measure in (
+    for name, installed, per_second in (
         ("pysyncobj", _has_pysyncobj(), pysyncobj_per_second),
         ("etcd", shutil.which("etcd") is not None, etcd_per_second),
     ):
-        if not installed:
-            found.unmeasured[f"agreed_{name}"] = f"{name} is not installed"
-            continue
-        theirs = found.raw["agreed_per_second"][name] = measure(many // 20)
-        found.figures[f"agreed_{name}"] = once(rate / theirs)
+        for row, requests, batch in (
+            (name, many // 20, 1),
+            (f"{name}_batches", many // KEYS, KEYS),
+        ):
+            if installed:
+                theirs = found.raw["agreed_per_second"][row] = per_second(requests, batch)
+                found.figures[f"agreed_{row}"] = once(rate / theirs)
+            else:
+                found.unmeasured[f"agreed_{row}"] = f"{name} is not installed"
     found.figures["agreed_idle"] = once(idle_share(idle_s, protocol="raft"))
     found.figures["replica_idle"] = once(idle_share(idle_s, consistency="causal"))
     return found
@@ -241,19 +252,21 @@ TARGETS = (
     Target("agreed_put", "Raft put, 3 members, one at a time, p50", 250.0, None, "µs"),
     Target(
         "agreed_pysyncobj",
-        "Raft puts per second, concurrent / PySyncObj",
+        "Raft puts per second, concurrent / PySyncObj, single puts",
         10.0,
         None,
         at_least=True,
     ),
     Target(
         "agreed_etcd",
-        "Raft puts per second, concurrent / etcd without fsync",
+        "Raft puts per second, concurrent / etcd without fsync, single puts",
         20.0,
         None,
         at_least=True,
     ),
-    Target("agreed_kill", "SIGKILL of the leader until the next put, p99", 50.0, None, "ms"),
+    Target(
+        "agreed_kill", "SIGKILL of the leader until the next put, slowest of 20", 50.0, None, "ms"
+    ),
     Target(
         "agreed_cut",
         "partition of the leader until a new one leads, worst case",
@@ -262,6 +275,20 @@ TARGETS = (
         "timeouts",
     ),
     Target("agreed_idle", "CPU use of 5 idle consensus regions, share of one CPU", 1.0, None, "%"),
+    Target(
+        "agreed_pysyncobj_batches",
+        "Raft puts per second / PySyncObj, 100 puts per request",
+        None,
+        None,
+        at_least=True,
+    ),
+    Target(
+        "agreed_etcd_batches",
+        "Raft puts per second / etcd, 100 puts per request",
+        None,
+        None,
+        at_least=True,
+    ),
 )
 
 

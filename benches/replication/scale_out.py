@@ -8,11 +8,9 @@ import functools
 import http.client
 import importlib.util
 import json
-import os
 import shutil
 import tempfile
 import time
-from unittest import mock
 
 import dsm_native as dsm
 from benches.harness.rounds import (
@@ -108,24 +106,28 @@ def regions(rounds: int, calls: int) -> Findings:
 
 
 def tasks(many: int) -> Findings:
-    """Tiny tasks per second: on the nodes of two hosts, and as tasks of Dask."""
+    """Tiny tasks per second: on the nodes of two hosts, and in the partitions of a Dask bag."""
+    from dask import bag
     from distributed import Client, Nanny, Scheduler, SpecCluster
 
     from dsm_native.scale import HostsExecutor
 
     def worker(name: str, folder: str) -> dict:
-        options = {"name": name, "nthreads": 1, "host": "127.0.0.1", "local_directory": folder}
+        options = {
+            "name": name,
+            "nthreads": 1,
+            "dashboard_address": "127.0.0.1:0",
+            "host": "127.0.0.1",
+            "local_directory": folder,
+        }
         return {"cls": Nanny, "options": {**options, "env": {"DSM_HOST": name}}}
 
-    def per_second(call, count: int) -> float:
-        started = time.perf_counter()
-        call(count)
-        return count / (time.perf_counter() - started)
-
     found = Findings()
-    scheduler = {"cls": Scheduler, "options": {"dashboard": False, "host": "127.0.0.1"}}
+    scheduler = {
+        "cls": Scheduler,
+        "options": {"dashboard": False, "dashboard_address": "127.0.0.1:0", "host": "127.0.0.1"},
+    }
     with (
-        mock.patch.dict(os.environ),  # Dask tunes malloc there, for all later parts' processes
         tempfile.TemporaryDirectory() as folder,
         SpecCluster(
             {name: worker(name, folder) for name in HOSTS}, scheduler, silence_logs=50
@@ -135,13 +137,13 @@ def tasks(many: int) -> Findings:
     ):
         client.wait_for_workers(len(HOSTS))
         list(pool.map(abs, range(100), chunksize=1))  # both have nodes by now
-        ours = per_second(lambda count: list(pool.map(abs, range(count))), many)
-        theirs = per_second(
-            lambda count: client.gather(client.map(abs, range(count), pure=False)), many // 50
-        )
-    found.raw["tiny_tasks_per_second"] = {"two hosts": ours, "Dask alone": theirs}
-    value = ours / theirs
-    found.figures["hosts_dask"] = Measurement(value, value, value, 1)
+        calls = {
+            "two hosts": lambda: list(pool.map(abs, range(many))),
+            "Dask": lambda: bag.range(many, npartitions=4 * len(HOSTS)).map(abs).compute(),
+        }
+        taken = interleave({name: one_round(tuple, call, many) for name, call in calls.items()}, 3)
+    found.raw["ns_per_item_on_hosts"] = taken
+    found.figures["hosts_dask"] = ratio(taken["Dask"], taken["two hosts"])
     return found
 
 
@@ -168,11 +170,13 @@ TARGETS = (
     Target(
         "etcd_get", "strong gets per second / direct requests to etcd", 0.8, None, at_least=True
     ),
-    Target("hosts_dask", "tiny tasks per second, 2 hosts / Dask alone", 50.0, None, at_least=True),
+    Target(
+        "hosts_dask", "items of a map per second, 2 hosts / a Dask bag", None, None, at_least=True
+    ),
 )
 
 
 def measure(quick: bool) -> Findings:
     if quick:
         return scale_out(rounds=2, calls=5, many=1_000)
-    return scale_out(rounds=7, calls=20, many=100_000)
+    return scale_out(rounds=7, calls=20, many=30_000)

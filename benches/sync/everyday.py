@@ -54,20 +54,25 @@ def queues(cluster: dsm_native.Cluster, opened: ExitStack, calls: int) -> Conten
         for record in records:
             queue.put(record)
 
-    def transfer(queue) -> float:
+    def transfer(queue, receive: Callable[[], list]) -> float:
         producer = FORK.Process(target=produce, args=(queue,))
         producer.start()
         queue.get(timeout=30)
         started = time.perf_counter_ns()
-        for _ in range(calls - 1):
-            record = queue.get(timeout=30)
+        left = calls - 1
+        while left:
+            batch = receive()
+            left -= len(batch)
         elapsed = time.perf_counter_ns() - started
         producer.join()
-        assert record == records[-1]
+        assert batch[-1] == records[-1]
         return elapsed / (calls - 1)
 
     ours, peer = cluster.queue("records"), faster_fifo.Queue()
-    return timed_once(lambda: transfer(ours)), timed_once(lambda: transfer(peer))
+    return (
+        timed_once(lambda: transfer(ours, lambda: [ours.get(timeout=30)])),
+        timed_once(lambda: transfer(peer, lambda: peer.get_many(timeout=30))),
+    )
 
 
 def histograms(cluster: dsm_native.Cluster, opened: ExitStack, calls: int) -> Contenders:
@@ -116,9 +121,7 @@ def lists(
     return contender(dsm_native.Manager(cluster)), contender(opened.enter_context(FORK.Manager()))
 
 
-def scripts(
-    cluster: dsm_native.Cluster, opened: ExitStack, calls: int, prelude: str = ""
-) -> Contenders:
+def scripts(cluster: dsm_native.Cluster, opened: ExitStack, calls: int) -> Contenders:
     import diskcache
 
     folder = opened.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
@@ -131,7 +134,7 @@ def scripts(
         return time.perf_counter_ns() - started
 
     ours = f"import dsm_native; dsm_native.open({cluster.name!r})['settings']"
-    peer = f"{prelude}import diskcache; diskcache.Cache({folder!r})['settings']"
+    peer = f"{HIDE_DJANGO}import diskcache; diskcache.Cache({folder!r})['settings']"
     return timed_once(lambda: run(ours)), timed_once(lambda: run(peer))
 
 
@@ -141,15 +144,13 @@ ROWS = {  # target: (module of the peer, contenders)
     "managed_list": ("multiprocessing", functools.partial(lists, make_item=int)),
     "managed_list_records": ("multiprocessing", functools.partial(lists, make_item=make_record)),
     "startup_script": ("diskcache", scripts),
-    "startup_script_bare": ("diskcache", functools.partial(scripts, prelude=HIDE_DJANGO)),
 }
 
 
-def everyday_calls(rounds: int, queue_items: int, names: tuple[str, ...] = tuple(ROWS)) -> Findings:
+def everyday_calls(rounds: int, queue_items: int) -> Findings:
     found = Findings()
     with dsm_native.open(f"everyday{os.getpid()}") as cluster:
-        for name in names:
-            module, prepare = ROWS[name]
+        for name, (module, prepare) in ROWS.items():
             if importlib.util.find_spec(module) is None:
                 found.unmeasured[name] = f"{module} is not installed"
                 continue
@@ -180,23 +181,17 @@ TARGETS = (
         0.08,
     ),
     Target("startup_script", "script that imports, opens and reads one key / diskcache", 1.1, 0.7),
-    Target(
-        "startup_script_bare",
-        "script that imports, opens and reads one key / diskcache without Django",
-        1.1,
-        0.7,
-    ),
 )
 COMPARISONS = (
     Comparison(
         "Queue of records between two processes, per item",
         "queue_records",
         "ours",
-        {"peer": "faster-fifo"},
+        {"peer": "faster-fifo with `get_many`"},
     ),
     Comparison(
         "A script that opens the store and reads a key",
-        "startup_script_bare",
+        "startup_script",
         "ours",
         {"peer": "diskcache"},
     ),

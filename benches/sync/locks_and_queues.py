@@ -23,7 +23,7 @@ LOCKS_PER_ROUND = 4000
 CHUNK = 100
 START_DELAY_NS = 1_000_000
 ASLEEP_AFTER_S = 0.0005
-OURS, THEIRS = "dsm", "multiprocessing"
+OURS, THEIRS, SIMPLE = "dsm", "multiprocessing", "SimpleQueue"
 
 
 def take_turns(lock, count: int) -> None:
@@ -102,6 +102,7 @@ class Partner(contextlib.AbstractContextManager):
                 cluster.queue("back", 1000),
             ),
             THEIRS: (context.Lock(), context.Queue(1000), context.Queue(1000)),
+            SIMPLE: (context.Lock(), context.SimpleQueue(), context.SimpleQueue()),
         }
         self.pipe, theirs = context.Pipe()
         self.process = context.Process(target=work, args=(theirs, self.objects))
@@ -157,11 +158,11 @@ class Partner(contextlib.AbstractContextManager):
             found.close()
 
 
-def turns(measure: Callable[[str], float], rounds: int) -> dict[str, list[float]]:
+def turns(measure: Callable[[str], float], rounds: int, *more: str) -> dict[str, list[float]]:
     """Measure both libraries in turns, alternating which goes first."""
-    taken: dict[str, list[float]] = {OURS: [], THEIRS: []}
+    taken: dict[str, list[float]] = {which: [] for which in (OURS, THEIRS, *more)}
     for number in range(-WARM_UP_ROUNDS, rounds):
-        for which in (OURS, THEIRS) if number % 2 else (THEIRS, OURS):
+        for which in taken if number % 2 else reversed(taken):
             figure = measure(which)
             if number >= 0:
                 taken[which].append(figure)
@@ -182,13 +183,16 @@ def synchronization(cluster, rounds: int, window_ms: float, items: int) -> Findi
             "lock_alone": turns(lambda which: alone[which]()[1], rounds),
             "lock_contended": turns(lambda which: partner.contended(which, window_ns), rounds),
             "lock_handoff": turns(lambda which: partner.handed_over(which, handovers), rounds),
-            "queue_echo": turns(lambda which: partner.echoes(which, max(20, items // 50)), rounds),
-            "queue_throughput": turns(lambda which: partner.through(which, items), rounds),
+            "queue_echo": turns(
+                lambda which: partner.echoes(which, max(20, items // 50)), rounds, SIMPLE
+            ),
+            "queue_throughput": turns(lambda which: partner.through(which, items), rounds, SIMPLE),
         }
     for row, figures in taken.items():
-        ours, theirs = (statistics.median(figures[which]) for which in (OURS, THEIRS))
-        note = f"ours {ours / 1e3:.3g} µs, multiprocessing {theirs / 1e3:.3g} µs"
-        pair = (THEIRS, OURS) if row == "queue_throughput" else (OURS, THEIRS)
+        best = min(figures.keys() - {OURS}, key=lambda which: statistics.median(figures[which]))
+        ours, theirs = (statistics.median(figures[which]) for which in (OURS, best))
+        note = f"ours {ours / 1e3:.3g} µs, {best} {theirs / 1e3:.3g} µs"
+        pair = (best, OURS) if row == "queue_throughput" else (OURS, best)
         found.figures[row] = ratio(figures[pair[0]], figures[pair[1]], note)
         for which, values in figures.items():
             found.raw["sync_ns"][f"{row} {which}"] = values
@@ -199,10 +203,15 @@ TARGETS = (
     Target("lock_alone", "named lock, uncontended / multiprocessing.Lock", None, None),
     Target("lock_contended", "named lock, 2 processes / multiprocessing.Lock", None, None),
     Target("lock_handoff", "named lock, handover to a waiter / multiprocessing.Lock", None, None),
-    Target("queue_echo", "queue round trip, 64 B / multiprocessing.Queue", None, None),
+    Target(
+        "queue_echo",
+        "queue round trip, 64 B / the faster of multiprocessing's Queue and SimpleQueue",
+        None,
+        None,
+    ),
     Target(
         "queue_throughput",
-        "queue items per second, 64 B / multiprocessing.Queue",
+        "queue items per second, 64 B / the faster of multiprocessing's Queue and SimpleQueue",
         5.0,
         None,
         at_least=True,
@@ -214,6 +223,12 @@ COMPARISONS = (
         "sync_ns",
         "lock_alone dsm",
         {"lock_alone multiprocessing": "`multiprocessing.Lock`"},
+    ),
+    Comparison(
+        "Named lock that two processes compete for",
+        "sync_ns",
+        "lock_contended dsm",
+        {"lock_contended multiprocessing": "`multiprocessing.Lock`"},
     ),
 )
 

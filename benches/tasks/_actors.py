@@ -1,6 +1,8 @@
-"""The round trip of an actor's call, in alternating rounds with Ray's."""
+"""The round trip of an actor's call, in alternating rounds with Ray's and a manager's."""
 
+import multiprocessing
 from collections.abc import Callable
+from multiprocessing.managers import BaseManager
 
 import dsm_native as dsm
 from benches.harness.rounds import Findings, interleave, ratio
@@ -17,6 +19,13 @@ class Tally:
         return self.total
 
 
+class TallyManager(BaseManager):
+    pass
+
+
+TallyManager.register("Tally", Tally)
+
+
 def actor_calls(
     rounds: int, cluster: dsm.Cluster, in_a_row: Callable, no_ray: str | None
 ) -> Findings:
@@ -29,9 +38,9 @@ def actor_calls(
         # Ray's workers cannot import this module, so they get a class that is sent by value.
         theirs = ray.remote(type("RayTally", (), {"add": lambda _, amount: amount + 1})).remote()
         asks["ray"] = lambda amount: ray.get(theirs.add.remote(amount))
-    for ask in asks.values():
-        ask(0)
-    taken = interleave({name: in_a_row(ask, 1, CALLS) for name, ask in asks.items()}, rounds)
+    with TallyManager(ctx=multiprocessing.get_context("spawn")) as manager:
+        asks["manager"] = manager.Tally().add
+        taken = interleave({name: in_a_row(ask, 1, CALLS) for name, ask in asks.items()}, rounds)
     found.raw["ns_per_actor_call"] = taken
     if no_ray is None:
         found.figures["actor_call_ray"] = ratio(taken["dsm"], taken["ray"])

@@ -83,7 +83,7 @@ def read_only_array(rounds: int, _scale: float, mapped: bool = False) -> Seconds
     with ProcessPoolExecutor(WORKERS, multiprocessing.get_context("fork")) as peer:
         submit_all(peer)
         with dsm.Cluster(nodes=WORKERS) as cluster, cluster.executor(read_only_args=True) as ours:
-            return alternate(lambda: submit_all(ours), lambda: submit_all(peer), 2 * rounds)
+            return alternate(lambda: submit_all(ours), lambda: submit_all(peer), rounds)
 
 
 def open_weights(path: str | None, step: int) -> float:

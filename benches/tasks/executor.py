@@ -1,13 +1,15 @@
 """Tasks: round trips, many tiny tasks and a 1 MiB argument, in alternating rounds with peers.
 
-A chain of tasks, each with the future of the previous one as its argument, is compared with Ray.
-The peers are `ProcessPoolExecutor` (fork), joblib with automatic batching, and Ray. Each has two
-workers. "Asleep" means that the pool was idle for two milliseconds before the task. "Spins" means
-that the task immediately follows the previous result. The pause is not timed.
+The peers are `ProcessPoolExecutor` and `multiprocessing.Pool`, joblib with automatic batching, and
+Ray. Each has two workers. In a chain, each task gets the future of the previous one, or its result
+if the peer has no such futures. "Asleep" means that the pool was idle for two milliseconds before
+the task. "Spins" means that the task immediately follows the previous result. The pause is not
+timed.
 """
 
 import contextlib
 import importlib.util
+import multiprocessing
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, ProcessPoolExecutor
@@ -25,9 +27,10 @@ from benches.tasks.array_arguments import ELEMENTS, first_of
 WORKERS = 2
 TRIPS = 20
 PAUSE_S = 0.002
-TINY = 2_000
+TINY = 1_000
+MAPPED = 40_000  # automatic batches grow with the length of a map
 ARRAYS = 5
-LINKS = 1_000
+LINKS = 200
 
 
 def same(value: int) -> int:
@@ -79,13 +82,18 @@ def ray_tasks() -> Iterator[tuple[Callable, Callable] | str]:
 
 
 def many(rounds: int, pools: dict, remote: tuple | str) -> Findings:
-    """Throughput of tiny tasks, one call per task, without chunks."""
-    contenders = {
-        name: one_round(
-            lambda: (range(TINY),), lambda items, p=pool: list(p.map(same, items)), TINY
-        )
-        for name, pool in pools.items()
-    }
+    """Throughput of tiny tasks: one `submit` for each, and maps that send chunks."""
+
+    def submit_each(pool: Executor) -> None:
+        for future in [pool.submit(same, number) for number in range(TINY)]:
+            future.result()
+
+    def mapping(pool: Executor, **options: int) -> Callable:
+        return one_round(tuple, lambda: list(pool.map(same, range(MAPPED), **options)), MAPPED)
+
+    contenders = {name: one_round(tuple, partial(submit_each, pools[name]), TINY) for name in pools}
+    contenders["dsm map"] = mapping(pools["dsm"])
+    contenders["pool map"] = mapping(pools["pool"], chunksize=MAPPED // (4 * WORKERS))
     found = Findings()
     with contextlib.ExitStack() as opened:
         if importlib.util.find_spec("joblib") is None:
@@ -98,14 +106,7 @@ def many(rounds: int, pools: dict, remote: tuple | str) -> Findings:
             def with_joblib(items: range) -> None:
                 parallel(delayed(same)(n) for n in items)
 
-            # Its batches grow with the length of the run, so it gets a longer one.
-            contenders["joblib"] = one_round(lambda: (range(20 * TINY),), with_joblib, 20 * TINY)
-            long = one_round(
-                lambda: (range(20 * TINY),),
-                lambda items: list(pools["dsm"].map(same, items)),
-                20 * TINY,
-            )
-            contenders["dsm long"] = long
+            contenders["joblib"] = one_round(lambda: (range(MAPPED),), with_joblib, MAPPED)
         if not isinstance(remote, str):
             contenders["ray"] = one_round(
                 lambda: (range(TINY // 4),), lambda items: ray_map(remote[0], items), TINY // 4
@@ -113,8 +114,9 @@ def many(rounds: int, pools: dict, remote: tuple | str) -> Findings:
         taken = interleave(contenders, rounds)
     found.raw["ns_per_tiny_task"] = taken
     found.figures["tasks_pool"] = ratio(taken["pool"], taken["dsm"])
+    found.figures["tasks_chunks"] = ratio(taken["pool map"], taken["dsm map"])
     if "joblib" in taken:
-        found.figures["tasks_joblib"] = ratio(taken["joblib"], taken["dsm long"])
+        found.figures["tasks_joblib"] = ratio(taken["joblib"], taken["dsm map"])
     if "ray" in taken:
         found.figures["tasks_ray"] = ratio(taken["ray"], taken["dsm"])
     return found
@@ -126,7 +128,7 @@ def ray_map(remote: Callable, items: range) -> list:
     return ray.get([remote.remote(n) for n in items])
 
 
-def chains(rounds: int, ours: Executor, remote: tuple | str) -> Findings:
+def chains(rounds: int, ours: Executor, standard: Executor, remote: tuple | str) -> Findings:
     """A chain of dependent tasks, from the first submission to the last result."""
 
     def chain(submit: Callable, get: Callable) -> Callable:
@@ -139,6 +141,7 @@ def chains(rounds: int, ours: Executor, remote: tuple | str) -> Findings:
         return one_round(lambda: (LINKS,), run, LINKS)
 
     contenders = {"dsm": chain(partial(ours.submit, same), lambda future: future.result())}
+    contenders["pool"] = chain(lambda value: standard.submit(same, value).result(), same)
     if not isinstance(remote, str):
         import ray
 
@@ -180,6 +183,7 @@ def tasks(rounds: int, with_ray: bool = True) -> Findings:
         # The forking pool first, so that its workers are no copies of the others' threads.
         standard = opened.enter_context(ProcessPoolExecutor(WORKERS))
         list(standard.map(same, range(100)))
+        plain = opened.enter_context(multiprocessing.Pool(WORKERS))
         cluster = opened.enter_context(dsm.Cluster(nodes=WORKERS))
         ours = opened.enter_context(cluster.executor())
         remote: tuple | str = "left out of a quick run"
@@ -190,6 +194,7 @@ def tasks(rounds: int, with_ray: bool = True) -> Findings:
                 lambda n: ours.submit(same, n).result(),
                 lambda a: ours.submit(first_of, a).result(),
             ),
+            "plain": (lambda n: plain.apply(same, (n,)), lambda a: plain.apply(first_of, (a,))),
             "pool": (
                 lambda n: standard.submit(same, n).result(),
                 lambda a: standard.submit(first_of, a).result(),
@@ -203,7 +208,7 @@ def tasks(rounds: int, with_ray: bool = True) -> Findings:
         found.merge(single(rounds, asks))
         no_ray = remote if isinstance(remote, str) else None
         found.merge(actor_calls(rounds, cluster, in_a_row, no_ray))
-        found.merge(chains(min(rounds, 5), ours, remote))
+        found.merge(chains(min(rounds, 5), ours, standard, remote))
         found.merge(many(rounds, {"dsm": ours, "pool": standard}, remote))
     return found
 
@@ -213,19 +218,26 @@ TARGETS = (
     Target("task_spinning_pool", "task round trip, worker spins / ProcessPoolExecutor", 0.25, None),
     Target(
         "tasks_pool",
-        "tiny tasks per second, no chunks / ProcessPoolExecutor",
+        "tiny tasks per second, one submit each / ProcessPoolExecutor",
         4.0,
         10.0,
         at_least=True,
     ),
-    Target("tasks_joblib", "tiny tasks per second / joblib's batches", 1.0, 2.0, at_least=True),
+    Target("tasks_joblib", "items of a map per second / joblib's batches", 1.0, 2.0, at_least=True),
     Target("task_asleep_ray", "task round trip, worker asleep / Ray", None, None),
     Target("task_spinning_ray", "task round trip, worker spins / Ray", None, None),
     Target("actor_call_ray", "actor call / Ray", 0.15, None),
-    Target("tasks_ray", "tiny tasks per second / Ray", None, None, at_least=True),
-    Target("task_chain_ray", "chain of 1,000 dependent tasks / Ray", 0.15, None),
+    Target("tasks_ray", "tiny tasks per second, one submit each / Ray", None, None, at_least=True),
+    Target("task_chain_ray", "chain of 200 dependent tasks / Ray", 0.15, None),
     Target(
         "task_array_ray", "task with a 1 MiB array: Ray / dsm_native", None, None, at_least=True
+    ),
+    Target(
+        "tasks_chunks",
+        "items of a map per second / ProcessPoolExecutor with chunks",
+        None,
+        None,
+        at_least=True,
     ),
 )
 COMPARISONS = (
@@ -233,9 +245,14 @@ COMPARISONS = (
         "Round trip of one task",
         "ns_per_task_asleep",
         "dsm",
-        {"pool": "`ProcessPoolExecutor`", "ray": "Ray"},
+        {"plain": "`multiprocessing.Pool`", "pool": "`ProcessPoolExecutor`", "ray": "Ray"},
     ),
-    Comparison("Call of an actor", "ns_per_actor_call", "dsm", {"ray": "Ray"}),
+    Comparison(
+        "Call of an actor",
+        "ns_per_actor_call",
+        "dsm",
+        {"manager": "A `BaseManager` proxy", "ray": "Ray"},
+    ),
     Comparison(
         "A chain of dependent tasks, per task",
         "ns_per_dependent_task",

@@ -2,6 +2,7 @@
 
 Each workload runs in its own process. Workers have already started, except in the row that times a
 whole script. A figure is our time divided by a peer's, as the median over rotating rounds.
+Frames and arrays have one more peer, a forked Pool that inherits them and is sent only indexes.
 """
 
 import argparse
@@ -25,6 +26,7 @@ from benches.harness.targets import Target
 
 WORKERS = 2
 FAR = 3
+INHERITED: list = []
 Seconds = dict[str, list[float]]
 Workload = tuple[Callable, list | range]
 
@@ -73,6 +75,10 @@ def fill(number: int):
 
 def total(block) -> float:
     return float(block.sum())
+
+
+def call_on_inherited(function: Callable, index: int) -> object:
+    return function(INHERITED[index])
 
 
 def integers(scale: float) -> Workload:
@@ -130,10 +136,15 @@ def rotate(calls: dict[str, Callable[[], object]], rounds: int) -> Seconds:
 def time_maps(create: Callable[[float], Workload], rounds: int, scale: float) -> Seconds:
     """Time one workload on each kind of pool."""
     function, items = create(scale)
+    if create in (frame_groups, array_blocks):
+        INHERITED[:] = items
     with ExitStack() as opened:
         # The forked pools come first, so that their workers do not copy our threads.
         standard = opened.enter_context(multiprocessing.get_context("fork").Pool(WORKERS))
         calls = {"standard": partial(standard.map, function, items)}
+        if INHERITED:
+            by_index = partial(call_on_inherited, function)
+            calls["inherited"] = partial(standard.map, by_index, range(len(items)))
         if find_spec("mpire"):
             from mpire import WorkerPool
 
@@ -191,7 +202,10 @@ def maps(rounds: int, scale: float) -> Findings:
                 note = f"ours {medians[side]:.0f} ms, {peers}"
                 found.figures[row] = ratio(taken[side], taken["standard"], note)
         if name == "map_integers":
-            best = min(medians.keys() & {"standard", "mpire"}, key=medians.__getitem__)
+            best = min(
+                (side for side in POOLS if len(taken.get(side, ())) == rounds),
+                key=medians.__getitem__,
+            )
             found.figures["map_best_peer"] = ratio(taken["pool"], taken[best], f"the {best} pool")
     return found
 
@@ -207,7 +221,11 @@ TARGETS = (
     Target("map_large_results", "results of 16 MB: `Pool.map` / forked Pool", 0.16, None),
     Target("map_array_blocks", "16 blocks of an array: `Pool.map` / forked Pool", 0.15, None),
 )
-POOLS = {"standard": "`multiprocessing.Pool`", "mpire": "mpire"}
+POOLS = {
+    "standard": "`multiprocessing.Pool`",
+    "mpire": "mpire",
+    "inherited": "`multiprocessing.Pool`, data inherited by fork",
+}
 COMPARISONS = (
     Comparison(
         "`Pool.map` over a million integers", "seconds_map_integers", "pool", POOLS, unit_s=1
@@ -227,6 +245,13 @@ COMPARISONS = (
     Comparison(
         "A whole script that imports pandas and maps 16 items",
         "seconds_map_script",
+        "pool",
+        POOLS,
+        unit_s=1,
+    ),
+    Comparison(
+        "Sums of 16 blocks of a private array of 128 MiB",
+        "seconds_map_array_blocks",
         "pool",
         POOLS,
         unit_s=1,
