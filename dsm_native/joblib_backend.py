@@ -33,7 +33,7 @@ from joblib.parallel import (
 from dsm_native._base.validation import NODES_MAX, check_name
 from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import address
-from dsm_native._native.tasks.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults, Supply
+from dsm_native._native.tasks.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults
 from dsm_native._native.tasks.worker_endpoint import BatchRun
 from dsm_native.attached import only, own, reattach
 from dsm_native.cluster.cluster import Cluster
@@ -41,8 +41,9 @@ from dsm_native.exceptions import UsageError
 from dsm_native.nodes.launch import THREADS
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import Pickled, pickled
+from dsm_native.shipping.sharing import share_mutable_object
 from dsm_native.tasks.executor import ClusterExecutor
-from dsm_native.tasks.maps import MapFuture
+from dsm_native.tasks.maps import MapFuture, submit_group
 
 BLAS = "OPENBLAS_NUM_THREADS"
 DEFAULT_MEMMAPPING = (1 << 20, "r")  # joblib's default max_nbytes and mmap_mode
@@ -205,7 +206,8 @@ class Throttle:
 class BatchSender:
     """Submits each of joblib's batches as a map, so that retries and timeouts apply to one call.
 
-    With `is_limited`, a batch stays on one node, because the number of batches limits the jobs.
+    A batch stays on one node if its calls share a mutable object. With `is_limited` it always does,
+    because the number of batches limits the jobs.
     """
 
     def __init__(
@@ -234,18 +236,11 @@ class BatchSender:
             wrapped=True,
             stop_within=ALL,
             sliced=False,
-            whole=self._is_limited,
+            whole=self._is_limited or (calls > 1 and share_mutable_object(batch.items)),
             first=self._sent,
         )
         results.name, self._sent = name_of(batch.items[0][0]), self._sent + calls
-        supply = Supply(executor._prepare(_call_each), results, (), executor._payloads)
-        try:
-            task = supply.group((self._threads, Pickled(data, *buffers)), calls)
-            executor._scheduler.submit((task,))
-        except BaseException:
-            executor._scheduler.abandon(results)
-            executor._unfinished_maps.discard(results)  # the task may not have been queued
-            raise
+        submit_group(executor, _call_each, results, (self._threads, Pickled(data, *buffers)), calls)
         return MapFuture(executor, results, fails_fast=True)
 
 

@@ -23,6 +23,7 @@ import stat
 import sys
 import threading
 import time
+from collections import deque
 from typing import Any
 
 from dsm_native._base.threads import Thread, importing
@@ -85,6 +86,7 @@ class TaskRunner:
         self._environment: tuple[int, bytes] | None = None  # the settings in effect
         # Answers that did not fit into a mailbox.
         self._late: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._starting_postman = threading.Lock()
         self._postman: Thread | None = None
         self._setting_up: dict[int, threading.RLock] = {}  # tasks run in several threads
 
@@ -261,17 +263,23 @@ class TaskRunner:
     def answer_later(self, *answer: Any) -> None:
         """Queue an answer until the mailbox has space, without blocking."""
         self._late.put(answer)
-        if self._postman is None:  # a second thread would be harmless
-            self._postman = Thread(self._post)
-            self._postman.start()
+        with self._starting_postman:  # a second thread would reorder the answers of a batch
+            if self._postman is None:
+                self._postman = Thread(self._post)
+                self._postman.start()
 
     def _post(self) -> None:
-        waiting: list[Any] = []
+        waiting: dict[Origin, deque[Any]] = {}
         with contextlib.suppress(ClosedError):
             while True:
                 with contextlib.suppress(queue.Empty):
-                    waiting.append(self._late.get(timeout=SEND_RETRY_S if waiting else None))
-                waiting = [answer for answer in waiting if not self._posted(*answer)]
+                    answer = self._late.get(timeout=SEND_RETRY_S if waiting else None)
+                    waiting.setdefault(answer[0], deque()).append(answer)
+                for origin, answers in [*waiting.items()]:
+                    while answers and self._posted(*answers[0]):
+                        answers.popleft()
+                    if not answers:
+                        del waiting[origin]
 
     def _posted(self, origin: Origin, kind: int, codec: int, payload: Any) -> bool:
         try:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
-from itertools import chain, islice
 from pickle import PicklingError
 from typing import Any, TypeVar
 
@@ -14,6 +13,7 @@ from dsm_native._native.tasks.worker_channel import MapResults, Supply
 from dsm_native.exceptions import DSMError
 from dsm_native.managed.results import AsyncResult, ResultIterator
 from dsm_native.shipping.functions import has_state
+from dsm_native.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.maps import AHEAD_MAX, AHEAD_MIN, Chunked, MapFuture, run_map, submit_all
 
@@ -48,16 +48,19 @@ class PoolCalls:
         """Return the supply of a map. `func` and its globals are pickled once.
 
         A chunk is a task of `multiprocessing`. It has its own copy of a callable with state, and it
-        counts once for `maxtasksperchild`. Otherwise, batches do not depend on chunks.
+        counts once for `maxtasksperchild`. It is split only if the program cannot tell.
         """
         executor = self._executor
         function = executor._prepare(Chunked(func))
-        whole, sliced = executor._task_limit is not None, not has_state(func)
+        whole = executor._task_limit is not None or (chunk > 1 and is_mutable(func))
+        sliced = not has_state(func)
         results = MapResults(
             executor, self._processes, wrapped=True, sliced=sliced, whole=whole, **options
         )
         is_item_error = None if raises else _is_pickling_error
-        return Supply(function, results, items, executor._payloads, chunk, is_item_error)
+        return Supply(
+            function, results, items, executor._payloads, chunk, is_item_error, share_mutable_object
+        )
 
     # ---- one call --------------------------------------------------------------------------------
 
@@ -246,9 +249,6 @@ class PoolCalls:
         if (chunksize := parse_count("chunksize", chunksize)) < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize:n}")
         chunk = min(chunksize, CHUNK_MAX)
-        if chunk > 1:  # as in `multiprocessing`, an error of the iterable drops an incomplete chunk
-            rest = iter(iterable)
-            iterable = chain.from_iterable(iter(lambda: list(islice(rest, chunk)), []))
         supply = self._supply(func, iterable, chunk, prompt=True, ordered=ordered)
         supply.receiver.least = AHEAD_MIN * self._processes * chunk
         return self._track(ResultIterator(self._executor, supply, chunk))

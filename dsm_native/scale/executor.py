@@ -22,11 +22,13 @@ from dsm_native._base.progress import Bar
 from dsm_native._base.validation import check_count, check_name, check_seconds
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
+from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.engines import Engine, engine_of
-from dsm_native.scale.host import Settings, run, unpack_outcome
+from dsm_native.scale.host import Settings, WholeChunk, run, unpack_outcome
 from dsm_native.shipping.pickling import pickled
+from dsm_native.shipping.sharing import is_mutable, share_mutable_object
 
 Result = TypeVar("Result")
 CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # per chunk
@@ -135,7 +137,9 @@ class HostsExecutor(futures.Executor):
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def _start_chunk(self, host: Any, function: Any, calls: list[bytes]) -> futures.Future[bytes]:
+    def _start_chunk(
+        self, host: Any, function: Any, calls: list[bytes] | WholeChunk
+    ) -> futures.Future[bytes]:
         arguments = self._settings, function, pickle.dumps(calls)
         future = self._engine.submit(host, self._retries, run, *arguments)
         with self._lock:
@@ -200,7 +204,8 @@ class HostsExecutor(futures.Executor):
             *iterables: One iterable for each positional argument of `fn`.
             timeout: Seconds from this call until the iterator raises `TimeoutError`.
             chunksize: The number of calls that go to a host together. The default gives each of the
-                engine's slots several chunks.
+                engine's slots several chunks. If it is given, a chunk runs in order on one copy
+                when `fn` has state or its items share a mutable object.
             buffersize: The most chunks that are submitted but not yet read. Defaults to all.
             progress: Called with the number of calls in each finished chunk. True shows a progress
                 bar on standard error.
@@ -210,24 +215,25 @@ class HostsExecutor(futures.Executor):
         """
         self._check_open()
         call_count = min(map(length_hint, iterables), default=0)
-        rows: Iterable[bytes] = (
-            pickled((row, {}, observed_revisions())) for row in zip(*iterables, strict=False)
-        )
-        if not call_count and buffersize is None:  # all are submitted now, so count them
-            rows = list(rows)
-            call_count = len(rows)
+        rows = zip(*iterables, strict=False)
+        parts: Iterable[list[bytes] | WholeChunk]
         if chunksize is None:
-            chunksize = min(
-                max(call_count // (CHUNKS_PER_SLOT * max(1, self._engine.slots())), 1), CALLS_MAX
-            )
-        chunksize = check_count("chunksize", chunksize, 1, 1 << 30)
+            calls: Iterable[bytes] = map(_pickle_row, rows)
+            if not call_count and buffersize is None:  # all are submitted now, so count them
+                call_count = len(calls := list(calls))
+            size = call_count // (CHUNKS_PER_SLOT * max(1, self._engine.slots()))
+            parts = _split_into_chunks(calls, min(max(size, 1), CALLS_MAX))
+        else:
+            parts = _pickle_chunks(fn, rows, check_count("chunksize", chunksize, 1, 1 << 30))
+            if not call_count and buffersize is None:
+                parts = list(parts)
+                call_count = sum(
+                    one.length if type(one) is WholeChunk else len(one) for one in parts
+                )
         if buffersize is not None:
             buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
         function = self._engine.share(pickled(fn))
-        chunks = (
-            self._start_chunk(None, function, calls)
-            for calls in _split_into_chunks(rows, chunksize)
-        )
+        chunks = (self._start_chunk(None, function, part) for part in parts)
         pending = deque(itertools.islice(chunks, buffersize))
         deadline = deadline_of(timeout)
         if progress is True:
@@ -389,6 +395,23 @@ class _HostFuture(futures.Future[Any]):
             "cannot interrupt the call: HostsExecutor does not support that; use cancel() before "
             "the call starts, or set task_timeout"
         )
+
+
+def _pickle_row(row: tuple[Any, ...]) -> bytes:
+    return pickled((row, {}, observed_revisions()))
+
+
+def _pickle_chunks(
+    function: Any, rows: Iterator[tuple[Any, ...]], size: int
+) -> Iterator[list[bytes] | WholeChunk]:
+    """Pickle chunks of a size that the program has chosen. Split them only if it cannot tell."""
+    has_state = is_mutable(function)
+    while chunk := list(itertools.islice(rows, min(size, GROUP_MAX))):
+        if size > 1 and (has_state or share_mutable_object(chunk)):
+            revisions = observed_revisions()
+            yield WholeChunk(pickled([(row, {}, revisions) for row in chunk]), len(chunk))
+        else:
+            yield from _split_into_chunks(map(_pickle_row, chunk), size)
 
 
 def _split_into_chunks(rows: Iterable[bytes], size: int) -> Iterator[list[bytes]]:

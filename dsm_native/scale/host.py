@@ -13,13 +13,14 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.stale_segments import detached
+from dsm_native._native.tasks.worker_channel import MapResults
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.etcd.application import observe_revisions, observed_revisions
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping.pickling import Pickled, pickled
 from dsm_native.tasks.executor import ClusterExecutor
-from dsm_native.tasks.maps import each_of, start_map
+from dsm_native.tasks.maps import Chunked, each_of, start_map, submit_group
 from dsm_native.tasks.outcomes import failure, failure_of
 
 HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name, to simulate hosts on one machine
@@ -42,6 +43,13 @@ class Settings(NamedTuple):
     task_timeout: float | None
     initializer: bytes | None
     executor_id: bytes
+
+
+class WholeChunk(NamedTuple):
+    """The pickled list of `length` calls, which run in order on one copy."""
+
+    calls: bytes
+    length: int
 
 
 def call(function: Any, arguments: Any) -> bytes:
@@ -116,9 +124,15 @@ def run(settings: bytes, function: bytes, calls: bytes) -> bytes:
     """Run a function on the host's nodes for each item of a chunk, and return the outcomes."""
     executor = _get_executor(settings)
     items = pickle.loads(calls)
-    if pickle.loads(settings).initializer:  # the node must unpickle them to share its globals
-        items = map(Pickled, items)
-    outcomes = each_of(executor, start_map(executor, partial(call, Pickled(function)), items))
+    task = partial(call, Pickled(function))
+    if type(items) is WholeChunk:
+        results = MapResults(executor, 1, wrapped=True, whole=True)
+        submit_group(executor, Chunked(task), results, Pickled(items.calls), items.length)
+    elif pickle.loads(settings).initializer:  # the node must unpickle them to share its globals
+        results = start_map(executor, task, map(Pickled, items))
+    else:
+        results = start_map(executor, task, items)
+    outcomes = each_of(executor, results)
     return pickle.dumps(
         [
             # The cluster reports an exception for a call whose node was killed.

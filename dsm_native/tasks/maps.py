@@ -25,6 +25,7 @@ from dsm_native._native.tasks.worker_channel import (
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes.lifetimes import leave_soon
+from dsm_native.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.tasks.outcomes import RemoteTraceback
 
 if TYPE_CHECKING:
@@ -93,10 +94,27 @@ def start_map(
     counted = executor._task_limit is not None  # a chunk then counts as one task
     wrapped = counted or chunk > 1
     entry = executor._entry(Chunked(function) if wrapped else function, mapped=True)
+    whole = counted or (chunk > 1 and is_mutable(function))
     map_results = MapResults(
-        executor, executor._max_workers, star=star, wrapped=wrapped, prompt=True, whole=counted
+        executor, executor._max_workers, star=star, wrapped=wrapped, prompt=True, whole=whole
     )
-    return submit_all(executor, Supply(entry, map_results, items, executor._payloads, chunk))
+    payloads = executor._payloads
+    supply = Supply(entry, map_results, items, payloads, chunk, None, share_mutable_object)
+    return submit_all(executor, supply)
+
+
+def submit_group(
+    executor: ClusterExecutor, function: Any, map_results: MapResults, group: Any, count: int
+) -> MapResults:
+    """Queue `count` items of a wrapped map, which are all within the value `group`."""
+    supply = Supply(executor._prepare(function), map_results, (), executor._payloads)
+    try:
+        executor._scheduler.submit((supply.group(group, count),))
+    except BaseException:
+        executor._scheduler.abandon(map_results)
+        executor._unfinished_maps.discard(map_results)  # the task may not have been queued
+        raise
+    return map_results
 
 
 def submit_all(executor: ClusterExecutor, supply: Supply) -> MapResults:

@@ -201,6 +201,13 @@ def test_calls_and_results_carry_the_etcd_session(pool):
         assert pool.submit(change, shop.url).result() == (before, shop.session().token())
 
 
+def test_a_chunk_with_state_runs_in_order_on_one_copy(pool):
+    seen = []
+    by_item = pool.map(lambda own: own.append(0) or len(own), [seen] * 12, chunksize=6)
+    by_function = pool.map(lambda _: seen.append(0) or len(seen), range(12), chunksize=6)
+    assert list(by_item) == list(by_function) == [1, 2, 3, 4, 5, 6] * 2
+
+
 def test_call_that_exits_affects_no_other(pool):
     results = pool.map(lambda code: code and sys.exit(code), [0, 3], chunksize=2, timeout=60)
     assert next(results) == 0

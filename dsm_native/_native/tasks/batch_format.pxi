@@ -15,7 +15,8 @@
 #   I  either side may lower `end`, but not below `started` and not to 0. The sender then requeues
 #      the items from `end` on. One compare-and-swap thus decides where an item runs
 #   I  the node publishes one reply per item, in order, before it starts the next. After a kill, at
-#      most one item has started without a reply
+#      most one item has started without a reply. The exception is a whole batch whose sender has
+#      stopped reading. Its replies wait in the node, so that it holds up no other sender
 #   I  the node lowers `end` only before a reply, so the sender sees the change when it reads that
 from cpython.dict cimport PyDict_Next
 from cpython.long cimport PyLong_AsLongLongAndOverflow

@@ -34,6 +34,7 @@ cdef class BatchRun:
     cdef uint32_t started        # items
     cdef bint unanswered         # whether the last item that started has no reply yet
     cdef bint over
+    cdef bint is_deferring       # whether another thread sends the replies
     cdef uint32_t unmeasured     # items since the clock was read
     cdef uint64_t measured_ns, tick_ns, spent_ns, each_ns, release_ns
     cdef uint64_t unsignaled     # bytes
@@ -101,6 +102,7 @@ cdef class BatchRun:
         cdef WorkerEndpoint endpoint = self.endpoint
         cdef Item number
         cdef bint star = self.head.flags & FLAG_STAR
+        unsent = Unsent
         handle_ready(endpoint.handle)
         self.start_clock()
         while self.start_item():
@@ -109,6 +111,8 @@ cdef class BatchRun:
                     item = self.next_entry()
                 else:
                     item = items[self.head.skip + self.started - 1]
+                    if type(item) is unsent:
+                        raise item.error
                 if self.head.flags & FLAG_TIMED:
                     endpoint.function_begins(self.message.sender, self.message.record.slot)
                 result = function(*item) if star else PyObject_CallOneArg(function, item)
@@ -236,7 +240,7 @@ cdef class BatchRun:
             self.over = urgent = True
             lower_end(progress, self.message.record.serial, 0)
         cdef dsm_status status = self.append(kind, item)
-        if status == DSM_TOO_MANY:
+        if status == DSM_TOO_MANY and not self.is_deferring:
             status = self.append_when_drained(kind, item)
         self.unanswered = False
         if status == DSM_TOO_MANY:
@@ -252,6 +256,8 @@ cdef class BatchRun:
         return 1
 
     cdef inline dsm_status append(self, uint8_t kind, Item *item) except *:
+        if self.is_deferring:  # a record must not overtake the deferred ones
+            return DSM_TOO_MANY
         if HAS_GIL:  # even an empty critical section counts a reference
             return self.append_locked(kind, item)
         with cython.critical_section(self.endpoint):
@@ -291,12 +297,15 @@ cdef class BatchRun:
         cdef dsm_status status = DSM_TOO_MANY
         cdef uint64_t before = dsm_os_monotonic_ns()
         cdef uint32_t head, waits = 0
+        cdef uint32_t least = FULL_WAITS_MIN
         cdef int sender = self.message.sender
+        if self.head.flags & FLAG_WHOLE and not endpoint.nested:
+            least = FULL_WAITS_MAX  # the other tasks wait for the rest of this batch anyway
         dsm_store_relaxed_u64(&box.started_ns[self.message.record.slot], NEVER)
         while waits < FULL_WAITS_MAX and endpoint.stuck != sender:
             head = <uint32_t>dsm_mailbox_ring_head(&box.to_sender)
             status = self.append(kind, item)
-            if status != DSM_TOO_MANY or (waits >= FULL_WAITS_MIN and (
+            if status != DSM_TOO_MANY or (waits >= least and (
                     endpoint.deferred_tasks or endpoint.nested
                     or dsm_mailbox_sender(&end, sender) not in (-1, sender))):
                 break
@@ -316,10 +325,12 @@ cdef class BatchRun:
         return status
 
     cdef int defer(self, uint8_t kind, Item *item) except -1:
-        # Ends the batch, and leaves its last reply to another thread.
-        self.over = True
+        # Leaves the reply to another thread. That ends the batch, unless it must stay whole.
+        self.is_deferring = True
         self.endpoint.stuck = self.message.sender
-        lower_end(&self.box.claims[self.head.progress_slot], self.message.record.serial, 0)
+        if not self.head.flags & FLAG_WHOLE:
+            self.over = True
+            lower_end(&self.box.claims[self.head.progress_slot], self.message.record.serial, 0)
         self.endpoint.slow.answer_later(origin_of(&self.message), kind, item.codec,
                                         (<const char *>item.bytes)[:item.length])
         return 1

@@ -73,6 +73,7 @@ cdef class Batch(Task):
     cdef Py_ssize_t start      # the first item's offset in the stream, or its index in the group
     cdef uint64_t cost_ns      # of pickling the group, which estimates the cost of unpickling it
     cdef bint is_open          # whether items may be appended
+    cdef bint is_whole         # whether the items must run in order, on one copy of the group
     cdef int progress_slot
     cdef Py_ssize_t late       # one more than the item that was found overdue, or 0
     cdef object unpickler      # for the pickled results
@@ -101,6 +102,7 @@ cdef class Batch(Task):
         piece.map, piece.payloads, piece.siblings = self.map, self.payloads, self.siblings
         piece.count, piece.start, piece.depth = count, self.start_of(first), self.depth
         piece.cost_ns, piece.weight = self.cost_ns, self.weight * count // self.count
+        piece.is_whole = self.is_whole
         return piece
 
     cdef void drop_front(self, Py_ssize_t count) noexcept:
@@ -125,7 +127,7 @@ cdef class Batch(Task):
         # Returns the number of items to send at once.
         cdef MapResults owner = self.map
         cdef uint64_t size = 1, each = owner.each_ns
-        if self.codec and not (each and owner.is_sliced):
+        if self.is_whole or (self.codec and not (each and owner.is_sliced)):
             return self.count
         if each:
             # Batches shrink toward the end of the map, so that the nodes finish together.
@@ -159,6 +161,7 @@ cdef class Batch(Task):
         head.count, head.skip = self.count, self.start if self.codec else 0
         head.definitions_bytes, head.progress_slot = len(first), self.progress_slot
         head.codec, head.flags = self.codec, self.map.flags | FLAG_TIMED * (self.timeout > 0)
+        head.flags |= FLAG_WHOLE * self.is_whole
         record = PyBytes_FromStringAndSize(NULL, sizeof(head) + len(first) + length)
         cdef char *at = PyBytes_AS_STRING(record)
         memcpy(at, &head, sizeof(head))

@@ -3,6 +3,10 @@ from typing import Any, Self, final
 
 def load_group(definitions: list[Any], data: bytes) -> list[Any]: ...
 
+class Unsent:
+    error: Exception
+    def __init__(self, error: Exception) -> None: ...
+
 @final
 class ItemPickler:
     def __new__(

@@ -167,6 +167,13 @@ cdef class ItemPickler:
             del self.written[:]
 
 
+class Unsent:
+    """Takes the place of an item that cannot be pickled. The node raises `error` for it."""
+
+    def __init__(self, error):
+        self.error = error
+
+
 class _Group:
     def __init__(self, definitions, data):
         self.arguments = definitions, data

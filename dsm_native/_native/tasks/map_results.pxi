@@ -5,6 +5,7 @@ cdef enum:
     AHEAD_ITEMS_MAX = 16384  # per node
     AHEAD_BYTES_MAX = 1 << 25
     SMALL_CHUNK = 8        # a sequence with larger chunks streams only its scalars
+    REPEATS_AHEAD = 8      # groups per node that an iterator admits if their buffers are stored
     UNPICKLERS_MAX = 256
     TAKEN_MAX = 4096       # results that stay in the list after they were taken
 
@@ -31,7 +32,7 @@ cdef class MapResults:
         ordered: False to return the results in the order of their arrival.
         stop_within: If not 0, a failure skips the later items of its block of this many items.
         sliced: False to send each group as one batch.
-        whole: Whether a batch that has started must stay on its node.
+        whole: Whether each chunk must run in order on one node.
         first: The index of the first item.
     """
 
@@ -334,7 +335,8 @@ cdef class Supply:
     yielded with its first item, and grows in its queue until it is sent.
 
     Small items join a stream. Any other item is a task of its own. In a wrapped map, it instead
-    starts a group that extends to the end of its chunk, so that the items can share objects.
+    starts a group that extends to the end of its chunk, which is pickled as one value. An
+    indivisible chunk is one group, which is never split.
 
     Args:
         function: The task's function.
@@ -343,27 +345,34 @@ cdef class Supply:
         payloads: The encoder.
         chunk: The most items in a group.
         is_item_error: Returns whether an error from pickling is the outcome of its items.
+        is_indivisible: Returns whether the items of a chunk must run on one copy.
     """
 
     cdef readonly MapResults receiver
     cdef readonly bint more  # whether there may be more items
     cdef Function function
-    cdef object rest, payloads, pickler, is_item_error
+    cdef object rest, payloads, pickler, is_item_error, is_indivisible
+    cdef object chunks       # if not None, the items after the chunk that `rest` iterates over
     cdef object singles      # items of a group that could not be pickled together
     cdef Handle handle
     cdef Batch growing
+    cdef bint is_whole       # of the current chunk
     cdef bint is_stored      # whether reading an item runs no user code
     cdef Py_ssize_t chunk, left, created_before, kept_count
     cdef uint64_t end
 
     def __cinit__(self, Function function, MapResults receiver, items, payloads,
-                  Py_ssize_t chunk=1, is_item_error=None):
+                  Py_ssize_t chunk=1, is_item_error=None, is_indivisible=None):
         self.function, self.receiver, self.payloads = function, receiver, payloads
         self.is_stored = type(items) is list or type(items) is range or type(items) is tuple
         self.rest, self.singles = iter(items), None
         self.handle, self.pickler = payloads._handle, payloads.item_pickler()
         self.chunk, self.is_item_error = chunk, is_item_error
-        self.more, self.kept_count = True, -1
+        self.more, self.kept_count, self.is_indivisible = True, -1, is_indivisible
+        self.is_whole = receiver.flags & FLAG_WHOLE != 0
+        if chunk > 1 and (receiver.flags & FLAG_WHOLE
+                          or (is_indivisible is not None and type(items) is not range)):
+            self.chunks, self.rest = self.rest, iter(())
 
     def fill(self, queue):
         """Append the tasks of one round to the queue, in a call that no interrupt can split."""
@@ -402,6 +411,11 @@ cdef class Supply:
                 task = self.group_of([self.singles.popleft()])
                 continue
             value = next(self.rest, missing)
+            if value is missing and self.chunks is not None:
+                values = list(islice(self.chunks, self.chunk))
+                self.rest = iter(values)
+                self.is_whole = self.must_stay_whole(values)
+                value = next(self.rest, missing)
             if value is missing:
                 self.more, self.growing = False, None
                 raise StopIteration
@@ -429,6 +443,16 @@ cdef class Supply:
                 task = self.task_of(value)
             unchecked = 0
         return task
+
+    cdef bint must_stay_whole(self, list values) except -1:
+        if not (self.receiver.flags & FLAG_WHOLE or self.is_indivisible(values)):
+            return False
+        if len(values) > BATCH_ITEMS_MAX:
+            warn("a chunk of %d items runs in parts of %d, each with its own copy of the callable "
+                 "and of shared objects; pass a smaller chunksize", len(values), GROUP_MAX,
+                 once="long chunk")
+        self.growing = None
+        return True
 
     cdef object append_scalars(self, object value, Py_ssize_t more):
         # Adds the value and up to `more` further ones to the growing batch, as long as they are
@@ -458,7 +482,8 @@ cdef class Supply:
     cdef inline object encode_small(self, object value, Item *item):
         cdef bint alone = self.chunk <= SMALL_CHUNK or not self.is_stored
         item.codec = 0
-        if not self.receiver.is_sliced or has_session(self.handle, &self.kept_count):
+        if (self.is_whole or not self.receiver.is_sliced
+                or has_session(self.handle, &self.kept_count)):
             return None
         keep = encode_builtin(value, item, alone)
         if not item.codec and alone:
@@ -486,10 +511,10 @@ cdef class Supply:
         cdef Batch batch = Batch.__new__(Batch, self.function, owner, owner.created, body, codec,
                                          owner.retries, -1, owner.timeout)
         batch.map, batch.payloads, batch.count = owner, payloads, 0
-        self.growing = None
+        batch.is_whole, self.growing = self.is_whole, None
         return batch
 
-    cdef Batch group_of(self, list values):
+    cdef Batch group_of(self, list values, bint is_retry=False):
         cdef uint64_t started = dsm_os_monotonic_ns()
         cdef Batch batch
         try:
@@ -504,11 +529,22 @@ cdef class Supply:
         except Exception as error:
             if self.is_item_error is None or not self.is_item_error(error):
                 raise
-            if len(values) > 1 and not self.receiver.stop_within:
-                self.singles = deque(values)
-            else:
+            if len(values) == 1 or self.receiver.stop_within or is_retry:
                 self.fail(len(values), error)
+            elif self.is_whole:
+                return self.group_of([self.sendable(value) for value in values], True)
+            else:
+                self.singles = deque(values)
         return None
+
+    cdef object sendable(self, value):
+        try:
+            self.payloads.encode(value)
+        except Exception as error:
+            if not self.is_item_error(error):
+                raise
+            return Unsent(error)
+        return value
 
     cdef int fail(self, Py_ssize_t count, error) except -1:
         cdef Hold hold
@@ -526,9 +562,14 @@ cdef class Supply:
         """Return a batch of `count` items, which the value holds and which share its pickle."""
         cdef Hold hold
         cdef uint64_t started = dsm_os_monotonic_ns()
-        cdef Py_ssize_t before = self.payloads.new_bytes
+        cdef Py_ssize_t before = self.payloads.new_bytes, sent = self.payloads.sent_bytes
         body, codec, payloads = self.payloads.encode(value)
         cdef Py_ssize_t weight = <Py_ssize_t>self.payloads.new_bytes - before + len(body)
+        if self.receiver.unread_max != ALL_ITEMS:
+            # An input that is read ahead produces its buffers, even if they equal stored ones.
+            sent = <Py_ssize_t>self.payloads.sent_bytes - sent
+            weight = max(weight, min(sent, AHEAD_BYTES_MAX // (
+                REPEATS_AHEAD * <Py_ssize_t>self.receiver.nodes)))
         cdef Batch batch = self.new_batch(body, codec, payloads)
         batch.count, batch.cost_ns = count, dsm_os_monotonic_ns() - started
         lock_tasks(&hold)

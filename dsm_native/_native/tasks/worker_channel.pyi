@@ -198,6 +198,7 @@ class Supply:
         payloads: Any,
         chunk: int = 1,
         is_item_error: Callable[[Exception], bool] | None = None,
+        is_indivisible: Callable[[list[Any]], bool] | None = None,
     ) -> Self: ...
     @property
     def receiver(self) -> MapResults: ...

@@ -41,7 +41,8 @@ from collections import deque
 from itertools import islice
 from pickle import loads
 
-from dsm_native._native.tasks.item_pickles import ItemUnpickler
+from dsm_native._base.log import warn
+from dsm_native._native.tasks.item_pickles import ItemUnpickler, Unsent
 from dsm_native._native.tasks.task_lock import guard_class, guarded
 from dsm_native.exceptions import CorruptError
 
@@ -513,7 +514,7 @@ cdef class WorkerChannel(Mailbox):
         handle_ready(self.handle)
         cdef dsm_mailbox_shm *box = self.box()
         for batch in self.batches:
-            if batch.receiver is None or batch.map.flags & FLAG_WHOLE:
+            if batch.receiver is None or batch.is_whole:
                 continue
             if batch.map.lane is not None and (
                     batch.map.lane.waiting or rank >= batch.map.lane.width):

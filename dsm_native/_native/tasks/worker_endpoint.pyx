@@ -37,7 +37,7 @@ from collections import deque
 from functools import partial
 from types import FunctionType
 
-from dsm_native._native.tasks.item_pickles import ItemUnpickler
+from dsm_native._native.tasks.item_pickles import ItemUnpickler, Unsent
 from dsm_native._native.tasks.payload import load_array
 from dsm_native._native.tasks.task_lock import guard_members
 from dsm_native.exceptions import CorruptError

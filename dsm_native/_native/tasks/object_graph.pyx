@@ -1,0 +1,151 @@
+# Searches the objects that some values refer to, nearest first, without pickling them.
+#
+# A search follows the references that the garbage collector sees. `rule_for(kind)` adjusts that for
+# the instances of one type (shipping/sharing.py). It returns False to ignore them, True to follow
+# their references, or a function that returns the parts of one instance.
+#
+# A search holds a reference to each object that it has met, so no address is reused meanwhile.
+cimport cython
+from cpython.buffer cimport PyObject_CheckBuffer
+from cpython.mem cimport PyMem_Calloc, PyMem_Free
+from cpython.object cimport Py_TYPE, PyObject
+
+
+cdef extern from "Python.h":
+    bint PyObject_IS_GC(object value)
+    Py_ssize_t Py_REFCNT(PyObject *value)
+    PyObject *PyList_GET_ITEM(object values, Py_ssize_t index)
+
+cdef enum:
+    FLAT_TUPLE_MAX = 16  # items that are cheaper to check again than to remember
+    SLOTS_MIN = 64
+    NO_ROOT = -1
+
+cdef struct Visit:
+    PyObject *value
+    Py_ssize_t root
+
+
+cdef inline bint is_atom(object value) noexcept:
+    kind = type(value)
+    return (kind is int or kind is str or kind is float or kind is bytes or value is None
+            or kind is bool or isinstance(value, type))
+
+
+cdef int add_part(PyObject *part, void *found) except -1:
+    if is_atom(<object>part):
+        return 0
+    if type(<object>part) is tuple and len(<tuple>part) <= FLAT_TUPLE_MAX:
+        for item in <tuple>part:
+            if not is_atom(item):
+                break
+        else:
+            return 0
+    (<list>found).append(<object>part)
+    return 0
+
+
+@cython.final
+cdef class Search:
+    """Attributes each object to the root from which it is reached first."""
+
+    cdef list found, roots  # the objects in the order of their discovery, and the root of each
+    cdef Visit *visits      # a hash table of the objects that have several references
+    cdef size_t slots, used
+    cdef dict rules
+    cdef object rule_for
+
+    def __cinit__(self, list values, rule_for):
+        cdef Py_ssize_t root = 0
+        self.found, self.roots, self.rules, self.rule_for = [], [], {}, rule_for
+        for value in values:
+            add_part(<PyObject *>value, <void *>self.found)
+            if len(self.roots) < len(self.found):
+                self.roots.append(root)
+            root += 1
+
+    def __dealloc__(self):
+        PyMem_Free(self.visits)
+
+    cdef inline Visit *slot_of(self, PyObject *value) noexcept:
+        cdef size_t at = <size_t>value * 0x9E3779B97F4A7C15UL >> 32
+        while self.visits[at & (self.slots - 1)].value not in (NULL, value):
+            at += 1
+        return &self.visits[at & (self.slots - 1)]
+
+    cdef int grow(self) except -1:
+        cdef Visit *old = self.visits
+        cdef size_t at, count = self.slots, slots = max(4 * count, <size_t>SLOTS_MIN)
+        cdef Visit *visits = <Visit *>PyMem_Calloc(slots, sizeof(Visit))
+        if visits == NULL:
+            raise MemoryError()
+        self.visits, self.slots = visits, slots
+        for at in range(count):
+            if old[at].value != NULL:
+                self.slot_of(old[at].value)[0] = old[at]
+        PyMem_Free(old)
+        return 0
+
+    cdef Visit *visit(self, Py_ssize_t at) except? NULL:
+        # Returns the earlier visit of an object, or else adds its parts and returns NULL.
+        cdef Visit *slot
+        cdef bint may_recur = Py_REFCNT(PyList_GET_ITEM(self.found, at)) > 2  # a parent and `found`
+        value, root, rule = self.found[at], self.roots[at], None
+        kind = type(value)
+        if kind is dict or kind is list or kind is tuple:
+            rule = True
+        elif (rule := self.rules.get(<size_t><void *>kind)) is None:
+            rule = self.rules[<size_t><void *>kind] = self.rule_for(kind)
+        if rule is False:
+            return NULL
+        if may_recur:
+            if 2 * self.used >= self.slots:
+                self.grow()
+            slot = self.slot_of(<PyObject *>value)
+            if slot.value != NULL:
+                return slot
+            slot.value, slot.root = <PyObject *>value, root
+            self.used += 1
+        if rule is not True:
+            for part in rule(value):
+                add_part(<PyObject *>part, <void *>self.found)
+        elif PyObject_IS_GC(value):
+            with cython.critical_section(value):
+                Py_TYPE(value).tp_traverse(<PyObject *>value, add_part, <void *>self.found)
+        while len(self.roots) < len(self.found):
+            self.roots.append(root)
+        return NULL
+
+
+def have_in_common(rule_for, matters, list values):
+    """Return whether two of the values refer to one object for which `matters` returns True."""
+    cdef Py_ssize_t at = 0
+    cdef Visit *earlier
+    for value in values:
+        if not is_atom(value):
+            break
+    else:
+        return False
+    cdef Search search = Search(values, rule_for)
+    while at < len(search.found):
+        earlier = search.visit(at)
+        if earlier != NULL and earlier.root not in (NO_ROOT, <Py_ssize_t>search.roots[at]):
+            if matters(search.found[at]):
+                return True
+            earlier.root = NO_ROOT
+        at += 1
+    return False
+
+
+def find_within(rule_for, value, kind=None):
+    """Return the instances of a class within a value. The default is all objects with a buffer."""
+    cdef Search search = Search([value], rule_for)
+    cdef Py_ssize_t at = 0
+    cdef list matches = []
+    while at < len(search.found):
+        if search.visit(at) == NULL:
+            part = search.found[at]
+            if PyObject_CheckBuffer(part) if kind is None else issubclass(type(part), kind):
+                matches.append(part)
+        at += 1
+    return matches
