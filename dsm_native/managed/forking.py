@@ -19,10 +19,11 @@ from functools import partial
 from typing import Any
 
 from dsm_native import attached
+from dsm_native._base.log import warn
 from dsm_native._base.threads import green
 from dsm_native._native import upstream
 from dsm_native._native.waiting import pidfd_open
-from dsm_native.managed import fork_hazards, workers
+from dsm_native.managed import fork_hazards, open_files, workers
 from dsm_native.nodes import launch
 from dsm_native.nodes.template import Run, Template
 from dsm_native.shipping import import_guard, libraries, script, script_globals, tensors
@@ -49,13 +50,16 @@ def find_start_method() -> str | None:
 class Fork:
     """The template of one pool, and the state that its workers inherit."""
 
-    def __init__(self, count: int, initializer: Callable[[], object] | None) -> None:
+    def __init__(self, count: int, initializer: partial[object] | None) -> None:
         # The pool needs these modules too, so they are imported once, before the fork.
         import dsm_native.nodes.supervisor
         import dsm_native.tasks.scheduler  # noqa: F401
 
         self.snapshot = snapshot = Snapshot()
-        self.template = template = Template(partial(_prepare, snapshot, count, initializer))
+        files = open_files.list_positions(
+            (initializer.func, *initializer.args) if initializer else ()
+        )
+        self.template = template = Template(partial(_prepare, snapshot, count, initializer, files))
         snapshot.ask = partial(_ask_digest, template)
         snapshot.is_intact = lambda: template.is_original
 
@@ -64,7 +68,7 @@ def fork_if_safe(
     method: str | None,
     guarded: GuardedScript | None,
     count: int,
-    initializer: Callable[[], object] | None,
+    initializer: partial[object] | None,
 ) -> Fork | None:
     """Fork a pool's template, or return None if its workers must be new interpreters.
 
@@ -88,9 +92,23 @@ def fork_if_safe(
     log = logging.getLogger("dsm_native")
     if reason:
         log.debug("Pool starts new interpreters, because %s", reason)
+        if method in (None, "fork"):
+            _warn_of_new_interpreters(reason)
         return None
     log.debug("Pool forks, because %s", "the start method is 'fork'" if method else "that is safe")
     return fork
+
+
+def _warn_of_new_interpreters(reason: str) -> None:
+    remedy = "" if _find_obstacle() else 'start_method="fork" to fork anyway, or '
+    warn(
+        "Pool does not fork, because %s. Its workers are new interpreters, which lack the "
+        "settings and other changes that the program has made to imported modules. Pass "
+        '%sstart_method="spawn" to accept this',
+        reason,
+        remedy,
+        once=("no fork", "".join(filter(str.isalpha, reason))),  # threads and ports are numbered
+    )
 
 
 def _find_obstacle() -> str:
@@ -134,7 +152,12 @@ def _ask_digest(template: Template, owner: str, name: str) -> int | None:
 # ---- in the template and its children ------------------------------------------------------------
 
 
-def _prepare(snapshot: Snapshot, count: int, initializer: Callable[[], object] | None) -> Run:
+def _prepare(
+    snapshot: Snapshot,
+    count: int,
+    initializer: Callable[[], object] | None,
+    files: open_files.Positions,
+) -> Run:
     from dsm_native import node
 
     owner = os.getppid()
@@ -149,6 +172,7 @@ def _prepare(snapshot: Snapshot, count: int, initializer: Callable[[], object] |
             setattr(sys, name, getattr(sys, f"__{name}__"))  # the parent could not read it
 
     def run(arguments: list[str], descriptor: int) -> None:
+        open_files.reopen(files)
         if arguments[0] == _DIGEST:
             os.write(descriptor, str(snapshot.digest_of(*arguments[1:])).encode())
             os._exit(0)
@@ -156,6 +180,7 @@ def _prepare(snapshot: Snapshot, count: int, initializer: Callable[[], object] |
         if inherited := attached.find(cluster):  # this template replaces a killed one
             inherited._handle.close()
         os.environ[import_guard.WITHIN] = ":".join([*import_guard.enclosing(), cluster])
+        launch.limit_imported_threads(count)
         libraries.reseed_global_generators()
         script.adopt(sys.modules["__main__"])
         script_globals.serve(snapshot)

@@ -5,6 +5,7 @@ Nodes, guards and standbys get this process's environment, and its `sys.path` as
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 
@@ -44,6 +45,10 @@ _THREAD_CONTROLS = (
     ),
     (("libmkl_rt",), "MKL_NUM_THREADS", [("MKL_Get_Max_Threads", "MKL_Set_Num_Threads")]),
 )
+_MODULE_CONTROLS = {
+    "numba": (NUMBA, "get_num_threads", "set_num_threads"),
+    "numexpr": ("NUMEXPR_NUM_THREADS", "get_num_threads", "set_num_threads"),
+}
 PACKAGE_PARENT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 
@@ -97,8 +102,26 @@ def limit_loaded_threads(nodes: int) -> None:
         lines = [line for line in mappings if b" r-xp " in line and b"/lib" in line]
     for file in {os.fsdecode(line.split(maxsplit=5)[5].strip()) for line in lines}:
         for marks, variable, functions in _THREAD_CONTROLS:
-            if variable in unset and os.path.basename(file).startswith(marks):
-                _lower_threads(file, functions, share)
+            if os.path.basename(file).startswith(marks):
+                _lower_threads(file, functions, _limit_of(variable, nodes))
+
+
+def limit_imported_threads(nodes: int) -> None:
+    """In a forked worker, apply the limits that start threads or that hold for one thread."""
+    # Numba refuses a changed variable once its threads have started.
+    with contextlib.suppress(KeyError, AttributeError, RuntimeError):
+        sys.modules["numba"].config.reload_config()
+    for name, (variable, getter, setter) in _MODULE_CONTROLS.items():
+        module, limit = sys.modules.get(name), _limit_of(variable, nodes)
+        with contextlib.suppress(AttributeError, ValueError):  # it has no such threads
+            if module is not None and getattr(module, getter)() > limit:
+                getattr(module, setter)(limit)
+
+
+def _limit_of(variable: str, nodes: int) -> int:
+    """Return a library's limit. The program may have set the variable after the library read it."""
+    first = os.environ.get(variable, str(_share_of(nodes))).partition(",")[0].strip()
+    return int(first) if first.isdecimal() and int(first) else sys.maxsize
 
 
 def _lower_threads(file: str, functions: list[tuple[str, str]], count: int) -> None:

@@ -5,6 +5,7 @@ No library is imported here until one of its objects is pickled or unpickled.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import sys
 from typing import Any
@@ -47,6 +48,28 @@ def _rebuild_tqdm_lock(named_lock: Any) -> Any:
     return lock
 
 
+def list_compiled_functions() -> list[Any]:
+    """Return the functions of Numba that have machine code, which their pickles lack."""
+    if "numba" not in sys.modules:
+        return []
+    objects = [*gc.get_objects(), *vars(sys.modules["__main__"]).values()]
+    kinds = dict(zip(map(id, map(type, objects)), map(type, objects), strict=True))
+    attributes = {
+        address: _COMPILED[kind.__name__]
+        for address, kind in kinds.items()
+        if kind.__name__ in _COMPILED and kind.__module__.startswith("numba.")
+    }
+    functions = [one for one in objects if id(type(one)) in attributes]
+    return [one for one in functions if getattr(one, attributes[id(type(one))], None)]
+
+
+# The attribute that is empty until a function is compiled, by the name of its class.
+_COMPILED = {
+    "CPUDispatcher": "signatures",
+    "DUFunc": "types",
+    "GUFunc": "types",
+    "CFunc": "address",
+}
 _ABSENT = object()
 _WITH_GLOBAL_GENERATOR = ("random", "numpy.random")
 _GENERATORS = {

@@ -52,6 +52,7 @@ Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to k
 
 MAIN = ("__main__", "__mp_main__")
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
+_EXTENDED = (b"loguru", b"tqdm", b"numba")  # the packages whose objects an extension may reduce
 _unimportable: set[str] = set()
 _encoded_names: list[bytes] = []  # the same names, encoded as in a pickle
 _on_node = False
@@ -94,7 +95,7 @@ def pickled(
         try:
             data = _dump_by_name(value, plain_callback, on_restart, shared)
             special = b"main__" in data or b"multiprocessing" in data
-            special = special or (extension is not None and (b"loguru" in data or b"tqdm" in data))
+            special = special or (extension is not None and any(map(data.__contains__, _EXTENDED)))
             if not special and not (
                 _encoded_names and any(mark in data for mark in _encoded_names)
             ):

@@ -12,7 +12,8 @@ keeps its own object in these cases:
 - Its own object has the same digest. Sentinels and registries then keep their identity.
   If the worker has run the script, the digest of a global that only the top level binds omits the
   state of random generators. Each worker therefore draws from its own, as a spawned worker does.
-- The digest has not changed since the last task. Caches and counters then persist.
+- The script has neither changed nor replaced the object since the worker's last task. Caches and
+  counters then persist. A worker may have missed a change, so the parent numbers them.
 - The initializer uses or sets the global.
 
 Results are sent without globals.
@@ -22,10 +23,12 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import operator
 import pickle
 import re
 import sys
-from collections.abc import Iterator, Mapping
+import weakref
+from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial, partialmethod, singledispatchmethod
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -34,7 +37,9 @@ from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import checksum
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import inheritance, libraries, namespaces, script
+from dsm_native.shipping.mapped import MappedMemory
 from dsm_native.shipping.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled
+from dsm_native.shipping.sharing import is_mutable, list_within
 
 DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
 _ABSENT = object()
@@ -50,12 +55,13 @@ _WRAPPERS: dict[type, tuple[str, ...]] = {
 }
 
 Key = tuple[type | None, str]  # the owner (None for a global, or a class) and the name
-# Owner, name, digest, value. Without a digest, the value is a string that says why it could not be
-# pickled.
-_Binding = tuple[type | None, str, int | None, Any]
+# Owner, name, digest, number of changes, value. Without a digest, the value is a string that says
+# why it could not be pickled.
+_Binding = tuple[type | None, str, int | None, int, Any]
 
 # On a worker, by owner and name:
-_digests: dict[Key, int] = {}  # of the value that arrived last
+_versions: dict[Key, tuple[int, int]] = {}  # the digest and changes of the value that arrived last
+_first_digests: dict[Key, int] = {}  # of the worker's own objects that it has kept
 _owned: set[Key] = set()  # used or set by the initializer
 _originals: dict[Key, Any] = {}  # the worker's own objects that arrived values have replaced
 _unpicklable: dict[str, str] = {}  # the reason, by the name of the global
@@ -88,9 +94,21 @@ class Known:
     """
 
     restores_originals = False  # whether `has_object` or `has_value` can be true
+    mapped: MappedMemory | None = None  # only a fork has its parent's shared memory
 
     def __init__(self, names: frozenset[str]) -> None:
         self.names = names
+        self._sent: dict[Key, tuple[int, int, Callable[[], Any]]] = {}
+
+    def count_changes(self, key: Key, value: Any, digest: int) -> int:
+        """Record a global that is being sent. Return how often the script has changed it."""
+        before, changes, previous = self._sent.get(key, (digest, 0, lambda: value))
+        changes += before != digest or (previous() is not value and is_mutable(value))
+        try:
+            self._sent[key] = digest, changes, weakref.ref(value)
+        except TypeError:
+            self._sent[key] = digest, changes, lambda: value
+        return changes
 
     def has(self, definition: Any) -> bool:
         """Return whether both sides have the function or class."""
@@ -133,17 +151,30 @@ class _Original:
         self.definitions = definitions
 
 
+class _WithDefinitions:
+    """Unpickles as the value, after the script's definitions in it have brought their globals."""
+
+    def __init__(self, definitions: list[Any], value: Pickled) -> None:
+        self._parts = definitions, value
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return operator.getitem, (self._parts, 1)
+
+
 class ByName:
     """A pickler extension that sends the script's definitions without their globals."""
 
     def __init__(self, known: Known) -> None:
         self.known = known
         self.definitions: list[Any] = []  # those that it has reduced
+        self.mapped: MappedMemory | None = None  # set to pickle shared memory by reference
 
     def __call__(self, value: Any, by_value: Any) -> Any:
         """Return the value's reduction or None. `by_value(value)` returns cloudpickle's."""
         if not isinstance(value, DEFINITIONS):
-            return libraries.reduce_for_pool(value)
+            if self.known.restores_originals and self.known.has(value):  # a compiled function
+                return self.known.reduce(value)
+            return (self.mapped and self.mapped.reduce(value)) or libraries.reduce_for_pool(value)
         if self.known.has(value):
             self.definitions.append(value)
             return self.known.reduce(value)
@@ -242,21 +273,24 @@ class WithGlobals(ByName):
                 module = str(type(value).__module__)
                 if isinstance(error, UsageError) and module.startswith("multiprocessing."):
                     raise
-                binding = owner, name, None, f"{type(error).__name__}: {error}"
+                binding = owner, name, None, 0, f"{type(error).__name__}: {error}"
             self._bindings[owner, name] = binding
         return binding
 
-    def _pack(self, key: Key, value: Any) -> tuple[int, Any]:
-        """Return the value's digest, and the object to pickle in its place."""
+    def _pack(self, key: Key, value: Any) -> tuple[int, int, Any]:
+        """Return the value's digest, its number of changes, and the object to pickle for it."""
         if self.known.has_object(key, value):
-            return 0, _Original([])
+            return 0, 0, _Original([])
         extension = ByName(self.known)
         digest, parts, is_spawned = _digest(key, value, extension)
-        if is_spawned:  # locks, queues and shared values can be pickled only during a spawn
-            return digest, Pickled(*parts)
-        if self.known.has_value(key, digest, sum(memoryview(part).nbytes for part in parts)):
-            return digest, _Original(extension.definitions)
-        return digest, value
+        changes = self.known.count_changes(key, value, digest)
+        size = sum(memoryview(part).nbytes for part in parts)
+        # After a change, tasks may have changed the object that their worker has started with.
+        if not is_spawned and not changes and self.known.has_value(key, digest, size):
+            value = _Original(extension.definitions)
+        elif is_spawned or extension.mapped:  # the task's pickler would refuse or copy a part
+            value = _WithDefinitions(extension.definitions, Pickled(*parts))
+        return digest, changes, value
 
     def list_used(self, function: Any) -> set[Key]:
         """Return the globals and class attributes that a callable may use, also indirectly."""
@@ -295,8 +329,10 @@ def _data_attributes(kind: type) -> list[str]:
 def _digest(key: Key, value: Any, extension: ByName) -> tuple[int, list[Any], bool]:
     """Return a checksum of the value's pickle, its parts, and whether it needs a spawn."""
     known = extension.known
+    if known.mapped is not None and known.mapped.find_among(list_within(value)):
+        extension.mapped = known.mapped
     with inheritance.spawning() as inherited:
-        compared = parts = _pickle(value, extension)
+        compared = parts = _pickle(value, extension, always=extension.mapped is not None)
         if known.has_own_generators(key) and _GENERATOR_MARK.search(parts[0]):
             compared = _pickle(value, _WithoutGenerators(known), always=True)
     digest = hash((checksum(compared[0]), *(checksum(buffer.raw()) for buffer in compared[1:])))
@@ -325,22 +361,27 @@ def _set_state(definition: Any, packed: tuple[Any, Any, Any, list[_Binding]]) ->
 
 
 def _apply(bindings: list[_Binding]) -> None:
-    for owner, name, digest, value in bindings:
+    for owner, name, digest, changes, value in bindings:
         key = owner, name
+        last_digest, last_changes = _versions.get(key, (None, 0))
         if digest is None:
             _unpicklable[name] = value
-        elif _digests.get(key) != digest and key not in _owned:
+        elif (digest != last_digest or changes > last_changes) and key not in _owned:
             own = _find_own(key)
-            if type(value) is _Original:
-                value = _originals.get(key, own)
-            if own is not value and (key in _digests or find_own_digest(key, _known) != digest):
+            original = _originals.get(key, own)
+            may_match = last_digest is None or _first_digests.get(key) == digest
+            if type(value) is _Original or (
+                may_match and original is not value and _try_digest(key, original, _known) == digest
+            ):
+                value, _first_digests[key] = original, digest
+            if own is not value:
                 if _known.restores_originals:
                     _originals.setdefault(key, own)
                 if owner is None:
                     _script_namespace()[name] = value
                 else:
                     setattr(owner, name, value)
-            _digests[key] = digest
+            _versions[key] = digest, changes
 
 
 def _find_own(key: Key) -> Any:
@@ -350,8 +391,11 @@ def _find_own(key: Key) -> Any:
 
 def find_own_digest(key: Key, known: Known) -> int | None:
     """Return the digest of this process's value, or None if it has none or cannot pickle it."""
+    return _try_digest(key, _find_own(key), known)
+
+
+def _try_digest(key: Key, value: Any, known: Known) -> int | None:
     try:
-        value = _find_own(key)
         return None if value is _ABSENT else _digest(key, value, ByName(known))[0]
     except Exception:
         return None
@@ -377,7 +421,7 @@ def initializing(inherited: Any = None) -> Iterator[None]:
     before = dict(_script_namespace())
     _owned.update(WithGlobals(_known).list_used(inherited))
     yield
-    _owned.update(_digests)
+    _owned.update(_versions)
     for name, value in [*_script_namespace().items()]:
         if before.get(name, _ABSENT) is not value:
             _owned.add((None, name))

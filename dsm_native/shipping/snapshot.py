@@ -3,7 +3,8 @@
 The parent takes a snapshot just before it forks a pool's template. Functions and classes in it are
 pickled as their address, and one that the script defines later is pickled by value. Globals follow
 the rules of script_globals.py, except that the parent does not send those that a worker is known to
-have: memory that processes share, and large values that have not changed since the fork.
+have: objects of `multiprocessing`, and large values that have not changed since the fork. Shared
+memory within a global is sent by reference (mapped.py).
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from collections.abc import Callable, Iterable
 from types import FunctionType
 from typing import Any
 
-from dsm_native._native import upstream
-from dsm_native.shipping import script_globals
+from dsm_native.shipping import libraries, script_globals
+from dsm_native.shipping.mapped import MappedMemory
 from dsm_native.shipping.script_globals import DEFINITIONS, Key, Known
 
 ASKED_BYTES_MIN = 1 << 18  # a smaller value is sent sooner than the template can compare it
@@ -40,6 +41,8 @@ class Snapshot(Known):
         self._definitions: dict[int, Any] = {}
         self._members: dict[int, dict[str, Any]] = {}  # by the address of a class
         self._add_definitions(namespace.values())
+        self._definitions.update((id(one), one) for one in libraries.list_compiled_functions())
+        self.mapped = MappedMemory()
         self._constant = {name: one for name, one in namespace.items() if _needs_no_copy(one)}
         self._digests: dict[Key, int | None] = {}
         self.ask: Callable[[str, str], int | None] = lambda _owner, _name: None
@@ -61,7 +64,8 @@ class Snapshot(Known):
         return id(definition) in self._definitions
 
     def reduce(self, definition: Any) -> Any:
-        return _find_definition, (self._token, id(definition), definition.__qualname__)
+        name = getattr(definition, "__qualname__", None) or definition.__name__
+        return _find_definition, (self._token, id(definition), name)
 
     def list_new_methods(self, kind: type) -> list[str]:
         before = self._members[id(kind)]
@@ -103,24 +107,4 @@ def _needs_no_copy(value: Any) -> bool:
     kind = type(value)
     if kind in (str, bytes):
         return len(value) >= ASKED_BYTES_MIN
-    module = str(kind.__module__)
-    if module == "ctypes":
-        return upstream.is_raw_value(value)
-    if issubclass(kind, getattr(sys.modules.get("numpy"), "ndarray", ())):
-        return _is_in_shared_memory(value)
-    return module.startswith("multiprocessing.")
-
-
-def _is_in_shared_memory(array: Any) -> bool:
-    base = array
-    while hasattr(base, "__array_interface__") and hasattr(base, "base"):
-        base = base.base
-    if base is None or not array.flags.writeable:
-        return False
-    address = array.__array_interface__["data"][0]
-    with open("/proc/self/maps", "rb") as mappings:
-        for span, permissions, *_ in map(bytes.split, mappings):
-            start, _, end = span.partition(b"-")
-            if permissions.endswith(b"s") and int(start, 16) <= address < int(end, 16):
-                return True
-    return False
+    return str(kind.__module__).startswith("multiprocessing.")

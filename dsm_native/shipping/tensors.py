@@ -28,7 +28,8 @@ def _lineage(_pid: int) -> set[int]:
     return find_ancestors()
 
 
-def _is_shared_on_purpose(file: str) -> bool:
+def is_shared_on_purpose(file: str) -> bool:
+    """Return False for the file of a tensor that another process has sent to this one."""
     found = _FILE_NAME.search(file)
     return found is None or int(found[1]) in _senders or int(found[1]) in _lineage(os.getpid())
 
@@ -38,7 +39,7 @@ def maps_received_tensors() -> bool:
     if "torch" not in sys.modules:
         return False
     with open("/proc/self/maps", errors="replace") as mappings:
-        return not all(map(_is_shared_on_purpose, mappings))
+        return not all(map(is_shared_on_purpose, mappings))
 
 
 def reduce_shared_tensor(value: Any) -> Any:
@@ -65,7 +66,7 @@ def reduce_shared_tensor(value: Any) -> Any:
         return None
     else:
         file, location = os.readlink(f"/proc/self/fd/{location}"), Descriptor(location)
-    if not _is_shared_on_purpose(file):
+    if not is_shared_on_purpose(file):
         return None
     layout = value.storage_offset(), tuple(value.shape), value.stride()
     source = location, storage.nbytes(), file

@@ -66,7 +66,7 @@ if __name__ == "__main__":
 
 def test_a_pool_forks_only_when_that_is_safe_or_chosen(tmp_path):
     lines = run(tmp_path, DECISIONS).stdout.splitlines()[1:]
-    found = dict(line.split(": ", 1) for line in lines)
+    found = dict(line.split(": ", 1) for line in lines if not line.startswith("Pool does not"))
     expected = {
         "ours": "forks",
         "generator": "state holds a random generator",

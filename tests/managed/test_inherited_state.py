@@ -1,0 +1,143 @@
+"""The memory, files and machine code that a forked worker shares with the program."""
+
+from __future__ import annotations
+
+import pytest
+from pool_scripts import run
+
+SHARED = """
+import ctypes, mmap, types, numpy as np, dsm_native.multiprocessing as mp
+from multiprocessing import shared_memory
+def create(name):
+    return [
+        np.frombuffer(mp.RawArray("d", 8))[::-2],
+        np.memmap(name, "f8", "w+", offset=4104, shape=4),
+        np.ndarray(4, "f8", blocks[name].buf),
+        mp.RawArray("d", 4),
+    ]
+class Model:
+    weights = {"anonymous": np.frombuffer(mmap.mmap(-1, 32))}
+def advance(cell):
+    for array in (*state.deep["arrays"], Model.weights["anonymous"]):
+        array[cell] += state.step
+    totals["last"].value = state.step
+def overwrite(array):
+    array[0] = state.step
+blocks = {name: shared_memory.SharedMemory(create=True, size=32) for name in ("early", "late")}
+state = types.SimpleNamespace(deep={"arrays": create("early")})
+totals = {"last": mp.RawValue("i")}
+with mp.Pool(2, start_method="fork") as pool:
+    state.deep["arrays"] += [*create("late"), np.frombuffer(mp.RawArray("d", 1 << 16))[:4]]
+    for state.step in (1, 1, 5, 1):
+        pool.map(advance, range(4))
+        print(totals["last"].value)
+    pool.apply(overwrite, [state.deep["arrays"][0]])
+print({float(sum(array)) for array in (*state.deep["arrays"], Model.weights["anonymous"])})
+for block in blocks.values():
+    block.unlink()
+"""
+
+
+def test_shared_memory_stays_shared_within_a_global_that_changes(tmp_path):
+    assert run(tmp_path, SHARED).stdout.split() == ["1", "1", "5", "1", "{32.0}"]
+
+
+UNREAD = """
+import os, numpy as np, dsm_native as dsm
+np.arange(1 << 16).tofile("data")
+bare = np.memmap("data", int, "r")
+nested = {"every other": [np.asarray(bare)[::2]]}
+os.truncate("data", 4096)  # reading any later page now raises SIGBUS
+def read():
+    return int(bare[3]), int(nested["every other"][0][nested["at"]]), bare.flags.writeable
+with dsm.Pool(1) as pool:
+    for nested["at"] in (1, 2):
+        print(*pool.apply(read))
+"""
+
+
+def test_a_mapped_file_is_not_read_to_detect_changes(tmp_path):
+    assert run(tmp_path, UNREAD).stdout == "3 2 False\n3 4 False\n"
+
+
+RESET = """
+import numpy as np, dsm_native as dsm
+large, small = np.zeros(1 << 16), [0]
+def heat():
+    large[0] += 5
+    small[0] += 5
+    return int(large[0]), small[0]
+with dsm.Pool(2) as pool:
+    for node, start in [(0, 0), (0, 20), (0, 0), (1, 20), (0, 0), (0, 0)]:
+        large[0] = small[0] = start
+        print(*{*pool._executor.at(node=node).submit(heat).result()})
+    large, small = np.zeros(1 << 16), [0]
+    print(*{*pool._executor.at(node=0).submit(heat).result()})
+"""
+
+
+def test_a_global_that_is_reset_loses_the_changes_of_tasks(tmp_path):
+    assert run(tmp_path, RESET).stdout.split() == ["5", "25", "5", "25", "5", "10", "5"]
+
+
+FILES = """
+import pathlib, dsm_native as dsm
+class Records:
+    def __init__(self):
+        self.file = open("data", "r+b", 0)
+    def __reduce__(self):
+        return Records, ()
+def use(*given):
+    global files
+    files = given
+def copy(_):
+    files[2].write(files[0]["input"].read(1) + files[1].file.read(1))
+pathlib.Path("data").write_text("abcdef")
+source = open("data", "rb", 0)
+source.read(2)
+with dsm.Pool(1, use, ({"input": source}, Records(), open("out", "w+b", 0)), 1) as pool:
+    pool.map(copy, range(2), 1)
+print(open("out").read(), source.tell())
+"""
+
+
+def test_workers_have_their_own_position_in_the_inputs_among_initargs(tmp_path):
+    assert run(tmp_path, FILES).stdout == "caca 2\n"
+
+
+NUMBA = """
+import os
+os.environ["NUMBA_NUM_THREADS"] = os.environ["OPENBLAS_NUM_THREADS"] = "2"
+import numba, threadpoolctl, dsm_native as dsm
+kernels = {"square": numba.njit(lambda number: number * number)}
+kernels["square"](2)
+def describe(given):
+    blas = [one for one in threadpoolctl.threadpool_info() if one["user_api"] == "blas"]
+    threads = {numba.njit(lambda: numba.get_num_threads())()}
+    threads |= {one["num_threads"] for one in blas}
+    return len(kernels["square"].signatures), len(given.signatures), threads
+os.environ["NUMBA_NUM_THREADS"] = os.environ["OPENBLAS_NUM_THREADS"] = "1"
+with dsm.Pool(1, start_method="fork") as pool:
+    print(*pool.apply(describe, [kernels["square"]]))
+"""
+
+
+def test_a_worker_inherits_machine_code_and_obeys_late_thread_limits(tmp_path):
+    pytest.importorskip("numba")
+    assert run(tmp_path, NUMBA).stdout == "1 1 {1}\n"
+
+
+DECLINES = """
+import sys, threading, dsm_native as dsm
+threading.Thread(target=threading.Event().wait, name="server", daemon=True).start()
+for method in ("spawn", "fork", None, None):
+    print(method, file=sys.stderr)
+    dsm.Pool(1, start_method=method).terminate()
+"""
+
+
+def test_a_pool_that_declines_to_fork_warns_once(tmp_path):
+    lines = run(tmp_path, DECLINES).stderr.splitlines()
+    warning = lines.pop(3)
+    assert lines == ["spawn", "fork", "None", "None"]
+    assert all(part in warning for part in ("'server'", "imported modules", "start_method="))
