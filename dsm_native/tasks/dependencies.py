@@ -26,26 +26,9 @@ from dsm_native.exceptions import DSMError
 from dsm_native.tasks.backlog import Backlog, Lane
 from dsm_native.tasks.cancellation import RETRY_INTERVAL_S
 from dsm_native.tasks.future import FailedInput, TaskFuture
-from dsm_native.tasks.inputs import Input, Position, join_call
+from dsm_native.tasks.inputs import Input, Sources, join_call
 from dsm_native.tasks.payloads import STORED
 from dsm_native.tasks.task_payloads import TaskPayloads, store_deferred
-
-Sources = dict[Future[Any], list[Position]]
-
-
-def take_futures(
-    args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[Sources, tuple[Any, ...], dict[str, Any]]:
-    """Return the futures among the arguments, and the arguments with None in their places."""
-    sources: Sources = {}
-    arguments: dict[Any, Any] = dict(enumerate(args))
-    keywords = dict(kwargs)
-    for values in (arguments, keywords):
-        for position, value in values.items():
-            if issubclass(type(value), Future):
-                sources.setdefault(value, []).append(position)
-                values[position] = None
-    return sources, tuple(arguments.values()), keywords
 
 
 def encode_others(

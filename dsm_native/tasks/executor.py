@@ -28,8 +28,9 @@ from dsm_native.regions.region import Region
 from dsm_native.shipping.pickling import tasks_are_submitted
 from dsm_native.tasks.backlog import Lane
 from dsm_native.tasks.callbacks import Calls
-from dsm_native.tasks.dependencies import Dependent, encode_others, take_futures
+from dsm_native.tasks.dependencies import Dependent, encode_others
 from dsm_native.tasks.future import TaskFuture
+from dsm_native.tasks.inputs import take_futures
 from dsm_native.tasks.maps import Chunked, Counted, results_of, rows_of, start_map
 from dsm_native.tasks.memory_limit import Limited, MemoryLimit, check_memory_limit
 from dsm_native.tasks.read_ahead import ReadAhead

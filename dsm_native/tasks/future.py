@@ -1,4 +1,4 @@
-"""The future of one task, which the thread that receives results completes.
+"""The base of all futures, and the future of a task, which the receiving thread completes.
 
 The outcome stays serialized until a caller asks for it. That caller's thread unpickles it, so user
 code that runs during unpickling affects no other thread. A large result that other tasks wait for
@@ -20,7 +20,7 @@ from dsm_native._native.tasks.mailbox import RESULT
 from dsm_native._native.tasks.worker_channel import DISOWNED, Task
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import UsageError
-from dsm_native.tasks.callbacks import notifications
+from dsm_native.tasks.callbacks import Calls, notifications
 from dsm_native.tasks.inputs import Input
 from dsm_native.tasks.outcomes import snapshot_of
 
@@ -43,32 +43,121 @@ class _NotPicklableError(UsageError, TypeError):
     """Pickle raises TypeError for other futures."""
 
 
-class TaskFuture(futures.Future[Result]):
+class LazyFuture(futures.Future[Result]):
+    """A future whose outcome is decoded by the first caller that asks for it.
+
+    A subclass stores the encoded outcome in `_unread` before it sets `_state`, and then queues
+    `_run_callbacks` in `_callbacks`. It implements `_await` and `_read`.
+    """
+
+    _get_snapshot = snapshot_of
+
+    def __init__(self, callbacks: Calls) -> None:
+        # The base class's constructor would create a condition that Ctrl-C can leave locked.
+        self._condition = Condition()
+        self._state = "PENDING"
+        self._result = self._exception = None
+        self._waiters = []
+        self._done_callbacks: list[Callable[[futures.Future[Any]], object]] = []
+        self._callbacks = callbacks
+        self._unread: Any = None
+
+    def _await(self, timeout: Duration | None) -> None:
+        """Wait until the future is done, or raise TimeoutError."""
+        raise NotImplementedError
+
+    def _read(self) -> None:
+        """Decode `_unread`, if there is one, and store the outcome with `keep`."""
+        raise NotImplementedError
+
+    def add_done_callback(self, fn: Callable[[futures.Future[Any]], object]) -> None:
+        """Call `fn(self)` in a background thread when the call finishes, or now if it has.
+
+        The callback may wait for other tasks. Its exceptions go to `sys.unraisablehook`.
+
+        Args:
+            fn: The callback. It receives this future.
+        """
+        self._callbacks.start()
+        super().add_done_callback(fn)
+
+    def _run_callbacks(self) -> None:
+        """Run the callbacks of `add_done_callback`."""
+        callbacks, self._done_callbacks = self._done_callbacks, []
+        for call in callbacks:
+            guarded(call, self)
+
+    def result(self, timeout: Duration | None = None) -> Result:
+        """Return the call's result or raise its exception.
+
+        Ctrl-C during the wait also ends a task, unless it is detached. A timeout ends no call.
+
+        Args:
+            timeout: The most seconds to wait. None waits indefinitely.
+
+        Returns:
+            The value that the call's function returned.
+
+        Raises:
+            TimeoutError: If the call does not finish within `timeout` seconds.
+            CancelledError: If the call was cancelled.
+        """
+        try:
+            self._await(timeout)
+            if self._unread is not None:
+                self._read()
+            if isinstance(self._exception, BaseException):
+                raise self._exception.with_traceback(None)  # the cause has the remote traceback
+            if self._state == "FINISHED":  # set after the outcome, so no lock
+                return self._result  # type: ignore[return-value]
+            return super().result()
+        finally:
+            del self  # break the cycle from the exception through this frame to the future
+
+    def exception(self, timeout: Duration | None = None) -> BaseException | None:
+        """Wait for the call and return its exception.
+
+        Ctrl-C during the wait also ends a task, unless it is detached. A timeout ends no call.
+
+        Args:
+            timeout: The most seconds to wait. None waits indefinitely.
+
+        Returns:
+            The exception, or None if the call succeeded.
+
+        Raises:
+            TimeoutError: If the call does not finish within `timeout` seconds.
+            CancelledError: If the call was cancelled.
+        """
+        self._await(timeout)
+        try:
+            self._read()
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:  # `result` would raise this error too
+            return error
+        return super().exception()
+
+
+class TaskFuture(LazyFuture[Result]):
     """The `concurrent.futures.Future` of one task.
 
     The first caller that asks for the outcome unpickles it in its own thread. If that fails, the
     next caller tries again.
     """
 
+    _unread: Task | None
     _argument_bytes = 0  # the encoded size of the task's arguments
     _read_bytes = 0
     _is_interrupted = False  # whether the future is cancelled when its task ends
     _dependents: list[Any] | None = None  # see dependencies.py
     _shared: Input | None = None  # the result, while it is in shared memory
-    _get_snapshot = snapshot_of
 
     def __init__(self, scheduler: Scheduler, executor: ClusterExecutor) -> None:
-        # Set the base class's fields here, because its constructor creates a condition that would
-        # be discarded.
-        self._condition = Condition()
-        self._state = "PENDING"
-        self._result = self._exception = None
-        self._waiters = []
-        self._done_callbacks: list[Callable[[futures.Future[Any]], object]] = []
+        LazyFuture.__init__(self, executor._callbacks)
         self._scheduler = scheduler
         self._executor = executor
         self._task: Task | None = None
-        self._unread: Task | None = None
 
     def __repr__(self) -> str:
         unread = self._unread  # the base class would report a result of None
@@ -90,7 +179,7 @@ class TaskFuture(futures.Future[Result]):
         if self._waiters:
             notifications.start()
         shared = self._shared  # a caller may read the result as soon as the future is done
-        if not complete(self, task, notifications.calls, self._executor._callbacks.calls):
+        if not complete(self, task, notifications.calls, self._callbacks.calls):
             return False
         self._task = None
         if self._dependents is not None:
@@ -120,7 +209,7 @@ class TaskFuture(futures.Future[Result]):
                 self._condition.notify_all()
                 self.set_running_or_notify_cancel()
                 if self._done_callbacks:
-                    self._executor._callbacks.calls.put(self._run_callbacks)
+                    self._callbacks.calls.put(self._run_callbacks)
         self._executor._futures.discard(self)
         self._scheduler.wake_waiters()
 
@@ -223,22 +312,6 @@ class TaskFuture(futures.Future[Result]):
         task = self._task
         return not self.done() and task is not None and self._scheduler.running(task)
 
-    def add_done_callback(self, fn: Callable[[futures.Future[Any]], object]) -> None:
-        """Call `fn(self)` in a thread of the executor when the task finishes, or now if it has.
-
-        The callback may wait for other tasks. Its exceptions go to `sys.unraisablehook`.
-
-        Args:
-            fn: The callback. It receives this future.
-        """
-        self._executor._callbacks.start()
-        super().add_done_callback(fn)
-
-    def _run_callbacks(self) -> None:
-        """Run the callbacks of `add_done_callback`."""
-        for call in self._done_callbacks:
-            guarded(call, self)
-
     def _await(self, timeout: Duration | None) -> None:
         if not self.done():
             sleepers = self._condition._waiters  # type: ignore[attr-defined]
@@ -259,54 +332,3 @@ class TaskFuture(futures.Future[Result]):
                 self._unshare()
             self._read_bytes = self._result_bytes()
             keep(self, unread, *self._executor._read_outcome(unread))
-
-    def result(self, timeout: Duration | None = None) -> Result:
-        """Return the task's result or raise its exception.
-
-        Ctrl-C during the wait also ends the task. A timeout does not.
-
-        Args:
-            timeout: The most seconds to wait. None waits indefinitely.
-
-        Returns:
-            The value that the task's function returned.
-
-        Raises:
-            TimeoutError: If the task does not finish within `timeout` seconds.
-            CancelledError: If the task was cancelled.
-        """
-        try:
-            self._await(timeout)
-            if self._unread is not None:
-                self._read()
-            if isinstance(self._exception, BaseException):
-                raise self._exception.with_traceback(None)  # the cause has the remote traceback
-            if self._state == "FINISHED":  # set after the outcome, so no lock
-                return self._result  # type: ignore[return-value]
-            return super().result()
-        finally:
-            del self  # break the cycle from the exception through this frame to the future
-
-    def exception(self, timeout: Duration | None = None) -> BaseException | None:
-        """Wait for the task and return its exception.
-
-        Ctrl-C during the wait also ends the task. A timeout does not.
-
-        Args:
-            timeout: The most seconds to wait. None waits indefinitely.
-
-        Returns:
-            The exception, or None if the task succeeded.
-
-        Raises:
-            TimeoutError: If the task does not finish within `timeout` seconds.
-            CancelledError: If the task was cancelled.
-        """
-        self._await(timeout)
-        try:
-            self._read()
-        except KeyboardInterrupt:
-            raise
-        except BaseException as error:  # `result` would raise this error too
-            return error
-        return super().exception()

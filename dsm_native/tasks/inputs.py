@@ -1,12 +1,14 @@
-"""Joins the encoded arguments of a call with the encoded results of its futures.
+"""Finds the futures among the arguments of a call, and puts their results in their places.
 
-The submitter only pickles a list of the parts. The node decodes each of them, so a result is never
-unpickled in between, and its large buffers stay where the task that produced them stored them.
+For a task, the submitter only pickles a list of the encoded parts. The node decodes each of them,
+so a result is never unpickled in between, and its large buffers stay where they were stored.
 """
 
 from __future__ import annotations
 
 import pickle
+from collections.abc import Iterable
+from concurrent.futures import Future
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -17,6 +19,41 @@ from dsm_native.tasks.reuse import map_argument
 from dsm_native.tasks.spill import SpillFile
 
 Position = int | str  # the index or keyword of an argument
+Sources = dict[Future[Any], list[Position]]
+
+
+def take_futures(
+    args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[Sources, tuple[Any, ...], dict[str, Any]]:
+    """Return the futures among the arguments, and the arguments with None in their places."""
+    sources: Sources = {}
+    for value in (*args, *kwargs.values()) if kwargs else args:
+        if issubclass(type(value), Future):
+            break
+    else:
+        return sources, args, kwargs
+    arguments: dict[Any, Any] = dict(enumerate(args))
+    keywords = dict(kwargs)
+    for values in (arguments, keywords):
+        for position, value in values.items():
+            if issubclass(type(value), Future):
+                sources.setdefault(value, []).append(position)
+                values[position] = None
+    return sources, tuple(arguments.values()), keywords
+
+
+def fill_inputs(
+    args: Iterable[Any], kwargs: dict[str, Any], inputs: Iterable[tuple[Any, list[Position]]]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return the arguments with each value at the positions that `take_futures` has reported."""
+    arguments, keywords = list(args), dict(kwargs)
+    for value, positions in inputs:
+        for position in positions:
+            if isinstance(position, int):
+                arguments[position] = value
+            else:
+                keywords[position] = value
+    return arguments, keywords
 
 
 class Input(NamedTuple):
@@ -41,7 +78,8 @@ def join_call(
     """Encode a call in which each input takes the place of the arguments at its positions."""
     parts = [(value.payload, value.codec, positions) for value, positions in inputs]
     if call.codec == PLAIN and not any(codec for _, codec, _ in parts):
-        joined: Any = _fill(call.payload, parts)
+        args, kwargs = call.payload
+        joined: Any = fill_inputs(args, kwargs, [(value, places) for value, _, places in parts])
     else:
         spill = None if payloads.spill is None else payloads.spill.address
         joined = _Join(spill, call.payload, call.codec, parts, read_only)
@@ -49,14 +87,6 @@ def join_call(
     if len(data) <= INLINE_BYTES:
         return data, CALL, ()
     return payloads.pack(data, [], CALL, SPLIT_CALL)
-
-
-def _fill(call: Any, parts: list[Any]) -> tuple[list[Any], dict[str, Any]]:
-    args, kwargs = list(call[0]), dict(call[1])
-    for value, _, positions in parts:
-        for position in positions:
-            (args if type(position) is int else kwargs)[position] = value
-    return args, kwargs
 
 
 @lru_cache(maxsize=64)
@@ -76,7 +106,8 @@ def _decode_call(
     decode = _payloads_of(current()._handle, spill).decode
     own = _in_place if read_only else map_argument
     decoded = [
-        (value if codec == PLAIN else decode(codec, value, own), PLAIN, positions)
+        (value if codec == PLAIN else decode(codec, value, own), positions)
         for value, codec, positions in parts
     ]
-    return _fill(call if call_codec == PLAIN else decode(call_codec, call), decoded)
+    args, kwargs = call if call_codec == PLAIN else decode(call_codec, call)
+    return fill_inputs(args, kwargs, decoded)
