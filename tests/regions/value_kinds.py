@@ -14,6 +14,8 @@ import typing
 import uuid
 import zoneinfo
 
+import numpy as np
+
 Point = collections.namedtuple("Point", "x y")
 
 
@@ -272,7 +274,20 @@ def describe(value, seen=None):
     if id(value) in seen:
         return "reference", seen[id(value)][0]
     seen[id(value)] = len(seen), value
-    if isinstance(value, dict):
+    if isinstance(value, np.ndarray):
+        elements = describe(value.tolist(), seen) if value.dtype.hasobject else value.tobytes()
+        contents = (
+            describe(value.dtype, seen),
+            value.shape,
+            value.strides,
+            value.flags.num,
+            elements,
+        )
+    elif isinstance(value, np.generic):
+        contents = value.dtype, repr(value) if value.dtype.char in "gG" else value.tobytes()
+    elif isinstance(value, np.dtype):
+        contents = value.char, value.byteorder, value.isbuiltin, value.__reduce__()
+    elif isinstance(value, dict):
         contents = [(describe(key, seen), describe(item, seen)) for key, item in value.items()]
     elif isinstance(value, set | frozenset):  # the order depends on addresses
         contents = sorted(repr(describe(item)) for item in value)

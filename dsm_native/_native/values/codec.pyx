@@ -23,9 +23,9 @@ from dsm_native._native.replication.group cimport (
     DSM_CODEC_ABSENT, DSM_CODEC_LOST, DSM_GROUP_SIZE_MAX, dsm_sums_shm,
 )
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
-from dsm_native._native.values.pickles cimport pickled_parts, unpickled, unpickled_in_place
+from dsm_native._native.values.pickles cimport framed_parts, pickled_parts, split_parts, unpickled
 from dsm_native._native.values.record_codec cimport (
-    NESTING_MAX, decode_record, is_record, own_reduction, record_bytes, reduced_record_bytes,
+    NESTING_MAX, decode_record, is_record, own_reduction, reduced_record_bytes,
 )
 from libc.string cimport memcpy
 
@@ -35,6 +35,7 @@ from operator import itemgetter
 
 from dsm_native._native.values.dtypes import dtype_of, key_of, text_of
 from dsm_native._native.values.keys import as_shown, decoded, encoded
+from dsm_native._native.values.record_codec import dump_with_buffers, load_with_buffers
 from dsm_native.exceptions import (
     CorruptError, KeyTooLongError, KeyTypeError, NestingTooDeepError, NoReplicasAvailableError,
     ValueTypeError,
@@ -406,9 +407,6 @@ cdef tuple encode_array(object array, bytes text):
 
 
 cdef tuple encode_object(object value, bint allow_pickle):
-    cdef bytes record = record_bytes(value) if allow_pickle else None
-    if record is not None:
-        return [record], CODEC_PICKLE
     if strcmp(Py_TYPE(<PyObject *>value).tp_name, b"numpy.ndarray") == 0:
         load_numpy()
         text = dtype_text(value.dtype) if type(value) is numpy.ndarray else None
@@ -419,6 +417,10 @@ cdef tuple encode_object(object value, bint allow_pickle):
             f"values of type {type(value).__module__}.{type(value).__qualname__} need pickle, "
             f"which this region refuses (allow_pickle=False); store None, bool, int, float, str, "
             f"bytes or a numpy array without objects")
+    cdef list arrays = []
+    cdef bytes record = dump_with_buffers(value, arrays)
+    if record is not None:
+        return framed_parts(record, arrays), CODEC_PICKLE_BUFFERS if arrays else CODEC_PICKLE
     try:
         reduction = own_reduction(value)
         record = None if reduction is None else reduced_record_bytes(value, reduction)
@@ -565,7 +567,9 @@ cdef object decode_object(uint8_t codec, object buffer):
     if codec != CODEC_PICKLE_BUFFERS:
         raise CorruptError(
             f"cannot decode a stored value: unknown codec {codec}; run Cluster.check()")
-    return unpickled_in_place(buffer)
+    stream, buffers = split_parts(buffer)  # the arrays view `buffer`, and are writable if that is
+    value = load_with_buffers(stream, buffers)
+    return unpickled(stream, buffers) if value is NotImplemented else value
 
 
 cdef object decode_value(uint8_t codec, bytearray copy):

@@ -314,10 +314,13 @@ cdef bytes pickled_object(object value, object reduction, list buffers):
 
 cdef list pickled_parts(object value, object reduction):
     cdef list buffers = []
-    pickled = pickled_object(value, reduction, buffers)
+    return framed_parts(pickled_object(value, reduction, buffers), buffers)
+
+
+cdef list framed_parts(bytes pickled, list buffers):
     if not buffers:
         return [pickled]
-    raws = [buffer.raw() for buffer in buffers]
+    raws = [pickle.PickleBuffer(buffer).raw() for buffer in buffers]
     lengths = struct.pack(f"<{len(raws) + 1}q", len(pickled), *(raw.nbytes for raw in raws))
     head = struct.pack("<2I", len(raws), pickle_check(lengths, len(lengths), pickled, len(pickled)))
     head += lengths
@@ -338,7 +341,7 @@ cdef object unpickled(object data, object buffers):
         raise
 
 
-cdef object unpickled_in_place(object buffer):
+cdef tuple split_parts(object buffer):
     view = memoryview(buffer)
     count, _check, pickled = struct.unpack_from("<2Iq", view)
     lengths = struct.unpack_from(f"<{count}q", view, 16)
@@ -348,4 +351,4 @@ cdef object unpickled_in_place(object buffer):
     for length in lengths:
         buffers.append(view[at:at + length])
         at += length + -length % ALIGNMENT
-    return unpickled(view[start:start + pickled], buffers)
+    return view[start:start + pickled], buffers

@@ -9,16 +9,22 @@
 # its own reducer, which then runs before the writer starts.
 #
 # The items of a map refer to their classes by index instead of by name (item_pickles.pyx). Such
-# records are never stored in a region.
+# records are never stored in a region, and neither are messages (messages.pyx). A stored record
+# has its arrays out of band, like any stored pickle, so that a view can use them in place.
 #
 #   record_borrowing.pxi  borrowed references without the GIL
 #   record_names.pxi      strings, and the names of classes
 #   record_writer.pxi     built-in types and shared references
 #   record_objects.pxi    instances of classes
+#   record_numpy.pxi      numpy's scalars and arrays
 #   record_reader.pxi     the opcodes
 #
 # All state of a call is on its stack, except for the cache of names.
 cimport cython
+from cpython.buffer cimport (
+    PyBUF_SIMPLE, PyBUF_STRIDES, PyBuffer_IsContiguous, PyBuffer_Release, PyObject_GetBuffer,
+)
+from cpython.dict cimport PyDict_Update
 from cpython.mem cimport PyMem_Calloc, PyMem_Free, PyMem_Malloc
 from cpython.ref cimport PyObject
 from dsm_native._native.core cimport int64_t, uint32_t, uint64_t
@@ -26,7 +32,9 @@ from dsm_native._native.free_threading cimport HAS_GIL, is_immortal, publish
 from dsm_native._native.values.cpython_api cimport *
 from dsm_native._native.values.pickles cimport is_published, may_have_reducer, unpickled
 from libc.stdint cimport int32_t, uintptr_t
-from libc.string cimport memchr, memcmp, memcpy, memset, strchr, strcmp, strlen, strrchr
+from libc.string cimport (
+    memchr, memcmp, memcpy, memset, strchr, strcmp, strlen, strncmp, strrchr, strstr,
+)
 
 import copyreg
 
@@ -43,6 +51,7 @@ cdef extern from *:
     #endif
     """
     uint64_t swap_bytes "__builtin_bswap64"(uint64_t word)
+    int PyBuffer_ToContiguous(void *out, Py_buffer *view, Py_ssize_t length, char order) except -1
     int PySys_Audit(const char *event, const char *format, ...) except -1
 
 cdef enum:  # opcodes, named as in pickletools
@@ -79,6 +88,8 @@ cdef enum:  # opcodes, named as in pickletools
     FROZENSET = 0x91
     MEMOIZE = 0x94
     BYTEARRAY8 = 0x96
+    NEXT_BUFFER = 0x97
+    READONLY_BUFFER = 0x98
 
 cdef bytes HEADER = b"\x80\x05\x80\x05"
 
@@ -86,7 +97,10 @@ include "record_borrowing.pxi"
 include "record_names.pxi"
 include "record_writer.pxi"
 include "record_objects.pxi"
+include "record_numpy.pxi"
 include "record_reader.pxi"
+
+cdef Options STORED
 
 
 cdef inline bint is_container(PyObject *value) noexcept:
@@ -104,9 +118,9 @@ cdef inline bint write_pass(Writer *writer, object value, object reduction) exce
 
 
 cdef bint write_record(Writer *writer, object value, object reduction, unsigned char *buffer,
-                       bint can_grow, PyObject *classes) except -1:
-    writer.classes = classes
-    start_writer(writer, buffer, can_grow, False)
+                       bint can_grow, const Options *options) except -1:
+    writer.options = options
+    start_writer(writer, buffer, can_grow, options.protocol != 0)
     start_borrowing()
     if (reduction is None and not is_container(<PyObject *>value)
             and is_unsupported_instance(writer, <PyObject *>value)):
@@ -119,6 +133,8 @@ cdef bint write_record(Writer *writer, object value, object reduction, unsigned 
             return False
         finish_writer(writer)
         start_writer(writer, buffer, can_grow, True)
+        if options.buffers != NULL:
+            del (<list>options.buffers)[:]
         return write_pass(writer, value, reduction)
     except NestingTooDeepError:
         raise NestingTooDeepError(
@@ -131,7 +147,7 @@ cdef bint write_record(Writer *writer, object value, object reduction, unsigned 
 
 cdef Py_ssize_t encode_record(object value, unsigned char *buffer) except -1:
     cdef Writer writer
-    return writer.at - buffer if write_record(&writer, value, None, buffer, False, NULL) else 0
+    return writer.at - buffer if write_record(&writer, value, None, buffer, False, &STORED) else 0
 
 
 cdef bytes record_bytes(object value):
@@ -150,14 +166,14 @@ cdef object own_reduction(object value):
 
 
 cdef bytes reduced_record_bytes(object value, object reduction):
-    return write_bytes(value, reduction, True, NULL)
+    return write_bytes(value, reduction, True, &STORED)
 
 
-cdef bytes write_bytes(object value, object reduction, bint can_grow, PyObject *classes):
+cdef bytes write_bytes(object value, object reduction, bint can_grow, const Options *options):
     cdef unsigned char buffer[RECORD_BYTES_MAX]
     cdef Writer writer
     try:
-        if not write_record(&writer, value, reduction, buffer, can_grow, classes):
+        if not write_record(&writer, value, reduction, buffer, can_grow, options):
             return None
         if writer.grown == NULL:
             return buffer[:writer.at - writer.start]
@@ -168,10 +184,10 @@ cdef bytes write_bytes(object value, object reduction, bint can_grow, PyObject *
 
 
 cdef object read_record(const unsigned char *data, uint64_t length, object find_class,
-                        PyObject *classes):
+                        PyObject *classes, object buffers=None):
     cdef Reader reader
     start_reader(&reader, data, length, find_class)
-    reader.classes = classes
+    reader.classes, reader.buffers = classes, <PyObject *>buffers
     start_borrowing()
     try:
         if is_record(data, length) and data[length - 1] == STOP and read_opcodes(&reader):
@@ -203,13 +219,52 @@ def loads(bytes data not None, find_class=None):
     return read_record(data, len(data), find_class, NULL)
 
 
-def dump_indexed(value, list classes not None, bint can_grow):
+def dump_with_buffers(value, list buffers not None):
+    """Return the value as a record, or None. Its arrays are out of band, and fill the list."""
+    cdef Options options = STORED
+    options.arrays, options.buffers = Py_None, <PyObject *>buffers
+    return write_bytes(value, None, True, &options)
+
+
+def dump_message(value, dict reducers not None, int protocol, list buffers not None,
+                 Py_ssize_t buffer_bytes_min):
+    """Return a record that means what a pickle with these reducers and this protocol does, or None.
+
+    Arrays and bytes objects of at least `buffer_bytes_min` are out of band, and fill the list.
+    """
+    cdef Options options = STORED
+    options.arrays, options.buffers = Py_None, <PyObject *>buffers
+    options.reducers, options.protocol = <PyObject *>reducers, protocol
+    options.buffer_bytes_min = buffer_bytes_min
+    return write_bytes(value, None, True, &options)
+
+
+def load_with_buffers(stream, buffers):
+    """Return the value of a record with out-of-band buffers, or NotImplemented for a pickle."""
+    cdef Py_buffer view
+    PyObject_GetBuffer(stream, &view, PyBUF_SIMPLE)
+    try:
+        if view.len < 4 or memcmp(view.buf, <char *>HEADER, 4):
+            return NotImplemented
+        return read_record(<const unsigned char *>view.buf, view.len, None, NULL, buffers)
+    finally:
+        PyBuffer_Release(&view)
+
+
+def dump_indexed(value, list classes not None, bint can_grow, dict reducers=None, check_array=None):
     """Return a record that refers to each class by its index in the list, or None.
 
     The result is None if the value needs pickle, holds a function or an unlisted class, or exceeds
-    RECORD_BYTES_MAX without `can_grow`.
+    RECORD_BYTES_MAX without `can_grow`. numpy's types need no index, but must not be in `reducers`.
+    Each array must be small and pass `check_array`.
     """
-    return write_bytes(value, None, can_grow, <PyObject *>classes)
+    cdef Options options = STORED
+    cdef list arrays = []
+    options.classes, options.buffer_bytes_min = <PyObject *>classes, 4 * RECORD_BYTES_MAX
+    options.reducers = NULL if reducers is None else <PyObject *>reducers
+    options.arrays = NULL if check_array is None else <PyObject *>arrays
+    record = write_bytes(value, None, can_grow, &options)
+    return None if record is None or (arrays and not all(map(check_array, arrays))) else record
 
 
 def load_indexed(bytes data not None, list classes not None):

@@ -177,6 +177,10 @@ cdef PyObject *find_loaded(const ClassName *name, bint if_published) except? NUL
 
 
 cdef bint name_class(PyObject *kind, ClassName *name) except -1:
+    return find_class_name(kind, name, True)
+
+
+cdef bint find_class_name(PyObject *kind, ClassName *name, bint for_nodes) except -1:
     cdef const char *full_name = (<Class *>kind).tp_name
     cdef const char *dot
     if (<Class *>kind).tp_flags & Py_TPFLAGS_IMMUTABLETYPE:  # defined in C
@@ -188,16 +192,17 @@ cdef bint name_class(PyObject *kind, ClassName *name) except -1:
         name.qualname_length = strlen(name.qualname)
         return find_loaded(name, False) == kind
     return name_definition(kind, borrow_item((<Class *>kind).tp_dict, "__module__"),
-                           class_qualname(<Class *>kind), name)
+                           class_qualname(<Class *>kind), name, for_nodes)
 
 
 cdef bint name_definition(PyObject *definition, PyObject *module, PyObject *qualname,
-                          ClassName *name) except -1:
+                          ClassName *name, bint for_nodes) except -1:
+    # Nodes know only those names of the script that have been published.
     if not is_ascii_text(module) or not is_ascii_text(qualname):
         return False
     name.module = <const char *>PyUnicode_DATA(module)
     name.module_length = PyUnicode_GET_LENGTH(module)
     name.qualname = <const char *>PyUnicode_DATA(qualname)
     name.qualname_length = PyUnicode_GET_LENGTH(qualname)
-    return find_loaded(name, strcmp(name.module, b"__main__") == 0
-                       or strcmp(name.module, b"__mp_main__") == 0) == definition
+    return find_loaded(name, for_nodes and (strcmp(name.module, b"__main__") == 0 or strcmp(
+        name.module, b"__mp_main__") == 0)) == definition

@@ -63,6 +63,10 @@ cdef PyObject *dataclass_fields(Class *kind, PyObject *method) noexcept:
 
 cdef Form form_of_c_type(Class *kind) noexcept:
     cdef const char *name = kind.tp_name
+    if strncmp(name, b"numpy.", 6) == 0:
+        return form_of_numpy_type(kind)
+    if strcmp(name, b"builtin_function_or_method") == 0:
+        return BUILTIN
     if strcmp(name, b"datetime.datetime") == 0 or strcmp(name, b"datetime.time") == 0:
         return REDUCED_WITH_FOLD
     if (strcmp(name, b"decimal.Decimal") == 0 or strcmp(name, b"datetime.date") == 0
@@ -85,6 +89,12 @@ cdef Form form_with_getstate(Class *kind, PyObject *getstate, PyObject **names) 
         names[0] = dataclass_fields(kind, getstate)
         return UNSUPPORTED if names[0] == NULL else FROZEN_SLOTS
     return UNSUPPORTED
+
+
+cdef inline bint is_counter(Class *kind, PyObject *method) noexcept:
+    # Whether this is `collections.Counter` itself. `method` is from that module.
+    return (<PyObject *>kind == borrow_item(PyFunction_GET_GLOBALS(method), "Counter")
+            and kind.tp_base == <Class *><PyObject *>dict)
 
 
 cdef Form form_of_member(Class *kind, PyObject *reducer) noexcept:
@@ -110,8 +120,12 @@ cdef Form form_of(Class *kind, PyObject **names) noexcept:
         return UNSUPPORTED
     if not inherits_default(kind, "__reduce_ex__"):
         return form_of_member(kind, borrow_attribute(kind, "__reduce_ex__"))
-    if (not inherits_default(kind, "__reduce__") or kind.tp_new == NULL
-            or kind.tp_flags & (Py_TPFLAGS_LIST_SUBCLASS | Py_TPFLAGS_DICT_SUBCLASS)
+    if not inherits_default(kind, "__reduce__"):
+        method = borrow_attribute(kind, "__reduce__")
+        return COUNTER if (is_function(method, b"collections", b"Counter.__reduce__")
+                           and uses_names(method, ("__class__", "dict"))
+                           and is_counter(kind, method)) else UNSUPPORTED
+    if (kind.tp_new == NULL or kind.tp_flags & (Py_TPFLAGS_LIST_SUBCLASS | Py_TPFLAGS_DICT_SUBCLASS)
             or class_attribute(kind, "__getnewargs_ex__") != NULL):
         return UNSUPPORTED
     method = borrow_attribute(kind, "__getnewargs__")
@@ -137,6 +151,27 @@ cdef Form form_of(Class *kind, PyObject **names) noexcept:
     return ATTRIBUTES
 
 
+cdef inline PyObject *find_reducer(Writer *writer, Class *kind) noexcept:
+    # The class's reducer in `ForkingPickler`, or NULL. `is_unregistered` refuses other metaclasses.
+    if writer.options.reducers == NULL or Py_TYPE(<PyObject *>kind).tp_hash != PyType_Type.tp_hash:
+        return NULL
+    return borrow_item(writer.options.reducers, <object><PyObject *>kind)
+
+
+cdef Form form_with_reducer(Class *kind, PyObject *reducer) noexcept:
+    if not kind.tp_flags & Py_TPFLAGS_IMMUTABLETYPE:
+        return UNSUPPORTED
+    if strcmp(kind.tp_name, b"method") == 0 and is_function(
+            reducer, b"multiprocessing.reduction", b"_reduce_method") and uses_names(
+            reducer, ("__self__", "getattr", "__class__", "__func__", "__name__")):
+        return METHOD
+    if strcmp(kind.tp_name, b"functools.partial") == 0 and is_function(
+            reducer, b"multiprocessing.reduction", b"_reduce_partial") and uses_names(
+            reducer, ("_rebuild_partial", "func", "args", "keywords")):
+        return PARTIAL
+    return UNSUPPORTED
+
+
 cdef inline Plan plan_of(Writer *writer, Class *kind) noexcept:
     cdef size_t i
     for i in range(min(writer.plan_count, <size_t>PLANS)):
@@ -145,8 +180,9 @@ cdef inline Plan plan_of(Writer *writer, Class *kind) noexcept:
     cdef Plan *plan = &writer.plans[writer.plan_count % PLANS]
     writer.plan_count += 1
     plan.kind = kind
-    plan.names = NULL
-    plan.form = form_of(kind, &plan.names)
+    plan.names = find_reducer(writer, kind)
+    plan.form = (form_of(kind, &plan.names) if plan.names == NULL
+                 else form_with_reducer(kind, plan.names))
     return plan[0]
 
 
@@ -174,8 +210,8 @@ cdef bint write_global(Writer *writer, PyObject *definition, const ClassName *na
 
 cdef bint write_class_index(Writer *writer, PyObject *kind) except -1:
     cdef Py_ssize_t index
-    for index in range(min(Py_SIZE(writer.classes), 256)):
-        if PySequence_Fast_ITEMS(writer.classes)[index] == kind:
+    for index in range(min(Py_SIZE(writer.options.classes), 256)):
+        if PySequence_Fast_ITEMS(writer.options.classes)[index] == kind:
             return (write_number(writer, BININT1, index, 1)
                     and write_created(writer, BINPERSID, kind))
     return False
@@ -183,17 +219,20 @@ cdef bint write_class_index(Writer *writer, PyObject *kind) except -1:
 
 cdef bint write_class(Writer *writer, PyObject *kind) except -1:
     cdef ClassName name
-    if writer.classes != NULL:
+    if writer.options.classes != NULL:
         return write_class_index(writer, kind)
-    return ((Py_TYPE(kind) == &PyType_Type or is_unregistered(Py_TYPE(kind)))
-            and name_class(kind, &name) and write_global(writer, kind, &name))
+    if Py_TYPE(kind) != &PyType_Type and not (
+            is_unregistered(Py_TYPE(kind)) and find_reducer(writer, Py_TYPE(kind)) == NULL):
+        return False
+    return (find_class_name(kind, &name, not writer.options.protocol)
+            and write_global(writer, kind, &name))
 
 
 cdef bint write_function(Writer *writer, PyObject *function) except -1:
     # Methods are left to pickle, because finding one involves descriptors.
     cdef ClassName name
     return (name_definition(function, PyFunction_GET_MODULE(function), function_label(function),
-                            &name)
+                            &name, not writer.options.protocol)
             and memchr(name.qualname, c'.', name.qualname_length) == NULL
             and write_global(writer, function, &name))
 
@@ -326,6 +365,38 @@ cdef bint write_call(Writer *writer, object value, Form form, PyObject *shared,
             and write_created(writer, REDUCE, shared))
 
 
+cdef bint write_callable(Writer *writer, PyObject *value, Plan plan, PyObject *shared,
+                         int depth) except -1:
+    # The callables other than functions that a pool sends with each chunk.
+    cdef ClassName name
+    cdef PyObject *part
+    if plan.form == BUILTIN:
+        owner, label = (<object>value).__self__, (<object>value).__name__
+        return (PyModule_Check(<PyObject *>owner)
+                and name_definition(value, stored_attribute(value, "__module__"),
+                                    <PyObject *>label, &name, False)
+                and write_global(writer, value, &name))
+    if plan.form == METHOD:
+        part = stored_attribute(value, "__func__")
+        return PyFunction_Check(part) and write_getattr(
+            writer, stored_attribute(value, "__self__"), stored_attribute(part, "__name__"),
+            shared, depth)
+    part = borrow_item(PyFunction_GET_GLOBALS(plan.names), "_rebuild_partial")
+    return (part != NULL and write_value(writer, part, depth) and write_opcode(writer, MARK)
+            and write_value(writer, stored_attribute(value, "func"), depth)
+            and write_value(writer, stored_attribute(value, "args"), depth)
+            and write_value(writer, stored_attribute(value, "keywords"), depth)
+            and write_opcode(writer, TUPLE) and write_created(writer, REDUCE, shared))
+
+
+cdef bint write_counts(Writer *writer, object counter, PyObject *shared, int depth) except -1:
+    if PyObject_GenericGetDict(counter, NULL):  # it could override the reducer
+        return False
+    with cython.critical_section(counter):
+        return (write_opcode(writer, MARK) and write_dict(writer, <PyObject *>counter, NULL, depth)
+                and write_opcode(writer, TUPLE) and write_created(writer, REDUCE, shared))
+
+
 cdef bint write_instance(Writer *writer, PyObject *value, PyObject *shared, int depth) except -1:
     cdef Plan plan = plan_of(writer, Py_TYPE(value))
     cdef PyObject *member_value
@@ -333,11 +404,21 @@ cdef bint write_instance(Writer *writer, PyObject *value, PyObject *shared, int 
         return False
     if plan.form >= REDUCED:
         return write_call(writer, <object>value, plan.form, shared, depth)
+    if plan.form == NUMPY_SCALAR:
+        return write_scalar(writer, <object>value, shared, depth)
+    if plan.form == NUMPY_DTYPE:
+        return write_dtype(writer, <object>value, shared)
+    if plan.form == NUMPY_ARRAY:
+        return write_array(writer, <object>value, shared, depth)
+    if plan.form in (BUILTIN, METHOD, PARTIAL):
+        return writer.options.protocol != 0 and write_callable(writer, value, plan, shared, depth)
     if plan.form == MEMBER_BY_NAME:
         return write_getattr(writer, <PyObject *>plan.kind, stored_attribute(value, "_name_"),
                              shared, depth)
     if not write_value(writer, <PyObject *>plan.kind, depth):
         return False
+    if plan.form == COUNTER:
+        return write_counts(writer, <object>value, shared, depth)
     if plan.form == MEMBER_BY_VALUE:
         member_value = stored_attribute(value, "_value_")
         return (member_value != NULL and write_opcode(writer, MARK)

@@ -31,6 +31,8 @@ cdef struct Reader:
     bint paused_collector
     PyObject *find_class
     PyObject *classes  # the list that BINPERSID indexes, or NULL
+    PyObject *buffers  # the sequence that NEXT_BUFFER consumes, or None
+    Py_ssize_t buffer_count
     Stack stack
     Stack memo
 
@@ -73,7 +75,7 @@ cdef inline void start_reader(Reader *reader, const unsigned char *data, uint64_
         reader.at, reader.end = data + 4, data + length - 1
     elif length > 2 and data[1] == 4:
         reader.at, reader.end = data + 2, data + length - 1
-    reader.base = 0
+    reader.base = reader.buffer_count = 0
     reader.has_keys = reader.ran_python = False
     reader.find_class = <PyObject *>find_class
     # A long record would start collections, although none of its containers can be garbage.
@@ -159,6 +161,16 @@ cdef inline bint read_sized(Reader *reader, unsigned char opcode, size_t length_
         return push(reader, long_from_bytes(data, length, True, True))
     memcpy(&word, data, 8)
     return push(reader, PyLong_FromLongLong(<int64_t>word))
+
+
+cdef bint read_buffer(Reader *reader) except -1:
+    if reader.buffers == Py_None or reader.buffer_count >= len(<object>reader.buffers):
+        return False
+    buffer = (<object>reader.buffers)[reader.buffer_count]
+    reader.buffer_count += 1
+    if skip_opcode(reader, READONLY_BUFFER):
+        buffer = memoryview(buffer).toreadonly()
+    return push(reader, Py_NewRef(<PyObject *>buffer))
 
 
 cdef inline bint read_float(Reader *reader) except -1:
@@ -325,6 +337,22 @@ cdef PyObject *find_member(PyObject *kind, PyObject *arguments) noexcept:
     return value
 
 
+cdef object call_function(object function, tuple arguments):
+    # `Counter(a_dict)` is a copy of the dict, but checks its argument's type in Python first.
+    cdef Class *kind = <Class *><PyObject *>function
+    cdef PyObject *init
+    if (type(function) is type and kind.tp_flags & Py_TPFLAGS_DICT_SUBCLASS and len(arguments) == 1
+            and type(arguments[0]) is dict):
+        init = borrow_attribute(kind, "__init__")
+        if (is_function(init, b"collections", b"Counter.__init__") and is_counter(kind, init)
+                and is_function(borrow_attribute(kind, "update"), b"collections",
+                                b"Counter.update")):
+            counter = adopt(kind.tp_new(kind, <PyObject *>arguments, NULL))
+            PyDict_Update(counter, arguments[0])
+            return counter
+    return function(*arguments)
+
+
 cdef bint read_call(Reader *reader, bint is_new) except -1:
     if reader.stack.count - reader.base < 2:
         return False
@@ -339,7 +367,8 @@ cdef bint read_call(Reader *reader, bint is_new) except -1:
         result = (<Class *>function).tp_new(<Class *>function, arguments, NULL)
     else:
         result = find_member(function, arguments)
-        value = <object>result if result != NULL else (<object>function)(*<tuple>arguments)
+        value = <object>result if result != NULL else call_function(
+            <object>function, <tuple>arguments)
         result = Py_NewRef(<PyObject *>value)
     drop_items(&reader.stack, reader.stack.count - 2)
     return push(reader, result)
@@ -470,6 +499,8 @@ cdef bint read_rare_opcode(Reader *reader, unsigned char opcode) except -1:
         return read_sized(reader, BINBYTES, 1)
     elif opcode == LONG1:
         return read_sized(reader, LONG1, 1)
+    elif opcode == NEXT_BUFFER:
+        return read_buffer(reader)
     elif opcode == BYTEARRAY8:
         return read_sized(reader, BYTEARRAY8, 8)
     return opcode == LONG_BINGET and read_reference(reader, 4)

@@ -12,8 +12,9 @@
 
 cdef enum:
     MEMO_STACK_ENTRIES = 64
-    PLANS = 4  # classes whose plans a writer remembers
+    PLANS = 8  # classes whose plans a writer remembers
     REPEATED_LENGTH_MAX = 64  # of a string that the first pass may write again
+    MESSAGE_NESTING_MAX = 100  # for a deeper message, pickle applies Python's recursion limit
     BATCH_ITEMS = 1000  # a container is filled in steps of this size, as by pickle
     UNSEEN = 0  # states of a memo entry; a larger state is MEMOIZED plus the object's index
     UNFINISHED = 1  # the object does not exist yet at this point of the record
@@ -31,6 +32,13 @@ cdef enum Form:  # how the instances of a class are written
     MEMBER_BY_VALUE
     MEMBER_BY_NAME
     UUID
+    COUNTER
+    BUILTIN
+    METHOD
+    PARTIAL
+    NUMPY_SCALAR
+    NUMPY_DTYPE
+    NUMPY_ARRAY
     REDUCED
     REDUCED_WITH_FOLD
     TIMEZONE
@@ -39,14 +47,23 @@ cdef enum Form:  # how the instances of a class are written
 cdef struct Plan:
     Class *kind
     Form form
-    PyObject *names  # the list of slot names, or the dict of a dataclass's fields
+    PyObject *names  # the list of slot names, the dict of a dataclass's fields, or the reducer
+
+cdef struct Options:  # all zero for a stored value without arrays
+    PyObject *classes  # the list of classes that are written as their indexes, or NULL for names
+    PyObject *reducers  # the dict of `ForkingPickler`'s reducers if they apply, or NULL
+    PyObject *arrays  # NULL refuses arrays. None accepts them, and a list also collects them.
+    PyObject *buffers  # the list of objects whose bytes are out of band, or NULL
+    Py_ssize_t buffer_bytes_min  # from this size on, an array is out of band, or refused
+    int protocol  # that of `multiprocessing` for a message, else 0
 
 cdef struct Writer:
+    const Options *options
     unsigned char *start
     unsigned char *at
     unsigned char *end
     PyObject *grown  # the bytes object that has replaced the caller's buffer, or NULL
-    PyObject *classes  # the list of classes that are written as their indexes, or NULL for names
+    PyObject *scalar_function  # numpy's, once it is written
     bint can_grow
     bint memoizes  # whether this pass writes MEMOIZE
     bint needs_second_pass
@@ -65,7 +82,7 @@ cdef inline void start_writer(Writer *writer, unsigned char *buffer, bint can_gr
     writer.start = buffer
     writer.at = buffer + 4
     writer.end = buffer + RECORD_BYTES_MAX
-    writer.grown = NULL
+    writer.grown = writer.scalar_function = NULL
     writer.can_grow = can_grow
     writer.memoizes = memoizes
     writer.needs_second_pass = False
@@ -141,6 +158,11 @@ cdef inline bint write_sized(Writer *writer, unsigned char short_opcode, unsigne
         return write_number(writer, short_opcode, length, 1) and write_raw(writer, data, length)
     return (length >> 32 == 0 and write_number(writer, opcode, length, 4)
             and write_raw(writer, data, length))
+
+
+cdef bint write_buffer(Writer *writer, PyObject *owner) except -1:
+    PyList_Append(writer.options.buffers, owner)
+    return write_opcode(writer, NEXT_BUFFER)
 
 
 # ---- the memo ---------------------------------------------------------------------------------
@@ -394,9 +416,15 @@ cdef inline bint write_compound(Writer *writer, PyObject *value, PyObject *share
 
 cdef bint write_contents(Writer *writer, PyObject *value, PyObject *shared, int depth) except -1:
     if PyBytes_CheckExact(value):
+        if writer.options.protocol and Py_SIZE(value) >= writer.options.buffer_bytes_min:
+            return (write_value(writer, <PyObject *>bytes, depth) and write_opcode(writer, MARK)
+                    and write_buffer(writer, value) and write_opcode(writer, TUPLE)
+                    and write_created(writer, REDUCE, shared))
         return (write_sized(writer, SHORT_BINBYTES, BINBYTES, PyBytes_AS_STRING(value),
                             Py_SIZE(value))
                 and (shared == NULL or write_memoize(writer, memo_entry(writer, shared))))
+    if depth > MESSAGE_NESTING_MAX and writer.options.protocol:
+        return False
     if depth > NESTING_MAX:
         writer.needs_second_pass = not writer.memoizes  # it may be a cycle through the root
         # For any other value, Python's recursion limit decides, which the program may have raised.
@@ -419,5 +447,5 @@ cdef bint write_contents(Writer *writer, PyObject *value, PyObject *shared, int 
     if PyType_Check(value):
         return write_class(writer, value)
     if PyFunction_Check(value):
-        return writer.classes == NULL and write_function(writer, value)
+        return writer.options.classes == NULL and write_function(writer, value)
     return write_instance(writer, value, shared, depth)

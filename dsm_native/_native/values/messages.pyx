@@ -1,0 +1,172 @@
+# Messages: values with the meaning that `multiprocessing` gives them in its pools and queues.
+#
+# A message is a record if possible. Otherwise it is a pickle at Python's default protocol, with the
+# reducers of `ForkingPickler`. Either way, the elements of large arrays stay outside the stream.
+# Protocol 4 has no opcode for that, so a pickle calls `find_buffer`. Messages are never stored.
+cimport cython
+from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
+from cpython.bytes cimport PyBytes_FromStringAndSize
+from cpython.ref cimport PyObject
+from dsm_native._native.values.cpython_api cimport Class, class_attribute
+
+import copyreg
+import pickle
+import sys
+from contextvars import ContextVar
+from multiprocessing import reduction
+
+from dsm_native._native import upstream
+from dsm_native._native.values.record_codec import dump_message, load_with_buffers
+
+cdef enum:
+    BUFFER_BYTES_MIN = 16384  # a shorter buffer is copied faster than it is passed
+    NUMPY_KINDS = 24  # numbers of numpy's own element types
+
+cdef object ForkingPickler = reduction.ForkingPickler, Pickler = pickle.Pickler
+cdef object PickleBuffer = pickle.PickleBuffer, pickle_loads = pickle.loads
+cdef int PROTOCOL = pickle.DEFAULT_PROTOCOL
+cdef dict dispatch_table = copyreg.dispatch_table
+cdef object reducers = upstream.find("multiprocessing.reduction:ForkingPickler._extra_reducers")
+cdef object current_buffers = ContextVar("buffers")  # of the pickle that is being loaded
+cdef object ndarray = None, create_scalar = None
+cdef dict scalar_reducers = {}
+
+
+cdef object own_method(str name):
+    # A method of `ForkingPickler`, unless the program has replaced it.
+    method = vars(ForkingPickler).get(name)
+    home = getattr(getattr(method, "__func__", method), "__globals__", None)
+    return method if home is vars(reduction) else None
+
+
+cdef object own_init = own_method("__init__"), own_dumps = own_method("dumps")
+
+
+cdef inline PyObject *attribute_of(object kind, str name) noexcept:
+    return class_attribute(<Class *><PyObject *>kind, name)
+
+
+cdef inline bint is_customized() noexcept:
+    # Programs patch the class, for example to pickle with dill.
+    return (type(reducers) is not dict
+            or attribute_of(ForkingPickler, "dumps") != <PyObject *>own_dumps
+            or attribute_of(ForkingPickler, "__init__") != <PyObject *>own_init
+            or attribute_of(ForkingPickler, "loads") != <PyObject *>pickle_loads
+            or attribute_of(ForkingPickler, "reducer_override") != NULL
+            or attribute_of(ForkingPickler, "dump") != attribute_of(Pickler, "dump")
+            or attribute_of(ForkingPickler, "persistent_id")
+            != attribute_of(Pickler, "persistent_id"))
+
+
+def _reduce_scalar(scalar):
+    # As its `__reduce__`, which imports a module on each call.
+    cdef Py_buffer view
+    PyObject_GetBuffer(scalar, &view, PyBUF_SIMPLE)
+    try:
+        return create_scalar, (scalar.dtype, PyBytes_FromStringAndSize(<char *>view.buf, view.len))
+    finally:
+        PyBuffer_Release(&view)
+
+
+cdef bint find_numpy() except -1:
+    global ndarray, create_scalar
+    if ndarray is None:
+        numpy = sys.modules.get("numpy")
+        if numpy is None or upstream.is_being_imported(getattr(numpy, "__spec__", None)) or (
+                not isinstance(getattr(numpy, "ndarray", None), type)):
+            return False
+        create_scalar = numpy.int8().__reduce__()[0]
+        for code in "?bBhHiIlLefdFD":
+            scalar_reducers[numpy.dtype(code).type] = _reduce_scalar
+        ndarray = numpy.ndarray
+    return True
+
+
+def find_buffer(index, bint is_read_only):
+    """Return a buffer of the message that is being loaded."""
+    buffer = current_buffers.get()[index]
+    return memoryview(buffer).toreadonly() if is_read_only else buffer
+
+
+class _BufferReference(tuple):
+    def __reduce__(self):
+        return find_buffer, tuple(self)
+
+
+@cython.final
+@cython.internal
+cdef class Output:
+    """Collects the stream and the buffers of one pickle."""
+
+    cdef list chunks, buffers
+
+    def write(self, chunk):
+        self.chunks.append(chunk.raw() if type(chunk) is PickleBuffer else chunk)
+
+    def reduce_array(self, array):
+        """Reduce an exact array with the result that its own reducer has."""
+        dtype, flags = array.dtype, array.flags
+        if dtype.hasobject or not dtype.isnative or not 0 <= dtype.num < NUMPY_KINDS:
+            return array.__reduce_ex__(PROTOCOL)
+        cdef bint is_small = array.nbytes < BUFFER_BYTES_MIN, is_read_only = False
+        if PROTOCOL == 4:
+            if is_small:
+                return ndarray, (0,), (1, array.shape, dtype, flags.fnc, array.tobytes("A"))
+        elif is_small or (array.ndim > 2 and not flags.forc) or not (
+                flags.writeable or dtype.kind in "biufc"):
+            return array.__reduce_ex__(PROTOCOL)
+        else:
+            is_read_only = flags.forc and memoryview(array.ravel("A").view("u1")).readonly
+        order = "F" if flags.fnc else "C"
+        self.buffers.append(array.ravel(order).view("u1"))
+        reference = _BufferReference((len(self.buffers) - 1, is_read_only))
+        return ndarray, (array.shape, dtype, reference, 0, None, order)
+
+
+cdef bytes pickle_value(object value, list buffers):
+    cdef Output output = Output.__new__(Output)
+    cdef dict table = {}
+    output.chunks, output.buffers = [], buffers
+    if find_numpy():
+        table = scalar_reducers.copy()
+        table[ndarray] = output.reduce_array
+    table.update(dispatch_table)
+    table.update(reducers)
+    pickler = Pickler(output, PROTOCOL)
+    pickler.dispatch_table = table
+    pickler.dump(value)
+    return b"".join(output.chunks)
+
+
+def dumps(value):
+    """Serialize a value as `ForkingPickler.dumps` does, and raise what that raises.
+
+    The result is the stream, or a list of the stream and memoryviews of bytes. Those refer to the
+    value's own memory, so the caller must copy them before the program can change the value.
+    """
+    cdef list buffers = []
+    if is_customized():
+        return bytes(ForkingPickler.dumps(value))
+    stream = dump_message(value, reducers, PROTOCOL, buffers, BUFFER_BYTES_MIN)
+    if stream is None:
+        buffers.clear()
+        stream = pickle_value(value, buffers)
+    return [stream, *[PickleBuffer(one).raw() for one in buffers]] if buffers else stream
+
+
+def loads(stream, buffers=None):
+    """Return the value of a message.
+
+    The value adopts the buffers, which must be private, writable and aligned to 16 bytes. In place
+    of a view of a bytes object, the caller may pass a bytes object, which saves a copy.
+    """
+    value = load_with_buffers(stream, buffers)
+    if value is not NotImplemented:
+        return value
+    if not buffers:
+        return ForkingPickler.loads(stream)
+    token = current_buffers.set(buffers)
+    try:
+        return ForkingPickler.loads(stream)
+    finally:
+        current_buffers.reset(token)
