@@ -26,12 +26,9 @@ if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may
     del find_built_package
 
 from dsm_native._base import aliases as _aliases  # also installs the former module paths
-from dsm_native._base.stale_segments import clean
 from dsm_native._native import hooks as _hooks
-from dsm_native._native.parsing import AnyPath, Count, Duration, Size
+from dsm_native._native import upstream as _upstream
 from dsm_native._typing import TYPE_CHECKING, Any
-from dsm_native.cluster.cluster import Cluster, attach, current
-from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
 from dsm_native.exceptions import (
     ArgumentTypeError,
     BrokenBarrierError,
@@ -72,13 +69,12 @@ from dsm_native.exceptions import (
     VersionConflictError,
     WaitTimeoutError,
 )
-from dsm_native.health.subscription import Subscription
-from dsm_native.regions.region import Region
-from dsm_native.regions.transaction import Transaction, TransactionRegion
 
 if TYPE_CHECKING:
     from dsm_native import stores
+    from dsm_native._base.stale_segments import clean
     from dsm_native._native.cluster.ring import HashRing
+    from dsm_native._native.parsing import AnyPath, Count, Duration, Size
     from dsm_native._native.replication.vector_clock import VectorClock
     from dsm_native.arrays.array import Array
     from dsm_native.arrays.geometry import Tile
@@ -89,6 +85,8 @@ if TYPE_CHECKING:
     from dsm_native.checkpoints.checkpoint import CheckpointReport
     from dsm_native.checkpoints.filling import FillReport
     from dsm_native.checkpoints.saved import SavedCheckpoint, SavedObject
+    from dsm_native.cluster.cluster import Cluster, attach, current
+    from dsm_native.cluster.opening import open as open  # noqa: A004 - as dsm.open
     from dsm_native.cluster.restore import VerifyReport, restore, verify
     from dsm_native.etcd.url import EtcdURL
     from dsm_native.exceptions import (
@@ -102,14 +100,17 @@ if TYPE_CHECKING:
     from dsm_native.health.failures import Failure, NodeEvent
     from dsm_native.health.injection import Damage
     from dsm_native.health.reports import CheckReport, NodeInfo
+    from dsm_native.health.subscription import Subscription
     from dsm_native.managed.manager import Manager
     from dsm_native.managed.pool import Pool
     from dsm_native.regions.consensus import ConsensusRegion, ConsensusStatus
     from dsm_native.regions.consensus_transaction import ConsensusTransaction
     from dsm_native.regions.key_lock import KeyLock
+    from dsm_native.regions.region import Region
     from dsm_native.regions.replicated import AntiEntropyReport, Lag, ReplicatedRegion, Sibling
     from dsm_native.regions.sessions import Session
     from dsm_native.regions.trace import TracedMessage
+    from dsm_native.regions.transaction import Transaction, TransactionRegion
     from dsm_native.sync.atomics import AtomicArray, Counter
     from dsm_native.sync.barriers import Barrier
     from dsm_native.sync.channels import Channel
@@ -235,6 +236,17 @@ __all__ = [
     "verify",
 ]
 
+# The modules that `import dsm_native` loads, and their public names.
+_CORE = {
+    "_base.stale_segments": ("clean",),
+    "_native.parsing": ("AnyPath", "Count", "Duration", "Size"),
+    "cluster.cluster": ("Cluster", "attach", "current"),
+    "cluster.opening": ("open",),
+    "health.subscription": ("Subscription",),
+    "regions.region": ("Region",),
+    "regions.transaction": ("Transaction", "TransactionRegion"),
+}
+_CORE_PACKAGES = ("attached", "cluster", "health", "nodes", "regions", "shipping")
 # These names are imported on first use, so that a short script starts quickly.
 _LATE = {
     "AntiEntropyReport": "regions.replicated",
@@ -291,12 +303,12 @@ _LATE = {
     "stores": "stores",
     "verify": "cluster.restore",
 }
-_LATE_PACKAGES = ("arrays", "backends", "cache", "checkpoints", "objects", "sync", "tasks")
+_LATE_PACKAGES = ("arrays", "backends", "cache", "checkpoints", "mp", "objects", "sync", "tasks")
 
-_hooks.register("attach", lambda: attach)
+_hooks.register("attach", lambda: _import("cluster.cluster").attach)
 _hooks.register("publish_main_names", lambda: _import("shipping.definitions").publish)
 _hooks.register("sessions", lambda: _import("regions.sessions"))
-_hooks.register("open", lambda: open)
+_hooks.register("open", lambda: _import("cluster.opening").open)
 _hooks.register("message_class", lambda: _import("testing.protocol").Message)
 
 
@@ -304,8 +316,16 @@ def _import(module: str) -> Any:
     return importlib.import_module(f"{__name__}.{module}")
 
 
+def _import_core() -> None:
+    for module, names in _CORE.items():
+        globals().update({name: getattr(_import(module), name) for name in names})
+
+
 def __getattr__(name: str) -> Any:
-    if name in _LATE_PACKAGES:
+    if any(name in names for names in _CORE.values()):
+        _import_core()
+        return globals()[name]
+    if name in _LATE_PACKAGES or name in _CORE_PACKAGES:
         return importlib.import_module(f"{__name__}.{name}")
     if _aliases.CLASSES.get(name) in _LATE:
         value = globals()[name] = __getattr__(_aliases.CLASSES[name])
@@ -320,3 +340,9 @@ def __getattr__(name: str) -> Any:
 def __dir__() -> list[str]:
     imported = {"TYPE_CHECKING", "Any", "annotations", "importlib", "os"}
     return sorted({*globals(), *__all__} - imported)
+
+
+# `dsm_native.mp` needs no cluster, whose modules take longer to import than many pools take to run.
+# Other programs get them now, because the order of their exit and fork handlers depends on that.
+if not _upstream.has_import_started(f"{__name__}.mp"):
+    _import_core()

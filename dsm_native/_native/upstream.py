@@ -44,6 +44,8 @@ SYMBOLS = {
     "threading:_DummyThread": "A native thread that has called Python prevents a fork.",
     "threading:Event()._cond._lock": "A helper thread notifies the callers of `futures.wait`.",
     "importlib:_bootstrap": "Ctrl-C may interrupt a task's import, and pickling may import.",
+    "importlib:_bootstrap._module_locks": "Importing `dsm_native.mp` also imports the cluster.",
+    "concurrent.futures.process:_RemoteTraceback": "A remote traceback has the class of `Pool`.",
     "argparse:ArgumentParser()._actions": "Shells do not complete the names of clusters.",
     "dataclasses:_FIELD": "Frozen dataclasses with slots go through pickle.",
     "dataclasses:Field._field_type": "Frozen dataclasses with slots go through pickle.",
@@ -149,6 +151,11 @@ def may_block_on_set(event: Any) -> bool:
     """Return whether the lock of a `threading.Event` is held. Unknown events count as held."""
     lock = getattr(getattr(event, "_cond", None), "_lock", None)
     return lock is None or bool(lock.locked())
+
+
+def has_import_started(module: str) -> bool:
+    """Return whether the import of a module has started, which first imports its packages."""
+    return module in find("importlib:_bootstrap._module_locks", ())
 
 
 def call_before_threads_are_joined(callback: Callable[[], object]) -> None:

@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import importlib
 import multiprocessing
-import sys
-from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
-from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.standard_modules import forward_submodules
 from dsm_native.managed import forking
 from dsm_native.managed.pool import Pool as Pool
 
@@ -70,22 +68,4 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
 
 
-class _Submodules:
-    """Imports each submodule as the standard one itself, so that its state exists only once."""
-
-    @classmethod
-    def find_spec(cls, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
-        if not name.startswith(f"{__name__}.") or name == f"{__name__}.pool":
-            return None
-        return find_spec(name.partition(".")[2]) and ModuleSpec(name, cls)  # type: ignore[arg-type]
-
-    @staticmethod
-    def create_module(_spec: ModuleSpec) -> None:
-        return None
-
-    @staticmethod
-    def exec_module(module: ModuleType) -> None:
-        sys.modules[module.__name__] = importlib.import_module(module.__name__.partition(".")[2])
-
-
-sys.meta_path.insert(0, _Submodules)
+forward_submodules(__name__, __path__)

@@ -1,0 +1,59 @@
+/* Memory files on Linux. */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <sys/mman.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "os_memory_file.h"
+
+#define HUGE_TARGET_BYTES (4u << 20) /* numpy asks for huge pages from the same size on */
+
+int dsm_os_memory_file_open(void) {
+  return memfd_create("dsm_native", MFD_CLOEXEC);
+}
+
+void *dsm_os_memory_file_map(int file, uint64_t bytes) {
+  struct stat info;
+  if (fstat(file, &info) != 0) return NULL;
+  if ((uint64_t)info.st_size < bytes && ftruncate(file, (off_t)bytes) != 0) return NULL;
+  void *start = mmap(NULL, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+  return start == MAP_FAILED ? NULL : start;
+}
+
+void dsm_os_memory_file_unmap(void *start, uint64_t bytes) {
+  munmap(start, bytes);
+}
+
+/* Adds the result of a transfer to *done. False if the transfer cannot continue. */
+static bool advance(ssize_t result, uint64_t *done) {
+  if (result == 0) errno = EIO;
+  if (result <= 0) return errno == EINTR;
+  *done += (uint64_t)result;
+  return true;
+}
+
+bool dsm_os_memory_file_write(int file, uint64_t offset, const void *source, uint64_t bytes) {
+  for (uint64_t done = 0; done < bytes;) {
+    const uint8_t *rest = (const uint8_t *)source + done;
+    if (!advance(pwrite(file, rest, bytes - done, (off_t)(offset + done)), &done)) return false;
+  }
+  return true;
+}
+
+bool dsm_os_memory_file_read(int file, uint64_t offset, void *target, uint64_t bytes) {
+  if (bytes >= HUGE_TARGET_BYTES) {
+    uint64_t before = (uintptr_t)target % (uintptr_t)getpagesize();
+    madvise((uint8_t *)target - before, before + bytes, MADV_HUGEPAGE);
+  }
+  for (uint64_t done = 0; done < bytes;) {
+    uint8_t *rest = (uint8_t *)target + done;
+    if (!advance(pread(file, rest, bytes - done, (off_t)(offset + done)), &done)) return false;
+  }
+  return true;
+}
+
+void dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t bytes) {
+  fallocate(file, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)offset, (off_t)bytes);
+}

@@ -1,0 +1,206 @@
+# Jobs: the requests of a pool's user. A job is a source of calls and a sink for their outcomes.
+#
+# Only the sending thread calls `next_call`, and only the receiving thread calls `accept` and
+# `complete` (call_owner.pxi).
+
+# Iterating over these runs no code of the program and never blocks, so any thread may do it.
+cdef frozenset PLAIN_ITERABLES = frozenset([
+    kind for example in ([], (), range(0), "", b"", set(), {}, {}.keys(), {}.values(), {}.items())
+    for kind in (type(example), type(iter(example)))
+])
+
+
+cdef bint is_plain(object iterable) except -1:
+    kind = type(iterable)
+    return kind in PLAIN_ITERABLES or kind is getattr(sys.modules.get("numpy"), "ndarray", None)
+
+
+cdef class Job:
+    """The state that all kinds of job have."""
+
+    cdef OwnerEnd owner
+    cdef readonly object _job     # the key in `owner.jobs`
+    cdef readonly object _pool    # stays alive until the job is complete
+    cdef tuple only_call
+    cdef object function, items
+    cdef object failure           # an error that replaces the remaining calls
+    cdef list waiters             # a held lock for each thread that waits without receiving
+    cdef int mode
+    cdef readonly Py_ssize_t _chunksize
+    cdef Py_ssize_t sent, accepted
+    cdef bint is_lazy             # only the feeder may iterate
+    cdef bint has_callbacks       # only the collector may deliver
+    cdef bint is_exhausted, is_complete
+
+    cdef int set_items(self, int mode, function, items, Py_ssize_t chunksize) except -1:
+        self.mode, self.function, self.items, self._chunksize = mode, function, items, chunksize
+        self.is_lazy = not is_plain(items)
+        return 0
+
+    cdef tuple next_call(self):
+        # Returns None after the last call.
+        cdef tuple call = self.only_call
+        if call is not None or self.function is self.items is None:
+            self.only_call = None
+            return call
+        try:
+            if self.sent == 0:
+                self.items = iter(self.items)
+            if self.mode == MODE_CALL:
+                item = next(self.items, self)
+                chunk = () if item is self else (item,)
+            else:
+                chunk = tuple(islice(self.items, self._chunksize))
+            if chunk:
+                return self.mode, self.function, chunk, None
+        except BaseException as error:  # a worker returns it, so that it follows earlier results
+            call = MODE_FAIL, None, error, None
+        self.function = self.items = None
+        return call
+
+    cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
+        return 0
+
+    cdef int complete(self) except -1:
+        return 0
+
+    cdef bint has_outcome(self) except -1:
+        return self.is_complete
+
+
+cdef class CallJob(Job):
+    """One call, with the interface of `multiprocessing.pool.AsyncResult`."""
+
+    cdef readonly object _value
+    cdef readonly bint _success
+    cdef object callback, error_callback
+
+    def __init__(self, pool, function, args, kwargs, callback, error_callback):
+        self.only_call = MODE_CALL, function, args, kwargs
+        self.set_callbacks(pool, callback, error_callback)
+
+    cdef int set_callbacks(self, pool, callback, error_callback) except -1:
+        self._pool, self.callback, self.error_callback = pool, callback, error_callback
+        self.has_callbacks = callback is not None or error_callback is not None
+        return 0
+
+    cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
+        self._success, self._value = success, value
+        return 0
+
+    cdef int complete(self) except -1:
+        callback = self.callback if self._success else self.error_callback
+        if callback:
+            callback(self._value)
+        return 0
+
+    def ready(self):
+        """Return whether the call has completed."""
+        return self.is_complete
+
+    def wait(self, timeout=None):
+        """Wait until the call has completed, or for `timeout` seconds."""
+        if not self.is_complete:
+            self.owner.wait(self, timeout)
+
+    def get(self, timeout=None):
+        """Return the result or raise the call's exception. Wait at most `timeout` seconds."""
+        if not self.is_complete and not self.owner.wait(self, timeout):
+            raise multiprocessing.TimeoutError
+        if self._success:
+            return self._value
+        raise self._value
+
+
+cdef class MapJob(CallJob):
+    """Chunks whose results form one list. The first error to arrive replaces that list."""
+
+    cdef readonly Py_ssize_t _number_left
+
+    def __init__(self, pool, int mode, function, items, Py_ssize_t chunksize, callback,
+                 error_callback):
+        cdef Py_ssize_t length = len(items)
+        self._success, self._value = True, [None] * length
+        if chunksize <= 0 or length == 0:
+            self.is_complete = True
+            return
+        self._number_left = (length - 1) // chunksize + 1
+        self.set_items(mode, function, items, chunksize)
+        self.set_callbacks(pool, callback, error_callback)
+
+    cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
+        self._number_left -= 1
+        if self._success and success:
+            self._value[index * self._chunksize:(index + 1) * self._chunksize] = value
+        elif self._success:
+            self._success, self._value = False, value
+        return 0
+
+
+cdef class StreamJob(Job):
+    """Calls whose outcomes are read one by one, as from `multiprocessing.pool.IMapIterator`."""
+
+    cdef dict outcomes  # by their position in the stream
+    cdef Py_ssize_t position
+    cdef bint is_ordered
+
+    def __init__(self, pool, function, items, Py_ssize_t chunksize, bint is_ordered):
+        self._pool, self.outcomes, self.is_ordered = pool, {}, is_ordered
+        self.set_items(MODE_CALL if chunksize == 1 else MODE_MAP, function, items, chunksize)
+
+    cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
+        outcome = success, value
+        with cython.critical_section(self.owner):
+            self.outcomes[index if self.is_ordered else self.accepted] = outcome
+        return 0
+
+    cdef bint has_outcome(self) except -1:
+        with cython.critical_section(self.owner):
+            return self.is_complete or self.position in self.outcomes
+
+    cdef object read(self, timeout):
+        while True:
+            with cython.critical_section(self.owner):
+                outcome = self.outcomes.pop(self.position, None)
+                if outcome is not None:
+                    self.position += 1
+                    break
+                if self.is_complete:
+                    raise StopIteration
+            if not self.owner.wait(self, timeout):
+                raise multiprocessing.TimeoutError
+        success, value = <tuple>outcome
+        if success:
+            return value
+        raise value
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        return self.read(None)
+
+    def next(self, timeout=None):
+        """Return the next result or raise its exception. Wait at most `timeout` seconds."""
+        return self.read(timeout)
+
+
+cdef class FutureJob(Job):
+    """One call whose outcome goes to a future, which can be canceled until the call is sent."""
+
+    cdef readonly object future
+
+    def __init__(self, future, int mode, function, args, kwargs):
+        self.future, self.has_callbacks = future, True
+        self.only_call = mode, function, args, kwargs
+
+    cdef tuple next_call(self):
+        call = Job.next_call(self)
+        return call if call is not None and self.future.set_running_or_notify_cancel() else None
+
+    cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
+        if success:
+            self.future.set_result(value)
+        else:
+            self.future.set_exception(value)
+        return 0

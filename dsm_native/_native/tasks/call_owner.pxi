@@ -1,0 +1,519 @@
+# The owner's end of a call queue: it sends the calls of jobs in order, and delivers their outcomes.
+#
+#   a call is in   when                                        next
+#   `unencoded`    its job has produced it                     `unposted`, or `arrivals` on an error
+#   `unposted`     it has a slot, but the ring may be full     the ring
+#   the ring       it is queued or running                     `arrivals`, or `unposted` for a retry
+#   `arrivals`     its outcome is in private memory            its job
+#
+# One thread at a time sends, and one receives. A thread of the program takes these roles if they
+# are free, which saves two thread switches for each call. Two background threads do the rest. The
+# feeder alone runs the program's iterators, and the collector alone runs its callbacks.
+#
+# Pickling can run a signal handler, which may raise or use the pool. A call therefore stays in its
+# place until a step is complete, and a handler that waits gives up its thread's roles. No code of
+# the program runs in a critical section.
+
+cdef enum:
+    AHEAD_BYTES = 256 << 10  # of unfinished calls, beyond two for each worker
+    SECOND_CALL_BYTES = 64 << 20  # of unfinished calls, beyond one for each worker
+    SIGNAL_CHECK_US = 100_000
+    FULL_RING_US = 1000
+
+
+@cython.final
+@cython.internal
+cdef class PendingCall:
+    cdef Job job
+    cdef Py_ssize_t index  # in its job, or -1 for the notice that the job has no more calls
+    cdef object value      # the call until it is encoded, later its outcome
+    cdef object message    # the encoded call unless it is in `block`, later the encoded outcome
+    cdef Block block
+    cdef uint64_t serial, size
+    cdef uint32_t slot
+    cdef int losses
+    cdef bint success
+
+
+@cython.final
+cdef class OwnerEnd(QueueEnd):
+    """Sends calls and receives their outcomes.
+
+    Args:
+        descriptor: An empty memory file.
+        workers: The number of workers.
+        slots: The most calls that are sent and unfinished.
+        result_spools: One spool for each worker.
+        dumps: Serializes a call.
+        errors: Converts failures to the exceptions that the caller gets (mp/errors.py).
+        retries: How often a call is repeated after it has lost its worker.
+    """
+
+    cdef readonly dict jobs  # the incomplete ones
+    cdef readonly uint64_t submitted
+    cdef object dumps, errors
+    cdef list result_spools, calls, free_slots
+    cdef object backlog, unposted, arrivals
+    cdef PendingCall unencoded
+    cdef object feeder_lock
+    cdef unsigned long sender, receiver  # the threads that have these roles, or 0
+    cdef unsigned long feeder, collector
+    cdef uint64_t posted, pending_bytes
+    cdef Py_ssize_t dependents  # the jobs and threads that rely on the collector
+    cdef int retries, pid
+    cdef bint feeder_sleeps, is_closed, is_stopped
+
+    def __init__(self, int descriptor, uint32_t workers, uint32_t slots, list result_spools, dumps,
+                 errors, int retries):
+        self.attach(descriptor, workers, slots)
+        dsm_call_queue_init(&self.queue)
+        self.result_spools, self.dumps, self.errors = result_spools, dumps, errors
+        self.retries, self.pid = retries, getpid()
+        self.jobs, self.calls, self.free_slots = {}, [None] * slots, list(range(slots))
+        self.backlog, self.unposted, self.arrivals = deque(), deque(), deque()
+        self.feeder_lock = allocate_lock()
+        self.feeder_lock.acquire()
+
+    cpdef int check_process(self) except -1:
+        """Raise an error in a forked child of the owner."""
+        if not self.is_original[0]:
+            raise self.errors.for_fork(self.pid)
+        return 0
+
+    # ---- sending ---------------------------------------------------------------------------------
+
+    def submit(self, Job job not None):
+        """Accept a job. Return False if the queue is closed."""
+        self.check_process()
+        with cython.critical_section(self):
+            if self.is_closed:
+                return False
+            if job.is_complete:
+                return True
+            self.submitted += 1
+            job.owner, job._job = self, self.submitted
+            self.jobs[job._job] = job
+            self.backlog.append(job)
+            if job.has_callbacks:
+                self.add_dependents(1)
+        self.send(False)
+        return True
+
+    cdef bint can_send(self) except -1:
+        cdef uint32_t pending = self.queue.slots - len(self.free_slots)
+        if self.is_stopped or not self.free_slots or (self.unencoded is None and not self.backlog):
+            return False
+        if pending <= 2 * self.queue.workers:
+            return pending <= self.queue.workers or self.pending_bytes < SECOND_CALL_BYTES
+        return self.pending_bytes < AHEAD_BYTES
+
+    cdef int wake_feeder(self) except -1:
+        if self.feeder_sleeps:
+            self.feeder_sleeps = False
+            self.feeder_lock.release()
+        return 0
+
+    cdef int send(self, bint is_feeder) except -1:
+        # Sends calls while there is space. It leaves to the feeder what this thread may not do.
+        cdef unsigned long thread = PyThread_get_thread_ident()
+        cdef PendingCall call
+        cdef Job job
+        with cython.critical_section(self):
+            if self.sender or not self.can_send():
+                return 0
+            self.sender = thread
+        try:
+            while True:
+                with cython.critical_section(self):
+                    if self.sender != thread or not self.can_send():
+                        return 0
+                    call = self.unencoded
+                    job = self.backlog[0] if call is None else call.job
+                if call is not None:
+                    self.encode(call)
+                elif is_feeder or not job.is_lazy:
+                    self.produce(job)
+                else:
+                    return 0
+        finally:
+            self.stop_sending(thread)
+
+    @cython.critical_section
+    cdef int stop_sending(self, unsigned long thread) except -1:
+        if self.sender == thread:
+            self.sender = 0
+            if self.can_send():
+                self.wake_feeder()
+        return 0
+
+    cdef int produce(self, Job job) except -1:
+        cdef PendingCall call = PendingCall.__new__(PendingCall)
+        cdef bint is_last = job.only_call is not None
+        call.job, call.index = job, -1
+        call.value = job.next_call()
+        with cython.critical_section(self):
+            if job.is_exhausted or self.is_stopped:
+                return 0
+            if is_last or call.value is None or job.failure is not None:
+                job.is_exhausted = True
+                del self.backlog[0]
+            if call.value is not None:
+                call.index, self.unencoded = job.sent, call
+                job.sent += 1
+            elif job.accepted == job.sent:
+                self.fail(call, None)
+        return 0
+
+    cdef int encode(self, PendingCall call) except -1:
+        value = call.value  # this reference delays finalizers until the step is complete
+        message, error, interruption = convert(self.dumps, value)
+        if error is not None:
+            error = self.errors.for_unsent_call(error)
+        with cython.critical_section(self):
+            if self.unencoded is call and not self.is_stopped:
+                self.unencoded = call.value = None
+                if error is not None or call.job.failure is not None:
+                    self.fail(call, call.job.failure if error is None else error)
+                else:
+                    call.slot, call.message = self.free_slots.pop(), message
+                    self.calls[call.slot] = call
+                    self.unposted.append(call)
+                    self.post()
+        if interruption is not None:
+            raise interruption
+        return 0
+
+    cdef int post(self) except -1:
+        # Moves calls into the ring, each as a new attempt. The caller is in the critical section.
+        cdef PendingCall call
+        cdef dsm_record_shm record
+        cdef const void *payload
+        while self.unposted and not self.is_stopped:
+            call = self.unposted.popleft()
+            try:
+                payload = pack(dsm_call_queue_calls(&self.queue), self.call_spool, call.message,
+                               &call.block, &record)
+            except (OSError, MemoryError) as error:
+                self.vacate(call)
+                self.fail(call, error)
+                continue
+            self.pending_bytes -= call.size
+            call.size = call.block.size or record.bytes
+            self.pending_bytes += call.size
+            self.posted += 1
+            record.serial = call.serial = self.posted * self.queue.slots + call.slot
+            is_posted = dsm_call_queue_post(&self.queue, &record, payload)
+            if not is_posted:
+                self.unposted.appendleft(call)
+            if call.block.size:
+                call.message = None
+            if not is_posted:
+                break
+        return 0
+
+    cdef int vacate(self, PendingCall call) except -1:
+        if call.block.size:
+            self.call_spool.discard_if_huge(&call.block)
+            self.call_spool.free(call.block.offset)
+        self.pending_bytes -= call.size
+        self.calls[call.slot] = call.message = None
+        self.free_slots.append(call.slot)
+        return 0
+
+    cdef int fail(self, PendingCall call, object error) except -1:
+        call.success, call.value = False, error
+        self.arrivals.append(call)
+        dsm_call_queue_notify(&self.queue)
+        return 0
+
+    def feed(self):
+        """Send the calls that other threads have left, until the queue stops."""
+        self.feeder = PyThread_get_thread_ident()
+        while True:
+            self.send(True)
+            with cython.critical_section(self):
+                if self.is_stopped:
+                    return
+                if not self.sender and self.can_send():
+                    continue
+                self.feeder_sleeps = True
+            self.feeder_lock.acquire()
+
+    # ---- receiving -------------------------------------------------------------------------------
+
+    cdef void add_dependents(self, int change) noexcept:
+        self.dependents += change
+        dsm_call_queue_set_urgent(&self.queue, self.dependents > 0)
+
+    @cython.critical_section
+    cdef PendingCall next_arrival(self):
+        # Returns the first call of `arrivals`, which it refills from the workers' rings.
+        cdef dsm_call_outcome outcome
+        cdef PendingCall call
+        while not self.is_stopped:
+            if self.arrivals:
+                return self.arrivals[0]
+            if not is_found(dsm_call_queue_peek(&self.queue, &outcome)):
+                break
+            call = self.calls[outcome.record.serial % self.queue.slots]
+            if call is not None and call.serial == outcome.record.serial:
+                self.admit(call, &outcome)
+            dsm_call_queue_consume(&self.queue, &outcome)
+        return None
+
+    cdef int admit(self, PendingCall call, const dsm_call_outcome *outcome) except -1:
+        cdef uint8_t kind = outcome.record.kind
+        cdef Spool spool = self.result_spools[outcome.worker]
+        call.losses += kind == DSM_CALL_LOST
+        if kind == DSM_CALL_UNSTARTED or (kind == DSM_CALL_LOST and call.losses <= self.retries):
+            self.unposted.append(call)
+            return self.post()
+        self.vacate(call)
+        call.success = kind == DSM_CALL_RESULT
+        try:
+            call.message = unpack(spool, &outcome.record, outcome.payload)
+        except (OSError, MemoryError) as error:
+            call.success, call.value = False, error
+        if outcome.record.codec == IN_SPOOL:
+            spool.discard_if_huge(<const Block *>outcome.payload)
+        self.arrivals.append(call)
+        return 0
+
+    cdef int receive(self, unsigned long thread, Job awaited) except -1:
+        # Delivers outcomes and returns their number. `awaited` is None for the collector.
+        cdef PendingCall call
+        cdef uint32_t count = 0
+        cdef uint64_t start = dsm_os_recent_ns()
+        while self.receiver == thread and count < self.queue.slots:
+            call = self.next_arrival()
+            if call is None or (awaited is not None and call.job.has_callbacks):
+                break
+            self.send(False)  # first, so that no worker idles while this thread decodes
+            self.deliver(call, thread)
+            count += 1
+            if awaited is not None and dsm_os_recent_ns() != start:  # its timeout may have passed
+                break
+        return count
+
+    cdef int deliver(self, PendingCall call, unsigned long thread) except -1:
+        cdef Job job = call.job
+        cdef bint success = call.success, is_last
+        value, message, interruption = call.value, call.message, None
+        if message is not None:
+            value, error, interruption = convert(decode, message)
+            if error is not None:
+                success, value = False, self.errors.for_unreadable_message(error)
+        if self.receiver == thread:
+            with cython.critical_section(self):
+                if self.is_stopped:
+                    return 0
+                del self.arrivals[0]
+            if call.index >= 0:
+                try:
+                    job.accept(call.index, success, value)
+                except BaseException as failure:
+                    self.errors.report_callback(failure)
+            with cython.critical_section(self):
+                job.accepted += call.index >= 0
+                is_last = job.is_exhausted and job.accepted == job.sent
+                self.wake_waiters(job)
+            if is_last:
+                self.complete(job)
+        if interruption is not None:
+            raise interruption
+        return 0
+
+    cdef int complete(self, Job job) except -1:
+        try:
+            job.complete()
+        except BaseException as error:
+            self.errors.report_callback(error)
+        with cython.critical_section(self):
+            job.is_complete = True
+            self.jobs.pop(job._job, None)
+            if job.has_callbacks:
+                self.add_dependents(-1)
+            self.wake_waiters(job)
+            if self.is_closed and not self.jobs:
+                dsm_call_queue_notify(&self.queue)
+        job._pool = None
+        return 0
+
+    cdef int wake_waiters(self, Job job) except -1:
+        if job.waiters and job.has_outcome():
+            while job.waiters:
+                job.waiters.pop().release()
+                self.add_dependents(-1)
+        return 0
+
+    @cython.critical_section
+    cdef bint start_receiving(self, unsigned long thread, bint is_collector) noexcept:
+        if self.receiver or self.is_stopped or (self.dependents and not is_collector):
+            return False
+        self.receiver = thread
+        if not is_collector:
+            dsm_call_queue_lead(&self.queue)
+        return True
+
+    @cython.critical_section
+    cdef int stop_receiving(self, unsigned long thread) except -1:
+        if self.receiver == thread:
+            self.receiver = 0
+            dsm_call_queue_leave(&self.queue)
+            if self.arrivals:
+                dsm_call_queue_notify(&self.queue)
+        return 0
+
+    cpdef release_roles(self):
+        """Let other threads continue a step that a signal handler of this thread interrupted."""
+        self.stop_sending(PyThread_get_thread_ident())
+        self.stop_receiving(PyThread_get_thread_ident())
+
+    cdef bint wait(self, Job job, object timeout) except -1:
+        # Returns whether the job has an outcome.
+        cdef unsigned long thread = PyThread_get_thread_ident()
+        cdef double remaining = INFINITY if timeout is None else timeout
+        cdef double deadline = dsm_os_monotonic_ns() * 1e-9 + remaining
+        cdef uint32_t notices, wait_us
+        self.check_process()
+        if thread != self.feeder and thread != self.collector:
+            self.release_roles()
+        while not job.has_outcome():
+            notices = dsm_call_queue_notices(&self.queue)
+            if self.start_receiving(thread, False):
+                try:
+                    if not self.receive(thread, job) and remaining > 0 and not job.has_outcome():
+                        wait_us = <uint32_t>min(remaining * 1e6 + 1, <double>SIGNAL_CHECK_US)
+                        with nogil:
+                            dsm_call_queue_wait_leading(&self.queue, notices, wait_us)
+                        self.receive(thread, job)
+                finally:
+                    self.stop_receiving(thread)
+                PyErr_CheckSignals()
+            elif remaining > 0:
+                self.follow(job, remaining)
+            remaining = deadline - dsm_os_monotonic_ns() * 1e-9
+            if not remaining > 0:
+                return job.has_outcome()
+        return True
+
+    cdef int follow(self, Job job, double seconds) except -1:
+        # Sleeps until another thread has delivered an outcome.
+        lock, empty = allocate_lock(), []
+        lock.acquire()
+        with cython.critical_section(self):
+            if job.has_outcome():
+                return 0
+            job.waiters = job.waiters or empty
+            job.waiters.append(lock)
+            self.add_dependents(1)
+        try:
+            lock.acquire(True, min(seconds, 3600))
+        finally:
+            with cython.critical_section(self):
+                self.remove_waiter(job, lock)
+        return 0
+
+    cdef int remove_waiter(self, Job job, object lock) except -1:
+        if lock in job.waiters:
+            job.waiters.remove(lock)
+            self.add_dependents(-1)
+        return 0
+
+    def collect(self):
+        """Deliver the outcomes that other threads leave, until the last job of a closed queue."""
+        cdef unsigned long thread = PyThread_get_thread_ident()
+        cdef uint64_t posted
+        cdef uint32_t notices, wait_us
+        cdef bint is_woken
+        self.collector = thread
+        while True:
+            notices = dsm_call_queue_notices(&self.queue)
+            if self.start_receiving(thread, True):
+                try:
+                    self.receive(thread, None)
+                finally:
+                    self.stop_receiving(thread)
+            with cython.critical_section(self):
+                if self.is_stopped or (self.is_closed and not self.jobs):
+                    return
+                self.post()
+                posted, wait_us = self.posted, FULL_RING_US if self.unposted else IDLE_US
+            with nogil:
+                is_woken = dsm_call_queue_wait_collecting(&self.queue, notices, wait_us)
+            with cython.critical_section(self):
+                if not is_woken and posted == self.posted:
+                    self.call_spool.trim()
+
+    # ---- supervision -----------------------------------------------------------------------------
+
+    def is_ready(self, uint32_t worker):
+        """Return whether the worker's process has finished its initializer."""
+        return dsm_call_queue_is_ready(&self.queue, worker)
+
+    def is_busy(self, uint32_t worker):
+        """Return whether the worker's process may have a call."""
+        return dsm_call_queue_is_busy(&self.queue, worker)
+
+    def expire(self, uint32_t worker, double timeout):
+        """Return the seconds until the worker's call can expire. At 0, kill the worker."""
+        cdef uint64_t timeout_ns = <uint64_t>(min(timeout, 1e9) * 1e9) + 1
+        return dsm_call_queue_expire(&self.queue, worker, timeout_ns) / 1e9
+
+    def recover(self, uint32_t worker, bytes error not None):
+        """Report the call of a dead worker as lost, with that encoded error."""
+        cdef const char *payload = error
+        while not self.is_stopped and not dsm_call_queue_recover(&self.queue, worker, payload,
+                                                                 len(error)):
+            with nogil:
+                dsm_os_pause(FULL_RING_US)
+
+    @cython.critical_section
+    def fail_jobs(self, error):
+        """Fail all jobs. Results of their running calls are ignored."""
+        cdef PendingCall call
+        cdef Job job
+        for job in self.jobs.copy().values():
+            job.failure = error
+        self.unposted = deque()
+        for call in self.calls:
+            if call is not None:
+                dsm_call_queue_revoke(&self.queue, call.serial)
+                self.vacate(call)
+                self.fail(call, error)
+
+    @cython.critical_section
+    def close(self):
+        """Refuse further jobs."""
+        self.is_closed = True
+        dsm_call_queue_notify(&self.queue)
+
+    @cython.critical_section
+    def stop(self):
+        """Send and deliver nothing more, and let each worker exit after its current call."""
+        self.is_closed = self.is_stopped = True
+        self.call_spool.descriptor = -1
+        for spool in self.result_spools:
+            (<Spool>spool).descriptor = -1
+        self.wake_feeder()
+        dsm_call_queue_stop(&self.queue)
+
+
+cdef tuple convert(function, value):
+    # Returns the result of an encoder or decoder, its error, and an exception to raise afterward.
+    # An exception that a second attempt does not repeat came from a signal handler. Handlers run
+    # only in the main thread.
+    try:
+        return function(value), None, None
+    except BaseException as error:
+        if current_thread() is not main_thread():
+            return None, error, None
+        if isinstance(error, KeyboardInterrupt):
+            raise
+        first = error
+    try:
+        return function(value), None, first
+    except KeyboardInterrupt:
+        raise
+    except BaseException:
+        return None, first, None

@@ -1,0 +1,182 @@
+# The two ends of a call queue (csrc/mem/call_queue.h), which carries the calls of `dsm_native.mp`.
+#
+# A call is the tuple (mode, function, args, kwargs), serialized as one value. A short message is
+# the payload of its record. Any other is in its sender's spool, and the payload names the block.
+# cython: auto_pickle=False
+cimport cython
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
+from cpython.mem cimport PyMem_Calloc, PyMem_Free
+from cpython.pythread cimport PyThread_get_thread_ident
+from dsm_native._native.core cimport (
+    DSM_NOT_FOUND, DSM_OK, dsm_os_monotonic_ns, dsm_os_pause, dsm_os_recent_ns, dsm_status,
+    uint8_t, uint32_t, uint64_t,
+)
+from dsm_native._native.tasks.spool cimport Block, Spool
+from libc.math cimport INFINITY
+from libc.string cimport memset
+from libcpp cimport bool as cbool
+from posix.unistd cimport _exit, getpid
+
+import multiprocessing
+import sys
+from _thread import allocate_lock
+from collections import deque
+from itertools import islice, starmap
+from threading import current_thread, main_thread
+
+from dsm_native._native.values.messages import dumps, loads
+from dsm_native.exceptions import CorruptError
+
+
+cdef extern from "os/os.h" nogil:
+    const volatile uint32_t *dsm_os_fork_flag_open() noexcept
+    void dsm_os_fork_flag_close(const volatile uint32_t *flag) noexcept
+
+cdef extern from "os/os_memory_file.h" nogil:
+    void *dsm_os_memory_file_map(int file, uint64_t size) noexcept
+    void dsm_os_memory_file_unmap(void *start, uint64_t size) noexcept
+
+# mailbox.pxd also declares the rings, but a module that uses it imports the cluster's handle.
+cdef extern from "mem/call_queue.h" nogil:
+    enum:
+        DSM_CALL_INLINE_BYTES
+        DSM_CALL_REQUEST
+        DSM_CALL_RESULT
+        DSM_CALL_ERROR
+        DSM_CALL_UNSTARTED
+        DSM_CALL_LOST
+    ctypedef struct dsm_mailbox_ring_shm:
+        pass
+    ctypedef struct dsm_record_shm:
+        uint32_t bytes
+        uint8_t kind
+        uint8_t codec
+        uint64_t serial
+    ctypedef struct dsm_call_outcome:
+        dsm_record_shm record
+        const uint8_t *payload
+        uint32_t worker
+    ctypedef struct dsm_call_queue:
+        void *shared
+        void *oldest
+        uint32_t workers
+        uint32_t slots
+    dsm_status dsm_mailbox_ring_next(const dsm_mailbox_ring_shm *ring, uint64_t *at,
+                                     dsm_record_shm *record, const uint8_t **payload)
+    uint64_t dsm_mailbox_ring_tail(const dsm_mailbox_ring_shm *ring)
+    uint64_t dsm_mailbox_ring_head(const dsm_mailbox_ring_shm *ring)
+    void dsm_fence_acquire()
+    uint64_t dsm_call_queue_bytes(uint32_t workers, uint32_t slots)
+    dsm_mailbox_ring_shm *dsm_call_queue_calls(dsm_call_queue *queue)
+    dsm_mailbox_ring_shm *dsm_call_queue_outcomes(dsm_call_queue *queue, uint32_t worker)
+    cbool dsm_call_queue_fits(const dsm_mailbox_ring_shm *ring, uint64_t size)
+    void dsm_call_queue_init(dsm_call_queue *queue)
+    cbool dsm_call_queue_post(dsm_call_queue *queue, dsm_record_shm *record, const void *payload)
+    cbool dsm_call_queue_revoke(dsm_call_queue *queue, uint64_t serial)
+    dsm_status dsm_call_queue_peek(dsm_call_queue *queue, dsm_call_outcome *out)
+    void dsm_call_queue_consume(dsm_call_queue *queue, const dsm_call_outcome *outcome)
+    uint32_t dsm_call_queue_notices(dsm_call_queue *queue)
+    void dsm_call_queue_notify(dsm_call_queue *queue)
+    void dsm_call_queue_lead(dsm_call_queue *queue)
+    void dsm_call_queue_leave(dsm_call_queue *queue)
+    void dsm_call_queue_wait_leading(dsm_call_queue *queue, uint32_t notices, uint32_t wait_us)
+    cbool dsm_call_queue_wait_collecting(dsm_call_queue *queue, uint32_t notices, uint32_t wait_us)
+    void dsm_call_queue_set_urgent(dsm_call_queue *queue, cbool urgent)
+    cbool dsm_call_queue_is_ready(dsm_call_queue *queue, uint32_t worker)
+    cbool dsm_call_queue_is_busy(dsm_call_queue *queue, uint32_t worker)
+    uint64_t dsm_call_queue_expire(dsm_call_queue *queue, uint32_t worker, uint64_t timeout_ns)
+    cbool dsm_call_queue_recover(dsm_call_queue *queue, uint32_t worker, const void *payload,
+                                 uint32_t size)
+    void dsm_call_queue_stop(dsm_call_queue *queue)
+    void dsm_call_queue_set_ready(dsm_call_queue *queue, uint32_t worker)
+    cbool dsm_call_queue_is_stopped(dsm_call_queue *queue)
+    cbool dsm_call_queue_has_owner(dsm_call_queue *queue)
+    dsm_status dsm_call_queue_take(dsm_call_queue *queue, uint32_t worker, dsm_record_shm *record,
+                                   void *payload)
+    void dsm_call_queue_wait_working(dsm_call_queue *queue, uint32_t worker, uint32_t wait_us)
+    cbool dsm_call_queue_start_clock(dsm_call_queue *queue, uint64_t serial)
+    cbool dsm_call_queue_finish(dsm_call_queue *queue, uint64_t serial)
+    cbool dsm_call_queue_reply(dsm_call_queue *queue, uint32_t worker, dsm_record_shm *record,
+                               const void *payload)
+
+cdef enum:
+    MODE_CALL     # function(*args, **kwargs)
+    MODE_MAP      # list(map(function, args))
+    MODE_STARMAP  # list(starmap(function, args))
+    MODE_EACH     # as MODE_STARMAP, but StopIteration is an error
+    MODE_FAIL     # the outcome is the exception `args`
+
+cdef enum:
+    IN_SPOOL = 1  # the codec of a record whose payload is a Block
+    IDLE_US = 1_000_000  # after this time without calls, spools return their memory
+
+CALL, MAP, STARMAP, EACH = MODE_CALL, MODE_MAP, MODE_STARMAP, MODE_EACH
+
+
+cdef class QueueEnd:
+    """The mapping of a queue. The rest of its file is the spool of calls."""
+
+    cdef dsm_call_queue queue
+    cdef Spool call_spool
+    cdef const volatile uint32_t *is_original  # 0 in a forked child
+    cdef readonly uint64_t size
+
+    cdef int attach(self, int descriptor, uint32_t workers, uint32_t slots) except -1:
+        self.size = dsm_call_queue_bytes(workers, slots)
+        self.queue.workers, self.queue.slots = workers, slots
+        self.queue.oldest = PyMem_Calloc(workers, sizeof(dsm_call_outcome))
+        self.is_original = dsm_os_fork_flag_open()
+        if self.queue.oldest == NULL or self.is_original == NULL:
+            raise MemoryError
+        self.queue.shared = dsm_os_memory_file_map(descriptor, self.size)
+        if self.queue.shared == NULL:
+            PyErr_SetFromErrno(OSError)
+        self.call_spool = Spool(descriptor, self.size)
+        return 0
+
+    def __dealloc__(self):
+        PyMem_Free(self.queue.oldest)
+        if self.is_original != NULL:
+            dsm_os_fork_flag_close(self.is_original)
+        if self.queue.shared != NULL:
+            dsm_os_memory_file_unmap(self.queue.shared, self.size)
+
+
+cdef bint is_found(dsm_status status) except -1:
+    if status != DSM_OK and status != DSM_NOT_FOUND:
+        raise CorruptError("cannot read the pool's queue: a stray write has changed its shared "
+                           "memory; create a new pool")
+    return status == DSM_OK
+
+
+cdef const void *pack(dsm_mailbox_ring_shm *ring, Spool spool, object message, Block *block,
+                      dsm_record_shm *record) except NULL:
+    # Describes the message in a record and returns the payload. A block with a size is reused.
+    cdef Block written
+    memset(record, 0, sizeof(dsm_record_shm))
+    record.kind = DSM_CALL_REQUEST
+    if not block.size:
+        if type(message) is bytes and dsm_call_queue_fits(ring, len(<bytes>message)):
+            record.bytes = len(<bytes>message)
+            return PyBytes_AS_STRING(message)
+        spool.write(message, &written)
+        block[0] = written
+    record.codec, record.bytes = IN_SPOOL, sizeof(Block)
+    return block
+
+
+cdef object unpack(Spool spool, const dsm_record_shm *record, const void *payload):
+    if record.codec == IN_SPOOL:
+        return spool.read(<const Block *>payload)
+    return PyBytes_FromStringAndSize(<const char *>payload, record.bytes)
+
+
+def decode(message):
+    """Return the value of a message."""
+    return loads(message) if type(message) is bytes else loads(message[0], message[1:])
+
+
+include "call_jobs.pxi"
+include "call_owner.pxi"
+include "call_worker.pxi"

@@ -1,0 +1,127 @@
+# A worker's end of a call queue: it takes calls, runs them and returns their outcomes.
+
+cdef enum:
+    OWNER_CHECK_US = 250_000
+
+
+@cython.final
+cdef class WorkerEnd(QueueEnd):
+    """Serves calls in one thread.
+
+    Args:
+        descriptor: The file of the owner's end, which also got `workers` and `slots`.
+        worker: The index of this worker.
+        result_spool: Its spool.
+        errors: Converts failures to the exceptions that the caller gets (mp/errors.py).
+        wrap: Wraps the function of each call, or is None.
+    """
+
+    cdef Spool result_spool
+    cdef object errors, wrap
+    cdef object unread  # for each block of the spool: the end of its record, and its offset
+    cdef dsm_mailbox_ring_shm *ring
+    cdef uint64_t serial, checked_ns
+    cdef uint32_t worker
+
+    def __init__(self, int descriptor, uint32_t workers, uint32_t slots, uint32_t worker,
+                 Spool result_spool not None, errors, wrap):
+        cdef dsm_record_shm record
+        cdef const uint8_t *payload
+        self.attach(descriptor, workers, slots)
+        self.worker, self.result_spool, self.errors, self.wrap = worker, result_spool, errors, wrap
+        self.ring, self.unread = dsm_call_queue_outcomes(&self.queue, worker), deque()
+        cdef uint64_t position = dsm_mailbox_ring_head(self.ring)
+        while dsm_mailbox_ring_next(self.ring, &position, &record, &payload) == DSM_OK:
+            if record.codec == IN_SPOOL:  # an earlier process in this place has left it
+                result_spool.occupy(<const Block *>payload)
+                self.unread.append((position, (<const Block *>payload).offset))
+
+    def start_clock(self):
+        """Start the timeout of the current call again."""
+        if not dsm_call_queue_start_clock(&self.queue, self.serial):
+            _exit(1)  # the call has expired, and the owner is about to kill this process
+
+    def serve(self, limit):
+        """Run `limit` calls, or all if it is None. Return early if the owner stops or dies."""
+        cdef dsm_record_shm record
+        cdef uint64_t payload[DSM_CALL_INLINE_BYTES >> 3]
+        cdef uint64_t count = 0, idle_since = dsm_os_recent_ns()
+        self.checked_ns = idle_since
+        dsm_call_queue_set_ready(&self.queue, self.worker)
+        while (limit is None or count < limit) and self.is_needed():
+            if is_found(dsm_call_queue_take(&self.queue, self.worker, &record, payload)):
+                self.serial = record.serial
+                self.run(&record, payload)
+                count, idle_since = count + 1, dsm_os_recent_ns()
+                continue
+            with nogil:
+                dsm_call_queue_wait_working(&self.queue, self.worker, OWNER_CHECK_US)
+            if (dsm_os_recent_ns() - idle_since) // 1000 > IDLE_US:
+                self.free_read_blocks()
+                self.result_spool.trim()
+
+    cdef bint is_needed(self) except -1:
+        cdef uint64_t now = dsm_os_recent_ns()
+        PyErr_CheckSignals()
+        if (now - self.checked_ns) // 1000 >= OWNER_CHECK_US:
+            if not dsm_call_queue_has_owner(&self.queue):
+                return False
+            self.checked_ns = now
+        return not dsm_call_queue_is_stopped(&self.queue)
+
+    cdef int run(self, const dsm_record_shm *record, const void *payload) except -1:
+        cdef int mode
+        try:
+            mode, function, args, kwargs = decode(unpack(self.call_spool, record, payload))
+        except self.errors.caught as error:
+            value = self.errors.for_task(self.errors.for_unreadable_message(error))
+            return self.reply(False, value)
+        if mode == MODE_FAIL:
+            return self.reply(False, args)
+        if self.wrap is not None:
+            function = self.wrap(self, function)
+        cdef bint success = True
+        try:
+            if mode == MODE_CALL:
+                value = function(*args) if kwargs is None else function(*args, **kwargs)
+            elif mode == MODE_MAP:
+                value = list(map(function, args))
+            elif mode == MODE_STARMAP:
+                value = list(starmap(function, args))
+            else:
+                value = [function(*each) for each in args]
+        except self.errors.caught as error:
+            success, value = False, self.errors.for_task(error)
+        return self.reply(success, value)
+
+    cdef int reply(self, bint success, object value) except -1:
+        cdef dsm_record_shm record
+        cdef Block block = Block(0, 0, 0)
+        cdef const void *payload
+        if not self.is_original[0]:
+            _exit(0)  # the call has forked, and its child has also returned
+        self.free_read_blocks()
+        try:
+            message = dumps(value)
+            payload = pack(self.ring, self.result_spool, message, &block, &record)
+        except self.errors.caught as error:
+            success = False
+            message = dumps(self.errors.for_unsent_result(error, value))
+            payload = pack(self.ring, self.result_spool, message, &block, &record)
+        record.kind, record.serial = DSM_CALL_RESULT if success else DSM_CALL_ERROR, self.serial
+        if not dsm_call_queue_finish(&self.queue, self.serial):
+            _exit(1)  # the call has expired, and the owner is about to kill this process
+        while not dsm_call_queue_reply(&self.queue, self.worker, &record, payload):
+            if not self.is_needed():
+                return 0
+            with nogil:
+                dsm_os_pause(FULL_RING_US)
+        if block.size:
+            self.unread.append((dsm_mailbox_ring_tail(self.ring), block.offset))
+        return 0
+
+    cdef int free_read_blocks(self) except -1:
+        while self.unread and self.unread[0][0] <= dsm_mailbox_ring_head(self.ring):
+            dsm_fence_acquire()
+            self.result_spool.free(self.unread.popleft()[1])
+        return 0

@@ -1,0 +1,22 @@
+# The classes of spool.pyx.
+from libc.stdint cimport uint64_t
+
+
+# The place of a message in a spool. It starts with a table of the lengths of its parts.
+cdef struct Block:
+    uint64_t offset, size, parts
+
+
+cdef class Spool:
+    cdef int descriptor
+    cdef uint64_t start
+    cdef uint64_t backed_end  # no memory is allocated from here on
+    cdef Block *blocks        # in use, ordered by offset
+    cdef Py_ssize_t count, capacity
+
+    cdef int occupy(self, const Block *block) except -1
+    cdef int write(self, object message, Block *block) except -1
+    cdef void free(self, uint64_t offset) noexcept
+    cdef void trim(self) noexcept
+    cdef object read(self, const Block *block)
+    cdef void discard_if_huge(self, const Block *block) noexcept

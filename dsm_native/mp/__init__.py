@@ -1,0 +1,41 @@
+"""`multiprocessing` with its standard meaning, through shared memory and safe under kills.
+
+`Pool`, `ProcessPoolExecutor`, `Queue`, `JoinableQueue`, `Manager` and the contexts are ours. Every
+other name and submodule is the standard library's.
+"""
+
+from __future__ import annotations
+
+import importlib
+import multiprocessing
+from multiprocessing import *  # noqa: F403
+
+from dsm_native._base.standard_modules import forward_submodules
+from dsm_native._typing import TYPE_CHECKING, Any
+from dsm_native.mp.context import ModuleContext
+
+if TYPE_CHECKING:
+    from dsm_native.mp.executor import ProcessPoolExecutor as ProcessPoolExecutor
+else:
+    __all__ = [*multiprocessing.__all__, "ProcessPoolExecutor"]
+
+_context = ModuleContext()
+get_context = _context.get_context  # type: ignore[assignment]
+Pool = _context.Pool
+Manager = _context.Manager  # type: ignore[assignment]
+if not TYPE_CHECKING:
+    Queue, JoinableQueue = _context.Queue, _context.JoinableQueue
+
+_import_submodule = forward_submodules(__name__, __path__)  # noqa: F405
+
+
+def __getattr__(name: str) -> Any:
+    if name == "ProcessPoolExecutor":  # a script that needs only a pool starts sooner without it
+        return importlib.import_module(f"{__name__}.executor").ProcessPoolExecutor
+    if name.startswith("_"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _import_submodule(name) or getattr(multiprocessing, name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), "ProcessPoolExecutor"})

@@ -1,0 +1,112 @@
+"""A replacement for `multiprocessing.context`, whose contexts create our pools and queues.
+
+The processes and the default start method are those of the standard library.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+from collections.abc import Callable, Iterable
+from multiprocessing import context as standard
+
+from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
+
+if TYPE_CHECKING:
+    from dsm_native._native.parsing import Count, Duration, Size
+    from dsm_native.mp import executor, manager, pool
+else:
+    defer_imports(globals(), "Count Duration Size executor manager pool")
+
+
+class Context(standard.BaseContext):
+    """The base class of the contexts that `get_context` returns."""
+
+    # The method names are those of `multiprocessing`.
+    # ruff: noqa: N802
+
+    if TYPE_CHECKING:
+        Process: Any
+
+    def get_context(self, method: str | None = None) -> Context:  # type: ignore[override]
+        """Return the context of a start method, by default the current one.
+
+        Raises:
+            ValueError: If the method is unknown.
+        """
+        if method is None:
+            return self
+        context: Any = _CONTEXTS.get(method) or multiprocessing.get_context(method)
+        return context  # type: ignore[no-any-return]
+
+    def Pool(
+        self,
+        processes: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        maxtasksperchild: int | None = None,
+        *,
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
+        memory_limit: Size | None = None,
+    ) -> pool.Pool:
+        """Create a `dsm_native.mp.pool.Pool`, which describes the arguments."""
+        from dsm_native.mp.pool import Pool
+
+        args = processes, initializer, initargs, maxtasksperchild, self.get_context()
+        return Pool(*args, retries=retries, task_timeout=task_timeout, memory_limit=memory_limit)
+
+    def ProcessPoolExecutor(
+        self, max_workers: int | None = None, mp_context: Any = None, *args: Any, **kwargs: Any
+    ) -> executor.ProcessPoolExecutor:
+        """Create a `dsm_native.mp.ProcessPoolExecutor` whose default context is this one."""
+        from dsm_native.mp.executor import ProcessPoolExecutor
+
+        return ProcessPoolExecutor(max_workers, mp_context or self.get_context(), *args, **kwargs)
+
+    def Manager(self) -> manager.Manager:  # type: ignore[override]
+        """Create a `dsm_native.Manager` whose pools come from this context."""
+        from dsm_native.mp.manager import Manager
+
+        return Manager(self.get_context())
+
+    if not TYPE_CHECKING:  # the types are those of the base class
+
+        def Queue(self, maxsize=0):
+            """Create a queue for at most `maxsize` items. 0 means no limit."""
+            from dsm_native.mp.queues import Queue
+
+            return Queue(maxsize, ctx=self.get_context())
+
+        def JoinableQueue(self, maxsize=0):
+            """Create a queue that also has `task_done` and `join`."""
+            from dsm_native.mp.queues import JoinableQueue
+
+            return JoinableQueue(maxsize, ctx=self.get_context())
+
+
+class ForkContext(Context, standard.ForkContext):
+    """The context of the start method "fork"."""
+
+
+class SpawnContext(Context, standard.SpawnContext):
+    """The context of the start method "spawn"."""
+
+
+class ForkServerContext(Context, standard.ForkServerContext):
+    """The context of the start method "forkserver"."""
+
+
+class ModuleContext(Context):
+    """Provides the functions of `dsm_native.mp`, which follow `set_start_method`."""
+
+    def get_context(self, method: str | None = None) -> Context:  # type: ignore[override]
+        return super().get_context(multiprocessing.get_start_method() if method is None else method)
+
+
+_CONTEXTS = {"fork": ForkContext(), "spawn": SpawnContext(), "forkserver": ForkServerContext()}
+
+
+def __getattr__(name: str) -> Any:
+    if name.startswith("__"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(standard, name)

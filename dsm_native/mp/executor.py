@@ -1,0 +1,295 @@
+"""A replacement for `concurrent.futures.ProcessPoolExecutor`."""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing
+import operator
+import os
+import sys
+import threading
+import traceback
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from concurrent import futures
+from concurrent.futures.process import BrokenProcessPool
+from itertools import islice
+from multiprocessing import pool
+from multiprocessing.context import BaseContext
+
+from dsm_native._base.per_process import PerProcess
+from dsm_native._native import upstream
+from dsm_native._native.tasks.call_queue import CALL, EACH, FutureJob
+from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
+from dsm_native.exceptions import WorkerLostError
+from dsm_native.mp.errors import PoolErrors
+from dsm_native.mp.supervisor import Place, Supervisor
+from dsm_native.mp.worker import Program
+
+if TYPE_CHECKING:
+    from dsm_native._native.parsing import Count, Duration, Size
+else:
+    defer_imports(globals(), "Count Duration Size")
+
+
+class ProcessLostError(WorkerLostError, BrokenProcessPool):
+    """A `WorkerLostError` that handlers for the standard executor also catch."""
+
+
+class _ExecutorErrors(PoolErrors):
+    caught = BaseException
+
+    def for_task(self, error: BaseException) -> object:
+        return _RemoteError(error)
+
+    def for_unsent_call(self, error: BaseException) -> BaseException:
+        return _attach_traceback(error, _format_traceback(error))
+
+    def for_unsent_result(self, error: BaseException, value: object) -> object:
+        return _RemoteError(error)
+
+    def for_unreadable_message(self, error: BaseException) -> BaseException:
+        broken = BrokenProcessPool(f"cannot unpickle a call or its outcome: {error!r}")
+        return _attach_traceback(broken, _format_traceback(error))
+
+    def for_lost_worker(self, message: str, pid: int, ending: str) -> BaseException:
+        return ProcessLostError(message, pid, ending)
+
+    def report_initializer(self, error: BaseException) -> None:
+        logger = logging.getLogger("concurrent.futures")
+        logger.critical("Exception in initializer:", exc_info=error)
+
+
+class _RemoteError:
+    """Is unpickled as an error whose cause shows its traceback."""
+
+    def __init__(self, error: BaseException) -> None:
+        self._text = _format_traceback(error)
+        self._error = error.with_traceback(None)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _attach_traceback, (self._error, self._text)
+
+
+def _format_traceback(error: BaseException) -> str:
+    return '\n"""\n' + "".join(traceback.format_exception(error)) + '"""'
+
+
+def _attach_traceback(error: BaseException, text: str) -> BaseException:
+    fallback = pool.RemoteTraceback  # type: ignore[attr-defined]
+    error.__cause__ = upstream.find("concurrent.futures.process:_RemoteTraceback", fallback)(text)
+    return error
+
+
+class _ExecutorSupervisor(Supervisor):
+    """Gives up if a worker exits by itself before it is ready, as the standard executor does."""
+
+    failure: str | None = None
+
+    def break_down(self, cause: str, method: str = "terminate") -> None:
+        """End the workers with that method of `Process`, and fail the unfinished futures."""
+        with self._lock:
+            self.failure = self.failure or f"the process pool is not usable anymore: {cause}"
+            self.queue.close()
+            self.queue.fail_jobs(BrokenProcessPool(self.failure))
+            for process in self.processes.copy():
+                getattr(process, method)()
+
+    def _start(self, place: Place) -> None:
+        with self._lock:
+            place.start_time = None
+            if self.failure is None:
+                super()._start(place)
+
+    def _handle_failed_start(self, place: Place, pid: int, ending: str, code: int | None) -> None:
+        if code is not None and code >= 0:
+            self.break_down(f"worker {pid} failed in its initializer or an import: {ending}")
+        else:
+            super()._handle_failed_start(place, pid, ending, code)
+
+
+class _Registry:
+    """The executors whose work this process completes before it exits."""
+
+    def __init__(self) -> None:
+        self.supervisors: weakref.WeakSet[Supervisor] = weakref.WeakSet()
+        self.is_exiting = False
+
+
+_registry = PerProcess(_Registry)
+
+
+def _finish_work() -> None:
+    registry = _registry.get()
+    registry.is_exiting = True
+    for supervisor in list(registry.supervisors):
+        supervisor.queue.close()
+        supervisor.join()
+
+
+upstream.call_before_threads_are_joined(_finish_work)
+
+
+class _ChunkFunction:
+    """Applies a function to a chunk. `submit` unwraps it, so that a timeout covers one item."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.function = function
+
+    def __call__(self, chunk: Iterable[Any]) -> list[Any]:
+        return [self.function(*args) for args in chunk]
+
+
+def _flatten(chunks: Iterable[list[Any]]) -> Iterator[Any]:
+    """Yield the items of the lists without retaining them."""
+    for chunk in chunks:
+        chunk.reverse()
+        for _ in range(len(chunk)):
+            yield chunk.pop()
+
+
+class ProcessPoolExecutor(futures.ProcessPoolExecutor):
+    """A standard `ProcessPoolExecutor` that uses shared memory and survives killed workers.
+
+    Args:
+        max_workers: The most workers. Defaults to the number of CPUs.
+        mp_context: The context that starts the workers.
+        initializer: Runs in each worker before its first call.
+        initargs: The arguments of `initializer`.
+        max_tasks_per_child: The number of calls or chunks after which a worker is replaced. It
+            changes the default start method to "spawn", and excludes "fork".
+        retries: How often a call or chunk is repeated after its worker has died. It then fails
+            with a `WorkerLostError` that is also a `BrokenProcessPool`.
+        task_timeout: Seconds that one call of the function may take. Its worker is then killed,
+            and the last attempt fails with `TaskTimeoutError`.
+        memory_limit: Bytes that calls may allocate in one worker before they get `MemoryError`.
+
+    Raises:
+        ValueError: If a count or limit is out of range.
+        TypeError: If `initializer` is not callable.
+    """
+
+    def __init__(
+        self,
+        max_workers: int | None = None,
+        mp_context: BaseContext | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        *,
+        max_tasks_per_child: int | None = None,
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
+        memory_limit: Size | None = None,
+    ) -> None:
+        if max_workers is None:
+            max_workers = getattr(os, "process_cpu_count", os.cpu_count)() or 1
+        if max_workers <= 0:
+            raise ValueError("max_workers must be greater than 0")
+        context: Any = mp_context
+        if context is None:
+            context = multiprocessing.get_context(None if max_tasks_per_child is None else "spawn")
+        self._forks = context.get_start_method(allow_none=False) == "fork"
+        if initializer is not None and not callable(initializer):
+            raise TypeError("initializer must be a callable")
+        if max_tasks_per_child is not None:
+            if not isinstance(max_tasks_per_child, int):
+                raise TypeError("max_tasks_per_child must be an integer")
+            if max_tasks_per_child < 1:
+                raise ValueError("max_tasks_per_child must be >= 1")
+            if self._forks:
+                raise ValueError(
+                    "max_tasks_per_child is incompatible with the 'fork' start method; pass "
+                    "another mp_context"
+                )
+        self._mp_context = context
+        self._max_workers = count = operator.index(max_workers)
+        limits = {"retries": retries, "task_timeout": task_timeout, "memory_limit": memory_limit}
+        program = Program(_ExecutorErrors(), initializer, initargs, max_tasks_per_child, **limits)
+        # A future that is sent cannot be canceled, so no more are sent than by the standard class.
+        self._supervisor = _ExecutorSupervisor(context.Process, program, count, 2 * count + 1)
+        self._growth_lock = threading.RLock()
+        self._is_shut_down = False
+        self._registry = _registry.get()
+        self._registry.supervisors.add(self._supervisor)
+        weakref.finalize(self, self._supervisor.queue.close).atexit = False
+
+    def _check_open(self) -> None:
+        if self._supervisor.failure is not None:
+            raise BrokenProcessPool(self._supervisor.failure)
+        if self._is_shut_down:
+            raise RuntimeError("cannot schedule new futures after shutdown")
+        if self._registry.is_exiting:
+            raise RuntimeError("cannot schedule new futures after interpreter shutdown")
+
+    def _grow(self) -> None:
+        """Start all workers if they are forked, or else one if none is idle."""
+        supervisor = self._supervisor
+        supervisor.queue.check_process()
+        with self._growth_lock:
+            self._check_open()
+            missing = self._max_workers - len(supervisor.places)
+            busy = sum(not job.future.done() for job in supervisor.queue.jobs.copy().values())
+            if missing and (self._forks or busy >= len(supervisor.places)):
+                supervisor.add_workers(missing if self._forks else 1)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Accept no more calls. The workers exit when all futures are done.
+
+        Args:
+            wait: Whether to wait until the workers have exited.
+            cancel_futures: Whether to cancel the futures that are not running.
+        """
+        self._is_shut_down = True
+        self._supervisor.queue.close()
+        for job in self._supervisor.queue.jobs.copy().values() if cancel_futures else ():
+            job.future.cancel()
+        if wait:
+            self._supervisor.join()
+
+    if not TYPE_CHECKING:  # the types and the documentation are those of the base class
+
+        def submit(self, fn, /, *args, **kwargs):
+            supervisor = self._supervisor
+            if len(supervisor.places) < self._max_workers:
+                self._grow()
+            future = futures.Future()
+            if type(fn) is _ChunkFunction:
+                job = FutureJob(future, EACH, fn.function, args[0], None)
+            else:
+                job = FutureJob(future, CALL, fn, args, kwargs or None)
+            if not supervisor.queue.submit(job):
+                self._check_open()
+            return future
+
+        def map(self, fn, *iterables, timeout=None, chunksize=1, **options):
+            if chunksize < 1:
+                raise ValueError("chunksize must be >= 1.")
+            calls = zip(*iterables, strict=False)
+            chunks = iter(lambda: tuple(islice(calls, chunksize)), ())
+            function = _ChunkFunction(fn)
+            return _flatten(
+                futures.Executor.map(self, function, chunks, timeout=timeout, **options)
+            )
+
+        # Programs read these private members of the base class to end workers or show progress.
+        @property
+        def _processes(self):
+            return {process.pid: process for process in self._supervisor.processes.copy()}
+
+        @property
+        def _pending_work_items(self):
+            return self._supervisor.queue.jobs
+
+        @property
+        def _broken(self):
+            return self._supervisor.failure or False
+
+        if sys.version_info >= (3, 14):
+
+            def terminate_workers(self):
+                self.shutdown(wait=False, cancel_futures=True)
+                self._supervisor.break_down("its workers were terminated")
+
+            def kill_workers(self):
+                self.shutdown(wait=False, cancel_futures=True)
+                self._supervisor.break_down("its workers were killed", "kill")

@@ -1,0 +1,68 @@
+"""The target of a pool's worker processes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from dsm_native._native.tasks.call_queue import WorkerEnd
+from dsm_native._native.tasks.spool import Spool
+from dsm_native._typing import Any
+from dsm_native.mp.descriptors import Descriptor
+from dsm_native.mp.errors import PoolErrors
+
+
+class Program:
+    """Everything that the workers of one pool have in common."""
+
+    def __init__(
+        self,
+        errors: PoolErrors,
+        initializer: Callable[..., object] | None,
+        initargs: Iterable[Any],
+        max_calls: int | None,
+        **limits: Any,
+    ) -> None:
+        self.errors, self.max_calls = errors, max_calls
+        self.initializer, self.initargs = initializer, initargs
+        self.retries, self.task_timeout, self.memory_limit = _check_limits(**limits)
+
+    def run(
+        self, calls: Descriptor, place: tuple[int, int, int], results: Descriptor, start: int
+    ) -> None:
+        """Serve calls in this process. `place` holds the counts and the index of `WorkerEnd`."""
+        wrap = self._apply_limits if self.task_timeout or self.memory_limit else None
+        end = WorkerEnd(calls.fileno(), *place, Spool(results.fileno(), start), self.errors, wrap)
+        if self.initializer is not None:
+            try:
+                self.initializer(*self.initargs)
+            except BaseException as error:
+                self.errors.report_initializer(error)
+                return
+        end.serve(self.max_calls)
+
+    def _apply_limits(self, end: WorkerEnd, function: Callable[..., Any]) -> Callable[..., Any]:
+        if self.memory_limit:
+            from dsm_native.tasks.memory_limit import Limited, MemoryLimit
+
+            function = Limited(function, MemoryLimit(self.memory_limit, b""))
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            end.start_clock()
+            try:
+                return function(*args, **kwargs)
+            finally:
+                end.start_clock()  # pickling the result has its own time
+
+        return call
+
+
+def _check_limits(
+    retries: Any, task_timeout: Any, memory_limit: Any
+) -> tuple[int, float, int | None]:
+    if type(retries) is int and retries in (0, 1) and task_timeout is memory_limit is None:
+        return retries, 0.0, None  # the imports below take longer than the start of a pool
+    from dsm_native._base.validation import check_count, check_seconds
+    from dsm_native.tasks.memory_limit import check_memory_limit
+
+    timeout = 0.0 if task_timeout is None else check_seconds("task_timeout", task_timeout)
+    return check_count("retries", retries, 0, 1_000_000), timeout, check_memory_limit(memory_limit)
