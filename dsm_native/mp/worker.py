@@ -60,9 +60,8 @@ def _check_limits(
     retries: Any, task_timeout: Any, memory_limit: Any
 ) -> tuple[int, float, int | None]:
     if type(retries) is int and retries in (0, 1) and task_timeout is memory_limit is None:
-        return retries, 0.0, None  # the imports below take longer than the start of a pool
-    from dsm_native._base.validation import check_count, check_seconds
-    from dsm_native.tasks.memory_limit import check_memory_limit
+        return retries, 0.0, None  # the import below takes longer than the start of a pool
+    from dsm_native.tasks.settings import check_settings
 
-    timeout = 0.0 if task_timeout is None else check_seconds("task_timeout", task_timeout)
-    return check_count("retries", retries, 0, 1_000_000), timeout, check_memory_limit(memory_limit)
+    valid = check_settings(retries=retries, task_timeout=task_timeout, memory_limit=memory_limit)
+    return valid.retries, valid.task_timeout or 0.0, valid.memory_limit
