@@ -89,7 +89,7 @@ test-newest:
 test-all: test test-rest test-releases ctest kill
 
 ## test-long: Run test-all, every campaign in full, old tests, other Pythons and dependencies (hours)
-test-long: test-all asan tsan memcheck crash levels sim fuzz mutations
+test-long: $(VENV)/torch test-all asan tsan memcheck crash levels sim fuzz mutations
 	$(BIN)/python -m pip install -q --group bench
 	DSM_LONG=1 $(BIN)/python -m pytest -q -m long --timeout 3600
 	$(MAKE) others test-old test-lowest test-newest
@@ -107,7 +107,13 @@ test-wheel-%:
 
 # CI installs first, so that no install runs beside a test.
 ## tools: Install everything that the checks of CI need
-tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench build/others
+tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench $(VENV)/torch build/others
+
+# The tests of tensors are skipped unless PyTorch imports. Its CPU build is enough.
+$(VENV)/torch: $(VENV)/test
+	$(BIN)/python -m pip install -q --group torch
+	$(BIN)/python -c 'import torch'
+	@touch $@
 
 # Runs the test suites of other projects against our classes, and our multi-host tests on Ray. Some
 # of those suites ship only in source distributions, whose versions match the group `others`.

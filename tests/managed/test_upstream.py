@@ -20,13 +20,8 @@ import dsm_native as dsm
 from dsm_native._native import upstream
 from dsm_native.shipping import tensors
 
-LONG = [pytest.mark.long]  # only the long run installs PyTorch
 
-
-@pytest.mark.parametrize(
-    "symbol",
-    [pytest.param(one, marks=LONG if one.startswith("torch") else ()) for one in upstream.SYMBOLS],
-)
+@pytest.mark.parametrize("symbol", upstream.SYMBOLS)
 def test_the_symbol_exists(symbol):
     module, _, path = symbol.partition(":")
     pytest.importorskip(module.partition(".")[0])
