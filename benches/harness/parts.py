@@ -39,8 +39,15 @@ def load_part(name: str) -> ModuleType:
 
 def run_process(command: list[str], limit_s: float) -> str | None:
     """Run a command and end its process group. Return the cause of its failure, or None."""
+    # A peer that was installed without bytecode would otherwise be compiled at each import.
+    variables = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
     process = subprocess.Popen(
-        command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=sys.__stderr__, process_group=0
+        command,
+        env=variables,
+        cwd=ROOT,
+        stdin=subprocess.DEVNULL,
+        stdout=sys.__stderr__,
+        process_group=0,
     )
     try:
         status = process.wait(limit_s)

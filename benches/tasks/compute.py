@@ -24,6 +24,7 @@ from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio, spread
 from benches.harness.targets import Target
 
+TIME_LIMIT_S = 300
 WORKERS = 2
 LOADERS = 4
 Seconds = dict[str, list[float]]

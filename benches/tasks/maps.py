@@ -24,6 +24,7 @@ from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 
+TIME_LIMIT_S = 300
 WORKERS = 2
 FAR = 3
 INHERITED: list = []
