@@ -81,6 +81,20 @@ def eventually(condition: Callable[[], object], what: str, timeout_s: float = TI
         time.sleep(0.01)
 
 
+def await_idle(*pids: int) -> None:
+    """Wait for half a second in which these processes together use less than 3% of one CPU."""
+
+    def used_s() -> float:
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # each process's CPU clock
+
+    def is_idle() -> bool:
+        before = used_s()
+        time.sleep(0.5)
+        return used_s() - before < 0.03 * 0.5
+
+    eventually(is_idle, "the processes are idle")
+
+
 def stop(*pids: int) -> None:
     """Send SIGSTOP and wait for its effect, which comes only when the process next runs."""
     for pid in pids:

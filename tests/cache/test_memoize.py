@@ -16,6 +16,7 @@ from processes import eventually, expect_line, run, started
 
 import dsm_native as dsm
 from dsm_native._native.caches.cache import call_key
+from dsm_native.cache.settings import CacheSettings
 
 calls = []
 
@@ -108,14 +109,26 @@ def test_clearing_affects_only_one_function():
     assert calls == [2, 3, 2]
 
 
-def test_concurrent_coroutines_share_one_computation():
-    async def gather_calls():
-        return await asyncio.gather(*(later(1) for _ in range(5)))
+def test_concurrent_coroutines_share_one_computation(monkeypatch):
+    # Only the result can end a wait, because the wait for a loader outlasts the test.
+    monkeypatch.setattr(CacheSettings, "load_timeout", 3600)
 
-    start = time.monotonic()
+    @dsm.memoize("unhurried")
+    async def compute(number):
+        calls.append(number)
+        while calls.count("asked") < 5:
+            await asyncio.sleep(0)
+        return number
+
+    async def ask():
+        calls.append("asked")
+        return await compute(1)
+
+    async def gather_calls():
+        return await asyncio.gather(*(ask() for _ in range(5)))
+
     assert asyncio.run(gather_calls()) == [1] * 5
-    assert calls == [1]
-    assert time.monotonic() - start < 5
+    assert calls.count(1) == 1
 
 
 def test_memoized_function_continues_in_the_next_cluster():

@@ -9,7 +9,7 @@ import time
 
 import pytest
 from members import kinds, serving, without_exit
-from processes import eventually, expect_line, started
+from processes import await_idle, eventually, expect_line, started
 
 import dsm_native as dsm
 from dsm_native._native.cluster.members import report_exit
@@ -239,6 +239,4 @@ print("ready", flush=True)
 def test_idle_subscribers_do_not_poll_hot(monitored):
     for _ in range(8):
         monitored.subscribe(print)
-    before = time.process_time()
-    time.sleep(1)
-    assert time.process_time() - before < 0.2
+    await_idle(os.getpid())

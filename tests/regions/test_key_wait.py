@@ -5,13 +5,22 @@ from __future__ import annotations
 import asyncio
 import gc
 import signal
-import statistics
+import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from processes import REPEAT_DROPPED_INTERRUPTS, eventually, expect_line, run, started
+from processes import (
+    REPEAT_DROPPED_INTERRUPTS,
+    TESTS,
+    environment,
+    eventually,
+    expect_line,
+    run,
+    started,
+)
 
 import dsm_native as dsm
 from dsm_native._native.waiting import version_of, wait_version
@@ -83,31 +92,34 @@ def test_wait_times_out_and_ignores_other_keys_of_the_stripe(region):
             region.wait("a", newer_than=wrong)
 
 
-def test_no_change_is_missed_between_two_sides(region):
-    """Two threads answer each other; a lost wake-up would cost a slice each time."""
-    region.update({"ping": 0, "pong": 0})
-    rounds = 300
+PING_PONG = """
+import ctypes, sys, dsm_native as dsm
+from concurrent.futures import ThreadPoolExecutor
+region, preloaded = dsm.attach(sys.argv[1]).default, ctypes.CDLL(None)
 
-    def answer():
-        version = version_of(region, "pong")
-        for number in range(1, rounds + 1):
-            value, seen = 0, 0
-            while value < number:
-                value, seen = region.wait("ping", newer_than=seen or 0, timeout=10)
-            version = region.put("pong", number)
-        return version
+def answer(heard, said):
+    preloaded.choose_thread()
+    version, values = 0, []
+    for _ in range(300):
+        value, version = region.wait(heard, newer_than=version)
+        region[said] = value + 1
+        values.append(value)
+    return values, preloaded.count_waits()
 
-    thread = threading.Thread(target=answer)
-    thread.start()
-    seen, seconds = version_of(region, "pong"), []
-    for number in range(1, rounds + 1):
-        start = time.monotonic()
-        region["ping"] = number
-        value, seen = region.wait("pong", newer_than=seen, timeout=10)
-        seconds.append(time.monotonic() - start)
-        assert value == number
-    thread.join()
-    assert statistics.median(seconds) < 0.04, "most answers took a slice or more"
+region["ping"] = 0
+with ThreadPoolExecutor(2) as pool:
+    values, waits = zip(*pool.map(answer, ["ping", "pong"], ["pong", "ping"]))
+assert values == (list(range(0, 600, 2)), list(range(1, 600, 2)))
+assert sum(waits) > 0, "the library intercepted no wait"
+"""
+
+
+def test_no_wake_up_is_lost_between_two_threads(cluster, tmp_path):
+    library, source = tmp_path / "endless_waits.so", TESTS / "regions/endless_waits.c"
+    subprocess.run(["gcc", "-shared", "-fPIC", source, "-ldl", "-o", library], check=True)
+    variables = environment() | {"LD_PRELOAD": str(library)}
+    command = [sys.executable, "-c", PING_PONG, cluster.name]
+    subprocess.run(command, env=variables, check=True, timeout=60)
 
 
 WRITER = """

@@ -19,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from children import Child
 from corners import Corner
+from processes import eventually
 
 import dsm_native as dsm
 from dsm_native._native.primitives import event_loops
@@ -159,6 +160,19 @@ def test_closed_loop_closes_its_descriptor(corner, run_loop):
     gc.collect()
     assert descriptors() == before
     assert not event_loops._wakers
+
+
+def test_listeners_of_killed_processes_are_reused(cluster):
+    def open_listeners(send):
+        listeners = [Listener(cluster.default._handle) for _ in range(400)]
+        send(all(listener.descriptor >= 0 for listener in listeners))
+        signal.pause()
+
+    for deaths in range(1, 4):  # the cluster has 1,056 listeners
+        with Child(open_listeners) as child:
+            assert child.receive()
+            child.kill()
+        eventually(lambda count=deaths: len(cluster.failures()) == count, "the death is noticed")
 
 
 def test_writers_signal_only_what_is_watched(corner):

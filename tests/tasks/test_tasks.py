@@ -11,7 +11,7 @@ from concurrent import futures
 
 import numpy as np
 import pytest
-from processes import eventually, run
+from processes import await_idle, eventually, run
 
 import dsm_native as dsm
 from dsm_native._native.tasks.payload import rebuild_arrays
@@ -308,17 +308,9 @@ f = pool.submit(lambda: (time.sleep(0.3), "done")[1])
         assert result.stdout == "done\n"
 
 
-def test_idle_processes_use_no_cpu(shared):
+def test_idle_nodes_and_their_submitter_use_almost_no_cpu(shared):
     assert shared.map(abs, [-1]) == [1]
-
-    def used():
-        return time.process_time() + sum(
-            shared.submit(time.process_time, node=n).result() for n in range(3)
-        )
-
-    before, start = used(), time.monotonic()
-    time.sleep(1)
-    assert used() - before < 0.05 * 4 * (time.monotonic() - start)
+    await_idle(os.getpid(), *(node.pid for node in shared.nodes))
 
 
 def test_progress_bar(shared, capsys):
