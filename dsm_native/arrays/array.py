@@ -3,7 +3,7 @@
 An array is divided into *tiles*, which are runs of consecutive rows. `writing` locks the tiles that
 an index touches and commits them atomically. `snapshot` and `reading` see only committed blocks.
 `np.asarray` returns the raw memory, for programs that order their accesses by other means. A block
-whose writer is killed is rolled back (docs/guarantees.md). Any process and thread may call any
+whose writer is killed is rolled back. Any process and thread may call any
 method at any time. numpy is imported on first use, so programs without arrays start faster.
 """
 

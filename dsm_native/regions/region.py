@@ -129,7 +129,7 @@ class _KindAttribute:
 class Region(MutableMapping[Key, Value]):
     """A mapping that all processes of a cluster read and change. See `Cluster.region`.
 
-    A key is a `str`, `bytes`, a number, `None`, an enum member, a date, a `UUID` or a tuple of
+    A key is a `str`, `bytes`, `int`, `float`, `None`, enum member, date, `UUID` or a tuple of
     these. A value can be any picklable object. `None`, `bool`, `int`, `float`, `str`, `bytes` and
     numpy arrays are stored without pickle. A read returns a private copy, so changing it has no
     effect until it is put again. `view` reads data frames, arrays and bytes in place.

@@ -4,7 +4,7 @@
 
 The script covers the given areas, or all in docs/segment-format.md, with a live and a killed owner.
 The area "file" is the entire file. It prints typed errors and violations: a process that exits or
-hangs, or a wrong value. A truncated file kills the processes that access it (docs/guarantees.md),
+hangs, or a wrong value. A truncated file kills the processes that access it,
 so only a newly attaching process counts in that case.
 """
 

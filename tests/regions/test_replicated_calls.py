@@ -1,4 +1,4 @@
-"""Checks each row of the table of calls by level in docs/guarantees.md.
+"""Checks each row of the table of calls by level in docs/reference/replication.md.
 
 The tests cut links instead of slowing them, so a replica stays behind until they are healed.
 """

@@ -114,9 +114,9 @@ def encoded(key: Any) -> tuple[int, Any]:
     if hasattr(kind, "asm8") and getattr(key, "tzinfo", None) is None:  # pandas time types
         return _time(key.asm8)
     raise KeyTypeError(
-        f"a key must be a str, bytes, number, None, Enum member, date, datetime, timedelta, UUID "
-        f"or a tuple of these, not {kind.__module__}.{kind.__qualname__}; convert it first, for "
-        f"example with str() or int()"
+        f"a key must be a str, bytes, int, float, None, Enum member, date, datetime, timedelta, "
+        f"UUID or a tuple of these, not {kind.__module__}.{kind.__qualname__}; convert it first, "
+        f"for example with str() or int()"
     )
 
 
