@@ -123,7 +123,7 @@ if TYPE_CHECKING:
     AgreementStatus = ConsensusStatus
     PassedMessage = TracedMessage
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 # `open` is omitted, so that `from dsm_native import *` does not hide the built-in.
 __all__ = [
