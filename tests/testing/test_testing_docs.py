@@ -16,6 +16,7 @@ from dsm_native.testing.faults import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "testing.md").read_text()
+REFERENCE = (ROOT / "docs" / "reference" / "testing.md").read_text()
 
 
 def test_examples_print_the_documented_output():
@@ -25,11 +26,11 @@ def test_examples_print_the_documented_output():
 
 def test_every_kind_of_fault_and_every_checker_is_documented(monkeypatch):
     for name in (*KINDS, *(name for name in testing.__all__ if name.startswith("check_"))):
-        assert re.search(rf"^\| `{name}` \|", PAGE, re.MULTILINE), name
-    assert PAGE.count("\n| two-phase commit |") == 1
+        assert re.search(rf"^\| `{name}` \|", REFERENCE, re.MULTILINE), name
+    assert REFERENCE.count("\n| two-phase commit |") == 1
     monkeypatch.setattr(sys, "path", [str(ROOT / "tests/protocols"), *sys.path])
     for protocol in import_module("trials").TRIALS:
-        assert f"| {protocol.split(',')[0]} |".lower() in PAGE.lower(), protocol
+        assert f"| {protocol.split(',')[0]} |".lower() in REFERENCE.lower(), protocol
 
 
 @pytest.mark.parametrize("name", testing.__all__)
