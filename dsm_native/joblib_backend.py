@@ -42,8 +42,9 @@ from dsm_native.nodes.launch import THREADS
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import Pickled, pickled
 from dsm_native.shipping.sharing import share_mutable_object
-from dsm_native.tasks.executor import ClusterExecutor
+from dsm_native.tasks.executor import ClusterExecutor, submitter_of
 from dsm_native.tasks.maps import MapFuture, submit_group
+from dsm_native.tasks.submitter import Submitter
 
 BLAS = "OPENBLAS_NUM_THREADS"
 DEFAULT_MEMMAPPING = (1 << 20, "r")  # joblib's default max_nbytes and mmap_mode
@@ -212,26 +213,26 @@ class BatchSender:
 
     def __init__(
         self,
-        executor: ClusterExecutor,
+        submitter: Submitter,
         threads: dict[str, str],
         memmaps: Memmaps,
         sizes: CallSizes,
         is_limited: bool,
     ) -> None:
-        self._executor, self._threads, self._memmaps = executor, threads, memmaps
+        self._submitter, self._threads, self._memmaps = submitter, threads, memmaps
         self._sizes, self._is_limited = sizes, is_limited
         self._sent = 0  # calls, which error messages count
 
-    def send(self, batch: Any) -> Future[Any] | MapFuture:
+    def send(self, batch: Any) -> Future[Any]:
         """Submit a batch, and return the future of its list of results."""
         data, buffers = self._memmaps.pickle_batch(batch)
-        calls, executor = max(1, length_hint(batch)), self._executor
+        calls, submitter = max(1, length_hint(batch)), self._submitter
         self._sizes.add_arguments(calls, data, buffers)
         if type(batch) is not BatchedCalls or not 0 < len(batch) <= GROUP_MAX:
-            return executor.submit(_call, self._threads, cast(Any, Pickled(data, *buffers)))
+            return submitter.submit(_call, (self._threads, Pickled(data, *buffers)), {})
         results = MapResults(
-            executor,
-            executor._max_workers,
+            submitter,
+            submitter.width,
             star=True,
             wrapped=True,
             stop_within=ALL,
@@ -240,8 +241,10 @@ class BatchSender:
             first=self._sent,
         )
         results.name, self._sent = name_of(batch.items[0][0]), self._sent + calls
-        submit_group(executor, _call_each, results, (self._threads, Pickled(data, *buffers)), calls)
-        return MapFuture(executor, results, fails_fast=True)
+        submit_group(
+            submitter, _call_each, results, (self._threads, Pickled(data, *buffers)), calls
+        )
+        return MapFuture(submitter, results, fails_fast=True)
 
 
 class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -312,7 +315,9 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             # If every node is used, the nodes enforce the limit, and each can have a batch in
             # reserve. That does not hold for subtasks, which run in threads.
             is_limited = jobs < self.cluster.node_count or own() is not None
-            send = BatchSender(executor, threads, memmaps, self._sizes, is_limited).send
+            send = BatchSender(
+                submitter_of(executor), threads, memmaps, self._sizes, is_limited
+            ).send
             self._throttle = Throttle(send, jobs if is_limited else 2 * jobs, self._sizes)
         else:  # other hosts cannot read this host's files
             self._throttle = Throttle(partial(cast(Any, executor.submit), _call, threads), jobs)
@@ -321,7 +326,8 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     def start_call(self) -> None:
         """Start a `Parallel` call. As with loky, large arrays must not change during it."""
         if isinstance(self._executor, ClusterExecutor):
-            self._executor._payloads = self._executor._payloads.trusting(DEFAULT_MEMMAPPING[0])
+            submitter = submitter_of(self._executor)
+            submitter.payloads = submitter.payloads.trusting(DEFAULT_MEMMAPPING[0])
 
     def compute_batch_size(self) -> int:
         """Return joblib's batch size, reduced so that the dispatched batches fit the byte limit."""
@@ -354,8 +360,9 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """Cancel all submitted batches, including running ones."""
         if self._executor is not None and self._throttle is not None:
             self._throttle.clear()
-            self._executor._abandon()
-            self._executor.shutdown(wait=False)
+            if isinstance(self._executor, ClusterExecutor):
+                submitter_of(self._executor).abandon()
+            self._executor.shutdown(wait=False, cancel_futures=True)
             self._executor = self._throttle = None
             if ensure_ready:
                 self.configure(self.parallel.n_jobs, self.parallel, **self._parallel_settings)

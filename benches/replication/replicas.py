@@ -65,7 +65,7 @@ def delays(cluster: dsm.Cluster, count: int) -> list[int]:
     region = cluster.region("causal")
     away = next(node for node in region.members if node != region.home)
     with cluster.executor() as executor:
-        future = executor._submit_to(away, seen, ("causal", count), {})
+        future = executor.at(node=away).submit(seen, "causal", count)
         region.wait("ready", newer_than=0, timeout=30)
         while not future.done():
             region["at"] = time.perf_counter_ns()

@@ -264,7 +264,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         self._scheduler = None
         self._supervisor = None
         self._subtasks = None
-        self._executors = {}
+        self._submitters = {}
         self._regions = {}
         self._caches = {}
         self._region_ttls = {}

@@ -222,8 +222,8 @@ class Elastic(Tasks):
         self, nodes: Iterable[int], end: float, function: Callable[..., None], call: tuple[Any, ...]
     ) -> list[int]:
         """Run a function on each node. Return the nodes that were still busy at time `end`."""
-        executor = self._shared_executor(1, None)
-        futures = {node: executor._submit_to(node, function, call, {}) for node in nodes}
+        submitter = self._shared_submitter(1, None)
+        futures = {node: submitter.submit(function, call, {}, node) for node in nodes}
         left = max(end - time.monotonic(), IDLE_REPLY_S)
         _wait(lambda: all(future.done() for future in futures.values()), left)
         return [node for node, future in futures.items() if future.cancel()]

@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     from dsm_native.health.subscription import Subscription
     from dsm_native.nodes.supervisor import Supervisor
     from dsm_native.regions.region import Region
-    from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.nesting import Subtasks
     from dsm_native.tasks.scheduler import Scheduler
+    from dsm_native.tasks.submitter import Submitter
 else:
-    defer_imports(globals(), "Cache ClusterExecutor Handle Refusals Region Scheduler")
+    defer_imports(globals(), "Cache Submitter Handle Refusals Region Scheduler")
     defer_imports(globals(), "Subscription Subtasks Supervisor weakref")
 
 
@@ -37,4 +37,4 @@ class ClusterState:
     _supervisor: Supervisor | None  # only in the owner
     _scheduler: Scheduler | None
     _subtasks: Subtasks | None  # only in a node process
-    _executors: dict[tuple[int, float | None], ClusterExecutor]  # by retries and task timeout
+    _submitters: dict[tuple[int, float | None], Submitter]  # by retries and task timeout

@@ -1,7 +1,7 @@
 """The methods of `Cluster` that run functions on its nodes: `executor`, `submit` and `map`.
 
 Any attached process may run tasks, and each has its own scheduler. `submit` and `map` share one
-executor per pair of settings, which lives as long as the cluster handle.
+submitter per pair of settings, which lives as long as the cluster handle.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ if TYPE_CHECKING:  # a node needs none of these before its first task
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
     from dsm_native.tasks.scheduler import Scheduler
+    from dsm_native.tasks.submitter import Submitter
 else:
     defer_imports(globals(), "ClusterExecutor DetachedExecutor TaskFuture")
 
@@ -114,29 +115,29 @@ class Tasks(Data):
             UsageError: If a setting is invalid, or `max_tasks_per_child` is set and the cluster has
                 `recovery="none"`.
         """
-        from dsm_native.tasks.memory_limit import check_memory_limit
+        from dsm_native.tasks.settings import check_settings
 
-        memory_limit = check_memory_limit(memory_limit)  # before any node is started
-        result_ttl = _check_detach(detach, result_ttl, read_only_args)
-        scheduler = self._get_scheduler()
-        from dsm_native.tasks.executor import ClusterExecutor
-
-        executor = ClusterExecutor(
-            scheduler,
-            retries,
-            task_timeout,
-            initializer,
-            initargs,
+        settings = check_settings(
+            retries=retries,
+            task_timeout=task_timeout,
+            initializer=initializer,
+            initargs=initargs,
             max_workers=max_workers,
             max_tasks_per_child=max_tasks_per_child,
             read_only_args=read_only_args,
             memory_limit=memory_limit,
         )
+        result_ttl = _check_detach(detach, result_ttl, read_only_args)
+        scheduler = self._get_scheduler()
+        from dsm_native.tasks.executor import ClusterExecutor
+        from dsm_native.tasks.submitter import Submitter, check_recovery
+
         if not detach:
-            return executor
+            return ClusterExecutor(Submitter(scheduler, settings, at_exit=True))
+        check_recovery(self._handle, settings)
         from dsm_native.residents.detached import detach_executor
 
-        return detach_executor(self, executor, result_ttl)
+        return detach_executor(self, settings, result_ttl)
 
     def submit(
         self,
@@ -173,13 +174,13 @@ class Tasks(Data):
         Raises:
             ClosedError: If the cluster is closed.
         """
-        executor = self._shared_executor(retries, task_timeout)
+        submitter = self._shared_submitter(retries, task_timeout)
         if node is None and near is None and region is None:
-            return executor._submit_to(-1, function, args, kwargs)
+            return submitter.submit(function, args, kwargs)
         if near is not None and region is None:
             region = self.default
-        return executor._submit_to(
-            executor._scheduler.place(node, near, region), function, args, kwargs
+        return submitter.submit(
+            function, args, kwargs, submitter.scheduler.place(node, near, region)
         )
 
     @overload
@@ -255,19 +256,19 @@ class Tasks(Data):
             WorkerLostError: If an item loses its worker more than `retries` times.
             Exception: Any exception of an item, with the remote traceback as its cause.
         """
-        executor = self._shared_executor(retries, task_timeout)
+        submitter = self._shared_submitter(retries, task_timeout)
         from dsm_native._base.progress import Bar, one_by_one
         from dsm_native.tasks.maps import lazy_supply, run_map
 
         iterables = (items, *more_items)
         total = min(map(length_hint, iterables))
-        supply = lazy_supply(executor, function, iterables, bool(progress), return_exceptions)
+        supply = lazy_supply(submitter, function, iterables, bool(progress), return_exceptions)
         on_failure = "return" if return_exceptions else "raise"
         if progress is not True:
             report = one_by_one(progress) if progress else None
-            return run_map(executor, supply, total, report, on_failure)
+            return run_map(submitter, supply, total, report, on_failure)
         with Bar(total) as bar:
-            return run_map(executor, supply, total, bar.advance, on_failure)
+            return run_map(submitter, supply, total, bar.advance, on_failure)
 
     def _get_scheduler(self) -> Scheduler:
         """Return this process's scheduler, creating it on first use. A forked child gets its own.
@@ -299,7 +300,7 @@ class Tasks(Data):
                     with importing:
                         from dsm_native.tasks.startup import start_scheduler
 
-                    self._executors = {}
+                    self._submitters = {}
                     supervisor = self._supervisor if os.getpid() == self._owner_pid else None
                     self._scheduler = start_scheduler(
                         self._handle, supervisor, self._subtasks, depth
@@ -313,7 +314,7 @@ class Tasks(Data):
         An owner or a caller of `close` ends them on purpose, so it logs only if the program has
         configured a handler.
         """
-        count = sum(len(executor._futures) for executor in list(self._executors.values()))
+        count = sum(len(submitter.futures) for submitter in list(self._submitters.values()))
         if count and not (on_purpose and get_logger(WARNING) is None):
             import logging
 
@@ -325,19 +326,22 @@ class Tasks(Data):
                 os.getpid(),
             )
 
-    def _shared_executor(self, retries: Count, task_timeout: Duration | None) -> ClusterExecutor:
+    def _shared_submitter(self, retries: Count, task_timeout: Duration | None) -> Submitter:
         if type(retries) is not int:
             retries = parse_count("retries", retries)
         if task_timeout is not None:
             task_timeout = check_seconds("task_timeout", task_timeout)
         scheduler = self._get_scheduler()
-        executor = self._executors.get((retries, task_timeout))
-        if executor is None:
-            from dsm_native.tasks.executor import ClusterExecutor
+        submitter = self._submitters.get((retries, task_timeout))
+        if submitter is None:
+            from dsm_native.tasks.settings import check_settings
+            from dsm_native.tasks.submitter import Submitter
 
-            executor = ClusterExecutor(scheduler, retries, task_timeout, at_exit=False)
-            self._executors[retries, task_timeout] = executor
-        return executor
+            submitter = Submitter(
+                scheduler, check_settings(retries=retries, task_timeout=task_timeout)
+            )
+            self._submitters[retries, task_timeout] = submitter
+        return submitter
 
 
 def _check_detach(detach: object, result_ttl: Duration | None, read_only_args: bool) -> float:

@@ -14,8 +14,8 @@ from dsm_native.exceptions import DSMError
 from dsm_native.managed.results import AsyncResult, ResultIterator
 from dsm_native.shipping.functions import has_state
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
-from dsm_native.tasks.executor import ClusterExecutor
 from dsm_native.tasks.maps import AHEAD_MAX, AHEAD_MIN, Chunked, MapFuture, run_map, submit_all
+from dsm_native.tasks.submitter import Submitter
 
 CHUNK_MAX = 1 << 30
 CHUNKS_PER_WORKER = 4  # the default chunking of `multiprocessing`
@@ -29,7 +29,7 @@ Result = TypeVar("Result", AsyncResult, ResultIterator)
 class PoolCalls:
     """The base class of `Pool`, which sets these attributes and owns the workers."""
 
-    _executor: ClusterExecutor
+    _submitter: Submitter
     _processes: int
     _running: bool
     _results: weakref.WeakSet[Any]
@@ -50,16 +50,18 @@ class PoolCalls:
         A chunk is a task of `multiprocessing`. It has its own copy of a callable with state, and it
         counts once for `maxtasksperchild`. It is split only if the program cannot tell.
         """
-        executor = self._executor
-        function = executor._prepare(Chunked(func))
-        whole = executor._task_limit is not None or (chunk > 1 and is_mutable(func))
+        submitter = self._submitter
+        function = submitter.prepare(Chunked(func))
+        whole = submitter.settings.max_tasks_per_child is not None or (
+            chunk > 1 and is_mutable(func)
+        )
         sliced = not has_state(func)
         results = MapResults(
-            executor, self._processes, wrapped=True, sliced=sliced, whole=whole, **options
+            submitter, self._processes, wrapped=True, sliced=sliced, whole=whole, **options
         )
         is_item_error = None if raises else _is_pickling_error
         return Supply(
-            function, results, items, executor._payloads, chunk, is_item_error, share_mutable_object
+            function, results, items, submitter.payloads, chunk, is_item_error, share_mutable_object
         )
 
     # ---- one call --------------------------------------------------------------------------------
@@ -94,7 +96,7 @@ class PoolCalls:
         self._check()
         future: Future[Any]
         try:
-            future = self._executor.submit(func, *args, **(kwds or {}))
+            future = self._submitter.submit(func, tuple(args), dict(**(kwds or {})))
         except Exception as error:
             if not _is_pickling_error(error):
                 raise
@@ -226,7 +228,7 @@ class PoolCalls:
         supply = self._supply(func, items, chunk, raises=True, star=star, stop_within=chunk)
         supply.receiver.least = AHEAD_MIN * self._processes
         supply.receiver.most = AHEAD_MAX * self._processes
-        return run_map(self._executor, supply, len(items), on_failure="finish")
+        return run_map(self._submitter, supply, len(items), on_failure="finish")
 
     def _map_async(
         self,
@@ -238,7 +240,7 @@ class PoolCalls:
     ) -> AsyncResult:
         items, chunk = self._list_chunks(iterable, chunksize)
         supply = self._supply(func, items, chunk, star=star, stop_within=chunk)
-        future = MapFuture(self._executor, submit_all(self._executor, supply))
+        future = MapFuture(self._submitter, submit_all(self._submitter, supply))
         # As in `multiprocessing`, an empty map calls no callback.
         return self._track(AsyncResult(future, *(callbacks if items else (None, None))))
 
@@ -251,7 +253,7 @@ class PoolCalls:
         chunk = min(chunksize, CHUNK_MAX)
         supply = self._supply(func, iterable, chunk, prompt=True, ordered=ordered)
         supply.receiver.least = AHEAD_MIN * self._processes * chunk
-        return self._track(ResultIterator(self._executor, supply, chunk))
+        return self._track(ResultIterator(self._submitter, supply, chunk))
 
 
 def _is_pickling_error(error: Exception) -> bool:

@@ -20,9 +20,7 @@ from typing import Any, cast
 from dsm_native._base.validation import (
     NODES_MAX,
     WORKERS_MAX,
-    check_count,
     check_name,
-    check_seconds,
     processors,
 )
 from dsm_native._native import upstream
@@ -46,8 +44,9 @@ from dsm_native.shipping.top_level import (
     find_guarded_script,
     find_unrecognized_guard,
 )
-from dsm_native.tasks.executor import ClusterExecutor
-from dsm_native.tasks.memory_limit import check_memory_limit
+from dsm_native.tasks.executor import ClusterExecutor, submitter_of
+from dsm_native.tasks.settings import TaskSettings, check_settings
+from dsm_native.tasks.submitter import Submitter
 
 STRIPES = 64  # a pool's cluster stores little
 DESCRIPTORS_USUAL = 1024  # the usual soft limit, which stays available to the program
@@ -96,16 +95,16 @@ class Pool(PoolCalls):
         task_timeout: Duration | None = None,
         memory_limit: Count | str | None = None,
     ) -> None:
-        memory_limit = check_memory_limit(memory_limit)
-        if task_timeout is not None:
-            task_timeout = check_seconds("task_timeout", task_timeout)
-        if maxtasksperchild is not None:
-            maxtasksperchild = check_count("maxtasksperchild", maxtasksperchild, 1, 1 << 62)
+        settings = check_settings(
+            task_timeout=task_timeout,
+            initializer=initializer,
+            max_tasks_per_child=maxtasksperchild,
+            memory_limit=memory_limit,
+            task_limit_name="maxtasksperchild",
+        )
         processes = None if processes is None else parse_count("processes", processes)
         if processes is not None and processes < 1:
             raise ValueError("Number of processes must be at least 1")
-        if initializer is not None and not callable(initializer):
-            raise TypeError("initializer must be a callable")
         start_method = _check_start_method(start_method, context, cluster)
         if isinstance(cluster, str):
             cluster = cast(Cluster, reattach(check_name(cluster)))
@@ -117,26 +116,19 @@ class Pool(PoolCalls):
             cluster, first, arguments = self._start(count, start_method, initializer, arguments)
             self._own = cluster
         self._processes = processes or (cluster.node_count if self._own is None else count)
-        self._executor = ClusterExecutor(
-            cluster._get_scheduler(),
-            task_timeout=task_timeout,
-            initializer=first,
-            initargs=arguments,
-            at_exit=False,
-            max_tasks_per_child=maxtasksperchild,
-            memory_limit=memory_limit,
-        )
+        settings = settings._replace(initializer=first, initargs=arguments)
+        self._submitter = Submitter(cluster._get_scheduler(), settings)
         self._running = True
         self._results = weakref.WeakSet()
         if self._own is not None:
-            parts = os.getpid(), self._results, self._executor, self._own
+            parts = os.getpid(), self._results, self._submitter, self._own
             weakref.finalize(self._own, self._logs.close).atexit = False
             # The cluster is closed at exit anyway.
             weakref.finalize(self, _finalize_unreferenced, *parts).atexit = False
             if initializer is not None:  # the initializer may be the workers' only job
-                nothing = self._executor._prepare(int, counted=False)
+                nothing = self._submitter.prepare(int, counted=False)
                 for node in range(count):
-                    self._executor._submit_to(node, nothing, (), {})
+                    self._submitter.submit(nothing, (), {}, node)
 
     def _start(
         self,
@@ -178,7 +170,7 @@ class Pool(PoolCalls):
         """
         if self._running:
             raise ValueError("Pool is still running")
-        _end(self._results, self._executor, self._own)
+        _end(self._results, self._submitter, self._own)
         self._logs.close()
 
     def terminate(self) -> None:
@@ -187,8 +179,8 @@ class Pool(PoolCalls):
         for result in list(self._results):
             if isinstance(result, ResultIterator):
                 result.stop()
-        self._executor._abandon()
-        self._executor.shutdown(wait=False)
+        self._submitter.abandon()
+        self._submitter.shutdown(wait=False)
         if self._own is not None:
             self._own.close()
         self._logs.close()
@@ -201,7 +193,7 @@ class Pool(PoolCalls):
         self.terminate()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _same_pool, (self._executor, self._processes)
+        return _same_pool, (ClusterExecutor(self._submitter), self._processes)
 
 
 def _count_workers(requested: int) -> int:
@@ -258,10 +250,10 @@ def _run_top_level(
             )
         return None
     guarded.reseeds = reseeds
-    executor = ClusterExecutor(scheduler, 0, at_exit=False)
+    submitter = Submitter(scheduler, TaskSettings(retries=0))
     arguments = guarded, upstream.is_measuring_coverage()
     nodes = range(cluster._handle.worker_count)
-    starts = [executor._submit_to(node, start_worker, arguments, {}) for node in nodes]
+    starts = [submitter.submit(start_worker, arguments, {}, node) for node in nodes]
     errors = [error for start in starts if (error := start.exception()) is not None]
     if not errors:
         scheduler.payloads.extension = partial(WithGlobals, Known(guarded.names))
@@ -277,28 +269,29 @@ def _run_top_level(
     return None
 
 
-def _end(results: weakref.WeakSet[Any], executor: ClusterExecutor, cluster: Cluster | None) -> None:
+def _end(results: weakref.WeakSet[Any], submitter: Submitter, cluster: Cluster | None) -> None:
     """Wait for all calls, then end the workers."""
     for result in list(results):
         result.read_done()
-    executor.shutdown()
+    submitter.shutdown()
     if cluster is not None:
         cluster.close()
 
 
 def _finalize_unreferenced(
-    pid: int, results: weakref.WeakSet[Any], executor: ClusterExecutor, cluster: Cluster
+    pid: int, results: weakref.WeakSet[Any], submitter: Submitter, cluster: Cluster
 ) -> None:
     """Finalize an unreferenced pool. Its calls continue, as in `multiprocessing`."""
-    if pid != os.getpid() or cluster.closed or (executor._is_idle() and not results):
+    if pid != os.getpid() or cluster.closed or (submitter.is_idle() and not results):
         cluster.close()
     else:
-        threading.Thread(target=_end, args=(results, executor, cluster), daemon=True).start()
+        threading.Thread(target=_end, args=(results, submitter, cluster), daemon=True).start()
 
 
-def _same_pool(executor: Any, processes: int, _limit: int | None = None) -> Pool:
+def _same_pool(executor: ClusterExecutor, processes: int, _limit: int | None = None) -> Pool:
     """Unpickle a pool. It submits to the same workers but does not own them."""
     pool = Pool.__new__(Pool)
-    pool._own, pool._executor, pool._processes, pool._logs = None, executor, processes, LogServer()
+    pool._submitter = submitter_of(executor)
+    pool._own, pool._processes, pool._logs = None, processes, LogServer()
     pool._running, pool._results = True, weakref.WeakSet()
     return pool

@@ -18,8 +18,7 @@ from dsm_native._base.deadline import SLICE_S, time_left
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.tasks.worker_channel import ALL, MISSING, Outcome, Supply
 from dsm_native.exceptions import ClosedError
-from dsm_native.tasks.executor import ClusterExecutor
-from dsm_native.tasks.maps import MapFuture
+from dsm_native.tasks.submitter import Submitter
 
 POLL_S = 0.01
 AHEAD = 1024  # chunks of an iterator that are submitted before their results are taken
@@ -44,7 +43,7 @@ class AsyncResult:
 
     def __init__(
         self,
-        future: Future[Any] | MapFuture,
+        future: Future[Any],
         callback: Callable[[Any], object] | None,
         error_callback: Callable[[BaseException], object] | None,
     ) -> None:
@@ -115,8 +114,8 @@ class ResultIterator:
     bounded distance ahead of the results that were taken, so the input may be infinite.
     """
 
-    def __init__(self, executor: ClusterExecutor, supply: Supply, chunk: int) -> None:
-        self._executor, self._map, self._chunk = executor, supply.receiver, chunk
+    def __init__(self, submitter: Submitter, supply: Supply, chunk: int) -> None:
+        self._submitter, self._map, self._chunk = submitter, supply.receiver, chunk
         self._map.unread_max = self._map.least  # until the size of a result is known
         self._ahead = AHEAD * chunk
         self._changed = threading.Condition()
@@ -128,14 +127,14 @@ class ResultIterator:
     def _feed(self, supply: Supply) -> None:
         try:
             while supply.more and self._feeding:
-                self._executor._scheduler.submit(supply, self._executor._lane)
+                self._submitter.scheduler.submit(supply, self._submitter.lane)
                 with self._changed:
                     self._changed.notify_all()
                     if supply.more:
                         self._wait_for_capacity()
         except BaseException as error:
             self._end(error)
-            self._executor._scheduler.pump()  # sends the items that preceded the error
+            self._submitter.scheduler.pump()  # sends the items that preceded the error
         else:
             self._end(None)
 
@@ -176,7 +175,7 @@ class ResultIterator:
             self._changed.notify_all()
             self._changed.wait_for(lambda: not self._feeding)
         with contextlib.suppress(ClosedError):  # closing the cluster ended all items
-            self._executor._scheduler.wait_until(lambda: not self._map.missing, None)
+            self._submitter.scheduler.wait_until(lambda: not self._map.missing, None)
 
     def next(self, timeout: Duration | None = None) -> Any:
         """Return the next result or raise its exception.
@@ -192,7 +191,7 @@ class ResultIterator:
             with self._changed:
                 self._resume_at = ALL
                 self._changed.notify_all()
-        return self._executor._result_of(entry) if type(entry) is Outcome else entry
+        return self._submitter.result_of(entry) if type(entry) is Outcome else entry
 
     def _await_next(self, end: float | None) -> None:
         results = self._map
@@ -204,7 +203,7 @@ class ResultIterator:
                 if end is not None and time.monotonic() >= end:
                     raise multiprocessing.TimeoutError
                 self._changed.wait(SLICE_S)
-        wait_until = self._executor._scheduler.wait_until
+        wait_until = self._submitter.scheduler.wait_until
         if not wait_until(lambda: results.has_next() or not results.missing, time_left(end)):
             raise multiprocessing.TimeoutError
 

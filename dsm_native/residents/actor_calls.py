@@ -40,8 +40,8 @@ from dsm_native.residents.actor_records import CALL, PID_BITS, PROGRESS, REPLY
 from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture
 from dsm_native.residents.registry import Resident
 from dsm_native.tasks.callbacks import Calls
-from dsm_native.tasks.dependencies import Sources, take_futures
 from dsm_native.tasks.future import TaskFuture
+from dsm_native.tasks.inputs import Sources, take_futures
 
 Result = TypeVar("Result")
 

@@ -34,7 +34,8 @@ from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import pickled, tasks_are_submitted
 from dsm_native.tasks.callbacks import Calls
-from dsm_native.tasks.executor import ClusterExecutor
+from dsm_native.tasks.memory_limit import MemoryLimit
+from dsm_native.tasks.settings import TaskSettings
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")
@@ -337,18 +338,10 @@ class DetachedExecutor(futures.Executor):
         raise UsageError("cannot place a detached task on a node; use an executor without detach")
 
 
-def detach_executor(cluster: Any, executor: ClusterExecutor, result_ttl: float) -> DetachedExecutor:
-    """Return a detached executor with the settings that an unused executor has validated."""
-    _, _, initializer, initargs, _ = executor._settings
-    settings = {
-        "max_workers": executor._worker_limit,
-        "retries": executor._retries,
-        "task_timeout": executor._timeout or None,
-        "initializer": initializer,
-        "initargs": initargs,
-        "max_tasks_per_child": executor._task_limit,
-        "memory_limit": executor._memory_limit,
-    }
+def detach_executor(cluster: Any, checked: TaskSettings, result_ttl: float) -> DetachedExecutor:
+    """Return a detached executor with these settings."""
+    limit = checked.memory_limit and MemoryLimit(checked.memory_limit, os.urandom(8))
+    settings = {**checked._asdict(), "memory_limit": limit}
     return DetachedExecutor(cluster, result_ttl, settings)
 
 

@@ -231,16 +231,16 @@ class Keeper:
             data, self._launch_version = launches.get_versioned(self._program)
             take_over(pickle.loads(data).environment)  # nodes check its code, and print to it
         executor = self._executors.get(header.settings)
-        if executor is None or executor._broken or executor._scheduler.gave_up:
+        if executor is None or not executor._submitter.is_usable():
             if len(self._executors) >= EXECUTORS_MAX:
                 self._executors = {
-                    key: one for key, one in self._executors.items() if not one._is_idle()
+                    key: one for key, one in self._executors.items() if not one._submitter.is_idle()
                 }
             settings = pickle.loads(header.settings)
             if settings["initializer"] is not None:
                 settings["initializer"] = _Loaded(pickle.loads, settings["initializer"])
             executor = self._executors[header.settings] = self._cluster.executor(**settings)
-        executor._scheduler._depth = int(header.is_nested)
+        executor._submitter.scheduler._depth = int(header.is_nested)
         return executor.submit(_Runner(header.name), _Loaded(_load_call, task_id))
 
     def _on_done(self, task_id: str, _future: Any) -> None:

@@ -19,7 +19,7 @@ from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.deadline import time_left
 from dsm_native._base.progress import Bar
-from dsm_native._base.validation import check_count, check_name, check_seconds
+from dsm_native._base.validation import check_count, check_name
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
@@ -29,6 +29,7 @@ from dsm_native.scale.engines import Engine, engine_of
 from dsm_native.scale.host import Settings, WholeChunk, run, unpack_outcome
 from dsm_native.shipping.pickling import pickled
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
+from dsm_native.tasks.settings import check_settings
 
 Result = TypeVar("Result")
 CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # per chunk
@@ -80,9 +81,8 @@ class HostsExecutor(futures.Executor):
                 "cannot create a HostsExecutor with memory_limit: it does not support that; use "
                 "cluster.executor(memory_limit=...) on one host"
             )
-        retries = check_count("retries", retries, 0, 1_000_000)
-        if task_timeout is not None:
-            task_timeout = check_seconds("task_timeout", task_timeout)
+        checked = check_settings(retries=retries, task_timeout=task_timeout)
+        retries, task_timeout = checked.retries, checked.task_timeout
         self._arguments = {
             "cluster": check_name(cluster),
             "retries": retries,

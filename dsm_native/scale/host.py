@@ -19,9 +19,10 @@ from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.etcd.application import observe_revisions, observed_revisions
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping.pickling import Pickled, pickled
-from dsm_native.tasks.executor import ClusterExecutor
+from dsm_native.tasks.executor import submitter_of
 from dsm_native.tasks.maps import Chunked, each_of, start_map, submit_group
 from dsm_native.tasks.outcomes import failure, failure_of
+from dsm_native.tasks.submitter import Submitter
 
 HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name, to simulate hosts on one machine
 LINGER_S = 60  # an engine may stop all its workers between two chunks
@@ -74,36 +75,31 @@ def initialize(initializer: tuple[Any, Any]) -> None:
     function(*arguments)
 
 
-_executors: dict[bytes, ClusterExecutor] = {}
+_submitters: dict[bytes, Submitter] = {}
 _opening = declare_lock()
 
 
-def _get_executor(settings: bytes) -> ClusterExecutor:
+def _get_submitter(settings: bytes) -> Submitter:
     with _opening.get():
-        executor = _executors.pop(settings, None)
-        if (
-            executor is None
-            or executor._broken
-            or executor._scheduler.foreign
-            or executor._scheduler.gave_up
-        ):
-            executor = _open_executor(*pickle.loads(settings)[:-1])
+        submitter = _submitters.pop(settings, None)
+        if submitter is None or not submitter.is_usable():
+            submitter = _open_submitter(*pickle.loads(settings)[:-1])
             initialized = [
-                item for item in (*_executors, settings) if pickle.loads(item).executor_id
+                item for item in (*_submitters, settings) if pickle.loads(item).executor_id
             ]
             for item in initialized[:-INITIALIZED_MAX]:
-                del _executors[item]
-        _executors[settings] = executor  # the most recently used one is last
-        return executor
+                del _submitters[item]
+        _submitters[settings] = submitter  # the most recently used one is last
+        return submitter
 
 
-def _open_executor(
+def _open_submitter(
     name: str,
     options: dict[str, Any],
     retries: int,
     task_timeout: float | None,
     initializer: bytes | None,
-) -> ClusterExecutor:
+) -> Submitter:
     name = os.environ.get(HOST_VARIABLE, name)
     defaults: dict[str, Any] = {} if detached(name) else {"linger": LINGER_S}  # for a new one
     try:
@@ -112,27 +108,28 @@ def _open_executor(
         if options:
             raise
         cluster = open_cluster(name)
-    return cluster.executor(
+    executor = cluster.executor(
         retries=retries,
         task_timeout=task_timeout,
         initializer=None if initializer is None else initialize,
         initargs=() if initializer is None else (Pickled(initializer),),
     )
+    return submitter_of(executor)
 
 
 def run(settings: bytes, function: bytes, calls: bytes) -> bytes:
     """Run a function on the host's nodes for each item of a chunk, and return the outcomes."""
-    executor = _get_executor(settings)
+    submitter = _get_submitter(settings)
     items = pickle.loads(calls)
     task = partial(call, Pickled(function))
     if type(items) is WholeChunk:
-        results = MapResults(executor, 1, wrapped=True, whole=True)
-        submit_group(executor, Chunked(task), results, Pickled(items.calls), items.length)
+        results = MapResults(submitter, 1, wrapped=True, whole=True)
+        submit_group(submitter, Chunked(task), results, Pickled(items.calls), items.length)
     elif pickle.loads(settings).initializer:  # the node must unpickle them to share its globals
-        results = start_map(executor, task, map(Pickled, items))
+        results = start_map(submitter, task, map(Pickled, items))
     else:
-        results = start_map(executor, task, items)
-    outcomes = each_of(executor, results)
+        results = start_map(submitter, task, items)
+    outcomes = each_of(submitter, results)
     return pickle.dumps(
         [
             # The cluster reports an exception for a call whose node was killed.

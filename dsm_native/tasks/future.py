@@ -25,10 +25,10 @@ from dsm_native.tasks.inputs import Input
 from dsm_native.tasks.outcomes import snapshot_of
 
 if TYPE_CHECKING:
-    from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.scheduler import Scheduler
+    from dsm_native.tasks.submitter import Submitter
 else:
-    defer_imports(globals(), "ClusterExecutor Scheduler")
+    defer_imports(globals(), "Submitter Scheduler")
 
 Result = TypeVar("Result")
 
@@ -147,16 +147,15 @@ class TaskFuture(LazyFuture[Result]):
     """
 
     _unread: Task | None
-    _argument_bytes = 0  # the encoded size of the task's arguments
     _read_bytes = 0
     _is_interrupted = False  # whether the future is cancelled when its task ends
     _dependents: list[Any] | None = None  # see dependencies.py
     _shared: Input | None = None  # the result, while it is in shared memory
 
-    def __init__(self, scheduler: Scheduler, executor: ClusterExecutor) -> None:
-        LazyFuture.__init__(self, executor._callbacks)
+    def __init__(self, scheduler: Scheduler, submitter: Submitter) -> None:
+        LazyFuture.__init__(self, submitter.callbacks)
         self._scheduler = scheduler
-        self._executor = executor
+        self._submitter = submitter
         self._task: Task | None = None
 
     def __repr__(self) -> str:
@@ -184,7 +183,7 @@ class TaskFuture(LazyFuture[Result]):
         self._task = None
         if self._dependents is not None:
             self._scheduler.dependencies.report(self, task, shared)
-        self._executor._futures.discard(self)
+        self._submitter.futures.discard(self)
         return True
 
     def _complete_interrupted(self) -> bool:
@@ -210,7 +209,7 @@ class TaskFuture(LazyFuture[Result]):
                 self.set_running_or_notify_cancel()
                 if self._done_callbacks:
                     self._callbacks.calls.put(self._run_callbacks)
-        self._executor._futures.discard(self)
+        self._submitter.futures.discard(self)
         self._scheduler.wake_waiters()
 
     def _share(self, task: Task) -> bool:
@@ -260,7 +259,7 @@ class TaskFuture(LazyFuture[Result]):
             if task is None or not self._scheduler.withdraw(task):
                 return False
             self._task = None
-            self._executor._futures.discard(self)
+            self._submitter.futures.discard(self)
         cancelled = super().cancel()
         if cancelled and self._state == "CANCELLED":
             self.set_running_or_notify_cancel()
@@ -331,4 +330,4 @@ class TaskFuture(LazyFuture[Result]):
             if self._shared is not None:
                 self._unshare()
             self._read_bytes = self._result_bytes()
-            keep(self, unread, *self._executor._read_outcome(unread))
+            keep(self, unread, *self._submitter.read_outcome(unread))

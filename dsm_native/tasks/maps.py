@@ -10,10 +10,13 @@ from __future__ import annotations
 import itertools
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.tasks.worker_channel import (
     ALL,
     MISSING,
@@ -26,16 +29,19 @@ from dsm_native._typing import defer_imports
 from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
+from dsm_native.tasks.future import LazyFuture
+from dsm_native.tasks.inputs import take_futures
 from dsm_native.tasks.outcomes import RemoteTraceback
 
 if TYPE_CHECKING:
     from dsm_native._native.tasks.worker_endpoint import BatchRun
-    from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.scheduler import Scheduler
+    from dsm_native.tasks.submitter import Submitter
 else:
-    defer_imports(globals(), "ClusterExecutor")
+    defer_imports(globals(), "Submitter")
 
 PROGRESS_INTERVAL_S = 0.1  # between progress reports
+REFILL_SHARE = 8  # a buffer is refilled when one in this many of its results has been taken
 AHEAD_MIN, AHEAD_MAX = 2, 512  # items per node that are created ahead of the results
 
 
@@ -84,149 +90,235 @@ def rows_of(iterables: tuple[Iterable[Any], ...]) -> tuple[Iterable[Any], bool]:
 
 
 def start_map(
-    executor: ClusterExecutor,
+    submitter: Submitter,
     function: Any,
     items: Iterable[Any],
     star: bool = False,
     chunk: int = 1,
 ) -> MapResults:
     """Queue all items, and return the object that collects the results by index."""
-    counted = executor._task_limit is not None  # a chunk then counts as one task
+    return submit_all(submitter, _create_supply(submitter, function, items, star, chunk))
+
+
+def _create_supply(
+    submitter: Submitter, function: Any, items: Iterable[Any], star: bool, chunk: int
+) -> Supply:
+    counted = submitter.settings.max_tasks_per_child is not None  # a chunk then counts as one task
     wrapped = counted or chunk > 1
-    entry = executor._entry(Chunked(function) if wrapped else function, mapped=True)
+    entry = submitter.encode_function(Chunked(function) if wrapped else function, mapped=True)
     whole = counted or (chunk > 1 and is_mutable(function))
     map_results = MapResults(
-        executor, executor._max_workers, star=star, wrapped=wrapped, prompt=True, whole=whole
+        submitter, submitter.width, star=star, wrapped=wrapped, prompt=True, whole=whole
     )
-    payloads = executor._payloads
-    supply = Supply(entry, map_results, items, payloads, chunk, None, share_mutable_object)
-    return submit_all(executor, supply)
+    payloads = submitter.payloads
+    return Supply(entry, map_results, items, payloads, chunk, None, share_mutable_object)
 
 
 def submit_group(
-    executor: ClusterExecutor, function: Any, map_results: MapResults, group: Any, count: int
+    submitter: Submitter, function: Any, map_results: MapResults, group: Any, count: int
 ) -> MapResults:
     """Queue `count` items of a wrapped map, which are all within the value `group`."""
-    supply = Supply(executor._prepare(function), map_results, (), executor._payloads)
+    supply = Supply(submitter.prepare(function), map_results, (), submitter.payloads)
     try:
-        executor._scheduler.submit((supply.group(group, count),))
+        submitter.scheduler.submit((supply.group(group, count),))
     except BaseException:
-        executor._scheduler.abandon(map_results)
-        executor._unfinished_maps.discard(map_results)  # the task may not have been queued
+        submitter.scheduler.abandon(map_results)
+        submitter.maps.discard(map_results)  # the task may not have been queued
         raise
     return map_results
 
 
-def submit_all(executor: ClusterExecutor, supply: Supply) -> MapResults:
+def submit_all(submitter: Submitter, supply: Supply) -> MapResults:
     """Queue all items of the supply, and return the object that collects their results."""
-    executor._keep_alive()
+    submitter.keep_alive()
     try:
         while supply.more:
-            executor._scheduler.submit(supply, executor._lane)
+            submitter.scheduler.submit(supply, submitter.lane)
     except BaseException:
-        executor._scheduler.abandon(supply.receiver)
-        executor._unfinished_maps.discard(supply.receiver)  # setup may have been interrupted
+        submitter.scheduler.abandon(supply.receiver)
+        submitter.maps.discard(supply.receiver)  # setup may have been interrupted
         raise
     return supply.receiver
 
 
-def results_of(
-    executor: ClusterExecutor, map_results: MapResults, end: float | None
-) -> Iterator[Any]:
+def results_of(submitter: Submitter, map_results: MapResults, end: float | None) -> Iterator[Any]:
     """Yield the results in order until the deadline `end`, retaining none of them."""
     pop = map_results.pop
     try:
         for _ in range(map_results.created):
             while (entry := pop()) is MISSING:
-                remaining = None if end is None else end - time.monotonic()
-                if not executor._scheduler.wait_until(map_results.has_next, remaining):
+                if not submitter.scheduler.wait_until(map_results.has_next, _time_until(end)):
                     raise TimeoutError
             if type(entry) is Outcome:
-                yield executor._result_of((entry, entry := None)[0])
+                yield submitter.result_of((entry, entry := None)[0])
             else:
                 yield (entry, entry := None)[0]  # the frame must not retain it
     finally:
         if map_results.missing:
-            executor._scheduler.abandon(map_results)
+            submitter.scheduler.abandon(map_results)
         del map_results, pop  # break the cycle through an exception's traceback
 
 
-def each_of(executor: ClusterExecutor, map_results: MapResults) -> list[Any]:
+def buffered_results(
+    submitter: Submitter,
+    function: Any,
+    iterables: tuple[Iterable[Any], ...],
+    end: float | None,
+    size: int,
+) -> Iterator[Any]:
+    """Submit `size` items and yield None. Then yield the results, with at most that many ahead."""
+    items, star = rows_of(iterables)
+    items = iter(items)
+    dependent: list[Any] = []
+
+    def until_future() -> Iterator[Any]:
+        for item in items:
+            if submitter.is_shut_down:
+                submitter.check()
+            if take_futures(item, {})[0] if star else issubclass(type(item), Future):
+                dependent.append(item)
+                return
+            yield item
+
+    submitter.check()
+    supply = _create_supply(submitter, function, until_future(), star, 1)
+    scheduler, results = submitter.scheduler, supply.receiver
+    results.least, results.unread_max = AHEAD_MIN * submitter.width, size
+
+    def refill() -> int:
+        while supply.more and results.needs_items():
+            scheduler.submit(supply, submitter.lane)
+            submitter.keep_alive()
+        return results.taken + (results.created - results.taken) // REFILL_SHARE
+
+    try:
+        refill_at = refill()
+        if is_batched := bool(results.created or not dependent):
+            yield None
+        while results.taken < results.created:
+            while (entry := results.pop()) is MISSING:
+                refill_at = refill()
+                if not scheduler.wait_until(results.has_next, _time_until(end)):
+                    raise TimeoutError
+            if results.taken >= refill_at:
+                refill_at = refill()
+            yield submitter.result_of((entry, entry := None)[0])  # the frame must not retain it
+    finally:
+        if results.missing:
+            scheduler.abandon(results)
+    if dependent:
+        rest = itertools.chain(dependent, items)
+        singles = _dependent_results(submitter, function, rest if star else zip(rest), end, size)
+        if is_batched:
+            next(singles)
+        yield from singles
+
+
+def _dependent_results(
+    submitter: Submitter, function: Any, rows: Iterable[Any], end: float | None, size: int
+) -> Iterator[Any]:
+    """Like `buffered_results`, for items that wait for futures and so cannot join a batch."""
+    calls = (submitter.submit(function, row, {}) for row in rows)
+    waiting: deque[Future[Any]] = deque()
+    try:
+        waiting.extend(itertools.islice(calls, size))
+        yield None
+        while waiting:
+            waiting[0].exception(_time_until(end))
+            waiting.extend(itertools.islice(calls, 1))
+            yield waiting.popleft().result()
+    finally:
+        for future in waiting:
+            submitter.scheduler.abandon(future)
+
+
+def _time_until(end: float | None) -> float | None:
+    return None if end is None else end - time.monotonic()
+
+
+def each_of(submitter: Submitter, map_results: MapResults) -> list[Any]:
     """Wait for all results and return them in order, with the exception of each failed item."""
     try:
-        executor._scheduler.wait_until(lambda: not map_results.missing, None)
+        submitter.scheduler.wait_until(lambda: not map_results.missing, None)
     finally:
         if map_results.missing:
-            executor._scheduler.abandon(map_results)
-    return map_results.decode_arrived(partial(_result_or_exception, executor))
+            submitter.scheduler.abandon(map_results)
+    return map_results.decode_arrived(partial(_result_or_exception, submitter))
 
 
-def _result_or_exception(executor: ClusterExecutor, outcome: Outcome) -> Any:
+def _result_or_exception(submitter: Submitter, outcome: Outcome) -> Any:
     try:
-        succeeded, value = executor._read_outcome(outcome)
+        succeeded, value = submitter.read_outcome(outcome)
     except Exception as error:  # the result cannot be unpickled
         return error
     if not succeeded and isinstance(value, ClosedError):
-        executor._scheduler.check_running()  # the end of the cluster is no outcome of one item
+        submitter.scheduler.check_running()  # the end of the cluster is no outcome of one item
     return value
 
 
-class MapFuture:
-    """The list of results of a map whose items are all queued, with the methods of a future.
+class _FailedItemError(Exception):
+    """Ends the decoding of a map's results."""
+
+
+class MapFuture(LazyFuture[list[Any]]):
+    """The list of results of a map whose items are all queued. It has no waiters.
 
     Args:
-        executor: The map's executor.
+        submitter: The map's submitter.
         map_results: The map.
         fails_fast: Whether the future is done at the first failure. Otherwise it waits for all
             items, and has the exception of the first item that failed.
     """
 
     def __init__(
-        self, executor: ClusterExecutor, map_results: MapResults, fails_fast: bool = False
+        self, submitter: Submitter, map_results: MapResults, fails_fast: bool = False
     ) -> None:
-        self._executor, self._map, self._fails_fast = executor, map_results, fails_fast
+        super().__init__(submitter.callbacks)
+        self._unread = map_results
+        self._submitter, self._map, self._fails_fast = submitter, map_results, fails_fast
         self._decoding = threading.RLock()
 
     def done(self) -> bool:
         """Return whether the outcome is known."""
         return not self._map.missing or (self._fails_fast and self._map.failure is not None)
 
-    def cancelled(self) -> bool:
-        """Return False. Items that were cancelled have an exception."""
+    def cancel(self) -> bool:
+        """Return False, because a map is cancelled through its submitter."""
         return False
 
-    def add_done_callback(self, function: Callable[[Any], object]) -> None:
-        """Call `function(self)` in the executor's callback thread. A map has only one callback."""
-        callbacks = self._executor._callbacks
-        callbacks.start()
-        self._map.call_when_done(callbacks.calls, partial(function, self), self._fails_fast)
+    def add_done_callback(self, fn: Callable[[Any], object]) -> None:
+        """Call `fn(self)` in the submitter's callback thread. A map has only one callback."""
+        self._callbacks.start()
+        self._map.call_when_done(self._callbacks.calls, partial(fn, self), self._fails_fast)
 
-    def _await(self, timeout: float | None) -> None:
+    def _await(self, timeout: Duration | None) -> None:
         try:
-            if not self.done() and not self._executor._scheduler.wait_until(self.done, timeout):
+            if not self.done() and not self._submitter.scheduler.wait_until(
+                self.done, optional_timeout(timeout)
+            ):
                 raise TimeoutError
         except KeyboardInterrupt:
-            self._executor._scheduler.abandon(self._map)
+            self._submitter.scheduler.abandon(self._map)
             raise
 
-    def result(self) -> list[Any]:
-        """Wait for the results and return them, or raise the exception of an item."""
-        self._await(None)
-        if self._fails_fast and self._map.failure is not None:
-            self._executor._result_of(self._map.failure)
+    def _read(self) -> None:
         with self._decoding:
-            return self._map.decode_arrived(self._executor._result_of)
+            if self._unread is None:
+                return
+            try:
+                if self._fails_fast and self._map.failure is not None:
+                    self._decode(self._map.failure)
+                self._result = self._map.decode_arrived(self._decode)
+            except _FailedItemError:
+                pass
+            self._state, self._unread = "FINISHED", None
 
-    def exception(self, timeout: float | None = None) -> BaseException | None:
-        """Wait for at most `timeout` seconds, and return the exception that `result` raises."""
-        self._await(timeout)
-        try:
-            self.result()
-        except BaseException as error:
-            if isinstance(error, KeyboardInterrupt) and self._map.failure is None:
-                raise
-            return error
-        return None
+    def _decode(self, outcome: Outcome) -> Any:
+        succeeded, value = self._submitter.read_outcome(outcome)
+        if not succeeded:
+            self._exception = value
+            raise _FailedItemError
+        return value
 
     def _result_bytes(self) -> int:
         """Return an estimate of the encoded size of all results."""
@@ -251,7 +343,7 @@ class Counted:
 
 
 def lazy_supply(
-    executor: ClusterExecutor,
+    submitter: Submitter,
     function: Callable[..., Any],
     iterables: tuple[Iterable[Any], ...],
     prompt: bool,
@@ -259,12 +351,12 @@ def lazy_supply(
 ) -> Supply:
     """Return the supply for `Cluster.map`, which reads a bounded distance ahead."""
     items, star = rows_of(iterables)
-    nodes, stop_within = executor._max_workers, 0 if return_exceptions else ALL
-    map_results = MapResults(executor, nodes, star=star, prompt=prompt, stop_within=stop_within)
+    nodes, stop_within = submitter.width, 0 if return_exceptions else ALL
+    map_results = MapResults(submitter, nodes, star=star, prompt=prompt, stop_within=stop_within)
     map_results.least, map_results.most = AHEAD_MIN * nodes, AHEAD_MAX * nodes
-    entry = executor._entry(function, mapped=True)
+    entry = submitter.encode_function(function, mapped=True)
     is_item_error = _is_item_error if return_exceptions else None
-    return Supply(entry, map_results, items, executor._payloads, 1, is_item_error)
+    return Supply(entry, map_results, items, submitter.payloads, 1, is_item_error)
 
 
 def _is_item_error(error: Exception) -> bool:
@@ -272,7 +364,7 @@ def _is_item_error(error: Exception) -> bool:
 
 
 def run_map(
-    executor: ClusterExecutor,
+    submitter: Submitter,
     supply: Supply,
     total: int,
     progress: Callable[[int], None] | None = None,
@@ -281,7 +373,7 @@ def run_map(
     """Run the items of a supply, and return all results in order.
 
     Args:
-        executor: The map's executor.
+        submitter: The map's submitter.
         supply: The items.
         total: The expected number of items, or 0.
         progress: Called with the number of items that have finished since its last call.
@@ -289,32 +381,32 @@ def run_map(
             lets them finish, and raises the exception of the first item that failed. "return" puts
             each exception in the place of its result.
     """
-    executor._scheduler.maps.report(supply, 0, total)
+    submitter.scheduler.maps.report(supply, 0, total)
     try:
-        return _run(executor, supply, progress, on_failure)
+        return _run(submitter, supply, progress, on_failure)
     except Exception as error:  # from a task, the iterable or `progress`
-        _cancel_and_wait(executor._scheduler, supply.receiver)
+        _cancel_and_wait(submitter.scheduler, supply.receiver)
         if isinstance(error.__cause__, RemoteTraceback):
             error.__traceback__ = None  # the cause has the remote traceback
         raise
     finally:
-        executor._scheduler.maps.forget(supply)
+        submitter.scheduler.maps.forget(supply)
         if supply.receiver.missing:
-            executor._scheduler.abandon(supply.receiver)
-            executor._unfinished_maps.discard(supply.receiver)  # setup may have been interrupted
+            submitter.scheduler.abandon(supply.receiver)
+            submitter.maps.discard(supply.receiver)  # setup may have been interrupted
 
 
 def _run(
-    executor: ClusterExecutor,
+    submitter: Submitter,
     supply: Supply,
     progress: Callable[[int], None] | None,
     on_failure: str,
 ) -> list[Any]:
     # Iterating, unpickling and `progress` may run any code, so they happen between the waits.
-    scheduler, map_results = executor._scheduler, supply.receiver
-    read: Callable[[Outcome], Any] = executor._result_of
+    scheduler, map_results = submitter.scheduler, supply.receiver
+    read: Callable[[Outcome], Any] = submitter.result_of
     if on_failure == "return":
-        read = partial(_result_or_exception, executor)
+        read = partial(_result_or_exception, submitter)
     raises, decodes, reported, shown_at = on_failure == "raise", True, 0, time.monotonic()
 
     def has_work() -> bool:
@@ -328,7 +420,7 @@ def _run(
 
     while supply.more or map_results.missing or (progress and reported < map_results.created):
         if supply.more and map_results.needs_items():
-            scheduler.submit(supply, executor._lane)
+            scheduler.submit(supply, submitter.lane)
             scheduler.pump()
         else:
             scheduler.wait_until(has_work, PROGRESS_INTERVAL_S)
@@ -350,7 +442,7 @@ def _run(
             scheduler.maps.report(supply, finished, map_results.created)
     if raises and map_results.failure is not None:
         _cancel_and_wait(scheduler, map_results)
-        executor._result_of(map_results.failure)
+        submitter.result_of(map_results.failure)
     return map_results.decode_arrived(read)
 
 

@@ -18,7 +18,6 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from dsm_native._base.validation import check_size
 from dsm_native.tasks.process_size import occupy_reserve, read_sizes
 
 EXECUTORS_MAX = 256  # whose usage a worker remembers
@@ -35,11 +34,6 @@ class MemoryLimit(NamedTuple):
 
     size: int
     executor_id: bytes
-
-
-def check_memory_limit(value: Any) -> int | None:
-    """Return `memory_limit` in bytes, or None."""
-    return None if value is None else check_size("memory_limit", value, 1 << 20, 1 << 60)
 
 
 class _Usage:

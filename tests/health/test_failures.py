@@ -122,7 +122,7 @@ def test_writers_continue_once_a_hung_holder_is_fenced(monitored):
 
     monitored["held"] = b"first"
     pool = monitored.executor(retries=0)
-    future = pool._submit_to(0, overwrite, (0,), {})
+    future = pool.at(node=0).submit(overwrite, 0)
     eventually(lambda: len(monitored["held"]) > 5, "the node writes")
     pid = node_of(monitored, 0).pid
     stop_inside(pid, lambda: monitored.default.put("held", b"probe", timeout=0.02))

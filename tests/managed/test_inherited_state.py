@@ -70,9 +70,9 @@ def heat():
 with dsm.Pool(2) as pool:
     for node, start in [(0, 0), (0, 20), (0, 0), (1, 20), (0, 0), (0, 0)]:
         large[0] = small[0] = start
-        print(*{*pool._executor.at(node=node).submit(heat).result()})
+        print(*{*pool._submitter.submit(heat, (), {}, node).result()})
     large, small = np.zeros(1 << 16), [0]
-    print(*{*pool._executor.at(node=0).submit(heat).result()})
+    print(*{*pool._submitter.submit(heat, (), {}, 0).result()})
 """
 
 

@@ -84,4 +84,4 @@ class FailingInitializerTest(theirs.FailingInitializerMixin, OnNodes):
     def _assert_logged(self, message):
         """The cause is in the error that the caller receives, not in a log of the worker."""
         yield
-        assert message in str(self.executor._broken)
+        assert message in str(self.executor._submitter.broken)

@@ -124,7 +124,7 @@ def test_receiver_sees_the_writes_of_the_sender(cluster, feed, kind):
     begin(cluster, kind)
     cluster.default.pop("begun", None)
     with cluster.executor() as executor:
-        future = executor._submit_to(away, reader, (feed.name, kind), {})
+        future = executor.at(node=away).submit(reader, feed.name, kind)
         cluster.default.wait("begun", newer_than=0, timeout=10)
         feed["x"] = 1
         hand_over(cluster, kind)
@@ -135,7 +135,7 @@ def test_the_action_of_a_barrier(cluster, feed):
     away = next(node for node in feed.members if node != feed.home)
     barrier = cluster.barrier("barrier", 2, action=lambda: feed.put("x", 1))
     with cluster.executor() as executor:
-        future = executor._submit_to(away, reader, (feed.name, "barrier"), {})
+        future = executor.at(node=away).submit(reader, feed.name, "barrier")
         eventually(lambda: barrier.n_waiting, "the other party waits")
         barrier.wait(10)
         assert future.result(10) == (None, 1)
@@ -153,8 +153,8 @@ def test_tasks_and_results(cluster, feed):
     with cluster.executor() as executor:
         for turn in range(6):
             feed["x"] = turn
-            assert executor._submit_to(turn % 3, read, (feed.name,), {}).result(10) == turn
-            executor._submit_to(turn % 3, write, (feed.name, -turn), {}).result(10)
+            assert executor.at(node=turn % 3).submit(read, feed.name).result(10) == turn
+            executor.at(node=turn % 3).submit(write, feed.name, -turn).result(10)
             assert feed["x"] == -turn
 
 
@@ -168,7 +168,7 @@ def take_and_die(name):
 def test_the_lock_of_a_killed_process(cluster, feed):
     away = next(node for node in feed.members if node != feed.home)
     with cluster.executor(retries=0) as executor:
-        future = executor._submit_to(away, take_and_die, (feed.name,), {})
+        future = executor.at(node=away).submit(take_and_die, feed.name)
         with pytest.raises(dsm.WorkerLostError):
             future.result(10)
     lock = cluster.lock("of the dead")
@@ -221,10 +221,10 @@ def test_a_session_that_is_asked_twice_for_a_region(cluster, feed):
 def test_a_session_hands_over_within_its_block(cluster, feed):
     home, away = (node for node in feed.members if node != feed.home)
     with cluster.executor() as executor, cluster.session(home=home) as session:
-        executor._submit_to(away, read, (feed.name,), {}).result(10)
+        executor.at(node=away).submit(read, feed.name).result(10)
         session.region(feed.name)["x"] = 1
-        assert executor._submit_to(away, read, (feed.name,), {}).result(10) == 1
-        executor._submit_to(away, write, (feed.name, 2), {}).result(10)
+        assert executor.at(node=away).submit(read, feed.name).result(10) == 1
+        executor.at(node=away).submit(write, feed.name, 2).result(10)
         assert session.region(feed.name)["x"] == 2
 
 
@@ -236,8 +236,8 @@ def take_and_read(name):
 def test_the_lock_of_a_killed_process_and_a_region_that_is_opened_later(cluster, feed):
     cluster.links.delay(1, 2, 5 * MS)
     with cluster.executor(retries=0) as executor:
-        assert executor._submit_to(1, take_and_die, (feed.name,), {}).exception(10)
-        assert executor._submit_to(2, take_and_read, (feed.name,), {}).result(10) == "last words"
+        assert executor.at(node=1).submit(take_and_die, feed.name).exception(10)
+        assert executor.at(node=2).submit(take_and_read, feed.name).result(10) == "last words"
 
 
 def test_only_tasks_of_clusters_with_replicated_regions_pay_for_causality():
@@ -257,7 +257,7 @@ def test_next_owner_of_a_lock_passes_on_regions_that_it_never_opened():
         feed = cluster.region("feed", consistency="causal")
         cluster.links.delay(1, 2, 50_000)
         with cluster.executor(retries=0) as executor:
-            assert executor._submit_to(1, take_and_die, (feed.name,), {}).exception(30)
+            assert executor.at(node=1).submit(take_and_die, feed.name).exception(30)
         with dsm.attach(cluster.name) as heir, heir.lock("of the dead"):
             pass
         assert (

@@ -20,7 +20,7 @@ def test_retries_may_be_a_bool_or_a_whole_float(shared, retries):
     assert shared.map(abs, [-2], retries=retries) == [2]
     assert shared.transact(lambda transaction: 3, retries=retries) == 3
     with shared.executor(retries=retries) as executor:
-        assert repr(executor._retries) == repr(int(retries))
+        assert repr(executor._submitter.settings.retries) == repr(int(retries))
 
 
 @pytest.mark.parametrize("chunksize", [1.0, 2.0, 1e3, True], ids=repr)

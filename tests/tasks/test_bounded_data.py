@@ -103,7 +103,9 @@ def test_maps_limit_their_read_ahead_by_bytes(shared, kind, large):
             results = getattr(pool, kind)(function, items())
         ahead = []
         for count, _ in enumerate(results, 1):
-            unfinished = len(executor._futures) if kind == "buffersize" else results._map.missing
+            unfinished = sum(
+                one.missing for one in [*executor._submitter.maps, *pool._submitter.maps]
+            )
             ahead.append(unfinished if large == "arguments" else taken - count)
     assert count == 60
     # Until the first result arrives, its size is unknown.

@@ -283,7 +283,9 @@ def test_a_wait_for_a_long_task_makes_no_other_thread_wait(shared, tmp_path, mon
         long = pool.submit(first_after, flag, 0)
         leader = threading.Thread(target=long.result)
         leader.start()
-        eventually(lambda: pool._scheduler._result_pump._listening, "it receives the results")
+        eventually(
+            lambda: pool._submitter.scheduler._result_pump._listening, "it receives the results"
+        )
         for number in range(100):
             start = time.monotonic()
             assert pool.submit(abs, -number).result() == number

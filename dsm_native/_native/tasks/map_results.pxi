@@ -24,7 +24,7 @@ cdef class MapResults:
     as long as their bytes allow. At most `unread_max` results may be pending or not yet taken.
 
     Args:
-        executor: The executor, whose settings apply.
+        submitter: The submitter, whose settings apply.
         nodes: The number of nodes that share the items.
         star: Whether each item holds the arguments of a call.
         wrapped: Whether the task's function takes a `BatchRun`, not an item.
@@ -58,11 +58,12 @@ cdef class MapResults:
     cdef object calls, callback
     cdef bint calls_at_failure
 
-    def __cinit__(self, executor, uint64_t nodes, *, bint star=False, bint wrapped=False,
+    def __cinit__(self, submitter, uint64_t nodes, *, bint star=False, bint wrapped=False,
                   bint prompt=False, bint ordered=True, Py_ssize_t stop_within=0, bint sliced=True,
                   bint whole=False, Py_ssize_t first=0):
-        self.unfinished, self.backlog = executor._unfinished_maps, executor._scheduler._backlog
-        self.lane, self.retries, self.timeout = executor._lane, executor._retries, executor._timeout
+        self.unfinished, self.backlog = submitter.maps, submitter.scheduler._backlog
+        self.lane, self.timeout = submitter.lane, submitter.timeout
+        self.retries = submitter.settings.retries
         self.results, self.failed_blocks, self.unpicklers = [], {}, {}
         self.number = increment(&serials)
         self.first = self.base = self.filled = self.created = self.taken = first

@@ -150,7 +150,7 @@ class MapResults:
     name: str | None
     def __new__(
         cls,
-        executor: Any,
+        submitter: Any,
         nodes: int,
         *,
         star: bool = False,
