@@ -82,13 +82,18 @@ class Supervisor:
 
     def add_workers(self, count: int) -> None:
         """Start more workers, and then the threads, so that the first forks copy none."""
-        for _ in range(count):
-            place = Place(len(self.places))
-            self._start(place)
-            self.places.append(place)
-        if self.threads:
-            self._wake_watcher()
-            return
+        try:
+            for _ in range(count):
+                place = Place(len(self.places))
+                self._start(place)
+                self.places.append(place)
+        finally:
+            if self.threads:
+                self._wake_watcher()
+            elif self.places:
+                self._start_threads()
+
+    def _start_threads(self) -> None:
         roles = {"watcher": self._watch, "collector": self._collect, "feeder": self.queue.feed}
         for role, target in roles.items():
             thread = threading.Thread(target=target, name=f"dsm-pool-{role}", daemon=True)
@@ -110,7 +115,8 @@ class Supervisor:
 
     def _collect(self) -> None:
         self.queue.collect()
-        self._stop()
+        if not self._is_stopped:  # a finalizer may be joining this thread while it holds the lock
+            self._stop()
 
     def _stop(self) -> None:
         with self._lock:

@@ -362,7 +362,7 @@ def test_arguments_are_taken_as_results_are(manager):
 
 def test_a_script_changes_one_import(tmp_path):
     """The program of the page prints the same with `multiprocessing`."""
-    page = (ROOT / "docs/from-multiprocessing.md").read_text()
+    page = (ROOT / "docs/reference/pool.md").read_text()
     (program,) = re.findall(r"^```python\n(.*?)^```$", page, re.M | re.S)
     (expected,) = re.findall(r"^```text\n(.*?)^```$", page, re.M | re.S)
     changed = program.replace("from dsm_native.multiprocessing ", "from multiprocessing ")

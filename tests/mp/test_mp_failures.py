@@ -21,7 +21,6 @@ from small_shm import run_in_small_shm
 import dsm_native as dsm
 from dsm_native import mp
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*is multi-threaded:DeprecationWarning")
 FORK = mp.get_context("fork")
 METHODS = pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 
@@ -217,6 +216,20 @@ def test_replacement_does_not_overwrite_unread_results(tmp_path):
         eventually((tmp_path / "last").exists, "all calls run")
         gate.set()
         assert list(results) == items
+
+
+def test_results_do_not_pile_up_behind_a_slow_callback():
+    before, sizes = calls.measure_memory_files(), []
+
+    def consume(_):
+        time.sleep(0.01)
+        sizes.append(calls.measure_memory_files() - before)
+
+    with FORK.Pool(1) as pool:
+        for _ in range(20):
+            last = pool.apply_async(bytes, [3 << 20], callback=consume)
+        last.get(TIMEOUT_S)
+    assert 3 << 20 < max(sizes) < 10 << 20
 
 
 def test_calls_exceed_a_small_dev_shm():

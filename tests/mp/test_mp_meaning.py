@@ -20,7 +20,6 @@ from processes import TIMEOUT_S, await_exit, environment, eventually, run
 import dsm_native as dsm
 from dsm_native import mp
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*is multi-threaded:DeprecationWarning")
 FORK = mp.get_context("fork")
 
 

@@ -96,12 +96,16 @@ cdef class OwnerEnd(QueueEnd):
             self.backlog.append(job)
             if job.has_callbacks:
                 self.add_dependents(1)
+            if len(self.backlog) > 1:  # the thread that sends the earlier jobs continues with it
+                return True
         self.send(False)
         return True
 
     cdef bint can_send(self) except -1:
         cdef uint32_t pending = self.queue.slots - len(self.free_slots)
-        if self.is_stopped or not self.free_slots or (self.unencoded is None and not self.backlog):
+        if self.unencoded is None and not self.backlog:
+            return False
+        if self.is_stopped or not self.free_slots or self.unposted:
             return False
         if pending <= 2 * self.queue.workers:
             return pending <= self.queue.workers or self.pending_bytes < SECOND_CALL_BYTES

@@ -2,6 +2,7 @@
 
 cdef enum:
     OWNER_CHECK_US = 250_000
+    UNREAD_BYTES = 4 << 20  # of a worker's results, beyond which it waits if there are several
 
 
 @cython.final
@@ -49,6 +50,10 @@ cdef class WorkerEnd(QueueEnd):
         self.checked_ns = idle_since
         dsm_call_queue_set_ready(&self.queue, self.worker)
         while (limit is None or count < limit) and self.is_needed():
+            if self.is_far_ahead():
+                with nogil:
+                    dsm_os_pause(min(100 + (dsm_os_recent_ns() - idle_since) // 8000, 10_000))
+                continue
             if is_found(dsm_call_queue_take(&self.queue, self.worker, &record, payload)):
                 self.serial = record.serial
                 self.run(&record, payload)
@@ -57,8 +62,15 @@ cdef class WorkerEnd(QueueEnd):
             with nogil:
                 dsm_call_queue_wait_working(&self.queue, self.worker, OWNER_CHECK_US)
             if (dsm_os_recent_ns() - idle_since) // 1000 > IDLE_US:
-                self.free_read_blocks()
                 self.result_spool.trim()
+
+    cdef bint is_far_ahead(self) except -1:
+        cdef uint64_t size = 0
+        cdef Py_ssize_t index
+        self.free_read_blocks()
+        for index in range(self.result_spool.count):
+            size += self.result_spool.blocks[index].size
+        return self.result_spool.count > 1 and size > UNREAD_BYTES
 
     cdef bint is_needed(self) except -1:
         cdef uint64_t now = dsm_os_recent_ns()

@@ -2,7 +2,8 @@
 from libc.stdint cimport uint64_t
 
 
-# The place of a message in a spool. It starts with a table of the lengths of its parts.
+# The place of a message in a spool. It starts with a table that has one word for each part: twice
+# its length, plus 1 for a `bytes` object.
 cdef struct Block:
     uint64_t offset, size, parts
 

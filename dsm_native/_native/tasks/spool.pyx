@@ -68,8 +68,10 @@ cdef class Spool:
         table = PyBytes_FromStringAndSize(NULL, len(parts) * sizeof(uint64_t))
         block.offset, block.size, block.parts = self.start, len(table), len(parts)
         for index in range(len(parts)):
-            PyObject_GetBuffer(parts[index], &view, PyBUF_ANY_CONTIGUOUS)
-            (<uint64_t *>PyBytes_AS_STRING(table))[index] = view.len
+            part = parts[index]
+            is_bytes = type(part.obj if type(part) is memoryview else part) is bytes
+            PyObject_GetBuffer(part, &view, PyBUF_ANY_CONTIGUOUS)
+            (<uint64_t *>PyBytes_AS_STRING(table))[index] = view.len << 1 | is_bytes
             block.size += view.len
             PyBuffer_Release(&view)
         for index in range(self.count):
@@ -106,21 +108,18 @@ cdef class Spool:
             self.backed_end = end
 
     cdef object read(self, const Block *block):
-        # Returns a private copy of the message. Its further buffers are writable.
+        # Returns a private copy of the message. A part is writable unless it was bytes.
         cdef uint64_t index, size = block.parts * sizeof(uint64_t)
         cdef uint64_t offset = block.offset + size
         if block.parts == 1:
-            return read_bytes(self.descriptor, offset, block.size - size)
-        table = read_bytes(self.descriptor, block.offset, size)
-        cdef const uint64_t *sizes = <const uint64_t *>PyBytes_AS_STRING(table)
-        parts = [read_bytes(self.descriptor, offset, sizes[0])]
-        for index in range(1, block.parts):
-            offset += sizes[index - 1]
-            part = PyByteArray_FromStringAndSize(NULL, sizes[index])
-            if not dsm_os_memory_file_read(self.descriptor, offset, PyByteArray_AS_STRING(part),
-                                           sizes[index]):
-                PyErr_SetFromErrno(OSError)
-            parts.append(part)
+            return read_part(self.descriptor, offset, block.size - size, True)
+        table = read_part(self.descriptor, block.offset, size, True)
+        cdef const uint64_t *entries = <const uint64_t *>PyBytes_AS_STRING(table)
+        parts = []
+        for index in range(block.parts):
+            size = entries[index] >> 1
+            parts.append(read_part(self.descriptor, offset, size, entries[index] & 1))
+            offset += size
         return parts
 
     cdef void discard_if_huge(self, const Block *block) noexcept:
@@ -140,8 +139,15 @@ cdef Py_ssize_t write_buffer(int descriptor, uint64_t offset, object buffer) exc
         PyBuffer_Release(&view)
 
 
-cdef bytes read_bytes(int descriptor, uint64_t offset, uint64_t size):
-    data = PyBytes_FromStringAndSize(NULL, size)
-    if not dsm_os_memory_file_read(descriptor, offset, PyBytes_AS_STRING(data), size):
+cdef object read_part(int descriptor, uint64_t offset, uint64_t size, bint is_bytes):
+    cdef object part
+    cdef char *target
+    if is_bytes:
+        part = PyBytes_FromStringAndSize(NULL, size)
+        target = PyBytes_AS_STRING(part)
+    else:
+        part = PyByteArray_FromStringAndSize(NULL, size)
+        target = PyByteArray_AS_STRING(part)
+    if not dsm_os_memory_file_read(descriptor, offset, target, size):
         PyErr_SetFromErrno(OSError)
-    return data
+    return part
