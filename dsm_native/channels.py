@@ -9,10 +9,15 @@ Select it in the settings::
 Each channel of the layer is a `dsm_native.Channel` whose receivers delete what they take. Its ttl
 frees it when its consumer is gone. The members of a group are spread over a few entries of a cache,
 so that joining a large group is cheap and sending to a group reads no other group.
+
+An entry of a channel starts with the time of sending. A short message for one receiver follows as a
+pickle. Any other entry refers to a message store (sync/message_store.py). Groups have a store of
+their own, because they drop messages where `send` refuses them.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 import os
@@ -28,22 +33,33 @@ from channels.exceptions import ChannelFull, MessageTooLarge
 from channels.layers import BaseChannelLayer
 
 from dsm_native._base.awaiting import give_way
+from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_name, check_seconds
-from dsm_native._native.parsing import Count, Duration
+from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import set_retained
 from dsm_native.cluster.adapters import cache_name, open_cluster_of
 from dsm_native.cluster.cluster import Cluster
-from dsm_native.exceptions import UsageError, VersionConflictError
+from dsm_native.exceptions import DSMError, UsageError, VersionConflictError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.sync import waiting
 from dsm_native.sync.channels import HISTORY_MAX, Channel, open_channel, parse_ttl
+from dsm_native.sync.message_store import Body, MessageStore, join_message, split_message
+from dsm_native.sync.retention import parse_max_bytes
 
 _FLUSHES = OWN_REGIONS + "flushes"  # the name of a layer's cache -> the time of its latest flush
 _SENT_AT = struct.Struct("d")  # precedes the pickle of a message
 _CREATOR = re.compile(r"dsm-(\d{1,9})!")  # the pid in a name from `new_channel`
 _SHARDS = 32  # cache entries per group; each maps channels to the end of their membership
 _OPEN_MAX = 16_384  # channels that a layer keeps open between calls
+# A name from `new_channel` of a release without references, whose workers may still be running.
+_FORMER_NAME = re.compile(r"dsm-\d+![0-9a-f]{24}$")
+_DIRECT, _GROUPS, _INLINE = 0, 1, pickle.PROTO[0]  # the byte after the time: a store, or a pickle
+_INLINE_BYTES_MIN, _INLINE_BYTES_MAX = 128, 4096
+_SPLIT_BYTES_MIN, _SPLIT_MEMBERS_MIN = 16_384, 8  # below these, copying strings is cheaper
+_COMMIT_S = 1.0  # how long a killed or stopped sender can delay a receiver
+_DRAIN_POLLS, _DRAIN_POLL_S = 25, 0.02  # a sender's wait for receivers in a nearly full store
+_DRAIN_PAUSE_S = 5.0  # without such waits, after one has failed
 
 
 class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
@@ -56,6 +72,8 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         group_expiry: Seconds after the latest `group_add` at which a membership ends.
         capacity: The number of waiting messages at which `send` raises `ChannelFull`.
         channel_capacity: Other capacities, by glob pattern or compiled regular expression.
+        max_bytes: The most bytes of waiting group messages, and separately of other messages. By
+            default, the replicas of each kind take at most a quarter of the store.
         **options: Keywords of `dsm_native.open`.
 
     Raises:
@@ -75,6 +93,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         group_expiry: Duration = 86_400,
         capacity: Count = 100,
         channel_capacity: Mapping[str | re.Pattern[str], Count] | None = None,
+        max_bytes: Size | None = None,
         **options: Any,
     ) -> None:
         super().__init__(
@@ -93,7 +112,9 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         self._cluster: Cluster | None = None
         self._memberships: Cache[str, dict[str, float]] | None = None
         self._open: dict[str, Channel] = {}
-        self._close_at = 0.0
+        self._stores: dict[int, MessageStore] = {}
+        self._max_bytes = parse_max_bytes(max_bytes)
+        self._close_at = self._drain_at = 0.0
 
     def _members(self) -> Cache[str, dict[str, float]]:
         """Return the cache of memberships. It opens the cluster, or its successor after a stop."""
@@ -101,64 +122,88 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             self._cluster = open_cluster_of(self._cluster_name, self._options)
             set_retained(self._cluster._handle, self._name, True)
             self._memberships = self._cluster.cache(self._name, ttl=self.group_expiry)
-            self._open = {}
+            self._open, self._stores = {}, {}
         return self._memberships
 
-    def _inbox(self, channel: str) -> Channel:
-        """Open a channel. Handles are dropped regularly, so that unused channels can expire."""
+    def _open_channel(self, name: str) -> Channel:
+        ttl_ms = parse_ttl(self.expiry)
+        opened = open_channel(self._members()._handle, f"{self._name}\0{name}", HISTORY_MAX, ttl_ms)
+        opened._retune(None, ttl_ms)
+        return opened
+
+    def _refresh(self) -> float:
+        """Start a call, and return the time up to which messages have expired or were flushed.
+
+        Handles are dropped regularly, so that unused channels can expire.
+        """
         handle, now = self._members()._handle, time.monotonic()
         if now > self._close_at or len(self._open) > _OPEN_MAX:
-            self._open, self._close_at = {}, now + self.expiry
+            self._open, self._stores, self._close_at = {}, {}, now + self.expiry
+        flushed_at = cached_region(handle, _FLUSHES).get(self._name, -math.inf)
+        limit: float = max(now - self.expiry, flushed_at)
+        return limit
+
+    def _inbox(self, channel: str) -> Channel:
         inbox = self._open.get(channel)
         if inbox is None:
-            ttl_ms = parse_ttl(self.expiry)
-            inbox = open_channel(handle, f"{self._name}\0{channel}", HISTORY_MAX, ttl_ms)
-            inbox._retune(None, ttl_ms)
-            self._open[channel] = inbox
+            inbox = self._open[channel] = self._open_channel(channel)
         return inbox
 
-    def _is_stale(self, packed: bytes | None) -> bool:
-        """Return whether a message is gone, has expired or was sent before a flush."""
-        if packed is None:
-            return True
-        sent_at: float = _SENT_AT.unpack_from(packed)[0]
-        flushes = cached_region(self._members()._handle, _FLUSHES)
-        limit: float = max(time.monotonic() - self.expiry, flushes.get(self._name, -math.inf))
-        return sent_at <= limit
+    def _store(self, tag: int) -> MessageStore:
+        store = self._stores.get(tag)
+        if store is None:
+            channel = self._open_channel("(groups)" if tag == _GROUPS else "(direct)")
+            store = self._stores[tag] = MessageStore(channel, tag, self._max_bytes)
+        return store
 
-    def _drop_stale(self, inbox: Channel) -> bool:
-        """Delete the stale messages at the front, and return whether there were any."""
+    def _is_stale(self, entry: bytes | None, limit: float) -> bool:
+        """Return whether a message is gone, has expired or was sent before a flush."""
+        if entry is None or _SENT_AT.unpack_from(entry)[0] <= limit:
+            return True
+        tag = entry[_SENT_AT.size]
+        return tag != _INLINE and not self._store(tag).has(entry)
+
+    def _drop_stale(self, inbox: Channel, limit: float) -> tuple[int, int]:
+        """Delete the stale messages at the front. Return their number and that of the others."""
         oldest, last = inbox._span()
         number = oldest
-        while number <= last and self._is_stale(inbox._peek(number, None)):
+        while number <= last and self._is_stale(inbox._peek(number, None), limit):
             number += 1
         if number > oldest:
             inbox._drop_through(number - 1)
-        return number > oldest
-
-    def _offer(self, inbox: Channel, channel: str, packed: bytes) -> bool:
-        """Append a message, or return False if the channel is full."""
-        oldest, last = inbox._span()
-        has_space: bool = last + 1 - oldest < self.get_capacity(channel)
-        if has_space:
-            inbox.put(packed)
-        return has_space
+        return number - oldest, last + 1 - number
 
     async def send(self, channel: str, message: dict[str, Any]) -> None:
         """Send a message to one channel without waiting.
 
         Raises:
-            channels.exceptions.ChannelFull: If the channel is at its capacity.
+            channels.exceptions.ChannelFull: If the channel is at its capacity, or the layer at its
+                `max_bytes`. The second half of that is reserved for empty channels.
         """
         self.require_valid_channel_name(channel)
-        packed, inbox = _pack(message), self._inbox(channel)
-        self._drop_stale(inbox)
-        if not self._offer(inbox, channel, packed):
+        data, limit, inbox = _pickle(message), self._refresh(), self._inbox(channel)
+        backlog = self._drop_stale(inbox, limit)[1]
+        if backlog >= self.get_capacity(channel):
             raise ChannelFull(channel)
+        if _fits_inline(data, backlog) or _FORMER_NAME.search(channel):
+            inbox.put(_SENT_AT.pack(time.monotonic()) + data)
+            return
+        store = self._store(_DIRECT)
+        store.drop_stale(limit)
+        share = store.retention.max_bytes // (2 if backlog else 1)
+        if store.retention.exceeds(max(0, share - len(data))):
+            raise ChannelFull(channel)
+        reference = store.add((data, []), receivers=1)
+        try:
+            inbox.put(reference)
+        except DSMError:
+            store.release(reference)
+            raise
 
     async def receive(self, channel: str) -> dict[str, Any]:
         """Wait for the next message of a channel. A cancelled call takes no message."""
         self.require_valid_channel_name(channel)
+        self._refresh()
         inbox = self._inbox(channel)
 
         def has_message() -> bool:
@@ -170,16 +215,28 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             if not has_message():
                 await waiting.until(inbox, 0, has_message, None)
             number, last = inbox._span()
-            if number > last:
-                continue
-            packed = inbox._peek(number, None)
-            if inbox._remove(number) and not self._is_stale(packed):
-                message: dict[str, Any] = pickle.loads(memoryview(packed)[_SENT_AT.size :])
+            if number <= last and (body := await self._take(inbox, number)) is not None:
+                message: dict[str, Any] = join_message(body)
                 return message
+
+    async def _take(self, inbox: Channel, number: int) -> Body | None:
+        """Remove the oldest message. Return None if it is stale or another receiver was faster."""
+        entry = inbox._peek(number, None)
+        if entry is None or _SENT_AT.unpack_from(entry)[0] <= self._refresh():
+            inbox._remove(number)
+            return None
+        if entry[_SENT_AT.size] == _INLINE:
+            return (entry[_SENT_AT.size :], []) if inbox._remove(number) else None
+        store = self._store(entry[_SENT_AT.size])
+        body = await store.read(entry)
+        if not inbox._remove(number):
+            return None
+        store.release(entry)
+        return body
 
     async def new_channel(self, prefix: str = "specific.") -> str:
         """Return the name of a new channel for a consumer in this process."""
-        return f"{prefix}.dsm-{os.getpid()}!{os.urandom(12).hex()}"
+        return f"{prefix}.dsm-{os.getpid()}!{os.urandom(11).hex()}"
 
     async def group_add(self, group: str, channel: str) -> None:
         """Add a channel to a group, or renew its membership."""
@@ -190,19 +247,71 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         self._set_membership(group, channel, 0.0)
 
     async def group_send(self, group: str, message: dict[str, Any]) -> None:
-        """Send a message to every member of a group that is not full.
+        """Send a message to every member of a group that is not full, or to none if this fails.
 
-        A member is removed once one of its messages has expired and its process has exited.
+        A member is removed once it has missed a message and its process has exited.
         """
         self.require_valid_group_name(group)
-        packed, now = _pack(message), time.time()
+        data, limit, now = _pickle(message), self._refresh(), time.time()
         shards = map(self._members().get, [f"{group} {shard}" for shard in range(_SHARDS)])
+        inboxes: list[Channel] = []
+        copied: list[Channel] = []
         for channel in [one for shard in shards if shard for one in shard if shard[one] > now]:
             inbox = self._inbox(channel)
-            if self._drop_stale(inbox) and _has_creator_exited(channel):
+            missed, backlog = self._drop_stale(inbox, limit)
+            if missed and _has_creator_exited(channel):
                 self._set_membership(group, channel, 0.0)
-            else:
-                self._offer(inbox, channel, packed)
+            elif not backlog or backlog < self.get_capacity(channel):
+                is_former = channel[-25:-24] == "!" and _FORMER_NAME.search(channel)
+                (copied if is_former else inboxes).append(inbox)
+        if len(inboxes) == 1 and _fits_inline(data, self._drop_stale(inboxes[0], limit)[1]):
+            copied.append(inboxes.pop())
+        if inboxes:
+            is_large = len(data) >= _SPLIT_BYTES_MIN and len(inboxes) >= _SPLIT_MEMBERS_MIN
+            self._make_space(len(data), limit)
+            self._broadcast(inboxes, split_message(message) if is_large else (data, []))
+        for inbox in copied:
+            inbox.put(_SENT_AT.pack(time.monotonic()) + data)
+        if inboxes:  # no wait precedes the delivery, so concurrent sends keep their order
+            await self._let_receivers_drain()
+
+    def _make_space(self, size: int, limit: float) -> None:
+        store = self._store(_GROUPS)
+        store.drop_stale(limit)
+        if store.retention.trim(size):
+            warn(
+                "the channel layer of cluster %r drops its oldest group messages, because those "
+                "that some member has not received reached max_bytes=%d; raise it, or enlarge "
+                "/dev/shm",
+                self._cluster_name, store.retention.max_bytes,
+                once=(self._cluster_name, self._name),
+            )  # fmt: skip
+
+    def _broadcast(self, inboxes: list[Channel], body: Body) -> None:
+        """Distribute references and commit. Repeat that if a receiver has stopped waiting."""
+        store, seconds = self._store(_GROUPS), _COMMIT_S
+        while True:
+            reference = store.add(body, commit_within=seconds)
+            try:
+                for inbox in inboxes:
+                    inbox.put(reference)
+                if store.commit(reference, len(inboxes)):
+                    return
+            except BaseException:
+                with contextlib.suppress(DSMError):
+                    store.commit(reference, 0)
+                raise
+            seconds *= 2
+
+    async def _let_receivers_drain(self) -> None:
+        """Slow down a burst that is about to push out messages."""
+        retention = self._store(_GROUPS).retention
+        if retention.may_exceed(retention.max_bytes * 5 / 8) and time.monotonic() > self._drain_at:
+            for _ in range(_DRAIN_POLLS):
+                if not retention.exceeds(retention.max_bytes / 2):
+                    return
+                await asyncio.sleep(_DRAIN_POLL_S)
+            self._drain_at = time.monotonic() + _DRAIN_PAUSE_S
 
     def _set_membership(self, group: str, channel: str, end: float) -> None:
         """Set when a membership ends, and remove those of the same shard that have ended."""
@@ -228,16 +337,24 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         members = self._members()
         cached_region(members._handle, _FLUSHES)[self._name] = time.monotonic()
         members.clear()
+        limit = self._refresh()
+        for tag in (_DIRECT, _GROUPS):
+            self._store(tag).drop_stale(limit)
 
     async def close(self) -> None:
         """Release the channels that this layer keeps open. The layer stays usable."""
-        self._open = {}
+        self._open, self._stores = {}, {}
 
 
-def _pack(message: dict[str, Any]) -> bytes:
+def _pickle(message: dict[str, Any]) -> bytes:
     if not isinstance(message, dict):
         raise TypeError(f"a message must be a dict, not {type(message).__name__}")
-    return _SENT_AT.pack(time.monotonic()) + pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
+    return pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
+
+
+def _fits_inline(data: bytes, backlog: int) -> bool:
+    """Such messages do not count toward `max_bytes`, so a long backlog takes only tiny ones."""
+    return len(data) <= max(_INLINE_BYTES_MIN, _INLINE_BYTES_MAX // (backlog + 1))
 
 
 def _has_creator_exited(channel: str) -> bool:

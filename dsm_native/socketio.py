@@ -21,11 +21,12 @@ from socketio.async_pubsub_manager import AsyncPubSubManager
 from dsm_native._base.threads import green
 from dsm_native._base.validation import check_name, check_object_name
 from dsm_native._native import upstream
-from dsm_native._native.parsing import Count
+from dsm_native._native.parsing import Count, Size
 from dsm_native.cluster.adapters import LINGER_S, open_cluster_of
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError, MessagesLostError, QueueEmptyError
 from dsm_native.sync.channels import Channel, parse_history
+from dsm_native.sync.retention import Retention, parse_max_bytes
 
 _RETRY_S = 1.0  # after a failure of the cluster
 _POLL_S = 0.005  # under eventlet, in which a wait would block all other greenlets
@@ -36,19 +37,36 @@ _managers: weakref.WeakSet[Any] = weakref.WeakSet()
 class _Link:
     """One manager's connection to the channel. It follows a cluster that is stopped and started."""
 
-    def __init__(self, cluster: str, channel: str, history: Count, options: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        cluster: str,
+        channel: str,
+        history: Count,
+        max_bytes: Size | None,
+        options: dict[str, Any],
+    ) -> None:
         self._cluster_name, self._options = check_name(cluster), options
         self._name = check_object_name(f"socketio:{channel}")
-        self._history = parse_history(history)
+        self._history, self._max_bytes = parse_history(history), parse_max_bytes(max_bytes)
         self._cluster: Cluster | None = None
-        self._channel: Channel | None = None
+        self._retention: Retention | None = None
+
+    def _open_retention(self) -> Retention:
+        if self._retention is None or self._retention.channel._handle.closed:
+            self._cluster = open_cluster_of(self._cluster_name, self._options)
+            channel = self._cluster.channel(self._name, self._history, ttl=LINGER_S)
+            self._retention = Retention(channel, self._max_bytes)
+        return self._retention
 
     def open(self) -> Channel:
         """Return the channel, whose position only the listener advances."""
-        if self._channel is None or self._channel._handle.closed:
-            self._cluster = open_cluster_of(self._cluster_name, self._options)
-            self._channel = self._cluster.channel(self._name, self._history, ttl=LINGER_S)
-        return self._channel
+        return self._open_retention().channel
+
+    def publish(self, event: dict[str, Any]) -> None:
+        """Send an event to all managers."""
+        retention = self._open_retention()
+        retention.put(event)
+        retention.trim()
 
     def skip_to_end(self) -> None:
         """Make the listener start with the next event, even if this process has emitted before."""
@@ -69,12 +87,13 @@ class _LinkedManager:
         logger: Any = None,
         *,
         history: Count = 10_000,
+        max_bytes: Size | None = None,
         **options: Any,
     ) -> None:
         super().__init__(  # type: ignore[call-arg]
             channel=channel, write_only=write_only, logger=logger
         )
-        self._link = _Link(cluster, channel, history, options)
+        self._link = _Link(cluster, channel, history, max_bytes, options)
         _managers.add(self)
 
     def initialize(self) -> None:
@@ -103,8 +122,11 @@ os.register_at_fork(after_in_child=_after_fork)
 
 def _report(manager: Any, error: DSMError) -> float:
     """Log a failure of the listener, and return the seconds to pause before it continues."""
+    cause = str(error)
+    if isinstance(error, MessagesLostError):
+        cause = f"this worker has missed {error.lost}, as it fell behind by history or max_bytes"
     upstream.logger_of_socketio(manager).error(
-        "cannot receive events from other workers: %s", error
+        "cannot receive events from other workers: %s", cause
     )
     return 0.0 if isinstance(error, MessagesLostError) else _RETRY_S
 
@@ -118,11 +140,13 @@ class Manager(_LinkedManager, socketio.PubSubManager):  # type: ignore[misc]
         write_only: Whether the manager only emits, as in a process without a server.
         logger: The logger. Defaults to that of the server.
         history: The number of events by which a worker may fall behind before it misses some.
+        max_bytes: The most bytes of those events. By default, their replicas take at most a quarter
+            of the store.
         **options: Keywords of `dsm_native.open`.
     """
 
     def _publish(self, data: dict[str, Any]) -> None:
-        self._link.open().put(data)
+        self._link.publish(data)
 
     def _listen(self) -> Iterator[dict[str, Any]]:
         while True:
@@ -143,11 +167,13 @@ class AsyncManager(_LinkedManager, AsyncPubSubManager):  # type: ignore[misc]
         write_only: Whether the manager only emits, as in a process without a server.
         logger: The logger. Defaults to that of the server.
         history: The number of events by which a worker may fall behind before it misses some.
+        max_bytes: The most bytes of those events. By default, their replicas take at most a quarter
+            of the store.
         **options: Keywords of `dsm_native.open`.
     """
 
     async def _publish(self, data: dict[str, Any]) -> None:
-        self._link.open().put(data)
+        self._link.publish(data)
 
     async def _listen(self) -> AsyncIterator[dict[str, Any]]:
         while True:

@@ -15,6 +15,7 @@ from typing import Any
 
 from dsm_native._base.awaiting import give_way
 from dsm_native._base.deadline import time_left
+from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name, check_seconds
 from dsm_native._native.cluster.handle import Handle
@@ -30,7 +31,6 @@ REGION = OWN_REGIONS + "channels"
 HISTORY_MAX = 1 << 30
 NUMBER_MAX = (1 << 44) - 1  # of a message, and of the milliseconds of a ttl
 
-_SWEEPER = "channel sweeper"  # in `Handle.kept`
 _NONE = object()
 
 
@@ -134,10 +134,13 @@ class _Sweeper:
                     time.sleep(SWEEP_S)
 
 
+_sweeper: HandleSlot[_Sweeper] = HandleSlot()
+
+
 def _start_sweeper(handle: Handle) -> None:
-    sweeper = handle.kept.get(_SWEEPER)
+    sweeper = _sweeper.peek(handle)
     if handle.detached and (sweeper is None or not sweeper.thread.is_alive()):
-        handle.kept[_SWEEPER] = _Sweeper(handle)
+        _sweeper.set(handle, _Sweeper(handle))
 
 
 def parse_history(history: Count | None) -> int | None:

@@ -5,13 +5,15 @@ from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from dsm_native._native.free_threading cimport make_immortal, replace_word
 from dsm_native._native.values.codec cimport CODEC_PICKLE, Encoded, encode_object, encode_plain
 from dsm_native._native.core cimport (
-    DSM_NOT_FOUND, DSM_OK, DSM_RETRY, DSM_STORE_FULL, cbool, dsm_call, dsm_call_make,
-    dsm_os_monotonic_ns, dsm_part, dsm_space, dsm_status, dsm_value, uint32_t, uint64_t,
+    DSM_NOT_FOUND, DSM_OK, DSM_RETRY, DSM_STORE_FULL, cbool, dsm_call, dsm_call_make, dsm_key,
+    dsm_os_monotonic_ns, dsm_part, dsm_read, dsm_read_begin, dsm_space, dsm_status, dsm_value,
+    uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error
 from dsm_native._native.gil cimport is_long_work
 from dsm_native._native.cluster.handle cimport Handle
 from dsm_native._native.values.record_codec cimport RECORD_BYTES_MAX, encode_record
+from dsm_native._native.regions.reader cimport encode_own_key
 from dsm_native._native.regions.region cimport RegionCore, fill_parts
 from dsm_native._native.primitives.sync cimport (
     Attempt, SyncCore, core_ready, dsm_sync, dsm_sync_kind, seconds_of,
@@ -201,10 +203,25 @@ cdef class ChannelCore(SyncCore):
         cdef dsm_status status = dsm_channel_read_span(call, &self.sync, &span)
         return DSM_RETRY if status == DSM_OK and span.last == self.read else status
 
+    cpdef bytes _key(self, uint64_t number):
+        """Return the key of a message in the region of all channels."""
+        cdef dsm_channel_key key = dsm_channel_key(self.sync.index, number)
+        return PyBytes_FromStringAndSize(<char *>&key, sizeof(key))
+
     cpdef object _peek(self, uint64_t number, object default):
         """Return the committed message of that number, or `default` if it was deleted."""
-        cdef dsm_channel_key key = dsm_channel_key(self.sync.index, number)
-        return self.messages.look_up(PyBytes_FromStringAndSize(<char *>&key, sizeof(key)), default)
+        return self.messages.look_up(ChannelCore._key(self, number), default)
+
+    def _size(self, uint64_t number):
+        """Return the stored bytes of a message without reading it, or 0 if it is gone."""
+        cdef dsm_key encoded
+        cdef unsigned char scratch[8]
+        cdef dsm_read found
+        core_ready(self)
+        key = ChannelCore._key(self, number)
+        _keep = encode_own_key(self.messages, key, scratch, &encoded)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        return found.header.value_bytes if dsm_read_begin(&call, &encoded, &found) == DSM_OK else 0
 
     cpdef object _next(self, object default):
         """Return the next message, or `default` if there is none."""
