@@ -1,13 +1,14 @@
-"""An actor or a keeper: `python -m dsm_native.resident_main CLUSTER KEY ID DIRECTORY`.
+"""An actor or a keeper: `python -m dsm_native.resident_main CLUSTER KEY ID DIRECTORY [LOCK]`.
 
-KEY is the hexadecimal key of the resident's record (residents/registry.py). A keeper inherits a
-file lock that keeps the cluster alive until it has attached.
+KEY is the hexadecimal key of the resident's record (residents/registry.py). LOCK is the descriptor
+of a file lock that keeps the cluster alive until a keeper has attached.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import sys
 from types import ModuleType
 
@@ -15,18 +16,20 @@ from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native.attached import set_current
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError
-from dsm_native.residents.registry import KEEPER, LOCK
+from dsm_native.nodes import output, subprocesses
+from dsm_native.residents.registry import KEEPER
 from dsm_native.tasks.memory_limit import drop_inherited_ceiling
 
 
-def _run_keeper(name: str, program: str) -> None:
+def _run_keeper(name: str, program: str, lock: int) -> None:
     from dsm_native.residents.keeper import Keeper
 
     # The script's definitions are looked up in `__main__`, so it must have none of its own.
     sys.modules["__resident__"] = sys.modules["__main__"]
     sys.modules["__main__"] = ModuleType("__main__")
     with Cluster._of(Handle.attach(name), 10.0) as cluster:
-        os.close(LOCK)
+        os.close(lock)
+        output.forward()
         Keeper(cluster, program).run()
 
 
@@ -35,18 +38,23 @@ def _run_actor(name: str, key: str, actor_id: str) -> None:
 
     cluster = Cluster._of(Handle.attach(name, VISITOR), 10.0)
     set_current(cluster)  # `open` and `attach` return it, so they do not keep the cluster alive
-    ActorProcess(cluster._handle, key, actor_id).run()
+    subprocesses.bind_subprocesses()
+    try:
+        ActorProcess(cluster._handle, key, actor_id).run()
+    finally:
+        subprocesses.grant_grace_period()
 
 
-def main(name: str, key: str, resident_id: str, directory: str) -> None:
+def main(name: str, key: str, resident_id: str, directory: str, lock: str = "") -> None:
     """Run the resident until it is no longer needed, or the cluster stops."""
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())  # any thread may have started this process
     drop_inherited_ceiling()
     key = bytes.fromhex(key).decode()
     with contextlib.suppress(OSError):  # a deploy may have removed it
         os.chdir(directory)
     with contextlib.suppress(ClosedError, ClusterNotFoundError):
         if key.startswith(KEEPER):
-            _run_keeper(name, resident_id)
+            _run_keeper(name, resident_id, int(lock))
         else:
             _run_actor(name, key, resident_id)
 

@@ -154,11 +154,15 @@ class Residents(ClusterState):
         return handle
 
     def _resident_stats(self) -> dict[str, Any]:
+        from dsm_native._base.background import list_failures
+
+        failures = {"background_failures": list_failures(self._handle)}
         if not has_residents(self._handle):
-            return {"actors": [], "detached_tasks": {"queued": 0, "running": [], "results": 0}}
+            tasks = {"queued": 0, "running": [], "results": 0}
+            return {"actors": [], "detached_tasks": tasks, **failures}
         from dsm_native.residents.upkeep import describe
 
-        return describe(self._handle)
+        return describe(self._handle) | failures
 
     @contextlib.contextmanager
     def _ending_residents(self) -> Iterator[None]:

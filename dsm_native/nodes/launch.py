@@ -1,4 +1,4 @@
-"""The interpreter, command line and environment with which this process starts others.
+"""Starts nodes, standbys and residents, and chooses their interpreter and environment.
 
 Nodes, guards and standbys get this process's environment, and its `sys.path` as PYTHONPATH.
 """
@@ -8,12 +8,18 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+from collections.abc import Mapping
+from functools import cache
+from types import ModuleType
 
-from dsm_native._base.threads import importing
+from dsm_native._base.threads import green, importing
 from dsm_native._base.validation import processors
 from dsm_native._native import upstream
-from dsm_native._typing import Any
+from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.shipping import import_guard
+
+if TYPE_CHECKING:
+    from subprocess import Popen
 
 # The variables that limit the threads of BLAS, OpenMP, NumExpr, polars, Rayon and OpenCV.
 THREADS = (
@@ -50,6 +56,67 @@ _MODULE_CONTROLS = {
     "numexpr": ("NUMEXPR_NUM_THREADS", "get_num_threads", "set_num_threads"),
 }
 PACKAGE_PARENT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+
+
+def start_process(
+    words: list[str],
+    variables: Mapping[str, str],
+    descriptors: list[int],
+    *,
+    has_session: bool = False,
+    has_output: bool = True,
+) -> Popen[bytes]:
+    """Start a process in its own process group, which Ctrl-C does not reach. Any thread may.
+
+    Args:
+        words: The command line.
+        variables: The environment.
+        descriptors: The only files that it inherits, apart from the output.
+        has_session: Whether it also leaves the terminal, because it may outlive this process.
+        has_output: Whether it inherits standard output and error.
+
+    Raises:
+        OSError: If no process can be started.
+    """
+    module = load_subprocess()
+    output = None if has_output else module.DEVNULL
+    process: Popen[bytes] = module.Popen(
+        words,
+        env=variables,
+        pass_fds=descriptors,
+        stdin=module.DEVNULL,
+        stdout=output,
+        stderr=output,
+        start_new_session=has_session,
+        process_group=None if has_session else 0,
+    )
+    return process
+
+
+def load_subprocess() -> Any:
+    """Return a `subprocess` module for any thread. gevent's works only in its hub's thread."""
+    return _load_subprocess(green())
+
+
+@cache
+def _load_subprocess(beside_greenlets: bool) -> Any:
+    with importing:  # a node starts without it
+        import subprocess
+
+    if not beside_greenlets:
+        return subprocess
+    processes, system = (_copy(module) for module in (subprocess, os))
+    processes.os = system  # also without gevent's patches
+    return processes
+
+
+def _copy(module: ModuleType) -> Any:
+    from importlib.util import module_from_spec  # only needed under gevent
+
+    spec: Any = module.__spec__
+    copy = module_from_spec(spec)
+    spec.loader.exec_module(copy)
+    return copy
 
 
 def interpreter() -> str:

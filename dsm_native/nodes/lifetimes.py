@@ -10,10 +10,10 @@ from __future__ import annotations
 import os
 import threading
 import time
-import weakref
 from collections.abc import Mapping
 
 from dsm_native import attached
+from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import (
     ABANDONED_S,
@@ -29,10 +29,10 @@ from dsm_native._native.cluster.nodes import node_table, worker_table
 from dsm_native.checkpoints.schedule import read_schedule
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.launch import command, environment, interpreter
+from dsm_native.nodes.restart import Restarts
+from dsm_native.nodes.status import find_ready_pids
 
-FAILED_STARTS_MAX = 8  # consecutive starts in which no node became ready
-PROMPT_TRIES = 3
-BACK_OFF_S = 0.05
+POLL_S = 0.05  # between checks whether a process that is starting has exited
 LINGER_MAX_S = 1e9  # more than thirty years counts as forever
 THREADS_PER_NODE = "threads per node"  # in `Handle.kept`: the value that this process was given
 TEMPLATE = "template"  # in `Handle.kept`: the `Template` that forks the nodes, or None
@@ -42,12 +42,14 @@ RECOVER_FROM = "DSM_RECOVER_FROM"  # in `Handle.kept` and a node's environment: 
 class _Starts:
     """This process's attempts to start the first node of one cluster."""
 
-    failed = 0
-    next_at = 0.0
+    def __init__(self, _handle: Handle) -> None:
+        self.restarts = Restarts()  # a start counts as failed until a node is found ready
+        self.ready_pids: set[int] = set()
+        self.next_at = 0.0
 
 
-_starting = threading.RLock()  # a signal handler may also start a node
-_starts: weakref.WeakKeyDictionary[Handle, _Starts] = weakref.WeakKeyDictionary()
+_starting = PerProcess(threading.RLock)  # a signal handler may also start a node
+_starts = PerHandle(_Starts)
 
 
 def _encoded(variables: Mapping[str, str]) -> list[bytes]:
@@ -79,28 +81,31 @@ def ensure_nodes(handle: Handle) -> None:
         NodeLostError: After several failed starts. The next call starts counting again.
         SystemCallError: If a system call fails.
     """
-    with _starting:
+    with _starting.get():
         _ensure_nodes(handle)
 
 
 def _ensure_nodes(handle: Handle) -> None:
-    starts = _starts.setdefault(handle, _Starts())
     if not nodes_due(handle):
-        starts.failed = 0
         return
+    starts, ready_pids = _starts.get(handle), find_ready_pids(handle)
+    restarts = starts.restarts
+    if ready_pids - starts.ready_pids:
+        restarts.record_exit(was_ready=True)
+        starts.ready_pids, starts.next_at = ready_pids, 0.0
     if time.monotonic() < starts.next_at:
         return
     words = note_command(handle, environment_of(handle))
-    if starts.failed >= FAILED_STARTS_MAX:
-        starts.failed = 0
+    if restarts.has_given_up:
+        count = restarts.failed_starts
+        restarts.reset()
         raise NodeLostError(
-            f"cannot start a node of cluster {handle.name!r}: {FAILED_STARTS_MAX} processes in a "
-            f"row ended before they served; to see why, run: {words} 0 -1"
+            f"cannot start a node of cluster {handle.name!r}: {count} processes in a row ended "
+            f"before they served; to see why, run: {words} 0 -1"
         )
     if begin_nodes(handle):
-        starts.failed += 1
-    late = max(0, starts.failed - PROMPT_TRIES)
-    starts.next_at = time.monotonic() + BACK_OFF_S * 2**late
+        restarts.record_exit(was_ready=False)
+    starts.next_at = time.monotonic() + max(POLL_S, restarts.pause)
 
 
 def record_environment(directory: str, variables: Mapping[str, str]) -> None:
@@ -159,11 +164,3 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S) -> None:
         [os.fsencode(word) for word in words],
         _encoded(environment(handle.name, len(node_table(handle)))),
     )
-
-
-def _after_fork() -> None:
-    global _starting
-    _starting = threading.RLock()  # another thread of the parent may have been starting one
-
-
-os.register_at_fork(after_in_child=_after_fork)

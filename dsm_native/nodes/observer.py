@@ -19,6 +19,9 @@ from dsm_native.nodes.lifetimes import ensure_nodes
 from dsm_native.nodes.status import NodeStatus
 from dsm_native.nodes.task_errors import NOT_REPLACED, Ended
 
+FEW_NODES = 4  # so few are often all gone at once
+ALERT_S = 5.0  # after the loss of a node, during which the next one is likely
+
 
 class Observer(NodeStatus):
     """Track whether node processes exist or can be expected."""
@@ -28,6 +31,7 @@ class Observer(NodeStatus):
         self._failure = ""  # why this process has given up starting the first node
         self._seen_at = time.monotonic()  # when a node was last seen alive, or expected
         self._alive = True
+        self._must_poll, self._alert_until = False, 0.0
         self._replaces = unpacked(watching(handle))[1] != "none"
         self._dead: dict[int, int] = {}  # the last pid of each node without a process
 
@@ -37,6 +41,12 @@ class Observer(NodeStatus):
         nodes = [entry for entry in entries if entry["kind"] == "node"]
         self._dead = {entry["index"] - 1: entry["pid"] for entry in nodes if not entry["alive"]}
         self._alive = len(self._dead) < len(nodes)
+        # Without an owner, no process reports the exit of the last node.
+        if self._dead and self._replaces:
+            self._alert_until = time.monotonic() + ALERT_S
+        is_owned = any(entry["kind"] == "owner" and entry["alive"] for entry in entries)
+        is_urgent = wanted or time.monotonic() < self._alert_until
+        self._must_poll = is_urgent and not is_owned and len(nodes) <= FEW_NODES
         if self._alive:
             self.try_again()
         elif wanted and not self._failure:
@@ -69,8 +79,8 @@ class Observer(NodeStatus):
         self._seen_at, self._failure = time.monotonic(), ""
 
     def waits_for_one(self) -> bool:
-        """Whether a node is starting, so that it will soon be ready or exit."""
-        return not self._alive or len(node_table(self._handle)) == 0
+        """Whether a node may soon be ready or exit without waking this process."""
+        return self._must_poll or not self._alive or len(node_table(self._handle)) == 0
 
     def kill(self, node: int) -> None:
         """Kill an unusable process and record which process killed it."""

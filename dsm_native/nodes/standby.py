@@ -11,7 +11,7 @@ from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock
-from dsm_native.nodes.launch import environment, interpreter
+from dsm_native.nodes.launch import environment, interpreter, start_process
 
 if TYPE_CHECKING:
     import subprocess
@@ -25,8 +25,6 @@ def start_standby(
     The program receives the descriptor of the file lock, this process's pid, its pidfd or -1, the
     descriptor of a file that holds `data`, the cluster's name and `words`.
     """
-    import subprocess  # here, so that a node starts without it
-
     with (
         open(f"{FOLDER}/{control_of(handle.name)}", "rb") as control,
         open(os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b") as file,
@@ -41,10 +39,9 @@ def start_standby(
             pidfd = pidfd_open(os.getpid())
             optional.callback(os.close, pidfd)
         numbers = control.fileno(), os.getpid(), pidfd, file.fileno()
-        return subprocess.Popen(
+        return start_process(
             [interpreter(), "-P", program, *map(str, numbers), handle.name, *words],
-            env=environment(handle.name, 1),
-            stdin=subprocess.DEVNULL,
-            pass_fds=[one for one in (control.fileno(), pidfd, file.fileno()) if one >= 0],
-            start_new_session=True,
+            environment(handle.name, 1),
+            [one for one in (control.fileno(), pidfd, file.fileno()) if one >= 0],
+            has_session=True,
         )

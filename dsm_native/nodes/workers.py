@@ -15,37 +15,14 @@ import signal
 import subprocess
 import threading
 import time
-from functools import cache
-from types import ModuleType
-from typing import Any
 
-from dsm_native._base.threads import green
 from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.nodes.launch import command
+from dsm_native.nodes.launch import command, load_subprocess, start_process
 from dsm_native.nodes.lifetimes import TEMPLATE, environment_of
 from dsm_native.nodes.restart import Restarts, describe_exit
 
 END_TIMEOUT_S = 5.0
-
-
-@cache
-def _processes(beside_greenlets: bool) -> Any:
-    """Return a `subprocess` module for any thread. gevent's works only in its hub's thread."""
-    if not beside_greenlets:
-        return subprocess
-    processes, system = (_copy(module) for module in (subprocess, os))
-    processes.os = system  # also without gevent's patches
-    return processes
-
-
-def _copy(module: ModuleType) -> Any:
-    from importlib.util import module_from_spec  # only needed under gevent
-
-    spec: Any = module.__spec__
-    copy = module_from_spec(spec)
-    spec.loader.exec_module(copy)
-    return copy
 
 
 class Worker:
@@ -77,14 +54,8 @@ class Worker:
             return
         ours, theirs = _socket.socketpair()
         try:
-            self.process = _processes(green()).Popen(
-                [*command(), self._handle.name, str(self.node), str(theirs.fileno())],
-                pass_fds=[theirs.fileno()],
-                stdin=subprocess.DEVNULL,
-                env=environment_of(self._handle),
-                # Ctrl-C must reach only the owner, which then ends the nodes and their children.
-                process_group=0,
-            )
+            words = [*command(), self._handle.name, str(self.node), str(theirs.fileno())]
+            self.process = start_process(words, environment_of(self._handle), [theirs.fileno()])
         except BaseException:
             ours.close()
             raise
@@ -174,7 +145,7 @@ class Worker:
         if self.process is not None:
             try:
                 self.process.wait(max(0.0, deadline - time.monotonic()))
-            except _processes(green()).TimeoutExpired:
+            except load_subprocess().TimeoutExpired:
                 self.kill()
         if self.socket is not None:
             self.socket.close()

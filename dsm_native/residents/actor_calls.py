@@ -21,7 +21,9 @@ from collections import deque
 from concurrent import futures
 from typing import Any, NoReturn, TypeVar
 
+from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread, green
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive
@@ -34,19 +36,24 @@ from dsm_native.exceptions import (
     UsageError,
     WorkerLostError,
 )
+from dsm_native.nodes.restart import describe_exit
+from dsm_native.nodes.status import ExitWatch, identify_process
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, messages, registry
-from dsm_native.residents.actor_records import CALL, PID_BITS, PROGRESS, REPLY
+from dsm_native.residents.actor_records import CALL, LOST, PID_BITS, PROGRESS, REPLY
 from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture
 from dsm_native.residents.registry import Resident
+from dsm_native.residents.shared_parts import SharedParts, is_large, split_body
+from dsm_native.residents.storage import discard, use_headroom
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.future import TaskFuture
-from dsm_native.tasks.inputs import Sources, take_futures
+from dsm_native.tasks.inputs import Sources, fill_inputs, take_futures
 
 Result = TypeVar("Result")
 
 IDLE_S = 0.25  # between rounds of the collector while nothing waits for a reply
-_CALLER = "actor caller"  # in `Handle.kept`
+# A queue retains the blocks that these items have filled. They then hold errors in a full store.
+_RESERVING_ITEMS = [bytes(7000)] * 3
 _NO_BODY: messages.Body = (b"", ())
 
 
@@ -65,11 +72,11 @@ class ActorFuture(ResidentFuture[Result]):
     def _watch(self) -> None:
         self._link.caller.watch(self)
 
-    def _await(self, deadline: float) -> None:
+    def _await_until(self, deadline: float) -> None:
         if not green():
             self._link.caller.receive(self, deadline)
         if self._state == "PENDING":
-            super()._await(deadline)
+            super()._await_until(deadline)
 
     def running(self) -> bool:
         """Return whether the actor has started the call and not finished it."""
@@ -116,6 +123,7 @@ class Link:
         self._held: deque[tuple[ActorFuture[Any], Sources, messages.Body]] = deque()
         self._starts = 0  # of the actor, when the last empty call was sent
         self._fields: Any = None  # the actor's record, when it was last found usable
+        self._watches: deque[ExitWatch] = deque(maxlen=2)  # of its latest processes
 
     def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorFuture[Any]:
         """Send a call, or hold it until the futures among the arguments are done."""
@@ -123,11 +131,10 @@ class Link:
             if error := self._find_error(fields and Resident(*fields)):
                 raise error
             self._fields = fields
+            self._watch_process(Resident(*fields))
         future: ActorFuture[Any] = ActorFuture(self, method)
         values = (*args, *kwargs.values()) if kwargs else args
-        sources: Sources = {}
-        if any(isinstance(value, futures.Future) for value in values):
-            sources, args, kwargs = take_futures(args, kwargs)
+        sources, args, kwargs = take_futures(args, kwargs)
         body = messages.encode(self._handle, (method, args, kwargs), *values)
         with self._lock:
             if not sources and not self._held:
@@ -155,9 +162,22 @@ class Link:
         self._number = future._number = self._number + 1
         try:
             self.sent.append(future)
-            self._queue.put(messages.join(CALL.pack(self.caller.identity, future._number), body))
+            head = CALL.pack(self.caller.identity, future._number)
+            if len(self.sent) > 1 and is_large(body):  # a single call has nothing to share
+                self._send_shared(head, body)
+            else:
+                self._queue.put(messages.join(head, body))
         except BaseException as error:
             future._settle(ERROR, error)
+            raise
+
+    def _send_shared(self, head: bytes, body: messages.Body) -> None:
+        parts, holder = SharedParts(self._handle), head + bytes.fromhex(self.id)
+        references = parts.retain(holder, split_body(body))
+        try:
+            self._queue.put((head + pickle.dumps((references, len(body[1])), 5), None))
+        except DSMError:
+            parts.release(holder)
             raise
 
     def _send_held(self, _input: object = None) -> None:
@@ -199,9 +219,9 @@ class Link:
             self._send_held()
             return
         mark = self._progress_key, number
-        self._progress.put(mark, True)
+        use_headroom(self._handle, self._progress.put, mark, True)
         # The actor records the start and then looks for the mark, so one side sees the other.
-        if self.started()[0] < number or not registry.discard(self._progress, mark):
+        if self.started()[0] < number or not discard(self._progress, mark):
             future._settle(CANCELLED)
 
     def deliver(self, number: int, kind: int, data: Any) -> None:
@@ -209,18 +229,35 @@ class Link:
         sent = self.sent
         while sent and sent[0]._number <= number:
             future = sent[0]
-            if future._number == number:
+            if future._number == number and kind != LOST:
                 future._settle(kind, data)
-            else:
-                future._settle(ERROR, self._lost(future, 0))
+            elif future._state == "PENDING":
+                pid = int(data) if future._number == number else 0
+                future._settle(ERROR, self._lost(future, pid))
             if sent and sent[0] is future:
                 sent.popleft()
 
+    def _watch_process(self, record: Resident) -> None:
+        if not self._watches or self._watches[-1].process != record.process:
+            self._watches.append(ExitWatch(record.process))
+
+    def _describe_exit(self, pid: int) -> str:
+        def read_record() -> int | None:
+            record, _ = registry.read(self._handle, self.key)
+            return None if record is None else dict(record.exits).get(pid)
+
+        watches = {watch.process[0]: watch for watch in self._watches.copy()}
+        watch = watches.get(pid) or ExitWatch(identify_process(pid))
+        return describe_exit(watch.await_code(read_record))
+
     def _lost(self, future: ActorFuture[Any], pid: int) -> WorkerLostError:
+        ending = self._describe_exit(pid) if pid else ""
+        cause = f" (pid {pid}; {ending})" if ending else ""
         return WorkerLostError(
             f"the call of {self.title}.{future._method}() was lost: the actor's process ended "
-            "during it; the actor restarts, so repeat the call if that is safe",
+            f"during it{cause}; the actor restarts, so repeat the call if that is safe",
             pid=pid,
+            ending=ending,
         )
 
     def _find_error(self, record: Resident | None) -> DSMError | None:
@@ -239,10 +276,8 @@ class Link:
 
     def check(self) -> None:
         """Restart a dead actor, and fail the calls that it will never answer."""
-        try:
-            record = actor_records.supervise(self._handle, self.key)
-        except OSError:  # the next check tries again
-            return
+        actor_records.try_supervise(self._handle, self.key)
+        record, _ = registry.read(self._handle, self.key)
         number, pid = self.started()
         error = self._find_error(record)
         is_dead = record is None or pid != record.process[0] or not process_alive(*record.process)
@@ -254,10 +289,8 @@ class Link:
             actor_records.delete_queue(self._queue)
             return
         if is_dead and number and registry.read(self._handle, self.key)[0] == record:
-            for future in self.sent.copy():
-                if future._number > number:
-                    break
-                self.deliver(future._number, ERROR, self._lost(future, pid))
+            self.deliver(number, LOST, pid)
+        self._watch_process(record)
         if record.starts != self._starts:
             with self._lock:
                 self._send(ActorFuture(self, ""), _NO_BODY)
@@ -285,11 +318,7 @@ class _CallWithInputs:
 
 def _insert_inputs(data: bytes, buffers: Any, inputs: list[tuple[Any, Any]]) -> tuple[Any, ...]:
     method, args, kwargs = pickle.loads(data, buffers=buffers)
-    args = list(args)
-    for value, positions in inputs:
-        for position in positions:
-            (args if type(position) is int else kwargs)[position] = value
-    return method, args, kwargs
+    return method, *fill_inputs(args, kwargs, inputs)
 
 
 class Caller:
@@ -302,6 +331,10 @@ class Caller:
         self.links: dict[str, Link] = {}  # by actor id
         cached_region(handle, PROGRESS).put(self.identity, True)
         self._replies = actor_records.queue_of(handle, self.identity)
+        for item in _RESERVING_ITEMS:
+            self._replies.put(item)
+        for _ in _RESERVING_ITEMS:
+            self._replies.get()
         self._spinner = messages.Spinner(self._replies)
         self._receiving = _thread.RLock()  # a signal handler may wait for a call too
         self._arrived: deque[Any] = deque()
@@ -352,13 +385,8 @@ class Caller:
 
     def _check_links(self) -> None:
         for link in list(self.links.values()):
-            try:
-                if link.has_calls:
-                    link.check()
-            except ClosedError:
-                raise
-            except DSMError:  # the store is full or a node is away; the next check tries again
-                pass
+            if link.has_calls:
+                run_step(self.handle, f"check the calls of {link.key!r}", link.check)
 
     def _receive_one(self, seconds: float) -> bool:
         """Deliver one reply. Return False if none arrives in time."""
@@ -394,8 +422,11 @@ class Caller:
                 continue
             links = list(self.links.values())
             if future is not None or is_closed or any(link.has_calls for link in links):
-                with self._receiving, contextlib.suppress(DSMError):
-                    self.receive(future, 0.0 if future is None else time.monotonic() + IDLE_S)
+                with self._receiving:
+                    until = 0.0 if future is None else time.monotonic() + IDLE_S
+                    run_step(
+                        self.handle, "receive the replies of actors", self.receive, future, until
+                    )
             if future is not None:
                 self._watched.put(future)  # at the end, so that it retains no finished future
             elif is_closed:
@@ -404,10 +435,8 @@ class Caller:
 
 def link_to(handle: Handle, key: str, actor_id: str, title: str) -> Link:
     """Return this process's link to an actor."""
-    with _linking:
-        caller: Caller | None = handle.kept.get(_CALLER)
-        if caller is None or caller.pid != os.getpid():
-            caller = handle.kept[_CALLER] = Caller(handle)
+    with _linking.get():
+        caller = _callers.get(handle)
         link = caller.links.get(actor_id)
         if link is None:
             for other in list(caller.links.values()):
@@ -417,12 +446,5 @@ def link_to(handle: Handle, key: str, actor_id: str, title: str) -> Link:
         return link
 
 
-_linking = _thread.RLock()
-
-
-def _after_fork() -> None:
-    global _linking
-    _linking = _thread.RLock()  # a thread of the parent may have held it
-
-
-os.register_at_fork(after_in_child=_after_fork)
+_callers = PerHandle(Caller)
+_linking = PerProcess(_thread.RLock)

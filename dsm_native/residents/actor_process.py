@@ -7,6 +7,7 @@ the cluster has stopped or its record is gone, even during a call.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import pickle
 import sys
@@ -14,6 +15,7 @@ import time
 from types import CoroutineType
 from typing import Any
 
+from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread
@@ -30,8 +32,10 @@ from dsm_native.nodes import output
 from dsm_native.nodes.preparation import take_over
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, messages, registry, upkeep
-from dsm_native.residents.actor_records import CALL, CONSTRUCTORS, PID_BITS, PROGRESS, REPLY
+from dsm_native.residents.actor_records import CALL, CONSTRUCTORS, LOST, PID_BITS, PROGRESS, REPLY
 from dsm_native.residents.futures import CANCELLED, FAILURE, RESULT, encode_failure
+from dsm_native.residents.shared_parts import SharedParts
+from dsm_native.residents.storage import discard, use_headroom
 from dsm_native.shipping import definitions
 from dsm_native.sync.queues import Queue
 from dsm_native.tasks.nesting import end_at_once
@@ -50,6 +54,8 @@ class ActorProcess:
         self._calls = actor_records.queue_of(handle, self._identity)
         self._progress = cached_region(handle, PROGRESS)
         self._replies: dict[bytes, Queue[Any]] = {}  # by caller
+        self._parts = SharedParts(handle)
+        self._is_cleanup_due = True  # the watching thread asks the main thread for it
         self._instance: Any = None
         self._loop: Any = None  # runs the methods that are coroutine functions
         self._is_stopped = False
@@ -67,6 +73,9 @@ class ActorProcess:
                 spinner.spin()
                 item = self._calls.get(True, SLICE_S)
             except (QueueEmptyError, LockTimeoutError, CorruptError):  # keep the object
+                if self._is_cleanup_due:
+                    self._is_cleanup_due = False
+                    run_step(self._handle, "free the lost calls of an actor", self._free_lost_calls)
                 continue
             self._serve(*messages.split(item))
             del item
@@ -90,10 +99,16 @@ class ActorProcess:
         link, progress = caller + self._identity, self._progress
         kind, body = CANCELLED, (b"", ())
         try:
-            progress.put(link, number << PID_BITS | self._pid)
-            is_cancelled = (link, number) in progress and registry.discard(progress, (link, number))
-            if len(data) > CALL.size and not is_cancelled:
-                method, args, kwargs = pickle.loads(memoryview(data)[CALL.size :], buffers=buffers)
+            if caller not in self._replies:
+                self._report_lost_call(caller)
+            use_headroom(self._handle, progress.put, link, number << PID_BITS | self._pid)
+            is_cancelled = (link, number) in progress and discard(progress, (link, number))
+            call: Any = memoryview(data)[CALL.size :]
+            if buffers is None:
+                call, buffers = self._parts.read_body(*pickle.loads(call))
+                self._parts.release(data[: CALL.size] + self._identity)
+            if call and not is_cancelled:
+                method, args, kwargs = pickle.loads(call, buffers=buffers)
                 result = getattr(self._instance, method)(*args, **kwargs)
                 if type(result) is CoroutineType:
                     result = self._run_coroutine(result)
@@ -102,17 +117,42 @@ class ActorProcess:
             kind, body = FAILURE, (encode_failure(error), ())
         if os.getpid() != self._pid:  # a child that the method forked has returned from it
             os._exit(0)
-        while not self._is_stopped and caller in progress:  # a dead caller has been removed from it
-            try:
-                if (replies := self._replies.get(caller)) is None:
-                    replies = self._replies[caller] = actor_records.queue_of(self._handle, caller)
-                replies.put(messages.join(REPLY.pack(self._identity, number, kind), body))
-                return
-            except ClosedError:
-                raise
-            except DSMError as error:  # the store is full, so the caller gets this error instead
+        self._reply(caller, number, kind, body)
+
+    def _report_lost_call(self, caller: bytes) -> None:
+        """Name the earlier process that started the caller's last call. It may have answered."""
+        number, pid = divmod(self._progress.get(caller + self._identity, 0), 1 << PID_BITS)
+        if number and pid != self._pid:
+            self._reply(caller, number, LOST, (b"%d" % pid, ()))
+
+    def _reply(self, caller: bytes, number: int, kind: int, body: messages.Body) -> None:
+        """Send an outcome, or else the error. The caller has reserved the space for that."""
+        try:
+            self._send(caller, number, kind, body)
+        except ClosedError:
+            raise
+        except DSMError as error:
+            if kind in (RESULT, FAILURE):
                 kind, body = FAILURE, (encode_failure(error), ())
+            step = self._handle, "send the reply of an actor", self._send
+            while not run_step(*step, caller, number, kind, body):
                 time.sleep(SLICE_S)
+
+    def _send(self, caller: bytes, number: int, kind: int, body: messages.Body) -> None:
+        if not self._is_stopped and caller in self._progress:  # a dead caller has been removed
+            if (replies := self._replies.get(caller)) is None:
+                replies = self._replies[caller] = actor_records.queue_of(self._handle, caller)
+            replies.put(messages.join(REPLY.pack(self._identity, number, kind), body))
+
+    def _free_lost_calls(self) -> None:
+        """Between calls, release the shared parts of those that will never be read."""
+        for head in actor_records.list_large_calls(self._parts):
+            caller, number = CALL.unpack_from(head)
+            if head.endswith(self._identity) and (
+                number <= self._progress.get(caller + self._identity, 0) >> PID_BITS
+                or (not actor_records.is_alive(caller) and self._calls.empty())
+            ):
+                self._parts.release(head)
 
     def _run_coroutine(self, coroutine: Any) -> Any:
         if self._loop is None:
@@ -127,17 +167,19 @@ class ActorProcess:
         record = actor_records.supervise(self._handle, self._key)
         return record is not None and record.process == process_self()
 
+    def _stop_if_unwanted(self) -> None:
+        self._is_stopped = not self._is_wanted()
+
     def _watch(self) -> None:
-        rounds = 0
-        while True:
-            with contextlib.suppress(DSMError, OSError):
-                if not self._is_wanted():
-                    break
-                if (rounds := rounds + 1) % UPKEEP_ROUNDS == 0:
-                    self._forget_dead_callers()
-                    upkeep.run(self._handle)
+        for rounds in itertools.count(1):
+            run_step(self._handle, "check the record of an actor", self._stop_if_unwanted)
+            if self._is_stopped:
+                break
+            if rounds % UPKEEP_ROUNDS == 0:
+                self._is_cleanup_due = True
+                run_step(self._handle, "forget the dead callers", self._forget_dead_callers)
+                upkeep.run(self._handle)
             time.sleep(WATCH_INTERVAL_S)
-        self._is_stopped = True
         time.sleep(registry.EXIT_S)
         with contextlib.suppress(Exception):
             sys.stdout.flush()

@@ -12,19 +12,21 @@ Each calling process has a queue for replies. PROGRESS holds these keys:
 
 from __future__ import annotations
 
-import contextlib
 import os
 import struct
 from functools import partial
 from typing import Any
 
+from dsm_native._base.background import run_step
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
-from dsm_native.exceptions import DSMError, WorkerLostError
+from dsm_native.exceptions import WorkerLostError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import registry
-from dsm_native.residents.registry import KEEPER, LAUNCHES, NO_PROCESS, Resident, discard
+from dsm_native.residents.registry import KEEPER, LAUNCHES, NO_PROCESS, Resident
+from dsm_native.residents.shared_parts import SharedParts
+from dsm_native.residents.storage import discard
 from dsm_native.sync.queues import Queue
 from dsm_native.tasks.outcomes import failure
 
@@ -37,6 +39,7 @@ _IDENTITY = struct.Struct("<IQ4s")  # of a caller or an actor: a process, and ra
 IDENTITY_BYTES = _IDENTITY.size
 CALL = struct.Struct(f"<{IDENTITY_BYTES}sQ")  # precedes a call: the caller and the call's number
 REPLY = struct.Struct(f"<{IDENTITY_BYTES}sQB")  # the actor, the number and the kind of outcome
+LOST = 16  # a kind of reply: the call started in an earlier process, whose pid follows
 
 
 def new_identity() -> bytes:
@@ -73,12 +76,14 @@ def supervise(handle: Handle, key: str) -> Resident | None:
         remove(handle, key, record.id)
         return None
     if record.failure is None and not process_alive(*record.process):
-        if record.failed_starts < registry.FAILED_STARTS_MAX:
+        pause = record.find_pause()
+        if pause == 0:
             registry.start(handle, key, record, version, partial(try_supervise, handle, key))
-        else:
+        elif pause is None:
             error = WorkerLostError(
                 f"cannot start the actor of {record.title}: {record.failed_starts} processes in a "
-                "row ended before the constructor returned; call it directly to see why",
+                f"row ended before the constructor returned{record.describe_last_exit()}; "
+                "call it directly to see why",
                 pid=record.process[0],
             )
             registry.write(handle, key, version, record._replace(failure=failure(error)))
@@ -87,8 +92,7 @@ def supervise(handle: Handle, key: str) -> Resident | None:
 
 def try_supervise(handle: Handle, key: str) -> None:
     """Call `supervise`, and leave any failure to the next caller."""
-    with contextlib.suppress(DSMError, OSError):
-        supervise(handle, key)
+    run_step(handle, f"restart {key!r}", supervise, handle, key)
 
 
 def remove(handle: Handle, key: str, actor_id: str) -> None:
@@ -104,9 +108,18 @@ def remove(handle: Handle, key: str, actor_id: str) -> None:
         registry.await_exit([record.process])
 
 
+def list_large_calls(parts: SharedParts) -> list[bytes]:
+    """Return the holders of the calls that have shared parts. Each is a CALL and an actor's id."""
+    return [holder for holder in parts.holders if type(holder) is bytes]
+
+
 def delete_data(handle: Handle, actor_id: str) -> None:
     """Delete the queued calls, the launch and the constructor call of an actor."""
     delete_queue(queue_of(handle, bytes.fromhex(actor_id)))
+    parts = SharedParts(handle)
+    for head in list_large_calls(parts):
+        if head[CALL.size :].hex() == actor_id:
+            parts.release(head)
     discard(cached_region(handle, LAUNCHES), actor_id)
     discard(cached_region(handle, CONSTRUCTORS), actor_id)
 
@@ -114,8 +127,9 @@ def delete_data(handle: Handle, actor_id: str) -> None:
 def remove_leftovers(handle: Handle) -> None:
     """Supervise all actors, and delete the data of dead callers and of removed actors."""
     constructors, progress = cached_region(handle, CONSTRUCTORS), cached_region(handle, PROGRESS)
-    # Both are listed before the records are read, so that a new actor is not taken for removed.
+    # These are listed before the records are read, so that a new actor is not taken for removed.
     orphans = [actor_id for actor_id in constructors if not is_alive(bytes.fromhex(actor_id))]
+    orphans += {head[CALL.size :].hex() for head in list_large_calls(SharedParts(handle))}
     keys = list(progress)
     records = registry.read_all(handle)
     for key in records:

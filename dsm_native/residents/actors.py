@@ -20,6 +20,7 @@ from dsm_native.residents import actor_records, registry
 from dsm_native.residents.actor_calls import ActorFuture, Link, link_to
 from dsm_native.residents.actor_records import CONSTRUCTORS, NAMED, UNNAMED
 from dsm_native.residents.registry import NO_PROCESS, Resident
+from dsm_native.residents.storage import restore_headroom
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import pickled, tasks_are_submitted
@@ -156,6 +157,7 @@ def _create(handle: Handle, key: str, record: Resident, constructor: Any) -> boo
     share_output_files()
     launch = registry.describe_launch(handle.name, current_environment(), is_nested=True)
     is_created = False
+    restore_headroom(handle)
     try:
         cached_region(handle, CONSTRUCTORS).put(record.id, data)
         cached_region(handle, registry.LAUNCHES).put(record.id, launch)

@@ -13,27 +13,36 @@ import os
 import pickle
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable
 from concurrent import futures
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from dsm_native import attached
+from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import check_flag
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.nodes.lifetimes import ensure_nodes
 from dsm_native.nodes.preparation import NodeEnvironment, current_environment
 from dsm_native.regions.hidden import cached_region
-from dsm_native.regions.sessions import attach_clocks
-from dsm_native.residents import registry
+from dsm_native.residents import messages, registry
+from dsm_native.residents.finished import FinishedTasks, tag_of
 from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture
-from dsm_native.residents.ledger import FINISHED, Header, Ledger, find_ledger, new_id
+from dsm_native.residents.keeper_records import (
+    PROGRAM_DIGITS,
+    ensure_keeper,
+    notify_keeper,
+    revive_keepers,
+)
+from dsm_native.residents.ledger import Call, Ledger, find_ledger, new_id, open_ledger
+from dsm_native.residents.shared_parts import Part
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import pickled, tasks_are_submitted
 from dsm_native.tasks.callbacks import Calls
+from dsm_native.tasks.inputs import Position, fill_inputs, take_futures
 from dsm_native.tasks.memory_limit import MemoryLimit
 from dsm_native.tasks.settings import TaskSettings
 
@@ -41,8 +50,7 @@ Params = ParamSpec("Params")
 Result = TypeVar("Result")
 
 CHECK_INTERVAL_S = 0.25  # between checks that the keepers are alive
-_WATCH_SHARE = 0.2  # of one CPU, however many futures are unfinished
-_WATCHER = "detached watcher"  # in `Handle.kept`
+_INLINE_SETTINGS_BYTES = 512
 _IDS_PRUNED_AT = 1024
 
 
@@ -89,8 +97,8 @@ class DetachedFuture(ResidentFuture[Result]):
         Returns:
             True if the task is cancelled, False if it is running or has finished.
         """
-        if not self.done():
-            self._ledger.cancel(self.id)
+        if not self.done() and self._ledger.cancel(self.id):
+            notify_keeper(self._ledger, self.id, force=False)
         return self.cancelled()
 
     def interrupt(self, force: bool = False) -> bool:
@@ -108,10 +116,9 @@ class DetachedFuture(ResidentFuture[Result]):
             UsageError: If `force` is not a bool.
         """
         check_flag("force", force)
-        if not self.done():
-            self._ledger.finish(self.id, CANCELLED)
-        if self.cancelled() and self.id in self._ledger.calls:
-            self._ledger.notify(self.id, force)
+        is_ended_now = not self.done() and self._ledger.finish(self.id, CANCELLED)
+        if is_ended_now or (force and self.cancelled()):
+            notify_keeper(self._ledger, self.id, force)
         return self.cancelled()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -135,15 +142,16 @@ class _Watcher:
     """Completes this process's futures. Its thread runs while any of them is unfinished."""
 
     def __init__(self, handle: Handle) -> None:
-        self.pid = os.getpid()
-        self.ledger = Ledger(handle)
+        self.ledger = open_ledger(handle)
         self.callbacks = Calls()
         self.retained: set[DetachedFuture[Any]] = set()  # their callbacks keep them alive
-        self._futures: set[weakref.ref[DetachedFuture[Any]]] = set()
+        self._added: deque[weakref.ref[DetachedFuture[Any]]] = deque()
+        self._futures: dict[str, set[weakref.ref[DetachedFuture[Any]]]] = {}  # by tag
+        self._finished = FinishedTasks(handle)
         self._idle = [True]  # the thread that pops this token starts the watcher
 
     def add(self, future: DetachedFuture[Any]) -> None:
-        self._futures.add(weakref.ref(future))
+        self._added.append(weakref.ref(future))
         if self._take_token():
             try:
                 Thread(self._run, name="dsm detached tasks", ends=True).start()
@@ -160,41 +168,37 @@ class _Watcher:
     def _run(self) -> None:
         check_at = 0.0
         while True:
-            version, began = 0, time.monotonic()
-            with contextlib.suppress(DSMError):  # the futures report it
-                version = version_of(self.ledger.signals, FINISHED)
-            self._poll_all()
+            self._poll_announced()
             if not self._futures:
                 self._idle.append(True)
-                if not (self._futures and self._take_token()):
+                if not (self._added and self._take_token()):
                     return
-            time.sleep(min(CHECK_INTERVAL_S, (time.monotonic() - began) / _WATCH_SHARE))
-            if began >= check_at:
-                check_at = began + CHECK_INTERVAL_S
-                self.ledger.revive_keepers()
-            with contextlib.suppress(DSMError):
-                wait_version(self.ledger.signals, FINISHED, version, CHECK_INTERVAL_S)
+            if time.monotonic() >= check_at:
+                check_at = time.monotonic() + CHECK_INTERVAL_S
+                revive_keepers(self.ledger)
+            if not self._added:
+                self._finished.wait()
 
-    def _poll_all(self) -> None:
-        for reference in list(self._futures):
-            future = reference()
-            if future is None or future.done():
-                self._futures.discard(reference)
-                self.retained.discard(future)
+    def _poll_announced(self) -> None:
+        tags = self._finished.take_tags(len(self._futures))
+        tags = set(self._futures) if tags is None else tags
+        for _ in range(len(self._added)):
+            reference = self._added.popleft()
+            if (future := reference()) is not None:
+                tags.add(tag := tag_of(future.id))
+                self._futures.setdefault(tag, set()).add(reference)
+        for tag in filter(self._futures.__contains__, tags):
+            references = self._futures[tag]
+            for reference in list(references):
+                future = reference()
+                if future is None or future.done():
+                    references.discard(reference)
+                    self.retained.discard(future)
+            if not references:
+                del self._futures[tag]
 
 
-def _watcher_of(handle: Handle) -> _Watcher:
-    watcher: _Watcher | None = handle.kept.get(_WATCHER)
-    if watcher is None or watcher.pid != os.getpid():
-        watcher = handle.kept[_WATCHER] = _Watcher(handle)
-    return watcher
-
-
-class TaskResult:
-    """Stands for the result of another detached task among a task's arguments."""
-
-    def __init__(self, task_id: str) -> None:
-        self.task_id = task_id
+_watcher_of = PerHandle(_Watcher).get
 
 
 class DetachedExecutor(futures.Executor):
@@ -206,11 +210,10 @@ class DetachedExecutor(futures.Executor):
 
     def __init__(self, cluster: Any, result_ttl: float, settings: dict[str, Any]) -> None:
         self._cluster, self._result_ttl, self._settings = cluster, result_ttl, settings
-        self._pickled_settings = b""
+        self._encoded_settings: tuple[bytes, Part] | None = None
         self._launch: tuple[NodeEnvironment, str, bytes] | None = None
-        self._ids: set[str] = set()  # of the tasks that may be unfinished
+        self._ids = PerProcess(set[str])  # of the tasks that may be unfinished
         self._prune_at = _IDS_PRUNED_AT
-        self._pid = os.getpid()
         self._is_shut_down = False
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -242,47 +245,40 @@ class DetachedExecutor(futures.Executor):
             raise RuntimeError("cannot schedule new futures after shutdown")
         if not callable(fn):
             raise UsageError(f"cannot submit {fn!r}: it is not callable")
-        handle, inputs = self._cluster._handle, list[str]()
+        handle = self._cluster._handle
         tasks_are_submitted()
-        positional = [_replace_future(handle, value, inputs) for value in args]
-        keywords = {name: _replace_future(handle, value, inputs) for name, value in kwargs.items()}
-        call = pickled(attach_clocks(handle, (fn, positional, keywords)))
-        header = Header(
-            name_of(fn),
-            self._result_ttl,
-            self._settings["retries"],
-            self._settings["memory_limit"],
-            self._encode_settings(),
-            tuple(inputs),
-            attached.own() is not None,
-        )
-        ledger = _watcher_of(handle).ledger
-        program = self._publish_launch(handle)
-        task_id = new_id(program)
-        ledger.accept(task_id, header, call)
+        inputs, *arguments = _take_inputs(handle, args, kwargs)
+        body = messages.encode(handle, (fn, *arguments), fn)
+        digest, settings = self._encode_settings()
+        retries, limit = self._settings["retries"], self._settings["memory_limit"]
+        call = Call(name_of(fn), retries, limit, inputs, attached.own() is not None, digest)
+        ledger, program = open_ledger(handle), self._publish_launch(handle)
+        future: DetachedFuture[Result] = DetachedFuture(handle, new_id(program))
+        ledger.accept(future.id, self._result_ttl, call, settings, body)
         try:
-            ledger.ensure_keeper(program)
+            ensure_keeper(ledger, program)
+            future._watch()
         except Exception:
-            if ledger.cancel(task_id):  # otherwise a keeper has started it after all
-                ledger.retire(task_id)
+            if ledger.revoke(future.id):
                 raise
-        ledger.notify(task_id)
+        notify_keeper(ledger, future.id)
         with contextlib.suppress(DSMError):  # the keeper reports nodes that cannot start
             ensure_nodes(handle)  # they replace a keeper that is killed
-        self._remember(ledger, task_id)
-        future: DetachedFuture[Result] = DetachedFuture(handle, task_id)
-        future._watch()
+        self._remember(ledger, future.id)
         return future
 
-    def _encode_settings(self) -> bytes:
-        """Pickle the settings once. The initializer is pickled apart, for the nodes alone."""
-        if not self._pickled_settings:
-            settings: dict[str, Any] = {**self._settings, "memory_limit": None}
-            initializer, arguments = settings["initializer"], settings.pop("initargs")
-            if initializer is not None:
-                settings["initializer"] = pickled(functools.partial(initializer, *arguments))
-            self._pickled_settings = pickle.dumps(settings, 5)
-        return self._pickled_settings
+    def _encode_settings(self) -> tuple[bytes, Part]:
+        """Pickle the settings once, with a digest. Only nodes unpickle the initializer."""
+        if self._encoded_settings is None:
+            settings, initializer = TaskSettings(**self._settings), None
+            if settings.initializer is not None:
+                initializer = pickled(functools.partial(settings.initializer, *settings.initargs))
+            settings = settings._replace(initializer=None, initargs=(), memory_limit=None)
+            data = pickle.dumps((settings, initializer), 5)
+            digest = hashlib.blake2b(data, digest_size=16).digest()
+            is_shared = len(data) > _INLINE_SETTINGS_BYTES
+            self._encoded_settings = digest, Part(data, digest if is_shared else b"", True)
+        return self._encoded_settings
 
     def _publish_launch(self, handle: Handle) -> str:
         """Record this process as the latest submitter of its program, and return the program."""
@@ -291,7 +287,8 @@ class DetachedExecutor(futures.Executor):
         launch = self._launch
         if launch is None or launch[0] != environment:
             identity = environment.path, environment.submitter.installation, environment.main.name
-            program = hashlib.blake2b(ascii(identity).encode(), digest_size=6).hexdigest()
+            digest = hashlib.blake2b(ascii(identity).encode(), digest_size=PROGRAM_DIGITS // 2)
+            program = digest.hexdigest()
             data = registry.describe_launch(handle.name, environment, is_nested=False)
             launch = self._launch = environment, program, data
         _, program, data = launch
@@ -300,13 +297,8 @@ class DetachedExecutor(futures.Executor):
             launches.put(program, data)
         return program
 
-    def _own_ids(self) -> set[str]:
-        if self._pid != os.getpid():
-            self._pid, self._ids = os.getpid(), set()
-        return self._ids
-
     def _remember(self, ledger: Ledger, task_id: str) -> None:
-        ids = self._own_ids()
+        ids = self._ids.get()
         ids.add(task_id)
         if len(ids) >= self._prune_at:
             ids.difference_update([one for one in list(ids) if one not in ledger.calls])
@@ -323,7 +315,7 @@ class DetachedExecutor(futures.Executor):
         handle = self._cluster._handle
         if handle.closed or not (wait or cancel_futures):
             return
-        remaining = [DetachedFuture[Any](handle, task_id) for task_id in list(self._own_ids())]
+        remaining = [DetachedFuture[Any](handle, task_id) for task_id in list(self._ids.get())]
         for future in remaining if cancel_futures else ():
             future.cancel()
         if wait:
@@ -345,15 +337,21 @@ def detach_executor(cluster: Any, checked: TaskSettings, result_ttl: float) -> D
     return DetachedExecutor(cluster, result_ttl, settings)
 
 
-def _replace_future(handle: Handle, value: Any, inputs: list[str]) -> Any:
-    if not isinstance(value, futures.Future):
-        return value
-    if value.done() and not value.cancelled() and value.exception() is None:
-        return value.result()
-    if not isinstance(value, DetachedFuture) or value._ledger.handle.name != handle.name:
-        raise UsageError(
-            "cannot submit a detached task that depends on a future which would end with this "
-            "process; pass the future's result, or detach its task in the same cluster"
-        )
-    inputs.append(value.id)
-    return TaskResult(value.id)
+def _take_inputs(
+    handle: Handle, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[dict[str, list[Position]], list[Any], dict[str, Any]]:
+    """Return the tasks that a call must wait for, and its arguments with the known results."""
+    sources, args, kwargs = take_futures(args, kwargs)
+    inputs: dict[str, list[Position]] = {}
+    known = []
+    for source, positions in sources.items():
+        if source.done() and not source.cancelled() and source.exception() is None:
+            known.append((source.result(), positions))
+        elif isinstance(source, DetachedFuture) and source._ledger.handle.name == handle.name:
+            inputs.setdefault(source.id, []).extend(positions)
+        else:
+            raise UsageError(
+                "cannot submit a detached task that depends on a future which would end with this "
+                "process; pass the future's result, or detach its task in the same cluster"
+            )
+    return inputs, *fill_inputs(args, kwargs, known)

@@ -1,9 +1,12 @@
 """The keeper: the resident that submits one program's detached tasks to the nodes.
 
-It is an ordinary client with ordinary executors, so it keeps the cluster alive, and the scheduler
-provides retries, timeouts and limits. It runs no user code and holds no state of its own. The node
-reads the call from the ledger and stores the outcome there. The keeper stores only the failures
-that a node cannot report.
+It is an ordinary client, so it keeps the cluster alive, and the scheduler
+provides retries, timeouts, limits and dependencies. It runs no user code and holds no state of its
+own. The node reads the call from the ledger and stores the outcome there (detached_run.py). The
+keeper stores only the failures that a node cannot report.
+
+A task that needs the result of another one depends on that task's *gate*. This is a future without
+data, which the keeper completes when the ledger has the outcome.
 
 If the keeper is killed, the nodes interrupt its running tasks. Its successor waits until they have
 stopped and submits them again, which uses one retry.
@@ -22,102 +25,29 @@ from concurrent import futures
 from functools import partial
 from typing import Any
 
-from dsm_native import attached
+from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
-from dsm_native._native.waiting import process_self, version_of
-from dsm_native.exceptions import (
-    ClosedError,
-    DSMError,
-    KeyNotFoundError,
-    LockTimeoutError,
-    QueueEmptyError,
-    WorkerLostError,
-)
+from dsm_native._native.waiting import version_of
+from dsm_native.exceptions import DSMError, KeyNotFoundError, LockTimeoutError, QueueEmptyError
 from dsm_native.nodes.preparation import take_over
 from dsm_native.regions.hidden import cached_region
-from dsm_native.regions.sessions import attach_clocks
 from dsm_native.residents import registry
-from dsm_native.residents.detached import TaskResult
-from dsm_native.residents.futures import CANCELLED, FAILURE, RESULT, encode_failure
-from dsm_native.residents.ledger import Header, Ledger, Run
-from dsm_native.shipping.pickling import pickled
-from dsm_native.tasks.memory_limit import Limited
+from dsm_native.residents.detached_run import OnNode, Runner, load_call
+from dsm_native.residents.finished import FinishedTasks, tag_of
+from dsm_native.residents.futures import FAILURE, RESULT, encode_failure
+from dsm_native.residents.keeper_records import inboxes
+from dsm_native.residents.ledger import Call, open_ledger
+from dsm_native.tasks.future import TaskFuture
+from dsm_native.tasks.submitter import Submitter
 
 IDLE_S = 2.0  # how long the keeper waits for another task while other processes are attached
 SCAN_INTERVAL_S = 2.0  # between searches for calls whose submitter was killed before it notified
-EXECUTORS_MAX = 16  # idle executors beyond this number are dropped
+SCAN_S_PER_TASK = 0.0002  # lengthens that interval, which bounds the cost of waiting tasks
+SUBMITTERS_MAX = 16  # idle submitters beyond this number are dropped
 
 
-# ---- on a node -----------------------------------------------------------------------------------
-
-
-class _Loaded:
-    """Unpickles as the result of a function, so that only the node runs that function."""
-
-    def __init__(self, load: Any, argument: Any) -> None:
-        self._reduction = load, (argument,)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return self._reduction
-
-    def __call__(self) -> None:
-        """Let the object pass for an initializer."""
-
-
-def _load_call(task_id: str) -> tuple[Any, ...]:
-    """Unpickle a call as a task's argument. Its imports thus precede the task's timeout."""
-    ledger = Ledger(attached.current()._handle)
-    header, data = ledger.read_call(task_id)
-    function, args, kwargs = pickle.loads(data)
-
-    def resolve(value: Any) -> Any:
-        if type(value) is not TaskResult:
-            return value
-        outcome = ledger.read_outcome(value.task_id)
-        assert outcome is not None  # the keeper has waited for it
-        return pickle.loads(outcome[1])
-
-    kwargs = {name: resolve(value) for name, value in kwargs.items()}
-    if header.memory_limit is not None:
-        function = Limited(function, header.memory_limit)
-    return ledger, task_id, header, partial(function, *map(resolve, args), **kwargs)
-
-
-class _Runner:
-    """The function of a detached task. It has the name of the user's function."""
-
-    def __init__(self, name: str) -> None:
-        self.__qualname__ = name
-
-    def __call__(self, loaded: tuple[Any, ...]) -> None:
-        ledger, task_id, header, call = loaded
-        run, version = ledger.read_run(task_id)
-        if task_id in ledger.outcomes:
-            return
-        if run.attempts > header.retries:
-            raise WorkerLostError(
-                f"detached task {task_id} of {header.name}() was lost {run.attempts} times; "
-                f"retries={header.retries}"
-            )
-        started = Run(run.attempts + 1, process_self(), header.name)
-        is_cancelled = version and not run.attempts
-        if is_cancelled or not registry.swap(ledger.runs, task_id, version, tuple(started)):
-            ledger.finish(task_id, CANCELLED)
-            return
-        try:
-            try:
-                kind, data = RESULT, pickled(attach_clocks(ledger.handle, call()))
-            except KeyboardInterrupt:
-                raise  # it is no outcome if the keeper's death has caused it
-            except BaseException as error:
-                kind, data = FAILURE, encode_failure(error)
-            ledger.finish(task_id, kind, data)
-        finally:
-            with contextlib.suppress(DSMError):
-                ledger.runs.put(task_id, tuple(Run(started.attempts)))
-
-
-# ---- in the keeper -------------------------------------------------------------------------------
+class _FailedInputError(Exception):
+    """The exception of a gate. Its arguments are the kind and the data of the outcome."""
 
 
 class Keeper:
@@ -127,13 +57,15 @@ class Keeper:
         self._cluster, self._program = cluster, program
         self._handle = cluster._handle
         self._key = registry.KEEPER + program
-        self._ledger = Ledger(self._handle)
-        self._inbox = self._ledger.inbox(program)
-        self._launch_version = 0
-        self._executors: dict[bytes, Any] = {}  # by their pickled settings
-        self._waiting: dict[str, str] = {}  # unsubmitted tasks, each with the input that it lacks
-        self._submitted: dict[str, Any] = {}  # their futures
+        self._ledger = open_ledger(self._handle)
+        self._inbox = inboxes.get(self._handle, program)
+        self._finished = FinishedTasks(self._handle)
+        self._launch_version, self._scanned_at = 0, 0.0
+        self._submitters: dict[bytes, Submitter] = {}  # by the digest of their settings
+        self._unsubmitted: dict[str, None] = {}
+        self._submitted: dict[str, TaskFuture[None]] = {}
         self._done: deque[str] = deque()
+        self._gates: dict[str, dict[str, futures.Future[None]]] = {}  # by tag and id
 
     def run(self) -> None:
         """Serve until no task is left, or until another keeper has taken over."""
@@ -146,25 +78,17 @@ class Keeper:
                 return
 
     def _serve(self) -> None:
-        scan_at, busy_at = 0.0, time.monotonic()
-        while True:
-            now = time.monotonic()
-            try:
-                if now >= scan_at:
-                    scan_at = now + SCAN_INTERVAL_S
-                    found = set(self._ledger.unfinished(self._program)) - self._submitted.keys()
-                    self._waiting.update(dict.fromkeys(sorted(found), ""))
-                self._retire_done()
-                self._submit_waiting()
-            except ClosedError:
-                raise
-            except DSMError:  # the store is full or a node is away, so the step is repeated
-                pass
-            if self._waiting or self._submitted:
-                busy_at = now
-            elif now - busy_at > IDLE_S or self._is_alone():
+        handle, busy_at, self._scanned_at = self._handle, time.monotonic(), 0.0
+        while not handle.closed:
+            run_step(handle, "finish detached tasks", self._retire_done)
+            run_step(handle, "submit detached tasks", self._submit_new)
+            run_step(handle, "read the inputs of detached tasks", self._open_announced_gates)
+            if self._unsubmitted or self._submitted:
+                busy_at = time.monotonic()
+            elif time.monotonic() - busy_at > IDLE_S or self._is_alone():
                 return
-            self._read_inbox()
+            if not run_step(handle, "read the keeper's notifications", self._read_inbox):
+                time.sleep(SLICE_S)
 
     def _is_alone(self) -> bool:
         """Return whether only nodes and residents are attached."""
@@ -175,91 +99,118 @@ class Keeper:
         )
 
     def _read_inbox(self) -> None:
-        with contextlib.suppress(QueueEmptyError, LockTimeoutError):
+        with contextlib.suppress(QueueEmptyError):
             for count in range(max(1, self._inbox.qsize())):
                 task_id, force = self._inbox.get(count == 0, SLICE_S)
                 future = self._submitted.get(task_id)
                 if future is None and task_id:
-                    self._waiting[task_id] = ""
+                    self._unsubmitted[task_id] = None
                 elif future is not None and force is not None:
                     future.interrupt(force)
 
-    def _submit_waiting(self) -> None:
-        for task_id in list(self._waiting):
+    # ---- submitting ----------------------------------------------------------------------------
+
+    def _submit_new(self) -> None:
+        now = time.monotonic()
+        if now - self._scanned_at >= SCAN_INTERVAL_S + len(self._submitted) * SCAN_S_PER_TASK:
+            found = set(self._ledger.unfinished(self._program)) - self._submitted.keys()
+            self._unsubmitted.update(dict.fromkeys(sorted(found)))
+            self._scanned_at = now
+        for task_id in list(self._unsubmitted):
+            state = self._ledger.read_pending(task_id)
+            if state is not None and state.is_running:  # for the previous keeper
+                continue
             try:
-                if not self._advance(task_id):
-                    continue
-            except KeyNotFoundError as error:  # it is retired, or one of its inputs has expired
-                self._fail(task_id, error)
-            del self._waiting[task_id]
+                future = state and self._submit(task_id, self._ledger.read_call(task_id))
+            except LockTimeoutError:  # a process that holds a lock is paused
+                raise
+            except Exception as error:
+                self._retire(task_id, error)
+            else:
+                if future is None:
+                    self._retire(task_id, None)
+                else:
+                    self._submitted[task_id] = future
+                    future.add_done_callback(partial(self._on_done, task_id))
+            del self._unsubmitted[task_id]
 
-    def _advance(self, task_id: str) -> bool:
-        """Submit or retire a task. Return False if it must wait."""
-        ledger = self._ledger
-        blocker = self._waiting[task_id]
-        is_blocked = blocker in ledger.calls and blocker not in ledger.outcomes
-        if is_blocked and task_id not in ledger.outcomes:
-            return False
-        if ledger.is_running(task_id):  # for the previous keeper
-            return False
-        header, _ = ledger.read_call(task_id)
-        for other in header.inputs:
-            if task_id in ledger.outcomes:
-                break
-            outcome = ledger.read_outcome(other)
-            if outcome is None:
-                self._waiting[task_id] = other
-                return False
-            if outcome[0] != RESULT:
-                ledger.finish(task_id, outcome[0], bytes(outcome[1]))
-        if task_id in ledger.outcomes:
-            ledger.retire(task_id)
-            return True
-        try:
-            future = self._submit(task_id, header)
-        except Exception as error:
-            self._executors.pop(header.settings, None)  # its initializer may have failed
-            self._fail(task_id, error)
-        else:
-            self._submitted[task_id] = future
-            future.add_done_callback(partial(self._on_done, task_id))
-        return True
-
-    def _submit(self, task_id: str, header: Header) -> Any:
+    def _submit(self, task_id: str, call: Call) -> TaskFuture[None]:
         launches = cached_region(self._handle, registry.LAUNCHES)
         if version_of(launches, self._program) != self._launch_version:
             data, self._launch_version = launches.get_versioned(self._program)
             take_over(pickle.loads(data).environment)  # nodes check its code, and print to it
-        executor = self._executors.get(header.settings)
-        if executor is None or not executor._submitter.is_usable():
-            if len(self._executors) >= EXECUTORS_MAX:
-                self._executors = {
-                    key: one for key, one in self._executors.items() if not one._submitter.is_idle()
+        gates = [self._find_gate(other) for other in call.inputs]
+        submitter = self._find_submitter(call)
+        submitter.depth = int(call.is_nested)
+        return submitter.submit(Runner(call.name), (OnNode(load_call, task_id), *gates), {})
+
+    def _find_submitter(self, call: Call) -> Submitter:
+        submitter = self._submitters.get(call.settings_digest)
+        if submitter is None or not submitter.is_usable():
+            if len(self._submitters) >= SUBMITTERS_MAX:
+                self._submitters = {
+                    key: one for key, one in self._submitters.items() if not one.is_idle()
                 }
-            settings = pickle.loads(header.settings)
-            if settings["initializer"] is not None:
-                settings["initializer"] = _Loaded(pickle.loads, settings["initializer"])
-            executor = self._executors[header.settings] = self._cluster.executor(**settings)
-        executor._submitter.scheduler._depth = int(header.is_nested)
-        return executor.submit(_Runner(header.name), _Loaded(_load_call, task_id))
+            settings, initializer = pickle.loads(self._ledger.parts.read(call.settings))
+            if initializer is not None:
+                settings = settings._replace(initializer=OnNode(pickle.loads, initializer))
+            submitter = Submitter(self._cluster._get_scheduler(), settings)
+            self._submitters[call.settings_digest] = submitter
+        return submitter
+
+    # ---- gates ---------------------------------------------------------------------------------
+
+    def _find_gate(self, task_id: str) -> futures.Future[None]:
+        gates = self._gates.setdefault(tag_of(task_id), {})
+        if (gate := gates.get(task_id)) is None:
+            gate = gates[task_id] = futures.Future()
+            self._open_gates(tag_of(task_id))
+        return gate
+
+    def _open_announced_gates(self) -> None:
+        if self._gates:
+            tags = self._finished.take_tags(len(self._gates))
+            for tag in list(self._gates) if tags is None else tags:
+                self._open_gates(tag)
+
+    def _open_gates(self, tag: str) -> None:
+        """Complete the gates with this tag whose tasks have an outcome."""
+        gates = self._gates.get(tag, {})
+        for task_id in list(gates):
+            try:
+                if self._ledger.read_kind(task_id) == RESULT:
+                    gates.pop(task_id).set_result(None)
+                elif (outcome := self._ledger.read_outcome(task_id)) and outcome[0] != RESULT:
+                    failure = _FailedInputError(outcome[0], bytes(outcome[1]))
+                    gates.pop(task_id).set_exception(failure)
+            except KeyNotFoundError as error:  # it has expired
+                gates.pop(task_id).set_exception(error)
+        if not gates:
+            self._gates.pop(tag, None)
+
+    # ---- finishing -----------------------------------------------------------------------------
 
     def _on_done(self, task_id: str, _future: Any) -> None:
         self._done.append(task_id)
-        with contextlib.suppress(DSMError):
+        with contextlib.suppress(DSMError):  # the keeper also polls
             self._inbox.put(("", None))
 
     def _retire_done(self) -> None:
         while self._done:
-            task_id = self._done[0]
+            future = self._submitted[task_id := self._done.popleft()]
             try:
-                error = self._submitted[task_id].exception()
-            except futures.CancelledError as cancelled:
-                error = cancelled
-            if error is not None:
-                self._fail(task_id, error)
-            self._ledger.retire(task_id)
-            del self._submitted[self._done.popleft()]
+                self._retire(task_id, None if future.cancelled() else future.exception())
+            except Exception:
+                self._done.append(task_id)  # at the end, so that it blocks no other task
+                raise
+            del self._submitted[task_id]
 
-    def _fail(self, task_id: str, error: BaseException) -> None:
-        self._ledger.finish(task_id, FAILURE, encode_failure(error))
-        self._ledger.retire(task_id)
+    def _retire(self, task_id: str, error: BaseException | None) -> None:
+        ledger = self._ledger
+        if isinstance(error, _FailedInputError):
+            ledger.finish(task_id, *error.args)
+        elif error is not None:
+            ledger.finish(task_id, FAILURE, encode_failure(error))
+        if ledger.read_pending(task_id) is None:  # otherwise the next scan finds it
+            ledger.retire(task_id)
+            self._open_gates(tag_of(task_id))

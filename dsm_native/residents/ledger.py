@@ -1,11 +1,24 @@
 """The state of detached tasks in hidden regions. Any process may use it, and be killed anywhere.
 
-    CALLS     id -> the header and the pickled call. Storing it accepts the task.
-    RUNS      id -> a `Run`. Creating it decides between the task's start and `cancel`.
-    OUTCOMES  id -> expiry, kind and data. It is created once, so a task has one outcome.
+    STATES    id -> the task's state, and in the end its outcome
+    RECEIPTS  id -> `result_ttl`, from before the task is accepted until its outcome is stored
+    CALLS     id -> a `Call`. Storing it accepts the task, and it is deleted after the outcome.
+    RUNS      id -> the function's name, while the task runs. Only statistics read it.
 
-The keeper deletes the call and the run after the outcome exists, and an outcome expires only after
-that. A task is therefore always in CALLS or OUTCOMES until it expires.
+Each step is one compare-and-swap of the state, so a task has exactly one outcome:
+
+    step     caller               from                        to
+    accept   the submitter        none                        QUEUED
+    start    a node               QUEUED, RUNNING             RUNNING, with one more attempt
+    requeue  an interrupted node  RUNNING                     QUEUED
+    cancel   any process          QUEUED without attempts     CANCELLED
+    finish   any process          QUEUED, RUNNING             RESULT, FAILURE or CANCELLED
+    finish   in a full store      QUEUED, RUNNING             none
+    sweep    any process          none, with a receipt        NO_SPACE
+    sweep    any process          an expired outcome          none
+
+A receipt without a state reads as NO_SPACE. It is the space reserved for that error, because only
+a delete never needs memory.
 
 An id starts with the digest of the submitter's program, which selects the keeper. Ids of one
 program sort by their time of submission.
@@ -21,47 +34,65 @@ import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.waiting import process_alive
-from dsm_native.exceptions import DSMError, KeyNotFoundError, WorkerLostError
+from dsm_native._native.waiting import process_alive, process_self, version_of
+from dsm_native.exceptions import DSMError, KeyNotFoundError, StoreFullError
+from dsm_native.nodes.status import Process
 from dsm_native.regions.hidden import cached_region, versioned
-from dsm_native.residents import registry
+from dsm_native.residents.finished import SIGNALS, announce_outcome
 from dsm_native.residents.futures import CANCELLED, FAILURE, encode_failure
-from dsm_native.residents.registry import KEEPER, NO_PROCESS, Process, Resident, discard, swap
-from dsm_native.sync.queues import Queue
+from dsm_native.residents.messages import Body
+from dsm_native.residents.registry import NO_PROCESS
+from dsm_native.residents.shared_parts import Part, Reference, SharedParts, split_body
+from dsm_native.residents.storage import discard, restore_headroom, swap, use_headroom
 from dsm_native.tasks.memory_limit import MemoryLimit
 
+STATES = OWN_REGIONS + "detached states"
+RECEIPTS = OWN_REGIONS + "detached receipts"
 CALLS = OWN_REGIONS + "detached calls"
 RUNS = OWN_REGIONS + "detached runs"
-OUTCOMES = OWN_REGIONS + "detached outcomes"
-SIGNALS = OWN_REGIONS + "detached signals"
-FINISHED = "finished"  # in SIGNALS: changes after each new outcome
+QUEUED, RUNNING, NO_SPACE = range(16, 19)  # beside the kinds of outcomes in futures.py
 _NEXT_SWEEP = "next sweep"  # in SIGNALS: a monotonic time
 _SWEEP_INTERVAL_S = 60.0  # the longest one, which covers a process that is killed in a sweep
 _SWEEP_SHARE = 0.02  # of one CPU
-_HEADER_LENGTH = struct.Struct("<Q")
-_OUTCOME = struct.Struct("<dB")
+_DELIVERY_S = 0.5  # the least time for which an outcome is stored, so that waiters can read it
+_SMALL_OUTCOME_BYTES = 200  # such an outcome needs less memory than its call frees
+_HEAD = struct.Struct("<Bd")  # the kind, and `result_ttl` or the time at which the outcome expires
+_PENDING = struct.Struct("<BdIIQ")  # continues with the attempts and the process
 
 
-class Header(NamedTuple):
-    """The part of a task that the keeper reads. It contains no object of the user's."""
+class Call(NamedTuple):
+    """A stored task. Reading it unpickles no object of the user's."""
 
     name: str
-    result_ttl: float
     retries: int
     memory_limit: MemoryLimit | None  # the node applies it, to the user's function alone
-    settings: bytes  # a pickle of the keywords of `Cluster.executor`
-    inputs: tuple[str, ...]  # the tasks whose results are arguments
+    inputs: dict[str, Any]  # the tasks whose results are arguments, with their positions
     is_nested: bool  # whether a task submitted it, and may wait for it
+    settings_digest: bytes
+    settings: Reference = b""
+    parts: Any = ()  # the arguments of `SharedParts.read_body`
 
 
-class Run(NamedTuple):
-    """The attempts of a task. A task that was cancelled before its start has none."""
+class Pending(NamedTuple):
+    """The state of a task that has no outcome."""
 
-    attempts: int = 0
-    process: Process = NO_PROCESS  # the node that is running it
-    name: str = ""
+    kind: int
+    result_ttl: float
+    attempts: int
+    process: Process  # the node that is running it, or at first its submitter
+    version: int = 0
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a live node is running the task."""
+        return self.kind == RUNNING and process_alive(*self.process)
+
+    def pack(self) -> bytes:
+        """Return the stored form."""
+        return _PENDING.pack(self.kind, self.result_ttl, self.attempts, *self.process)
 
 
 def new_id(program: str) -> str:
@@ -78,56 +109,140 @@ class Ledger:
     """One process's access to the detached tasks of a cluster."""
 
     def __init__(self, handle: Handle) -> None:
-        self.handle = handle
-        self.calls, self.runs, self.outcomes, self.signals = (
-            cached_region(handle, name) for name in (CALLS, RUNS, OUTCOMES, SIGNALS)
+        self.handle, self.parts = handle, SharedParts(handle)
+        self.states, self.receipts, self.calls, self.runs, self.signals = (
+            cached_region(handle, name) for name in (STATES, RECEIPTS, CALLS, RUNS, SIGNALS)
         )
+        self._process = process_self()
 
-    # ---- calls ---------------------------------------------------------------------------------
+    def is_own(self) -> bool:
+        """Return False in a forked child."""
+        return self._process[0] == os.getpid()
 
-    def accept(self, task_id: str, header: Header, call: bytes) -> None:
-        """Store a task."""
-        head = pickle.dumps(tuple(header), 5)
-        self.calls.put(task_id, b"".join((_HEADER_LENGTH.pack(len(head)), head, call)))
+    # ---- steps ---------------------------------------------------------------------------------
 
-    def read_call(self, task_id: str) -> tuple[Header, memoryview]:
-        """Return the header and the pickled call of a task, or raise KeyNotFoundError."""
-        stored = memoryview(self.calls.view(task_id))
-        end = _HEADER_LENGTH.size + _HEADER_LENGTH.unpack_from(stored)[0]
-        return Header(*pickle.loads(stored[_HEADER_LENGTH.size : end])), stored[end:]
+    def accept(self, task_id: str, ttl: float, call: Call, settings: Part, body: Body) -> None:
+        """Store a task. After an error, nothing of it remains."""
+        restore_headroom(self.handle)
+        try:
+            self.states.put(task_id, Pending(QUEUED, ttl, 0, self._process).pack())
+            self.receipts.put(task_id, ttl)
+            first, *others = self.parts.retain(task_id, [settings, *split_body(body)])
+            call = call._replace(settings=first, parts=(others, len(body[1])))
+            self.calls.put(task_id, pickle.dumps(tuple(call), 5))
+        except BaseException:
+            with contextlib.suppress(DSMError):
+                self.revoke(task_id)
+            raise
+
+    def revoke(self, task_id: str) -> bool:
+        """Delete a task whose submission has failed. Return False if it has started anyway."""
+        state = self.read_pending(task_id)
+        if state is None or state.attempts or not swap(self.states, task_id, state.version, None):
+            return False
+        discard(self.receipts, task_id)
+        self.retire(task_id)
+        return True
+
+    def start(self, task_id: str, state: Pending, name: str) -> bool:
+        """Begin an attempt in this process. Return False if the state has changed."""
+        running = Pending(RUNNING, state.result_ttl, state.attempts + 1, self._process)
+        if not self._swap(task_id, state.version, running.pack()):
+            return False
+        with contextlib.suppress(StoreFullError):
+            self.runs.put(task_id, name)
+        return True
+
+    def requeue(self, task_id: str) -> None:
+        """End this process's attempt, if it has produced no outcome."""
+        state = self.read_pending(task_id)
+        if state is not None and (state.kind, state.process) == (RUNNING, self._process):
+            queued = state._replace(kind=QUEUED, process=NO_PROCESS)
+            try:
+                self._swap(task_id, state.version, queued.pack())
+            except StoreFullError:
+                self.finish(task_id, NO_SPACE)
+
+    def cancel(self, task_id: str) -> bool:
+        """Cancel a task that has never started. Return whether this call did."""
+        state = self.read_pending(task_id)
+        return state is not None and not state.attempts and self._end(task_id, state, CANCELLED)
+
+    def finish(self, task_id: str, kind: int, data: bytes = b"") -> bool:
+        """Store a task's outcome, or NO_SPACE if it does not fit. Return False if it has one."""
+        while (state := self.read_pending(task_id)) is not None:
+            if self._end(task_id, state, kind, data):
+                return True
+        return False
+
+    def _end(self, task_id: str, state: Pending, kind: int, data: bytes = b"") -> bool:
+        expires = time.monotonic() + state.result_ttl
+        outcome = _HEAD.pack(kind, expires) + data
+        try:
+            if len(data) > _SMALL_OUTCOME_BYTES:
+                restore_headroom(self.handle)
+                is_ended = swap(self.states, task_id, state.version, outcome)
+            else:
+                is_ended = self._swap(task_id, state.version, outcome)
+        except StoreFullError:
+            if kind != NO_SPACE:
+                return self._end(task_id, state, NO_SPACE)
+            is_ended, expires = swap(self.states, task_id, state.version, None), 0.0
+        if is_ended:
+            with contextlib.suppress(DSMError):  # the keeper retires it too, and the others poll
+                self.retire(task_id)
+                announce_outcome(self.handle, task_id)
+            with contextlib.suppress(DSMError):
+                self._sweep_by(expires + _DELIVERY_S)
+        return is_ended
+
+    def _swap(self, task_id: str, version: int, state: bytes) -> bool:
+        return use_headroom(self.handle, swap, self.states, task_id, version, state)
+
+    def retire(self, task_id: str) -> None:
+        """Delete all but the outcome of a task that has one. Safe to repeat."""
+        self.parts.release(task_id)
+        if task_id in self.states:
+            discard(self.receipts, task_id)
+        discard(self.calls, task_id)
+        discard(self.runs, task_id)
+
+    # ---- reading -------------------------------------------------------------------------------
+
+    def read_call(self, task_id: str) -> Call:
+        """Return the call of a task, or raise KeyNotFoundError if the task is retired."""
+        return Call(*pickle.loads(self.calls[task_id]))
 
     def unfinished(self, program: str | None = None) -> Iterator[str]:
         """Yield the ids of the stored calls, of one program or of all."""
         return iter(self.calls) if program is None else self.calls._iter_keys(f"{program}-")
 
-    def read_run(self, task_id: str) -> tuple[Run, int]:
-        """Return a task's run and its version, which is 0 before the first attempt."""
-        fields, version = versioned(self.runs, task_id, ())
-        return Run(*fields), version
+    def has_work(self) -> bool:
+        """Return whether any task has no outcome yet."""
+        return any(map(self.read_pending, self.unfinished()))
+
+    def _read_head(self, task_id: str) -> bytes:
+        """Return the start of a state without copying a large outcome, or b"" if there is none."""
+        try:
+            return bytes(memoryview(self.states.view(task_id))[: _PENDING.size])
+        except KeyNotFoundError:
+            return b""
+
+    def read_kind(self, task_id: str) -> int | None:
+        """Return the kind of a task's state, if it has one."""
+        return next(iter(self._read_head(task_id)), None)
+
+    def read_pending(self, task_id: str) -> Pending | None:
+        """Return the state of an unfinished task, or else None."""
+        version, head = version_of(self.states, task_id), self._read_head(task_id)
+        if not version or not head or head[0] not in (QUEUED, RUNNING):
+            return None
+        kind, ttl, attempts, pid, ticks = _PENDING.unpack(head)
+        return Pending(kind, ttl, attempts, (pid, ticks), version)
 
     def is_running(self, task_id: str) -> bool:
         """Return whether a live node is running the task."""
-        return process_alive(*self.read_run(task_id)[0].process)
-
-    def retire(self, task_id: str) -> None:
-        """Delete the call and the run of a task that has an outcome."""
-        discard(self.calls, task_id)
-        discard(self.runs, task_id)
-
-    # ---- outcomes ------------------------------------------------------------------------------
-
-    def finish(self, task_id: str, kind: int, data: bytes = b"") -> bool:
-        """Store a task's outcome. Return False if it has had one."""
-        try:
-            expires = time.monotonic() + self.read_call(task_id)[0].result_ttl
-        except KeyNotFoundError:
-            return False
-        if not swap(self.outcomes, task_id, 0, _OUTCOME.pack(expires, kind) + data):
-            return False
-        with contextlib.suppress(DSMError):  # waiters and sweeps also poll
-            self.signals.add(FINISHED)
-            self._sweep_by(expires)
-        return True
+        return (state := self.read_pending(task_id)) is not None and state.is_running
 
     def read_outcome(self, task_id: str, strict: bool = False) -> tuple[int, memoryview] | None:
         """Return the kind and data of a task's outcome, or None if the task is unfinished.
@@ -136,112 +251,96 @@ class Ledger:
             KeyNotFoundError: If the task is unknown, or its outcome was deleted. With `strict`,
                 also if the outcome has expired and is not deleted yet.
         """
-        stored = self.outcomes.get(task_id)
+        stored = self.states.get(task_id)
         if stored is None:
-            if task_id in self.calls:
-                return None
-            stored = self.outcomes.get(task_id)
-        if stored is None or (strict and _OUTCOME.unpack_from(stored)[0] <= time.monotonic()):
+            if task_id in self.receipts:
+                return self._describe_no_space(task_id)
+            stored = self.states.get(task_id)  # a sweep may have replaced the receipt
+        if stored is not None and stored[0] in (QUEUED, RUNNING):
+            return None
+        if stored is None or (strict and _HEAD.unpack_from(stored)[1] <= time.monotonic()):
             error = KeyNotFoundError(task_id)
             error.add_note(
                 f"cluster {self.handle.name!r} has no detached task with this id, or its result "
                 "has expired; raise result_ttl to keep results for longer"
             )
             raise error
-        return _OUTCOME.unpack_from(stored)[1], memoryview(stored)[_OUTCOME.size :]
+        if stored[0] == NO_SPACE:
+            return self._describe_no_space(task_id)
+        return stored[0], memoryview(stored)[_HEAD.size :]
 
-    def cancel(self, task_id: str) -> bool:
-        """Cancel a task that has never started. Return whether this call did."""
-        if task_id not in self.calls or not swap(self.runs, task_id, 0, tuple(Run())):
-            return False
-        self.finish(task_id, CANCELLED)
-        self.notify(task_id, force=False)
-        return True
+    def _describe_no_space(self, task_id: str) -> tuple[int, memoryview]:
+        error = StoreFullError(
+            f"cannot store the outcome of detached task {task_id}, which may have run: cluster "
+            f"{self.handle.name!r} is full; lower result_ttl, return less, or enlarge /dev/shm"
+        )
+        return FAILURE, memoryview(encode_failure(error))
+
+    # ---- expiry --------------------------------------------------------------------------------
 
     def _sweep_by(self, when: float) -> None:
         while True:
             due, version = versioned(self.signals, _NEXT_SWEEP)
-            if (version and due <= when) or swap(self.signals, _NEXT_SWEEP, version, when):
+            if not version or due <= when or self._plan_sweep(version, when):
                 return
 
+    def _plan_sweep(self, version: int, when: float) -> bool:
+        try:
+            return swap(self.signals, _NEXT_SWEEP, version, when)
+        except StoreFullError:  # without the key, a sweep is always due
+            discard(self.signals, _NEXT_SWEEP)
+            return True
+
+    def is_sweep_due(self) -> bool:
+        """Return whether `sweep` has work."""
+        return bool(self.signals.get(_NEXT_SWEEP, 0.0) <= time.monotonic())
+
     def sweep(self) -> None:
-        """Delete the expired outcomes, if that is due and no other process does it."""
+        """Delete expired outcomes and what killed processes have left, unless another one does."""
         due, version = versioned(self.signals, _NEXT_SWEEP, 0.0)
         began = time.monotonic()
-        earliest = began + _SWEEP_INTERVAL_S
-        if began < due or not swap(self.signals, _NEXT_SWEEP, version, earliest):
+        if began < due or not self._plan_sweep(version, began + _SWEEP_INTERVAL_S):
             return
-        for task_id in self.outcomes:
-            with contextlib.suppress(KeyNotFoundError):
-                expires = _OUTCOME.unpack_from(memoryview(self.outcomes.view(task_id)))[0]
-                if expires <= began and task_id not in self.calls:
-                    self.outcomes.delete(task_id)
+        earliest = began
+        try:
+            earliest = self._delete_expired(began)
+            self._delete_leftovers()
+        finally:
+            self._sweep_by(max(earliest, began + (time.monotonic() - began) / _SWEEP_SHARE))
+
+    def _delete_expired(self, now: float) -> float:
+        """Return the time at which the next outcome can be deleted."""
+        earliest = now + _SWEEP_INTERVAL_S
+        for task_id in self.states:
+            if (head := self._read_head(task_id)) and head[0] not in (QUEUED, RUNNING):
+                due = _HEAD.unpack_from(head)[1] + _DELIVERY_S
+                if due <= now:
+                    self.retire(task_id)
+                    discard(self.states, task_id)
                 else:
-                    earliest = min(earliest, expires)
-        for task_id in self.runs:
-            if task_id not in self.calls:
-                discard(self.runs, task_id)
-        self._sweep_by(max(earliest, began + (time.monotonic() - began) / _SWEEP_SHARE))
+                    earliest = min(earliest, due)
+        return earliest
 
-    # ---- keepers -------------------------------------------------------------------------------
+    def _delete_leftovers(self) -> None:
+        for task_id in self.states:
+            state = None if task_id in self.calls else self.read_pending(task_id)
+            if state and not process_alive(*state.process) and task_id not in self.calls:
+                self.revoke(task_id)  # its submitter was killed in `accept`
+        for task_id in self.receipts:
+            if task_id not in self.states and (ttl := self.receipts.get(task_id)) is not None:
+                expires = time.monotonic() + ttl
+                with contextlib.suppress(StoreFullError):
+                    swap(self.states, task_id, 0, _HEAD.pack(NO_SPACE, expires))
+                    self._sweep_by(expires + _DELIVERY_S)
+                self.retire(task_id)
+        for task_id in [*self.runs, *self.parts.holders]:
+            if type(task_id) is str and self.read_pending(task_id) is None:
+                self.retire(task_id)
 
-    def inbox(self, program: str) -> Queue[Any]:
-        """Return the queue that wakes a program's keeper. No task depends on its items."""
-        name = f"{OWN_REGIONS}keeper.{program}"
-        queue: Queue[Any] | None = self.handle.kept.get(name)
-        if queue is None:
-            queue = self.handle.kept[name] = Queue(self.handle, name, 0, False)
-        return queue
 
-    def notify(self, task_id: str, force: bool | None = None) -> None:
-        """Report a new task to its keeper or, with `force`, a task to interrupt."""
-        with contextlib.suppress(DSMError):  # the keeper also scans the calls
-            self.inbox(program_of(task_id)).put((task_id, force))
-
-    def ensure_keeper(self, program: str) -> None:
-        """Start the keeper of a program, unless it is alive. Raises OSError."""
-        key = KEEPER + program
-        record, version = registry.read(self.handle, key)
-        record = record or Resident(program)
-        if process_alive(*record.process):
-            return
-        if record.failed_starts < registry.FAILED_STARTS_MAX:
-            registry.start(self.handle, key, record, version, self.revive_keepers)
-            return
-        error = WorkerLostError(
-            f"cannot run the detached task: {record.failed_starts} keeper processes in a row "
-            f"ended before they were ready; check that `python -m {registry.PROGRAM}` can be "
-            "imported with the submitter's interpreter and environment",
-            pid=record.process[0],
-        )
-        for task_id in self.unfinished(program):
-            self.finish(task_id, FAILURE, encode_failure(error))
-            self.retire(task_id)
-        registry.write(self.handle, key, version, None)
-
-    def revive_keepers(self) -> None:
-        """Start a keeper for each program that has unfinished tasks and none. Never raises."""
-        with contextlib.suppress(DSMError, OSError):
-            if len(self.calls):
-                for program in cached_region(self.handle, registry.LAUNCHES):
-                    if next(self.unfinished(program), None) is not None:
-                        self.ensure_keeper(program)
-
-    def forget_idle_keepers(self) -> None:
-        """Delete the records and notifications of keepers that were killed with no task left."""
-        for key in cached_region(self.handle, registry.RECORDS)._iter_keys(KEEPER):
-            record, version = registry.read(self.handle, key)
-            if record is None or process_alive(*record.process):
-                continue
-            is_idle = next(self.unfinished(record.id), None) is None
-            if is_idle and registry.write(self.handle, key, version, None):
-                self.inbox(record.id)._remove_items()
-
-    def has_work(self) -> bool:
-        """Return whether any task has no outcome yet."""
-        return any(task_id not in self.outcomes for task_id in self.unfinished())
+open_ledger = PerHandle(Ledger).get
 
 
 def find_ledger(handle: Handle) -> Ledger | None:
     """Return the ledger, or None if the cluster has never had a detached task."""
-    return Ledger(handle) if SIGNALS in handle.kept or SIGNALS in handle.region_numbers() else None
+    return open_ledger(handle) if SIGNALS in handle.region_numbers() else None

@@ -1,7 +1,8 @@
 """Encodes the calls and replies of actors as queue items, and polls for them.
 
 An item is a head and a pickle. If the pickle has large buffers, the item is a tuple of that and the
-buffers, which the queue then stores without another copy.
+buffers, which the queue then stores without another copy. If it has None for the buffers, its
+pickle lists the shared parts of a call (shared_parts.py).
 """
 
 from __future__ import annotations

@@ -13,35 +13,34 @@ import fcntl
 import os
 import pickle
 import signal
-import sys
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple
 
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.cluster.members import decide_restart
 from dsm_native._native.waiting import process_alive, process_self
-from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
+from dsm_native.exceptions import DSMError, StoreFullError
 from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock
-from dsm_native.nodes.launch import command, make_absolute, module_path, python_path
+from dsm_native.nodes.launch import command, make_absolute, module_path, python_path, start_process
+from dsm_native.nodes.restart import describe_exit
+from dsm_native.nodes.status import ExitWatch, Process, identify_process
 from dsm_native.regions.hidden import cached_region, versioned
+from dsm_native.residents.storage import swap, use_headroom
 from dsm_native.shipping import import_guard
 
 RECORDS = OWN_REGIONS + "residents"  # key -> Resident as a tuple
 LAUNCHES = OWN_REGIONS + "launches"  # Resident.id -> the pickle of a Launch
 PROGRAM = "dsm_native.resident_main"
 KEEPER = "keeper:"  # the start of a keeper's key
-LOCK = 3  # in a new keeper: the descriptor of the file lock that keeps the cluster alive
-FAILED_STARTS_MAX = 8  # consecutive processes that ended before they were ready
+EXITS_RETAINED = 8
 EXIT_S = 0.5  # for a resident to exit by itself before it is killed
 _KILL_S = 5.0  # for the kernel to end a killed process
 _EXIT_POLL_S = 0.005
 
-Process = tuple[int, int]  # a pid and its start time in clock ticks
 NO_PROCESS: Process = (0, 0)
 
 
@@ -55,6 +54,8 @@ class Resident(NamedTuple):
     starts: int = 0
     failed_starts: int = 0  # the starts since a process was last ready
     failure: tuple[bytes, str] | None = None  # why it will not run again, from `outcomes.failure`
+    started_at: float = 0.0
+    exits: tuple[tuple[int, int], ...] = ()  # the latest pids, each with its exit status
 
     @property
     def is_ready(self) -> bool:
@@ -64,8 +65,24 @@ class Resident(NamedTuple):
     def with_process(self, process: Process) -> Resident:
         """Return the record after a start of this process."""
         return self._replace(
-            process=process, starts=self.starts + 1, failed_starts=self.failed_starts + 1
+            process=process,
+            starts=self.starts + 1,
+            failed_starts=self.failed_starts + 1,
+            started_at=time.monotonic(),
         )
+
+    def find_pause(self) -> float | None:
+        """After an exit, return the seconds until the next start, or None to give up."""
+        _, gives_up, pause = decide_restart(max(0, self.failed_starts - 1), not self.failed_starts)
+        return None if gives_up else max(0.0, self.started_at + pause - time.monotonic())
+
+    def describe_last_exit(self) -> str:
+        """Return the cause of the latest exit, as an addition to an error message."""
+        pid = self.process[0]
+        ending = describe_exit(
+            ExitWatch(self.process).await_code(lambda: dict(self.exits).get(pid))
+        )
+        return f" (pid {pid}; {ending})" if ending else ""
 
 
 class Launch(NamedTuple):
@@ -97,7 +114,7 @@ def describe_launch(cluster: str, environment: Any, is_nested: bool) -> bytes:
 
 def is_in_use(handle: Handle) -> bool:
     """Return whether the cluster has ever had a resident."""
-    return LAUNCHES in handle.kept or LAUNCHES in handle.region_numbers()
+    return LAUNCHES in handle.region_numbers()
 
 
 def read(handle: Handle, key: str) -> tuple[Resident | None, int]:
@@ -112,30 +129,10 @@ def read_all(handle: Handle) -> dict[str, Resident]:
     return {key: record for key, record in records.items() if record is not None}
 
 
-def swap(region: RegionCore, key: Any, version: int, value: Any) -> bool:
-    """Write a key that has this version, or delete it for None. Return whether that happened."""
-    try:
-        if value is None:
-            region.delete(key, if_version=version)
-        else:
-            region.put(key, value, if_version=version)
-    except (VersionConflictError, KeyNotFoundError):
-        return False
-    return True
-
-
-def discard(region: RegionCore, key: Any) -> bool:
-    """Delete a key. Return False if it was absent."""
-    try:
-        region.delete(key)
-    except KeyNotFoundError:
-        return False
-    return True
-
-
 def write(handle: Handle, key: str, version: int, record: Resident | None) -> bool:
     """Replace or delete a record that has this version. Return whether that happened."""
-    return swap(cached_region(handle, RECORDS), key, version, record and tuple(record))
+    records = cached_region(handle, RECORDS)
+    return use_headroom(handle, swap, records, key, version, record and tuple(record))
 
 
 def update_own(handle: Handle, key: str, **changes: Any) -> bool:
@@ -172,69 +169,67 @@ def start(
 
     Raises:
         OSError: If no process can be started.
+        StoreFullError: If the record does not fit.
     """
     data = cached_region(handle, LAUNCHES).get(record.id)
     if data is None:
         return  # the resident has just been removed
-    with open(f"{FOLDER}/{control_of(handle.name)}", "rb") as control:
-        lock = control.fileno() if key.startswith(KEEPER) else None
-        if lock is not None:
-            file_lock(lock, F_OFD_SETLKW, fcntl.F_RDLCK)
-        pid = _spawn(pickle.loads(data), [handle.name, key.encode().hex(), record.id], lock)
-    process = pid, _start_ticks(pid)
+    process = identify_process(_spawn(handle, pickle.loads(data), key, record.id))
+    follow_up: Callable[[], object] | None = on_exit
     try:
         if process[1]:  # otherwise the child enters itself
             write(handle, key, version, record.with_process(process))
         current, _ = read(handle, key)
         if current is not None and current.process != process and process_alive(*current.process):
             kill(process)
+    except StoreFullError:
+        kill(process)
+        follow_up = None  # the next round of upkeep tries again
+        raise
     finally:
-        Thread(_reap, (pid, on_exit), name="dsm resident reaper").start()
+        Thread(_reap, (handle, key, process[0], follow_up), name="dsm resident reaper").start()
 
 
-def _spawn(launch: Launch, arguments: list[str], lock: int | None) -> int:
+def _spawn(handle: Handle, launch: Launch, key: str, resident_id: str) -> int:
     """Start the process. It shares no file or terminal with this one, which it may outlive."""
     words = launch.command
     if not os.path.exists(words[0]):  # a deploy has removed the interpreter
         words = [*command()[:-1], PROGRAM]
-    actions: list[tuple[Any, ...]] = []
-    for number in map(int, os.listdir("/proc/self/fd")):
-        with contextlib.suppress(OSError):  # it has been closed since
-            if os.get_inheritable(number):
-                actions.append((os.POSIX_SPAWN_CLOSE, number))
+    words = [*words, handle.name, key.encode().hex(), resident_id, launch.directory]
     with contextlib.ExitStack() as opened:
-        if lock is not None:  # a copy, because the lock may have that number already
-            opened.callback(os.close, copy := fcntl.fcntl(lock, fcntl.F_DUPFD_CLOEXEC, LOCK + 1))
-            actions.append((os.POSIX_SPAWN_DUP2, copy, LOCK))
-        actions += [(os.POSIX_SPAWN_OPEN, number, os.devnull, os.O_RDWR, 0) for number in range(3)]
-        # The versions of gevent, and its `subprocess`, work only in the main thread.
-        monkey = sys.modules.get("gevent.monkey")
-        spawn = partial(
-            monkey.get_original("os", "posix_spawn") if monkey else os.posix_spawn,
-            words[0],
-            [*words, *arguments, launch.directory],
-            launch.variables,
-            file_actions=actions,
-            setsigmask=(),
-        )
-        try:
-            return int(spawn(setsid=True))
-        except NotImplementedError:  # Python was built for an old C library
-            return int(spawn(setpgroup=0))
+        locks = []
+        if key.startswith(KEEPER):
+            with open(f"{FOLDER}/{control_of(handle.name)}", "rb") as control:
+                # A copy, because the file may have the number of a closed standard stream.
+                locks.append(fcntl.fcntl(control, fcntl.F_DUPFD_CLOEXEC, 3))
+            opened.callback(os.close, locks[0])
+            file_lock(locks[0], F_OFD_SETLKW, fcntl.F_RDLCK)
+        words += map(str, locks)
+        child = start_process(words, launch.variables, locks, has_session=True, has_output=False)
+    child.returncode = 0  # `_reap` waits for it
+    return child.pid
 
 
-def _start_ticks(pid: int) -> int:
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return int(file.read().rpartition(b")")[2].split()[19])
-    except (OSError, IndexError):
-        return 0
-
-
-def _reap(pid: int, on_exit: Callable[[], object]) -> None:
+def _reap(handle: Handle, key: str, pid: int, on_exit: Callable[[], object] | None) -> None:
+    """Record the exit status before reaping, so that callers can read it at all times."""
     with contextlib.suppress(ChildProcessError):  # a server may reap all of its children
+        ended: Any = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        code = ended.si_status if ended.si_code == os.CLD_EXITED else -ended.si_status
+        with contextlib.suppress(DSMError):  # errors then lack the cause
+            _record_exit(handle, key, pid, code)
         os.waitid(os.P_PID, pid, os.WEXITED)
-    on_exit()
+    if on_exit is not None:
+        on_exit()
+
+
+def _record_exit(handle: Handle, key: str, pid: int, code: int) -> None:
+    while True:
+        record, version = read(handle, key)
+        if record is None:
+            return
+        exits = (*record.exits, (pid, code))[-EXITS_RETAINED:]
+        if write(handle, key, version, record._replace(exits=exits)):
+            return
 
 
 def kill(process: Process) -> None:

@@ -7,35 +7,66 @@ results and the leftovers of killed processes. Any number of processes may do so
 from __future__ import annotations
 
 import contextlib
+import time
 from typing import Any
 
+from dsm_native._base.background import run_step
+from dsm_native._base.per_process import HandleSlot
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.primitives.sync import named_objects
 from dsm_native._native.waiting import process_alive
-from dsm_native.exceptions import DSMError
+from dsm_native.exceptions import DSMError, StoreFullError
+from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, registry
 from dsm_native.residents.actor_records import CONSTRUCTORS, NAMED, QUEUE
+from dsm_native.residents.keeper_records import forget_idle_keepers, revive_keepers
 from dsm_native.residents.ledger import find_ledger
 from dsm_native.residents.registry import KEEPER, Resident
+from dsm_native.residents.shared_parts import SharedParts
+from dsm_native.residents.storage import release_headroom, restore_headroom
+
+PARTS_SWEEP_INTERVAL_S = 60.0
+
+_parts_swept_at: HandleSlot[float] = HandleSlot()
 
 
 def run(handle: Handle) -> None:
     """Run one round. A failure leaves the work to the next one."""
-    with contextlib.suppress(DSMError):
-        if (ledger := find_ledger(handle)) is not None:
-            ledger.revive_keepers()
-            ledger.forget_idle_keepers()
-            ledger.sweep()
-    with contextlib.suppress(DSMError):
-        if CONSTRUCTORS in handle.kept or CONSTRUCTORS in handle.region_numbers():
-            actor_records.remove_leftovers(handle)
+    run_step(handle, "supervise the detached tasks", _tend_tasks, handle)
+    run_step(handle, "supervise the actors", _tend_actors, handle)
+    run_step(handle, "free the memory of finished calls", _tend_memory, handle)
+
+
+def _tend_tasks(handle: Handle) -> None:
+    if (ledger := find_ledger(handle)) is not None:
+        if ledger.is_sweep_due():  # first, because the other steps may need the memory
+            run_step(handle, "delete expired results", ledger.sweep)
+        revive_keepers(ledger)
+        forget_idle_keepers(ledger)
+
+
+def _tend_actors(handle: Handle) -> None:
+    if CONSTRUCTORS in handle.region_numbers():
+        actor_records.remove_leftovers(handle)
+
+
+def _tend_memory(handle: Handle) -> None:
+    parts, now = SharedParts(handle), time.monotonic()
+    if parts.is_abandoned() or now - (_parts_swept_at.peek(handle) or 0) > PARTS_SWEEP_INTERVAL_S:
+        parts.sweep()
+        _parts_swept_at.set(handle, now)
+    if len(cached_region(handle, registry.RECORDS)) == 0:
+        release_headroom(handle)
+    else:
+        with contextlib.suppress(StoreFullError):
+            restore_headroom(handle)
 
 
 def hand_over(handle: Handle) -> bool:
     """Return whether detached tasks are unfinished, and make sure that they have keepers."""
     with contextlib.suppress(DSMError):
         if (ledger := find_ledger(handle)) is not None and ledger.has_work():
-            ledger.revive_keepers()
+            revive_keepers(ledger)
             return True
     return False
 
@@ -51,14 +82,16 @@ def describe(handle: Handle) -> dict[str, Any]:
             if not key.startswith(KEEPER):
                 actors.append(_describe_actor(key, record, lengths.get(QUEUE + record.id, 0)))
         if (ledger := find_ledger(handle)) is not None:
-            started = [task_id for task_id in ledger.runs if task_id in ledger.calls]
-            for task_id in sorted(started):
-                run, _ = ledger.read_run(task_id)
-                if process_alive(*run.process) and task_id not in ledger.outcomes:
-                    running.append({"id": task_id, "function": run.name, "pid": run.process[0]})
-            finished = sum(task_id in ledger.outcomes for task_id in started)
-            queued = max(0, len(ledger.calls) - len(running) - finished)
-            results = len(ledger.outcomes)
+            finished = 0  # and not retired yet
+            for task_id in sorted(ledger.runs):
+                name, state = ledger.runs.get(task_id), ledger.read_pending(task_id)
+                if state is None:
+                    finished += task_id in ledger.calls
+                elif state.is_running:
+                    running.append({"id": task_id, "function": name, "pid": state.process[0]})
+            unfinished = max(0, len(ledger.calls) - finished)
+            queued = max(0, unfinished - len(running))
+            results = max(0, len(ledger.states) - unfinished)
     tasks = {"queued": queued, "running": running, "results": results}
     return {"actors": actors, "detached_tasks": tasks}
 

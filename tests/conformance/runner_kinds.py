@@ -69,7 +69,7 @@ def open_joblib(name, workers, **settings):
 
 
 # "shipping": lambdas work, and a call sees the script's globals as they were at its submission.
-POOL = "timeouts recycling shipping"
+POOL = "timeouts recycling shipping subprocesses"
 EXECUTOR = f"{POOL} retries futures interrupts"
 
 RUNNERS = {
@@ -79,10 +79,10 @@ RUNNERS = {
     "owner_one_node": Runner(partial(open_executor, is_owned=True), 1, EXECUTOR),
     "detached": Runner(partial(open_executor, detach=True), 2, EXECUTOR),
     "detached_one_node": Runner(partial(open_executor, detach=True), 1, EXECUTOR),
-    "actor": Runner(open_actor, 1, "futures shipping", attempts=1),
+    "actor": Runner(open_actor, 1, "futures shipping subprocesses", attempts=1),
     "forked_pool": Runner(partial(open_pool, partial(dsm.Pool, start_method="fork")), 2, POOL),
     "spawned_pool": Runner(partial(open_pool, partial(dsm.Pool, start_method="spawn")), 2, POOL),
-    "joblib": Runner(open_joblib, 2, "timeouts retries shipping"),
+    "joblib": Runner(open_joblib, 2, "timeouts retries shipping subprocesses"),
 }
 
 

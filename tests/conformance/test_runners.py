@@ -13,12 +13,15 @@ import traceback
 from concurrent import futures
 from importlib.util import find_spec
 
+import psutil
 import pytest
 import runner_calls as calls
-from processes import TIMEOUT_S, await_removal, environment, eventually, fresh_name
+from processes import TIMEOUT_S, await_exit, await_removal, environment, eventually, fresh_name
 from runner_kinds import RUNNERS, find_runners, open_runner
 
 import dsm_native as dsm
+
+REPLACEMENTS = 10  # more than the failed starts after which a worker is abandoned
 
 
 def runners_with(*features):
@@ -167,6 +170,54 @@ def test_initializer_runs_once_in_a_replacement(runner, name, log):
         with pytest.raises(dsm.WorkerLostError):
             submit(calls.crash, log, 3).result(TIMEOUT_S)
         assert submit(calls.read_state).result(TIMEOUT_S) == [5]
+
+
+@pytest.mark.sampled(5)
+@pytest.mark.parametrize(("status", "cause"), [(-signal.SIGSEGV, "SIGSEGV"), (3, "status 3")])
+@runners_with()
+def test_lost_call_names_the_cause(submit, log, status, cause):
+    with pytest.raises(dsm.WorkerLostError, match=cause):
+        submit(calls.crash, log, status).result(TIMEOUT_S)
+
+
+@pytest.mark.sampled(1)
+@runners_with()
+def test_repeated_crashes_use_up_no_budget(submit, runner, log):
+    while len(calls.read_starts(log)) < REPLACEMENTS * RUNNERS[runner].workers:
+        with pytest.raises(dsm.WorkerLostError, match="SIGKILL"):
+            submit(calls.crash, log, -signal.SIGKILL).result(TIMEOUT_S)
+    assert submit(abs, -1).result(TIMEOUT_S) == 1
+
+
+@pytest.mark.sampled(1)
+@runners_with("timeouts")
+def test_repeated_timeouts_use_up_no_budget(runner, name, log):
+    with open_runner(runner, name, task_timeout=0.05) as submit:
+        for late in [submit(calls.block, log) for _ in range(REPLACEMENTS // 2)]:
+            with pytest.raises(dsm.TaskTimeoutError):
+                late.result(3 * TIMEOUT_S)
+
+
+@pytest.mark.sampled(2)
+@runners_with("recycling")
+def test_recycling_gives_each_call_a_new_process(runner, name):
+    with open_runner(runner, name, max_tasks_per_child=1) as submit:
+        pending = [submit(os.getpid) for _ in range(REPLACEMENTS)]
+        assert len({one.result(3 * TIMEOUT_S) for one in pending}) == REPLACEMENTS
+
+
+@pytest.mark.sampled(3)
+@runners_with("subprocesses")
+def test_subprocess_ends_with_its_worker_unless_it_has_a_session(runner, name):
+    with open_runner(runner, name) as submit:
+        _, survivor = submit(calls.start_program, start_new_session=True).result(TIMEOUT_S)
+        worker, program = submit(calls.start_program).result(TIMEOUT_S)
+        os.kill(worker, signal.SIGKILL)
+        await_exit(worker, program)
+        _, program = submit(calls.start_program).result(TIMEOUT_S)
+    await_exit(program)
+    assert psutil.Process(survivor).status() != psutil.STATUS_ZOMBIE
+    os.kill(survivor, signal.SIGKILL)
 
 
 # ---- scripts -------------------------------------------------------------------------------------

@@ -67,6 +67,7 @@ AREAS = {
         "regions/test_consensus.py",
         "regions/test_consensus_progress.py",
     ),
+    "restarts": ("c/test_sim_coordinator", "nodes/test_restart_rule.py -k consecutive"),
     "queues": ("c/test_sim_queue", "c/test_sim_sync", "sync/test_queue.py"),
     "listeners": ("sync/test_event_loops.py", "regions/test_key_wait.py"),
     "channels": ("c/test_sim_channel", "sync/test_channels.py"),

@@ -96,7 +96,7 @@ def test_expired_result_is_unknown_and_its_memory_is_freed(one):
     future = one.executor(detach=True, result_ttl=0.01).submit(abs, -1)
     ledger = Ledger(one._handle)
     eventually(lambda: future.id not in ledger.calls, "the task has finished")
-    eventually(lambda: future.id not in ledger.outcomes, "a node has deleted the result")
+    eventually(lambda: future.id not in ledger.states, "a node has deleted the result")
     for unknown in (future.id, "", "é" * 70_000):
         with pytest.raises(dsm.KeyNotFoundError):
             one.task(unknown)

@@ -19,7 +19,7 @@ from processes import eventually, node_pids, started
 import dsm_native as dsm
 from dsm_native._native.primitives.sync import named_objects
 from dsm_native.regions.hidden import cached_region
-from dsm_native.residents import actor_records, ledger, registry
+from dsm_native.residents import actor_records, ledger, registry, shared_parts
 from dsm_native.sync import queues
 
 TIMEOUT_S = 120
@@ -36,8 +36,8 @@ def work(number, padding):
     return number, os.urandom(8)
 
 for number in itertools.count():
-    accepted[jobs.submit(work, number, bytes(20_000)).id] = number
-    journal.later(bytes(20_000))
+    accepted[jobs.submit(work, number, bytes(40_000 + number % 3)).id] = number
+    journal.later(bytes(40_000 + number % 3))
     time.sleep(0.02)
 """
 
@@ -63,6 +63,7 @@ def pids_of(victim, cluster, submitter):
 
 def leftovers(handle):
     names = (ledger.CALLS, ledger.RUNS, registry.RECORDS, actor_records.CONSTRUCTORS, queues.REGION)
+    names += (ledger.RECEIPTS, shared_parts.PARTS, shared_parts.COUNTS, shared_parts.HOLDERS)
     found = [key for name in names for key in cached_region(handle, name)]
     found += [
         name

@@ -1,0 +1,91 @@
+"""Runs one attempt of a detached task on a node, which stores the outcome in the ledger itself."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from dsm_native import attached
+from dsm_native.exceptions import WorkerLostError
+from dsm_native.regions.sessions import attach_clocks
+from dsm_native.residents.futures import FAILURE, RESULT, encode_failure
+from dsm_native.residents.ledger import Call, Ledger, open_ledger
+from dsm_native.shipping.pickling import pickled
+from dsm_native.tasks.inputs import fill_inputs
+from dsm_native.tasks.memory_limit import Limited
+
+Loaded = tuple[Ledger, str, Call, Callable[[], Any]]
+
+
+class OnNode:
+    """Unpickles as the result of a function, so that the keeper need not run that function."""
+
+    def __init__(self, load: Callable[[Any], Any], argument: Any) -> None:
+        self._reduction = load, (argument,)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduction
+
+    def __call__(self) -> None:
+        """Let the object pass for an initializer."""
+
+
+def load_call(task_id: str) -> Loaded:
+    """Unpickle a call as a task's argument. Its imports thus precede the task's timeout."""
+    ledger = open_ledger(attached.current()._handle)
+    call = ledger.read_call(task_id)
+    data, buffers = ledger.parts.read_body(*call.parts)
+    function, args, kwargs = pickle.loads(data, buffers=buffers)
+    inputs = []
+    for other, positions in call.inputs.items():
+        outcome = ledger.read_outcome(other)
+        assert outcome is not None  # the keeper has waited for it
+        inputs += [(pickle.loads(outcome[1]), [position]) for position in positions]
+    args, kwargs = fill_inputs(args, kwargs, inputs)
+    if call.memory_limit is not None:
+        function = Limited(function, call.memory_limit)
+    return ledger, task_id, call, partial(function, *args, **kwargs)
+
+
+class Runner:
+    """The function that the keeper submits. It has the name of the user's function."""
+
+    def __init__(self, name: str) -> None:
+        self.__qualname__ = name
+
+    def __call__(self, loaded: Loaded, *_gates: None) -> None:
+        """Run the call, unless the task has an outcome."""
+        ledger, task_id, call, run = loaded
+        try:
+            if not _start(ledger, task_id, call):
+                return
+            try:
+                kind, data = RESULT, pickled(attach_clocks(ledger.handle, run()))
+            except BaseException as error:
+                kind, data = FAILURE, encode_failure(error)
+            if ledger.is_own() and _win_attempt():
+                ledger.finish(task_id, kind, data)
+        finally:
+            if ledger.is_own():  # a child that the function forked may return here too
+                ledger.requeue(task_id)
+
+
+def _win_attempt() -> bool:
+    """Return False if an interrupt, the timeout or the keeper's death has ended the attempt."""
+    subtasks = attached.current()._subtasks
+    assert subtasks is not None
+    return not subtasks._endpoint.unwanted()
+
+
+def _start(ledger: Ledger, task_id: str, call: Call) -> bool:
+    while (state := ledger.read_pending(task_id)) is not None:
+        if state.attempts > call.retries:
+            raise WorkerLostError(
+                f"detached task {task_id} of {call.name}() was lost {state.attempts} times, with "
+                f"its keeper or its worker; retries={call.retries}"
+            )
+        if ledger.start(task_id, state, call.name):
+            return True
+    return False

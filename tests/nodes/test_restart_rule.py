@@ -1,0 +1,78 @@
+"""The rule for restarts, and what a worker's start and exit leave behind."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+from processes import TIMEOUT_S, await_exit, run
+
+import dsm_native as dsm
+from dsm_native._native.cluster.members import decide_restart
+from dsm_native.nodes import subprocesses
+
+
+def test_only_consecutive_failed_starts_cause_pauses_and_giving_up():
+    count, decisions = 0, []
+    for _ in range(100):
+        count, gives_up, pause = decide_restart(count, False)
+        decisions.append((gives_up, pause))
+        assert decide_restart(count, True) == (0, False, 0)
+    assert decisions[:7] == [(False, pause) for pause in (0, 0, 0.05, 0.1, 0.2, 0.4, 0.8)]
+    assert (decisions[7], decisions[-1]) == ((True, 1.6), (True, 25.6))
+
+
+def test_only_node_of_an_opened_cluster_is_replaced_any_number_of_times(name):
+    with dsm.open(name, nodes=1) as cluster:
+        lost = [cluster.submit(os._exit, 3, retries=0) for _ in range(9)]
+        assert cluster.submit(abs, -1).result(5 * TIMEOUT_S) == 1
+        assert len({future.exception().pid for future in lost}) == 9
+
+
+def test_opened_cluster_gives_up_on_failed_starts_until_the_next_call(name, tmp_path, monkeypatch):
+    (tmp_path / "python").symlink_to("/bin/false")
+    with dsm.open(name) as cluster, cluster.executor() as pool:
+        with monkeypatch.context() as patch:
+            patch.setattr("dsm_native.nodes.lifetimes.command", lambda: [f"{tmp_path}/python"])
+            with pytest.raises(dsm.WorkerLostError, match="8 processes in a row"):
+                pool.submit(abs, -1).result(3 * TIMEOUT_S)
+        assert pool.submit(abs, -2).result(TIMEOUT_S) == 2
+
+
+STOPS_DURING_START = """
+import sys
+from dsm_native import node
+from dsm_native._native.cluster.members import clear
+
+name, step = sys.argv[1:]
+original = getattr(node, step)
+
+def stop_first(*args):
+    print(clear(name, used=True), file=sys.__stdout__, flush=True)
+    return original(*args)
+
+setattr(node, step, stop_first)
+node.main([name, "0", "-1"])
+"""
+
+
+@pytest.mark.parametrize("step", ["note_command", "TaskRunner", "_start_filler"])
+def test_node_exits_quietly_if_the_cluster_stops_during_its_start(name, step):
+    with dsm.open(name):  # it has no node process yet
+        ended = run(STOPS_DURING_START, name, step)
+    assert (ended.returncode, ended.stdout, ended.stderr) == (0, "True\n", "")
+
+
+def test_subprocess_finishes_its_input_after_an_orderly_exit(name, tmp_path):
+    def start_writer():
+        subprocesses.GRACE_S = 5  # for an overloaded machine
+        words = ["sh", "-c", f"cat; sleep 0.2; touch {tmp_path}/complete"]
+        sys.writer = subprocess.Popen(words, stdin=subprocess.PIPE)
+        return sys.writer.pid
+
+    with dsm.Cluster(1, name=name) as cluster:
+        pid = cluster.submit(start_writer).result(TIMEOUT_S)
+    await_exit(pid)
+    assert (tmp_path / "complete").exists()
