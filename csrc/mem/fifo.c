@@ -1,0 +1,201 @@
+/* The stream, the slots and the waits of a FIFO. See fifo.h. */
+#include "fifo.h"
+
+#include <string.h>
+
+#include "../os/os_memory_file.h"
+
+#define CHUNK_BYTES (UINT64_C(256) << 10)
+#define MAPPED_SLOTS 64u
+#define MAPPED_BYTES ((1 + MAPPED_SLOTS) * CHUNK_BYTES)
+#define UNTRIMMED_SLOTS 2u /* a short queue alternates between these */
+#define TRIM_INTERVAL_NS UINT64_C(1000000000)
+#define SPIN_NS 10000u /* about the cost of a sleep and its wake-up */
+#define LOCK_SPINS 50u
+#define SLEEPERS_MAX 4096u
+
+_Static_assert(sizeof(dsm_fifo_shm) <= CHUNK_BYTES, "the header takes the place of one chunk");
+
+bool dsm_fifo_open(dsm_fifo *fifo, int file, int event, uint64_t capacity) {
+  dsm_fifo_shm *shared = dsm_os_memory_file_map(file, MAPPED_BYTES);
+  *fifo = (dsm_fifo){.shared = shared, .file = file, .event = event};
+  if (!shared || !capacity) return shared != NULL;
+  shared->capacity = capacity;
+  return dsm_os_mutex_init(&shared->ends[DSM_FIFO_PUT].mutex) == DSM_OK &&
+         dsm_os_mutex_init(&shared->ends[DSM_FIFO_GET].mutex) == DSM_OK;
+}
+
+void dsm_fifo_close(dsm_fifo *fifo) {
+  if (fifo->shared) dsm_os_memory_file_unmap(fifo->shared, MAPPED_BYTES);
+  fifo->shared = NULL;
+}
+
+static uint64_t count_at(const dsm_fifo *fifo, dsm_fifo_role end) {
+  return dsm_load_acquire_u64(&fifo->shared->ends[end].count);
+}
+
+uint64_t dsm_fifo_length(const dsm_fifo *fifo) {
+  for (;;) {
+    uint64_t taken = count_at(fifo, DSM_FIFO_GET), added = count_at(fifo, DSM_FIFO_PUT);
+    if (taken == count_at(fifo, DSM_FIFO_GET)) return added - taken;
+  }
+}
+
+bool dsm_fifo_ready(const dsm_fifo *fifo, dsm_fifo_role role) {
+  if (role == DSM_FIFO_PUT) return dsm_fifo_length(fifo) < fifo->shared->capacity;
+  if (role == DSM_FIFO_GET) return dsm_fifo_length(fifo) > 0;
+  uint64_t ended = dsm_load_acquire_u64(&fifo->shared->done_tasks);
+  ended += dsm_load_acquire_u64(&fifo->shared->lost_tasks);
+  return ended >= count_at(fifo, DSM_FIFO_PUT);
+}
+
+void dsm_fifo_wait(dsm_fifo *fifo, dsm_fifo_role role, uint32_t wait_us) {
+  dsm_fifo_signal_shm *signal = &fifo->shared->signals[role];
+  for (uint64_t until = dsm_os_monotonic_ns() + SPIN_NS; dsm_os_monotonic_ns() < until;) {
+    if (dsm_fifo_ready(fifo, role)) return;
+    dsm_cpu_relax();
+  }
+  /* Only a waker lowers the count. A timeout or a kill therefore costs one needless wake-up. */
+  uint32_t word = dsm_load_acquire_u32(&signal->word);
+  if (dsm_load_relaxed_u32(&signal->sleepers) < SLEEPERS_MAX)
+    dsm_fetch_add_relaxed_u32(&signal->sleepers, 1);
+  dsm_fence_seq_cst();
+  if (!dsm_fifo_ready(fifo, role)) dsm_os_word_wait(&signal->word, word, wait_us);
+}
+
+void dsm_fifo_wake(dsm_fifo *fifo, dsm_fifo_role role) {
+  dsm_fifo_signal_shm *signal = &fifo->shared->signals[role];
+  dsm_fence_seq_cst();
+  for (uint32_t sleepers = dsm_load_relaxed_u32(&signal->sleepers); sleepers;) {
+    uint32_t woken = role == DSM_FIFO_JOIN ? sleepers : 1;
+    if (!dsm_cas_acq_rel_u32(&signal->sleepers, &sleepers, sleepers - woken)) continue;
+    dsm_fetch_add_relaxed_u32(&signal->word, 1);
+    dsm_os_word_wake(&signal->word, woken);
+    return;
+  }
+}
+
+bool dsm_fifo_lock(dsm_fifo *fifo, dsm_fifo_role end, uint32_t wait_ms) {
+  dsm_fifo_end_shm *own = &fifo->shared->ends[end];
+  dsm_os_lock outcome = dsm_os_mutex_try(&own->mutex);
+  for (unsigned spin = 0; outcome == DSM_OS_LOCK_BUSY && spin < LOCK_SPINS; spin++) {
+    dsm_cpu_relax();
+    outcome = dsm_os_mutex_try(&own->mutex);
+  }
+  if (outcome == DSM_OS_LOCK_BUSY && wait_ms) outcome = dsm_os_mutex_wait(&own->mutex, wait_ms);
+  if (outcome == DSM_OS_LOCK_BUSY) return false;
+  if (outcome == DSM_OS_LOCK_OWNER_DIED) dsm_os_mutex_consistent(&own->mutex);
+  fifo->cursors[end] = own->positions[count_at(fifo, end) & 1];
+  return true;
+}
+
+void dsm_fifo_unlock(dsm_fifo *fifo, dsm_fifo_role end) {
+  dsm_os_mutex_unlock(&fifo->shared->ends[end].mutex);
+}
+
+static uint64_t slot_offset(uint64_t slot) {
+  return (1 + slot) * CHUNK_BYTES;
+}
+
+/* Both return DSM_FIFO_SLOTS if there is none. */
+static uint32_t find_slot(const dsm_fifo_shm *shared, uint64_t chunk, uint32_t hint) {
+  for (uint32_t step = 0; step < DSM_FIFO_SLOTS; step++) {
+    uint32_t slot = (hint + step) % DSM_FIFO_SLOTS;
+    if (dsm_load_relaxed_u64(&shared->slots[slot]) == chunk + 1) return slot;
+  }
+  return DSM_FIFO_SLOTS;
+}
+
+static uint32_t assign_slot(dsm_fifo_shm *shared, uint64_t chunk) {
+  uint64_t read_chunks = dsm_load_acquire_u64(&shared->read_chunks);
+  for (uint32_t slot = 0; slot < DSM_FIFO_SLOTS; slot++) {
+    if (dsm_load_relaxed_u64(&shared->slots[slot]) > read_chunks) continue;
+    if (slot >= shared->recent_slots) shared->recent_slots = slot + 1;
+    if (slot >= UNTRIMMED_SLOTS && !dsm_load_relaxed_u64(&shared->trim_ns))
+      dsm_store_relaxed_u64(&shared->trim_ns, dsm_os_recent_ns() + TRIM_INTERVAL_NS);
+    dsm_store_release_u64(&shared->slots[slot], chunk + 1);
+    return slot;
+  }
+  return DSM_FIFO_SLOTS;
+}
+
+/* The cursor's offset in the file. An abandoned put may have assigned a new chunk's slot. */
+static uint64_t locate_cursor(dsm_fifo *fifo, dsm_fifo_role end) {
+  uint64_t chunk = fifo->cursors[end] / CHUNK_BYTES, within = fifo->cursors[end] % CHUNK_BYTES;
+  uint32_t slot = find_slot(fifo->shared, chunk, fifo->hints[end]);
+  if (slot == DSM_FIFO_SLOTS && end == DSM_FIFO_PUT && within == 0)
+    slot = assign_slot(fifo->shared, chunk);
+  fifo->hints[end] = slot;
+  return slot_offset(slot == DSM_FIFO_SLOTS ? slot + chunk : slot) + within;
+}
+
+bool dsm_fifo_transfer(dsm_fifo *fifo, dsm_fifo_role end, void *data, uint64_t bytes) {
+  bool is_put = end == DSM_FIFO_PUT;
+  for (uint8_t *own = data; bytes;) {
+    uint64_t offset = locate_cursor(fifo, end), piece = CHUNK_BYTES - offset % CHUNK_BYTES;
+    if (piece > bytes) piece = bytes;
+    if (offset < MAPPED_BYTES) {
+      uint8_t *mapped = (uint8_t *)fifo->shared + offset;
+      memcpy(is_put ? mapped : own, is_put ? own : mapped, piece);
+    } else if (!(is_put ? dsm_os_memory_file_write(fifo->file, offset, own, piece)
+                        : dsm_os_memory_file_read(fifo->file, offset, own, piece))) {
+      return false;
+    }
+    fifo->cursors[end] += piece;
+    own += piece;
+    bytes -= piece;
+  }
+  return true;
+}
+
+void dsm_fifo_commit(dsm_fifo *fifo, dsm_fifo_role end) {
+  dsm_fifo_shm *shared = fifo->shared;
+  uint64_t count = count_at(fifo, end) + 1;
+  shared->ends[end].positions[count & 1] = fifo->cursors[end];
+  dsm_store_release_u64(&shared->ends[end].count, count);
+  if (end == DSM_FIFO_PUT) return;
+  /* After a kill at this point, the next get frees these chunks too. */
+  uint64_t first = dsm_load_relaxed_u64(&shared->read_chunks);
+  uint64_t chunks = fifo->cursors[end] / CHUNK_BYTES - first;
+  if (!chunks) return;
+  dsm_os_memory_file_discard(fifo->file, slot_offset(DSM_FIFO_SLOTS + first), chunks * CHUNK_BYTES);
+  dsm_store_release_u64(&shared->read_chunks, first + chunks);
+}
+
+bool dsm_fifo_trim_due(const dsm_fifo *fifo) {
+  uint64_t due_ns = dsm_load_relaxed_u64(&fifo->shared->trim_ns);
+  return due_ns && dsm_os_recent_ns() >= due_ns;
+}
+
+void dsm_fifo_trim(dsm_fifo *fifo) {
+  dsm_fifo_shm *shared = fifo->shared;
+  if (!dsm_fifo_lock(fifo, DSM_FIFO_PUT, 0)) return;
+  uint64_t read_chunks = dsm_load_acquire_u64(&shared->read_chunks), due_ns = 0;
+  for (uint32_t slot = UNTRIMMED_SLOTS; slot < DSM_FIFO_SLOTS; slot++) {
+    uint64_t word = dsm_load_relaxed_u64(&shared->slots[slot]);
+    if (!word) continue;
+    if (slot < shared->recent_slots || word > read_chunks) {
+      due_ns = dsm_os_recent_ns() + TRIM_INTERVAL_NS;
+    } else {
+      dsm_os_memory_file_discard(fifo->file, slot_offset(slot), CHUNK_BYTES);
+      dsm_store_release_u64(&shared->slots[slot], 0);
+    }
+  }
+  shared->recent_slots = 0;
+  dsm_store_relaxed_u64(&shared->trim_ns, due_ns);
+  dsm_fifo_unlock(fifo, DSM_FIFO_PUT);
+}
+
+void dsm_fifo_update_event(dsm_fifo *fifo) {
+  uint64_t counter;
+  dsm_store_relaxed_u32(&fifo->shared->is_polled, 1);
+  dsm_fence_seq_cst();
+  if (dsm_fifo_length(fifo))
+    dsm_os_event_set(fifo->event);
+  else
+    dsm_os_pipe_read(fifo->event, &counter, sizeof counter);
+}
+
+bool dsm_fifo_polled(const dsm_fifo *fifo) {
+  return dsm_load_relaxed_u32(&fifo->shared->is_polled);
+}

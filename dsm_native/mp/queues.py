@@ -1,0 +1,175 @@
+"""A replacement for `multiprocessing.queues`, whose queues store their items in shared memory.
+
+There is no feeder thread: an item is in the queue when `put` returns. The classes derive from the
+standard ones, but use none of their pipes and locks, which a killed process would leave unusable.
+"""
+
+from __future__ import annotations
+
+import operator
+from multiprocessing import context, util
+from multiprocessing import queues as standard
+from multiprocessing.queues import SimpleQueue
+
+from dsm_native._base.log import warn
+from dsm_native._base.per_process import PerProcess
+from dsm_native._native.primitives.fifo import Fifo, open_event
+from dsm_native._native.tasks.spool import open_memory_file
+from dsm_native._typing import Any
+from dsm_native.mp.descriptors import Descriptor
+
+__all__ = ["JoinableQueue", "Queue", "SimpleQueue"]
+
+UNLIMITED = 2**31 - 1  # as in the standard queue
+
+
+class Queue(standard.Queue):  # type: ignore[type-arg]
+    """A queue between processes. Killing one of them neither blocks nor corrupts it.
+
+    Args:
+        maxsize: The most items that the queue holds. 0 or less means no limit.
+        ctx: Unused, because the queue works with every start method.
+    """
+
+    _on_queue_feeder_error: Any  # the standard hook, which prints the traceback
+
+    def __init__(self, maxsize: int = 0, *, ctx: Any = None) -> None:
+        self._maxsize = UNLIMITED if maxsize <= 0 else operator.index(maxsize)
+        self._attach(Fifo(Descriptor(open_memory_file()), Descriptor(open_event()), self._maxsize))
+
+    def _attach(self, fifo: Fifo) -> None:
+        self._fifo = fifo
+        self._reset()
+        util.register_after_fork(self, Queue._reset)
+
+    def _reset(self) -> None:
+        self._closed = self._has_put = False
+
+    def __getstate__(self) -> tuple[Any, ...]:
+        context.assert_spawning(self)
+        return self._maxsize, self._fifo
+
+    def __setstate__(self, state: Any) -> None:
+        self._maxsize, fifo = state
+        self._attach(fifo)
+
+    def put(self, obj: Any, block: bool = True, timeout: float | None = None) -> None:
+        """Append a copy of an item. If it cannot be pickled, print the error and drop the item.
+
+        Raises:
+            queue.Full: If there is no space within `timeout` seconds, or at once without `block`.
+            ValueError: If this process has closed the queue.
+        """
+        if self._closed:
+            raise ValueError(f"Queue {self!r} is closed")
+        self._fifo.put(obj, block, timeout, self._on_queue_feeder_error)
+        self._has_put = True
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+        """Remove and return the oldest item.
+
+        Raises:
+            queue.Empty: If there is no item within `timeout` seconds, or at once without `block`.
+            ValueError: If this process has closed the queue.
+        """
+        if self._closed:
+            raise ValueError(f"Queue {self!r} is closed")
+        return self._fifo.get(block, timeout)
+
+    def qsize(self) -> int:
+        """Return the number of items."""
+        return len(self._fifo)
+
+    def empty(self) -> bool:
+        """Return whether the queue has no item.
+
+        Raises:
+            OSError: If this process has put an item and then closed the queue.
+        """
+        if self._closed and self._has_put:
+            raise OSError("handle is closed")
+        return not self._fifo.poll(0)
+
+    def full(self) -> bool:
+        """Return whether the queue holds `maxsize` items."""
+        return len(self._fifo) >= self._maxsize
+
+    def close(self) -> None:
+        """End this process's use of the queue. Other processes can still get its items."""
+        self._closed = True
+
+    def join_thread(self) -> None:
+        """Return at once, because no item waits for a thread. The queue must be closed."""
+        assert self._closed, f"Queue {self!r} not closed"
+
+    def cancel_join_thread(self) -> None:
+        """Do nothing, because a process never waits for its items when it exits."""
+
+    @property
+    def _reader(self) -> _Reader:
+        # Programs wait for several queues by passing this private field to `select` or `wait`.
+        reader: _Reader = vars(self).setdefault("_reader", _Reader(self._fifo))
+        return reader
+
+
+class _Reader:
+    """Stands in for the reading end of a standard queue's pipe."""
+
+    def __init__(self, fifo: Fifo) -> None:
+        self._fifo = fifo
+
+    def fileno(self) -> int:
+        self._fifo.update_event()
+        return int(self._fifo.event.fileno())
+
+    def poll(self, timeout: float | None = 0) -> bool:
+        return self._fifo.poll(timeout)
+
+    def recv(self) -> Any:
+        return self._fifo.get(True, None)
+
+
+class _Consumer:
+    """One process's entry in a joinable queue. Only a kill ends it without notice."""
+
+    def __init__(self, fifo: Fifo) -> None:
+        self.number = fifo.enter()
+        util.Finalize(self, fifo.leave, (self.number,), exitpriority=-5)
+
+
+class JoinableQueue(Queue, standard.JoinableQueue):  # type: ignore[type-arg]
+    """A `Queue` that counts the items whose processing is unfinished."""
+
+    def _attach(self, fifo: Fifo) -> None:
+        super()._attach(fifo)
+        self._consumer = PerProcess(lambda: _Consumer(fifo))
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+        """Remove and return the oldest item, as `Queue.get` does. `task_done` must follow."""
+        if self._closed:
+            raise ValueError(f"Queue {self!r} is closed")
+        return self._fifo.get(block, timeout, self._consumer.get().number)
+
+    def task_done(self) -> None:
+        """Report that one item has been processed.
+
+        Raises:
+            ValueError: If all items have been reported already.
+        """
+        if not self._fifo.finish_task(self._consumer.get().number):
+            raise ValueError("task_done() called too many times")
+
+    def join(self) -> None:
+        """Wait until each item has been processed, or was lost with a killed consumer."""
+        if lost := self._fifo.join():
+            warn(
+                "JoinableQueue.join() stopped waiting for %d item(s) whose consumer was killed "
+                "before task_done(); use a Pool to have such work repeated",
+                lost,
+            )
+
+
+def __getattr__(name: str) -> Any:
+    if name.startswith("__"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(standard, name)

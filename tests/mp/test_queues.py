@@ -1,0 +1,329 @@
+"""The queues of `dsm_native.mp` behave as the standard ones, and survive kills."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import itertools
+import multiprocessing.queues
+import os
+import pickle
+import random
+import re
+import signal
+import threading
+import time
+import weakref
+from multiprocessing.connection import wait
+from pathlib import Path
+from queue import Empty
+
+import numpy as np
+import pytest
+from campaigns import SAMPLED
+from processes import TIMEOUT_S, eventually, run
+
+from dsm_native import mp
+
+SEED = int(os.environ.get("DSM_SEED", "46"))
+KILLS = 2000 if os.environ.get("DSM_LONG") else 40
+METHODS = ["fork", "spawn", "forkserver"]
+MIB = 1 << 20
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+
+
+@pytest.fixture
+def draw():
+    print("seed", SEED)
+    return random.Random(SEED)
+
+
+@contextlib.contextmanager
+def child(target, *args):
+    """Run a forked process, and kill it at the end of the block."""
+    process = mp.get_context("fork").Process(target=target, args=args)
+    process.start()
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.join()
+
+
+def run_file(folder, source, *arguments):
+    (folder / "script.py").write_text(source)
+    ran = run(
+        f"import runpy; runpy.run_path('{folder}/script.py', run_name='__main__')", *arguments
+    )
+    assert ran.returncode == 0, ran.stderr
+    return ran.stdout
+
+
+def backed_bytes(queue):
+    return os.fstat(queue._fifo.file.fileno()).st_blocks * 512
+
+
+def outcome_of(queue, name, args):
+    try:
+        return getattr(queue, name)(*args)
+    except Exception as error:
+        return type(error), str(error).replace(repr(queue), "")
+
+
+@pytest.mark.parametrize("kind", ["Queue", "JoinableQueue"])
+@pytest.mark.parametrize("maxsize", [-1, 0, 1, 3])
+def test_random_calls_have_the_standard_outcomes(draw, kind, maxsize):
+    ours, theirs = (
+        getattr(one.get_context("fork"), kind)(maxsize) for one in (mp, multiprocessing)
+    )
+    assert isinstance(ours, type(theirs))
+    calls = [("put_nowait", 1), ("put", [2], True, -1), ("put", None, False, 99), ("get_nowait",)]
+    calls += [("get", True, 0.001), ("get", False, 99), ("qsize",), ("empty",), ("full",)]
+    calls += [("join_thread",), ("__getstate__",), *[("task_done",)] * 3]
+    for name, *args in draw.choices(calls, k=200):
+        assert not theirs.qsize() or theirs._reader.poll(TIMEOUT_S)
+        assert outcome_of(ours, name, args) == outcome_of(theirs, name, args)
+    for name, *args in [("close",), ("join_thread",), *calls]:
+        assert outcome_of(ours, name, args) == outcome_of(theirs, name, args)
+
+
+PIPELINE = """
+import dataclasses, sys
+import dsm_native.mp as mp
+
+@dataclasses.dataclass
+class Job:
+    data: bytes
+
+def work(jobs, results):
+    for job in iter(jobs.get, None):
+        results.put(Job(job.data * 2))
+        jobs.task_done()
+
+if __name__ == "__main__":
+    context = mp.get_context(sys.argv[1])
+    jobs, results = context.JoinableQueue(2), context.Queue()
+    workers = [context.Process(target=work, args=(jobs, results)) for _ in range(2)]
+    for worker in workers:
+        worker.start()
+    for power in range(21):
+        jobs.put(Job(b"x" * 2**power))
+    jobs.join()
+    for worker in workers:
+        jobs.put(None)
+    for worker in workers:
+        worker.join()
+    print(sum(results.get_nowait().data.count(b"x") for _ in range(21)))
+"""
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_a_pipeline_runs_with_every_start_method(tmp_path, method):
+    assert run_file(tmp_path, PIPELINE, method) == f"{2**22 - 2}\n"
+
+
+LOADER = """
+import sys, torch
+import dsm_native.mp as mp
+from torch.utils.data import DataLoader
+
+if __name__ == "__main__":
+    rows = torch.arange(4000).reshape(40, 100)
+    context = mp.get_context(sys.argv[1])
+    batches = iter(DataLoader(rows, 4, num_workers=2, multiprocessing_context=context))
+    print(type(batches._data_queue).__module__, torch.cat(list(batches)).equal(rows))
+"""
+
+
+@pytest.mark.parametrize("method", METHODS[:1] if SAMPLED else METHODS)
+def test_a_data_loader_uses_the_queues(tmp_path, method):
+    pytest.importorskip("torch")
+    assert run_file(tmp_path, LOADER, method) == "dsm_native.mp.queues True\n"
+
+
+def test_an_unpicklable_item_is_reported_and_takes_no_space(capsys):
+    queue = mp.JoinableQueue(1)
+    queue.put(lambda: 1)
+    assert "<lambda>" in capsys.readouterr().err
+    queue.join()
+    queue.put_nowait(2)
+    assert queue.get() == 2
+    with pytest.raises(RuntimeError, match="through inheritance"):
+        pickle.dumps(queue)
+
+
+def test_items_are_private_copies_and_may_hold_connections():
+    queue, frame, (near, far) = mp.Queue(), np.zeros(MIB, "u1"), mp.Pipe()
+    frames = []
+    for number in range(4):
+        queue.put(frame)
+        frame += 1
+        frames.append(queue.get())
+        frames[-1] += number
+    assert [set(one[::999]) for one in frames] == [{0}, {2}, {4}, {6}]
+    with child(lambda: (queue.put(far), signal.pause())), queue.get() as copy, near, far:
+        copy.send("hello")
+        assert near.recv() == "hello"
+
+
+def test_a_long_backlog_stays_in_order_and_its_memory_is_freed(draw):
+    queue, expected, source = mp.Queue(), collections.deque(), draw.randbytes(4 * MIB)
+    while backed_bytes(queue) < 160 * MIB:  # more than the slots hold
+        start = draw.randrange(MIB)
+        expected.append(slice(start, start + draw.randrange(draw.choice([9, 30_000, 3 * MIB]))))
+        queue.put(source[expected[-1]])
+        if draw.random() < 0.3:
+            assert queue.get() == source[expected.popleft()]
+    assert all(queue.get() == source[part] for part in expected)
+    assert backed_bytes(queue) < 130 * MIB
+    eventually(lambda: queue.empty() and backed_bytes(queue) < 2 * MIB, "the memory is freed")
+    queue.put(source)
+    assert queue.get() == source
+
+
+def test_concurrent_threads_and_processes_get_each_item_once_and_in_order():
+    queue, results = mp.Queue(5), mp.Queue()
+
+    def serve(name):
+        threading.Thread(target=lambda: [queue.put((name, n)) for n in range(2000)]).start()
+        results.put([queue.get() for _ in range(2000)])
+
+    with child(serve, "a"), child(serve, "b"), child(serve, "c"):
+        shares = [results.get(timeout=TIMEOUT_S) for _ in "abc"]
+    assert sorted(itertools.chain(*shares)) == list(itertools.product("abc", range(2000)))
+    assert all(sorted(share, key=lambda item: item[0]) == sorted(share) for share in shares)
+
+
+def create_item(number):
+    return number, np.full([3, 9000, 200_000][number % 3], number)
+
+
+def drain(queue):
+    items = [queue.get(timeout=TIMEOUT_S) for _ in range(queue.qsize())]
+    assert all(np.array_equal(array, create_item(number)[1]) for number, array in items)
+    return [number for number, _ in items]
+
+
+def test_killed_producers_and_consumers_lose_at_most_the_item_in_hand(draw):
+    queue, counts = mp.Queue(6), mp.RawArray("q", 2)
+
+    def produce():
+        for number in itertools.count():
+            queue.put(create_item(number))
+            counts[0] += 1
+
+    def consume():
+        while queue.get()[1][-1] == counts[1]:
+            counts[1] += 1
+
+    for _ in range(KILLS):
+        counts[:] = 0, 0
+        first, second = draw.sample([produce, consume], 2)
+        with child(first) as one, child(second) as other:
+            eventually(lambda: counts[1], "items flow")
+            time.sleep(draw.random() / 500)
+        assert one.exitcode == other.exitcode == -signal.SIGKILL
+        ranges = [range(counts[1] + got, counts[0] + put) for got in (0, 1) for put in (0, 1)]
+        assert drain(queue) in map(list, ranges)
+    for number in range(6):
+        queue.put_nowait(create_item(number))
+    assert queue.full()
+    assert drain(queue) == list(range(6))
+
+
+def start_join(queue):
+    """Start a thread that joins the queue, and give it the chance to return too early."""
+    joiner = threading.Thread(target=queue.join, daemon=True)
+    joiner.start()
+    joiner.join(0.3)
+    return joiner
+
+
+def test_join_waits_for_live_consumers_but_not_for_killed_ones(caplog):
+    queue = mp.JoinableQueue()
+    for _ in range(2):
+        for number in range(3):
+            queue.put(number)
+        queue.get()
+        with child(lambda: (queue.get(), queue.get(), signal.pause())):
+            eventually(queue.empty, "the child has its items")
+        joiner = start_join(queue)
+        assert joiner.is_alive()
+        queue.task_done()
+        joiner.join()
+    assert caplog.text.count("stopped waiting for 2 item") == 2
+    for _ in range(4):  # the program may still stand in for the killed consumers
+        queue.task_done()
+    with pytest.raises(ValueError, match="too many times"):
+        queue.task_done()
+
+
+def test_join_waits_for_the_item_of_a_consumer_that_has_exited():
+    queue = mp.JoinableQueue()
+    queue.put(1)
+    with child(queue.get) as consumer:
+        consumer.join()
+    joiner = start_join(queue)
+    assert joiner.is_alive()
+    queue.task_done()
+    joiner.join()
+
+
+def test_a_program_can_wait_for_several_queues():
+    queues = [mp.Queue(), mp.Queue()]
+    readers = [queue._reader for queue in queues]
+    assert wait(readers, 0) == []
+    with child(queues[1].put, "item"):
+        assert wait(readers, TIMEOUT_S) == [queues[1]._reader]
+    assert queues[1].get() == "item"
+    assert wait(readers, 0) == []
+    with pytest.raises(Empty):
+        queues[1].get_nowait()
+
+
+@pytest.mark.parametrize(
+    "trigger",
+    [
+        "signal.signal(signal.SIGALRM, lambda *_: queue.put(7)); signal.setitimer(0, 0.05)",
+        "import gevent; gevent.spawn_later(0.05, queue.put, 7)",
+    ],
+)
+def test_signal_handlers_and_greenlets_run_during_a_wait(trigger):
+    if "gevent" in trigger:
+        pytest.importorskip("gevent")
+    ran = run(
+        f"import signal, dsm_native.mp as mp; queue = mp.Queue(); {trigger}; print(queue.get())"
+    )
+    assert ran.stdout == "7\n", ran.stderr
+
+
+def test_a_dropped_queue_leaves_no_descriptor_or_mapping():
+    queue = mp.JoinableQueue()
+    queue.put(1)
+    queue.get()
+    inode, descriptor = os.fstat(queue._fifo.file.fileno()).st_ino, weakref.ref(queue._fifo.file)
+    maps = Path("/proc/self/maps")
+    assert re.search(rf" {inode} +/memfd:", maps.read_text())
+    del queue
+    assert not re.search(rf" {inode} +/memfd:", maps.read_text())
+    assert descriptor() is None
+
+
+ORPHAN = """
+import os, signal, dsm_native.mp as mp
+
+def consume():
+    mp.parent_process().join()
+    print(len(queue.get()), os.fstat(queue._fifo.file.fileno()).st_nlink, flush=True)
+
+queue = mp.Queue()
+mp.get_context("fork").Process(target=consume).start()
+queue.put(bytes(5_000_000))
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_items_outlive_a_killed_parent_in_memory_that_has_no_name():
+    ran = run(ORPHAN)
+    assert ran.stdout == "5000000 0\n", ran.stderr
