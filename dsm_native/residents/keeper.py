@@ -37,6 +37,7 @@ from dsm_native.residents.finished import FinishedTasks, tag_of
 from dsm_native.residents.futures import FAILURE, RESULT, encode_failure
 from dsm_native.residents.keeper_records import inboxes
 from dsm_native.residents.ledger import Call, open_ledger
+from dsm_native.residents.storage import use_headroom
 from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.submitter import Submitter
 
@@ -154,7 +155,8 @@ class Keeper:
             settings, initializer = pickle.loads(self._ledger.parts.read(call.settings))
             if initializer is not None:
                 settings = settings._replace(initializer=OnNode(pickle.loads, initializer))
-            submitter = Submitter(self._cluster._get_scheduler(), settings)
+            scheduler = use_headroom(self._handle, self._cluster._get_scheduler)  # for mailboxes
+            submitter = Submitter(scheduler, settings)
             self._submitters[call.settings_digest] = submitter
         return submitter
 
