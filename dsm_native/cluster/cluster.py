@@ -202,7 +202,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         self._set_up(handle, lock_timeout)
         set_pace(handle, pace)
         self._detached = detach
-        handle.kept[TEMPLATE] = _template
+        TEMPLATE.set(handle, _template)
         self._start(settings, threads_per_node, source, schedule)
 
     def _start(
@@ -244,7 +244,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         from dsm_native.nodes.supervisor import Supervisor
         from dsm_native.tasks.scheduler import Scheduler
 
-        self._handle.kept[THREADS_PER_NODE] = threads
+        THREADS_PER_NODE.set(self._handle, threads)
         self._supervisor = Supervisor(self._handle, count, replace_dead)
         self._scheduler = Scheduler(self._handle, self._supervisor)
         self._supervisor.start_all()
@@ -309,7 +309,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
 
         Returns:
             Plain data about each node, region, cache, array and attached process, the lengths of
-            queues, the holders of locks, the actors and the detached tasks.
+            queues, the holders of locks, the actors, the detached tasks and background failures.
         """
         from dsm_native._native.cluster.check import counters
         from dsm_native.cache.contents import cache_sizes

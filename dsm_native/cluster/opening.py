@@ -304,7 +304,7 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
         settings.apply(cluster._handle)
         _warn_of_ignored_timeout(name, cluster._handle.lock_timeout, lock_timeout)
         if threads_per_node is not None:
-            cluster._handle.kept[THREADS_PER_NODE] = threads_per_node
+            THREADS_PER_NODE.set(cluster._handle, threads_per_node)
         if nodes is not None:
             ensure_nodes(cluster._handle)
         if restore and schedule:

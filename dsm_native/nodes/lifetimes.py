@@ -13,7 +13,7 @@ import time
 from collections.abc import Mapping
 
 from dsm_native import attached
-from dsm_native._base.per_process import PerHandle, PerProcess
+from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import (
     ABANDONED_S,
@@ -26,6 +26,7 @@ from dsm_native._native.cluster.members import (
     start_guard,
 )
 from dsm_native._native.cluster.nodes import node_table, worker_table
+from dsm_native._typing import Any
 from dsm_native.checkpoints.schedule import read_schedule
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.launch import command, environment, interpreter
@@ -34,8 +35,8 @@ from dsm_native.nodes.status import find_ready_pids
 
 POLL_S = 0.05  # between checks whether a process that is starting has exited
 LINGER_MAX_S = 1e9  # more than thirty years counts as forever
-THREADS_PER_NODE = "threads per node"  # in `Handle.kept`: the value that this process was given
-TEMPLATE = "template"  # in `Handle.kept`: the `Template` that forks the nodes, or None
+THREADS_PER_NODE: HandleSlot[int | None] = HandleSlot()  # the value that this process was given
+TEMPLATE: HandleSlot[Any] = HandleSlot()  # the `Template` that forks the nodes
 RECOVER_FROM = "DSM_RECOVER_FROM"  # in `Handle.kept` and a node's environment: a checkpoint's path
 
 
@@ -65,9 +66,7 @@ def note_command(handle: Handle, variables: Mapping[str, str]) -> str:
 
 def environment_of(handle: Handle) -> dict[str, str]:
     """Return the environment with which this process would start a node now."""
-    variables = environment(
-        handle.name, len(worker_table(handle)), handle.kept.get(THREADS_PER_NODE)
-    )
+    variables = environment(handle.name, len(worker_table(handle)), THREADS_PER_NODE.peek(handle))
     return variables | {RECOVER_FROM: handle.kept.get(RECOVER_FROM, "")}
 
 

@@ -55,7 +55,7 @@ class Supervisor(NodeStatus):
                 worker.end(deadline)
             else:
                 worker.let_go()
-        if (template := self._handle.kept.pop(TEMPLATE, None)) is not None:
+        if (template := TEMPLATE.pop(self._handle)) is not None:
             template.close()
 
     # ---- for the scheduler -----------------------------------------------------------------------

@@ -48,7 +48,7 @@ class Worker:
         """Start a process. It marks its slot as ready later."""
         self.ready = False
         self.started_at = time.monotonic()
-        if (template := self._handle.kept.get(TEMPLATE)) is not None:
+        if (template := TEMPLATE.peek(self._handle)) is not None:
             child, self.socket = template.start([self._handle.name, str(self.node)])
             self.process, self.pid = child, child.pid
             return
