@@ -45,7 +45,7 @@ class Queue(standard.Queue):  # type: ignore[type-arg]
     def _reset(self) -> None:
         self._closed = self._has_put = False
 
-    def __getstate__(self) -> tuple[Any, ...]:
+    def __getstate__(self) -> Any:
         context.assert_spawning(self)
         return self._maxsize, self._fifo
 
