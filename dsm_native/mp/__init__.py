@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import multiprocessing
+import sys
 from multiprocessing import *  # noqa: F403
 
 from dsm_native._base.standard_modules import forward_submodules
@@ -27,6 +28,10 @@ if not TYPE_CHECKING:
     Queue, JoinableQueue = _context.Queue, _context.JoinableQueue
 
 _import_submodule = forward_submodules(__name__, __path__)  # noqa: F405
+
+# A fork server imports the main script once, but each of its workers would import this again.
+if "multiprocessing.forkserver" in sys.modules:
+    importlib.import_module(f"{__name__}.worker")
 
 
 def __getattr__(name: str) -> Any:
