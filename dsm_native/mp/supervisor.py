@@ -138,7 +138,8 @@ class Supervisor:
         for place in self.places:
             if (process := place.process) is None:
                 continue
-            if self.queue.is_ready(place.index) and not self.queue.is_busy(place.index):
+            is_busy = self.queue.jobs and self.queue.is_busy(place.index)
+            if self.queue.is_ready(place.index) and not is_busy:
                 idle.append(process)
             else:
                 process.terminate()

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import NamedTuple
 
 import dsm_native as dsm
+from dsm_native import mp
 
 
 class Runner(NamedTuple):
@@ -52,6 +53,12 @@ def open_pool(create, _name, workers, max_tasks_per_child=None, **settings):
 
 
 @contextlib.contextmanager
+def open_mp_executor(_name, workers, **settings):
+    with mp.ProcessPoolExecutor(workers, **settings) as executor:
+        yield executor.submit
+
+
+@contextlib.contextmanager
 def open_joblib(name, workers, **settings):
     import joblib
 
@@ -71,6 +78,7 @@ def open_joblib(name, workers, **settings):
 # "shipping": lambdas work, and a call sees the script's globals as they were at its submission.
 POOL = "timeouts recycling shipping subprocesses"
 EXECUTOR = f"{POOL} retries futures interrupts"
+MP = "timeouts recycling retries children"  # which `multiprocessing.active_children` lists
 
 RUNNERS = {
     "open_one_node": Runner(open_executor, 1, EXECUTOR),
@@ -83,6 +91,8 @@ RUNNERS = {
     "forked_pool": Runner(partial(open_pool, partial(dsm.Pool, start_method="fork")), 2, POOL),
     "spawned_pool": Runner(partial(open_pool, partial(dsm.Pool, start_method="spawn")), 2, POOL),
     "joblib": Runner(open_joblib, 2, "timeouts retries shipping subprocesses"),
+    "mp_pool": Runner(partial(open_pool, mp.get_context("fork").Pool), 2, MP),
+    "mp_executor": Runner(open_mp_executor, 2, MP),
 }
 
 

@@ -47,7 +47,11 @@ def open_shared():
 
 @pytest.fixture
 def submit(open_shared, runner):
-    return open_shared(runner)
+    if runner in find_runners("children"):  # no test may leave those behind
+        with open_runner(runner, None) as opened:
+            yield opened
+    else:
+        yield open_shared(runner)
 
 
 @pytest.fixture

@@ -232,13 +232,20 @@ def test_results_do_not_pile_up_behind_a_slow_callback():
     assert 3 << 20 < max(sizes) < 10 << 20
 
 
-def test_calls_exceed_a_small_dev_shm():
-    source = """
+@pytest.mark.sampled(1)
+@METHODS
+def test_manager_and_large_calls_work_in_a_small_dev_shm(method):
+    source = f"""
 import dsm_native.mp as mp
-with mp.Pool(2) as pool:
-    print(pool.apply(bytes, [b"x" * 70_000_000]).count(b"x"))
+context, data = mp.get_context({method!r}), b"x" * 70_000_000
+with context.ProcessPoolExecutor(1) as executor:
+    assert executor.submit(bytes, data).result() == data
+with context.Manager() as manager, context.Pool(2) as pool:
+    assert pool.apply(bytes, [data]) == data
+    pool.map((numbers := manager.list()).append, range(3))
+    print(sorted(numbers))
 """
-    assert run_in_small_shm(source) == "70000000\n"
+    assert run_in_small_shm(source) == "[0, 1, 2]\n"
 
 
 def test_many_workers_fit_the_limits_that_suffice_for_the_standard_pool():

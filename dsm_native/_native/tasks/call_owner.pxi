@@ -98,6 +98,10 @@ cdef class OwnerEnd(QueueEnd):
                 self.add_dependents(1)
             if len(self.backlog) > 1:  # the thread that sends the earlier jobs continues with it
                 return True
+            if type(job) is FutureJob and len(self.jobs) > self.queue.workers:
+                if self.can_send():  # no worker is idle, and the caller may yet cancel the future
+                    self.wake_feeder()
+                return True
         self.send(False)
         return True
 
