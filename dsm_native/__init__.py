@@ -102,7 +102,7 @@ if TYPE_CHECKING:
     from dsm_native.health.reports import CheckReport, NodeInfo
     from dsm_native.health.subscription import Subscription
     from dsm_native.managed.manager import Manager
-    from dsm_native.managed.pool import Pool
+    from dsm_native.pools.pool import Pool
     from dsm_native.regions.consensus import ConsensusRegion, ConsensusStatus
     from dsm_native.regions.consensus_transaction import ConsensusTransaction
     from dsm_native.regions.key_lock import KeyLock
@@ -282,7 +282,7 @@ _LATE = {
     "NodeEvent": "health.failures",
     "NodeInfo": "health.reports",
     "Notifier": "arrays.interop",
-    "Pool": "managed.pool",
+    "Pool": "pools.pool",
     "Queue": "sync.queues",
     "QueueEmptyError": "exceptions",
     "QueueFullError": "exceptions",

@@ -251,9 +251,26 @@ def is_importing_main(process: Any) -> bool:
     return bool(getattr(process, "_inheriting", False))
 
 
-def is_raw_value(value: Any) -> bool:
-    """Return whether a ctypes object comes from `multiprocessing.RawValue`."""
-    return hasattr(value, "_wrapper")
+def is_ctypes_view(value: Any) -> bool:
+    """Return whether a ctypes object is in memory that it has not allocated itself."""
+    return not value._b_needsfree_
+
+
+def split_ctypes_array(kind: Any) -> tuple[Any, list[int]]:
+    """Return the element type and the lengths of an array type, which has no importable name."""
+    lengths: list[int] = []
+    while hasattr(kind, "_length_") and "_Array_" in kind.__name__:
+        kind, lengths = kind._type_, [kind._length_, *lengths]
+    return kind, lengths
+
+
+# The names of private classes whose instances are constants within a class or a global.
+CONSTANT_CLASSES = (
+    "_abc._abc_data",
+    "collections._tuplegetter",
+    "_collections._tuplegetter",
+    "pathlib._local.PosixPath",
+)
 
 
 def is_unnamed_lock(value: Any) -> bool:

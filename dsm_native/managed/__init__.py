@@ -1,4 +1,4 @@
-"""Equivalents of `multiprocessing.Manager()` and `multiprocessing.Pool()` on a cluster."""
+"""The equivalent of `multiprocessing.Manager()` on a cluster."""
 
 from dsm_native._base.aliases import forward
 

@@ -19,10 +19,10 @@ from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.managed.dicts import DictProxy
 from dsm_native.managed.lists import ListProxy
-from dsm_native.managed.pool import Pool
 from dsm_native.managed.proxy import managed_region
 from dsm_native.managed.sets import SetProxy
 from dsm_native.managed.values import ArrayProxy, NamespaceProxy, ValueProxy
+from dsm_native.pools.pool import Pool
 from dsm_native.sync import barriers, locks, queues
 
 _RUN = secrets.token_hex(4)

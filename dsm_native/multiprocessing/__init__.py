@@ -13,8 +13,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.standard_modules import forward_submodules
-from dsm_native.managed import forking
-from dsm_native.managed.pool import Pool as Pool
+from dsm_native.pools import forking
+from dsm_native.pools.pool import Pool as Pool
 
 if TYPE_CHECKING:
     from dsm_native.managed.manager import Manager as Manager

@@ -6,7 +6,7 @@ import multiprocessing.pool
 from multiprocessing.pool import ThreadPool as ThreadPool
 from typing import Any
 
-from dsm_native.managed.pool import Pool as Pool
+from dsm_native.pools.pool import Pool as Pool
 
 __all__ = ["Pool", "ThreadPool"]
 

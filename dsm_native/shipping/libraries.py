@@ -14,12 +14,18 @@ from dsm_native._native import upstream
 
 
 def reduce_for_pool(value: Any, _by_value: Any = None) -> Any:
-    """Return the reduction of a loguru logger or of tqdm's lock, or None for other values."""
+    """Return the reduction of a loguru logger, or None for other values."""
     kind = type(value)
-    if kind.__name__ == "Logger" and kind.__module__.partition(".")[0] == "loguru":
-        if (options := upstream.options_of_logger(value)) is not None:
-            return upstream.logger_with, (options,)
-    elif (
+    is_logger = kind.__name__ == "Logger" and kind.__module__.partition(".")[0] == "loguru"
+    if is_logger and (options := upstream.options_of_logger(value)) is not None:
+        return upstream.logger_with, (options,)
+    return None
+
+
+def reduce_tqdm_lock(value: Any) -> Any:
+    """Return the reduction of tqdm's lock, or None for other values."""
+    kind = type(value)
+    if (
         kind.__name__ == "TqdmDefaultWriteLock"
         and kind.__module__ == "tqdm.std"
         and hasattr(value, "locks")

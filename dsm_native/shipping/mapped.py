@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER
+from dsm_native._native import upstream
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import tensors
 
@@ -78,7 +79,7 @@ def _find_extent(value: Any) -> tuple[Any, int, int] | None:
         start = value.__array_interface__["data"][0] + sum(min(step, 0) for step in steps)
         return owner, start, sum(map(abs, steps)) + value.itemsize
     ctypes = sys.modules.get("ctypes")
-    if ctypes and issubclass(type(value), ctypes.Array.__base__) and not value._b_needsfree_:
+    if ctypes and issubclass(type(value), ctypes.Array.__base__) and upstream.is_ctypes_view(value):
         return value, ctypes.addressof(value), ctypes.sizeof(value)
     return None
 
@@ -128,7 +129,7 @@ class MappedMemory:
             )
             return None
         if not is_array:
-            return _rebuild_ctype, (span, path, *_split_ctype(type(value)))
+            return _rebuild_ctype, (span, path, *upstream.split_ctypes_array(type(value)))
         layout = value.shape, value.dtype, value.__array_interface__["data"][0] - extent[1]
         attributes = getattr(value, "__dict__", {})
         state = {name: one for name, one in attributes.items() if not isinstance(one, mmap.mmap)}
@@ -144,14 +145,6 @@ def _list_paths(span: Span, path: str) -> Iterator[str]:
         with contextlib.suppress(OSError):  # it has been closed
             if os.readlink(link) == path and os.stat(link).st_ino == span.inode:
                 yield link
-
-
-def _split_ctype(kind: Any) -> tuple[Any, list[int]]:
-    """Return the element type and the lengths of an array type, which has no importable name."""
-    lengths: list[int] = []
-    while hasattr(kind, "_length_") and "_Array_" in kind.__name__:
-        kind, lengths = kind._type_, [kind._length_, *lengths]
-    return kind, lengths
 
 
 # ---- on a worker ---------------------------------------------------------------------------------

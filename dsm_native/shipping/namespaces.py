@@ -218,6 +218,19 @@ def globals_of(code: CodeType) -> frozenset[str]:
     return frozenset(names).union(*inner)
 
 
+def list_wrapped(function: Any) -> list[Any]:
+    """Return the callable within this package's wrappers, after their types and settings."""
+    if type(function) is partial or _wrapped(function) is None or not hasattr(function, "__dict__"):
+        return [function]
+    settings = [value for name, value in vars(function).items() if name != "function"]
+    return [type(function), *settings, *list_wrapped(function.function)]
+
+
+def find_active() -> tuple[Namespaces | None, Namespaces | None]:
+    """Return the namespaces into which this thread unpickles, and those of its running task."""
+    return _state.loading, _state.running
+
+
 def function_among(make: Callable[..., Any], code: Any, copied: Globals, *more: Any) -> Any:
     """Create a function that is being unpickled, with shared globals if there are any."""
     loading = _state.loading

@@ -52,7 +52,7 @@ Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to k
 
 MAIN = ("__main__", "__mp_main__")
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
-_EXTENDED = (b"loguru", b"tqdm", b"numba")  # the packages whose objects an extension may reduce
+_EXTENDED = (b"loguru", b"numba")  # the packages whose objects an extension may reduce
 _unimportable: set[str] = set()
 _encoded_names: list[bytes] = []  # the same names, encoded as in a pickle
 _on_node = False
@@ -85,6 +85,9 @@ def pickled(
         shared: Receives the tensors in shared memory, which the caller must keep alive until they
             are unpickled. Without this list, such tensors are copied.
     """
+
+    if type(value) is str:  # searching a long text for names would take longer than copying it
+        return pickle.dumps(value, 5)
 
     def plain_callback(buffer: pickle.PickleBuffer) -> Any:
         if is_read_only(buffer):
@@ -282,6 +285,8 @@ class _Pickler(_DefinitionPickler):
             return _reduce_container(self.containers[type(value)], self.shared, value)
         if self.extension and (extended := self.extension(value, self._reduce_by_value)):
             return extended
+        if lock := libraries.reduce_tqdm_lock(value):
+            return lock
         is_method = type(value) in (MethodType, BuiltinMethodType)
         if is_method and (by_name := libraries.reduce_random_function(value)):
             return by_name

@@ -34,6 +34,11 @@ def served() -> Script:
     return Script(spec.name if spec else os.path.realpath(file) if file else "", os.getpid(), file)
 
 
+def identify_served() -> tuple[Script | None, int]:
+    """Return a value that changes when a node turns to another script or to newer definitions."""
+    return _served, renewed
+
+
 def serve(script: Script, changes: int) -> None:
     """On a node, switch to a submitter's script. `changes` is the submitter's `renewed`."""
     global _served, renewed

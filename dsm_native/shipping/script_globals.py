@@ -27,7 +27,9 @@ import operator
 import pickle
 import re
 import sys
+import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial, partialmethod, singledispatchmethod
 from types import CodeType, FunctionType, MethodType, ModuleType
@@ -40,9 +42,11 @@ from dsm_native.shipping import inheritance, libraries, namespaces, script
 from dsm_native.shipping.mapped import MappedMemory
 from dsm_native.shipping.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled
 from dsm_native.shipping.sharing import is_mutable, list_within
+from dsm_native.shipping.unchanged import Memo
 
 DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
 _ABSENT = object()
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _GENERATOR_MARK = re.compile(rb"[Rr]andom|Generator|main__")  # a pickle without it has no generator
 # Attributes through which a decorator or descriptor refers to a function.
 _WRAPPERS: dict[type, tuple[str, ...]] = {
@@ -99,11 +103,18 @@ class Known:
     def __init__(self, names: frozenset[str]) -> None:
         self.names = names
         self._sent: dict[Key, tuple[int, int, Callable[[], Any]]] = {}
+        self._all_changes = 0
+        self.measured = Memo()  # the digests of containers
+
+    def get_state(self) -> Any:
+        """Return a value that changes when the same objects would get another pickle."""
+        return self._all_changes
 
     def count_changes(self, key: Key, value: Any, digest: int) -> int:
         """Record a global that is being sent. Return how often the script has changed it."""
         before, changes, previous = self._sent.get(key, (digest, 0, lambda: value))
-        changes += before != digest or (previous() is not value and is_mutable(value))
+        if before != digest or (previous() is not value and is_mutable(value)):
+            changes, self._all_changes = changes + 1, self._all_changes + 1
         try:
             self._sent[key] = digest, changes, weakref.ref(value)
         except TypeError:
@@ -281,16 +292,15 @@ class WithGlobals(ByName):
         """Return the value's digest, its number of changes, and the object to pickle for it."""
         if self.known.has_object(key, value):
             return 0, 0, _Original([])
-        extension = ByName(self.known)
-        digest, parts, is_spawned = _digest(key, value, extension)
+        measure = partial(_measure, key, value, self.known)
+        if issubclass(type(value), _CONTAINERS):
+            measure = partial(self.known.measured.get, key, id(value), measure, [value])
+        digest, size, definitions, substitute = measure()
         changes = self.known.count_changes(key, value, digest)
-        size = sum(memoryview(part).nbytes for part in parts)
         # After a change, tasks may have changed the object that their worker has started with.
-        if not is_spawned and not changes and self.known.has_value(key, digest, size):
-            value = _Original(extension.definitions)
-        elif is_spawned or extension.mapped:  # the task's pickler would refuse or copy a part
-            value = _WithDefinitions(extension.definitions, Pickled(*parts))
-        return digest, changes, value
+        if not changes and self.known.has_value(key, digest, size):
+            return digest, changes, _Original(definitions)
+        return digest, changes, substitute or value
 
     def list_used(self, function: Any) -> set[Key]:
         """Return the globals and class attributes that a callable may use, also indirectly."""
@@ -324,6 +334,27 @@ def _data_attributes(kind: type) -> list[str]:
         for name, value in vars(kind).items()
         if not name.startswith(("__", "_abc_")) and not hasattr(type(value), "__get__")
     ]
+
+
+def _measure(key: Key, value: Any, known: Known) -> tuple[int, int, list[Any], Any]:
+    """Return a global's digest, its size, its definitions, and a substitute if it needs one."""
+    extension = ByName(known)
+    digest, parts, is_spawned = _digest(key, value, extension)
+    size = 0 if is_spawned else sum(memoryview(part).nbytes for part in parts)
+    substitute = None
+    if is_spawned or extension.mapped:  # the task's pickler would refuse or copy a part
+        substitute = _WithDefinitions(extension.definitions, Pickled(*parts))
+    return digest, size, extension.definitions, substitute
+
+
+def time_globals(functions: list[Any], extension: Any) -> Iterator[tuple[float, str]]:
+    """Yield the CPU time for the digest of each global that the functions use, and its name."""
+    known = getattr(extension, "known", None) or Known(frozenset())
+    for owner, name in {key for one in functions for key in WithGlobals(known).list_used(one)}:
+        if not isinstance(_find_own((owner, name)), DEFINITIONS):
+            start = time.thread_time()
+            find_own_digest((owner, name), known)
+            yield time.thread_time() - start, f"{owner.__name__}.{name}" if owner else name
 
 
 def _digest(key: Key, value: Any, extension: ByName) -> tuple[int, list[Any], bool]:

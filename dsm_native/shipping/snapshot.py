@@ -75,6 +75,9 @@ class Snapshot(Known):
             if type(value) is FunctionType and before.get(name) is not value
         ]
 
+    def get_state(self) -> Any:
+        return super().get_state(), self.is_intact()
+
     def has_own_generators(self, key: Key) -> bool:
         return False
 

@@ -113,7 +113,8 @@ class ClusterExecutor(futures.Executor):
             return results
         submitter.check()
         items, star = rows_of(iterables)
-        map_results = start_map(submitter, fn, items, star, min(chunksize, 1 << 30))
+        payloads = submitter.payloads.for_items(*iterables)
+        map_results = start_map(submitter, fn, items, star, min(chunksize, 1 << 30), payloads)
         return results_of(submitter, map_results, end)
 
     # ---- shutdown --------------------------------------------------------------------------------

@@ -13,9 +13,11 @@ from types import BuiltinMethodType, FunctionType, MethodType
 from typing import Any
 
 from dsm_native._native import containers, upstream
+from dsm_native._native.values.record_codec import dump_indexed
 from dsm_native.shipping.pickling import is_importable
 
 ARRAY_BYTES_MAX = 8192
+_EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
 _SPECIAL_BASES = {"dsm_native", "loguru", "multiprocessing", "torch", "tqdm"}  # by package
 _WRAPPERS = {"functools", "typing"}  # their objects are pickled by value if the wrapped one is
 
@@ -33,10 +35,20 @@ def check_for(kind: type) -> bool | Callable[[Any], bool]:
         kind in (MethodType, BuiltinMethodType)
         or issubclass(kind, array)
         or kind in containers.reducers(False)
-        or kind in upstream.find("multiprocessing.reduction:ForkingPickler._extra_reducers", ())
+        or kind in upstream.find(_EXTRA_REDUCERS, ())
         or _package_of(kind) in _WRAPPERS
         or not _SPECIAL_BASES.isdisjoint(map(_package_of, kind.__mro__))
     )
+
+
+def dump_record(value: Any) -> bytes | None:
+    """Return the pickle of a small value of built-in and numpy types, or None for other values."""
+    return dump_indexed(value, [], False, upstream.find(_EXTRA_REDUCERS), _is_ordinary_array)
+
+
+def _is_ordinary_array(array: Any) -> bool:
+    check = check_for(type(array))
+    return check(array) if callable(check) else check
 
 
 def _package_of(kind: type) -> str:

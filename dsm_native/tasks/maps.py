@@ -16,9 +16,11 @@ from concurrent.futures import Future
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.log import warn
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.tasks.worker_channel import (
     ALL,
+    GROUP_MAX,
     MISSING,
     MapResults,
     Outcome,
@@ -95,13 +97,19 @@ def start_map(
     items: Iterable[Any],
     star: bool = False,
     chunk: int = 1,
+    payloads: Any = None,
 ) -> MapResults:
     """Queue all items, and return the object that collects the results by index."""
-    return submit_all(submitter, _create_supply(submitter, function, items, star, chunk))
+    return submit_all(submitter, _create_supply(submitter, function, items, star, chunk, payloads))
 
 
 def _create_supply(
-    submitter: Submitter, function: Any, items: Iterable[Any], star: bool, chunk: int
+    submitter: Submitter,
+    function: Any,
+    items: Iterable[Any],
+    star: bool,
+    chunk: int,
+    payloads: Any = None,
 ) -> Supply:
     counted = submitter.settings.max_tasks_per_child is not None  # a chunk then counts as one task
     wrapped = counted or chunk > 1
@@ -110,8 +118,27 @@ def _create_supply(
     map_results = MapResults(
         submitter, submitter.width, star=star, wrapped=wrapped, prompt=True, whole=whole
     )
-    payloads = submitter.payloads
-    return Supply(entry, map_results, items, payloads, chunk, None, share_mutable_object)
+    payloads = payloads or submitter.payloads
+    return Supply(entry, map_results, items, payloads, chunk, None, choose_chunk_test(whole, chunk))
+
+
+def choose_chunk_test(is_whole: bool, chunk: int) -> Callable[[list[Any]], bool]:
+    """Return the function that decides whether the items of a chunk must run on one copy."""
+
+    def is_indivisible(items: list[Any]) -> bool:
+        if not (is_whole or share_mutable_object(items)):
+            return False
+        if len(items) > GROUP_MAX:
+            warn(
+                "a chunk of %d items runs in parts of %d, each with its own copy of the callable "
+                "and of shared objects; pass a smaller chunksize",
+                len(items),
+                GROUP_MAX,
+                once="long chunk",
+            )
+        return True
+
+    return is_indivisible if is_whole or chunk > GROUP_MAX else share_mutable_object
 
 
 def submit_group(
@@ -356,7 +383,9 @@ def lazy_supply(
     map_results.least, map_results.most = AHEAD_MIN * nodes, AHEAD_MAX * nodes
     entry = submitter.encode_function(function, mapped=True)
     is_item_error = _is_item_error if return_exceptions else None
-    return Supply(entry, map_results, items, submitter.payloads, 1, is_item_error)
+    # A progress callback is code of the program.
+    payloads = submitter.payloads if prompt else submitter.payloads.for_items(*iterables)
+    return Supply(entry, map_results, items, payloads, 1, is_item_error)
 
 
 def _is_item_error(error: Exception) -> bool:

@@ -20,7 +20,8 @@ import os
 import pickle
 import struct
 from collections.abc import Callable, Container, Iterable
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native.cluster.handle import Handle
@@ -57,9 +58,10 @@ from dsm_native.exceptions import (
 )
 from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.sessions import attach_clocks
+from dsm_native.shipping.pickling import MAIN, Extension, pickled
 from dsm_native.shipping.pickling import Encoded as Encoded
-from dsm_native.shipping.pickling import Extension, pickled
-from dsm_native.tasks.item_types import check_for
+from dsm_native.shipping.unchanged import ENTRIES_MAX, Definitions, Memo
+from dsm_native.tasks.item_types import check_for, dump_record
 from dsm_native.tasks.outcomes import failure_of
 from dsm_native.tasks.reuse import map_argument
 from dsm_native.tasks.spill import SpillFile, allocate, folder
@@ -81,6 +83,7 @@ STORED = (SPLIT_PICKLE, SPLIT_CALL, ARRAY, CALL_ARRAYS)
 CALLS = (CALL, SPLIT_CALL, CALL_ARRAYS)  # codecs of (args, kwargs)
 
 
+Result = TypeVar("Result")
 _ATOMS = {int, float, complex, bool, str, bytes, type(None)}
 
 
@@ -204,6 +207,8 @@ class Payloads:
         self._is_shm_small: bool | None = None
         self.spill: SpillFile | None = None  # the submitter's file
         self.extension: Callable[[], Extension] | None = None  # creates one for each pickle
+        self._pickles = Memo()  # of functions and classes
+        self._idle_picklers: dict[tuple[int, ...], ItemPickler] = {}  # by the types of their values
 
     @property
     def region(self) -> RegionCore:
@@ -216,6 +221,8 @@ class Payloads:
         with_session = attach_clocks(self._handle, value)
         if with_session is not value:
             return self._encode(with_session, PICKLE, SPLIT_PICKLE)
+        if type(value).__module__ in MAIN and (data := self._pickle_instances(value, (value,))):
+            return data, PICKLE, ()
         arrays = arrays_among((value,), LARGE_BYTES)
         if arrays is not None:
             return self._store(arrays, (value,), b"", ARRAY)
@@ -235,6 +242,10 @@ class Payloads:
             # A large buffer in `rest` may be one of the arrays, and must retain its identity.
             if not large and not shared and len(rest) <= INLINE_BYTES:
                 return self._store(arrays, args, rest, CALL_ARRAYS)
+        elif any(type(one).__module__ in MAIN for one in args) and (
+            data := self._pickle_instances(call, args)
+        ):
+            return data, CALL, ()
         return self._encode(call, CALL, SPLIT_CALL)
 
     def item_pickler(self) -> ItemPickler:
@@ -242,8 +253,36 @@ class Payloads:
         return ItemPickler(self._pickle_definitions, check_for)
 
     def _pickle_definitions(self, definitions: list[Any]) -> bytes | None:
-        data, buffers, shared = self._pickled(definitions)
-        return None if buffers or shared or len(data) > _DEFINITIONS_BYTES_MAX else data
+        def pickle_all() -> bytes | None:
+            data, buffers, shared = self._pickled(definitions)
+            if buffers or shared or len(data) > _DEFINITIONS_BYTES_MAX:
+                return None
+            return pickle.dumps(Definitions(data), 5) if b"dsm_native" in data else data
+
+        return self._reuse([list, *definitions], pickle_all)
+
+    def _reuse(self, inputs: list[Any], compute: Callable[[], Result]) -> Result:
+        """Return an earlier result of `compute` if nothing within its inputs has changed."""
+        known = self.extension and getattr(self.extension(), "known", None)
+        state = self.extension, known and known.get_state()
+        return self._pickles.get(tuple(map(id, inputs)), state, compute, inputs)
+
+    def _pickle_instances(self, value: Any, parts: tuple[Any, ...]) -> bytes | None:
+        """Pickle a small value apart from the script's classes, whose pickle can then be reused."""
+        kinds = tuple(map(id, map(type, parts)))
+        pickler = self._idle_picklers.pop(kinds, None) or ItemPickler(None, check_for)
+        data = pickler.dump_alone(value, partial(self._pickle_apart, value))
+        if len(self._idle_picklers) >= ENTRIES_MAX:
+            self._idle_picklers.clear()
+        self._idle_picklers[kinds] = pickler
+        return data
+
+    def _pickle_apart(self, value: Any, definitions: list[Any]) -> bytes | None:
+        # An object that the value shares with its classes, such as a sentinel, needs one pickle.
+        data, key = self._pickle_definitions(definitions), (id(list), *map(id, definitions))
+        return (
+            data if object not in definitions and self._pickles.is_apart_from(key, value) else None
+        )
 
     def _store(self, arrays: Arrays, values: tuple[Any, ...], rest: bytes, codec: int) -> Encoded:
         joined, held = self.store_buffers(arrays.bytes_of(values))
@@ -312,6 +351,8 @@ class Payloads:
         return data, buffers, shared
 
     def _encode(self, value: Any, small: int, large: int) -> Encoded:
+        if record := dump_record(value):
+            return record, small, ()
         data, buffers, shared = self._pickled(value)
         payload, codec, held = self.pack(data, buffers, small, large)
         return payload, codec, (held, shared) if shared else held

@@ -17,8 +17,9 @@ import copy
 import functools
 import math
 import os
+import time
 from collections.abc import Callable
-from itertools import filterfalse
+from itertools import filterfalse, repeat
 from typing import Any
 
 from dsm_native._base import cgroups
@@ -37,7 +38,9 @@ from dsm_native._native.tasks.payload import (
 )
 from dsm_native._native.tasks.task_lock import guarded
 from dsm_native.exceptions import DSMError, LimitError, StoreFullError
-from dsm_native.shipping import inheritance
+from dsm_native.shipping import inheritance, unchanged
+from dsm_native.shipping.costly_globals import CALL_S_MIN, CostMeter
+from dsm_native.shipping.namespaces import list_wrapped, name_of
 from dsm_native.tasks.payloads import (
     LARGE_BYTES,
     STORED,
@@ -54,6 +57,8 @@ from dsm_native.tasks.spill import SpillFile
 
 STORED_BYTES_MAX = 1 << 26  # above a map's read-ahead, so that lazy maps defer nothing
 BUFFERS_MAX = 64  # the most shared buffers per call; more are stored as one unshared object
+REUSE_S = 1.0  # an unused pickle and its objects are released after one to two such periods
+_SEQUENCES = frozenset({list, tuple, range, repeat})
 _ENDS_BYTES = 1024  # compared first, because a refilled buffer usually differs at its ends
 
 
@@ -62,6 +67,7 @@ class TaskPayloads(Payloads):
 
     shares_tensors = True
     _trusted_bytes = math.inf  # a larger buffer is assumed not to change
+    _previous: dict[Any, Any] | None = None  # see `for_items`
 
     def __init__(self, handle: Handle) -> None:
         super().__init__(handle, handle.participant)
@@ -73,6 +79,7 @@ class TaskPayloads(Payloads):
         self.stored, self._copied = Tally(), Tally()  # live stored buffers, and snapshots
         self.is_backlogged: Callable[[], bool] = bool  # whether a new task would have to wait
         self.spill = SpillFile.create()
+        self._meter, self._expires_at = CostMeter(), 0.0
 
     def read_only(self) -> TaskPayloads:
         """Return an encoder whose buffers the nodes use in place, without write access."""
@@ -86,13 +93,26 @@ class TaskPayloads(Payloads):
         other._trusted_bytes, other._known = size, {}
         return other
 
+    def for_items(self, *iterables: Any) -> TaskPayloads:
+        """Return the encoder for a map that takes its items from the iterables.
+
+        No code of the program runs between the items of a list. A buffer of the previous call then
+        stays stored, and is not checked for changes.
+        """
+        if not _SEQUENCES.issuperset(map(type, iterables)):
+            return self
+        other = copy.copy(self)
+        other._previous = {}
+        return other
+
     def _spill(self, file: SpillFile, parts: list[Any]) -> bytes:
         if os.geteuid() == 0 and os.stat(f"{FOLDER}/{control_of(self._handle.name)}").st_uid:
             raise PermissionError("the nodes have changed their user and cannot open root's file")
         return super()._spill(file, parts)
 
     def close(self) -> None:
-        """Close the temporary file."""
+        """Close the temporary file, and release the objects of reusable pickles."""
+        self._pickles = unchanged.Memo()
         if self.spill is not None:
             self.spill.close()
 
@@ -128,8 +148,17 @@ class TaskPayloads(Payloads):
 
     def encode_function(self, function: Any) -> Encoded:
         """Encode a function, or an initializer with its arguments."""
+        start, parts = time.thread_time(), list_wrapped(function)
+        encoded = self._encode_function(function, parts)
+        if (spent_s := time.thread_time() - start) >= CALL_S_MIN:
+            self._meter.add(spent_s, name_of(function), parts, self.extension and self.extension())
+        return encoded
+
+    def _encode_function(self, function: Any, parts: list[Any]) -> Encoded:
         try:
-            return self.encode_now(function)
+            data, buffers, shared = self._reuse(parts, functools.partial(self._pickled, function))
+            payload, codec, held = self.pack(data, buffers, PICKLE, SPLIT_PICKLE)
+            return store_deferred(payload, codec, held), codec, (held, shared) if shared else held
         except RuntimeError as error:
             if not inheritance.is_refused(error):
                 raise
@@ -157,18 +186,28 @@ class TaskPayloads(Payloads):
     def store_buffers(self, parts: list[Any]) -> tuple[bytes, Any]:
         """Store the buffers that are not stored yet. The keys are empty if any is deferred."""
         defer = self.stored.bytes >= STORED_BYTES_MAX and self._may_defer()
-        if len(parts) == 1:  # the common case, with fewer calls
+        if len(parts) == 1 and self._previous is None:  # the common case, with fewer calls
             self.sent_bytes += len(parts[0])
             entry = self._add_once(parts[0], defer)
             return b"" if type(entry) is Snapshot else entry.key, [entry]
         self.sent_bytes += sum(map(len, parts))
         if len(parts) > BUFFERS_MAX:
             entries = [self._add(aligned(parts), sum(map(len, parts)), defer)]
+        elif self._previous is not None:
+            entries = self._add_unless_previous(parts, defer, self._previous)
         else:
             entries = [self._add_once(part, defer) for part in parts]
         if Snapshot in map(type, entries):
             return b"", entries
         return join_keys([entry.key for entry in entries]), entries
+
+    def _add_unless_previous(self, parts: list[Any], defer: bool, previous: Any) -> list[Any]:
+        places = [(address(part), len(part)) for part in parts]
+        self._previous = current = {  # each part is retained, so that its address is not reused
+            place: previous.get(place) or (self._add_once(part, defer), part)
+            for place, part in zip(places, parts, strict=True)
+        }
+        return [current[place][0] for place in places]
 
     def _may_defer(self) -> bool:
         return self.is_backlogged() and self._copied.bytes < _memory_bytes() // 4
@@ -226,7 +265,11 @@ class TaskPayloads(Payloads):
         return bool(entry.check == checksum(part))
 
     def sweep(self) -> None:
-        """Delete the buffers that are no longer referenced."""
+        """Delete the buffers that are no longer referenced, and the pickles that are not reused."""
+        if time.monotonic() > self._expires_at:
+            self._expires_at = time.monotonic() + REUSE_S
+            self._pickles.expire()
+            unchanged.loaded.expire()
         if not self._unreferenced:  # called twice for each task
             return
         for key in self._unreferenced[:]:

@@ -13,7 +13,7 @@ from campaigns import length
 from processes import eventually, run, started
 
 import dsm_native as dsm
-from dsm_native.managed import pool as pools
+from dsm_native.pools import pool as pools
 
 EVERY_WORKER = """
 import functools, os, resource, signal, sys
@@ -66,7 +66,7 @@ def test_larger_request_is_capped_and_logged(monkeypatch, caplog):
 
 
 def test_cap_is_reported_to_a_program_that_has_not_configured_logging():
-    done = run("from dsm_native.managed import pool as p\np.WORKERS_MAX = 1\np.Pool(2).terminate()")
+    done = run("from dsm_native.pools import pool as p\np.WORKERS_MAX = 1\np.Pool(2).terminate()")
     assert "starts 1 workers instead of 2" in done.stderr
 
 

@@ -16,7 +16,7 @@ import threading, time
 import numpy as np
 import dsm_native as dsm
 from dsm_native import multiprocessing as ours
-from dsm_native.managed import forking
+from dsm_native.pools import forking
 from dsm_native.shipping.top_level import find_guarded_script
 logging.basicConfig(stream=sys.stdout, format="%(message)s")
 logging.getLogger("dsm_native").setLevel("DEBUG")

@@ -24,8 +24,9 @@ from passing_commit import ABSENT, PassingRegion, await_commit
 from processes import ROOT, environment
 
 import dsm_native as dsm
-from dsm_native.managed import dicts, lists, results, tree
+from dsm_native.managed import dicts, lists, tree
 from dsm_native.managed.proxy import REGION
+from dsm_native.pools import results
 
 CLEAN = multiprocessing.get_context("forkserver")
 

@@ -53,8 +53,8 @@ def test_objects_without_their_private_fields_have_a_fallback():
 
 
 def test_raw_value_is_distinguished_from_a_private_ctypes_object():
-    assert upstream.is_raw_value(multiprocessing.RawValue("i"))
-    assert not upstream.is_raw_value(ctypes.c_int())
+    assert upstream.is_ctypes_view(multiprocessing.RawValue("i"))
+    assert not upstream.is_ctypes_view(ctypes.c_int())
 
 
 def test_module_counts_as_being_imported_only_during_its_top_level(monkeypatch, tmp_path):
@@ -178,7 +178,9 @@ if __name__ == "__main__":
 )
 def test_a_pool_works_without_the_symbols(tmp_path, kept, expected):
     done = run(tmp_path, WITHOUT, "script.py", *kept)
-    assert (done.stdout.strip(), done.stderr) == (expected, "")
+    reasons = [line.partition(".")[0] for line in done.stderr.splitlines()]
+    declined = [] if kept else ["Pool does not fork, because exit handlers cannot be removed"]
+    assert (done.stdout.strip(), reasons) == (expected, declined)
 
 
 def test_a_shared_tensor_is_refused_if_pytorch_lacks_its_symbols(monkeypatch):

@@ -50,7 +50,7 @@ PYTHON_ORDER = [
     "_checkout", "_typing", "exceptions", "_native", "_base", "testing", "attached",
     "regions", "arrays", "sync", "checkpoints", "health", "shipping", "nodes", "tasks", "residents",
     "stores", "cache", "etcd", "prometheus", "dashboard", "cluster", "node", "resident_main",
-    "managed", "mp", "scale",
+    "pools", "managed", "mp", "scale",
     "joblib_backend", "multiprocessing", "django", "cachelib", "flask", "dogpile", "limits",
     "channels", "socketio", "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip

@@ -123,6 +123,14 @@ MODULES = {
     "tasks.namespaces": "shipping.namespaces",
     "tasks.pickling": "shipping.pickling",
     "tasks.script_globals": "shipping.script_globals",
+    # Release cc5b712b
+    "managed.fork_hazards": "pools.fork_hazards",
+    "managed.forking": "pools.forking",
+    "managed.logs": "pools.logs",
+    "managed.mapping": "pools.mapping",
+    "managed.pool": "pools.pool",
+    "managed.results": "pools.results",
+    "managed.workers": "pools.workers",
 }
 
 # Releases up to ee7526e2 had all bindings directly in `_native`. Pickles name some of them.

@@ -1,7 +1,7 @@
 from collections.abc import Callable
 from typing import Any, Self, final
 
-def load_group(definitions: list[Any], data: bytes) -> list[Any]: ...
+def load_group(definitions: list[Any] | bytes, data: bytes) -> Any: ...
 
 class Unsent:
     error: Exception
@@ -11,12 +11,15 @@ class Unsent:
 class ItemPickler:
     def __new__(
         cls,
-        encode: Callable[[list[Any]], bytes | None],
+        encode: Callable[[list[Any]], bytes | None] | None,
         check_for: Callable[[type], bool | Callable[[Any], bool]],
     ) -> Self: ...
     @property
     def definitions(self) -> bytes | None: ...
     def dump(self, value: object) -> bytes | None: ...
+    def dump_alone(
+        self, value: object, encode: Callable[[list[Any]], bytes | None]
+    ) -> bytes | None: ...
     def dump_group(self, values: list[Any]) -> object | None: ...
 
 @final

@@ -4,14 +4,18 @@
 # of a task, so the script's classes are sent by value. Pickles share no other object.
 #
 # The pickle module handles the first instance of a class, which adds the class to the table. Later
-# values are records (record_codec.pyx) if possible, which is several times faster.
+# values are records (record_codec.pyx) if possible, which is several times faster. An instance that
+# reduces to a call of its class, such as a path, is CALL_MARK and a record of that call.
 cimport cython
 from dsm_native._native.values.record_codec cimport is_record
 
 import io
+import copyreg
 import pickle
+import sys
 from types import BuiltinFunctionType, FunctionType, ModuleType
 
+from dsm_native._native import upstream
 from dsm_native._native.values.record_codec import dump_indexed, load_indexed
 
 cdef enum:
@@ -20,7 +24,9 @@ cdef enum:
     REFUSALS_MAX = 4     # in a row, after which only one value in RETRY_INTERVAL is tried
     RETRY_INTERVAL = 64
     SAMPLE_ITEMS = 8     # of the first group, which fill the table
+    ALONE_DEFINITIONS_MAX = 8
 
+cdef bytes CALL_MARK = b"!"
 cdef object BytesIO = io.BytesIO
 
 
@@ -38,8 +44,9 @@ cdef class _Table:
     cdef list definitions
     cdef list ordinary  # the same, with None for all but the classes whose instances need no check
     cdef dict indexes  # by id
+    cdef set irregular  # the classes for which `call_record_of` has failed
     cdef dict checks   # by type
-    cdef object check_for
+    cdef object check_for, check_array, reducers
     cdef Py_ssize_t listed_count  # of definitions and checks, when `ordinary` was built
     cdef Py_ssize_t budget  # of objects in the current pickle
 
@@ -76,10 +83,29 @@ cdef class _Table:
         if self.listed_count == len(self.definitions) + len(self.checks):
             return
         self.listed_count = len(self.definitions) + len(self.checks)
+        self.check_array = self.checks.get(getattr(sys.modules.get("numpy"), "ndarray", None))
         self.ordinary = [
             one if isinstance(one, type) and self.checks.get(one) is True else None
             for one in self.definitions
         ]
+
+    cdef bytes record_of(self, value, bint can_grow):
+        if self.reducers is None:
+            self.reducers = upstream.find(
+                "multiprocessing.reduction:ForkingPickler._extra_reducers", {})
+        return dump_indexed(value, self.ordinary, can_grow, self.reducers, self.check_array)
+
+    cdef bytes call_record_of(self, value):
+        kind = type(value)
+        index = self.indexes.get(id(kind))
+        if index is None or self.checks.get(kind) is not True or kind in self.irregular:
+            return None
+        reduction = None if kind in copyreg.dispatch_table else value.__reduce_ex__(5)
+        if type(reduction) is tuple and len(reduction) == 2 and reduction[0] is kind:
+            if (record := self.record_of((index, reduction[1]), False)) is not None:
+                return CALL_MARK + record
+        self.irregular.add(kind)
+        return None
 
 
 @cython.final
@@ -96,46 +122,79 @@ cdef class ItemPickler:
     cdef _Table table
     cdef object encode, pickler, clear_memo, dump_value
     cdef list written
+    cdef bint is_sampled
     cdef Py_ssize_t encoded_count, refusals
 
     def __cinit__(self, encode, check_for):
         self.table = _Table()
         self.table.definitions, self.table.indexes, self.table.checks = [], {}, {}
-        self.table.ordinary = []
+        self.table.ordinary, self.table.irregular = [], set()
         self.table.check_for, self.encode, self.encoded_count = check_for, encode, -1
 
     def dump(self, value):
         """Return the value's pickle, or None if the value is large or needs the general pickler."""
+        data = None if self.encode is None else self.try_dump(value)
+        if data is None or not self.encode_table():
+            return None
+        self.refusals = 0
+        return data
+
+    def dump_alone(self, value, encode):
+        """Return a complete pickle of the value, or None. `encode` pickles the current table."""
+        if len(self.table.definitions) > ALONE_DEFINITIONS_MAX:
+            return None
+        data = self.try_dump(value)
+        try:
+            definitions = None if data is None else encode(self.table.definitions)
+        except Exception:
+            return None
+        if definitions is None:
+            return None
+        self.refusals = 0
+        return pickle.dumps(_Group(definitions, data), 5)
+
+    cdef bytes try_dump(self, value):
         self.refusals += 1
-        if self.encode is None or (self.refusals > REFUSALS_MAX and self.refusals % RETRY_INTERVAL):
+        if self.refusals > REFUSALS_MAX and self.refusals % RETRY_INTERVAL:
             return None
         try:
-            data = dump_indexed(value, self.table.ordinary, False)
+            data = self.table.record_of(value, False) or self.table.call_record_of(value)
             if data is None:
                 data = self.pickled(value)
                 # Only the general pickler finds an object that reduces to a name in the script.
                 if data is None or b"main__" in data:
                     return None
                 self.table.list_ordinary()
-            if self.encoded_count != len(self.table.definitions):
-                encode, self.encode = self.encode, None
-                definitions = encode(self.table.definitions)
-                if definitions is None:
-                    return None
-                self.encode, self.definitions = encode, definitions
-                self.encoded_count = len(self.table.definitions)
+            return data
         except Exception:  # the general pickler either succeeds or reports the error
             self.pickler = None
             return None
-        self.refusals = 0
-        return data
+
+    cdef bint encode_table(self) except -1:
+        if self.encoded_count != len(self.table.definitions):
+            encode, self.encode = self.encode, None
+            try:
+                definitions = encode and encode(self.table.definitions)
+            except Exception:
+                return False
+            if definitions is None:
+                return False
+            self.encode, self.definitions = encode, definitions
+            self.encoded_count = len(self.table.definitions)
+        return True
 
     def dump_group(self, list values):
-        """Return an object that unpickles as the list, or None if it needs the general pickler."""
+        """Return an object that unpickles as the list, or None to use the general pickler."""
         try:
-            if not self.table.definitions:
+            data = self.table.record_of(values, True)
+            if data is None and not self.is_sampled:
+                self.is_sampled = True
                 self.pickle_group(values[:SAMPLE_ITEMS])
-            data = dump_indexed(values, self.table.ordinary, True) or self.pickle_group(values)
+                data = self.table.record_of(values, True)
+            # Without classes of the script, the general pickler is the faster one.
+            if data is None and any([
+                    str(one.__module__).endswith("main__") for one in self.table.definitions]):
+                data = self.pickle_group(values)
         except Exception:
             return None
         return None if data is None else _Group(self.table.definitions[:], data)
@@ -182,14 +241,17 @@ class _Group:
         return load_group, self.arguments
 
 
-def load_group(list definitions, bytes data):
-    """Return the list that `ItemPickler.dump_group` has pickled."""
-    return unpickle(data, definitions)
+def load_group(definitions, bytes data):
+    """Return the value that `dump_group` or `dump_alone` has pickled."""
+    return unpickle(data, pickle.loads(definitions) if type(definitions) is bytes else definitions)
 
 
 cdef object unpickle(bytes data, list definitions):
     if is_record(data, len(data)):
         return load_indexed(data, definitions)
+    if data.startswith(CALL_MARK):
+        index, arguments = load_indexed(data[1:], definitions)
+        return definitions[index](*arguments)
     unpickler = _Unpickler(BytesIO(data))
     unpickler.persistent_load = definitions.__getitem__
     return unpickler.load()

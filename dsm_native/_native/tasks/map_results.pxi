@@ -371,8 +371,7 @@ cdef class Supply:
         self.chunk, self.is_item_error = chunk, is_item_error
         self.more, self.kept_count, self.is_indivisible = True, -1, is_indivisible
         self.is_whole = receiver.flags & FLAG_WHOLE != 0
-        if chunk > 1 and (receiver.flags & FLAG_WHOLE
-                          or (is_indivisible is not None and type(items) is not range)):
+        if chunk > 1 and is_indivisible is not None and (self.is_whole or type(items) is not range):
             self.chunks, self.rest = self.rest, iter(())
 
     def fill(self, queue):
@@ -446,12 +445,8 @@ cdef class Supply:
         return task
 
     cdef bint must_stay_whole(self, list values) except -1:
-        if not (self.receiver.flags & FLAG_WHOLE or self.is_indivisible(values)):
+        if not self.is_indivisible(values):
             return False
-        if len(values) > BATCH_ITEMS_MAX:
-            warn("a chunk of %d items runs in parts of %d, each with its own copy of the callable "
-                 "and of shared objects; pass a smaller chunksize", len(values), GROUP_MAX,
-                 once="long chunk")
         self.growing = None
         return True
 

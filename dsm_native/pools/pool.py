@@ -28,11 +28,11 @@ from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
-from dsm_native.managed import forking
-from dsm_native.managed.logs import LogServer, LogSettings
-from dsm_native.managed.mapping import PoolCalls
-from dsm_native.managed.results import ResultIterator
-from dsm_native.managed.workers import (
+from dsm_native.pools import forking
+from dsm_native.pools.logs import LogServer, LogSettings
+from dsm_native.pools.mapping import PoolCalls
+from dsm_native.pools.results import ResultIterator
+from dsm_native.pools.workers import (
     Preparation,
     refuse_lost_initializer,
     start_worker,

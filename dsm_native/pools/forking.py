@@ -23,9 +23,9 @@ from dsm_native._base.log import warn
 from dsm_native._base.threads import green
 from dsm_native._native import upstream
 from dsm_native._native.waiting import pidfd_open
-from dsm_native.managed import fork_hazards, open_files, workers
 from dsm_native.nodes import launch
 from dsm_native.nodes.template import Run, Template
+from dsm_native.pools import fork_hazards, open_files, workers
 from dsm_native.shipping import import_guard, libraries, script, script_globals, tensors
 from dsm_native.shipping.snapshot import Snapshot
 from dsm_native.shipping.top_level import GuardedScript

@@ -11,10 +11,18 @@ from typing import Any, TypeVar
 from dsm_native._native.parsing import Count, parse_count
 from dsm_native._native.tasks.worker_channel import MapResults, Supply
 from dsm_native.exceptions import DSMError
-from dsm_native.managed.results import AsyncResult, ResultIterator
+from dsm_native.pools.results import AsyncResult, ResultIterator
 from dsm_native.shipping.functions import has_state
-from dsm_native.shipping.sharing import is_mutable, share_mutable_object
-from dsm_native.tasks.maps import AHEAD_MAX, AHEAD_MIN, Chunked, MapFuture, run_map, submit_all
+from dsm_native.shipping.sharing import is_mutable
+from dsm_native.tasks.maps import (
+    AHEAD_MAX,
+    AHEAD_MIN,
+    Chunked,
+    MapFuture,
+    choose_chunk_test,
+    run_map,
+    submit_all,
+)
 from dsm_native.tasks.submitter import Submitter
 
 CHUNK_MAX = 1 << 30
@@ -60,8 +68,17 @@ class PoolCalls:
             submitter, self._processes, wrapped=True, sliced=sliced, whole=whole, **options
         )
         is_item_error = None if raises else _is_pickling_error
+        payloads = submitter.payloads
+        if not options.get("prompt"):  # the program runs while an iterator's input is read
+            payloads = payloads.for_items(items)
         return Supply(
-            function, results, items, submitter.payloads, chunk, is_item_error, share_mutable_object
+            function,
+            results,
+            items,
+            payloads,
+            chunk,
+            is_item_error,
+            choose_chunk_test(whole, chunk),
         )
 
     # ---- one call --------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from dsm_native._native.address_space import exempting_segments
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.attached import current, own
 from dsm_native.exceptions import UsageError
-from dsm_native.managed.logs import LogSettings
+from dsm_native.pools.logs import LogSettings
 from dsm_native.shipping import libraries, script, script_globals
 from dsm_native.shipping.top_level import GuardedScript
 

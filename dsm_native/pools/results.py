@@ -22,6 +22,8 @@ from dsm_native.tasks.submitter import Submitter
 
 POLL_S = 0.01
 AHEAD = 1024  # chunks of an iterator that are submitted before their results are taken
+_NO_CALLBACKS = threading.Event()
+_NO_CALLBACKS.set()
 
 
 @contextlib.contextmanager
@@ -49,10 +51,9 @@ class AsyncResult:
     ) -> None:
         self._future = future
         self._callbacks = callback, error_callback
-        self._callbacks_done = threading.Event()
-        if self._callbacks == (None, None):
-            self._callbacks_done.set()
-        else:
+        self._callbacks_done = _NO_CALLBACKS
+        if self._callbacks != (None, None):
+            self._callbacks_done = threading.Event()
             future.add_done_callback(self._run_callbacks)
 
     def _run_callbacks(self, _: object) -> None:
@@ -93,7 +94,8 @@ class AsyncResult:
         with _over(end):
             with contextlib.suppress(CancelledError):
                 self._future.exception(time_left(end))
-            self._callbacks_done.wait(time_left(end))
+            if not self._callbacks_done.is_set():
+                self._callbacks_done.wait(time_left(end))
 
     def get(self, timeout: Duration | None = None) -> Any:
         """Return the call's result or raise its exception.
@@ -101,6 +103,8 @@ class AsyncResult:
         Raises:
             multiprocessing.TimeoutError: If it is not ready within `timeout` seconds.
         """
+        if timeout is None and self._callbacks_done.is_set():
+            return self._future.result()
         self.wait(timeout)
         if not self.ready():
             raise multiprocessing.TimeoutError

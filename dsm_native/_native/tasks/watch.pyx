@@ -1,0 +1,115 @@
+# Notices any change within some objects, without pickling them.
+#
+# A watch lists the direct parts of every mutable object within its values, and later compares their
+# addresses. It keeps those parts alive, so an equal address means the same object.
+cimport cython
+from cpython.dict cimport PyDict_Next
+from cpython.object cimport Py_TYPE, PyObject, visitproc
+
+from collections import Counter, OrderedDict, defaultdict, deque
+
+
+cdef extern from "Python.h":
+    bint PyObject_IS_GC(object value)
+    PyObject **PySequence_Fast_ITEMS(object sequence)
+
+cdef object END = object()  # follows the parts of each object
+cdef frozenset CONTAINERS = frozenset(map(id, (set, Counter, OrderedDict, defaultdict, deque)))
+
+
+cdef int append_part(PyObject *part, void *parts) except -1:
+    (<list>parts).append(<object>part)
+    return 0
+
+
+cdef inline int differs(PyObject *part, void *cursor) except -1:
+    # No part equals END, so the cursor stays within the list.
+    cdef PyObject ***at = <PyObject ***>cursor
+    at[0] += 1
+    return (at[0] - 1)[0] != part
+
+
+cdef inline int visit_parts(object value, visitproc visit, void *context) except -1:
+    # Returns 1 as soon as `visit` does. The collector does not see the keys of all dicts.
+    cdef Py_ssize_t at = 0
+    cdef PyObject *key
+    cdef PyObject *item
+    with cython.critical_section(value):
+        if isinstance(value, dict):
+            while PyDict_Next(value, &at, &key, &item):
+                if visit(key, context) or visit(item, context):
+                    return 1
+            if type(value) is dict:
+                return 0
+        return Py_TYPE(value).tp_traverse(<PyObject *>value, visit, context)
+
+
+@cython.final
+cdef class Watch:
+    """Records objects and look-ups. Once it is complete, any thread may call `is_unchanged`."""
+
+    cdef list objects, parts, lookups
+    cdef set addresses  # of the objects, once they are needed
+
+    def __cinit__(self):
+        self.objects, self.parts, self.lookups = [], [], []
+
+    def add(self, values, inspect):
+        """Record the values at any depth. Return False if one of them cannot be watched.
+
+        `inspect(value)` is called for all but scalars and built-in containers. It returns the parts
+        to record as well, which are none for a constant, or None to give up.
+        """
+        cdef list waiting = [tuple(values)]
+        cdef dict seen = {}
+        cdef Py_ssize_t first
+        while waiting:
+            for value in waiting.pop():
+                kind = type(value)
+                if (kind is int or kind is str or kind is float or kind is bytes or value is None
+                        or kind is bool or (address := <size_t><void *>value) in seen):
+                    continue
+                seen[address], first = value, len(self.parts)
+                if kind is tuple or kind is frozenset:
+                    waiting.append(value)
+                elif kind is list or kind is dict or id(kind) in CONTAINERS:
+                    self.record(value)
+                    waiting.append(self.parts[first:len(self.parts) - 1])
+                elif (parts := inspect(value)) is None:
+                    return False
+                elif parts:
+                    self.record(value)
+                    waiting.append(parts)
+        return True
+
+    cdef int record(self, value) except -1:
+        if PyObject_IS_GC(value):
+            visit_parts(value, append_part, <void *>self.parts)
+            self.parts.append(END)
+            self.objects.append(value)
+        return 0
+
+    def look_up(self, function, *arguments):
+        """Return `function(*arguments)`. Another object as its result will count as a change."""
+        result = function(*arguments)
+        self.lookups.append((function, arguments, result))
+        return result
+
+    def has_any(self, list values):
+        """Return whether one of the values is a mutable container that this watch has recorded."""
+        with cython.critical_section(self):
+            if self.addresses is None:
+                self.addresses = {id(one) for one in self.objects
+                                  if type(one) in (list, dict) or id(type(one)) in CONTAINERS}
+        return not self.addresses.isdisjoint(map(id, values))
+
+    def is_unchanged(self):
+        """Return whether all objects have the same parts, and all look-ups the same results."""
+        cdef PyObject **at = PySequence_Fast_ITEMS(self.parts)
+        for function, arguments, result in self.lookups:
+            if function(*arguments) is not result:
+                return False
+        for value in self.objects:
+            if visit_parts(value, differs, &at) or differs(<PyObject *>END, &at):
+                return False
+        return True

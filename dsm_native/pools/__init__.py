@@ -1,0 +1,1 @@
+"""`dsm_native.Pool`, the equivalent of `multiprocessing.Pool()` on a cluster."""

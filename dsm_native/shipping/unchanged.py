@@ -1,0 +1,179 @@
+"""Reuses the work of pickling or unpickling while the objects concerned are exactly as they were.
+
+That can be known for built-in containers, constants, and the functions and classes that hold or use
+nothing else (watch.pyx). Any other object makes its value count as changed. Any thread may use a
+`Memo`. A race only repeats work.
+"""
+
+from __future__ import annotations
+
+import abc
+import copyreg
+import enum
+import gc
+import pickle
+import sys
+import types
+from collections.abc import Callable, Hashable, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+import cloudpickle  # type: ignore[import-untyped]
+
+from dsm_native._native import upstream
+from dsm_native._native.tasks.watch import Watch
+from dsm_native.regions.region import Region
+from dsm_native.shipping import namespaces, script
+from dsm_native.shipping.pickling import is_importable, number_of
+from dsm_native.shipping.sharing import list_within
+
+ENTRIES_MAX = 64
+RETRY_INTERVAL = 32  # for watching objects that have changed several times in a row
+
+Result = TypeVar("Result")
+_ABSENT = object()
+_CONSTANTS = (
+    complex, range, object, type(...), type(NotImplemented), types.CodeType,
+    types.GetSetDescriptorType, types.MemberDescriptorType, types.MethodDescriptorType,
+    types.WrapperDescriptorType,
+)  # fmt: skip
+_CONSTANT_NAMES = {
+    "datetime.date", "datetime.timedelta", "datetime.timezone", "decimal.Decimal",
+    "fractions.Fraction", "logging.Logger", "logging.RootLogger", "pathlib.PosixPath", "re.Pattern",
+    "uuid.UUID", "zoneinfo.ZoneInfo", *upstream.CONSTANT_CLASSES,
+}  # fmt: skip
+# The garbage collector sees the complete state of these objects.
+_HOLDERS = (
+    classmethod, partial, property, staticmethod, types.BuiltinMethodType, types.CellType,
+    types.GenericAlias, types.MappingProxyType, types.MethodType, types.UnionType,
+)  # fmt: skip
+
+
+def _inspect(watch: Watch, value: Any) -> Sequence[Any] | None:
+    """Return the parts on which an object's pickle depends, or None if they are unknown."""
+    kind = type(value)
+    name = f"{kind.__module__}.{kind.__name__}"
+    if kind is types.FunctionType or issubclass(kind, type):
+        return _inspect_definition(watch, value)
+    if kind in _CONSTANTS or name in _CONSTANT_NAMES or issubclass(kind, Region):
+        return ()
+    if kind is types.ModuleType:
+        return () if watch.look_up(sys.modules.get, value.__name__) is value else None
+    if name in ("datetime.datetime", "datetime.time"):
+        return (value.tzinfo,)
+    if kind.__module__ == "numpy" and issubclass(kind, sys.modules["numpy"].number):
+        return ()
+    if kind.__module__ in ("numpy", "typing") and is_importable(value):
+        return ()
+    if (
+        kind in _HOLDERS
+        or kind.__module__ in ("dataclasses", "typing")
+        or issubclass(kind, enum.Enum)
+    ):
+        attributes = object.__getattribute__(value, "__dict__") if kind.__dictoffset__ else None
+        return [attributes, *gc.get_referents(value)]
+    return None
+
+
+def _inspect_definition(watch: Watch, value: Any) -> Sequence[Any] | None:
+    if number_of(value):  # a node's `__main__` binds the name at its first use
+        getattr(sys.modules["__main__"], value.__qualname__, None)
+    module = getattr(sys.modules.get(value.__module__), "__dict__", {})
+    watch.look_up(module.get, value.__qualname__.partition(".")[0])
+    if is_importable(value) or not gc.is_tracked(value):
+        return ()
+    if isinstance(value, type):
+        watch.look_up(getattr, value, "__name__")
+        watch.look_up(getattr, value, "__qualname__")
+        return [type(value), *gc.get_referents(value)]
+    namespace = value.__globals__
+    if namespaces.SENT in namespace:
+        return None
+    used = [
+        watch.look_up(namespace.get, name, _ABSENT)
+        for name in namespaces.globals_of(value.__code__)
+    ]
+    used.append(vars(value))  # pickling would create these two, which would look like a change
+    if getattr(value, "__annotate__", None) is None:
+        used.append(value.__annotations__)
+    whole = id(namespace), id(value.__builtins__)
+    return [*used, *(part for part in gc.get_referents(value) if id(part) not in whole)]
+
+
+def _watch(values: Sequence[Any]) -> Watch | None:
+    watch = Watch()
+    return watch if watch.add(values, partial(_inspect, watch)) else None
+
+
+class Memo:
+    """Remembers results by key, and keeps the objects on which they depend alive."""
+
+    def __init__(self) -> None:
+        self._entries: dict[Hashable, tuple[Watch, Any, Any, Any]] = {}
+        self._misses: dict[Hashable, int] = {}  # in a row
+        self._used: set[Hashable] = set()
+
+    def is_apart_from(self, key: Hashable, value: Any) -> bool:
+        """Return whether an entry exists, and none of its containers is within the value."""
+        entry = self._entries.get(key)
+        return entry is not None and not entry[0].has_any(list_within(value, object))
+
+    def get(
+        self, key: Hashable, state: Any, compute: Callable[[], Result], inputs: Sequence[Any] | None
+    ) -> Result:
+        """Return the result of `compute`, or an earlier one that is still valid.
+
+        Args:
+            key: Identifies the result.
+            state: Anything else on which the result depends. It is compared with `==`.
+            compute: Computes the result.
+            inputs: The objects that must not change. With None, the result itself must not.
+        """
+        if cloudpickle.list_registry_pickle_by_value() - {"__mp_main__"}:
+            return compute()
+        # Pickles also depend on imported submodules, virtual subclasses and registered reducers.
+        state = state, len(sys.modules), abc.get_cache_token(), [*copyreg.dispatch_table.values()]
+        entry = self._entries.get(key)
+        result: Result
+        if entry is not None and entry[1] == state and entry[0].is_unchanged():
+            self._used.add(key)
+            self._misses[key], result = 1, entry[2]
+            return result
+        self._entries.pop(key, None)
+        if len(self._misses) >= ENTRIES_MAX and key not in self._misses:
+            self.expire()
+            self._misses.clear()
+        misses = self._misses[key] = self._misses.get(key, 0) + 1
+        if misses == 1 or (misses > 4 and misses % RETRY_INTERVAL):
+            return compute()
+        watch = None if inputs is None else _watch(inputs)  # first, as a thread may change them
+        result = compute()
+        if watch := _watch([result]) if inputs is None else watch:
+            self._entries[key] = watch, state, result, inputs
+            self._used.add(key)
+        return result
+
+    def expire(self) -> None:
+        """Drop the entries that were not used since the last call."""
+        used, self._used = self._used, set()
+        for key in [*self._entries]:
+            if key not in used:
+                self._entries.pop(key, None)
+
+
+class Definitions:
+    """A pickled list of classes and functions. It is unpickled again only if they have changed."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _load_definitions, (self._data,)
+
+
+loaded = Memo()
+
+
+def _load_definitions(data: bytes) -> Any:
+    state = namespaces.find_active(), script.identify_served()
+    return loaded.get(data, state, partial(pickle.loads, data), None)

@@ -1,0 +1,153 @@
+"""A pickle is reused only while everything within it is unchanged."""
+
+from __future__ import annotations
+
+import itertools
+import pathlib
+import pickle
+import random
+from collections import Counter, OrderedDict, defaultdict, deque
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from campaigns import choose_seed
+from processes import run
+
+from dsm_native.shipping.unchanged import Memo
+from dsm_native.tasks import task_payloads
+
+
+def test_a_reused_pickle_always_equals_a_new_one():
+    chance, memo, computed = random.Random(choose_seed()), Memo(), []
+    rows, names, ordered, groups, recent = [0], set(), OrderedDict(a=0, b=1), defaultdict(), deque()
+    table = {"a": 0, "deep": [(rows, names), {"more": (ordered, groups, recent)}]}
+    table["cycle"] = table
+    changes = [
+        lambda one: rows.__setitem__(-1, one),
+        lambda one: rows.append([one]),
+        lambda one: recent.append(rows.pop() if len(rows) > 1 else one),
+        lambda one: names.symmetric_difference_update({one}),
+        lambda _: ordered.move_to_end(next(iter(ordered))),
+        lambda one: setattr(groups, "default_factory", type(one)),
+        lambda one: groups.update({str(one): groups.popitem()[1] if groups else 0}),
+        lambda _: table.update(a=table.pop("a")),
+        lambda _: recent.rotate(),
+    ]
+
+    def compute():
+        computed.append(None)
+        return pickle.dumps(table)
+
+    memo.get("table", None, compute, [table])
+    for _ in range(500):
+        chance.choice(changes)(chance.choice([0, 0.0, -0.0, False, "0", 1 << 70]))
+        computed.clear()
+        for _ in range(3):
+            assert memo.get("table", None, compute, [table]) == pickle.dumps(table)
+        assert len(computed) <= 1
+
+
+@pytest.mark.parametrize("part", [bytearray(1), np.zeros(1), SimpleNamespace(), random.Random()])
+def test_an_object_with_hidden_state_is_pickled_every_time(part):
+    memo, calls = Memo(), itertools.count()
+    assert [memo.get(0, None, calls.__next__, [{0: [part]}]) for _ in range(5)] == [*range(5)]
+
+
+CHANGES = """
+import copyreg, dataclasses, sys, dsm_native as dsm
+TABLE, OFFSET, NOTHING, pickles = {"deep": [1], "probe": 1j}, 0, object(), []
+copyreg.pickle(complex, lambda one: pickles.append(0) or (complex, (one.real, one.imag)))
+@dataclasses.dataclass
+class Point:
+    x: object
+    scale, tags = 1, []
+    def size(self):
+        return self.x * self.scale + OFFSET
+    def is_default(self):
+        return self.x is NOTHING or self.x is self.tags
+def helper(extra=0):
+    return TABLE["deep"][0] + extra
+def work(point):
+    return type(point)(point.size() + helper())
+def spoil(point):
+    type(point).scale += 1
+    return point.scale
+def check(call):
+    changes = [
+        "TABLE['deep'][0] += 1", "TABLE = {**TABLE, 'deep': [7]}", "OFFSET += 1",
+        "Point.scale += 1", "helper.__defaults__ = (0,)",
+    ]
+    for change in changes:
+        exec(change, globals())
+        for attempt in range(8):
+            pickles.clear()
+            assert call(work, Point(attempt)) == work(Point(attempt)), change
+        assert not pickles, change
+with dsm.Pool(1) as pool:
+    check(lambda *call: pool.apply(call[0], call[1:]))
+    check(lambda *call: pool.map(call[0], call[1:] * 3)[2])
+with dsm.Cluster(1) as cluster:
+    check(lambda *call: cluster.submit(*call).result())
+    assert {cluster.submit(spoil, Point(0)).result() for _ in range(8)} == {Point.scale + 1}
+    methods = [cluster.submit(lambda one: id(type(one).size), Point(0)) for _ in range(80)]
+    assert len({one.result() for one in methods[-6:]}) == 1, "the node unpickles the class again"
+    for part in [Point.tags] * 3 + [NOTHING] * 3:
+        assert cluster.submit(lambda point: point.is_default(), Point(part)).result()
+"""
+
+
+def test_tasks_see_every_change_and_an_unchanged_global_is_not_pickled_again():
+    done = run(CHANGES)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+COSTLY = """
+import types, dsm_native as dsm
+from dsm_native.shipping import costly_globals
+costly_globals.SPENT_S_MIN = costly_globals.SHARE_MIN = 0
+SMALL, ROWS = [1], [types.SimpleNamespace(number=number) for number in range(2000)]
+def look_up():
+    return ROWS[SMALL[0]].number
+with dsm.Pool(1) as pool:
+    assert [pool.apply(look_up) for _ in range(21)] == [1] * 21
+"""
+
+
+def test_a_global_that_dominates_the_calls_is_named_once():
+    [warning] = run(COSTLY).stderr.splitlines()
+    assert all(part in warning for part in ("look_up()", "'ROWS'", "initargs"))
+
+
+def test_a_map_over_lists_does_not_check_a_repeated_array(shared, monkeypatch):
+    series, checked, checksum = np.arange(1 << 16), [], task_payloads.checksum
+    monkeypatch.setattr(task_payloads, "checksum", lambda one: checked.append(0) or checksum(one))
+    for first in (0, 1):
+        assert shared.map(np.take, [series] * 50, range(50)) == [*range(first, first + 50)]
+        series += 1
+    assert len(checked) <= 4
+    refilled = (series.fill(number) or series for number in range(20))
+    assert shared.map(np.take, refilled, range(20)) == [*range(20)]
+
+
+def test_items_that_are_records_keep_their_types_and_contents(shared):
+    makers = [np.float32, lambda n: np.full((2, 2), n).T, lambda n: np.broadcast_to(n, 3)]
+    for make in (*makers, lambda n: pathlib.Path(str(n)), lambda n: Counter(str(n))):
+        items = [*map(make, range(200))]
+        results = shared.map(lambda item: item, items)
+        assert repr(results) == repr(items)
+        assert all(one.flags.writeable for one in results if type(one) is np.ndarray)
+
+
+def test_an_executor_accepts_the_lock_of_tqdm():
+    pytest.importorskip("tqdm")
+    source = """
+from tqdm import tqdm
+import dsm_native as dsm
+with dsm.Cluster(1) as cluster:
+    executor = cluster.executor(initializer=tqdm.set_lock, initargs=(tqdm.get_lock(),))
+    executor.submit(int).result()
+    with tqdm.get_lock():
+        print(executor.submit(lambda: tqdm.get_lock().locks[0].acquire(False)).result())
+"""
+    assert run(source).stdout == "False\n"
