@@ -5,7 +5,8 @@ when the control segment says that the cluster has stopped, or when the owner ha
 is attached. A node of a detached cluster continues without its owner.
 
 DESCRIPTOR is a socket to the owner. In a cluster without an owner (csrc/node/spawner.h) it is -1,
-except for the first node, where it holds the file lock that prevents a second start.
+except for the first node, where it holds the file lock that prevents a second start. With the
+prefix "deputy:", it is a socket to the node whose deputy this process is (tasks/deputies.py).
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import sys
 import threading
 import time
 from collections import deque
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import Thread, importing
 from dsm_native._native.cluster.handle import Handle
@@ -53,9 +54,12 @@ from dsm_native.shipping import definitions, script
 from dsm_native.shipping.namespaces import Namespaces
 from dsm_native.tasks import garbage, memory_limit, reuse
 from dsm_native.tasks.nesting import Subtasks, end_at_once
-from dsm_native.tasks.outcomes import failure
+from dsm_native.tasks.outcomes import failure, shorten_failure
 from dsm_native.tasks.payloads import CALLS, Payloads
 from dsm_native.tasks.spill import SpillFile
+
+if TYPE_CHECKING:
+    from dsm_native.tasks.deputies import Deputies
 
 GRACE_S = 0.5  # for the main thread to notice that the cluster has stopped
 EXIT_S = 4.0  # for the exit handlers of libraries that tasks have used
@@ -73,7 +77,9 @@ class TaskRunner:
 
     map_argument = staticmethod(reuse.map_argument)
 
-    def __init__(self, handle: Handle, node: int, release: releases.Release) -> None:
+    def __init__(
+        self, handle: Handle, node: int, release: releases.Release, relay: Any = None
+    ) -> None:
         self.payloads = Payloads(handle)
         self._release = release
         self._environments: dict[int, tuple[Any, NodeEnvironment]] = {}  # by sender, decoded
@@ -81,8 +87,9 @@ class TaskRunner:
         self._senders: dict[int, tuple[Any, Payloads]] = {}
         self._events = Reader(handle)
         self._caretaker = Caretaker(handle)
-        self.endpoint = WorkerEndpoint(handle, node, self)
+        self.endpoint = WorkerEndpoint(handle, node, self, relay)
         self.subtasks = Subtasks(self.endpoint)
+        self._deputies: list[Deputies] = []  # the first one is used
         self._environment: tuple[int, bytes] | None = None  # the settings in effect
         # Answers that did not fit into a mailbox.
         self._late: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -147,7 +154,7 @@ class TaskRunner:
             call = self.endpoint.functions[key]
             if codec >= PICKLE:
                 value = self.decode(origin, key, codec, value)
-            self.endpoint.function_begins(origin[0], origin[2])
+            self.endpoint.function_begins(origin)
             if codec in CALLS:
                 args, kwargs = value
                 del value
@@ -163,6 +170,18 @@ class TaskRunner:
             self.endpoint.returned()
             if not self.endpoint.answer_plain(origin, result):
                 self.answer(origin, result)
+
+    def delegate(self, origin: Origin, entry: Any, key: int) -> None:
+        """Have a deputy run a claimed task, and forward its replies."""
+        if not self._deputies:
+            with importing:  # most nodes never need one
+                from dsm_native.tasks.deputies import Deputies
+
+            self._deputies.append(Deputies(self.endpoint, self.subtasks, _serve_as_deputy))
+        program = ""
+        with contextlib.suppress(DSMError):  # the deputy reports the error
+            program = self._environment_of(origin[0]).submitter.token
+        self._deputies[0].run(origin, entry, key, program)
 
     def decode(self, origin: Origin, key: int, codec: int, payload: bytes) -> Any:
         """Decode the arguments of the function with this key."""
@@ -249,7 +268,11 @@ class TaskRunner:
 
             explain(error)
             extension = payloads.extension()
-        payload, codec, _ = payloads.encode(failure(error, extension))
+        report = failure(error, extension)
+        try:
+            payload, codec, _ = payloads.encode(report)
+        except (DSMError, MemoryError):  # an error that fits into the mailbox needs no other space
+            return ERROR, PICKLE, pickle.dumps(shorten_failure(error, *report), 5)
         return ERROR, codec, payload
 
     def discard(self, codec: int, payload: bytes) -> None:
@@ -293,6 +316,8 @@ class TaskRunner:
     def check_processes(self) -> None:
         """Start deleting the task data that killed processes have left, and tend residents."""
         self._caretaker.start_if_due()
+        for deputies in self._deputies:
+            deputies.dismiss_idle()
         dead = set()
         while (entry := self._events.take()) is not None:
             event = event_of(entry, self._events.next)
@@ -318,6 +343,8 @@ class TaskRunner:
             try:
                 while not self.subtasks.leaving and step():
                     pass
+                while self.subtasks.leaving and not self.subtasks.idle and step(True):
+                    pass  # the remaining tasks may wait for these
                 if deferred and not self.subtasks.leaving and not self._release.reserved:
                     self.endpoint.deferred_tasks.extend(deferred)
                     deferred.clear()
@@ -424,10 +451,30 @@ def _find_protocol(handle: Handle, number: int) -> Any:
     return find_protocol(handle, number)
 
 
+def _serve_as_deputy(name: str, node: int, descriptor: int) -> None:
+    """Run the tasks that a node sends over the socket, until it closes that."""
+    from dsm_native.tasks.deputies import Link, serve
+
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    memory_limit.drop_inherited_ceiling()
+    link = Link(descriptor)
+    with contextlib.suppress(ClusterNotFoundError, ClosedError):
+        cluster = Cluster._of(Handle.attach(name), 10.0)
+        try:
+            tasks = _prepare(cluster, node, descriptor, releases.Release(), link.send)
+            serve(link, tasks.endpoint, tasks.subtasks)
+        finally:
+            _flush()
+            cluster._shut_down()
+
+
 def main(arguments: list[str] | None = None) -> None:
     """Run the node with these arguments, or else with those of the command line."""
     gc.freeze()  # exempt the imported modules from all garbage collections
     name, number, end = arguments or sys.argv[1:]
+    if end.startswith("deputy:"):
+        _serve_as_deputy(name, int(number), int(end.removeprefix("deputy:")))
+        return
     node, descriptor = int(number), int(end)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     memory_limit.drop_inherited_ceiling()
@@ -466,7 +513,9 @@ def main(arguments: list[str] | None = None) -> None:
         cluster._shut_down()
 
 
-def _prepare(cluster: Cluster, node: int, descriptor: int, release: releases.Release) -> TaskRunner:
+def _prepare(
+    cluster: Cluster, node: int, descriptor: int, release: releases.Release, relay: Any = None
+) -> TaskRunner:
     """Set up this process for running tasks."""
     handle = cluster._handle
     if descriptor < 0:
@@ -474,9 +523,10 @@ def _prepare(cluster: Cluster, node: int, descriptor: int, release: releases.Rel
     # Or a notebook would show it when the node exits.
     elif isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
-    tasks = TaskRunner(handle, node, release)
+    tasks = TaskRunner(handle, node, release, relay)
     set_current(cluster)
-    drive_custom(handle, functools.partial(_find_protocol, handle))
+    if relay is None:
+        drive_custom(handle, functools.partial(_find_protocol, handle))
     cluster._subtasks = tasks.subtasks
     definitions.install_on_node()
     tasks.subtasks.interrupts.install()

@@ -36,11 +36,11 @@ typedef enum dsm_attempt_phase {
 } dsm_attempt_phase;
 
 /* The answer to a worker's step. */
-typedef enum dsm_verdict {
+typedef enum dsm_attempt_verdict {
   DSM_VERDICT_WANTED,
   DSM_VERDICT_UNWANTED, /* interrupted or released */
   DSM_VERDICT_DOOMED,
-} dsm_verdict;
+} dsm_attempt_verdict;
 
 #define DSM_ATTEMPT_PHASE_SHIFT 61
 #define DSM_ATTEMPT_INTERRUPTED (1ull << 60)
@@ -65,17 +65,21 @@ static inline uint64_t dsm_attempt_time_of(uint64_t state) {
   return state & DSM_ATTEMPT_VALUE_MASK;
 }
 
+static inline uint64_t dsm_attempt_serial(const dsm_attempt_shm *attempt) {
+  return dsm_load_relaxed_u64(&attempt->serial);
+}
+
 /* Returns the state, or 0 (FREE) if the record belongs to another attempt. */
 static inline uint64_t dsm_attempt_read(const dsm_attempt_shm *attempt, uint64_t serial) {
   uint64_t state = dsm_load_acquire_u64(&attempt->state);
-  return dsm_load_relaxed_u64(&attempt->serial) == serial ? state : 0;
+  return dsm_attempt_serial(attempt) == serial ? state : 0;
 }
 
 static inline bool dsm_attempt_has_started(const dsm_attempt_shm *attempt, uint64_t serial) {
   return dsm_attempt_phase_of(dsm_attempt_read(attempt, serial)) >= DSM_ATTEMPT_CLAIMED;
 }
 
-static inline dsm_verdict dsm_attempt_verdict_of(uint64_t state) {
+static inline dsm_attempt_verdict dsm_attempt_verdict_of(uint64_t state) {
   dsm_attempt_phase phase = dsm_attempt_phase_of(state);
   if (phase == DSM_ATTEMPT_DOOMED) return DSM_VERDICT_DOOMED;
   bool unwanted = phase < DSM_ATTEMPT_CLAIMED || (state & DSM_ATTEMPT_INTERRUPTED);
@@ -141,8 +145,8 @@ static inline bool dsm_attempt_claim(dsm_attempt_shm *attempt, uint64_t serial, 
   return dsm_attempt_swap(attempt, queued, DSM_ATTEMPT_CLAIMED, now_ns);
 }
 
-static inline dsm_verdict dsm_attempt_advance(dsm_attempt_shm *attempt, uint64_t serial,
-                                              dsm_attempt_phase phase, uint64_t now_ns) {
+static inline dsm_attempt_verdict dsm_attempt_advance(dsm_attempt_shm *attempt, uint64_t serial,
+                                                      dsm_attempt_phase phase, uint64_t now_ns) {
   for (;;) {
     uint64_t state = dsm_attempt_read(attempt, serial);
     dsm_attempt_phase before = dsm_attempt_phase_of(state);
@@ -152,17 +156,17 @@ static inline dsm_verdict dsm_attempt_advance(dsm_attempt_shm *attempt, uint64_t
   }
 }
 
-static inline dsm_verdict dsm_attempt_start(dsm_attempt_shm *attempt, uint64_t serial,
-                                            uint64_t now_ns) {
+static inline dsm_attempt_verdict dsm_attempt_start(dsm_attempt_shm *attempt, uint64_t serial,
+                                                    uint64_t now_ns) {
   return dsm_attempt_advance(attempt, serial, DSM_ATTEMPT_RUNNING, now_ns);
 }
 
-static inline dsm_verdict dsm_attempt_finish(dsm_attempt_shm *attempt, uint64_t serial) {
+static inline dsm_attempt_verdict dsm_attempt_finish(dsm_attempt_shm *attempt, uint64_t serial) {
   return dsm_attempt_advance(attempt, serial, DSM_ATTEMPT_RETURNED, 0);
 }
 
-static inline dsm_verdict dsm_attempt_resume(dsm_attempt_shm *attempt, uint64_t serial,
-                                             uint64_t now_ns) {
+static inline dsm_attempt_verdict dsm_attempt_resume(dsm_attempt_shm *attempt, uint64_t serial,
+                                                     uint64_t now_ns) {
   return dsm_attempt_advance(attempt, serial, DSM_ATTEMPT_CLAIMED, now_ns);
 }
 

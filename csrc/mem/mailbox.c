@@ -302,8 +302,10 @@ bool dsm_mailbox_valid(dsm_mailboxes_shm *all, const dsm_mailbox_shm *box, uint3
 void dsm_mailbox_open(dsm_mailboxes_shm *all, dsm_mailbox_shm *box, uint32_t sender, uint32_t node,
                       uint64_t session) {
   bool read_by_it = (uint32_t)dsm_load_relaxed_u64(&box->session) == (uint32_t)session;
-  for (unsigned slot = 0; slot < DSM_MAILBOX_SLOTS; slot++)
-    dsm_store_relaxed_u64(&box->claims[slot], 0);
+  for (unsigned slot = 0; slot < DSM_MAILBOX_SLOTS; slot++) {
+    dsm_attempt_release(&box->attempts[slot]);
+    dsm_store_relaxed_u64(&box->batches[slot].progress, 0);
+  }
   DSM_CRASH_POINT("mailbox.unclaimed");
   /* The same node process continues at its ring positions. The old records are void. */
   if (!read_by_it) {

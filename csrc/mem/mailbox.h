@@ -1,7 +1,7 @@
 /* Mailboxes: carry tasks to a node and results back, without a system call on the hot path.
  *
  * Any participant may send tasks to any node. Each sender-node pair has a mailbox with one ring of
- * byte records per direction and one claim per task in flight. Each node and each sender has one
+ * byte records per direction and one attempt (attempt.h) per task in flight. Each node and each sender has one
  * wakeup.
  *
  *   I  a ring has one producer and one consumer process, each using one thread at a time
@@ -9,10 +9,8 @@
  *      part of one
  *   I  every record that is read is bounds-checked and verified by a checksum salted with its
  *      position (I-10)
- *   I  a claim is 0, the serial of a queued task, or the serial with DSM_CLAIM_STARTED. The first
- *      process to change a queued claim owns the task. After a node's death, the claims show the
- *      sender which tasks had started
- *   I  a signal to a node's process applies to the task whose claim has DSM_CLAIM_UNWANTED
+ *   I  a signal to a node's process applies to its main task, if that attempt is interrupted
+ *   I  a process whose incarnation is in `doomed` claims no further attempt
  *   I  a mailbox belongs to one session, identified by the incarnations of both ends. A node reads
  *      nothing from another session (I-8). Only the sender starts a session, and it empties only
  *      the rings of a dead process
@@ -21,7 +19,6 @@
  *   open                 sender        no       the next sender starts again
  *   append, publish      producer      no       nothing is visible before the publish
  *   next, consume        consumer      no       the record is read again (never at the sender)
- *   claim/revoke/disown  node, sender  no       one compare-and-swap decides
  *   ring, wait           any process   ≤ 50 ms  the sleeper polls after that time
  */
 #ifndef DSM_MEM_MAILBOX_H
@@ -29,13 +26,11 @@
 
 #include "../base/limits.h"
 #include "../os/os.h"
+#include "attempt.h"
 
 #define DSM_MAILBOX_RING_BYTES 65536u
 #define DSM_MAILBOX_RECORD_BYTES_MAX (DSM_MAILBOX_RING_BYTES / 2) /* always fits an empty ring */
 #define DSM_MAILBOX_SLOTS 256u
-#define DSM_CLAIM_STARTED (1ull << 63)
-#define DSM_CLAIM_UNWANTED (1ull << 62)
-#define DSM_STARTED_PREPARES (1ull << 63)
 
 typedef struct dsm_mailbox_ring_shm {
   _Alignas(64) dsm_atomic_u64 head; /* bytes consumed since the ring was emptied */
@@ -63,15 +58,18 @@ typedef struct dsm_wakeup_shm {
 } dsm_wakeup_shm;
 _Static_assert(sizeof(dsm_wakeup_shm) == 64, "one wakeup, one line");
 
+/* The progress of an attempt that runs several calls (dsm_native/_native/tasks/batch_format.pxi). */
+typedef struct dsm_batch_shm {
+  dsm_atomic_u64 progress;
+  dsm_atomic_u64 item_ns; /* the measured time per call */
+} dsm_batch_shm;
+
 /* The mailbox between one sender and one node. */
 typedef struct dsm_mailbox_shm {
   _Alignas(64) dsm_atomic_u64 session; /* incarnations: the sender's << 32 | the node's */
   uint64_t reserved[7];
-  dsm_atomic_u64 claims[DSM_MAILBOX_SLOTS];
-  /* CLOCK_MONOTONIC when the task's function started, which is when its timeout starts. Before
-   * that, it is the time of the claim with DSM_STARTED_PREPARES set. All ones means that the task
-   * is done, but the ring has no space for its result. */
-  dsm_atomic_u64 started_ns[DSM_MAILBOX_SLOTS];
+  dsm_attempt_shm attempts[DSM_MAILBOX_SLOTS];
+  dsm_batch_shm batches[DSM_MAILBOX_SLOTS];
   dsm_mailbox_ring_shm to_node, to_sender;
 } dsm_mailbox_shm;
 
@@ -86,6 +84,7 @@ typedef struct dsm_worker_shm {
   dsm_atomic_u32 traced;            /* long tasks written to the node's trace */
   dsm_atomic_u64 main_task;         /* serial of the task in the process's main thread, or 0 */
   dsm_atomic_u32 sender_words;      /* later words of `senders` were never used */
+  dsm_atomic_u32 doomed;            /* the latest incarnation that is killed to end its main task */
   dsm_atomic_u64 senders[DSM_SENDER_WORDS]; /* a bit per participant that may have sent a record */
 } dsm_worker_shm;
 _Static_assert(sizeof(dsm_worker_shm) == 320, "a wakeup, the counts and the senders");
@@ -177,32 +176,6 @@ static inline void dsm_mailbox_ring_consume(dsm_mailbox_ring_shm *ring, uint64_t
 /* A stale answer is harmless, because a reader that finds nothing polls again. */
 static inline bool dsm_mailbox_ring_has_input(const dsm_mailbox_ring_shm *ring) {
   return dsm_load_acquire_u64(&ring->tail) != dsm_load_relaxed_u64(&ring->head);
-}
-
-/* True if the task was still queued. The caller then owns it. */
-static inline bool dsm_mailbox_claim(dsm_mailbox_shm *box, unsigned slot, uint64_t serial,
-                                     uint64_t now_ns) {
-  uint64_t expected = serial;
-  dsm_store_relaxed_u64(&box->started_ns[slot], now_ns | DSM_STARTED_PREPARES);
-  return dsm_cas_acq_rel_u64(&box->claims[slot], &expected, serial | DSM_CLAIM_STARTED);
-}
-
-/* For the sender: marks a running task as unwanted. False if the task is not running. */
-static inline bool dsm_mailbox_disown(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) {
-  uint64_t expected = serial | DSM_CLAIM_STARTED;
-  return dsm_cas_acq_rel_u64(&box->claims[slot], &expected, expected | DSM_CLAIM_UNWANTED);
-}
-
-static inline bool dsm_mailbox_unwanted(const dsm_mailbox_shm *box, unsigned slot,
-                                        uint64_t serial) {
-  return dsm_load_acquire_u64(&box->claims[slot]) ==
-         (serial | DSM_CLAIM_STARTED | DSM_CLAIM_UNWANTED);
-}
-
-/* For the sender: withdraws a queued task so that it never starts. False if it is not queued. */
-static inline bool dsm_mailbox_revoke(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) {
-  uint64_t expected = serial;
-  return dsm_cas_acq_rel_u64(&box->claims[slot], &expected, 0);
 }
 
 /* Wakes the sleeping listener, if there is one. Call it after publishing. */

@@ -23,10 +23,16 @@ def bind_subprocesses() -> None:
     """Make this process's exit kill its process group, if it leads one."""
     if _ends or os.getpgrp() != os.getpid():
         return
-    with contextlib.suppress(OSError):  # a sandbox may refuse the calls
+    with contextlib.suppress(OSError):
         _ends.extend(os.pipe())
-        for end in _ends:
-            fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpid())
+    kill_group_on_close(_ends, os.getpid())
+
+
+def kill_group_on_close(ends: list[int], group: int) -> None:
+    """Make the closing of either end of a pipe kill a process group."""
+    with contextlib.suppress(OSError):  # a sandbox may refuse the calls
+        for end in ends:
+            fcntl.fcntl(end, fcntl.F_SETOWN, -group)
             fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
 

@@ -33,13 +33,15 @@ def interrupted(index: int, name: str) -> KeyboardInterrupt:
     return KeyboardInterrupt(f"task {index} of {name}() was interrupted by its caller")
 
 
-def lost(task: Task, last: Ended, late: object) -> BaseException:
+def lost(task: Task, last: Ended, is_bystander: bool) -> BaseException:
     """Return the exception for a task that lost its process too often."""
     name = name_of_task(task.receiver, task.function)
     if task.retries == DISOWNED:
         return interrupted(task.index, name)
-    why = f"; it ran for longer than task_timeout={task.timeout:g} s" if task is late else ""
-    return (TaskTimeoutError if task is late else WorkerLostError)(
+    why = f"; it ran for longer than task_timeout={task.timeout:g} s" if task.is_late else ""
+    if is_bystander:
+        why = "; that process was killed to stop another task"
+    return (TaskTimeoutError if task.is_late else WorkerLostError)(
         f"task {task.index} of {name}() was lost {task.tries} times, last on {last}{why}; "
         f"retries={task.retries}",
         pid=last.pid,

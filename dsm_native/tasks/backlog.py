@@ -11,16 +11,7 @@ import contextlib
 from collections import deque
 
 from dsm_native._native.tasks.task_lock import guard_class
-from dsm_native._native.tasks.worker_channel import Task, first_task
-
-
-class Lane:
-    """The tasks of an executor with `max_workers`. They run on the first `width` serving nodes."""
-
-    def __init__(self, width: int) -> None:
-        self.width = width
-        self.waiting: deque[Task] = deque()
-        self.latest: dict[int, Task] = {}  # by node; the next task follows when this one is done
+from dsm_native._native.tasks.worker_channel import Lane, Task, WorkerChannel
 
 
 @guard_class
@@ -32,7 +23,7 @@ class Backlog:
         self.common: deque[Task] = deque()
         self._nested: dict[int, deque[Task]] = {}  # nested tasks, by depth
         self.bound: list[deque[Task]] = []  # by node id
-        self.lanes: dict[Lane, None] = {}  # the lanes that may have waiting tasks
+        self.lanes: dict[Lane, None] = {}  # the lanes that may have unfinished tasks
         self.blocked: dict[Task, None] = {}  # tasks that wait for futures (dependencies.py)
 
     def __bool__(self) -> bool:
@@ -77,23 +68,16 @@ class Backlog:
         with contextlib.suppress(IndexError):
             if lane is not None:
                 self.lanes[lane] = None
-            queue.extend(map(deque.popleft, [source]))  # a single call, as in `advance_lanes`
+            queue.extend(map(deque.popleft, [source]))  # a single call, which no interrupt splits
             if lane is not None:
                 self.lanes[lane] = None
 
-    def advance_lanes(self, nodes: list[int]) -> None:
-        """Bind one waiting task to each free node of each lane. `nodes` are those that serve."""
+    def advance_lanes(self, serving: list[WorkerChannel], others: bool) -> None:
+        """Bind the tasks that their lanes admit to nodes. See `Lane.advance`."""
         for lane in list(self.lanes):
-            for node in nodes[: lane.width]:
-                with contextlib.suppress(IndexError):  # no task is waiting
-                    while node not in lane.latest or lane.latest[node].receiver is None:
-                        task = lane.latest[node] = first_task(lane.waiting)
-                        task.node = node
-                        # A single call, so that an interrupt cannot lose the task.
-                        self.bound[node].extend(map(deque.popleft, [lane.waiting]))
-            if not lane.waiting:
+            if not lane.advance(serving, self.bound, others):
                 self.lanes.pop(lane, None)
-                if lane.waiting:
+                if lane.advance(serving, self.bound, others):  # another thread has added a task
                     self.lanes[lane] = None
 
     def put_back(self, task: Task) -> None:

@@ -10,6 +10,7 @@ performs the cancellation. After `interrupt()` without `force`, the process is n
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import deque
 from typing import Any
@@ -22,7 +23,6 @@ from dsm_native.nodes.task_errors import interrupted, name_of_task
 from dsm_native.tasks.backlog import Backlog
 
 GRACE_S = 0.5  # between the interrupt and the kill
-FOREVER_S = 1e9
 RETRY_INTERVAL_S = 0.0005  # between attempts to complete a future that another thread has locked
 
 
@@ -32,7 +32,6 @@ class Cancellation:
     def __init__(self, handle: Handle, channels: list[WorkerChannel], backlog: Backlog) -> None:
         self._handle, self._channels, self._backlog = handle, channels, backlog
         self._abandoned: deque[tuple[Any, bool]] = deque()
-        self._interrupted: dict[Task, float] = {}  # running, with the time at which to kill them
 
     def add(self, receiver: Any, force: bool = True) -> None:
         """Mark a future or map as abandoned. Without `force`, no process is killed for it."""
@@ -52,16 +51,7 @@ class Cancellation:
                 handled.update(tasks)
                 # Running tasks come last. An interrupted node starts its next task at once.
                 for task in sorted(tasks, key=self._has_started):
-                    self._end(task, GRACE_S if task.receiver in forced else FOREVER_S)
-
-    def overdue(self, channel: WorkerChannel) -> Task | None:
-        """Return a task that still runs on the node after its grace period, or None."""
-        for task, deadline in list(self._interrupted.items()):
-            if not self._has_started(task):
-                del self._interrupted[task]
-            elif task.channel == channel.node and time.monotonic() > deadline:
-                return task
-        return None
+                    self._end(task, GRACE_S if task.receiver in forced else math.inf)
 
     def _has_started(self, task: Task) -> bool:
         return self._channels[task.channel].has_started(task)
@@ -76,15 +66,10 @@ class Cancellation:
         if channel.withdraw(task):
             self._backlog.blocked.pop(task, None)
             self._complete(receiver, task, error)
-        elif task in self._interrupted or channel.disown(task, grace_s):
-            deadline = time.monotonic() + grace_s
-            if (
-                grace_s == FOREVER_S or task in self._interrupted
-            ):  # else the channel has the deadline
-                self._interrupted[task] = min(deadline, self._interrupted.get(task, deadline))
+        elif channel.disown(task, grace_s):
             with contextlib.suppress(NodeLostError):
                 signal_node(self._handle, task.channel, "interrupt")
-        elif not task.kind:  # it shares its process with another task, so it continues
+        elif not task.kind:  # it runs in a thread, where it continues, or in a deputy
             task.receiver = None
             self._complete(receiver, task, error)
 

@@ -21,9 +21,9 @@ from typing import Any
 from dsm_native._native.tasks.completion import complete_task
 from dsm_native._native.tasks.mailbox import ENDED, PICKLE, PLAIN, RESULT, plain
 from dsm_native._native.tasks.task_lock import guarded
-from dsm_native._native.tasks.worker_channel import Task
+from dsm_native._native.tasks.worker_channel import Lane, Task
 from dsm_native.exceptions import DSMError
-from dsm_native.tasks.backlog import Backlog, Lane
+from dsm_native.tasks.backlog import Backlog
 from dsm_native.tasks.cancellation import RETRY_INTERVAL_S
 from dsm_native.tasks.future import FailedInput, TaskFuture
 from dsm_native.tasks.inputs import Input, Sources, join_call

@@ -14,7 +14,13 @@ from dsm_native._native.cluster.nodes import worker_table
 from dsm_native._native.tasks.completion import complete_task
 from dsm_native._native.tasks.payload import Tally
 from dsm_native._native.tasks.task_lock import guard_class
-from dsm_native._native.tasks.worker_channel import Task, Wakeup, WorkerChannel
+from dsm_native._native.tasks.worker_channel import (
+    Task,
+    Wakeup,
+    WorkerChannel,
+    feed_common,
+    find_overloaded,
+)
 from dsm_native.exceptions import DSMError
 from dsm_native.tasks.backlog import Backlog
 from dsm_native.tasks.task_payloads import STORED_BYTES_MAX, store_deferred
@@ -37,9 +43,10 @@ class Dispatcher:
         wakeup: Wakeup,
         own: int,
         stored: Tally,
+        is_deputy: bool,
     ) -> None:
         self._channels, self._backlog, self._wakeup, self._own = channels, backlog, wakeup, own
-        self._stored = stored
+        self._stored, self._is_deputy = stored, is_deputy
         self._epoch = 0  # of the node table at the last update
 
     def follow(self, handle: Handle) -> None:
@@ -53,7 +60,10 @@ class Dispatcher:
             self._backlog.bound.append(deque())
             self._channels.append(WorkerChannel(handle, len(self._channels)))
             self._wakeup.nodes = len(self._channels)
+        has_own_node = table.get(self._own, ("",))[0] == "up"
         for channel in self._channels:
+            channel.has_own_node = has_own_node and channel.node != self._own
+            channel.is_killable = self._is_deputy
             if table.get(channel.node, ("",))[0] == "up":
                 gone.discard(channel.node)
             elif channel.node not in gone:
@@ -80,34 +90,27 @@ class Dispatcher:
 
     def feed(self) -> None:
         """Send one queued task to each idle node, and then fill the windows."""
-        common, bound = self._backlog.common, self._backlog.bound
+        if feed_common(self._backlog, self._channels, self._wakeup):
+            return
+        bound = self._backlog.bound
         serving = self._serving()
         if self._backlog.lanes:
-            self._backlog.advance_lanes([channel.node for channel in serving])
+            self._backlog.advance_lanes(serving, self._own >= 0 or self._wakeup.others())
         if self._backlog.has_nested:
             self._feed_nested(serving)
-        if common and self._wakeup.others():
-            for channel in serving:
-                if common and not channel.in_flight and channel.idle():
-                    self._offer(channel, common, 1)
         for channel in serving:
             if bound[channel.node]:
                 _offer_nested(channel, bound[channel.node])
-                self._offer(channel, bound[channel.node], LARGE_WINDOW)
-        if not common:
-            return
-        unblocked = _unblocked(serving)
-        for limit in (1, LARGE_WINDOW):
-            for channel in unblocked:
-                if common:
-                    self._offer(channel, common, limit)
+                while (task := channel.offer(bound[channel.node], LARGE_WINDOW)) is not None:
+                    if not self._store_within_limit(channel, task):
+                        break
+        if self._backlog.common:
+            feed_common(self._backlog, self._channels, self._wakeup, self._store_within_limit)
 
-    def _offer(self, channel: WorkerChannel, queue: deque[Task], limit: int) -> None:
-        """Send tasks, and store their deferred buffers as far as the byte limit allows."""
-        while (task := channel.offer(queue, limit)) is not None:
-            is_full = channel.in_flight >= SMALL_WINDOW and self._stored.bytes >= STORED_BYTES_MAX
-            if is_full or not _store_buffers(task):
-                break
+    def _store_within_limit(self, channel: WorkerChannel, task: Task) -> bool:
+        """Store a task's deferred buffers if the byte limit allows. Return False to retry later."""
+        is_full = channel.in_flight >= SMALL_WINDOW and self._stored.bytes >= STORED_BYTES_MAX
+        return not is_full and _store_buffers(task)
 
     def is_backlogged(self) -> bool:
         """Return whether the unfinished tasks suffice to keep all nodes busy."""
@@ -120,7 +123,11 @@ class Dispatcher:
 
         Those are the idle or waiting nodes, and this node, whose submitting task will wait.
         """
-        ready = [channel for channel in serving if channel.node == self._own or channel.idle()]
+        ready = [
+            channel
+            for channel in serving
+            if channel.node == self._own or (channel.idle() and not channel.declines())
+        ]
         for channel in sorted(ready or serving, key=self._order):
             if nested := self._backlog.nested():
                 _offer_nested(channel, nested)
@@ -130,27 +137,19 @@ class Dispatcher:
 
     def balance(self) -> None:
         """Move unstarted tasks, or else the unstarted end of a batch, to idle nodes."""
-        for channel in self._channels:
-            if channel.in_flight > 1 or channel.batches:
-                break
-        else:
-            return  # the usual case for single tasks, whose latency the code below would add to
-        serving = self._serving()
-        if self._backlog.common or all(channel.in_flight for channel in _unblocked(serving)):
+        fullest = find_overloaded(self._channels, self._backlog.gone)
+        if fullest is None or self._backlog.common:
             return
-        fullest = max(serving, key=lambda channel: channel.in_flight)
         if fullest.in_flight > 1:
             fullest.reclaim((fullest.in_flight + 1) // 2, self._backlog.common)
-        if self._backlog.common or self._share_batch(serving):
+        if self._backlog.common or self._share_batch(self._serving()):
             self.feed()
 
     def _share_batch(self, serving: list[WorkerChannel]) -> bool:
         """Requeue part of a running batch for an idle node. Return whether there was one."""
         others = self._own >= 0 or self._wakeup.others()
-        for rank, channel in enumerate(serving):
-            if not channel.in_flight and (not others or channel.idle()):
-                return any(busy.share(rank) for busy in self._channels if busy.batches)
-        return False
+        idle = [one for one in serving if not one.in_flight and (not others or one.idle())]
+        return bool(idle) and any(busy.share(idle) for busy in self._channels if busy.batches)
 
     def relieve(self) -> None:
         """Requeue tasks that are stuck on a busy node.
@@ -191,11 +190,3 @@ def _store_buffers(task: Task) -> bool:
         except DSMError as error:
             return complete_task(task.end(error.with_traceback(None)))
     return True
-
-
-def _unblocked(channels: list[WorkerChannel]) -> list[WorkerChannel]:
-    """Exclude nodes that are still in the task that caused a reclaim, unless all of them are.
-
-    That task may be long, and the reclaimed tasks must not return to its node repeatedly.
-    """
-    return [channel for channel in channels if not channel.is_on_same_task()] or channels

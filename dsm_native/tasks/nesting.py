@@ -10,6 +10,9 @@ when every running task is in one of these states:
 
 The deepest task starts first, since the others wait for it. While the main thread runs a task, the
 thread that starts nested tasks reads the node's mailboxes.
+
+A kill ends all threads. A task with a timeout therefore runs in a deputy process (deputies.py) if
+the node has other tasks. While it runs in the node itself, other nodes' subtasks are declined.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from dsm_native import attached
 from dsm_native._base.threads import Thread
 from dsm_native._native.tasks.task_lock import guard_class
 from dsm_native._native.tasks.worker_channel import Task
@@ -39,12 +43,15 @@ ORPHAN_GRACE_S = 0.4
 
 
 @guard_class
-class _Run:
+class Run:
     """A task that runs on this node, and the tasks that it has submitted."""
 
     def __init__(self, depth: int, serial: int = 0, thread: int | None = None) -> None:
         self.depth, self.serial = depth, serial
         self.thread = thread  # the native thread id
+        self.entry: Any = None  # identifies the task, unless the main thread runs it
+        self.deputy = 0  # the pid of the process that runs the task, if that is another one
+        self.waits = 0  # the threads of that process that wait for subtasks
         self.submitted: deque[Task] = deque()
         self._used, self._since = "", 0.0  # the CPU time, and when it last increased
 
@@ -61,9 +68,9 @@ class _Run:
         """Return whether the task has unfinished subtasks, or has used no CPU for `stall_s`."""
         while self.submitted and self.submitted[0].receiver is None:
             self.submitted.popleft()
-        if self.submitted:
+        if self.submitted or self.waits:
             return True
-        used, now = _cpu_time(self.thread), time.monotonic()
+        used, now = _cpu_time(self.deputy or f"self/task/{self.thread}"), time.monotonic()
         if used != self._used:
             self._used, self._since = used, now
         return now - self._since >= stall_s
@@ -75,25 +82,34 @@ class Subtasks:
     def __init__(self, endpoint: WorkerEndpoint) -> None:
         self._endpoint = endpoint
         self.pid = os.getpid()
+        self.is_deputy = endpoint.relay is not None
         self.interrupts = Interrupts(endpoint)
         self.leaving = False  # whether the process is to be replaced when its tasks finish
-        self._main = _Run(0)
+        self._main = Run(0)
         self._main_thread = threading.main_thread().native_id
-        self._runs: list[_Run] = []  # the tasks that have their own threads
+        self._runs: list[Run] = []  # the tasks that have their own threads
         self._orphan = (0, 0.0)  # the latest task that was interrupted, and when
         self._local = threading.local()
         Thread(self._serve_nested, name="dsm subtasks").start()
 
-    def _main_run(self) -> _Run:
+    def _main_run(self) -> Run:
         """Return the main thread's task. Threads that a task has started count as that task."""
         if self._main.serial != self._endpoint.task:
-            self._main = _Run(self._endpoint.depth, self._endpoint.task, self._main_thread)
+            self._main = Run(self._endpoint.depth, self._endpoint.task, self._main_thread)
         return self._main
+
+    def current_run(self) -> Run:
+        """Return the task that the calling thread runs."""
+        return getattr(self._local, "run", None) or self._main_run()
+
+    def commit_result(self) -> bool:
+        """See the function `commit_result`."""
+        return self._endpoint.commit(self.current_run().entry)
 
     @property
     def depth(self) -> int:
         """The nesting depth of the task that the calling thread runs."""
-        return (getattr(self._local, "run", None) or self._main_run()).depth
+        return self.current_run().depth
 
     def register(self, tasks: Iterable[Task]) -> Iterator[Task]:
         """Record tasks that the calling task submits.
@@ -101,7 +117,7 @@ class Subtasks:
         Raises:
             UsageError: If the nesting is too deep. No task has been created at that point.
         """
-        run = getattr(self._local, "run", None) or self._main_run()
+        run = self.current_run()
         if run.depth >= DEPTH_MAX:
             raise UsageError(
                 f"cannot submit a task on node {self._endpoint.node}: tasks are nested "
@@ -109,7 +125,7 @@ class Subtasks:
             )
         return self._record(run, tasks)
 
-    def _record(self, run: _Run, tasks: Iterable[Task]) -> Iterator[Task]:
+    def _record(self, run: Run, tasks: Iterable[Task]) -> Iterator[Task]:
         try:
             for task in tasks:  # a map creates its tasks here, which may raise
                 run.add(task)
@@ -130,11 +146,12 @@ class Subtasks:
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
         """Mark the calling task as waiting, so that the node can start a task that it needs."""
-        self._endpoint.pause(True)
+        pause = self._endpoint.relay or self._endpoint.pause
+        pause(True)
         try:
             yield
         finally:
-            self._endpoint.pause(False)
+            pause(False)
 
     def _serve_nested(self) -> None:
         try:
@@ -148,8 +165,10 @@ class Subtasks:
 
     def _serve_once(self) -> None:
         self._endpoint.await_call(IDLE_SLICES)
-        self._end_orphan()
         self.interrupts.repeat_if_missed()
+        if self.is_deputy:
+            return  # its node does the rest
+        self._end_orphan()
         self._endpoint.slow.check_processes()
         time.sleep(GRACE_S)
         while self._endpoint.receive() or (self._endpoint.inside and self._endpoint.nested):
@@ -164,10 +183,10 @@ class Subtasks:
         if self._orphan[0] != serial:
             self._orphan = serial, now
             self.interrupts.send()
-        elif now - self._orphan[1] > ORPHAN_GRACE_S:
+        elif now - self._orphan[1] > ORPHAN_GRACE_S and self._endpoint.doom_orphan(serial):
             end_at_once()
 
-    def _can_start(self, excluded: _Run | None = None) -> bool:
+    def _can_start(self, excluded: Run | None = None) -> bool:
         """Return whether all running tasks other than `excluded` are waiting or blocked."""
         if not self._endpoint.inside:
             return False  # the main thread is about to take the next one
@@ -182,17 +201,17 @@ class Subtasks:
         entry = self._endpoint.deepest()
         if entry is None:
             return False
-        run = _Run(entry[0])
+        run = Run(entry[0])
         memory_limit.enter(run, None)  # the limit of a waiting task does not apply to this one
         self._runs.append(run)
         Thread(self._run, (run, entry)).start()
         return True
 
-    def _run(self, run: _Run, entry: Any) -> None:
+    def _run(self, run: Run, entry: Any) -> None:
         self._local.run, run.thread = run, threading.get_native_id()
         try:
             while entry is not None:
-                run.depth = entry[0]
+                run.depth, run.entry = entry[0], entry
                 self._endpoint.run_now(entry)
                 run.forget_submitted()
                 entry = self._endpoint.deepest() if self._can_start(run) else None
@@ -204,6 +223,16 @@ class Subtasks:
             self._endpoint.call()
 
 
+def commit_result() -> bool:
+    """Inside a task that stores its own outcome, end the attempt before that is stored.
+
+    Returns:
+        False if the task was interrupted or its sender has exited. After True, no timeout applies.
+    """
+    subtasks: Subtasks = attached.current()._subtasks
+    return subtasks.commit_result()
+
+
 def end_at_once() -> None:
     """Kill this node's process and the programs that its tasks have started."""
     if os.getpgrp() == os.getpid():
@@ -211,10 +240,10 @@ def end_at_once() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _cpu_time(thread: int | None) -> str:
-    """Return the CPU time of a thread of this process, or "" if it cannot be read."""
+def _cpu_time(entry: int | str) -> str:
+    """Return the CPU time of a process or thread in /proc, or "" if it cannot be read."""
     try:
-        with open(f"/proc/self/task/{thread}/stat") as file:
+        with open(f"/proc/{entry}/stat") as file:
             return " ".join(file.read().rpartition(")")[2].split()[11:13])
     except OSError:  # the thread is not running, or no file descriptor is free
         return ""

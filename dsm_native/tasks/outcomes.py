@@ -9,6 +9,7 @@ user's function. The submitter adds the source lines of notebook cells, which on
 
 from __future__ import annotations
 
+import contextlib
 import linecache
 import os
 import pickle
@@ -36,6 +37,7 @@ _CALLERS = {
     "workers.py",
     "joblib_backend.py",
 }
+_SHORT_BYTES = 8000  # of each part of an error that must fit into one record
 _WITHOUT_LINE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
 
 
@@ -82,6 +84,18 @@ def failure(error: BaseException, extension: Extension | None = None) -> tuple[b
             continue
     # An exception that does not survive pickling is sent as text.
     return pickle.dumps(RuntimeError("".join(_describe(repr, error))), 5), trace
+
+
+def shorten_failure(error: BaseException, data: bytes, trace: str) -> tuple[bytes, str]:
+    """Cut a result of `failure` to fit into a record. A large exception keeps only its text."""
+    if len(data) > _SHORT_BYTES:
+        text = "".join(_describe(str, error))[: _SHORT_BYTES // 8]
+        text += " [shortened, because there is no space to store the complete exception]"
+        with contextlib.suppress(Exception):
+            data = failure(_rebuild_exception(type(error), (text,), {}))[0]
+        if len(data) > _SHORT_BYTES:
+            data = pickle.dumps(RuntimeError(f"{type(error).__qualname__}: {text}"), 5)
+    return data, trace[: _SHORT_BYTES // 4]
 
 
 def _format_traceback(error: BaseException) -> list[str]:

@@ -3,6 +3,31 @@
 Every process of a cluster may send tasks to every node through its own mailboxes
 (csrc/mem/mailbox.h). Its tasks wait in the backlog until the dispatcher sends them.
 
+A task's life. The states in capitals are the phases of its attempt (csrc/mem/attempt.h).
+
+    state     event                                 next state
+    blocked   its last future succeeds              waiting
+              one of its futures fails              failed or cancelled, like that future
+    waiting   a window and its lane admit it        QUEUED
+              no node can be started                failed with WorkerLostError
+    QUEUED    the node claims it                    CLAIMED
+              it is moved, declined or its node     waiting, at no cost
+              exits
+    (these 3) cancel() or interrupt()               cancelled
+    CLAIMED   its code and arguments are loaded     RUNNING
+    RUNNING   it exceeds `task_timeout`             DOOMED
+    (these 2) it returns or raises                  RETURNED
+              interrupt()                           the same, but with no result and no retry
+              the grace period of `force` ends      DOOMED
+    RETURNED  the reply arrives                     succeeded, failed, or cancelled if interrupted
+    DOOMED    its process is killed                 lost
+    (these 4) its process exits                     lost
+    lost      it was interrupted                    cancelled
+              another task was doomed, retries > 0  waiting, at no cost
+              a retry is left                       waiting
+              otherwise                             failed with TaskTimeoutError or WorkerLostError
+    (any)     the scheduler closes                  failed with ClosedError
+
 One waiting thread receives results for all threads (result_pump.py). If no thread is waiting, the
 collector thread does. Only the collector handles nodes that exit or join. Queues and channels
 change by single calls, which no other thread or interrupt sees half done. No user code runs here.
@@ -16,11 +41,13 @@ between any two calls and may itself submit and wait, because no shared lock is 
 from __future__ import annotations
 
 import contextlib
+import marshal
 import os
 import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import Thread
@@ -31,23 +58,25 @@ from dsm_native._native.tasks.mailbox import PICKLE, SETTING
 from dsm_native._native.tasks.task_lock import guarded
 from dsm_native._native.tasks.worker_channel import (
     Function,
+    Lane,
     MapResults,
     Supply,
     Task,
     Wakeup,
     WorkerChannel,
     deliver,
+    feed_common,
     forget,
-    send_lone_task,
+    take_replies,
 )
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError
 from dsm_native.nodes.preparation import NodeEnvironment, Watch, current_environment
-from dsm_native.nodes.task_errors import given_up, lost
+from dsm_native.nodes.task_errors import Ended, given_up, lost
 from dsm_native.regions.region import Region
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.functions import Functions
 from dsm_native.tasks.affinity import node_of
-from dsm_native.tasks.backlog import Backlog, Lane
+from dsm_native.tasks.backlog import Backlog
 from dsm_native.tasks.cancellation import Cancellation
 from dsm_native.tasks.dependencies import Dependencies, Dependent, Sources
 from dsm_native.tasks.dispatcher import Dispatcher
@@ -120,14 +149,15 @@ class Scheduler:
         self.busy: set[Any] = set()  # keeps executors with unfinished maps alive
         self._depth = depth
         self.channels: list[WorkerChannel] = []  # by node id, including removed nodes
-        self._timed_out: dict[int, Task] = {}  # by node: the task for whose timeout it was killed
         self._backlog = Backlog()
         self._wakeup = Wakeup(handle)
         self.maps = RunningMaps(self._wakeup)
         self.workload = Workload(handle, self._backlog, self.channels, self.maps)
-        own = -1 if subtasks is None else subtasks.node
+        own, is_deputy = (-1, False) if subtasks is None else (subtasks.node, subtasks.is_deputy)
         stored = self.payloads.stored
-        self._dispatcher = Dispatcher(self.channels, self._backlog, self._wakeup, own, stored)
+        self._dispatcher = Dispatcher(
+            self.channels, self._backlog, self._wakeup, own, stored, is_deputy
+        )
         self.payloads.is_backlogged = self._dispatcher.is_backlogged
         self._cancellation = Cancellation(handle, self.channels, self._backlog)
         self.wake_collector = self._wakeup.wake_second
@@ -227,7 +257,7 @@ class Scheduler:
                 task.depth = task.depth or self._depth
                 self.workload.submitted[task.function.name] += 1
                 self._backlog.add(task)
-        if not send_lone_task(self._backlog, self.channels, self._wakeup):
+        if not feed_common(self._backlog, self.channels, self._wakeup):
             self._dispatcher.feed()
             for node in self.processes.retired():
                 self._fail_if_unstartable(node)
@@ -266,19 +296,15 @@ class Scheduler:
         """Deliver new results and refill the windows, without waiting. Return whether any came."""
         if self.foreign:
             return False
-        for channel in self.channels:
-            try:
-                if channel.incarnation and channel.take(self._arrived):
-                    channel.adapt(BUSY_S)
-            except CorruptError:  # the replacement starts with an empty mailbox
-                self.processes.kill(channel.node)
+        for node in take_replies(self.channels, self._arrived, BUSY_S):
+            self.processes.kill(node)  # the replacement starts with an empty mailbox
         has_results = bool(self._arrived)
         if has_results:
             self._deliver()
         if self.dependencies.finished:
             has_results = True  # a failure completes further futures
             self.dependencies.advance()
-            send_lone_task(self._backlog, self.channels, self._wakeup)
+            feed_common(self._backlog, self.channels, self._wakeup)
         self.release_unused()
         self._result_pump.wake_sleepers()
         if self._backlog:
@@ -377,10 +403,10 @@ class Scheduler:
         if self.pump() and self._result_pump.is_listening():  # it would wait on the emptied rings
             changes = self._wakeup.interrupt_first(changes)
         self.workload.publish()
-        for channel in self.channels:  # results that were on time have been received above
-            timed_out = channel.overdue() or self._cancellation.overdue(channel)
-            if timed_out is not None:
-                self._timed_out[channel.node] = timed_out
+        for channel in self.channels:
+            while channel.notices:
+                self._take_back(channel, *channel.notices.popleft())
+            if channel.doom_overdue() and channel.serving() == channel.incarnation:
                 self.processes.kill(channel.node)
         if not any(channel.in_flight for channel in self.channels):
             self.functions.release_large()
@@ -389,7 +415,7 @@ class Scheduler:
             self._dispatcher.relieve()
         busy = others and any(channel.in_flight for channel in self.channels)
         poll_often = busy or self._open_pending or self.processes.waits_for_one()
-        poll_often = poll_often or any(one.timed or one.batches for one in self.channels)
+        poll_often = poll_often or any(one.is_polled or one.batches for one in self.channels)
         return changes, 1 if poll_often else IDLE_SLICES
 
     def give_up(self, error: BaseException) -> None:
@@ -437,25 +463,46 @@ class Scheduler:
         return is_open
 
     def _reap(self, channel: WorkerChannel) -> None:
-        """Requeue the tasks of an exited process. Each task that it had started uses one retry."""
+        """Requeue the tasks of an exited process."""
         with contextlib.suppress(CorruptError):
             channel.take(self._arrived)
         self._deliver()
-        timed_out = self._timed_out.pop(channel.node, None)
-        last = None
-        started, queued = channel.abandon()
-        for task in reversed(queued):
-            self._backlog.put_back(task)
-        for task in reversed(started):
-            if task.receiver is None:
-                continue  # it was abandoned
-            task.tries += timed_out is None or task is timed_out
-            if task.tries > task.retries:
-                last = last or self.processes.ended(channel.node, channel.pid)
-                self._fail([task], lost(task, last, timed_out))
-            else:
-                self._backlog.put_back(task)
+        is_doomed = channel.is_doomed()
+        describe_exit = cache(partial(self.processes.ended, channel.node, channel.pid))  # may wait
+        for task, has_started in reversed(channel.abandon()):
+            self._retry(task, has_started, describe_exit, is_doomed and not task.is_late)
         self.payloads.forget_results(1 + channel.node, channel.pid, self.payloads.retained)
+        self._dispatcher.feed()  # lanes leave the node, in case it is never replaced
+
+    def _take_back(self, channel: WorkerChannel, task: Task, deputy: bytes | None) -> None:
+        """Requeue a subtask that a node has declined, or a task whose deputy has exited."""
+        if deputy is not None:
+            slot, pid, ending = marshal.loads(deputy)
+            self._deliver()
+            describe_exit = partial(Ended, channel.node, pid, ending)
+            self._retry(task, channel.take_lost(task), describe_exit, False)
+            self.payloads.forget_results(slot, pid, self.payloads.retained)
+            self.wake_waiters()
+        elif self._subtasks is not None and channel.take_declined(task):
+            task.node = self._subtasks.node
+            self._backlog.put_back(task)
+        self._dispatcher.feed()
+
+    def _retry(
+        self,
+        task: Task,
+        has_started: bool | None,
+        describe_exit: Callable[[], Ended],
+        is_bystander: bool,
+    ) -> None:
+        """Requeue or fail a lost task. A bystander was lost to the kill of another task."""
+        if has_started is None or task.receiver is None:
+            return  # it was withdrawn or abandoned
+        task.tries += has_started and not (is_bystander and task.retries > 0)
+        if has_started and task.tries > task.retries:
+            self._fail([task], lost(task, describe_exit(), is_bystander))
+        else:
+            self._backlog.put_back(task)
 
     def _fail_if_unstartable(self, node: int) -> None:
         """Fail the tasks that wait for a node that cannot be started."""

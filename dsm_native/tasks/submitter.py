@@ -19,12 +19,11 @@ from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
 from dsm_native._native.tasks.mailbox import plain
-from dsm_native._native.tasks.worker_channel import Function, MapResults, Outcome, Task
+from dsm_native._native.tasks.worker_channel import Function, Lane, MapResults, Outcome, Task
 from dsm_native.attached import reattach_scheduler
 from dsm_native.exceptions import ClosedError, InitializerError, UsageError
 from dsm_native.health.detection import unpacked
 from dsm_native.shipping.pickling import tasks_are_submitted
-from dsm_native.tasks.backlog import Lane
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.dependencies import Dependent, encode_others
 from dsm_native.tasks.future import TaskFuture

@@ -174,16 +174,44 @@ static void test_a_killed_producer_leaves_whole_records(void) {
 
 static void test_a_task_is_started_or_taken_back_but_not_both(void) {
   begin();
-  dsm_mailbox_shm *box = box_of(0, 0);
-  dsm_store_release_u64(&box->claims[9], 41);
-  CHECK(!dsm_mailbox_claim(box, 9, 40, 1));
-  CHECK(dsm_mailbox_claim(box, 9, 41, 5));
-  CHECK(!dsm_mailbox_claim(box, 9, 41, 6));
-  CHECK(!dsm_mailbox_revoke(box, 9, 41));
-  CHECK_EQUAL(dsm_load_relaxed_u64(&box->claims[9]), 41 | DSM_CLAIM_STARTED);
-  dsm_store_release_u64(&box->claims[9], 42);
-  CHECK(dsm_mailbox_revoke(box, 9, 42));
-  CHECK(!dsm_mailbox_claim(box, 9, 42, 7));
+  dsm_attempt_shm *attempt = &box_of(0, 0)->attempts[9];
+  dsm_attempt_queue(attempt, 41);
+  CHECK(!dsm_attempt_claim(attempt, 40, 1));
+  CHECK(dsm_attempt_claim(attempt, 41, 5));
+  CHECK(!dsm_attempt_claim(attempt, 41, 6));
+  CHECK(!dsm_attempt_revoke(attempt, 41));
+  CHECK(dsm_attempt_has_started(attempt, 41));
+  dsm_attempt_queue(attempt, 42);
+  CHECK(dsm_attempt_revoke(attempt, 42));
+  CHECK(!dsm_attempt_claim(attempt, 42, 7));
+}
+
+static void test_a_result_and_a_timeout_cannot_both_win(void) {
+  dsm_attempt_shm attempt;
+  dsm_attempt_queue(&attempt, 7);
+  CHECK(dsm_attempt_claim(&attempt, 7, 1));
+  CHECK_EQUAL(dsm_attempt_expire(&attempt, 7, 10, 99), 10); /* imports do not count */
+  CHECK_EQUAL(dsm_attempt_start(&attempt, 7, 100), DSM_VERDICT_WANTED);
+  CHECK_EQUAL(dsm_attempt_expire(&attempt, 7, 10, 107), 3);
+  CHECK_EQUAL(dsm_attempt_finish(&attempt, 7), DSM_VERDICT_WANTED);
+  CHECK(dsm_attempt_expire(&attempt, 7, 10, 199) && !dsm_attempt_doom(&attempt, 7));
+  CHECK_EQUAL(dsm_attempt_start(&attempt, 7, 200), DSM_VERDICT_WANTED);
+  CHECK_EQUAL(dsm_attempt_expire(&attempt, 7, 10, 210), 0);
+  CHECK_EQUAL(dsm_attempt_finish(&attempt, 7), DSM_VERDICT_DOOMED);
+  CHECK_EQUAL(dsm_attempt_start(&attempt, 7, 300), DSM_VERDICT_DOOMED);
+}
+
+static void test_an_interrupt_lasts_and_affects_only_its_attempt(void) {
+  dsm_attempt_shm attempt;
+  dsm_attempt_queue(&attempt, 7);
+  CHECK(!dsm_attempt_interrupt(&attempt, 7));
+  CHECK(dsm_attempt_claim(&attempt, 7, 1) && dsm_attempt_interrupt(&attempt, 7));
+  CHECK_EQUAL(dsm_attempt_start(&attempt, 7, 2), DSM_VERDICT_UNWANTED);
+  CHECK_EQUAL(dsm_attempt_finish(&attempt, 7), DSM_VERDICT_UNWANTED);
+  dsm_attempt_queue(&attempt, 8);
+  CHECK(dsm_attempt_claim(&attempt, 8, 3) && !dsm_attempt_interrupt(&attempt, 7));
+  CHECK_EQUAL(dsm_attempt_finish(&attempt, 7), DSM_VERDICT_UNWANTED);
+  CHECK_EQUAL(dsm_attempt_finish(&attempt, 8), DSM_VERDICT_WANTED);
 }
 
 static void test_the_listener_on_duty_is_woken(void) {
@@ -307,7 +335,7 @@ static void test_a_session_ends_with_either_process(void) {
   CHECK_EQUAL(dsm_mailbox_sender(&next, 0), 0);
   CHECK(dsm_mailbox_sender_listens(boxes, box_of(0, 1), 0, 1, 1ull << 32 | 2));
   /* Sender 1 is gone and its slot is reused. Its queued tasks must not start. */
-  dsm_store_release_u64(&box_of(1, 1)->claims[7], 2);
+  dsm_attempt_queue(&box_of(1, 1)->attempts[7], 2);
   dsm_mailboxes_forget(boxes, NODES, 1);
   CHECK_EQUAL(dsm_mailbox_sender(node_end(1), -1), -1);
   CHECK(!dsm_mailbox_sender_listens(boxes, box_of(1, 1), 1, 1, 5ull << 32 | 1));
@@ -315,7 +343,7 @@ static void test_a_session_ends_with_either_process(void) {
   CHECK_EQUAL(append(second, 4, 16), DSM_OK);
   CHECK_EQUAL(take(second, &record), DSM_OK);
   CHECK_EQUAL(record.serial, 2);
-  CHECK(!dsm_mailbox_claim(box_of(1, 1), 7, 2, 1));
+  CHECK(!dsm_attempt_claim(&box_of(1, 1)->attempts[7], 2, 1));
   CHECK_EQUAL(take(second, &record), DSM_OK);
   CHECK_EQUAL(record.serial, 4);
 }
@@ -327,6 +355,8 @@ int main(void) {
   test_corruption_is_reported();
   test_a_killed_producer_leaves_whole_records();
   test_a_task_is_started_or_taken_back_but_not_both();
+  test_a_result_and_a_timeout_cannot_both_win();
+  test_an_interrupt_lasts_and_affects_only_its_attempt();
   test_the_listener_on_duty_is_woken();
   test_spinning_is_for_short_waits();
   test_a_listener_on_the_senders_cpu_does_not_spin();

@@ -6,10 +6,9 @@
 #   stream  The classes that its pickles refer to, then (codec, length, bytes) for each item.
 #   group   One ordinary payload with a list of items, of which the batch runs a range.
 #
-# A batch takes two slots. The first has an ordinary claim. The claim of the second is the progress
-# word, and its `started_ns` is the measured time per item.
+# Besides its attempt, the slot of a batch has a progress word and the measured time per item.
 #
-#   progress word = DSM_CLAIM_UNWANTED | tag (22 bits of the serial) | started (20) | end (20)
+#   progress word = 1 (2 bits) | tag (22 bits of the serial) | started (20) | end (20)
 #
 #   I  the node increments `started` before each item, and only while it is less than `end`
 #   I  either side may lower `end`, but not below `started` and not to 0. The sender then requeues
@@ -24,7 +23,8 @@ from cpython.ref cimport PyObject
 from dsm_native._native.values.codec cimport CODEC_INT64, Encoded, decode_plain, encode_plain
 from dsm_native._native.core cimport int64_t, uint16_t
 from dsm_native._native.tasks.mailbox cimport (
-    DSM_CLAIM_UNWANTED, DSM_STARTED_PREPARES, PAYLOAD_BATCH, PAYLOAD_ITEM_PICKLE, PAYLOAD_PLAIN_MAX,
+    TASK_KILLABLE, TASK_MOVABLE, TASK_ONCE, RECORD_DECLINED, RECORD_LOST, dsm_batch_shm,
+    PAYLOAD_BATCH, PAYLOAD_ITEM_PICKLE, PAYLOAD_PLAIN_MAX,
     PAYLOAD_RECORD, RECORD_DEFINITIONS, dsm_atomic_u32, dsm_atomic_u64, dsm_mailbox_ring_append,
 )
 from dsm_native._native.values.record_codec cimport RECORD_BYTES_MAX, decode_record, encode_record
@@ -70,15 +70,14 @@ cdef struct BatchHead:
     uint32_t count
     uint32_t skip               # items of the group that precede the batch
     uint16_t definitions_bytes  # of a stream
-    uint8_t progress_slot
-    uint8_t codec               # of the group, or 0 for a stream
+    uint16_t codec              # of the group, or 0 for a stream
     uint32_t flags
 
 cdef object seen_key = _SEEN
 
 
 cdef inline uint64_t progress_word(uint64_t serial, uint64_t started, uint64_t end) noexcept:
-    return DSM_CLAIM_UNWANTED | (serial & 0x3FFFFF) << 40 | started << 20 | end
+    return <uint64_t>1 << 62 | (serial & 0x3FFFFF) << 40 | started << 20 | end
 
 
 cdef inline bint belongs_to(uint64_t word, uint64_t serial) noexcept:

@@ -25,6 +25,9 @@ cdef class BatchRun:
     cdef BatchHead head
     cdef dsm_mailbox_shm *box    # valid while the handle is ready; user code may close it
     cdef dsm_mailboxes_shm *all
+    cdef dsm_attempt_shm *attempt
+    cdef dsm_batch_shm *shared
+    cdef bint is_paused          # whether the attempt is finished until the next item starts
     cdef Py_ssize_t kept_count   # the size of `Handle.kept` when it last had no session, or -1
     cdef bytes body
     cdef Py_ssize_t at           # the next entry of the stream
@@ -114,7 +117,7 @@ cdef class BatchRun:
                     if type(item) is unsent:
                         raise item.error
                 if self.head.flags & FLAG_TIMED:
-                    endpoint.function_begins(self.message.sender, self.message.record.slot)
+                    endpoint.start_timeout(&self.message)
                 result = function(*item) if star else PyObject_CallOneArg(function, item)
             except BaseException as error:  # includes SystemExit, which belongs to the item
                 endpoint.returned()
@@ -134,13 +137,16 @@ cdef class BatchRun:
     cdef inline bint start_item(self) except -1:
         if self.over:
             return False
-        cdef dsm_atomic_u64 *progress = &self.box.claims[self.head.progress_slot]
+        cdef dsm_atomic_u64 *progress = &self.shared.progress
         cdef uint64_t word = dsm_load_acquire_u64(progress)
         while (belongs_to(word, self.message.record.serial) and started_of(word) == self.started
                and self.started < min(end_of(word), self.head.count)):
             if dsm_cas_acq_rel_u64(progress, &word, word + (1 << 20)):
                 self.started += 1
                 self.unanswered = True
+                if self.is_paused:
+                    self.is_paused = False
+                    dsm_attempt_resume(self.attempt, self.message.record.serial, self.measured_ns)
                 return True
         return False
 
@@ -165,8 +171,8 @@ cdef class BatchRun:
     cdef int restart_clock(self, uint64_t now) except -1:
         self.measured_ns, self.tick_ns, self.unmeasured = now, dsm_os_recent_ns(), 0
         self.spent_ns = self.endpoint.processor_ns(now)
-        if not self.head.flags & FLAG_TIMED:
-            dsm_store_relaxed_u64(&self.box.started_ns[self.message.record.slot], now)
+        if not (self.is_paused or self.head.flags & FLAG_TIMED):
+            dsm_attempt_start(self.attempt, self.message.record.serial, now)
         return 0
 
     cdef int measure(self, bint failed) except -1:
@@ -179,7 +185,7 @@ cdef class BatchRun:
             dsm_store_relaxed_u64(&worker.done,
                                   dsm_load_relaxed_u64(&worker.done) + self.unmeasured)
             dsm_store_relaxed_u64(&worker.busy_ns, dsm_load_relaxed_u64(&worker.busy_ns) + lasted)
-        dsm_store_relaxed_u64(&self.box.started_ns[self.head.progress_slot], self.each_ns)
+        dsm_store_relaxed_u64(&self.shared.item_ns, self.each_ns)
         # Only a slow item explains such a time for so few items.
         if lasted >= DSM_TRACE_NS_MIN and self.unmeasured <= 16:
             self.endpoint.failed = failed
@@ -223,15 +229,17 @@ cdef class BatchRun:
         return 0
 
     cdef inline int reply(self, uint8_t kind, Item *item) except -1:
-        # Sends the running item's outcome. Returns 0 if the sender has left.
+        # Sends the running item's outcome. Returns 0 if the sender has left or does not want it.
         handle_ready(self.endpoint.handle)
-        cdef dsm_mailbox_shm *box = self.box
-        cdef dsm_atomic_u64 *progress = &box.claims[self.head.progress_slot]
+        cdef dsm_atomic_u64 *progress = &self.shared.progress
         cdef bint failed = kind != RECORD_RESULT
         cdef bint urgent = failed or end_of(dsm_load_relaxed_u64(progress)) <= self.started
-        if self.head.flags & FLAG_TIMED:
-            dsm_store_relaxed_u64(&box.started_ns[self.message.record.slot],
-                                  self.measured_ns | DSM_STARTED_PREPARES)
+        # No kill can be due for an item without a timeout or an interrupt, so a load suffices.
+        if self.head.flags & FLAG_TIMED or DSM_VERDICT_WANTED != dsm_attempt_verdict_of(
+                dsm_attempt_read(self.attempt, self.message.record.serial)):
+            if not self.pause() and not failed:
+                self.reply_with((RECORD_ERROR, PAYLOAD_PICKLE, INTERRUPTED))
+                return 0
         self.unmeasured += 1
         if urgent or self.each_ns >= MEASURED_NS or dsm_os_recent_ns() != self.tick_ns:
             self.measure(failed)
@@ -255,6 +263,10 @@ cdef class BatchRun:
             self.signal()
         return 1
 
+    cdef bint pause(self) except -1:
+        self.is_paused = True
+        return self.endpoint.finish(&self.message)
+
     cdef inline dsm_status append(self, uint8_t kind, Item *item) except *:
         if self.is_deferring:  # a record must not overtake the deferred ones
             return DSM_TOO_MANY
@@ -270,6 +282,9 @@ cdef class BatchRun:
         if not dsm_mailbox_sender_listens(self.all, self.box, self.message.sender,
                                           self.endpoint.node, self.message.session):
             return DSM_NOT_FOUND
+        if self.endpoint.relay is not None:
+            self.endpoint.relay((kind, item.codec, (<const char *>item.bytes)[:item.length]))
+            return DSM_OK
         record.kind, record.codec, record.bytes = kind, item.codec, <uint32_t>item.length
         record.slot, record.serial = self.message.record.slot, self.message.record.serial
         record.depth = record.function = 0
@@ -301,7 +316,7 @@ cdef class BatchRun:
         cdef int sender = self.message.sender
         if self.head.flags & FLAG_WHOLE and not endpoint.nested:
             least = FULL_WAITS_MAX  # the other tasks wait for the rest of this batch anyway
-        dsm_store_relaxed_u64(&box.started_ns[self.message.record.slot], NEVER)
+        self.pause()
         while waits < FULL_WAITS_MAX and endpoint.stuck != sender:
             head = <uint32_t>dsm_mailbox_ring_head(&box.to_sender)
             status = self.append(kind, item)
@@ -319,9 +334,6 @@ cdef class BatchRun:
         cdef uint64_t waited = dsm_os_monotonic_ns() - before
         self.release_ns += waited
         self.measured_ns += waited
-        if status == DSM_OK:
-            dsm_store_relaxed_u64(&box.started_ns[self.message.record.slot],
-                                  self.measured_ns | DSM_STARTED_PREPARES)
         return status
 
     cdef int defer(self, uint8_t kind, Item *item) except -1:
@@ -330,7 +342,7 @@ cdef class BatchRun:
         self.endpoint.stuck = self.message.sender
         if not self.head.flags & FLAG_WHOLE:
             self.over = True
-            lower_end(&self.box.claims[self.head.progress_slot], self.message.record.serial, 0)
+            lower_end(&self.shared.progress, self.message.record.serial, 0)
         self.endpoint.slow.answer_later(origin_of(&self.message), kind, item.codec,
                                         (<const char *>item.bytes)[:item.length])
         return 1
@@ -343,6 +355,9 @@ cdef int run_batch(WorkerEndpoint endpoint, TaskMessage *message, bytes body) ex
     memcpy(&batch.head, <const char *>body, sizeof(BatchHead))
     batch.endpoint, batch.message, batch.body = endpoint, message[0], body
     batch.box, batch.all = endpoint.box(message.sender), dsm_space_mailboxes(endpoint.handle.space)
+    batch.attempt = endpoint.attempt_of(message)
+    batch.shared = &batch.box.batches[message.record.slot]
     batch.kept_count = -1
     endpoint.spin_ns = 0  # the sender needs the CPU to read the results and to send more
-    return batch.run()
+    batch.run()
+    return endpoint.finish(message)

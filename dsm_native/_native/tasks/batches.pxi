@@ -74,8 +74,6 @@ cdef class Batch(Task):
     cdef uint64_t cost_ns      # of pickling the group, which estimates the cost of unpickling it
     cdef bint is_open          # whether items may be appended
     cdef bint is_whole         # whether the items must run in order, on one copy of the group
-    cdef int progress_slot
-    cdef Py_ssize_t late       # one more than the item that was found overdue, or 0
     cdef object unpickler      # for the pickled results
 
     def completed(self):
@@ -159,7 +157,7 @@ cdef class Batch(Task):
             length = self.start_of(self.count) - self.start
         head.map = self.map.number
         head.count, head.skip = self.count, self.start if self.codec else 0
-        head.definitions_bytes, head.progress_slot = len(first), self.progress_slot
+        head.definitions_bytes = len(first)
         head.codec, head.flags = self.codec, self.map.flags | FLAG_TIMED * (self.timeout > 0)
         head.flags |= FLAG_WHOLE * self.is_whole
         record = PyBytes_FromStringAndSize(NULL, sizeof(head) + len(first) + length)
@@ -200,7 +198,7 @@ cdef class Batch(Task):
 
 cdef Batch cut_front(Batch batch):
     # Returns the batch if it is small enough, and otherwise a piece to pass to `commit_front`.
-    cdef Py_ssize_t size = batch.next_size()
+    cdef Py_ssize_t size = batch.count if batch.has_permit else batch.next_size()
     return batch if size == batch.count else batch.piece(0, size)
 
 
@@ -226,22 +224,21 @@ cdef bint expects_many_replies(list channels) except -1:
     return found
 
 
-@guarded
-def first_task(queue):
-    """Return a queue's first task, after cutting a batch to the size for one node.
-
-    Raises IndexError if the queue is empty.
-    """
-    cdef Batch batch, front
-    while type(queue[0]) is Batch:
-        batch = queue[0]
-        if batch.receiver is None or batch.skip_unwanted():
+cdef Task first_task(queue):
+    # Returns a queue's first wanted task or None, after cutting a batch to the size for one node.
+    cdef Task task
+    cdef Batch front
+    while queue:
+        task = queue[0]
+        if task.receiver is None or (type(task) is Batch and (<Batch>task).skip_unwanted()):
             queue.popleft()
-            continue
-        front = cut_front(batch)
-        front.is_open = False
-        if front is not batch:
-            commit_front(batch, front)
-            queue.appendleft(front)
-        break
-    return queue[0]
+        elif type(task) is not Batch:
+            return task
+        else:
+            front = cut_front(<Batch>task)
+            front.is_open = False
+            if front is not task:
+                commit_front(<Batch>task, front)
+                queue.appendleft(front)
+            return front
+    return None

@@ -3,6 +3,7 @@ from dsm_native._native.core cimport (
     dsm_call, dsm_space, dsm_status, uint8_t, uint32_t, uint64_t,
 )
 from dsm_native._native.cluster.handle cimport Handle
+from dsm_native._native.tasks.attempt cimport dsm_attempt_shm
 from libcpp cimport bool as cbool
 
 
@@ -10,9 +11,6 @@ cdef extern from "mem/space.h" nogil:
     enum:
         DSM_MAILBOX_SLOTS
         DSM_MAILBOX_RECORD_BYTES_MAX
-    uint64_t DSM_CLAIM_STARTED
-    uint64_t DSM_CLAIM_UNWANTED
-    uint64_t DSM_STARTED_PREPARES
     ctypedef enum dsm_listener:
         DSM_LISTENER_FIRST
         DSM_LISTENER_SECOND
@@ -26,10 +24,13 @@ cdef extern from "mem/space.h" nogil:
         dsm_atomic_u32 changes
         dsm_atomic_u32 map_items
         dsm_atomic_u32 map_done
+    ctypedef struct dsm_batch_shm:
+        dsm_atomic_u64 progress
+        dsm_atomic_u64 item_ns
     ctypedef struct dsm_mailbox_shm:
         dsm_atomic_u64 session
-        dsm_atomic_u64 claims[256]
-        dsm_atomic_u64 started_ns[256]
+        dsm_attempt_shm attempts[256]
+        dsm_batch_shm batches[256]
         dsm_mailbox_ring_shm to_node
         dsm_mailbox_ring_shm to_sender
     ctypedef struct dsm_worker_shm:
@@ -39,6 +40,7 @@ cdef extern from "mem/space.h" nogil:
         dsm_atomic_u32 running
         dsm_atomic_u32 traced
         dsm_atomic_u64 main_task
+        dsm_atomic_u32 doomed
         dsm_atomic_u64 senders[21]
     enum:
         DSM_TRACE_TASKS
@@ -95,11 +97,6 @@ cdef extern from "mem/space.h" nogil:
     void dsm_mailbox_ring_publish(dsm_mailbox_ring_shm *ring, uint64_t at) noexcept
     void dsm_mailbox_ring_consume(dsm_mailbox_ring_shm *ring, uint64_t at) noexcept
     cbool dsm_mailbox_ring_has_input(const dsm_mailbox_ring_shm *ring) noexcept
-    cbool dsm_mailbox_disown(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) noexcept
-    cbool dsm_mailbox_unwanted(const dsm_mailbox_shm *box, unsigned slot, uint64_t serial) noexcept
-    cbool dsm_mailbox_claim(dsm_mailbox_shm *box, unsigned slot, uint64_t serial,
-                            uint64_t now_ns) noexcept
-    cbool dsm_mailbox_revoke(dsm_mailbox_shm *box, unsigned slot, uint64_t serial) noexcept
     void dsm_wakeup_signal(dsm_wakeup_shm *wakeup) noexcept
     void dsm_wakeup_pass(dsm_wakeup_shm *wakeup) noexcept
     uint32_t dsm_wakeup_calls(const dsm_wakeup_shm *wakeup) noexcept
@@ -132,7 +129,16 @@ cdef enum:
     RECORD_SETTING = 7   # sender to node: module path
     RECORD_HELLO = 8     # as RECORD_SETTING, but starts a session and voids earlier functions
     RECORD_DEFINITIONS = 9  # node to sender: the classes of a batch's next pickled results
+    RECORD_DECLINED = 10  # node to sender: not claimed, because another task endangers it here
+    RECORD_LOST = 11     # node to sender: the deputy that ran the task has exited
     RECORD_ENDED = 255   # never sent: marks a task that failed with an engine error
+
+# Flags in the kind of a RECORD_TASK. They decide where a task runs if its node has other tasks.
+cdef enum:
+    TASK_KILLABLE = 32   # it may be ended by a kill
+    TASK_MOVABLE = 64    # its sender's own node can run it instead
+    TASK_ONCE = 128      # it must not start twice
+    TASK_FLAGS = TASK_KILLABLE | TASK_MOVABLE | TASK_ONCE
 
 # How the payload of a record is encoded; 1 to 7 are the plain codecs of codec.pxd.
 cdef enum:
@@ -163,7 +169,6 @@ cdef class Mailbox:
     cdef dsm_worker_shm *worker(self)
     cdef dsm_status put(self, dsm_mailbox_ring_shm *ring, uint64_t *at, dsm_record_shm *record,
                         object payload) except *
-    cpdef int function_begins(self, int sender, uint32_t slot) except -1
     cdef uint64_t processor_ns(self, uint64_t now) except? 0
     cdef bint account(self, uint64_t started) noexcept
     cdef int trace(self, object function, uint64_t started, uint64_t spent) except -1

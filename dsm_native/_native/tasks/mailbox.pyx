@@ -15,6 +15,10 @@ from dsm_native._native.core cimport (
     dsm_cluster_running, dsm_os_monotonic_ns, dsm_participant_info, dsm_participant_read,
 )
 from dsm_native._native.cluster.handle cimport handle_ready
+from dsm_native._native.tasks.attempt cimport (
+    DSM_ATTEMPT_QUEUED, dsm_attempt_phase_of, dsm_attempt_read, dsm_attempt_serial,
+    dsm_attempt_time_of,
+)
 from libc.string cimport memcpy, memset
 
 from time import thread_time_ns
@@ -71,13 +75,6 @@ cdef class Mailbox:
         return dsm_mailbox_ring_append(ring, at, record, PyBytes_AS_STRING(payload))
 
     # ---- timing of a node's tasks --------------------------------------------------------------
-
-    cpdef int function_begins(self, int sender, uint32_t slot) except -1:
-        """Start a task's timeout. The node calls this once the task's inputs are ready."""
-        handle_ready(self.handle)
-        cdef dsm_mailbox_shm *box = dsm_space_mailbox(self.handle.space, sender, self.node)
-        dsm_store_relaxed_u64(&box.started_ns[slot], dsm_os_monotonic_ns())
-        return 0
 
     @cython.critical_section
     cdef uint64_t processor_ns(self, uint64_t now) except? 0:
@@ -144,7 +141,7 @@ cdef class Mailbox:
         """Return (sender's pid, serial, start time) for each task that has started."""
         cdef dsm_participant_info info
         cdef dsm_mailbox_shm *box
-        cdef uint64_t word, senders, started
+        cdef uint64_t state, senders, serial
         cdef uint32_t sender
         handle_ready(self.handle)
         found = []
@@ -155,11 +152,10 @@ cdef class Mailbox:
                 continue
             box = dsm_space_mailbox(self.handle.space, sender, self.node)
             for slot in range(DSM_MAILBOX_SLOTS):
-                word = dsm_load_relaxed_u64(&box.claims[slot])
-                if word & DSM_CLAIM_STARTED:
-                    started = dsm_load_relaxed_u64(&box.started_ns[slot]) & ~DSM_STARTED_PREPARES
-                    serial = word & ~(DSM_CLAIM_STARTED | DSM_CLAIM_UNWANTED)
-                    found.append((info.process.pid, serial, started * 1e-9))
+                serial = dsm_attempt_serial(&box.attempts[slot])
+                state = dsm_attempt_read(&box.attempts[slot], serial)
+                if dsm_attempt_phase_of(state) > DSM_ATTEMPT_QUEUED:
+                    found.append((info.process.pid, serial, dsm_attempt_time_of(state) * 1e-9))
         return found
 
     def counts(self):
@@ -175,14 +171,13 @@ cdef class Mailbox:
                 continue
             box = dsm_space_mailbox(self.handle.space, sender, self.node)
             for slot in range(DSM_MAILBOX_SLOTS):
-                word = dsm_load_relaxed_u64(&box.claims[slot])
-                if word & DSM_CLAIM_STARTED:
-                    started += 1
-                elif word & DSM_CLAIM_UNWANTED:
-                    # A progress word (batch_format.pxi). The batch's own claim counts as one item.
-                    queued += max(<int>(word & 0xFFFFF) - max(<int>(word >> 20 & 0xFFFFF), 1), 0)
-                elif word:
-                    queued += 1
+                word = dsm_attempt_read(&box.attempts[slot],
+                                        dsm_attempt_serial(&box.attempts[slot]))
+                started += dsm_attempt_phase_of(word) > DSM_ATTEMPT_QUEUED
+                queued += dsm_attempt_phase_of(word) == DSM_ATTEMPT_QUEUED
+                # A batch's attempt counts as one of its items (batch_format.pxi).
+                word = dsm_load_relaxed_u64(&box.batches[slot].progress)
+                queued += max(<int>(word & 0xFFFFF) - max(<int>(word >> 20 & 0xFFFFF), 1), 0)
         return (dsm_load_relaxed_u64(&worker.done), dsm_load_relaxed_u64(&worker.busy_ns) * 1e-9,
                 queued, started)
 
@@ -234,6 +229,7 @@ SEEN = "seen"  # the key in `Handle.kept` that is set once a replicated region w
 RECORD_BYTES_MAX = DSM_MAILBOX_RECORD_BYTES_MAX - 64
 HELLO, SETTING, DEFINE, FORGET = RECORD_HELLO, RECORD_SETTING, RECORD_DEFINE, RECORD_FORGET
 RESULT, ERROR, REFUSED, ENDED = RECORD_RESULT, RECORD_ERROR, RECORD_REFUSED, RECORD_ENDED
+LOST = RECORD_LOST
 ITEM_PICKLE = PAYLOAD_ITEM_PICKLE
 PLAIN, PICKLE, CALL, SPLIT_PICKLE, SPLIT_CALL, ARRAY, CALL_ARRAYS = (
     0, PAYLOAD_PICKLE, PAYLOAD_CALL, PAYLOAD_SPLIT_PICKLE, PAYLOAD_SPLIT_CALL, PAYLOAD_ARRAY,

@@ -17,16 +17,21 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.free_threading cimport HAS_GIL, increment
+from dsm_native._native.tasks.attempt cimport (
+    DSM_ATTEMPT_QUEUED, DSM_ATTEMPT_RETURNED, dsm_attempt_doom, dsm_attempt_expire,
+    dsm_attempt_has_started, dsm_attempt_interrupt, dsm_attempt_phase_of, dsm_attempt_queue,
+    dsm_attempt_read, dsm_attempt_release, dsm_attempt_revoke, dsm_attempt_shm, dsm_attempt_time_of,
+)
 from dsm_native._native.tasks.mailbox cimport (
     dsm_wakeup_calls, dsm_wakeup_lead, dsm_wakeup_leave, dsm_wakeup_pass, dsm_wakeup_signal,
-    dsm_wakeup_signal_second, DSM_CLAIM_STARTED, DSM_LISTENER_FIRST, DSM_LISTENER_SECOND,
-    dsm_load_acquire_u32, dsm_load_acquire_u64, dsm_load_relaxed_u64, dsm_mailbox_disown,
-    dsm_mailbox_end, dsm_mailbox_revoke, dsm_mailbox_shm, DSM_MAILBOX_SLOTS, dsm_mailbox_wait,
+    dsm_wakeup_signal_second, DSM_LISTENER_FIRST, DSM_LISTENER_SECOND,
+    dsm_load_acquire_u32, dsm_load_acquire_u64, dsm_load_relaxed_u64,
+    dsm_mailbox_end, dsm_mailbox_shm, DSM_MAILBOX_SLOTS, dsm_mailbox_wait,
     dsm_mailboxes_shm, dsm_record_shm, dsm_mailbox_ring_consume, dsm_mailbox_ring_head,
     dsm_mailbox_ring_has_input, dsm_mailbox_ring_next, dsm_mailbox_ring_publish,
     dsm_mailbox_ring_tail, dsm_space_mailbox, dsm_sender_populate, dsm_sender_valid,
     dsm_sender_open, dsm_sender_serving, dsm_space_mailboxes, dsm_store_relaxed_u64,
-    dsm_store_release_u64, listen, Mailbox,
+    listen, Mailbox,
     PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ENDED, RECORD_FORGET, RECORD_HELLO,
     RECORD_REFUSED, RECORD_RESULT, RECORD_TASK, dsm_store_relaxed_u32, dsm_wakeup_shm,
     dsm_fetch_add_relaxed_u32,
@@ -69,6 +74,7 @@ cdef uint64_t first_serial = dsm_os_monotonic_ns()
 cdef uint64_t serials = first_serial
 cdef uint64_t NEVER = <uint64_t>-1
 cdef Py_ssize_t ALL_ITEMS = <Py_ssize_t>1 << 60
+cdef double FOREVER_S = 1e9
 DISOWNED = -1  # the `retries` of an abandoned task
 cdef enum:
     WINDOW_MAX = 192  # the other slots are reserved for subtasks, which the window never blocks
@@ -127,6 +133,9 @@ cdef class Task(Outcome):
     cdef public double timeout    # seconds from the function's start; 0 for none
     cdef uint64_t ends_ns         # the deadline of an abandoned task, otherwise 0
     cdef public object payloads    # objects that must live as long as the task may run
+    cdef readonly bint is_late    # whether the latest attempt has exceeded the timeout
+    cdef bint has_permit          # of a lane (lanes.pxi)
+    cdef uint32_t answered_by     # the incarnation of the process that replied, or 0
     cdef int slot
     cdef Py_ssize_t weight        # bytes stored for the task, if it belongs to a map
     cdef readonly Py_ssize_t count  # of items; more than 1 only in a batch
@@ -186,9 +195,16 @@ cdef class WorkerChannel(Mailbox):
     cdef int free_count
     cdef uint8_t free[256]
     cdef public int window        # the maximum number of tasks in flight
-    cdef public int timed         # the number of tasks in flight that have a timeout
+    cdef int timed                # the number of tasks in flight that have a timeout
     cdef uint64_t done_seen, busy_seen
     cdef uint64_t done_then       # the node's task count at the last reclaim, or NEVER
+    cdef uint64_t declining_task  # the node's main task when it last declined a subtask
+    cdef readonly bint is_polled  # whether the collector will soon call `doom_overdue`
+    cdef uint64_t polled_done     # the node's task count at the last such call
+    cdef int permits              # of all lanes
+    cdef public bint has_own_node  # whether another node runs this process's subtasks at any time
+    cdef public bint is_killable  # whether all tasks are, because this process is a deputy
+    cdef readonly object notices  # (task, how its deputy exited or None if it was declined)
 
     def __init__(self, Handle handle, node):
         handle_ready(handle)
@@ -200,6 +216,9 @@ cdef class WorkerChannel(Mailbox):
 
     cdef dsm_mailbox_shm *box(self):
         return dsm_space_mailbox(self.handle.space, self.sender, self.node)
+
+    cdef void wake_collector(self) noexcept:
+        dsm_wakeup_signal_second(&dsm_space_mailboxes(self.handle.space).wakeups[self.sender])
 
     def serving(self):
         """The incarnation of the node's process if it accepts tasks, otherwise 0."""
@@ -246,14 +265,19 @@ cdef class WorkerChannel(Mailbox):
 
     cpdef bint is_on_same_task(self) except -1:
         """Whether the node still runs the task that it ran when tasks were last reclaimed."""
+        if self.done_then == NEVER:
+            return False
         handle_ready(self.handle)
-        return (self.done_then == dsm_load_relaxed_u64(&self.worker().done)
-                and dsm_load_acquire_u32(&self.worker().running) != 0)
+        if self.done_then != dsm_load_relaxed_u64(&self.worker().done):
+            self.done_then = NEVER
+            return False
+        return dsm_load_acquire_u32(&self.worker().running) != 0
 
     cdef void forget_all(self):
         self.tasks = [None] * DSM_MAILBOX_SLOTS
         self.known = set()
         self.surplus = []
+        self.notices = deque()
         self.batches = []
         self.in_flight = self.timed = 0
         self.done_then = NEVER
@@ -265,9 +289,8 @@ cdef class WorkerChannel(Mailbox):
     cdef void release(self, Task task):
         if type(task) is Batch:
             dsm_store_relaxed_u64(self.progress_of(<Batch>task), 0)
-            self.free[self.free_count] = <uint8_t>(<Batch>task).progress_slot
-            self.free_count += 1
             self.batches.remove(task)
+        dsm_attempt_release(self.attempt_of(task))
         self.tasks[task.slot] = None
         self.free[self.free_count] = <uint8_t>task.slot
         self.free_count += 1
@@ -303,7 +326,9 @@ cdef class WorkerChannel(Mailbox):
             if status != DSM_OK:
                 return status
         slot = self.free[self.free_count - 1]
-        record.kind = RECORD_TASK
+        record.kind = (RECORD_TASK | TASK_KILLABLE * (task.timeout > 0 or self.is_killable)
+                       | TASK_MOVABLE * (self.has_own_node and task.node < 0)
+                       | TASK_ONCE * (task.retries == 0))
         record.codec = task.codec
         record.slot = <uint8_t>slot
         record.depth = task.depth
@@ -311,23 +336,25 @@ cdef class WorkerChannel(Mailbox):
         body = task.body
         if batch is not None:
             batch.serial = increment(&serials)  # an earlier attempt may have had other items
-            batch.progress_slot = self.free[self.free_count - 2]
             record.codec, body = PAYLOAD_BATCH, batch.record()
         record.serial = task.serial
         status = self.put(&box.to_node, at, &record, body)
         if status == DSM_OK:
             if batch is not None:
-                dsm_store_relaxed_u64(&box.started_ns[batch.progress_slot], 0)
-                dsm_store_relaxed_u64(self.progress_of(batch),
+                dsm_store_relaxed_u64(&box.batches[slot].item_ns, 0)
+                dsm_store_relaxed_u64(&box.batches[slot].progress,
                                       progress_word(batch.serial, 0, batch.count))
-                batch.is_open, batch.late = False, 0
-                self.free_count -= 1
+                batch.is_open = False
                 self.batches.append(batch)
-            dsm_store_release_u64(&box.claims[slot], task.serial)
+            dsm_attempt_queue(&box.attempts[slot], task.serial)
+            task.is_late = False
             self.free_count -= 1
             self.tasks[slot] = task
             self.in_flight += 1
             self.timed += task.timeout > 0
+            if task.timeout > 0 and not self.is_polled:
+                self.is_polled = True
+                self.wake_collector()
             task.slot = slot
             task.channel = self.node
         return status
@@ -365,7 +392,7 @@ cdef class WorkerChannel(Mailbox):
             return None
         cdef dsm_mailbox_shm *box = self.box()
         first = at = dsm_mailbox_ring_tail(&box.to_node)
-        while queue and self.in_flight < limit and self.free_count > 1:
+        while queue and self.in_flight < limit and self.free_count:
             front = task = queue[0]
             if type(task) is Batch and task.receiver is not None:
                 if not (<Batch>task).skip_unwanted() and not task.depth and (
@@ -457,10 +484,13 @@ cdef class WorkerChannel(Mailbox):
                 if task is None or task.serial != record.serial:
                     # A reply to the slot's previous sender, or to an abandoned task.
                     arrived.append((record.codec, value))
+                elif record.kind == RECORD_DECLINED or record.kind == RECORD_LOST:
+                    self.notices.append((task, value))
+                    self.wake_collector()
                 elif type(task) is Batch:
                     (<Batch>task).receive(&record, value, arrived)
                 elif RECORD_RESULT <= record.kind <= RECORD_REFUSED:
-                    dsm_store_relaxed_u64(&box.claims[task.slot], 0)
+                    task.answered_by = self.incarnation
                     self.release(task)
                     task.kind = record.kind
                     task.outcome_codec = record.codec
@@ -474,7 +504,10 @@ cdef class WorkerChannel(Mailbox):
         return count
 
     cdef inline dsm_atomic_u64 *progress_of(self, Batch batch) noexcept:
-        return &self.box().claims[batch.progress_slot]
+        return &self.box().batches[batch.slot].progress
+
+    cdef inline dsm_attempt_shm *attempt_of(self, Task task) noexcept:
+        return &self.box().attempts[task.slot]
 
     cdef int settle(self, Batch batch) except -1:
         # Requeues the items that were cut off, and finishes the batch if all others have a reply.
@@ -483,9 +516,9 @@ cdef class WorkerChannel(Mailbox):
         if belongs_to(word, batch.serial):
             batch.requeue_from(max(end_of(word), batch.answered, 1))
         if batch.answered and batch.receiver is not None:
-            batch.map.each_ns = dsm_load_relaxed_u64(&box.started_ns[batch.progress_slot])
+            batch.map.each_ns = dsm_load_relaxed_u64(&box.batches[batch.slot].item_ns)
         if batch.answered >= batch.count:
-            dsm_store_relaxed_u64(&box.claims[batch.slot], 0)
+            batch.answered_by = self.incarnation
             self.release(batch)
             if batch.receiver is not None and not batch.is_settled:
                 batch.map.ahead_bytes -= batch.weight
@@ -499,33 +532,33 @@ cdef class WorkerChannel(Mailbox):
             lower_end(self.progress_of(<Batch>task), task.serial, 0)
             self.settle(<Batch>task)
 
-    def share(self, int rank):
+    def share(self, list idle):
         """Requeue half of a running batch's unstarted items, if that saves time.
 
         Args:
-            rank: The position of the first idle node among those that serve.
+            idle: The channels of the idle nodes.
 
         Returns:
             Whether items were requeued.
         """
         cdef Batch batch
-        cdef uint64_t word, since, work_ns, now = dsm_os_monotonic_ns()
+        cdef uint64_t word, state, work_ns, now = dsm_os_monotonic_ns()
         cdef uint32_t unstarted
         handle_ready(self.handle)
         cdef dsm_mailbox_shm *box = self.box()
         for batch in self.batches:
             if batch.receiver is None or batch.is_whole:
                 continue
-            if batch.map.lane is not None and (
-                    batch.map.lane.waiting or rank >= batch.map.lane.width):
+            if batch.map.lane is not None and not (<Lane?>batch.map.lane).can_use(idle):
                 continue
             word = dsm_load_acquire_u64(self.progress_of(batch))
-            since = dsm_load_relaxed_u64(&box.started_ns[batch.slot])
+            state = dsm_attempt_read(self.attempt_of(batch), batch.serial)
             unstarted = end_of(word) - min(end_of(word), max(started_of(word), <uint32_t>1))
-            if not unstarted or since == NEVER or not self.has_started(batch):
+            if not unstarted or not (
+                    DSM_ATTEMPT_QUEUED < dsm_attempt_phase_of(state) < DSM_ATTEMPT_RETURNED):
                 continue
-            work_ns = now - min(now, since & ~DSM_STARTED_PREPARES) + unstarted * (
-                dsm_load_relaxed_u64(&box.started_ns[batch.progress_slot]))
+            work_ns = now - min(now, dsm_attempt_time_of(state)) + unstarted * (
+                dsm_load_relaxed_u64(&box.batches[batch.slot].item_ns))
             if work_ns > 2 * (BATCH_NS_MIN + batch.cost_ns):
                 lower_end(self.progress_of(batch), batch.serial,
                           end_of(word) - (unstarted + 1) // 2)
@@ -551,10 +584,21 @@ cdef class WorkerChannel(Mailbox):
         handle_ready(self.handle)
         if task.slot < 0 or self.tasks[task.slot] is not task:
             return False
-        if not dsm_mailbox_revoke(self.box(), task.slot, task.serial):
+        if not dsm_attempt_revoke(self.attempt_of(task), task.serial):
             return False
         self.release(task)
         return True
+
+    def take_declined(self, Task task):
+        """Revoke a task that the node has declined. Return whether it was still queued here."""
+        handle_ready(self.handle)
+        self.declining_task = dsm_load_acquire_u64(&self.worker().main_task)
+        return self.revoke(task)
+
+    def declines(self):
+        """Whether the node still runs the task because of which it has declined a subtask."""
+        handle_ready(self.handle)
+        return 0 != self.declining_task == dsm_load_acquire_u64(&self.worker().main_task)
 
     def withdraw(self, Task task):
         """Prevent a sent or queued task from starting. Return whether that succeeded."""
@@ -566,7 +610,7 @@ cdef class WorkerChannel(Mailbox):
     def has_started(self, Task task):
         """Return whether the node has started the task."""
         return (task.slot >= 0 and not self.handle.closed and bool(
-            dsm_load_acquire_u64(&self.box().claims[task.slot]) & DSM_CLAIM_STARTED))
+            dsm_attempt_has_started(self.attempt_of(task), task.serial)))
 
     def disown(self, Task task, double grace_s):
         """Abandon a task that has started, so that it is never retried.
@@ -574,17 +618,18 @@ cdef class WorkerChannel(Mailbox):
         Return True if signaling the node's process stops it now. If it still runs after `grace_s`
         seconds, it is overdue. A task outside the main thread cannot be stopped by itself.
         """
-        cdef dsm_mailbox_shm *box
+        cdef uint64_t ends_ns = dsm_os_monotonic_ns() + <uint64_t>(min(grace_s, FOREVER_S) * 1e9)
         if not self.has_started(task):
             return False
-        box = self.box()
         task.retries = DISOWNED
-        if (not dsm_mailbox_disown(box, task.slot, task.serial)
-                or dsm_load_acquire_u64(&self.worker().main_task) != task.serial):
+        if not dsm_attempt_interrupt(self.attempt_of(task), task.serial) or not self.is_main(task):
             return False
-        self.timed += task.timeout <= 0
-        task.ends_ns = dsm_os_monotonic_ns() + <uint64_t>(grace_s * 1e9)
+        self.timed += task.timeout <= 0 and not task.ends_ns
+        task.ends_ns = min(task.ends_ns or NEVER, ends_ns)
         return True
+
+    cdef inline bint is_main(self, Task task) noexcept:
+        return dsm_load_acquire_u64(&self.worker().main_task) == task.serial
 
     cdef int forget(self, number) except -1:
         # Asks the node to drop a function, now or as soon as the ring has space.
@@ -611,25 +656,33 @@ cdef class WorkerChannel(Mailbox):
         if taken:
             self.done_then = dsm_load_relaxed_u64(&self.worker().done)
 
+    def is_doomed(self):
+        """Whether any process has decided to kill the node's process, to end its main task."""
+        handle_ready(self.handle)
+        return dsm_load_acquire_u32(&self.worker().doomed) == self.incarnation
+
     def abandon(self):
-        """Empty the channel after the node's exit, and return (started tasks, unstarted tasks).
+        """Empty the channel after the node's exit, and return (task, whether it had started) pairs.
 
         The caller must have received the node's remaining replies first.
         """
-        cdef Task task
-        cdef dsm_mailbox_shm *box
-        handle_ready(self.handle)
-        box = self.box()
-        running, queued = [], []
-        for task in sorted((entry for entry in self.tasks if entry is not None), key=serial_of):
-            started = dsm_load_acquire_u64(&box.claims[task.slot]) & DSM_CLAIM_STARTED
-            if started and type(task) is Batch:
-                started = self.reduce_to_running(<Batch>task)
-            (running if started else queued).append(task)
-            task.slot = -1
+        tasks = sorted(self.tasks_in_flight(), key=serial_of)
         self.incarnation = 0
+        lost = [(task, self.take_lost(task)) for task in tasks]
         self.forget_all()
-        return running, queued
+        return lost
+
+    def take_lost(self, Task task):
+        """Remove a task whose process has exited. Return if it had started; None if absent."""
+        handle_ready(self.handle)
+        if task.slot < 0 or self.tasks[task.slot] is not task:
+            return None
+        # Only an intact record proves that the task has not started.
+        cdef bint started = not dsm_attempt_revoke(self.attempt_of(task), task.serial)
+        if started and type(task) is Batch:
+            started = self.reduce_to_running(<Batch>task)
+        self.release(task)
+        return started
 
     cdef bint reduce_to_running(self, Batch batch) except -1:
         # Removes the answered items of a dead node's batch. If an item is to blame for the exit,
@@ -640,38 +693,40 @@ cdef class WorkerChannel(Mailbox):
             started_of(word) > batch.answered)
         if batch.receiver is None:
             return False
-        if batch.late and batch.late != batch.answered + 1:
-            is_running = False  # the overdue item finished just before the kill
+        cdef Py_ssize_t unanswered = started_of(word) - batch.answered
         batch.drop_front(batch.answered)
         batch.answered = 0
         if is_running:
-            batch.requeue_from(1)
+            batch.requeue_from(max(unanswered, 1) if belongs_to(word, batch.serial) else 1)
         return is_running
 
-    def overdue(self):
-        """Return a task that has exceeded its timeout, or None."""
+    def doom_overdue(self):
+        """Doom the attempts that have exceeded their timeout or their grace period.
+
+        Return whether the caller must kill the node's process. The node kills its deputies itself.
+        """
         cdef Task task
-        cdef uint64_t now = dsm_os_monotonic_ns(), since
-        cdef uint32_t item = 0
-        if not self.timed:
-            return None
+        cdef uint64_t now = dsm_os_monotonic_ns()
         handle_ready(self.handle)
-        cdef dsm_mailbox_shm *box = self.box()
+        cdef uint64_t done = dsm_load_relaxed_u64(&self.worker().done)
+        self.is_polled = self.timed > 0 or (self.is_polled and done != self.polled_done)
+        self.polled_done = done
+        if not self.timed:
+            return False
         for task in self.tasks:
-            if task is None or not (task.timeout > 0 or task.ends_ns) or not (
-                    dsm_load_acquire_u64(&box.claims[task.slot]) & DSM_CLAIM_STARTED):
+            if task is None:
                 continue
-            if type(task) is Batch:  # read first, so that a later item is never blamed
-                item = started_of(dsm_load_acquire_u64(self.progress_of(<Batch>task)))
-            since = dsm_load_relaxed_u64(&box.started_ns[task.slot])
-            if since != NEVER and 0 < task.ends_ns < now:
-                return task
-            # The start time of a task that is still being prepared lies in the future.
-            if task.timeout > 0 and now > since and (now - since) * 1e-9 > task.timeout:
-                if type(task) is Batch:
-                    (<Batch>task).late = item
-                return task
-        return None
+            if task.timeout > 0 and not dsm_attempt_expire(
+                    self.attempt_of(task), task.serial,
+                    <uint64_t>(min(task.timeout, FOREVER_S) * 1e9) + 1, now):
+                task.is_late = True
+            elif not 0 < task.ends_ns < now or not dsm_attempt_doom(self.attempt_of(task),
+                                                                    task.serial):
+                continue
+            if self.is_main(task):
+                dsm_store_relaxed_u32(&self.worker().doomed, self.incarnation)
+                return True
+        return False
 
     def tasks_in_flight(self):
         """Return the tasks that were sent and are not answered."""
@@ -867,30 +922,6 @@ cdef class Wakeup:
         return not self.over and bool(dsm_cluster_running(cluster))
 
 
-@guarded
-def send_lone_task(backlog, list channels, Wakeup wakeup):
-    """Send the backlog's only task to the first free node. Return whether it was sent.
-
-    `Dispatcher.feed` would choose the same node. If the result is False, that method must follow.
-    """
-    cdef WorkerChannel channel
-    queue = backlog.common
-    if len(queue) != 1 or backlog.lanes or backlog._nested:
-        return False
-    for bound in <list?>backlog.bound:
-        if bound:
-            return False
-    cdef set gone = backlog.gone
-    cdef bint others = wakeup.others()
-    for channel in channels:
-        if channel.in_flight or not channel.incarnation or channel.node in gone:
-            continue
-        if channel.idle() if others else not channel.is_on_same_task():
-            channel.send_from(queue, 1)
-            return not queue
-    return False
-
-
 cdef object wakeups = weakref.WeakSet()
 
 
@@ -907,11 +938,14 @@ cdef object serial_of(Task task):
 
 
 include "batches.pxi"
+include "lanes.pxi"
 include "map_results.pxi"
+include "rounds.pxi"
 
 guard_class(Outcome)
 guard_class(Task)
 guard_class(Batch)
+guard_class(Lane)
 guard_class(WorkerChannel, "serving")
 guard_class(Wakeup, "listen_first", "wait")
 guard_class(MapResults, "decode_arrived")

@@ -9,6 +9,9 @@
 # so that subtasks can start (dsm_native.tasks.nesting). Checking `inside`, reading and deferring
 # form one step without a thread switch. In a free-threaded build, that step takes the task lock
 # (task_lock.pyx), and a reply takes the endpoint's critical section.
+#
+# The endpoint of a deputy (dsm_native.tasks.deputies) shares the attempts of its node, but uses
+# none of its rings or counters.
 cimport cython
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_NOT_FOUND, DSM_OK, DSM_TOO_MANY, dsm_cluster, dsm_cluster_enter,
@@ -17,11 +20,16 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.free_threading cimport HAS_GIL
+from dsm_native._native.tasks.attempt cimport (
+    DSM_VERDICT_DOOMED, DSM_VERDICT_WANTED, dsm_attempt_claim, dsm_attempt_finish, dsm_attempt_read,
+    dsm_attempt_resume, dsm_attempt_shm, dsm_attempt_start, dsm_attempt_verdict_of,
+    dsm_attempt_verdict,
+)
 from dsm_native._native.tasks.mailbox cimport (
     decoded, dsm_wakeup_await_call, dsm_wakeup_signal, dsm_wakeup_signal_second, dsm_wakeup_shm,
-    dsm_fetch_add_relaxed_u32, DSM_LISTENER_FIRST, dsm_load_acquire_u64, dsm_mailbox_claim,
+    dsm_fetch_add_relaxed_u32, DSM_LISTENER_FIRST, dsm_load_acquire_u64, TASK_FLAGS,
     dsm_mailbox_end, dsm_mailbox_sender_listens, dsm_mailbox_sender, dsm_mailbox_shm,
-    dsm_mailbox_unwanted, dsm_record_shm, dsm_mailbox_ring_consume, dsm_mailbox_ring_head,
+    dsm_record_shm, dsm_mailbox_ring_consume, dsm_mailbox_ring_head,
     dsm_mailbox_ring_next, dsm_mailbox_ring_publish, dsm_mailbox_ring_tail, dsm_space_mailbox,
     dsm_space_mailboxes, dsm_store_relaxed_u32, dsm_store_relaxed_u64, dsm_worker_shm, is_plain,
     listen, Mailbox, PAYLOAD_ARRAY, PAYLOAD_PICKLE, RECORD_DEFINE, RECORD_ERROR, RECORD_FORGET,
@@ -35,6 +43,7 @@ import pickle
 import time
 from collections import deque
 from functools import partial
+from signal import SIGKILL
 from types import FunctionType
 
 from dsm_native._native.tasks.item_pickles import ItemUnpickler, Unsent
@@ -57,16 +66,17 @@ cdef enum:
     GRACE_NS = 20000      # for a caller to get from `submit` to its wait for the result
     GRACE_MISSES_MAX = 4  # after this many grace periods in a row without a caller,
     GRACE_RETRY = 64      # only one of this many replies gets one
+    KILL_WAIT_NS = 1000000000
 
 cdef object loads = pickle.loads
 cdef double SPACE_WAIT_S = 0.0005
 cdef int SPACE_POLLS = 20
-cdef uint64_t NEVER = <uint64_t>-1
 cdef object NOTHING = object()
 cdef object TAKEN = object()
 cdef bytes INTERRUPTED = pickle.dumps((pickle.dumps(KeyboardInterrupt()), ""))  # see outcomes.py
 
 cdef bint forked = False
+cdef dsm_worker_shm private_worker  # of a deputy
 
 
 def _in_child():
@@ -81,6 +91,7 @@ cdef struct TaskMessage:  # a record and its origin
     dsm_record_shm record
     uint64_t session
     int sender
+    uint8_t flags  # of a task
 
 
 cdef inline uint64_t key_of(int sender, uint32_t function) noexcept:
@@ -115,8 +126,11 @@ cdef class WorkerEndpoint(Mailbox):
     cdef int served              # the sender whose settings are active (slow.serve)
     cdef object last_batch       # the last task, if it was a batch with pickled items or results
     cdef uint32_t misses         # consecutive replies for which no caller came to wait
+    cdef int guests              # tasks in other threads
+    cdef bint is_killable        # of the main thread's task
+    cdef readonly object relay   # in a deputy, sends (kind, codec, payload) through the node
 
-    def __init__(self, handle, node, slow):
+    def __init__(self, handle, node, slow, relay=None):
         global forked
         forked = False  # the node itself may be a fork
         handle_ready(self.handle)
@@ -127,10 +141,19 @@ cdef class WorkerEndpoint(Mailbox):
         self.deferred_tasks = deque()
         self.nested = []
         self.deferred = []
-        self.slow = slow
+        self.slow, self.relay = slow, relay
         self.incarnation = self.handle.incarnation()
         self.last = self.served = self.stuck = -1
         dsm_store_relaxed_u32(&self.worker().running, 0)
+        dsm_store_relaxed_u64(&self.worker().main_task, 0)
+
+    cdef dsm_worker_shm *worker(self):
+        if self.relay is not None:
+            return &private_worker
+        return &dsm_space_mailboxes(self.handle.space).workers[self.node]
+
+    cdef int trace(self, object function, uint64_t started, uint64_t spent) except -1:
+        return Mailbox.trace(self, function, started, spent) if self.relay is None else 0
 
     cdef dsm_mailbox_end end(self):
         cdef dsm_mailbox_end end
@@ -151,6 +174,55 @@ cdef class WorkerEndpoint(Mailbox):
                                           dsm_space_mailbox(self.handle.space, sender, self.node),
                                           sender, self.node, session)
 
+    # ---- attempts ------------------------------------------------------------------------------
+
+    cdef inline dsm_attempt_shm *attempt_of(self, TaskMessage *message) except NULL:
+        handle_ready(self.handle)
+        return &self.box(message.sender).attempts[message.record.slot]
+
+    cdef inline bint obey(self, dsm_attempt_verdict verdict) except -1:
+        # Returns whether the attempt is wanted. Does not return if it is doomed.
+        if verdict == DSM_VERDICT_DOOMED:
+            await_kill()
+        return verdict == DSM_VERDICT_WANTED
+
+    cdef inline bint start_timeout(self, TaskMessage *message) except -1:
+        return self.obey(dsm_attempt_start(self.attempt_of(message), message.record.serial,
+                                           dsm_os_monotonic_ns()))
+
+    cdef inline bint finish(self, TaskMessage *message) except -1:
+        return self.obey(dsm_attempt_finish(self.attempt_of(message), message.record.serial))
+
+    def function_begins(self, origin):
+        """Start a task's timeout. The node calls this once the task's inputs are ready."""
+        cdef TaskMessage task
+        task.sender, task.session, task.record.slot, task.record.serial = origin
+        self.start_timeout(&task)
+
+    def commit(self, entry):
+        """Stop the timeout of a task, or of the main one for None. Return whether it is wanted."""
+        cdef TaskMessage task
+        if entry is None:
+            task.sender, task.session = self.sender, self.session
+            task.record.slot, task.record.serial = self.slot, self.task
+        else:
+            unpacked(&task, entry)
+        return self.finish(&task) and self.sender_listens(task.sender, task.session)
+
+    def check_attempt(self, origin):
+        """Return whether a task is unwanted, and whether it is doomed."""
+        cdef TaskMessage task
+        task.sender, task.session, task.record.slot, task.record.serial = origin
+        cdef dsm_attempt_verdict verdict = dsm_attempt_verdict_of(
+            dsm_attempt_read(self.attempt_of(&task), task.record.serial))
+        return (verdict != DSM_VERDICT_WANTED or not self.sender_listens(task.sender, task.session),
+                verdict == DSM_VERDICT_DOOMED)
+
+    def has_sender(self, origin):
+        """Return whether the sender of a task still receives its replies."""
+        handle_ready(self.handle)
+        return self.sender_listens(origin[0], origin[1])
+
     # ---- answers -------------------------------------------------------------------------------
 
     @cython.critical_section
@@ -164,6 +236,9 @@ cdef class WorkerEndpoint(Mailbox):
         handle_ready(self.handle)
         if not self.sender_listens(to.sender, to.session):
             return DSM_NOT_FOUND
+        if self.relay is not None:
+            self.relay((kind, codec, payload))
+            return DSM_OK
         box = self.box(to.sender)
         record.kind = kind
         record.codec = codec
@@ -207,6 +282,13 @@ cdef class WorkerEndpoint(Mailbox):
             dsm_cpu_relax()
         return 0
 
+    cdef bint send_outcome(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
+        # Ends an attempt. Returns False if the payload is not sent.
+        if self.finish(to) or kind != RECORD_RESULT:
+            return self.send(to, kind, codec, payload)
+        self.send(to, RECORD_ERROR, PAYLOAD_PICKLE, INTERRUPTED)
+        return False
+
     cdef bint send(self, TaskMessage *to, uint8_t kind, uint8_t codec, payload) except *:
         # Sends a reply, or returns False if the receiver has left. A receiver with a full ring may
         # be stopped or in a long call. Another thread then sends the reply, so that no other task
@@ -216,8 +298,6 @@ cdef class WorkerEndpoint(Mailbox):
         while status == DSM_TOO_MANY:
             if not attempts or self.stuck == to.sender:
                 self.stuck = to.sender
-                # The task is done, so it must not become overdue.
-                dsm_store_relaxed_u64(&self.box(to.sender).started_ns[to.record.slot], NEVER)
                 self.slow.answer_later(origin_of(to), kind, codec, payload)
                 return True
             attempts -= 1
@@ -244,19 +324,19 @@ cdef class WorkerEndpoint(Mailbox):
         cdef TaskMessage to
         to.sender, to.session, to.record.slot, to.record.serial = origin
         self.failed = kind == RECORD_ERROR
-        return self.send(&to, kind, codec, payload)
+        return self.send_outcome(&to, kind, codec, payload)
 
     # ---- tasks ---------------------------------------------------------------------------------
 
-    def step(self):
+    def step(self, bint only_nested=False):
         """Handle the next record, and run it if it is a task. Return False if there is none.
 
-        Only the main thread calls this, between tasks.
+        Only the main thread calls this, between tasks. `only_nested` defers all but subtasks.
         """
         cdef TaskMessage message
         handle_ready(self.handle)
         entry = self.deepest()
-        if entry is None and self.deferred_tasks:
+        if entry is None and self.deferred_tasks and not only_nested:
             entry = self.deferred_tasks.popleft()
         if entry is not None:
             value = unpacked(&message, entry)
@@ -265,7 +345,11 @@ cdef class WorkerEndpoint(Mailbox):
         value = self.read(&message)
         if value is NOTHING:
             return False
-        if message.record.kind == RECORD_TASK:
+        if message.record.kind != RECORD_TASK:
+            return True
+        if only_nested and not message.record.depth:
+            self.deferred_tasks.append(packed(&message, value))
+        else:
             self.begin_inside(&message, value)
         return True
 
@@ -288,7 +372,7 @@ cdef class WorkerEndpoint(Mailbox):
         """
         cdef TaskMessage message
         handle_ready(self.handle)
-        if not self.inside:
+        if not self.inside or self.relay is not None:
             return False
         value = self.read(&message)
         if value is NOTHING:
@@ -323,6 +407,8 @@ cdef class WorkerEndpoint(Mailbox):
             raise CorruptError(f"node {self.node} cannot receive a task: its mailbox is corrupt")
         value = decoded(record.codec, payload, record.bytes)
         dsm_mailbox_ring_consume(&box.to_node, at)
+        message.flags = record.kind & TASK_FLAGS
+        record.kind &= ~TASK_FLAGS
         key = key_of(message.sender, record.function)
         if record.kind == RECORD_DEFINE:
             setup = key_of(message.sender, <uint32_t>record.serial) if record.serial else 0
@@ -356,61 +442,102 @@ cdef class WorkerEndpoint(Mailbox):
         return previous
 
     def run_now(self, entry):
-        """Run a deferred task in the calling thread."""
+        """Run a subtask in the calling thread, which is not the main thread."""
         cdef TaskMessage message
         value = unpacked(&message, entry)
-        self.begin(&message, value)
+        try:
+            if self.count_guests(1, message.flags):
+                self.begin(&message, value, message.flags & TASK_KILLABLE)
+            else:
+                self.send(&message, RECORD_DECLINED, 0, None)
+        finally:
+            self.count_guests(-1, 0)
+
+    cdef bint count_guests(self, int change, uint8_t flags) except -1:
+        # Returns whether a guest with these flags may start. A kill of the main task would end it.
+        cdef Hold hold
+        lock_tasks(&hold)
+        self.guests += change
+        cdef bint is_endangered = self.is_killable or flags & TASK_ONCE
+        unlock_tasks(&hold)
+        return not (is_endangered and flags & TASK_MOVABLE)
+
+    def run_claimed(self, entry):
+        """In a deputy, run a task that its node has claimed."""
+        cdef TaskMessage message
+        value = unpacked(&message, entry)
+        self.served = -1  # the node has sent the settings again
+        self.begin_inside(&message, value)
 
     cdef int begin_inside(self, TaskMessage *message, object value) except -1:
         cdef Hold hold
+        cdef bint delegates
         lock_tasks(&hold)
         try:
             self.inside += 1
             self.task, self.depth = message.record.serial, message.record.depth
             self.slot, self.sender = message.record.slot, message.sender
             self.session = message.session
+            delegates = message.flags & TASK_KILLABLE and self.guests
+            self.is_killable = message.flags & TASK_KILLABLE and not delegates
         finally:
             unlock_tasks(&hold)
-        dsm_store_relaxed_u64(&self.worker().main_task, self.task)
+        dsm_store_relaxed_u64(&self.worker().main_task, 0 if delegates else self.task)
         try:
-            self.begin(message, value)
+            self.begin(message, value, delegates)
         finally:
             lock_tasks(&hold)
             try:
                 self.inside -= 1
+                self.is_killable = False
             finally:
                 unlock_tasks(&hold)
+        handle_ready(self.handle)
+        dsm_store_relaxed_u64(&self.worker().main_task, 0)
         return 0
 
     cdef bint is_in_task(self) except -1:
-        return self.inside > 0 and not self.handle.closed
+        return (self.inside > 0 and not self.handle.closed
+                and dsm_load_relaxed_u64(&self.worker().main_task) != 0)
 
     def unwanted(self):
         """Whether the main thread is running a task that was abandoned."""
-        return self.is_in_task() and (
-            not self.sender_listens(self.sender, self.session)
-            or bool(dsm_mailbox_unwanted(self.box(self.sender), self.slot, self.task)))
+        origin = self.sender, self.session, self.slot, self.task
+        return self.is_in_task() and self.check_attempt(origin)[0]
 
     def orphaned(self):
         """Whether the main thread is running a task whose sender has left or died."""
         return self.is_in_task() and not self.sender_listens(self.sender, self.session)
 
-    cdef int begin(self, TaskMessage *message, object value) except -1:
+    def doom_orphan(self, uint64_t serial):
+        """Return whether that orphaned task still runs. The caller must then kill this process."""
+        if self.task != serial or not self.orphaned():
+            return False
+        dsm_store_relaxed_u32(&self.worker().doomed, self.incarnation)
+        return True
+
+    cdef int begin(self, TaskMessage *message, object value, bint delegates) except -1:
         cdef uint64_t started = dsm_os_monotonic_ns(), spent = self.processor_ns(started)
         cdef dsm_worker_shm *worker = self.worker()
         if not self.sender_listens(message.sender, message.session):
             return 0  # the sender left while the task was deferred
-        if message.sender != self.served:
+        if dsm_load_relaxed_u32(&worker.doomed) == self.incarnation:
+            await_kill()
+        if message.sender != self.served and self.relay is None:
             self.served = -1  # if the claim fails, the previous sender must be admitted again
             if not self.slow.admit(message.sender):
                 self.deferred.append(packed(message, value))
                 return 0
-        if not dsm_mailbox_claim(self.box(message.sender), message.record.slot,
-                                 message.record.serial,
-                                 started):
+        if self.relay is None and not dsm_attempt_claim(self.attempt_of(message),
+                                                        message.record.serial, started):
             return 0  # revoked: it runs on another node, or not at all
         dsm_fetch_add_relaxed_u32(&worker.running, 1)
         try:
+            if delegates:
+                self.slow.delegate(origin_of(message), packed(message, value),
+                                   key_of(message.sender, message.record.function))
+                handle_ready(self.handle)
+                return self.account(started)
             if message.record.codec == PAYLOAD_BATCH:
                 return run_batch(self, message, value)
             if self.last_batch is not None:
@@ -418,7 +545,7 @@ cdef class WorkerEndpoint(Mailbox):
             try:
                 self.run(message, value)
             except KeyboardInterrupt:  # it may have prevented the reply; a second one is ignored
-                self.send(message, RECORD_ERROR, PAYLOAD_PICKLE, INTERRUPTED)
+                self.send_outcome(message, RECORD_ERROR, PAYLOAD_PICKLE, INTERRUPTED)
         finally:
             handle_ready(self.handle)
             worker = self.worker()
@@ -476,7 +603,7 @@ cdef class WorkerEndpoint(Mailbox):
         try:
             if record.codec == PAYLOAD_PICKLE:
                 value = loads(value)
-            self.function_begins(message.sender, record.slot)
+            self.start_timeout(message)
             result = function(value)
         except BaseException as error:  # includes SystemExit, which belongs to the task
             self.returned()
@@ -485,7 +612,7 @@ cdef class WorkerEndpoint(Mailbox):
         del value
         self.returned()
         if is_plain(self.handle, result):
-            self.send(message, RECORD_RESULT, 0, result)
+            self.send_outcome(message, RECORD_RESULT, 0, result)
         else:
             self.slow.answer(origin_of(message), result)
         return 0
@@ -505,7 +632,17 @@ cdef class WorkerEndpoint(Mailbox):
 
 include "batch_run.pxi"
 
-guard_members(WorkerEndpoint, "deepest", "receive", "unwanted", "orphaned")
+guard_members(WorkerEndpoint, "deepest", "receive", "unwanted", "orphaned", "doom_orphan")
+
+
+cdef void await_kill() noexcept:
+    # The process that has doomed this one kills it, unless it is stopped or killed first. No signal
+    # handler runs here, so no interrupt lets the thread continue.
+    cdef uint64_t until = dsm_os_monotonic_ns() + KILL_WAIT_NS
+    with nogil:
+        while dsm_os_monotonic_ns() < until:
+            dsm_os_word_wait(&private_worker.traced, 0, KILL_WAIT_NS // 1000)
+    os.kill(os.getpid(), SIGKILL)
 
 
 cdef object origin_of(TaskMessage *message):
@@ -514,10 +651,12 @@ cdef object origin_of(TaskMessage *message):
 
 cdef tuple packed(TaskMessage *message, value):
     return (message.record.depth, message.sender, message.session, message.record.codec,
-            message.record.slot, message.record.function, message.record.serial, value)
+            message.record.slot, message.record.function, message.record.serial, message.flags,
+            value)
 
 
 cdef object unpacked(TaskMessage *message, entry):
     (message.record.depth, message.sender, message.session, message.record.codec,
-     message.record.slot, message.record.function, message.record.serial, value) = entry
+     message.record.slot, message.record.function, message.record.serial, message.flags,
+     value) = entry
     return value

@@ -1,0 +1,277 @@
+"""Child processes of a node, for tasks that may be killed while the node runs other tasks.
+
+A thread of the node claims the attempt, passes the encoded task to a deputy, and forwards its
+replies. The deputy is a client of the cluster, and runs one task at a time. If the sender dooms the
+attempt, that thread kills only the deputy. The kernel kills a deputy and its subprocesses when the
+node exits. A deputy starts as its node did: as a new interpreter, or as a fork in a forked pool.
+
+    to the deputy   (task, sender, its settings, the functions that the task needs, by key)
+    to the node     (kind, codec, payload)   a reply
+                    True, False              a thread starts or stops waiting for subtasks
+                    an int                   the deputy's participant slot
+                    _DONE, _LEAVING          the task has ended
+"""
+
+from __future__ import annotations
+
+import contextlib
+import marshal
+import os
+import select
+import signal
+import socket
+import sys
+import threading
+import time
+import traceback
+import warnings
+import weakref
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from dsm_native._base.threads import Thread
+from dsm_native._native.tasks.mailbox import LOST, PICKLE
+from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
+from dsm_native.nodes import launch
+from dsm_native.nodes.restart import describe_exit
+from dsm_native.nodes.subprocesses import kill_group_on_close
+from dsm_native.tasks.nesting import ORPHAN_GRACE_S, Run, Subtasks
+
+POLL_S = 0.02  # between checks of the attempt
+IDLE_S = 5.0  # until an unused deputy exits
+EXIT_S = 4.0  # for its exit handlers
+_MESSAGE_BYTES = 5 << 15  # a task has four records
+_DONE, _LEAVING = "done", "leaving"
+
+Origin = tuple[int, int, int, int]
+Main = Callable[[str, int, int], None]  # a deputy's main function: cluster, node and socket
+
+
+class Link:
+    """One end of the socket between a node and a deputy. Each message is sent atomically."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        os.set_inheritable(descriptor, False)
+        os.set_blocking(descriptor, True)
+
+    def send(self, message: Any) -> None:
+        """Send a value of built-in types. A receiver that has exited is ignored."""
+        with contextlib.suppress(ConnectionError):
+            os.write(self.descriptor, marshal.dumps(message))
+
+    def has_input(self, timeout: float) -> bool:
+        """Wait until `receive` would not block, and return False after `timeout` seconds."""
+        poller = select.poll()
+        poller.register(self.descriptor, select.POLLIN)
+        return bool(poller.poll(timeout * 1000))
+
+    def receive(self) -> Any:
+        """Return the next message, or None at the end."""
+        with contextlib.suppress(ConnectionError, EOFError):
+            return marshal.loads(os.read(self.descriptor, _MESSAGE_BYTES))
+        return None
+
+
+class Deputy:
+    """A deputy's process, which serves only `program`. Raises OSError if it cannot start."""
+
+    def __init__(self, endpoint: WorkerEndpoint, main: Main, program: str) -> None:
+        self.program, self.slot, self.idle_since = program, -1, 0.0
+        self._descriptors: list[int] = []
+        _deputies.add(self)
+        try:
+            ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            with theirs:
+                self.link = Link(ours.detach())
+                self._descriptors.append(self.link.descriptor)
+                self._descriptors += os.pipe()
+                self.pid = _start(endpoint, main, theirs.fileno())
+        except OSError:
+            self.close_descriptors()
+            raise
+        kill_group_on_close(self._descriptors[1:], self.pid)
+
+    def close_descriptors(self) -> None:
+        """Close this process's descriptors for the deputy."""
+        while self._descriptors:
+            os.close(self._descriptors.pop())
+
+    def has_exited(self) -> bool:
+        """Return whether the process has exited. Its pid stays reserved until `end`."""
+        try:
+            return bool(os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT))
+        except ChildProcessError:  # a task has reaped it
+            return True
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal, unless the process has exited."""
+        if not self.has_exited():
+            os.kill(self.pid, number)
+
+    def end(self) -> str:
+        """Ask the process to exit, kill what is left of its group, and describe the exit."""
+        self.link.send(None)
+        deadline = time.monotonic() + EXIT_S
+        while not self.has_exited() and time.monotonic() < deadline:
+            time.sleep(POLL_S / 10)
+        self.send_signal(signal.SIGKILL)
+        self.close_descriptors()
+        try:
+            return describe_exit(os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1]))
+        except ChildProcessError:
+            return ""
+
+
+_deputies: weakref.WeakSet[Deputy] = weakref.WeakSet()
+
+
+def _close_in_child() -> None:
+    for deputy in list(_deputies):  # or a fork would keep them alive after the node's exit
+        deputy.close_descriptors()
+
+
+os.register_at_fork(after_in_child=_close_in_child)
+
+
+def _start(endpoint: WorkerEndpoint, main: Main, descriptor: int) -> int:
+    """Start a deputy in a process group of its own, and return its pid."""
+    name, node = endpoint.handle.name, endpoint.node
+    if "dsm_native.node" in sys.orig_argv:
+        words = [*launch.command(), name, str(node), f"deputy:{descriptor}"]
+        variables = {**os.environ, "PYTHONPATH": launch.python_path(launch.module_path())}
+        inherit = [(os.POSIX_SPAWN_DUP2, descriptor, descriptor)]
+        return os.posix_spawn(words[0], words, variables, file_actions=inherit, setpgroup=0)
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(Exception):  # or the fork would write the buffer again
+            stream.flush()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # it counts our own threads
+        pid = os.fork()
+    if pid == 0:
+        _run_fork(main, name, node, descriptor)
+    with contextlib.suppress(OSError):  # it has already exited
+        os.setpgid(pid, pid)
+    return pid
+
+
+def _run_fork(main: Main, name: str, node: int, descriptor: int) -> NoReturn:
+    try:
+        main(name, node, descriptor)
+        os._exit(0)
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        os._exit(1)
+
+
+class Deputies:
+    """The deputies of one node. Each thread that calls `run` uses one of them."""
+
+    def __init__(self, endpoint: WorkerEndpoint, subtasks: Subtasks, main: Main) -> None:
+        self._endpoint, self._subtasks, self._main = endpoint, subtasks, main
+        self._idle: deque[Deputy] = deque()  # the most recently used one is last
+        self._lock = threading.Lock()
+
+    def run(self, origin: Origin, entry: Any, key: int, program: str) -> None:
+        """Run a claimed task, whose function has this key. Report a lost deputy to its sender."""
+        endpoint, run, functions = self._endpoint, self._subtasks.current_run(), {}
+        while definition := endpoint.defined.get(key):
+            functions[key], key = definition, definition[2]  # continue with its initializer
+        try:
+            deputy = self._take_idle(program) or Deputy(endpoint, self._main, program)
+        except OSError as error:
+            self._report_loss(origin, -1, 0, f"no process could be started for it: {error}")
+            return
+        run.deputy = deputy.pid
+        deputy.link.send((entry, origin[:2], endpoint.settings[origin[0]], functions))
+        last = self._supervise(deputy, origin, run)
+        for _ in range(run.waits):
+            endpoint.pause(False)
+        run.deputy = run.waits = 0
+        if last == _DONE:
+            deputy.idle_since = time.monotonic()
+            self._idle.append(deputy)
+        elif last == _LEAVING:
+            deputy.end()
+        else:
+            self._report_loss(origin, deputy.slot, deputy.pid, deputy.end())
+
+    def _take_idle(self, program: str) -> Deputy | None:
+        with self._lock:
+            for deputy in reversed(self._idle.copy()):
+                if deputy.program == program and not deputy.has_exited():
+                    self._idle.remove(deputy)
+                    return deputy
+        return None
+
+    def dismiss_idle(self) -> None:
+        """End the deputies that have been unused for a while, without waiting for them."""
+        with self._lock, contextlib.suppress(RuntimeError):  # no thread can be started now
+            while self._idle and time.monotonic() - self._idle[0].idle_since > IDLE_S:
+                Thread(self._idle[0].end).start()
+                self._idle.popleft()
+
+    def _supervise(self, deputy: Deputy, origin: Origin, run: Run) -> str | None:
+        """Forward replies and signals. Return the task's last message, or None after an exit."""
+        endpoint, interrupted_at = self._endpoint, 0.0
+        while True:
+            has_exited = deputy.has_exited()  # a fork of it may keep the socket open
+            if deputy.link.has_input(0 if has_exited else POLL_S):
+                message = deputy.link.receive()
+                if message is None or isinstance(message, str):
+                    return message
+                self._handle(message, deputy, origin, run)
+                if type(message) is tuple:  # after the last reply, the sender releases the attempt
+                    continue
+            elif has_exited:
+                return None
+            is_unwanted, is_doomed = endpoint.check_attempt(origin)
+            if interrupted_at and time.monotonic() - interrupted_at > ORPHAN_GRACE_S:
+                is_doomed = is_doomed or not endpoint.has_sender(origin)
+            if is_doomed:
+                deputy.send_signal(signal.SIGKILL)
+            elif is_unwanted and not interrupted_at and deputy.slot >= 0:
+                interrupted_at = time.monotonic()
+                deputy.send_signal(signal.SIGINT)
+
+    def _handle(self, message: Any, deputy: Deputy, origin: Origin, run: Run) -> None:
+        if type(message) is tuple:
+            self._forward(origin, *message)
+        elif type(message) is int:
+            deputy.slot = message
+        elif message or run.waits:
+            run.waits += 1 if message else -1
+            self._endpoint.pause(message)
+            self._endpoint.call()
+
+    def _forward(self, origin: Origin, kind: int, codec: int, payload: Any) -> None:
+        while (is_sent := self._endpoint.try_answer(origin, kind, codec, payload)) is None:
+            time.sleep(POLL_S / 10)
+        if not is_sent:
+            self._endpoint.slow.discard(codec, payload)
+
+    def _report_loss(self, origin: Origin, slot: int, pid: int, ending: str) -> None:
+        self._forward(origin, LOST, PICKLE, marshal.dumps((slot, pid, ending)))
+
+
+def serve(link: Link, endpoint: WorkerEndpoint, subtasks: Subtasks) -> None:
+    """In a deputy, run the node's tasks until it sends no more."""
+    link.send(endpoint.handle.participant)
+    served = None
+    while (message := link.receive()) is not None:
+        entry, session, settings, functions = message
+        if session != served:  # a new sender reuses the keys of its slot's previous user
+            endpoint.set_up.clear()
+            endpoint.functions.clear()
+        for key in endpoint.functions.keys() - functions.keys() - endpoint.set_up.keys():
+            del endpoint.functions[key]
+        endpoint.defined.clear()
+        endpoint.defined.update(functions)
+        if endpoint.settings.get(session[0]) != settings:
+            endpoint.settings[session[0]] = settings
+        served = session
+        with contextlib.suppress(KeyboardInterrupt):  # it arrived after the task's reply
+            endpoint.run_claimed(entry)
+        link.send(_LEAVING if subtasks.leaving else _DONE)
