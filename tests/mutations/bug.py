@@ -1,4 +1,4 @@
-"""The definition of one mutation: a small text replacement in one file of csrc."""
+"""The definition of one mutation: a small text replacement in one C, Cython or Python file."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from typing import NamedTuple
 class Bug(NamedTuple):
     """A replacement of `old`, which must occur exactly once in `file`, by `new`.
 
-    `area` selects the tests that must fail (`areas.py`). `file` is relative to csrc, or to
-    csrc/proto if it names no folder.
+    `area` selects the tests that must fail (`areas.py`). A Python or Cython `file` is relative to
+    dsm_native. A C file is relative to csrc, or to csrc/proto if it names no folder.
     """
 
     name: str
@@ -22,6 +22,8 @@ class Bug(NamedTuple):
     @property
     def path(self) -> Path:
         """The path of the file, relative to the checkout."""
+        if not self.file.endswith((".c", ".h")):
+            return Path("dsm_native", self.file)
         return Path("csrc", self.file if "/" in self.file else f"proto/{self.file}")
 
     def mutate(self, root: Path) -> str:
