@@ -87,9 +87,9 @@ class TaskRunner:
         self._senders: dict[int, tuple[Any, Payloads]] = {}
         self._events = Reader(handle)
         self._caretaker = Caretaker(handle)
+        self._deputies: list[Deputies] = []  # the first one is used
         self.endpoint = WorkerEndpoint(handle, node, self, relay)
         self.subtasks = Subtasks(self.endpoint)
-        self._deputies: list[Deputies] = []  # the first one is used
         self._environment: tuple[int, bytes] | None = None  # the settings in effect
         # Answers that did not fit into a mailbox.
         self._late: queue.SimpleQueue[Any] = queue.SimpleQueue()
@@ -353,6 +353,8 @@ class TaskRunner:
                     garbage.collect_when_idle()
             except KeyboardInterrupt:
                 pass  # it arrived after its task had finished
+        for deputies in self._deputies:
+            deputies.close()
 
     def _suspend_caches(self) -> None:
         """Stop saving for a program that has exited. Its next release has other backing stores."""
@@ -462,6 +464,8 @@ def _serve_as_deputy(name: str, node: int, descriptor: int) -> None:
         cluster = Cluster._of(Handle.attach(name), 10.0)
         try:
             tasks = _prepare(cluster, node, descriptor, releases.Release(), link.send)
+            if all(os.path.samestat(os.fstat(file), os.stat(os.devnull)) for file in (1, 2)):
+                output.forward()  # as its node does
             serve(link, tasks.endpoint, tasks.subtasks)
         finally:
             _flush()

@@ -1,8 +1,8 @@
 /* Mailboxes: carry tasks to a node and results back, without a system call on the hot path.
  *
  * Any participant may send tasks to any node. Each sender-node pair has a mailbox with one ring of
- * byte records per direction and one attempt (attempt.h) per task in flight. Each node and each sender has one
- * wakeup.
+ * byte records per direction and one attempt (attempt.h) per task in flight. Each node and each
+ * sender has one wakeup.
  *
  *   I  a ring has one producer and one consumer process, each using one thread at a time
  *   I  a record is complete before the tail that publishes it is stored, so a kill never exposes

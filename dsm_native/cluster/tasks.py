@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterable
 from operator import length_hint
 
+from dsm_native._base.per_process import declare_lock
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_flag, check_seconds
 from dsm_native._native.parsing import Count, Duration, parse_count
@@ -37,11 +38,11 @@ Result = TypeVar("Result")
 
 RESULT_TTL_S = 3600.0
 
+_creation_lock = declare_lock()
+
 
 class Tasks(Data):
     """The methods of `Cluster` that run functions on its nodes."""
-
-    _creation_lock = threading.Lock()
 
     @overload
     def executor(
@@ -295,7 +296,7 @@ class Tasks(Data):
 
     def _create_scheduler(self, depth: int, errors: list[BaseException]) -> None:
         try:
-            with Tasks._creation_lock:
+            with _creation_lock.get():
                 if not _is_usable(self._scheduler):
                     with importing:
                         from dsm_native.tasks.startup import start_scheduler
@@ -359,10 +360,3 @@ def _check_detach(detach: object, result_ttl: Duration | None, read_only_args: b
 def _is_usable(scheduler: Scheduler | None) -> TypeGuard[Scheduler]:
     """Return False if the scheduler is missing, inherited from the parent, or has failed."""
     return scheduler is not None and not scheduler.foreign and not scheduler.gave_up
-
-
-def _after_fork() -> None:
-    Tasks._creation_lock = threading.Lock()  # a thread of the parent may have held it
-
-
-os.register_at_fork(after_in_child=_after_fork)

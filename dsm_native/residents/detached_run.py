@@ -15,6 +15,7 @@ from dsm_native.residents.ledger import Call, Ledger, open_ledger
 from dsm_native.shipping.pickling import pickled
 from dsm_native.tasks.inputs import fill_inputs
 from dsm_native.tasks.memory_limit import Limited
+from dsm_native.tasks.nesting import commit_result
 
 Loaded = tuple[Ledger, str, Call, Callable[[], Any]]
 
@@ -65,18 +66,11 @@ class Runner:
                 kind, data = RESULT, pickled(attach_clocks(ledger.handle, run()))
             except BaseException as error:
                 kind, data = FAILURE, encode_failure(error)
-            if ledger.is_own() and _win_attempt():
+            if ledger.is_own() and commit_result():
                 ledger.finish(task_id, kind, data)
         finally:
             if ledger.is_own():  # a child that the function forked may return here too
                 ledger.requeue(task_id)
-
-
-def _win_attempt() -> bool:
-    """Return False if an interrupt, the timeout or the keeper's death has ended the attempt."""
-    subtasks = attached.current()._subtasks
-    assert subtasks is not None
-    return not subtasks._endpoint.unwanted()
 
 
 def _start(ledger: Ledger, task_id: str, call: Call) -> bool:

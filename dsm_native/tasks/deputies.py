@@ -213,6 +213,12 @@ class Deputies:
                 Thread(self._idle[0].end).start()
                 self._idle.popleft()
 
+    def close(self) -> None:
+        """Let the idle deputies exit in order, before the node does."""
+        with self._lock:
+            while self._idle:
+                self._idle.pop().end()
+
     def _supervise(self, deputy: Deputy, origin: Origin, run: Run) -> str | None:
         """Forward replies and signals. Return the task's last message, or None after an exit."""
         endpoint, interrupted_at = self._endpoint, 0.0

@@ -398,7 +398,9 @@ class Scheduler:
         """Run one collector round. Return the change counter and the time slices to wait."""
         changes = self._wakeup.changes()
         self._cancellation.cancel_abandoned()
-        self.processes.check_processes(bool(self._backlog))
+        self.processes.check_processes(
+            bool(self._backlog) or any(channel.in_flight for channel in self.channels)
+        )
         self._follow_nodes()
         if self.pump() and self._result_pump.is_listening():  # it would wait on the emptied rings
             changes = self._wakeup.interrupt_first(changes)

@@ -95,7 +95,7 @@ def format_page(catchers: dict[Bug, str | None], commits: list[str]) -> str:
     return f"""# Mutation tests
 
 Mutation tests show that the test suite can detect bugs. Each bug is a small, deliberate change of
-one C, Cython or Python file, defined in `tests/mutations/*_bugs.py`. The areas have these numbers of bugs:
+one source file, defined in `tests/mutations/*_bugs.py`. The areas have these numbers of bugs:
 {defined}.
 
 `make mutations` builds a copy of the checkout with one bug at a time, and runs the tests of that

@@ -31,6 +31,11 @@ SMALL_AREAS = {
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_bug_applies_and_compiles(bug):
     assert bug.new != bug.old
+    if bug.path.suffix not in (".c", ".h"):
+        source = bug.mutate(ROOT)
+        if bug.path.suffix == ".py":  # Cython is too slow for this; planting reports its errors
+            compile(source, bug.path, "exec")
+        return
     command = ["gcc", "-std=gnu11", "-fsyntax-only", "-Werror=implicit", "-x", "c", "-"]
     folder = (ROOT / bug.path).parent
     compiled = subprocess.run(

@@ -250,7 +250,8 @@ def test_no_inherited_method_exposes_an_outcome_that_is_still_pickled(kind):
         for name, method in vars(futures.Future).items()
         if hasattr(method, "__code__") and {"_result", "_exception"} & {*method.__code__.co_names}
     }
-    assert readers - {*vars(kind)} == {"_Future__get_result", "set_result", "set_exception"}
+    own = {name for base in kind.__mro__[:-2] for name in vars(base)}  # up to Future
+    assert readers - own == {"_Future__get_result", "set_result", "set_exception"}
 
 
 def test_threads_submit_and_wait_together(pool):

@@ -54,43 +54,63 @@ cdef class Lane:
             others: Whether other processes also submit tasks.
         """
         cdef Permit permit
-        cdef bint is_active = False
         cdef int collects = pause_collector()
         try:
             for permit in self.permits:
-                if not permit.is_free() or self.waiting:
-                    is_active |= self.use(permit, serving, bound, others)
+                if not permit.is_free():
+                    self.use(permit, serving, bound, others)
+                elif permit.channel in serving and not load_of(permit.channel, bound, others):
+                    if self.waiting or self.requeue_delayed(bound):
+                        self.use(permit, serving, bound, others)
             while self.waiting and len(self.permits) < min(self.width, len(serving)):
                 permit = Permit.__new__(Permit)
                 permit.move_to(self.choose(serving, bound, others))
                 self.permits.append(permit)
-                is_active |= self.use(permit, serving, bound, others)
+                self.use(permit, serving, bound, others)
+            for permit in self.permits:
+                if permit.task is None and self.waiting:
+                    self.use(permit, serving, bound, others)
         finally:
             if collects:
                 PyGC_Enable()
-        return is_active or bool(self.waiting)
+        for permit in self.permits:
+            if permit.task is not None:
+                return True
+        return bool(self.waiting)
 
-    cdef bint use(self, Permit permit, list serving, list bound, bint others) except -1:
-        # Moves the permit if that helps, and gives it a task. Returns whether it then has one.
-        cdef WorkerChannel other, channel = permit.channel
+    cdef bint requeue_delayed(self, list bound) except -1:
+        # Takes back one task that waits for a busy node. Returns whether there was one.
+        cdef Permit permit
+        for permit in self.permits:
+            if not (permit.is_free() or permit.channel.idle()) and self.requeue(permit, bound):
+                return True
+        return False
+
+    cdef bint requeue(self, Permit permit, list bound) except -1:
         cdef Task task = permit.task
+        if not take_back(task, permit.channel, bound):
+            return False
+        task.node, permit.task = -1, None
+        self.waiting.appendleft(task)
+        return True
+
+    cdef int use(self, Permit permit, list serving, list bound, bint others) except -1:
+        # Moves the permit if that helps, and gives it a task if it has none.
+        cdef WorkerChannel other, channel = permit.channel
+        cdef Task task
         cdef bint serves = channel in serving
         if not serves or (permit.incarnation != channel.incarnation and not channel.idle()):
+            if permit.task is not None and channel.has_started(permit.task):
+                return 0
             other = self.choose(serving, bound, others)
-            if other is not None and (not serves or not load_of(other, bound, others)):
-                if task is None or take_back(task, channel, bound):
+            if not serves or (other is not None and not load_of(other, bound, others)):
+                if (permit.task is None or self.requeue(permit, bound)) and other is not None:
                     permit.move_to(other)
                     serves = True
-                    if task is not None:
-                        task.node = other.node
-                        bound[other.node].append(task)
-            elif not serves and task is not None and take_back(task, channel, bound):
-                task.node, permit.task = -1, None
-                self.waiting.appendleft(task)
-        if task is None and serves and (task := first_task(self.waiting)) is not None:
+        if permit.task is None and serves and (task := first_task(self.waiting)) is not None:
             permit.task, task.node, task.has_permit = task, permit.channel.node, True
             bound[task.node].append(self.waiting.popleft())
-        return permit.task is not None
+        return 0
 
     cdef WorkerChannel choose(self, list serving, list bound, bint others):
         # Returns the least busy node without a permit of this lane, and avoids other lanes' nodes.
