@@ -78,9 +78,10 @@ from dsm_native.shipping.functions import Functions
 from dsm_native.tasks.affinity import node_of
 from dsm_native.tasks.backlog import Backlog
 from dsm_native.tasks.cancellation import Cancellation
-from dsm_native.tasks.dependencies import Dependencies, Dependent, Sources
+from dsm_native.tasks.dependencies import Dependencies, Dependent
 from dsm_native.tasks.dispatcher import Dispatcher
 from dsm_native.tasks.future import TaskFuture
+from dsm_native.tasks.inputs import Sources
 from dsm_native.tasks.maps import RunningMaps
 from dsm_native.tasks.payloads import Payloads
 from dsm_native.tasks.result_pump import ResultPump

@@ -46,7 +46,6 @@ from collections import deque
 from itertools import islice
 from pickle import loads
 
-from dsm_native._base.log import warn
 from dsm_native._native.tasks.item_pickles import ItemUnpickler, Unsent
 from dsm_native._native.tasks.task_lock import guard_class, guarded
 from dsm_native.exceptions import CorruptError
