@@ -52,13 +52,37 @@ static uint64_t guess_slab(const dsm_space *space, unsigned node, uint32_t strip
   return 0;
 }
 
-void dsm_ahead_slabs(const dsm_ahead *ahead, const dsm_space *space, uint64_t bytes) {
+void dsm_ahead_slabs(dsm_ahead *ahead, const dsm_space *space, uint64_t bytes) {
+  ahead->bytes = bytes;
   for (uint32_t i = 0; i < ahead->count; i++) {
+    ahead->slabs[i] = 0;
     unsigned node = ahead->nodes[i];
     if (!ahead->tables[i].slots || dsm_prefetch_home(space, node, &ahead->tables[i], ahead->hash) ||
         bytes > DSM_SLAB_BYTES_MAX)
       continue;
-    uint64_t page = guess_slab(space, node, ahead->stripe, bytes);
+    uint64_t page = ahead->slabs[i] = guess_slab(space, node, ahead->stripe, bytes);
     if (page) __builtin_prefetch(space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES, 1);
+  }
+}
+
+void dsm_ahead_extents(const dsm_ahead *ahead, const dsm_space *space, uint16_t region) {
+  for (uint32_t i = 0; i < ahead->count && !dsm_slab_is_wide(ahead->bytes); i++) {
+    if (!ahead->slabs[i]) continue;
+    const uint8_t *base = space->nodes[ahead->nodes[i]].base;
+    const dsm_slab_shm *slab = (const void *)(base + ahead->slabs[i] * DSM_ARENA_PAGE_BYTES);
+    uint64_t unit =
+        (uint64_t)__builtin_ctzll(~dsm_load_relaxed_u64(&slab->bits) | 1ull << DSM_SLAB_UNITS);
+    uint64_t start = sizeof *slab + unit * DSM_ALLOC_UNIT_BYTES, end = start + ahead->bytes;
+    for (uint64_t at = start - start % DSM_LINE_BYTES; at < end; at += DSM_LINE_BYTES)
+      __builtin_prefetch((const uint8_t *)slab + at, 1);
+    __builtin_prefetch(dsm_space_region_count(space, region, ahead->stripe), 1);
+    if (end + 2 * ahead->bytes <= DSM_ARENA_PAGE_BYTES) continue;
+    /* The slab is about to join the nearly full ones, whose list has not been used for a while. */
+    const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, ahead->nodes[i], ahead->stripe);
+    for (unsigned fit = 0; fit < DSM_FIT_WIDE; fit++) {
+      uint64_t page = dsm_load_relaxed_u64(&copy->partial[fit]) & DSM_SEAL_VALUE_MASK;
+      if (page && page < space->layout.page_count)
+        __builtin_prefetch(base + page * DSM_ARENA_PAGE_BYTES, 1);
+    }
   }
 }

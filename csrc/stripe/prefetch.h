@@ -17,6 +17,7 @@ typedef struct dsm_ahead {
   uint32_t stripe, count; /* count: replicas to prefetch */
   uint8_t nodes[DSM_REPLICAS_MAX];
   dsm_table tables[DSM_REPLICAS_MAX];
+  uint64_t slabs[DSM_REPLICAS_MAX], bytes; /* where a new object will probably go, or 0; its size */
 } dsm_ahead;
 
 /* Prefetches the object whose slot has the key's tag, and the header of its slab if that is narrow.
@@ -43,6 +44,8 @@ void dsm_ahead_heads(dsm_ahead *ahead, const dsm_space *space, uint64_t hash);
 void dsm_ahead_slots(dsm_ahead *ahead, const dsm_space *space);
 void dsm_ahead_objects(const dsm_ahead *ahead, const dsm_space *space);
 /* Replaces dsm_ahead_objects for the put of an object of about `bytes`. */
-void dsm_ahead_slabs(const dsm_ahead *ahead, const dsm_space *space, uint64_t bytes);
+void dsm_ahead_slabs(dsm_ahead *ahead, const dsm_space *space, uint64_t bytes);
+/* Follows dsm_ahead_slabs. For a new key, prefetches what the insertion writes. */
+void dsm_ahead_extents(const dsm_ahead *ahead, const dsm_space *space, uint16_t region);
 
 #endif

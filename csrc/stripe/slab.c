@@ -119,7 +119,13 @@ bool dsm_slab_read(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page, 
     dsm_log_corrupt(log, "the slab belongs to another stripe", node + 1, shape, stripe);
     return false;
   }
-  *out = dsm_slab_make(page, pages, unit, shape >> 31 & 1);
+  /* Field by field, because the copy of a struct that was just written stalls the CPU. */
+  out->page = page;
+  out->pages = (uint8_t)pages;
+  out->unit = (uint16_t)unit;
+  out->wide = shape >> 31 & 1;
+  out->units = dsm_slab_make(page, pages, unit, out->wide).units;
+  out->taken = 0;
   out->fit = (uint8_t)fit;
   out->bits = dsm_load_relaxed_u64(&header->bits);
   uint64_t check = dsm_load_relaxed_u64(&header->check);

@@ -35,7 +35,8 @@ include "repair_wait.pxi"
 
 
 cdef extern from "stripe/prefetch.h":
-    void dsm_ahead_slabs(const dsm_ahead *ahead, const dsm_space *space, uint64_t length) noexcept
+    void dsm_ahead_slabs(dsm_ahead *ahead, const dsm_space *space, uint64_t length) noexcept
+    void dsm_ahead_extents(const dsm_ahead *ahead, const dsm_space *space, int region) noexcept
 
 cdef extern from "Python.h":
     bint PyTuple_CheckExact(PyObject *value)
@@ -260,6 +261,8 @@ cdef class RegionCore(RegionReader):
         for i in range(count):
             dsm_ahead_slabs(&encoded[i].ahead, space, HEADER_BYTES + encoded[i].key.length
                             + estimate_length(values[first + i]))
+        for i in range(count):
+            dsm_ahead_extents(&encoded[i].ahead, space, self.index)
         try:
             for i in range(count):
                 region_ready(self)
