@@ -83,7 +83,9 @@ dsm_status dsm_array_create_copy(dsm_call *call, dsm_array *array, uint32_t copy
   bool only_image = copy >= array->geometry.replicas;
   uint64_t head = copy == 0 ? array->data : only_image ? array->sessions : array->tiles;
   DSM_TRY(store_full(call, dsm_backing_acquire(call, segment, 0, head), head));
-  if (copy < array->geometry.replicas && array->geometry.data_bytes > 0)
+  if (!only_image && array->geometry.data_bytes >= dsm_os_huge_page_bytes())
+    dsm_backing_prefault(call->space, segment, array->data, bytes - array->data);
+  if (!only_image && array->geometry.data_bytes > 0)
     DSM_TRY(store_full(call, dsm_backing_acquire(call, segment, array->data, bytes - array->data),
                        bytes - array->data));
   DSM_CRASH_POINT("array.backed");

@@ -2,6 +2,7 @@
 #include "array_phase.h"
 
 #include "../base/crash.h"
+#include "../base/sizes.h"
 #include "../mem/backing.h"
 #include "array_directory.h"
 #include "array_notifier.h"
@@ -79,15 +80,17 @@ static dsm_status populate_image(dsm_call *call, const dsm_array *array,
                                  const dsm_array_block *block) {
   const dsm_array_geometry_shm *geometry = &array->geometry;
   for (uint64_t tile = block->first; tile <= block->last; tile++) {
-    dsm_atomic_u32 *imaged = &dsm_array_tile(array, tile)->imaged;
-    if (dsm_load_relaxed_u32(imaged)) continue;
+    uint64_t end = tile;
+    while (end <= block->last && !dsm_load_relaxed_u32(&dsm_array_tile(array, end)->imaged)) end++;
+    if (end == tile) continue;
     uint64_t offset = tile * geometry->tile_bytes;
-    uint64_t bytes = geometry->data_bytes - offset;
-    if (bytes > geometry->tile_bytes) bytes = geometry->tile_bytes;
+    uint64_t bytes = dsm_min(end * geometry->tile_bytes, geometry->data_bytes) - offset;
+    if (bytes >= dsm_os_huge_page_bytes())
+      dsm_backing_prefault(call->space, &array->segments[1], array->data + offset, bytes);
     dsm_status status = dsm_backing_acquire(call, &array->segments[1], array->data + offset, bytes);
     DSM_TRY(dsm_fail_if_full(call, status, "no space for the undo image of a tile", -1, bytes));
     DSM_CRASH_POINT("array.image_backed");
-    dsm_store_release_u32(imaged, 1);
+    for (; tile < end; tile++) dsm_store_release_u32(&dsm_array_tile(array, tile)->imaged, 1);
   }
   return DSM_OK;
 }

@@ -72,4 +72,14 @@ static inline int dsm_copy_compare(const void *shared, const void *other, size_t
 }
 #endif
 
+/* Like dsm_copy_in and dsm_copy_across, but a value too long for the CPU's caches bypasses them. */
+#define DSM_COPY_STREAM_BYTES (16u << 20)
+void dsm_copy_streaming(void *shared, const void *source, size_t bytes);
+static inline void dsm_copy_value(void *shared, const void *source, size_t bytes) {
+  if (__builtin_expect(bytes < DSM_COPY_STREAM_BYTES, 1))
+    dsm_copy_across(shared, source, bytes);
+  else
+    dsm_copy_streaming(shared, source, bytes);
+}
+
 #endif

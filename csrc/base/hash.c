@@ -7,6 +7,8 @@
  */
 #include "hash.h"
 
+#include "copy.h"
+
 #ifndef DSM_HASH_WIDTH_BITS
 #ifdef __x86_64__
 #define DSM_HASH_WIDTH_BITS 256
@@ -20,6 +22,7 @@
 #endif
 
 enum { STRIPE_BYTES = 64, BLOCK_STRIPES = 16, SECRET_BYTES = 192, MIDDLE_BYTES_MAX = 240 };
+enum { COPY_PART_BYTES = 64 * BLOCK_STRIPES * STRIPE_BYTES };
 
 #define PRIME32_1 UINT64_C(0x9E3779B1)
 #define PRIME32_2 UINT64_C(0x85EBCA77)
@@ -105,7 +108,9 @@ static uint64_t merge_sums(const uint64_t sums[8], const unsigned char *secret, 
   return dsm__hash_avalanche(result);
 }
 
-static uint64_t hash_striped(const unsigned char *bytes, size_t length, uint64_t seed) {
+/* Unless `copy` is NULL, the input is copied there, and the copy is hashed. */
+static inline uint64_t hash_striped(const unsigned char *bytes, size_t length, uint64_t seed,
+                                    unsigned char *copy) {
   uint64_t words[24];
   for (int i = 0; i < 24; i += 2) {
     words[i] = dsm__hash_secret[i] + seed;
@@ -114,7 +119,16 @@ static uint64_t hash_striped(const unsigned char *bytes, size_t length, uint64_t
   const unsigned char *secret = (const unsigned char *)words;
   uint64_t sums[8] = {PRIME32_3, DSM__HASH_PRIME64_1, DSM__HASH_PRIME64_2, DSM__HASH_PRIME64_3,
                       PRIME64_4, PRIME32_2,           PRIME64_5,           PRIME32_1};
-  widest_consume()(sums, bytes, length, secret);
+  size_t at = 0;
+  if (copy) {
+    for (; length - at > COPY_PART_BYTES; at += COPY_PART_BYTES) {
+      dsm_copy_out(copy + at, bytes + at, COPY_PART_BYTES);
+      widest_consume()(sums, copy + at, COPY_PART_BYTES + 1, secret); /* it omits the last byte */
+    }
+    dsm_copy_out(copy + at, bytes + at, length - at);
+    bytes = copy;
+  }
+  widest_consume()(sums, bytes + at, length - at, secret);
   consume_stripe(sums, bytes + length - STRIPE_BYTES, secret + SECRET_BYTES - STRIPE_BYTES - 7);
   return merge_sums(sums, secret + 11, length * DSM__HASH_PRIME64_1);
 }
@@ -138,5 +152,11 @@ static uint64_t hash_middle(const unsigned char *bytes, size_t length, uint64_t 
 uint64_t dsm__hash64_long(const unsigned char *bytes, size_t length, uint64_t seed) {
   DSM_DEBUG(length > DSM_HASH_INLINE_BYTES_MAX);
   return length <= MIDDLE_BYTES_MAX ? hash_middle(bytes, length, seed)
-                                    : hash_striped(bytes, length, seed);
+                                    : hash_striped(bytes, length, seed, NULL);
+}
+
+uint64_t dsm_hash64_copy(void *target, const void *shared, size_t length, uint64_t seed) {
+  if (length > MIDDLE_BYTES_MAX) return hash_striped(shared, length, seed, target);
+  dsm_copy_out(target, shared, length);
+  return dsm_hash64(target, length, seed);
 }

@@ -43,6 +43,10 @@ static const uint64_t dsm__hash_secret[24] = {
 /* Inputs of more than DSM_HASH_INLINE_BYTES_MAX bytes. */
 uint64_t dsm__hash64_long(const unsigned char *bytes, size_t length, uint64_t seed);
 
+/* Copies from shared memory, and returns dsm_hash64 of the copy. Each part is hashed while it is
+ * still in the CPU's cache. */
+uint64_t dsm_hash64_copy(void *target, const void *shared, size_t length, uint64_t seed);
+
 static inline uint64_t dsm__hash_read64(const unsigned char *bytes) {
   uint64_t word;
   memcpy(&word, bytes, sizeof word);

@@ -4,8 +4,7 @@
 #ifndef DSM_BASE_LIMITS_H
 #define DSM_BASE_LIMITS_H
 
-#define DSM_HUGE_BYTES 2097152u
-#define DSM_PAGE_BYTES 4096u /* kernel page; larger values get deferred checksums */
+#define DSM_PAGE_BYTES 4096u /* unit of the layout; larger values get deferred checksums */
 /* Arena page. A small stripe fits in one, and four share a TLB entry. */
 #define DSM_ARENA_PAGE_BYTES 1024u
 #define DSM_LINE_BYTES 64u         /* cache line; alignment of large values */

@@ -132,7 +132,7 @@ static dsm_window choose_window(dsm_space *space, const dsm_survey *survey, int 
                              pages, &live);
 }
 
-/* Whether an allocation continues after an attempt that freed nothing, as a busy stripe may cause. */
+/* Whether to continue after an attempt that freed nothing, as a busy stripe may cause. */
 static bool may_retry(unsigned attempt) {
   return attempt <= STRATEGY_COUNT;
 }

@@ -4,6 +4,7 @@
 #include "../mem/pin.h"
 #include "../stripe/losses.h"
 #include "../stripe/relocate.h"
+#include "../stripe/route.h"
 #include "../stripe/stripe.h"
 #include "access.h"
 
@@ -103,17 +104,6 @@ static dsm_status vacate_copy(vacating *self) {
     DSM_TRY(dsm_table_read(relocation->call, node, relocation->stripe, &table));
   }
   return dsm_release_spare(relocation);
-}
-
-bool dsm_stripe_has_lost_node(const dsm_space *space, uint32_t stripe) {
-  dsm_route route;
-  uint64_t lost = dsm_load_relaxed_u64(&space->nodes_lost);
-  if (DSM_LIKELY(!lost)) return false;
-  if (!dsm_route_decode(dsm_load_acquire_u64(dsm_space_route(space, stripe)), stripe, &route))
-    return true;
-  for (uint32_t i = 0; i < route.count; i++)
-    if (lost >> route.nodes[i] & 1) return true;
-  return false;
 }
 
 static dsm_status vacate_stripe(vacating *self, uint32_t stripe) {

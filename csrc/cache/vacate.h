@@ -37,8 +37,4 @@ dsm_status dsm_vacate_for_cache(dsm_call *call, const dsm_window *window, dsm_va
 /* The bytes of the window that objects and tables occupy. A hint. */
 uint64_t dsm_window_live_bytes(dsm_space *space, const dsm_window *window);
 
-/* Whether the stripe has a replica at a corrupt node that this process is rebuilding. Such a stripe
- * is not vacated until it has left that node. */
-bool dsm_stripe_has_lost_node(const dsm_space *space, uint32_t stripe);
-
 #endif

@@ -2,6 +2,7 @@
 #include "arena.h"
 
 #include "../base/crash.h"
+#include "../base/sizes.h"
 #include "lock.h"
 #include "nodes.h"
 #include "pin.h"
@@ -11,11 +12,12 @@
 
 #define RECLAIM_TRIES 3
 #define CHUNK_PAGES_MIN 256u  /* a small arena grows by 256 KiB at a time */
-#define CHUNK_PAGES_MAX 8192u /* at most 8 MiB; longer runs are backed without the lock */
+#define CHUNK_PAGES_MAX 2048u /* a large one by 2 MiB */
+#define COLD_PAGES 8192u      /* a longer run is not cut from a chunk, but backed by itself */
+#define GROWTH_WAIT_MS 20u    /* for the lock, once the memory has been obtained */
+#define UNBACKED_STEPS 64u    /* runs examined before the end of the segment is preferred */
 #define CHUNK_FRACTION 32u    /* chunk as a fraction of the backed pages; bounds the waste */
 #define OUTSIDE_STEPS 32u     /* runs examined per bin for one outside a window */
-#define LIMBO_STEPS 64        /* runs examined per reclaim */
-#define LIMBO_PINS 262144u    /* pins examined per reclaim; many pins mean fewer runs */
 
 static dsm_status full(dsm_call *call, unsigned node, uint64_t pages) {
   dsm_arena_usage usage = {0};
@@ -54,6 +56,10 @@ static uint64_t find_unbacked(dsm_log *log, unsigned node, uint64_t pages, const
     *found = run.pages;
     if (run.pages >= pages && !dsm_window_overlaps(avoid, page, pages)) return page;
     page = dsm_run_list_next(log, node, page);
+    if (steps == UNBACKED_STEPS && !avoid) {
+      uint64_t top = dsm_arena_top(log->call->space, node);
+      if (top + pages <= log->call->space->layout.page_count) page = top;
+    }
   }
   return 0;
 }
@@ -69,19 +75,34 @@ static void carve(dsm_log *log, unsigned node, uint64_t page, uint64_t found, ui
   }
 }
 
-/* Turns unbacked pages into free ones, a chunk at a time. */
-static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages, const dsm_window *avoid) {
+uint64_t dsm_arena_chunk_pages(uint64_t backed) {
+  return dsm_min(dsm_max(backed / CHUNK_FRACTION, CHUNK_PAGES_MIN), CHUNK_PAGES_MAX);
+}
+
+/* The next step of an arena's growth, in pages. */
+typedef struct growth {
+  uint64_t page, found; /* an unbacked run and its length */
+  uint64_t chunk;       /* the part of it to back */
+} growth;
+
+static dsm_status plan_growth(dsm_call *call, unsigned node, uint64_t pages,
+                              const dsm_window *avoid, growth *out) {
   dsm_log log = dsm__arena_log(call, node);
   dsm_arena_usage usage;
   DSM_TRY(dsm_arena_usage_read(call, node, &usage));
-  uint64_t found = 0, chunk = (usage.total_pages - usage.unbacked_pages) / CHUNK_FRACTION;
-  uint64_t page = find_unbacked(&log, node, pages, avoid, &found);
+  *out = (growth){0};
+  out->page = find_unbacked(&log, node, pages, avoid, &out->found);
   if (log.status != DSM_OK) return log.status;
-  if (page == 0) return full(call, node, pages);
-  if (chunk < CHUNK_PAGES_MIN) chunk = CHUNK_PAGES_MIN;
-  if (chunk > CHUNK_PAGES_MAX) chunk = CHUNK_PAGES_MAX;
-  if (chunk < pages) chunk = pages;
-  if (chunk > found) chunk = found;
+  if (out->page == 0) return full(call, node, pages);
+  uint64_t usual = dsm_arena_chunk_pages(usage.total_pages - usage.unbacked_pages);
+  out->chunk = dsm_min(dsm_max(usual, pages), out->found);
+  return DSM_OK;
+}
+
+/* Turns the planned chunk into free pages. If memory is short, it shrinks down to `pages`. */
+static dsm_status back_chunk(dsm_call *call, unsigned node, uint64_t pages, const growth *plan) {
+  dsm_log log = dsm__arena_log(call, node);
+  uint64_t page = plan->page, chunk = plan->chunk;
   dsm_status status = DSM_STORE_FULL;
   for (; chunk >= pages; chunk = chunk > pages && chunk / 2 < pages ? pages : chunk / 2) {
     status = populate_entries(call, node, page, chunk);
@@ -90,9 +111,15 @@ static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages, const dsm_
   }
   if (status != DSM_OK) return status == DSM_STORE_FULL ? full(call, node, pages) : status;
   DSM_CRASH_POINT("arena.backed");
-  carve(&log, node, page, found, chunk);
+  carve(&log, node, page, plan->found, chunk);
   dsm_run_merge(&log, node, page, chunk, DSM_RUN_FREE);
   return dsm_log_commit(&log);
+}
+
+static dsm_status grow(dsm_call *call, unsigned node, uint64_t pages, const dsm_window *avoid) {
+  growth plan;
+  DSM_TRY(plan_growth(call, node, pages, avoid, &plan));
+  return back_chunk(call, node, pages, &plan);
 }
 
 /* Grows the arena until `pages` can be taken from its free pages without the reserve. */
@@ -120,51 +147,6 @@ void dsm_arena_start_reserve(dsm_call *call) {
     protect_reserve(&own, node, 0, true, NULL); /* otherwise the next allocation backs it */
     dsm__arena_unlock(&own, node);
   }
-}
-
-/* Frees a run, and marks its first word as not live so that a stale slot finds no object. */
-static void release(dsm_log *log, unsigned node, uint64_t page, uint64_t pages) {
-  const uint8_t *first = log->call->space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES;
-  if (log->status == DSM_OK)
-    dsm_log_set(log, node + 1, (const dsm_atomic_u64 *)(const void *)first, 0);
-  dsm_run_merge(log, node, page, pages, DSM_RUN_FREE);
-}
-
-/* Frees a bounded number of unpinned runs in limbo. The next call resumes where this one stopped,
- * so long-pinned runs do not starve the others. */
-static dsm_status reclaim(dsm_call *call, unsigned node) {
-  dsm_arena_shm *arena = &dsm_space_node(call->space, node)->arena;
-  if (dsm_load_acquire_u32(&arena->limbo_hint) == 0) return DSM_OK;
-  dsm_log log = dsm__arena_log(call, node);
-  uint64_t page = dsm_log_get_sealed(&log, node + 1, &arena->limbo_next);
-  if (page)
-    dsm_sealed_store(call->space, node + 1, &arena->limbo_next, 0); /* it may be freed below */
-  else
-    dsm_store_seq_cst_u32(&arena->limbo_hint, 2);
-  DSM_CRASH_POINT("arena.hint taken");
-  if (!page) page = dsm_log_get_sealed(&log, node + 1, &arena->limbo);
-  uint32_t steps = LIMBO_PINS / (1 + dsm_pin_high(call->space));
-  if (steps > LIMBO_STEPS) steps = LIMBO_STEPS;
-  for (uint32_t step = 0; page && log.status == DSM_OK; step++) {
-    if (step > steps) {
-      dsm_sealed_store(call->space, node + 1, &arena->limbo_next, page);
-      return DSM_OK;
-    }
-    uint64_t next = dsm_run_list_next(&log, node, page);
-    dsm_run run = dsm_run_get(&log, node, page);
-    if (log.status == DSM_OK && run.kind != DSM_RUN_LIMBO)
-      dsm_log_corrupt(&log, "a run in the limbo list has the wrong kind", node + 1, page, run.kind);
-    if (log.status == DSM_OK && !dsm_pin_taken(call->space, node, page)) {
-      dsm_run_list_remove(&log, node, &arena->limbo, page);
-      dsm_run_count(&log, node, &arena->limbo_pages, -(int64_t)run.pages);
-      release(&log, node, page, run.pages);
-      DSM_TRY(dsm_log_commit(&log));
-    }
-    page = next;
-  }
-  uint32_t expected = 2;
-  if (log.status == DSM_OK) dsm_cas_acq_rel_u32(&arena->limbo_hint, &expected, 0);
-  return log.status;
 }
 
 /* A short free run that starts or ends with `pages` outside the window; 0 if none is found. */
@@ -205,6 +187,10 @@ static dsm_status take_free(dsm_call *call, unsigned node, uint32_t stripe, dsm_
     dsm_run_set(&log, node, page, kind, pages);
     dsm_run_set_stripe(&log, node, page, stripe);
     dsm_log_set_sealed(&log, node + 1, target, page);
+    dsm_arena_shm *arena = dsm_arena_of(&log, node);
+    uint64_t left = dsm_log_get_sealed(&log, node + 1, &arena->free_pages);
+    if (left < dsm_load_relaxed_u32(&arena->idle_pages))
+      dsm_store_relaxed_u32(&arena->idle_pages, (uint32_t)left);
   }
   return dsm_log_commit(&log);
 }
@@ -229,8 +215,10 @@ static dsm_status take_cold(dsm_call *call, unsigned node, uint32_t stripe, uint
 /* Backs a cold run. The stripe owns it, so one store under the stripe's lock changes its kind. */
 static dsm_status warm(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                        uint64_t page, uint64_t pages, dsm_atomic_u64 *target) {
-  dsm_status status = dsm_backing_acquire(
-      call, &call->space->nodes[node], page * DSM_ARENA_PAGE_BYTES, pages * DSM_ARENA_PAGE_BYTES);
+  const dsm_os_segment *segment = &call->space->nodes[node];
+  uint64_t offset = page * DSM_ARENA_PAGE_BYTES, bytes = pages * DSM_ARENA_PAGE_BYTES;
+  dsm_backing_prefault(call->space, segment, offset, bytes);
+  dsm_status status = dsm_backing_acquire(call, segment, offset, bytes);
   DSM_CRASH_POINT("arena.warm");
   if (status == DSM_OK) {
     dsm_sealed_store(call->space, node + 1, &dsm_space_page(call->space, node, page)->run,
@@ -243,10 +231,10 @@ static dsm_status warm(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_k
 
 static dsm_status take_once(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
                             uint64_t pages, dsm_atomic_u64 *target, uint64_t *cold_page) {
-  dsm_status status = reclaim(call, node);
+  dsm_status status = dsm__arena_reclaim(call, node);
   if (status == DSM_OK) status = protect_reserve(call, node, pages, true, NULL);
   if (status == DSM_OK) status = take_free(call, node, stripe, kind, pages, NULL, target);
-  if (status == DSM_NOT_FOUND && pages > CHUNK_PAGES_MAX) {
+  if (status == DSM_NOT_FOUND && pages > COLD_PAGES) {
     status = take_cold(call, node, stripe, pages, target, cold_page);
   } else if (status == DSM_NOT_FOUND) {
     status = grow(call, node, pages, NULL);
@@ -269,15 +257,54 @@ static dsm_status take_locked(dsm_call *call, unsigned node, uint32_t stripe, ds
                          ? dsm_backing_reclaim(call, pages * DSM_ARENA_PAGE_BYTES, (int)node)
                          : dsm_backing_release_free(call, node);
     /* Back the merged run before the reserve, which might otherwise be cut from it. */
-    if (given && tries + 1 == RECLAIM_TRIES && pages <= CHUNK_PAGES_MAX)
-      grow(call, node, pages, NULL);
+    if (given && tries + 1 == RECLAIM_TRIES && pages <= COLD_PAGES) grow(call, node, pages, NULL);
     if (given) status = take_once(call, node, stripe, kind, pages, target, cold_page);
   }
   return status;
 }
 
-dsm_status dsm_arena_take(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
-                          uint64_t pages, dsm_atomic_u64 *target) {
+/* Allocates from the free pages. Otherwise returns DSM_NOT_FOUND, and a plan if a chunk helps. */
+static dsm_status take_or_plan(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
+                               uint64_t pages, dsm_atomic_u64 *target, growth *plan) {
+  DSM_TRY(dsm__arena_lock(call, node));
+  dsm_status status = dsm__arena_reclaim(call, node);
+  if (status == DSM_OK) status = protect_reserve(call, node, pages, false, NULL);
+  if (status == DSM_OK) status = take_free(call, node, stripe, kind, pages, NULL, target);
+  if (DSM_UNLIKELY(status != DSM_OK)) {
+    if (status == DSM_CORRUPT) DSM_TRY(dsm__arena_rebuild(call, node));
+    if (status == DSM_CORRUPT || pages > COLD_PAGES ||
+        plan_growth(call, node, pages, NULL, plan) != DSM_OK)
+      plan->chunk = 0;
+    status = DSM_NOT_FOUND;
+  }
+  dsm__arena_unlock(call, node);
+  return status;
+}
+
+/* Obtains a chunk's memory without the lock, and then adds it unless another thread has done so. A
+ * failure is left for the allocation to find. */
+static void grow_unlocked(dsm_call *call, unsigned node, uint64_t pages, growth plan) {
+  dsm_call own = dsm_call_make(call->space, GROWTH_WAIT_MS);
+  uint64_t huge = dsm_pages_of(dsm_os_huge_page_bytes());
+  if (plan.chunk >= huge / 2) /* so that the next chunk starts with a huge page */
+    plan.chunk = dsm_min(dsm_round_up(plan.page + pages, huge) - plan.page, plan.found);
+  if (!dsm_backing_prefault(own.space, &own.space->nodes[node], plan.page * DSM_ARENA_PAGE_BYTES,
+                            plan.chunk * DSM_ARENA_PAGE_BYTES) ||
+      dsm__arena_lock(&own, node) != DSM_OK)
+    return;
+  growth rest;
+  uint64_t end = plan.page + plan.chunk;
+  if (plan_growth(&own, node, pages, NULL, &rest) == DSM_OK && rest.page >= plan.page &&
+      rest.page < end) {
+    rest.chunk = dsm_min(end - rest.page, rest.found);
+    back_chunk(&own, node, rest.chunk, &rest);
+  }
+  dsm__arena_unlock(&own, node);
+}
+
+/* Allocates by any means, including growth under the lock. */
+static dsm_status take_growing(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
+                               uint64_t pages, dsm_atomic_u64 *target) {
   DSM_TRY(dsm__arena_lock(call, node));
   uint64_t cold_page = 0;
   dsm_status status = take_locked(call, node, stripe, kind, pages, target, &cold_page);
@@ -288,6 +315,20 @@ dsm_status dsm_arena_take(dsm_call *call, unsigned node, uint32_t stripe, dsm_ru
   dsm__arena_unlock(call, node);
   if (status == DSM_OK && cold_page)
     status = warm(call, node, stripe, kind, cold_page, pages, target);
+  return status;
+}
+
+dsm_status dsm_arena_take(dsm_call *call, unsigned node, uint32_t stripe, dsm_run_kind kind,
+                          uint64_t pages, dsm_atomic_u64 *target) {
+  growth plan;
+  dsm_status status = take_or_plan(call, node, stripe, kind, pages, target, &plan);
+  if (status == DSM_NOT_FOUND && dsm_backing_release_deferred(call))
+    status = take_or_plan(call, node, stripe, kind, pages, target, &plan);
+  if (DSM_LIKELY(status != DSM_NOT_FOUND)) return status;
+  if (plan.chunk) grow_unlocked(call, node, pages, plan);
+  status = take_growing(call, node, stripe, kind, pages, target);
+  if (status == DSM_STORE_FULL && dsm_backing_finish_releases(call))
+    status = take_growing(call, node, stripe, kind, pages, target);
   return status;
 }
 
@@ -327,11 +368,10 @@ static dsm_status free_locked(dsm_call *call, unsigned node, uint32_t stripe,
     return DSM_OK;
   }
   if (run.kind == DSM_RUN_COLD) {
-    dsm_os_segment_discard(&call->space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
-                           run.pages * DSM_ARENA_PAGE_BYTES);
+    dsm_backing_discard(call->space, node, page, run.pages);
     dsm_run_merge(&log, node, page, run.pages, DSM_RUN_UNBACKED);
   } else {
-    release(&log, node, page, run.pages);
+    dsm_run_release(&log, node, page, run.pages);
   }
   return dsm_log_commit(&log);
 }
@@ -342,17 +382,6 @@ dsm_status dsm_arena_free(dsm_call *call, unsigned node, uint32_t stripe, dsm_at
   if (DSM_UNLIKELY(status == DSM_CORRUPT)) {
     DSM_TRY(dsm__arena_rebuild(call, node));
     status = free_locked(call, node, stripe, source);
-  }
-  dsm__arena_unlock(call, node);
-  return status;
-}
-
-dsm_status dsm_arena_repair(dsm_call *call, unsigned node) {
-  DSM_TRY(dsm__arena_lock(call, node));
-  dsm_status status = reclaim(call, node);
-  if (DSM_UNLIKELY(status == DSM_CORRUPT)) {
-    DSM_TRY(dsm__arena_rebuild(call, node));
-    status = reclaim(call, node);
   }
   dsm__arena_unlock(call, node);
   return status;

@@ -13,6 +13,7 @@
  *   I  a run changes owner in one intent, which also updates the word of the stripe copy that gains
  *      or loses it
  *   I  a run is backed by memory before it becomes free (I-9). Nothing is ever remapped
+ *   I  an unbacked run may have memory all the same. Growth obtains it before it takes the lock
  *   I  the arena's lock and intent are in the control segment. Lock order: stripe, then arena
  *
  *   operation       blocks                    may be killed
@@ -59,8 +60,11 @@ dsm_status dsm_arena_take(dsm_call *call, unsigned node, uint32_t stripe, dsm_ru
  * word. A pinned value run goes to limbo. Does nothing if the word holds 0. */
 dsm_status dsm_arena_free(dsm_call *call, unsigned node, uint32_t stripe, dsm_atomic_u64 *source);
 
-/* Completes the work of a dead holder of the arena's lock, by taking and releasing that lock. */
+/* Completes the work of a dead holder of the arena's lock, and frees unpinned runs in limbo. */
 dsm_status dsm_arena_repair(dsm_call *call, unsigned node);
+
+/* The pages by which an arena with `backed` pages grows at a time. */
+uint64_t dsm_arena_chunk_pages(uint64_t backed);
 
 /* Rebuilds the arena's lists and counters. The other functions here do so automatically when they
  * find corruption. Returns DSM_CORRUPT if the chain of runs is broken. */

@@ -1,7 +1,8 @@
-/* Reclaims free memory from the arenas. */
+/* Moves memory between the kernel and the arenas. */
 #include "backing.h"
 
 #include "../base/crash.h"
+#include "../base/sizes.h"
 #include "eviction.h"
 #include "run.h"
 
@@ -10,9 +11,29 @@
 #define SPARE_BYTES (1u << 20) /* at most this much of the free memory is never granted */
 #define WAIT_MS_MIN 20u        /* for an arena, also in a call that otherwise does not wait */
 #define TRIES 4                /* other processes may take the reclaimed memory */
+/* With less memory to spare, pages stay small, because part of a huge page may be unreleasable. */
+#define AMPLE_BYTES (128 * DSM_MIB)
+#define HUGE_PAGE_RETRY_NS 1000000000u /* a refusal may have cost a futile compaction */
 
-/* Releases up to `pages` of a free run. Returns about how many bytes the kernel received. */
-static uint64_t release_run(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
+bool dsm_backing_prefault(dsm_space *space, const dsm_os_segment *segment, uint64_t offset,
+                          uint64_t bytes) {
+  if (dsm_os_available_bytes() < bytes + AMPLE_BYTES) return false;
+  if (dsm_os_monotonic_ns() >= dsm_load_relaxed_u64(&space->huge_pages_at_ns) &&
+      !dsm_os_back_with_huge_pages(segment->base + offset, bytes))
+    dsm_store_relaxed_u64(&space->huge_pages_at_ns, dsm_os_monotonic_ns() + HUGE_PAGE_RETRY_NS);
+  DSM_CRASH_POINT("backing.huge");
+  dsm_os_prefault(segment->base + offset, bytes);
+  DSM_CRASH_POINT("backing.prefaulted");
+  return true;
+}
+
+void dsm_backing_discard(const dsm_space *space, unsigned node, uint64_t page, uint64_t pages) {
+  if (dsm_os_segment_can_discard(&space->nodes[node]))
+    dsm_os_segment_discard(&space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
+                           pages * DSM_ARENA_PAGE_BYTES);
+}
+
+uint64_t dsm_backing_release_run(dsm_call *call, unsigned node, uint64_t page, uint64_t pages) {
   dsm_log log = dsm__arena_log(call, node);
   dsm_run run = dsm_run_get(&log, node, page);
   dsm_arena_usage usage;
@@ -26,12 +47,13 @@ static uint64_t release_run(dsm_call *call, unsigned node, uint64_t page, uint64
   uint64_t end = first + dsm_run_get(&log, node, first).pages;
   if (dsm_log_commit(&log) != DSM_OK) return 0;
   DSM_CRASH_POINT("room.given");
-  /* A kernel page that the run shares with an unbacked neighbor can go too. */
-  uint64_t mask = DSM_PAGE_BYTES / DSM_ARENA_PAGE_BYTES - 1;
-  if (first < (page & ~mask)) first = page & ~mask;
-  if (end > ((page + pages + mask) & ~mask)) end = (page + pages + mask) & ~mask;
-  dsm_os_segment_discard(&call->space->nodes[node], first * DSM_ARENA_PAGE_BYTES,
-                         (end - first) * DSM_ARENA_PAGE_BYTES);
+  dsm_atomic_u32 *idle = &dsm_arena_of(&log, node)->idle_pages;
+  dsm_store_relaxed_u32(idle, (uint32_t)(dsm_max(dsm_load_relaxed_u32(idle), pages) - pages));
+  /* A kernel page of any size that the run shares with an unbacked neighbor can go too. */
+  uint64_t unit = dsm_pages_of(dsm_os_huge_page_bytes());
+  first = dsm_max(first, dsm_round_down(page, unit));
+  end = dsm_min(end, dsm_round_up(page + pages, unit));
+  dsm_backing_discard(call->space, node, first, end - first);
   return pages * DSM_ARENA_PAGE_BYTES;
 }
 
@@ -43,7 +65,8 @@ static uint64_t release_runs(dsm_call *call, unsigned node, uint64_t bytes, uint
     dsm_log log = dsm__arena_log(call, node);
     uint64_t page = dsm_run_find(&log, node, wanted);
     uint64_t most = bytes == UINT64_MAX ? bytes : wanted;
-    uint64_t got = page && log.status == DSM_OK ? release_run(call, node, page, most) : 0;
+    uint64_t got =
+        page && log.status == DSM_OK ? dsm_backing_release_run(call, node, page, most) : 0;
     if (log.status != DSM_OK) return released;
     if (got == 0) wanted /= 2;
     released += got;
@@ -101,6 +124,28 @@ dsm_status dsm_backing_await_arenas(dsm_call *call) {
   return DSM_OK;
 }
 
+bool dsm_backing_release_deferred(dsm_call *call) {
+  dsm_space *space = call->space;
+  if (call->evicting || !dsm_load_acquire_u32(&dsm_space_control(space)->releases_deferred))
+    return false;
+  space->release_deferred(space);
+  return true;
+}
+
+bool dsm_backing_finish_releases(dsm_call *call) {
+  dsm_call own = dsm_call_make(call->space, WAIT_MS_MIN);
+  bool found = false;
+  if (call->evicting) return false;
+  for (int tries = 0; tries < TRIES && dsm_backing_release_deferred(call); tries++) {
+    found = true;
+    if (dsm_backing_await_arenas(&own) != DSM_OK) break;
+  }
+  for (unsigned node = 0; node < call->space->node_count; node++)
+    if (dsm_space_intact(call->space, node) && dsm_arena_has_unpinned(call->space, node))
+      found |= dsm_arena_repair(&own, node) == DSM_OK;
+  return found;
+}
+
 static dsm_status populate_reclaiming(dsm_call *call, const dsm_os_segment *segment,
                                       uint64_t offset, uint64_t bytes) {
   dsm_status status = dsm_os_segment_populate(segment, offset, bytes);
@@ -120,6 +165,8 @@ static uint64_t shortfall(uint64_t bytes) {
 dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, uint64_t offset,
                                uint64_t bytes) {
   dsm_status status = populate_reclaiming(call, segment, offset, bytes);
+  if (status == DSM_STORE_FULL && dsm_backing_finish_releases(call))
+    status = populate_reclaiming(call, segment, offset, bytes);
   for (unsigned attempt = 0; status == DSM_STORE_FULL; attempt++) {
     if ((status = dsm_evict_memory(call, -1, shortfall(bytes), attempt)) != DSM_OK) break;
     status = populate_reclaiming(call, segment, offset, bytes);
@@ -135,6 +182,7 @@ dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, ui
 }
 
 void dsm_backing_prepare(dsm_call *call, uint64_t bytes) {
+  if (shortfall(bytes)) dsm_backing_finish_releases(call);
   for (unsigned attempt = 0; shortfall(bytes); attempt++) {
     for (int tries = 0; tries < TRIES && dsm_backing_reclaim(call, bytes, -1); tries++)
       if (!shortfall(bytes)) return;

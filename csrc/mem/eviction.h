@@ -1,7 +1,7 @@
 /* Evicting cache entries for an allocation that found the store full.
  *
  * Every layer allocates, but only the cache layer knows which objects may go. The space's `evictor`
- * is the only way from a lower layer to a higher one. node/cluster_state.c sets it to the callbacks
+ * is the way from the lower layers to that one. node/cluster_state.c sets it to the callbacks
  * of cache/make_space.h. Eviction uses the lower layers in turn, so a caller must expect them to be
  * reentered.
  *

@@ -135,6 +135,10 @@ typedef struct dsm_control_shm {
   dsm_atomic_u64 dead_holders;            /* processes that died with locks (dead_holders.h) */
   dsm_atomic_u32 recent_dead_holders[32]; /* their latest pids, indexed by the low bits */
   dsm_atomic_u64 dead_holders_max;        /* deaths that locks remember, or 0 for all */
+  /* Hints, for which every value is valid. */
+  _Alignas(64)
+      dsm_atomic_u32 releases_deferred;        /* nonzero: an unlocked stripe may hold freed runs */
+  dsm_atomic_u32 decay_started[DSM_NODES_MAX]; /* each arena's period, in ms (object/decay.h) */
 } dsm_control_shm;
 _Static_assert(sizeof(dsm_control_shm) <= DSM_PAGE_BYTES, "the control header fits its page");
 
@@ -315,7 +319,7 @@ typedef struct dsm_arena_shm {
   dsm_atomic_u64 unbacked_pages; /* sealed: pages not yet requested from the kernel */
   dsm_atomic_u64 limbo_pages;    /* sealed */
   dsm_atomic_u32 limbo_hint;     /* 1: a limbo run was unpinned; 2: none since the scan started */
-  uint32_t reserved;
+  dsm_atomic_u32 idle_pages;     /* a hint: the minimum of free_pages in this decay period */
 } dsm_arena_shm;
 
 /* The node table (mem/nodes.h). Each node's segment holds a copy. */

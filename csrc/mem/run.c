@@ -237,3 +237,10 @@ uint64_t dsm_run_merge(dsm_log *log, unsigned node, uint64_t page, uint64_t page
   insert(log, node, page, pages, kind);
   return page;
 }
+
+void dsm_run_release(dsm_log *log, unsigned node, uint64_t page, uint64_t pages) {
+  const uint8_t *first = log->call->space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES;
+  if (log->status == DSM_OK)
+    dsm_log_set(log, node + 1, (const dsm_atomic_u64 *)(const void *)first, 0);
+  dsm_run_merge(log, node, page, pages, DSM_RUN_FREE);
+}

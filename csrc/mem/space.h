@@ -54,6 +54,8 @@ typedef struct dsm_space {
   struct dsm_parted *parted;   /* former address ranges of node ids (mem/nodes.c) */
   const dsm_evictor *evictor;
   dsm_atomic_u64 nodes_lost; /* bit per corrupt node that this process is rebuilding */
+  void (*release_deferred)(struct dsm_space *space); /* see backing.h */
+  dsm_atomic_u64 huge_pages_at_ns; /* after a refusal, none are requested before this time */
 } dsm_space;
 
 _Static_assert(offsetof(dsm_space, nodes) == offsetof(dsm_space, segments[1]), "no gap between");

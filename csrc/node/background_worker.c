@@ -6,6 +6,7 @@
 #include "../base/crash.h"
 #include "../channel/channel.h"
 #include "../mem/nodes.h"
+#include "../object/decay.h"
 #include "../stripe/fill_checksum.h"
 #include "background.h"
 #include "balance.h"
@@ -93,7 +94,7 @@ static uint32_t serve(dsm_background_worker *self) {
   if (dsm_load_acquire_u32(&self->serving) == 0 || !dsm_cluster_running(self->cluster))
     return IDLE_SLEEP_US;
   uint32_t pause = dsm_balancer_step(&call, &self->balancer);
-  if (sweep_channels(self)) return 0;
+  if (sweep_channels(self) || dsm_decay_step(call.space)) return 0;
   return pause < IDLE_SLEEP_US ? pause : IDLE_SLEEP_US;
 }
 
@@ -148,6 +149,6 @@ void dsm_background_worker_tick(dsm_background_worker *worker, bool serves) {
   bool behind = !dsm_space_current(space, dsm_space_epoch(space));
   dsm_store_release_u32(&worker->serving, serves);
   if (dead || unhashed || behind || orphan(worker) || lifetime_expired(worker) ||
-      (serves && (dsm_balance_due(space) || sweep_due(worker))))
+      (serves && (dsm_balance_due(space) || sweep_due(worker) || dsm_decay_due(space))))
     dsm_background_ring(&worker->background);
 }

@@ -9,6 +9,7 @@
 #include "../cache/make_space.h"
 #include "../mem/lock.h"
 #include "../mem/user.h"
+#include "../object/stripe_lock.h"
 #include "registry.h"
 
 #define UNLINK_WAIT_MS 200u
@@ -18,6 +19,7 @@ dsm_cluster *dsm__cluster_new(void) {
   if (!cluster) return NULL;
   cluster->space.participant = DSM_NOBODY;
   cluster->space.evictor = &dsm_cache_evictor;
+  cluster->space.release_deferred = dsm_stripes_release_deferred;
   cluster->successor = -1;
   dsm_store_relaxed_u64(&cluster->references, 1);
   return cluster;

@@ -2,6 +2,7 @@
 #include "lifetime.h"
 
 #include "../base/crash.h"
+#include "../object/decay.h"
 #include "registry.h"
 
 #define KEEPING 0u /* the file lock's number; lock 1 + n is for the starter of node n */
@@ -105,7 +106,8 @@ void dsm_lifetime_leave(dsm_cluster *cluster) {
   if (owner_ended(cluster)) disown(space);
   uint64_t linger = dsm_lifetime_linger_ms(space);
   bool ends = dsm_header_guard_detached(&cluster->guard, space) && linger < DSM_LINGER_SERVED;
-  if (ends && dsm_cluster_running(cluster) && last(&space->control)) {
+  bool is_last = ends && dsm_cluster_running(cluster) && last(&space->control);
+  if (is_last) {
     uint64_t next_end = next_end_ms(space, linger);
     if (next_end <= now_ms())
       end(cluster);
@@ -113,6 +115,8 @@ void dsm_lifetime_leave(dsm_cluster *cluster) {
       note_end(space, next_end);
   }
   dsm_os_file_lock(&space->control, KEEPING, DSM_OS_UNLOCKED);
+  if (is_last && dsm_cluster_running(cluster) && !dsm_cluster_forked(cluster))
+    dsm_decay_all(&cluster->space);
 }
 
 bool dsm_lifetime_hand_over(const dsm_cluster *cluster) {

@@ -292,14 +292,12 @@ static void release_memory(dsm_call *call, unsigned node) {
     if (dsm_run_read(call, node, page, &run) != DSM_OK || run.kind == DSM_RUN_TAIL) {
       /* The remaining runs are unknown, so release all of them or none. */
       if (!dsm_pin_taken_any(space, node))
-        dsm_os_segment_discard(&space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
-                               (space->layout.page_count - page) * DSM_ARENA_PAGE_BYTES);
+        dsm_backing_discard(space, node, page, space->layout.page_count - page);
       return;
     }
     bool values = run.kind == DSM_RUN_VALUE || run.kind == DSM_RUN_LIMBO;
     if (run.kind != DSM_RUN_UNBACKED && !(values && dsm_pin_taken(space, node, page)))
-      dsm_os_segment_discard(&space->nodes[node], page * DSM_ARENA_PAGE_BYTES,
-                             run.pages * DSM_ARENA_PAGE_BYTES);
+      dsm_backing_discard(space, node, page, run.pages);
   }
 }
 

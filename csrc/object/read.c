@@ -7,6 +7,7 @@
 #include "../stripe/route.h"
 
 #define RETRIES_BEFORE_YIELD 256
+#define HUGE_TARGET_BYTES (4u << 20) /* page faults would take longer than the copy */
 
 dsm_status dsm_read_begin(dsm_call *call, const dsm_key *key, dsm_read *out) {
   const dsm_space *space = call->space;
@@ -66,16 +67,21 @@ static bool still_there(const dsm_space *space, const dsm_read *read) {
 dsm_status dsm_read_copy(dsm_call *call, const dsm_read *read, void *target) {
   const dsm_space *space = call->space;
   const dsm_header *header = &read->header;
-  dsm_copy_out(target, dsm_read_value(space, read), header->value_bytes);
   bool lazy = header->flags & DSM_OBJECT_LAZY;
-  uint64_t filled_in = lazy ? checksum_of(space, read) : 0;
+  uint64_t filled_in = lazy ? checksum_of(space, read) : 0, hash = 0;
+  if (header->value_bytes >= HUGE_TARGET_BYTES)
+    dsm_os_advise_huge_pages(target, header->value_bytes);
+  if (filled_in)
+    hash = dsm_value_hash_copy(target, dsm_read_value(space, read), header->value_bytes);
+  else
+    dsm_copy_out(target, dsm_read_value(space, read), header->value_bytes);
   bool zeroed = lazy && !filled_in && !still_there(space, read);
   if (read->pin == DSM_PIN_NONE && DSM_UNLIKELY(!dsm_read_valid(space, read))) return DSM_RETRY;
   DSM_CRASH_POINT("read.validated"); /* from here on, unpinned memory may be reused */
   if (lazy) {
     if (DSM_UNLIKELY(!dsm_read_header_valid(read, 0)))
       return fail_corrupt(call, read, "checksum mismatch in the object's header");
-    if (DSM_UNLIKELY(filled_in ? filled_in != dsm_value_hash(target, header->value_bytes) : zeroed))
+    if (DSM_UNLIKELY(filled_in ? filled_in != hash : zeroed))
       return fail_corrupt(call, read, "checksum mismatch in the value");
     return DSM_OK;
   }

@@ -28,6 +28,12 @@ static dsm_status release_reserved(dsm_call *call, uint32_t stripe, const dsm_ro
   return DSM_OK;
 }
 
+/* Call this after the unlock, because dsm_stripes_release_deferred skips a locked stripe. */
+static void note_deferred_release(const dsm_space *space, const dsm_lock_shm *lock) {
+  if (dsm_load_relaxed_u32(&lock->pending) & RESERVED)
+    dsm_store_release_u32(&dsm_space_control(space)->releases_deferred, 1);
+}
+
 /* The nodes of the route, and those that a move may have touched. */
 static uint64_t touched_nodes(const dsm_space *space, uint32_t stripe, const dsm_route *route) {
   uint64_t nodes = dsm_leftovers_read(space, stripe) & dsm_load_relaxed_u64(&space->nodes_present);
@@ -173,6 +179,7 @@ __attribute__((always_inline)) static inline dsm_status take(dsm_call *call, uin
   if (DSM_UNLIKELY(status != DSM_OK)) {
     if (call->fault.stripe < 0) call->fault.stripe = stripe;
     dsm_lock_drop(lock);
+    if (status == DSM_LOCK_TIMEOUT) note_deferred_release(call->space, lock);
   }
   return status;
 }
@@ -213,11 +220,12 @@ void dsm_stripe_drop_keys(dsm_call *call, uint32_t stripe, const dsm_route *rout
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   uint32_t pending = dsm_load_relaxed_u32(&lock->pending);
   if (DSM_UNLIKELY(pending & RESERVED)) {
-    /* The change is already published. If this release fails, the next holder repeats it. */
+    /* The change is already published. If an arena is busy, the release is deferred. */
     dsm_call own = *call;
     release_reserved(&own, stripe, route);
   }
   dsm_lock_drop(lock);
+  if (DSM_UNLIKELY(pending & RESERVED)) note_deferred_release(call->space, lock);
   /* The unlock orders this load after the change, so a waiter sees the change or is seen here. */
   if (DSM_UNLIKELY(dsm_load_seq_cst_u32(&lock->pending) & DSM_PENDING_NOTIFY) && key_bits)
     dsm_change_notify_keys(call->space, stripe, key_bits);
@@ -232,4 +240,19 @@ void dsm_stripe_drop_despite(dsm_call *call, uint32_t stripe, uint64_t lost,
                              const dsm_route *route) {
   dsm_route surviving = without(route, lost);
   dsm_stripe_drop(call, stripe, &surviving);
+}
+
+void dsm_stripes_release_deferred(dsm_space *space) {
+  dsm_exchange_acq_rel_u32(&dsm_space_control(space)->releases_deferred, 0);
+  for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++) {
+    uint32_t pending = dsm_load_relaxed_u32(&dsm_space_lock(space, stripe)->pending);
+    if (!(pending & RESERVED) || pending & DSM_PENDING_CORRUPTION ||
+        dsm_stripe_has_lost_node(space, stripe))
+      continue;
+    dsm_call call = dsm_call_make(space, 0);
+    dsm_route route;
+    call.evicting = true;
+    if (dsm_stripe_take(&call, stripe, &route) == DSM_OK)
+      dsm_stripe_drop_keys(&call, stripe, &route, 0);
+  }
 }

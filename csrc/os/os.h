@@ -93,6 +93,8 @@ dsm_status dsm_os_segment_populate(const dsm_os_segment *segment, uint64_t offse
 /* Returns the whole pages inside the range to the kernel, and zeroes its partial first and last
  * pages. */
 void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes);
+/* Whether discarding frees memory. Some sandboxes cannot punch holes, and only zero the range. */
+bool dsm_os_segment_can_discard(const dsm_os_segment *segment);
 /* Maps the range copy-on-write at a new address, so that writes stay private. The shared bytes must
  * not change while it is mapped. Can fail with DSM_OS. */
 dsm_status dsm_os_private_open(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes,
@@ -129,6 +131,23 @@ bool dsm_os_segment_owner(const dsm_os_segment *segment, unsigned *user);
 void dsm_os_segment_chown(const dsm_os_segment *segment, unsigned user);
 /* Does so for all of our segments and named semaphores whose names start with `name` and "-". */
 void dsm_os_segments_chown(const char *name, unsigned user);
+
+/* The size of a huge page, whether or not the kernel grants any. A power of two. */
+uint64_t dsm_os_huge_page_bytes(void);
+/* Maps a part of a file for reading and writing, at an address where huge pages are possible.
+ * `offset` is a multiple of the kernel's page size. Returns NULL and sets errno on failure. */
+uint8_t *dsm_os_map(int descriptor, uint64_t offset, uint64_t bytes, bool shared);
+void dsm_os_unmap(uint8_t *start, uint64_t bytes);
+/* The next three functions are optimizations. They change no contents, raise no signal and reserve
+ * nothing reliably. The first two take a range of a shared mapping, and do allocate memory.
+ *
+ * Backs the aligned parts of the range with huge pages. The kernel may compact memory meanwhile.
+ * Returns false if it refused, possibly halfway. */
+bool dsm_os_back_with_huge_pages(uint8_t *start, uint64_t bytes);
+/* Takes all page faults of the range in one call. */
+void dsm_os_prefault(uint8_t *start, uint64_t bytes);
+/* Asks for huge pages in private memory that is about to be filled. */
+void dsm_os_advise_huge_pages(void *start, uint64_t bytes);
 
 #define DSM_OS_MUTEX_BYTES 48
 typedef struct dsm_os_mutex_shm {

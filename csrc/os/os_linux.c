@@ -27,23 +27,11 @@
 #define PRESENCE_POLLS 3
 #define PRESENCE_POLL_US 1000
 
-/* The mapping is aligned to a huge page. Otherwise no part of it could use huge pages. */
 static dsm_status map_descriptor(int descriptor, uint64_t bytes, dsm_os_segment *out) {
   struct stat info;
   if (fstat(descriptor, &info) < 0) return DSM_OS;
-  uint8_t *available = mmap(NULL, bytes + DSM_HUGE_BYTES, PROT_NONE,
-                            MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
-  if (available == MAP_FAILED) return DSM_OS;
-  uint8_t *aligned = available + (-(uintptr_t)available & (DSM_HUGE_BYTES - 1));
-  void *base = mmap(aligned, bytes, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_NORESERVE | MAP_FIXED,
-                    descriptor, 0);
-  if (base == MAP_FAILED) {
-    munmap(available, bytes + DSM_HUGE_BYTES);
-    return DSM_OS;
-  }
-  uint8_t *end = aligned + ((bytes + DSM_PAGE_BYTES - 1) & ~(uint64_t)(DSM_PAGE_BYTES - 1));
-  if (aligned > available) munmap(available, (size_t)(aligned - available));
-  munmap(end, (size_t)(available + bytes + DSM_HUGE_BYTES - end));
+  uint8_t *base = dsm_os_map(descriptor, 0, bytes, true);
+  if (!base) return DSM_OS;
   madvise(base, bytes, MADV_DONTDUMP);
   *out =
       (dsm_os_segment){.base = base, .bytes = bytes, .file = identity(&info), .handle = descriptor};
@@ -265,7 +253,7 @@ dsm_status dsm_os_segment_populate(const dsm_os_segment *segment, uint64_t offse
   return result == ENOSPC || result == ENOMEM || result == EFBIG ? DSM_STORE_FULL : DSM_OS;
 }
 
-void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
+static bool punch_hole(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
   struct stat info;
   int result = -1;
   while (ours(segment, &info) &&
@@ -273,8 +261,17 @@ void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint
                              (off_t)offset, (off_t)bytes)) < 0 &&
          errno == EINTR)
     continue;
+  return result == 0;
+}
+
+void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
   /* The range must be zero in any case, because its next user relies on that. */
-  if (result < 0 && segment->base) memset(segment->base + offset, 0, bytes);
+  if (!punch_hole(segment, offset, bytes) && segment->base)
+    memset(segment->base + offset, 0, bytes);
+}
+
+bool dsm_os_segment_can_discard(const dsm_os_segment *segment) {
+  return punch_hole(segment, segment->bytes, 1); /* beyond the end */
 }
 
 bool dsm_os_segment_truncated(const dsm_os_segment *segment) {

@@ -39,7 +39,7 @@ void dsm_new_object_write(dsm_new_object *new_object, const dsm_key *key, const 
   dsm_copy_in(bytes + new_object->key_offset, key->bytes, key->length);
   uint64_t at = new_object->value_offset;
   for (uint32_t i = 0; i < value->part_count; i++) {
-    dsm_copy_in(bytes + at, value->parts[i].bytes, value->parts[i].length);
+    dsm_copy_value(bytes + at, value->parts[i].bytes, value->parts[i].length);
     at += value->parts[i].length;
     DSM_CRASH_POINT("new_object.part");
   }
@@ -68,7 +68,7 @@ void dsm_new_object_copy(const dsm_new_object *new_object, const dsm_object_shm 
   dsm_store_relaxed_u64(&object->version, 0);
   DSM_CRASH_POINT("new_object.begun");
   uint64_t skipped = sizeof object->version;
-  dsm_copy_across((uint8_t *)object + skipped, (const uint8_t *)source + skipped,
-                  new_object->bytes - skipped);
+  dsm_copy_value((uint8_t *)object + skipped, (const uint8_t *)source + skipped,
+                 new_object->bytes - skipped);
   DSM_CRASH_POINT("new_object.copied");
 }

@@ -135,6 +135,12 @@ static inline uint64_t dsm_value_hash(const void *bytes, uint64_t length) {
   return hash ? hash : 1; /* 0 means "not computed yet" */
 }
 
+/* Copies a value out of a segment, and returns dsm_value_hash of the copy. */
+static inline uint64_t dsm_value_hash_copy(void *target, const void *shared, uint64_t length) {
+  uint64_t hash = dsm_hash64_copy(target, shared, length, 0);
+  return hash ? hash : 1;
+}
+
 /* Verifies the checksum of the header, key hash and value. A LAZY value is not covered. The length
  * is bounded before it is used, because one flipped bit can make it gigabytes. */
 static inline bool dsm_object_sound(const dsm_header *header, uint64_t key_hash,

@@ -115,3 +115,14 @@ void dsm_leftovers_add(const dsm_space *space, uint32_t stripe, uint64_t nodes) 
 void dsm_leftovers_remove(const dsm_space *space, uint32_t stripe, uint64_t nodes) {
   if (nodes & dsm_leftovers_read(space, stripe)) change(space, stripe, 0, nodes);
 }
+
+bool dsm_stripe_has_lost_node(const dsm_space *space, uint32_t stripe) {
+  dsm_route route;
+  uint64_t lost = dsm_load_relaxed_u64(&space->nodes_lost);
+  if (DSM_LIKELY(!lost)) return false;
+  if (!dsm_route_decode(dsm_load_acquire_u64(dsm_space_route(space, stripe)), stripe, &route))
+    return true;
+  for (uint32_t i = 0; i < route.count; i++)
+    if (lost >> route.nodes[i] & 1) return true;
+  return false;
+}

@@ -42,4 +42,8 @@ uint64_t dsm_leftovers_read(const dsm_space *space, uint32_t stripe);
 void dsm_leftovers_add(const dsm_space *space, uint32_t stripe, uint64_t nodes);
 void dsm_leftovers_remove(const dsm_space *space, uint32_t stripe, uint64_t nodes);
 
+/* Whether the stripe has a replica at a corrupt node that this process is rebuilding. Such a stripe
+ * is not vacated or trimmed until it has left that node. */
+bool dsm_stripe_has_lost_node(const dsm_space *space, uint32_t stripe);
+
 #endif

@@ -228,6 +228,32 @@ dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe, uin
   return replace(call, node, stripe, &table, size);
 }
 
+/* True if the table has a run of its own, and one of a quarter of the size would do. */
+static bool find_smaller_size(dsm_call *call, unsigned node, uint32_t stripe, dsm_table *table,
+                              unsigned *size) {
+  const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
+  uint64_t used;
+  if (dsm_table_read(call, node, stripe, table) != DSM_OK ||
+      dsm_table_bytes(table->size) <= DSM_SMALL_BYTES_MAX ||
+      dsm_sealed_read(call, node + 1, &copy->used, &used) != DSM_OK)
+    return false;
+  *size = size_for(used / DSM_LIVE_ONE);
+  return *size + 2 <= table->size;
+}
+
+bool dsm_table_oversized(dsm_call *call, unsigned node, uint32_t stripe) {
+  dsm_table table;
+  unsigned size;
+  return find_smaller_size(call, node, stripe, &table, &size);
+}
+
+dsm_status dsm_table_shrink(dsm_call *call, unsigned node, uint32_t stripe) {
+  dsm_table table;
+  unsigned size;
+  if (!find_smaller_size(call, node, stripe, &table, &size)) return DSM_OK;
+  return replace(call, node, stripe, &table, size);
+}
+
 void dsm_table_drop(dsm_log *log, unsigned node, uint32_t stripe) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(log->call->space, node, stripe);
   dsm_table table;

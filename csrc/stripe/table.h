@@ -184,6 +184,11 @@ dsm_status dsm_slot_verify(dsm_call *call, unsigned node, uint32_t stripe, uint6
 dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe, uint64_t more,
                              bool *moved);
 
+/* Whether deletes have left the table far too large. It is only a hint without the lock. */
+bool dsm_table_oversized(dsm_call *call, unsigned node, uint32_t stripe);
+/* Replaces an oversized table by one that suits its keys. */
+dsm_status dsm_table_shrink(dsm_call *call, unsigned node, uint32_t stripe);
+
 /* Lists the stores that remove an empty table. Call it before dsm_slab_finish. */
 void dsm_table_drop(dsm_log *log, unsigned node, uint32_t stripe);
 

@@ -17,6 +17,7 @@ Modules that the packages share:
     free_threading.pxd  what replaces the GIL in a free-threaded build
     faults              conversion of core statuses to exceptions, with address_space.py
     waiting             timeouts, waits for keys and process liveness
+    huge_pages          mappings of shared memory outside a cluster
     parsing             conversion of arguments to plain values
     hooks               the calls from these modules to higher layers
     upstream            patches and private names of other packages

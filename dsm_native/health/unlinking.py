@@ -3,6 +3,7 @@
 A process that created or opened the cluster checks this in its event log's thread (log.py). This
 module covers the processes without that thread: those that called `attach`, and forked children
 once they use the cluster. One thread polls all their clusters, and exits after the last is closed.
+Like the event log's thread, it also returns the cluster's idle memory to the system.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import importing, start_native, unpatched
 from dsm_native._native.cluster.handle import ON_REJOIN, Handle
+from dsm_native._native.cluster.members import release_idle_memory
+from dsm_native.exceptions import DSMError
 
 POLL_S = 0.5
 _control_file: HandleSlot[tuple[str, int]] = HandleSlot()  # its path and inode
@@ -70,6 +73,8 @@ def _check(handle: Handle | None) -> bool:
     if handle.closed:  # read second, because an orderly stop comes before the unlinking
         return False
     if inode >= 0 and inode == original:
+        with contextlib.suppress(DSMError):  # the cluster may be stopping
+            release_idle_memory(handle)
         return True
     report_unlinked(handle.name)
     return False

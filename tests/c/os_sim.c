@@ -276,6 +276,29 @@ void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint
   if (first < last) unback(slot, first, last - first);
 }
 
+bool dsm_os_segment_can_discard(const dsm_os_segment *segment) {
+  (void)segment;
+  return true;
+}
+
+uint64_t dsm_os_huge_page_bytes(void) {
+  return 2u << 20;
+}
+
+/* The optimizations back nothing here, so code that relies on them faults. */
+bool dsm_os_back_with_huge_pages(uint8_t *start, uint64_t bytes) {
+  (void)start, (void)bytes;
+  return false;
+}
+
+void dsm_os_prefault(uint8_t *start, uint64_t bytes) {
+  (void)start, (void)bytes;
+}
+
+void dsm_os_advise_huge_pages(void *start, uint64_t bytes) {
+  (void)start, (void)bytes;
+}
+
 dsm_status dsm_os_private_open(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes,
                                uint8_t **out) {
   *out = dsm__sim_fails() ? NULL : malloc(bytes);

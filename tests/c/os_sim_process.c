@@ -71,7 +71,6 @@ dsm_status dsm_os_mutex_init(dsm_os_mutex_shm *mutex) {
 dsm_os_lock dsm_os_mutex_try(dsm_os_mutex_shm *mutex) {
   check_mutex(mutex);
   uint32_t owner = (uint32_t)mutex->words[1];
-  DSM_ASSERT(owner != world->running); /* would wait for itself */
   if (owner && life_of(owner) != SIM_DEAD) return DSM_OS_LOCK_BUSY;
   mutex->words[1] = world->running;
   mutex->words[2] = owner;
@@ -79,6 +78,7 @@ dsm_os_lock dsm_os_mutex_try(dsm_os_mutex_shm *mutex) {
 }
 
 dsm_os_lock dsm_os_mutex_wait(dsm_os_mutex_shm *mutex, uint32_t wait_ms) {
+  DSM_ASSERT(mutex->words[1] != world->running); /* would wait for itself */
   dsm_os_lock result = dsm_os_mutex_try(mutex);
   if (result == DSM_OS_LOCK_BUSY) idle((uint64_t)wait_ms * 1000000u);
   return result;

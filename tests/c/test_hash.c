@@ -4,6 +4,7 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include "../../csrc/base/copy.h"
 #include "../../csrc/base/hash.h"
 #include "check_main.h"
 
@@ -81,7 +82,24 @@ static void test_reads_only_the_input(const unsigned char *sanity) {
   munmap(map, 3 * page);
 }
 
+/* Lengths around the boundaries of parts and cache lines, at every alignment of the target. */
+static void test_copies(void) {
+  static unsigned char source[(128 << 10) + 300], target[sizeof source + 65];
+  for (size_t i = 0; i < sizeof source; i++)
+    source[i] = (unsigned char)dsm_hash64(&i, sizeof i, 0) | 1;
+  for (size_t length = 0; length < sizeof source; length += length % 65536 == 260 ? 65200 : 1) {
+    unsigned char *start = target + length * 7 % 64;
+    memset(target, 0, sizeof target);
+    CHECK_EQUAL(dsm_hash64_copy(start, source, length, 5), dsm_hash64(source, length, 5));
+    CHECK(memcmp(start, source, length) == 0 && start[length] == 0);
+    memset(target, 0, sizeof target);
+    dsm_copy_streaming(start, source, length);
+    CHECK(memcmp(start, source, length) == 0 && start[length] == 0);
+  }
+}
+
 int main(void) {
+  test_copies();
   unsigned char sanity[SANITY_BYTES];
   fill_sanity(sanity);
   test_published_vectors(sanity);

@@ -37,6 +37,10 @@ cdef extern from "node/lifetime.h" nogil:
     void dsm_lifetime_withdraw(const dsm_cluster *cluster) noexcept
 
 
+cdef extern from "object/decay.h" nogil:
+    cbool dsm_decay_step(dsm_space *space) noexcept
+
+
 cdef extern from "object/fast_read.h" nogil:
     ctypedef struct dsm_object_shm:
         pass
@@ -166,7 +170,7 @@ cdef class Reader:
         cdef const char *name = NULL
         cdef uint32_t slices = 0
         cdef dsm_cluster *cluster = self.cluster
-        cdef bint running
+        cdef bint running, releasing = False
         if cluster == NULL:
             return False
         if control is not None:
@@ -176,10 +180,12 @@ cdef class Reader:
             while (not self.over and dsm_cluster_running(cluster)
                     and dsm_event_latest(&cluster.space) < self.next):
                 # Wait in slices, because a writer may be killed between recording and waking.
-                dsm_event_wait(&cluster.space, self.next - 1, DSM_LOCK_SLICE_MS * 1000)
+                if not releasing:
+                    dsm_event_wait(&cluster.space, self.next - 1, DSM_LOCK_SLICE_MS * 1000)
                 if not self.over and dsm_cluster_running(cluster):
                     self.watched = watch_client(&cluster.space, self.watched)
                     dsm_user_serve_request(&cluster.space)
+                    releasing = dsm_decay_step(&cluster.space)
                 slices += 1
                 if (name != NULL and slices % SLICES_PER_NAME_CHECK == 0
                         and control_is_unlinked(&cluster.space, name)):
@@ -188,6 +194,14 @@ cdef class Reader:
             running = dsm_cluster_running(cluster)
             dsm_cluster_exit(cluster)
         return not self.over and bool(running)
+
+
+def release_idle_memory(Handle handle):
+    """Return the memory that has decayed to the system (csrc/object/decay.h)."""
+    cdef Call call = Call(handle)
+    with nogil:
+        while dsm_decay_step(call.raw.space) and dsm_cluster_running(call.entered):
+            pass
 
 
 def _release_all():

@@ -1,0 +1,29 @@
+/* Returns the memory that an arena has not needed for a while to the kernel.
+ *
+ * An arena records the minimum of its free pages during a period. That many pages were idle, and
+ * are released when the period ends. The longest runs go last, because they can serve any request.
+ * Memory that is reused once per period thus stays warm, and other memory is gone within two
+ * periods. Oversized tables shrink first, because they would keep the free runs apart.
+ *
+ *   I  an arena retains its reserve and one chunk, so an idle or small cluster takes no lock
+ *   I  each hold of an arena's lock releases one piece, in one intent (mem/backing.h)
+ *
+ * A cluster may have no node process, so every attached process polls. The first to find that a
+ * period has ended does the work. It may be killed anywhere, and the next period completes that
+ * work. The caller holds no lock. Busy locks are skipped after a brief wait.
+ */
+#ifndef DSM_OBJECT_DECAY_H
+#define DSM_OBJECT_DECAY_H
+
+#include "../mem/space.h"
+
+#define DSM_DECAY_PERIOD_MS 3000u
+
+/* Whether the period of an arena has ended. */
+bool dsm_decay_due(const dsm_space *space);
+/* Does up to about 10 ms of the work that is due. Returns true if more remains. */
+bool dsm_decay_step(dsm_space *space);
+/* Treats all free memory as idle, for the last process to leave a cluster that stays. */
+void dsm_decay_all(dsm_space *space);
+
+#endif
