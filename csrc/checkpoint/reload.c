@@ -65,11 +65,11 @@ dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_recor
                     reload->stripe, stripe, record->version);
   if (!marked(reload, record, encoded.hash)) return DSM_OK;
   dsm_part part = {value, record->value_bytes};
-  dsm_value wanted = {&part, 1, record->codec, record->value_bytes};
+  dsm_value wanted = {&part, reload->source ? 0 : 1, record->codec, record->value_bytes};
   bool stored;
   if (reload->lost_only) return put_lost(call, reload, &encoded, &wanted);
   if (reload->absent_only) return put_absent(call, reload, &encoded, &wanted);
-  DSM_TRY(dsm_put_restored(call, &encoded, &wanted, record->version,
+  DSM_TRY(dsm_put_restored(call, &encoded, &wanted, reload->source, record->version,
                            reload->replicas[record->region], &stored));
   reload->objects += stored;
   return DSM_OK;

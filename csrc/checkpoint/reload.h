@@ -23,7 +23,8 @@ typedef struct dsm_reload {
   uint64_t mark_count;
   bool lost_only;   /* live cluster: replace lost objects, with new versions (dsm_put_lost) */
   bool absent_only; /* live cluster: fill in absent keys, with new versions */
-  uint64_t objects, value_bytes; /* out: restored so far */
+  const dsm_value_source *source; /* new cluster: NULL, or it replaces the pointer to the value */
+  uint64_t objects, value_bytes;  /* out: restored so far */
 } dsm_reload;
 
 void dsm_marks_sort(dsm_mark *marks, uint64_t count);

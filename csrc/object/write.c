@@ -159,21 +159,22 @@ dsm_status dsm_add(dsm_call *call, const dsm_key *key, int64_t difference, uint3
 }
 
 static inline dsm_status try_put_restored(dsm_call *call, const dsm_key *key,
-                                          const dsm_value *value, uint64_t version,
-                                          uint32_t replicas, bool *stored) {
+                                          const dsm_value *value, const dsm_value_source *source,
+                                          uint64_t version, uint32_t replicas, bool *stored) {
   dsm_putting self;
   *stored = false;
   DSM_TRY(begin_put(&self, call, key, value, replicas));
   self.change.transfer = version;
-  *stored = !self.change.found[0].offset;
-  dsm_status status = *stored ? dsm_put_locked(&self) : DSM_OK;
-  *stored &= status == DSM_OK;
-  return end(&self.change, status);
+  if (self.change.found[0].offset) return end(&self.change, DSM_OK);
+  dsm_status status = source ? dsm_put_streamed(&self, source) : dsm_put_locked(&self);
+  *stored = status == DSM_OK;
+  return end(&self.change, source && status == DSM_NOT_FOUND ? DSM_OK : status);
 }
 
 dsm_status dsm_put_restored(dsm_call *call, const dsm_key *key, const dsm_value *value,
-                            uint64_t version, uint32_t replicas, bool *stored) {
-  DSM_RETURN_EVICTING(call, try_put_restored(call, key, value, version, replicas, stored));
+                            const dsm_value_source *source, uint64_t version, uint32_t replicas,
+                            bool *stored) {
+  DSM_RETURN_EVICTING(call, try_put_restored(call, key, value, source, version, replicas, stored));
 }
 
 /* Checks whether the key is lost, so that an older value may be put. */

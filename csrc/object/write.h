@@ -15,6 +15,7 @@
 #define DSM_OBJECT_WRITE_H
 
 #include "../stripe/change.h"
+#include "../stripe/value_source.h"
 
 /* The number of replicas, limited by the route, and the condition. `if_version` is DSM_ANY_VERSION,
  * 0 for "only if absent", or the version that the object must have. */
@@ -36,9 +37,11 @@ dsm_status dsm_add(dsm_call *call, const dsm_key *key, int64_t difference, uint3
                    int64_t *result, uint64_t *version);
 
 /* For restoring a checkpoint: puts the object with its original version if the key is absent, and
- * sets *stored accordingly. The stripe's generation advances past that version. */
+ * sets *stored accordingly. The stripe's generation advances past that version. Unless `source` is
+ * NULL, it supplies the bytes, under the stripe's lock. If it ends early, nothing is stored. */
 dsm_status dsm_put_restored(dsm_call *call, const dsm_key *key, const dsm_value *value,
-                            uint64_t version, uint32_t replicas, bool *stored);
+                            const dsm_value_source *source, uint64_t version, uint32_t replicas,
+                            bool *stored);
 
 /* Replaces a lost object with an older value under a new version, and sets *stored accordingly. The
  * key must be marked as lost, or be absent while the stripe has unknown lost keys. In the second

@@ -141,6 +141,30 @@ dsm_status dsm_put_locked(dsm_putting *self) {
   return DSM_OK;
 }
 
+dsm_status dsm_put_streamed(dsm_putting *self, const dsm_value_source *source) {
+  const dsm_change *change = &self->change;
+  const dsm_space *space = change->call->space;
+  uint8_t *targets[DSM_REPLICAS_MAX];
+  uint64_t length = self->value->length, page;
+  if (!(self->wanted.flags & DSM_OBJECT_LAZY)) return DSM_USAGE;
+  DSM_TRY(reserve(self));
+  for (uint32_t i = 0; i < change->replicas; i++) {
+    unsigned node = change->route.nodes[i];
+    const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, change->stripe);
+    DSM_TRY(dsm_sealed_read(change->call, node + 1, &copy->reserved, &page));
+    targets[i] = space->nodes[node].base + page * DSM_ARENA_PAGE_BYTES + self->wanted.value_offset;
+  }
+  dsm_fence_release(); /* as in dsm_new_object_write */
+  dsm_part part;
+  for (uint64_t at = 0; at < length; at += part.length) {
+    if (!source->next(source->context, &part) || part.length > length - at) return DSM_NOT_FOUND;
+    for (uint32_t i = 0; i < change->replicas; i++)
+      dsm_copy_streaming(targets[i] + at, part.bytes, part.length);
+    DSM_CRASH_POINT("put.streamed");
+  }
+  return dsm_put_locked(self); /* it finds the runs reserved, and adds the header and key */
+}
+
 dsm_status dsm_transfer(dsm_call *call, uint32_t stripe, unsigned source, unsigned target,
                         const dsm_key *key, uint64_t slot, const dsm_header *header) {
   const dsm_object_shm *object = dsm_object_at(call->space, source, dsm_slot_offset(slot));

@@ -13,6 +13,7 @@
 
 #include "change.h"
 #include "new_object.h"
+#include "value_source.h"
 #include "slab_overwrite.h"
 
 /* Where the new object goes at each replica. */
@@ -31,6 +32,10 @@ typedef struct dsm_putting {
 
 /* Puts self->value as described by self->wanted, or a copy of self->source_object. */
 dsm_status dsm_put_locked(dsm_putting *self);
+/* Like dsm_put_locked, for a value of at least DSM_LAZY_BYTES_MIN that lists no parts. The source
+ * is read once the space is reserved. DSM_NOT_FOUND if its parts do not add up to the value's
+ * length. */
+dsm_status dsm_put_streamed(dsm_putting *self, const dsm_value_source *source);
 /* Deletes the object that was found. */
 dsm_status dsm_delete_locked(dsm_change *self);
 

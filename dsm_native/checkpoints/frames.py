@@ -157,6 +157,7 @@ class FrameReader:
         self.offset = offset
         self.file = file
         self.begins = offset == 0
+        self._ahead: Frame | CorruptError | None = None  # read by `value_parts`, but not used
 
     def damaged(self, what: str) -> CorruptError:
         """Return a CorruptError with the file's name and the current offset."""
@@ -178,6 +179,11 @@ class FrameReader:
 
     def next(self) -> Frame:
         """Read and verify the next frame."""
+        if (ahead := self._ahead) is not None:
+            self._ahead = None
+            if isinstance(ahead, CorruptError):
+                raise ahead
+            return ahead
         head = self._read_exactly(FRAME_HEAD_BYTES)
         if len(head) < FRAME_HEAD_BYTES:
             raise self.damaged(f"the file ends after {len(head)} bytes of a frame header")
@@ -210,6 +216,26 @@ class FrameReader:
             yield frame
             if frame.kind == END:
                 return
+
+    def value_parts(self, first: Frame, start: int, size: int) -> Iterator[memoryview]:
+        """Yield the `size` bytes of a value, which are at `start` in `first` and the next frames.
+
+        A frame that is corrupt or does not continue the value ends it early, and is left to `next`.
+        """
+        frame, head, offset = first, bytes(first.payload[:start]), 0
+        while (frame.kind, frame.first, bytes(frame.payload[:start])) == (VALUE, offset, head):
+            offset += len(frame.payload) - start
+            if offset > size:
+                raise CorruptError("the parts of a large value exceed its size")
+            yield frame.payload[start:]
+            if offset == size:
+                return
+            try:
+                frame = self.next()
+            except CorruptError as error:
+                self._ahead = error
+                return
+        self._ahead = frame
 
     def text(self, frame: Frame) -> Any:
         """Decode a frame's JSON payload."""

@@ -50,6 +50,7 @@ from dsm_native.regions.consensus import warn_if_fragile
 from dsm_native.regions.kinds import choose_nodes
 
 _CLOCKS = ("taken_at", "monotonic")
+STREAMED_BYTES_MIN = 1 << 20  # a smaller value is assembled in private memory first
 
 
 class Loader:
@@ -111,7 +112,7 @@ class Loader:
             if self._reloader is None:
                 raise reader.damaged("an object precedes the table of regions")
             try:
-                self._load_objects(self._reloader, frame)
+                self._load_objects(reader, self._reloader, frame)
             except CorruptError as error:
                 raise CorruptError(
                     f"corrupt checkpoint file {reader.name}: {error}, at offset {frame.offset:,}; "
@@ -130,13 +131,23 @@ class Loader:
         elif kind not in (REGIONS, GENS, TILES, END):
             raise reader.damaged(f"unknown frame kind {kind}")
 
-    def _load_objects(self, reloader: Reloader, frame: Frame) -> None:
+    def _load_value(self, reader: FrameReader, reloader: Reloader, frame: Frame) -> None:
+        marks = self._marks.get(frame.subject)
+        record = record_at(frame.payload, 0, False)
+        if record and frame.first == 0 and record[-1] >= STREAMED_BYTES_MIN:
+            parts = reader.value_parts(frame, *record[-2:])
+            reloader.put_parts(frame.subject, frame.payload, parts, marks)
+            for _ in parts:  # of a value that a newer file has replaced
+                pass
+        elif value := self._value.add(frame):
+            reloader.put_value(frame.subject, *value, marks)
+
+    def _load_objects(self, reader: FrameReader, reloader: Reloader, frame: Frame) -> None:
         stripe = frame.subject
         if frame.kind == OBJECTS:
             reloader.put(stripe, frame.payload, self._marks.get(stripe))
         elif frame.kind == VALUE:
-            if value := self._value.add(frame):
-                reloader.put_value(stripe, *value, self._marks.get(stripe))
+            self._load_value(reader, reloader, frame)
         else:
             self._parts.setdefault(stripe, []).append(bytes(frame.payload))
             if frame.first:

@@ -1,22 +1,28 @@
 # Loads the objects of a checkpoint into a cluster, one frame at a time and without the GIL.
+cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING
 from dsm_native._native.values.codec cimport decode_key, decode_value, fill_key
 from dsm_native._native.core cimport (
     DSM_CORRUPT, DSM_OK, DSM_REGIONS_MAX, dsm_call, dsm_key, dsm_key_hash, dsm_key_stripe,
-    dsm_space, dsm_status, uint16_t, uint32_t, uint64_t, uint8_t,
+    dsm_part, dsm_space, dsm_status, uint16_t, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_text, raise_for
 from dsm_native._native.checkpoints.frames cimport dsm_mark, dsm_record, dsm_record_next
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport Call
+from libcpp cimport bool as cbool
 
 from dsm_native.exceptions import CorruptError
 
 
 cdef extern from "checkpoint/reload.h" nogil:
     const uint32_t DSM_RELOAD_SKIPPED
+    ctypedef struct dsm_value_source:
+        cbool (*next)(void *context, dsm_part *out) noexcept nogil
+        void *context
     ctypedef struct dsm_reload:
+        const dsm_value_source *source
         uint32_t stripe
         const uint32_t *replicas
         const dsm_mark *marks
@@ -66,6 +72,26 @@ def value_of(uint8_t codec, bytearray encoded):
     return decode_value(codec, encoded)
 
 
+@cython.internal
+cdef class PartFeed:
+    # Passes the buffers of an iterator to the core, and retains an exception for the caller.
+    cdef object parts, error
+    cdef const unsigned char[::1] current
+
+
+cdef cbool next_part(void *context, dsm_part *out) noexcept with gil:
+    cdef PartFeed feed = <PartFeed>context
+    try:
+        feed.current = next(feed.parts, None)
+        if feed.current is None:
+            return False
+        out[0] = dsm_part(&feed.current[0], feed.current.shape[0])
+        return True
+    except BaseException as error:
+        feed.error = error
+        return False
+
+
 cdef class Reloader:
     """Loads checkpoint records into a cluster, which is a new one by default.
 
@@ -103,6 +129,7 @@ cdef class Reloader:
         reload.replicas = self.replicas
         reload.lost_only, reload.absent_only = self.lost_only, self.absent_only
         reload.objects = reload.value_bytes = 0
+        reload.source = NULL
         reload.marks = NULL
         reload.mark_count = 0
         if marks is not None:
@@ -162,6 +189,34 @@ cdef class Reloader:
         finally:
             PyBuffer_Release(&buffer)
             PyBuffer_Release(&bytes)
+        self.finish(status, &call.raw, &reload)
+
+    def put_parts(self, uint64_t stripe, const unsigned char[::1] head, parts, marks=None):
+        """Load one large object into a new cluster, straight from an iterator over its bytes.
+
+        Nothing is stored if the iterator ends early. It is not advanced for an unneeded object.
+        """
+        cdef Call call = Call(self.handle)
+        cdef PartFeed feed = PartFeed()
+        cdef dsm_value_source source = dsm_value_source(next_part, <void *>feed)
+        cdef dsm_reload reload
+        cdef dsm_status status
+        cdef dsm_record record
+        cdef const uint8_t *key = NULL
+        cdef const uint8_t *rest = NULL
+        cdef uint64_t at = 0
+        assert not (self.lost_only or self.absent_only)
+        self.prepare(&reload, stripe, marks)
+        if marks is not None and reload.mark_count == 0:
+            return
+        if not dsm_record_next(&head[0], head.shape[0], False, &at, &record, &key, &rest):
+            raise CorruptError("a part of a large value has no record")
+        feed.parts = parts
+        reload.source = &source
+        with nogil:
+            status = dsm_reload_object(&call.raw, &reload, &record, key, NULL)
+        if feed.error is not None:
+            raise feed.error
         self.finish(status, &call.raw, &reload)
 
     def mark_losses(self, uint32_t stripe, uint64_t unnamed):
