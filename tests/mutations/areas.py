@@ -54,7 +54,7 @@ AREAS = {
         "cache/test_storage.py",
         "kill/step_cache --quick",
     ),
-    "memory": ("cache/test_full_store.py",),
+    "memory": ("c/test_sim_decay_crash", "cache/test_full_store.py"),
     "replicas": (
         "c/test_sim_replica",
         "c/test_sim_replica_crash",

@@ -26,4 +26,18 @@ BUGS = (
         "if (bound.kind != DSM_BOUND_BYTES) return",
         "if (bound.kind == DSM_BOUND_BYTES) return",
     ),
+    Bug(
+        "memory decays although it is reused",
+        "memory",
+        "mem/arena.c",
+        "if (left < dsm_load_relaxed_u32(&arena->idle_pages))",
+        "if (false)",
+    ),
+    Bug(
+        "an arena grows while releases are deferred",
+        "memory",
+        "mem/arena.c",
+        "status == DSM_NOT_FOUND && dsm_backing_release_deferred(call)",
+        "false",
+    ),
 )
