@@ -15,9 +15,9 @@ STORE_BYTES = 256 << 20
 class RayStore(Peer):
     note = "by reference, the references in a local dict"
 
-    def __init__(self) -> None:
+    def __init__(self, store_bytes: int) -> None:
         try:
-            start_ray(num_cpus=1, log_to_driver=False, object_store_memory=STORE_BYTES)
+            start_ray(num_cpus=1, log_to_driver=False, object_store_memory=store_bytes)
         except Exception as error:
             raise PeerAbsentError(f"ray did not start: {error}") from error
         self.refs: dict[str, ray.ObjectRef] = {}
@@ -52,5 +52,5 @@ class RayStore(Peer):
         ray.shutdown()
 
 
-def open_store() -> RayStore:
-    return RayStore()
+def open_store(store_bytes: int = STORE_BYTES) -> RayStore:
+    return RayStore(store_bytes)

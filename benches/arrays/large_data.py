@@ -1,0 +1,19 @@
+"""Large data in new memory, with huge pages if the kernel grants them."""
+
+from benches.arrays._large_data import RAY_ROW, ROWS, SORTED_ROW, measure_rows
+from benches.harness.comparisons import Comparison
+from benches.harness.rounds import Findings
+from benches.harness.targets import Target
+
+PREFIX = "large"
+ALL_ROWS = (*ROWS, SORTED_ROW, RAY_ROW)
+TARGETS = tuple(
+    Target(row.name(PREFIX), f"{row.what} / {row.peer}", row.must, row.aim) for row in ALL_ROWS
+)
+COMPARISONS = tuple(
+    Comparison(row.what, row.name(PREFIX), "ours", {"peer": row.peer}, 1) for row in ALL_ROWS
+)
+
+
+def measure(quick: bool) -> Findings:
+    return measure_rows(ALL_ROWS, PREFIX, quick)
