@@ -55,7 +55,7 @@ typedef struct dsm_array_header_shm {
 } dsm_array_header_shm;
 _Static_assert(sizeof(dsm_array_header_shm) == 616, "the description follows at once");
 
-/* A tile is a range of rows that is locked as a unit. */
+/* A tile is a range of rows with one lock and one version. */
 typedef struct dsm_array_tile_shm {
   dsm_atomic_u32 lock;     /* the holder's session + 1, and DSM_ARRAY_AWAITED; 0: free */
   dsm_atomic_u32 torn;     /* pid of a writer killed here without an undo image; 0: intact */
@@ -73,7 +73,8 @@ typedef struct dsm_array_session_shm {
   dsm_atomic_u64 first, last; /* tile range, inclusive */
   dsm_atomic_u64 low, high;   /* byte range of the elements; `high` is exclusive */
   dsm_atomic_u32 pid;
-  uint32_t reserved[3];
+  dsm_atomic_u32 awaited; /* 1: a thread may sleep on `state` */
+  uint32_t reserved[2];
 } dsm_array_session_shm;
 _Static_assert(sizeof(dsm_array_session_shm) == 64, "sessions do not share lines");
 

@@ -41,19 +41,49 @@ void dsm_array_phase_set(const dsm_array *array, uint32_t session, dsm_array_pha
 }
 
 void dsm_array_session_wake(const dsm_array *array, uint32_t session) {
-  dsm_os_word_wake((const dsm_atomic_u32 *)(const void *)&dsm_array_session(array, session)->state,
-                   UINT32_MAX);
+  dsm_array_session_shm *words = dsm_array_session(array, session);
+  if (!dsm_load_seq_cst_u32(&words->awaited)) return;
+  dsm_store_seq_cst_u32(&words->awaited, 0);
+  dsm_os_word_wake((const dsm_atomic_u32 *)(const void *)&words->state, UINT32_MAX);
+}
+
+bool dsm_array_is_partial(const dsm_array *array, uint64_t low, uint64_t high) {
+  uint64_t tile_bytes = array->geometry.tile_bytes;
+  return low % tile_bytes != 0 || (high != array->geometry.data_bytes && high % tile_bytes != 0);
+}
+
+bool dsm_array_claims(const dsm_array *array, uint32_t session, uint64_t low, uint64_t high,
+                      dsm_array_claim *out) {
+  const dsm_array_session_shm *words = dsm_array_session(array, session);
+  if (dsm_load_acquire_u64(&words->owner) == 0) return false;
+  out->phase = dsm_array_phase_read(array, session, &out->state);
+  if (out->phase < DSM_ARRAY_READING) return false;
+  out->low = dsm_load_acquire_u64(&words->low);
+  out->high = dsm_load_acquire_u64(&words->high);
+  if (out->high <= low || out->low >= high || out->high > array->geometry.data_bytes) return false;
+  return out->phase == DSM_ARRAY_READING || dsm_array_is_partial(array, out->low, out->high);
+}
+
+static bool is_partial_writer(const dsm_array *array, uint32_t session) {
+  dsm_array_claim own;
+  return dsm_array_claims(array, session, 0, UINT64_MAX, &own) && own.phase != DSM_ARRAY_READING;
+}
+
+/* Adds one of two steps to a sequence number. Partial writers do so without the tile's lock. */
+static bool sequence_add(const dsm_array *array, uint64_t tile, uint64_t if_even, uint64_t if_odd) {
+  dsm_atomic_u64 *word = &dsm_array_tile(array, tile)->sequence;
+  uint64_t salt = dsm_array_tile_salt(array, tile), raw = dsm_load_relaxed_u64(word), sequence;
+  do {
+    bool ok;
+    sequence = dsm_unseal(raw, salt, &ok);
+    if (!ok) return false;
+    sequence += sequence & 1 ? if_odd : if_even;
+  } while (!dsm_cas_acq_rel_u64(word, &raw, dsm_seal(sequence & DSM_SEAL_VALUE_MASK, salt)));
+  return true;
 }
 
 bool dsm_array_sequence_advance(const dsm_array *array, uint64_t tile, bool held) {
-  bool ok;
-  dsm_atomic_u64 *word = &dsm_array_tile(array, tile)->sequence;
-  uint64_t salt = dsm_array_tile_salt(array, tile);
-  uint64_t sequence = dsm_unseal(dsm_load_relaxed_u64(word), salt, &ok);
-  if (!ok) return false;
-  sequence = held ? (sequence + 1) | 1 : sequence + (sequence & 1); /* a reader leaves it even */
-  dsm_store_seq_cst_u64(word, dsm_seal(sequence & DSM_SEAL_VALUE_MASK, salt));
-  return true;
+  return held ? sequence_add(array, tile, 1, 2) : sequence_add(array, tile, 0, 1);
 }
 
 uint64_t dsm_array_sequence_max(const dsm_array *array) {
@@ -125,21 +155,21 @@ uint64_t dsm_array_copy_out(const dsm_array *array, uint64_t low, uint64_t high)
 static void mark(const dsm_array *array, uint32_t copy, uint32_t session) {
   const dsm_array_session_shm *words = dsm_array_session(array, session);
   dsm_array_session_shm *to = dsm_array_mark(array, copy, session);
-  dsm_store_relaxed_u64(&to->first, dsm_load_relaxed_u64(&words->first));
-  dsm_store_relaxed_u64(&to->last, dsm_load_relaxed_u64(&words->last));
+  dsm_store_relaxed_u64(&to->low, dsm_load_relaxed_u64(&words->low));
+  dsm_store_relaxed_u64(&to->high, dsm_load_relaxed_u64(&words->high));
   dsm_store_relaxed_u32(&to->pid, dsm_load_relaxed_u32(&words->pid));
   dsm_store_seq_cst_u64(&to->state,
                         dsm_seal(DSM_ARRAY_PUBLISHING, dsm_array_session_salt(array, session)));
 }
 
-bool dsm_array_marked(const dsm_array *array, uint32_t copy, uint32_t session, uint64_t *first,
-                      uint64_t *last) {
+bool dsm_array_marked(const dsm_array *array, uint32_t copy, uint32_t session, uint64_t *low,
+                      uint64_t *high) {
   const dsm_array_session_shm *from = dsm_array_mark(array, copy, session);
   uint64_t state = dsm_seal(DSM_ARRAY_PUBLISHING, dsm_array_session_salt(array, session));
   if (dsm_load_acquire_u64(&from->state) != state) return false;
-  *first = dsm_load_relaxed_u64(&from->first);
-  *last = dsm_load_relaxed_u64(&from->last);
-  return *first <= *last && *last < array->geometry.tile_count;
+  *low = dsm_load_relaxed_u64(&from->low);
+  *high = dsm_load_relaxed_u64(&from->high);
+  return *low < *high && *high <= array->geometry.data_bytes;
 }
 
 uint64_t dsm_array_publish_out(const dsm_array *array, uint32_t session) {
@@ -176,7 +206,12 @@ void dsm_array_unlock(const dsm_array *array, uint64_t tile) {
 }
 
 static void release_tiles(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
+  bool is_partial = is_partial_writer(array, session);
   for (uint64_t tile = first; tile <= last; tile++) {
+    if (is_partial) {
+      sequence_add(array, tile, 2, 2);
+      DSM_CRASH_POINT("tile.advanced");
+    }
     if (dsm_array_holder(array, tile) != session + 1) continue;
     dsm_array_sequence_advance(array, tile, false);
     DSM_CRASH_POINT("tile.released");
@@ -187,23 +222,13 @@ static void release_tiles(const dsm_array *array, uint32_t session, uint64_t fir
 static void free_session(const dsm_array *array, uint32_t session) {
   dsm_array_phase_set(array, session, DSM_ARRAY_FREE);
   DSM_CRASH_POINT("session.freed");
+  dsm_array_session_wake(array, session);
   dsm_store_release_u64(&dsm_array_session(array, session)->owner, 0);
-}
-
-/* Only a writer that has locked one of a reader's tiles can be asleep on the reader's state. */
-static void wake_writers(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
-  dsm_fence_seq_cst(); /* a writer either sees the new state, or has locked its tiles by now */
-  for (uint64_t tile = first; tile <= last; tile++)
-    if (dsm_array_holder(array, tile)) {
-      dsm_array_session_wake(array, session);
-      return;
-    }
 }
 
 void dsm_array_release(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
   release_tiles(array, session, first, last);
   free_session(array, session);
-  wake_writers(array, session, first, last);
 }
 
 static void clear_torn(const dsm_array *array, const dsm_array_block *block) {
@@ -215,8 +240,9 @@ static void clear_torn(const dsm_array *array, const dsm_array_block *block) {
 /* Without an undo image, the dead writer's partial changes cannot be undone. */
 static void mark_torn(const dsm_array *array, uint32_t session, uint64_t first, uint64_t last) {
   uint32_t pid = dsm_load_relaxed_u32(&dsm_array_session(array, session)->pid);
+  bool is_partial = is_partial_writer(array, session);
   for (uint64_t tile = first; tile <= last; tile++) {
-    if (dsm_array_holder(array, tile) != session + 1) continue;
+    if (!is_partial && dsm_array_holder(array, tile) != session + 1) continue;
     dsm_store_release_u32(&dsm_array_tile(array, tile)->torn, pid ? pid : UINT32_MAX);
     DSM_CRASH_POINT("array.torn");
   }
@@ -306,7 +332,6 @@ static dsm_status finish(dsm_call *call, const dsm_array *array, uint32_t sessio
   if (phase == DSM_ARRAY_PUBLISHING || phase == DSM_ARRAY_DONE)
     dsm_array_notifiers_post(call->space, array->entry);
   free_session(array, session);
-  dsm_array_session_wake(array, session);
   return DSM_OK;
 }
 

@@ -1,4 +1,4 @@
-/* The lock-free array read: collect the tile words, copy the bytes, and collect again. */
+/* The lock-free array read: collect the tiles and partial writers, copy the bytes, and collect again. */
 #include "array_read.h"
 
 #include <stdlib.h>
@@ -78,6 +78,45 @@ static dsm_status copy_tiles(dsm_call *call, const dsm_array *array, uint64_t lo
   return DSM_OK;
 }
 
+/* The state of a session that is a partial writer within [low, high), or else 0. */
+static uint64_t read_writer(const dsm_array *array, uint32_t session, uint64_t low, uint64_t high) {
+  dsm_array_claim found;
+  bool claims = dsm_array_claims(array, session, low, high, &found);
+  return claims && found.phase != DSM_ARRAY_READING ? found.state : 0;
+}
+
+/* Replaces the bytes that a partial writer has not committed by those of the undo image. */
+static dsm_status hide_writer(dsm_call *call, const dsm_array *array, uint64_t low, uint64_t high,
+                              seen writer, uint8_t *target) {
+  uint32_t image;
+  uint64_t from, to;
+  DSM_TRY(image_range(call, array, 0, writer, &image, &from, &to));
+  from = dsm_max(from, low);
+  to = dsm_min(to, high);
+  if (from >= to) return DSM_OK;
+  dsm_copy_out(target + (from - low), dsm_array_data(array, image) + from, to - from);
+  return dsm_array_header(array, image)->magic == DSM_ARRAY_MAGIC ? DSM_OK : DSM_RETRY;
+}
+
+/* Returns DSM_RETRY if a partial writer has changed its phase. One that starts and ends during the
+ * copy advances its tiles, which the caller checks afterward. */
+static dsm_status copy_committed(dsm_call *call, const dsm_array *array, uint64_t low,
+                                 uint64_t high, const seen *tiles, uint8_t *target) {
+  uint64_t states[DSM_ARRAY_SESSIONS];
+  uint32_t count = dsm_array_sessions(array);
+  for (uint32_t i = 0; i < count; i++) states[i] = read_writer(array, i, low, high);
+  DSM_TRY(copy_tiles(call, array, low, high, tiles, target));
+  for (uint32_t i = 0; i < count; i++) {
+    seen writer = {.holder = i + 1, .state = states[i]};
+    if (writer.state) DSM_TRY(hide_writer(call, array, low, high, writer, target));
+  }
+  DSM_CRASH_POINT("array.snapshot");
+  dsm_fence_acquire();
+  for (uint32_t i = 0; i < dsm_array_sessions(array); i++)
+    if (read_writer(array, i, low, high) != (i < count ? states[i] : 0)) return DSM_RETRY;
+  return DSM_OK;
+}
+
 /* Checks that the copies belonged to the array throughout the read. Numbers never repeat, and a
  * lost primary has lost its magic or its words. */
 static dsm_status check_trusted(dsm_call *call, const dsm_array *array, uint64_t first,
@@ -99,9 +138,7 @@ dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64
   if (last - first >= 64) before = malloc((last - first + 1) * sizeof *before);
   if (!before) return DSM_OS;
   for (uint64_t tile = first; tile <= last; tile++) before[tile - first] = read_tile(array, tile);
-  dsm_status status = copy_tiles(call, array, low, high, before, target);
-  DSM_CRASH_POINT("array.snapshot");
-  dsm_fence_acquire();
+  dsm_status status = copy_committed(call, array, low, high, before, target);
   for (uint64_t tile = first; tile <= last && status == DSM_OK; tile++)
     if (!same(before[tile - first], read_tile(array, tile))) status = DSM_RETRY;
   if (status == DSM_OK) status = check_trusted(call, array, first, last);

@@ -166,14 +166,14 @@ static void fill(repair *self, uint32_t copies) {
     }
 }
 
-/* Returns a copy with no interrupted publication of these tiles, or else the source. */
-static uint32_t unmarked(const repair *self, uint64_t first, uint64_t last) {
+/* Returns a copy with no interrupted publication of these bytes, or else the source. */
+static uint32_t unmarked(const repair *self, uint64_t low, uint64_t high) {
   const dsm_array *old = &self->old;
   for (uint32_t copy = 1; copy < old->geometry.replicas; copy++) {
     bool clean = dsm_array_usable(old, copy);
     for (uint32_t session = 0; clean && session < DSM_ARRAY_SESSIONS; session++) {
       uint64_t from, to;
-      clean = !dsm_array_marked(old, copy, session, &from, &to) || to < first || from > last;
+      clean = !dsm_array_marked(old, copy, session, &from, &to) || to <= low || from >= high;
     }
     if (clean) return copy;
   }
@@ -185,18 +185,17 @@ static uint32_t unmarked(const repair *self, uint64_t first, uint64_t last) {
  * backup, the tiles are torn. */
 static void repair_blocks(const repair *self) {
   const dsm_array *old = &self->old;
-  uint64_t first, last;
+  uint64_t low, high;
   for (uint32_t session = 0; self->source > 0 && session < DSM_ARRAY_SESSIONS; session++) {
-    if (!dsm_array_marked(old, self->source, session, &first, &last)) continue;
-    uint32_t from = unmarked(self, first, last);
+    if (!dsm_array_marked(old, self->source, session, &low, &high)) continue;
+    uint32_t from = unmarked(self, low, high);
     uint32_t pid = dsm_load_relaxed_u32(&dsm_array_mark(old, self->source, session)->pid);
-    uint64_t low = first * old->geometry.tile_bytes, end = (last + 1) * old->geometry.tile_bytes;
-    if (end > old->geometry.data_bytes) end = old->geometry.data_bytes;
+    uint64_t first = low / old->geometry.tile_bytes, last = (high - 1) / old->geometry.tile_bytes;
     for (uint64_t tile = first; from == self->source && tile <= last; tile++)
       dsm_store_relaxed_u32(&dsm_array_tile(&self->new, tile)->torn, pid ? pid : UINT32_MAX);
     if (from == self->source) continue; /* the mark stays until the torn tiles are published */
     dsm_page_diff_copy(dsm_array_data(old, self->source) + low, dsm_array_data(old, from) + low,
-                       end - low);
+                       high - low);
     dsm_store_release_u64(&dsm_array_mark(old, self->source, session)->state, 0);
     DSM_CRASH_POINT("repair.block");
   }

@@ -35,8 +35,8 @@ static bool claim_free(const dsm_array *array, dsm_array_block *block, uint32_t 
     dsm_store_relaxed_u32(&session->pid, pid);
     dsm_store_relaxed_u64(&session->first, block->first);
     dsm_store_relaxed_u64(&session->last, block->last);
-    dsm_store_relaxed_u64(&session->low, block->low);
-    dsm_store_relaxed_u64(&session->high, block->high);
+    dsm_store_release_u64(&session->low, block->low);
+    dsm_store_release_u64(&session->high, block->high);
     dsm_array_phase_next(array, i);
     DSM_CRASH_POINT("session.claimed");
     block->session = i;
@@ -48,7 +48,8 @@ static bool claim_free(const dsm_array *array, dsm_array_block *block, uint32_t 
 static dsm_status claim(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   if (block->session != DSM_ARRAY_NO_SESSION) return DSM_OK;
   block->owner = dsm_array_self(call->space);
-  block->taken = 0;
+  block->taken = block->awaited_state = 0;
+  block->is_queued = block->is_announced = false;
   uint32_t pid =
       dsm_load_relaxed_u32(&dsm_space_participant(call->space, call->space->participant)->pid);
   if (claim_free(array, block, pid)) return DSM_OK;
@@ -136,7 +137,11 @@ static dsm_status lock_tile(dsm_call *call, const dsm_array *array, const dsm_ar
 static dsm_status take_tile(dsm_call *call, const dsm_array *array, const dsm_array_block *block,
                             uint64_t tile) {
   DSM_TRY(lock_tile(call, array, block, tile));
-  bool sound = dsm_array_sequence_advance(array, tile, true);
+  bool sound;
+  if (dsm_array_is_partial(array, block->low, block->high))
+    dsm_array_sequence(array, tile, &sound);
+  else
+    sound = dsm_array_sequence_advance(array, tile, true);
   DSM_CRASH_POINT("tile.stamped");
   if (sound || block->excludes_only) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "a tile's sequence number is corrupt", -1, -1, tile, 0);
@@ -157,41 +162,77 @@ static dsm_status check_current(dsm_call *call, const dsm_array *array,
                   array->number, 0);
 }
 
-/* Waits for the readers that were announced before the tiles were locked. Later readers wait. */
-static dsm_status await_readers(dsm_call *call, const dsm_array *array,
-                                const dsm_array_block *block) {
-  uint64_t until = 0;
-  dsm_fence_seq_cst();
-  for (uint32_t i = 0; i < dsm_array_sessions(array); i++) {
-    dsm_array_session_shm *reader = dsm_array_session(array, i);
-    while (i != block->session) {
-      uint64_t state;
-      dsm_array_phase phase = dsm_array_phase_read(array, i, &state);
-      if (phase != DSM_ARRAY_READING || dsm_load_relaxed_u64(&reader->first) > block->last ||
-          dsm_load_relaxed_u64(&reader->last) < block->first)
-        break;
-      if (is_dead(call, array, i)) {
-        DSM_TRY(dsm_array_replay(call, array, i));
-        continue;
-      }
-      uint64_t left = time_left(call, &until);
-      if (left == 0)
-        return timed_out(call, array, i, "a tile of the array is being read", block->first);
-      dsm_os_word_wait((const dsm_atomic_u32 *)(const void *)&reader->state, (uint32_t)state,
-                       slice_us(left));
-    }
+/* Spins and then sleeps until a session leaves the state in which it was seen. Recovers a dead
+ * owner. DSM_OK means check again. */
+static dsm_status await_session(dsm_call *call, const dsm_array *array, uint32_t session,
+                                const dsm_array_claim *seen, uint64_t *until) {
+  dsm_array_session_shm *words = dsm_array_session(array, session);
+  for (int round = 0; round < SPIN_ROUNDS; round++) {
+    if (dsm_load_relaxed_u64(&words->state) != seen->state) return DSM_OK;
+    dsm_cpu_relax();
   }
+  if (is_dead(call, array, session)) return dsm_array_replay(call, array, session);
+  uint64_t left = time_left(call, until);
+  if (left == 0)
+    return timed_out(call, array, session,
+                     seen->phase == DSM_ARRAY_READING ? "a tile of the array is being read"
+                                                      : "a tile of the array is locked",
+                     seen->low / array->geometry.tile_bytes);
+  dsm_store_seq_cst_u32(&words->awaited, 1);
+  dsm_os_word_wait((const dsm_atomic_u32 *)(const void *)&words->state, (uint32_t)seen->state,
+                   slice_us(left));
   return DSM_OK;
+}
+
+/* Waits for the partial writers of the block's bytes, and a writer also for their readers. The
+ * caller has locked its tiles or is announced, so later ones wait. */
+static dsm_status await_claims(dsm_call *call, const dsm_array *array, const dsm_array_block *block,
+                               bool writes) {
+  uint64_t until = 0;
+  dsm_array_claim seen;
+  dsm_fence_seq_cst();
+  for (uint32_t i = 0; i < dsm_array_sessions(array); i++)
+    while (i != block->session && dsm_array_claims(array, i, block->low, block->high, &seen) &&
+           (writes || seen.phase != DSM_ARRAY_READING))
+      DSM_TRY(await_session(call, array, i, &seen, &until));
+  return DSM_OK;
+}
+
+/* Waits for one partial writer while blocks on other rows of its tiles can still start. */
+static dsm_status await_first_writer(dsm_call *call, const dsm_array *array,
+                                     dsm_array_block *block) {
+  uint64_t until = 0;
+  dsm_array_claim seen;
+  for (uint32_t i = 0; !block->is_queued && i < dsm_array_sessions(array); i++)
+    while (i != block->session && dsm_array_claims(array, i, block->low, block->high, &seen) &&
+           seen.phase != DSM_ARRAY_READING) {
+      if (block->awaited_state && block->awaited_state != seen.state) break;
+      block->awaited_state = seen.state;
+      DSM_TRY(await_session(call, array, i, &seen, &until));
+    }
+  block->is_queued = true;
+  return DSM_OK;
+}
+
+static void unlock_tiles(const dsm_array *array, const dsm_array_block *block) {
+  for (uint64_t tile = block->first; tile <= block->last; tile++) {
+    dsm_array_unlock(array, tile);
+    DSM_CRASH_POINT("tile.unlocked");
+  }
 }
 
 static dsm_status write_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   DSM_TRY(claim(call, array, block));
+  DSM_TRY(await_first_writer(call, array, block));
   for (; block->taken <= block->last - block->first; block->taken++)
     DSM_TRY(take_tile(call, array, block, block->first + block->taken));
   DSM_TRY(check_current(call, array, block));
-  DSM_TRY(await_readers(call, array, block));
+  DSM_TRY(await_claims(call, array, block, true));
   DSM_TRY(check_torn(call, array, block));
-  return block->excludes_only ? DSM_OK : dsm_array_image(call, array, block);
+  if (block->excludes_only) return DSM_OK;
+  DSM_TRY(dsm_array_image(call, array, block));
+  if (dsm_array_is_partial(array, block->low, block->high)) unlock_tiles(array, block);
+  return DSM_OK;
 }
 
 dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
@@ -225,12 +266,11 @@ static dsm_status queue_for_tiles(dsm_call *call, const dsm_array *array, dsm_ar
   for (; block->taken <= block->last - block->first; block->taken++)
     DSM_TRY(lock_tile(call, array, block, block->first + block->taken));
   dsm_array_phase_set(array, block->session, DSM_ARRAY_READING);
-  for (uint64_t tile = block->first; tile <= block->last; tile++) dsm_array_unlock(array, tile);
+  unlock_tiles(array, block);
   return DSM_OK;
 }
 
-static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
-  DSM_TRY(claim(call, array, block));
+static dsm_status announce(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   uint64_t until = 0;
   dsm_status status;
   do {
@@ -243,7 +283,15 @@ static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_b
     dsm_fence_seq_cst();
     status = check_tiles(call, array, block, &until);
   } while (status == DSM_RETRY && dsm_array_is_current(call->space, array));
-  DSM_TRY(status);
+  block->is_announced = status == DSM_OK;
+  return status;
+}
+
+static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
+  DSM_TRY(claim(call, array, block));
+  DSM_TRY(await_first_writer(call, array, block));
+  if (!block->is_announced) DSM_TRY(announce(call, array, block));
+  DSM_TRY(await_claims(call, array, block, false));
   DSM_TRY(check_current(call, array, block));
   return check_torn(call, array, block);
 }

@@ -23,6 +23,10 @@
  * I  writers hold tile locks. Readers hold none, and announce themselves in their session instead.
  *    A writer that has its locks waits for the readers announced earlier, and new readers wait for
  *    the lock. A reader that meets a succession of writers takes the locks until it is announced
+ * I  a writer that covers only a part of some tile is *partial*. It unlocks its tiles once it is in
+ *    WRITING, and its session then excludes other blocks from [low, high) until it is FREE. It adds
+ *    2 to the tiles' sequence numbers after its last store and before it becomes FREE
+ * I  a block waits for the first partial writer that it meets without holding anything
  * I  before storing to copies, a session checks with its tiles held that the array still has the
  *    mapped number and that its primary is trusted. Replacing a copy requires all tiles
  * I  recovery first takes ownership of the session, so a killed recovery is itself recovered
@@ -61,6 +65,9 @@ typedef struct dsm_array_block {
   uint64_t taken;       /* number of tiles held, starting at `first` */
   uint64_t awaited_sequence; /* sequence number of the tile that a reader last waited for */
   uint32_t writers_seen;     /* how often that number changed */
+  uint64_t awaited_state;    /* of the first partial writer that the block waited for, or 0 */
+  bool is_queued;            /* that wait is over */
+  bool is_announced;         /* a reader has passed the tiles' locks */
 } dsm_array_block;
 
 /* A block over the bytes [low, high); an empty range takes no tile. */

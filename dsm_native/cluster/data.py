@@ -343,7 +343,7 @@ class Data(ClusterState):
             shape: An int or a tuple of ints, which may be empty or contain zeros.
             dtype: Any numpy dtype of fixed size, including structured ones. Defaults to "f8".
             order: "C" (the default) or "F".
-            tile_rows: Rows per tile, the unit of locking. Defaults to about 256 KiB of rows.
+            tile_rows: Rows per tile, the unit of versions. Defaults to about 256 KiB of rows.
             replication_factor: The number of replicas, at most the cluster's, which is the default.
             undo: Whether the tiles of a killed writer are restored (the default) or left torn.
 

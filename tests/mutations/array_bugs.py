@@ -9,8 +9,8 @@ BUGS = (
         "a writer saves no undo image",
         "arrays",
         "array/array_session.c",
-        "block->excludes_only ? DSM_OK : dsm_array_image(call, array, block);",
-        "DSM_OK;",
+        "  DSM_TRY(dsm_array_image(call, array, block));\n",
+        "",
     ),
     Bug(
         "a block covers only its first tile",
@@ -23,7 +23,7 @@ BUGS = (
         "a writer does not wait for readers",
         "arrays",
         "array/array_session.c",
-        "  DSM_TRY(await_readers(call, array, block));\n",
+        "  DSM_TRY(await_claims(call, array, block, true));\n",
         "",
     ),
     Bug(
