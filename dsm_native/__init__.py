@@ -76,6 +76,8 @@ if TYPE_CHECKING:
     from dsm_native._native.cluster.ring import HashRing
     from dsm_native._native.parsing import AnyPath, Count, Duration, Size
     from dsm_native._native.replication.vector_clock import VectorClock
+    from dsm_native.arrays.anonymous import share
+    from dsm_native.arrays.anonymous import zeros as zeros
     from dsm_native.arrays.array import Array
     from dsm_native.arrays.geometry import Tile
     from dsm_native.arrays.interop import ArraySegment, Notifier
@@ -125,7 +127,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.4.0"
 
-# `open` is omitted, so that `from dsm_native import *` does not hide the built-in.
+# `open` and `zeros` are omitted, so that `import *` hides neither the built-in nor numpy's.
 __all__ = [
     "AgreedRegion",
     "AgreedTransaction",
@@ -232,6 +234,7 @@ __all__ = [
     "current",
     "memoize",
     "restore",
+    "share",
     "stores",
     "verify",
 ]
@@ -300,8 +303,10 @@ _LATE = {
     "WorkerLostError": "exceptions",
     "memoize": "cache.memoize",
     "restore": "cluster.restore",
+    "share": "arrays.anonymous",
     "stores": "stores",
     "verify": "cluster.restore",
+    "zeros": "arrays.anonymous",
 }
 _LATE_PACKAGES = ("arrays", "backends", "cache", "checkpoints", "mp", "objects", "sync", "tasks")
 

@@ -35,6 +35,7 @@ from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import address
 from dsm_native._native.tasks.worker_channel import AHEAD_BYTES, ALL, GROUP_MAX, MapResults
 from dsm_native._native.tasks.worker_endpoint import BatchRun
+from dsm_native.arrays.shared_views import refer
 from dsm_native.attached import only, own, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
@@ -113,10 +114,13 @@ class Memmaps:
         )
         self._lock = threading.Lock()  # no task may get a partly written file
 
-    def pickle_batch(self, batch: Callable[[], Any]) -> tuple[bytes, list[Any]]:
-        """Return a batch's pickle and buffers. Memory-mapped arrays are pickled by reference."""
+    def pickle_batch(self, batch: Callable[[], Any]) -> tuple[bytes, list[Any], list[Any]]:
+        """Return a batch's pickle, its buffers, and the shared memory to which it refers."""
         buffers: list[Any] = []
-        return pickled(batch, buffers.append, buffers.clear, self._reduce), buffers
+        held: list[Any] = []
+        views = partial(refer, held)
+        data = pickled(batch, buffers.append, buffers.clear, self._reduce, views=views)
+        return data, buffers, held
 
     def _reduce(self, array: Any) -> Any:
         if self._joblib is None or type(array).__name__ not in ("ndarray", "memmap"):
@@ -225,11 +229,12 @@ class BatchSender:
 
     def send(self, batch: Any) -> Future[Any]:
         """Submit a batch, and return the future of its list of results."""
-        data, buffers = self._memmaps.pickle_batch(batch)
+        data, buffers, held = self._memmaps.pickle_batch(batch)
+        arguments = self._threads, Pickled(data, *buffers, held=held)
         calls, submitter = max(1, length_hint(batch)), self._submitter
         self._sizes.add_arguments(calls, data, buffers)
         if type(batch) is not BatchedCalls or not 0 < len(batch) <= GROUP_MAX:
-            return submitter.submit(_call, (self._threads, Pickled(data, *buffers)), {})
+            return submitter.submit(_call, arguments, {})
         results = MapResults(
             submitter,
             submitter.width,
@@ -241,9 +246,7 @@ class BatchSender:
             first=self._sent,
         )
         results.name, self._sent = name_of(batch.items[0][0]), self._sent + calls
-        submit_group(
-            submitter, _call_each, results, (self._threads, Pickled(data, *buffers)), calls
-        )
+        submit_group(submitter, _call_each, results, arguments, calls)
         return MapFuture(submitter, results, fails_fast=True)
 
 

@@ -132,7 +132,7 @@ def test_all_is_sorted_and_complete():
     modules = {name for name in public if inspect.ismodule(getattr(dsm, name))}
     modules -= {"stores"}  # the one module that is part of the public face
     # `open` is for dsm.open(...): `from dsm_native import *` leaves Python's own alone.
-    assert public - modules - {"annotations", "open"} == set(dsm.__all__)
+    assert public - modules - {"annotations", "open", "zeros"} == set(dsm.__all__)
 
 
 @pytest.mark.parametrize("arguments", [("shop",), (2, "shop")])

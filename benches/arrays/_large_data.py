@@ -85,6 +85,14 @@ def named_array(data: np.ndarray) -> Contenders:
 
 
 @contextmanager
+def share(data: np.ndarray) -> Contenders:
+    yield (
+        lambda: timed(lambda: dsm_native.share(data)),
+        lambda: timed(lambda: fill_shared_memory(data)),
+    )
+
+
+@contextmanager
 def holding(data: np.ndarray) -> Iterator[dsm_native.Cluster]:
     with dsm_native.Cluster(2) as cluster:
         cluster["data"] = data
@@ -220,6 +228,7 @@ class Row(NamedTuple):
 ROWS = (
     Row(first_put, "First `put` of 512 MB, and freeing it", "`SharedMemory`", 0.7, 0.35),
     Row(named_array, "Create, fill and free a named array of 512 MB", "`SharedMemory`", 0.7, 0.35),
+    Row(share, "`dsm.share` of 512 MB, and freeing it", "`SharedMemory`", 0.3, 0.15),
     Row(get, "`get` of 256 MB", "`ndarray.copy`", 1.3, 1.05),
     Row(view, "A new process sums a view of 512 MB", "An inherited array", 1.3, 1.05),
     Row(restore, "Restore 512 MB", "`pickle.load`", 2, 1),

@@ -179,6 +179,11 @@ CALLS = [
     "with array.reading(row): pass",
     "array.snapshot(row)",
     "array.copy_from(vector, row)",
+    "array[row]",
+    "array[row] = vector",
+    "list(array)",
+    "dsm.share(vector)",
+    "dsm.zeros(128)",
     "array.fill(0)",
     *on("versions tiles torn stats", "array.$()"),
     # Managed objects
@@ -315,7 +320,7 @@ REASONS = {
     "testing.* Faults.* Links.* ConsensusRegion.trace": TESTING,
     "Application.* EtcdRegion.* NearRegion.* EtcdLock.* HostsExecutor.*": REMOTE,
     "SQLite.* Redis.*": STORE,
-    "Array.__getitem__ Array.__setitem__ Cache.transact* ReplicatedRegion.transact*": REFUSED,
+    "Cache.transact* ReplicatedRegion.transact*": REFUSED,
     "Memoized.* Delivery.give_back TaskFuture.set_* TransactionRegion.__enter__": INDIRECT,
     "prometheus.*.collect prometheus.*.labels prometheus.Metric.add_sample": INDIRECT,
 }

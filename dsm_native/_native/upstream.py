@@ -25,6 +25,7 @@ import io
 import operator
 import os
 import sys
+import weakref
 from collections.abc import Callable, Iterator, Mapping
 
 from dsm_native._typing import TYPE_CHECKING, Any
@@ -287,6 +288,30 @@ def authkey_of(proxy: Any) -> bytes:
 def override_child_pickling(reduction: Any, reducer: Callable[[Any, Any], Any]) -> None:
     """Give `reducer` the first chance at each object that `multiprocessing` pickles."""
     reduction.ForkingPickler.reducer_override = reducer
+
+
+def wrap_process_pickling(wrapper: Callable[..., None]) -> None:
+    """Have `multiprocessing` pickle a starting process with `wrapper(dump, process, file)`."""
+    from functools import partial
+    from multiprocessing import reduction
+
+    reduction.dump = partial(wrapper, reduction.dump)
+
+
+def create_forking_pickler(file: Any, protocol: int | None, reducer: Callable[[Any], Any]) -> Any:
+    """Return a pickler of `multiprocessing` that tries `reducer` before its own override."""
+    from multiprocessing import reduction
+
+    pickler: Any = reduction.ForkingPickler(file, protocol)
+    # A bound method would form a cycle, which keeps the pickled objects alive.
+    own, proxy = getattr(type(pickler), "reducer_override", None), weakref.ref(pickler)
+
+    def reduce(value: Any) -> Any:
+        reduced = reducer(value)
+        return own(proxy(), value) if own and reduced is NotImplemented else reduced
+
+    pickler.reducer_override = reduce
+    return pickler
 
 
 def track_no_shared_memory(tracker: Any) -> None:

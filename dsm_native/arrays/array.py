@@ -1,6 +1,6 @@
 """Shared arrays: N-dimensional memory that processes read and write in place.
 
-An array is divided into *tiles*, which are runs of consecutive rows. `writing` locks the tiles that
+An array is divided into *tiles*, which are runs of consecutive rows. `writing` locks the rows that
 an index touches and commits them atomically. `snapshot` and `reading` see only committed blocks.
 `np.asarray` returns the raw memory, for programs that order their accesses by other means. A block
 whose writer is killed is rolled back. Any process and thread may call any
@@ -23,7 +23,9 @@ from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.values.dtypes import dtype_of
 from dsm_native._typing import defer_imports
 from dsm_native.arrays.blocks import Reading, Writing
-from dsm_native.arrays.geometry import Tile, checked_shape, geometry_of, rows_of
+from dsm_native.arrays.geometry import TILE_BYTES, Tile, checked_shape, geometry_of, rows_of
+from dsm_native.arrays.indexing import split_index
+from dsm_native.arrays.shared_views import watch_named
 from dsm_native.attached import reattach_array
 from dsm_native.exceptions import (
     KeyNotFoundError,
@@ -85,6 +87,16 @@ def _assign(target: np.ndarray[Any, Any], source: np.ndarray[Any, Any]) -> None:
         target[...] = source
 
 
+def _gather_if_idle(mapping: ArrayMap, elements: np.ndarray[Any, Any], index: Any) -> Any:
+    """Copy scattered elements without those between them. Return None if a block interfered."""
+    versions = mapping.versions()
+    found = elements[index].copy()
+    usage = mapping.usage()  # a concurrent writer is still listed, or has advanced a version
+    if usage["writers"] or usage["torn_tiles"] or mapping.versions() != versions:
+        return None
+    return found if mapping.snapshot(0, 1, bytearray(1)) else None  # this checks the replica
+
+
 class Array(ArrayCore):
     """A shared array of fixed-size elements. `Cluster.array` creates or opens one.
 
@@ -124,6 +136,7 @@ class Array(ArrayCore):
         """Return the whole array as an ndarray on the shared memory, as `np.asarray` does."""
         mapping, elements = self._build()
         mapping.mark_raw()
+        watch_named(elements, self.name)
         return elements.view()
 
     def _buffer_source(self) -> np.ndarray[Any, Any]:
@@ -273,7 +286,7 @@ class Array(ArrayCore):
     def writing(self, index: Any = ..., *, timeout: Duration | None = None) -> Writing:
         """Return a context manager that locks some rows and yields a writable view of them.
 
-        Entering the block locks the tiles from the first to the last that the index touches. On
+        Entering the block locks the rows from the first to the last that the index touches. On
         exit the whole block becomes visible to snapshots and readers at once, its tiles get new
         versions, and the changed pages are copied to the backups. An exception, Ctrl-C or a kill
         restores the previous contents. With `undo=False` an exception commits what was written, and
@@ -281,10 +294,10 @@ class Array(ArrayCore):
 
         Args:
             index: Slices, ints, None and Ellipsis, as in numpy's basic indexing. Defaults to all.
-            timeout: Seconds to wait for the tiles. Defaults to the cluster's `lock_timeout`.
+            timeout: Seconds to wait for the rows. Defaults to the cluster's `lock_timeout`.
 
         Raises:
-            LockTimeoutError: If another block still holds the tiles. The message names its process.
+            LockTimeoutError: If another block still holds the rows. The message names its process.
             StoreFullError: If there is no memory for the undo image. Nothing was changed.
             TornWriteError: If a tile is torn.
         """
@@ -293,15 +306,15 @@ class Array(ArrayCore):
     def reading(self, index: Any = ..., *, timeout: Duration | None = None) -> Reading:
         """Return a context manager that yields a stable, read-only view without a copy.
 
-        The block waits for writers of its tiles, and later writers wait until it ends. Any number
+        The block waits for writers of its rows, and later writers wait until it ends. Any number
         of processes may read at once.
 
         Args:
             index: Slices, ints, None and Ellipsis, as in numpy's basic indexing. Defaults to all.
-            timeout: Seconds to wait for the tiles. Defaults to the cluster's `lock_timeout`.
+            timeout: Seconds to wait for the rows. Defaults to the cluster's `lock_timeout`.
 
         Raises:
-            LockTimeoutError: If a writer still holds the tiles.
+            LockTimeoutError: If a writer still holds the rows.
             TornWriteError: If a tile is torn.
         """
         return Reading(self, index, timeout)
@@ -317,10 +330,10 @@ class Array(ArrayCore):
 
         Args:
             index: Slices, ints, None and Ellipsis, as in numpy's basic indexing. Defaults to all.
-            timeout: Seconds to wait for the tiles. Defaults to the cluster's `lock_timeout`.
+            timeout: Seconds to wait for the rows. Defaults to the cluster's `lock_timeout`.
 
         Raises:
-            LockTimeoutError: If the call had to wait and a writer still holds the tiles.
+            LockTimeoutError: If the call had to wait and a writer still holds the rows.
             TornWriteError: If a tile is torn.
         """
         import numpy as np
@@ -337,13 +350,43 @@ class Array(ArrayCore):
         shown = np.ndarray(view.shape, view.dtype, copy, start - low, view.strides)
         return shown if shown.flags.forc else shown.copy()
 
-    def __getitem__(self, index: Any, *_: Any) -> Any:
-        raise TypeError(
-            "an Array cannot be indexed directly; use snapshot(index), reading(index), "
-            "writing(index), or np.asarray(array)[index] for the raw memory"
-        )
+    def __getitem__(self, index: Any) -> Any:
+        """Return a read-only snapshot of the elements at any numpy index, or a single element.
 
-    __setitem__ = __getitem__
+        It is read-only so that `array[row][column] = value` fails instead of changing a copy.
+        """
+        import numpy as np
+
+        while True:
+            mapping, base = self._build()
+            rows, within = split_index(index, base.shape, -mapping.fortran)
+            found = None
+            if rows is not index and base[rows].nbytes > TILE_BYTES:
+                found = _gather_if_idle(mapping, base, index)
+            if found is None:
+                copy = self.snapshot(rows)
+                copy.flags.writeable = False
+                found = copy[within]
+            if mapping.current:  # otherwise the index was split for another shape
+                break
+        if isinstance(found, np.ndarray):
+            found.flags.writeable = False
+        return found
+
+    def __setitem__(self, index: Any, values: Any) -> None:
+        """Assign to the elements at any numpy index, in one write block."""
+        while True:
+            mapping = self._mapping()
+            rows, within = split_index(index, mapping.shape, -mapping.fortran)
+            with self.writing(rows) as block:
+                if mapping.current:
+                    block[within] = values
+                    return
+
+    def __iter__(self) -> Iterator[Any]:
+        """Iterate over the first axis of one read-only snapshot."""
+        rows: Iterable[Any] = self[...]
+        return iter(rows)
 
     def fill(self, value: Any) -> None:
         """Set all elements to `value` in one write block."""

@@ -19,8 +19,8 @@ from contextlib import suppress
 from dsm_native import exceptions
 from dsm_native._native.tasks.call_queue import OwnerEnd
 from dsm_native._native.tasks.spool import Spool, open_memory_file
-from dsm_native._native.values.messages import dumps
 from dsm_native._typing import TYPE_CHECKING, Any
+from dsm_native.mp.calls import dump_call
 from dsm_native.mp.descriptors import Descriptor
 from dsm_native.mp.worker import Program
 
@@ -63,7 +63,7 @@ class Supervisor:
         )
         spools = [Spool(file.fileno(), start) for file, start in map(self._locate, range(count))]
         self.queue = OwnerEnd(
-            self._calls.fileno(), count, slots, spools, dumps, program.errors, program.retries
+            self._calls.fileno(), count, slots, spools, dump_call, program.errors, program.retries
         )
         self._wakeup_reader, self._wakeup_writer = map(
             Descriptor, os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)

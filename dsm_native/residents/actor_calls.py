@@ -27,6 +27,7 @@ from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread, green
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive
+from dsm_native.arrays.shared_views import refer
 from dsm_native.exceptions import (
     ClosedError,
     DSMError,
@@ -65,6 +66,14 @@ class ActorFuture(ResidentFuture[Result]):
     def __init__(self, link: Link, method: str) -> None:
         super().__init__(link.caller.callbacks)
         self._link, self._method = link, method
+        self._shared: list[Any] = []  # the memory to which the call refers
+
+    def _refer(self, value: Any) -> Any:
+        return refer(self._shared, value)
+
+    def _settle(self, kind: int, data: Any = None) -> None:
+        self._shared.clear()
+        super()._settle(kind, data)
 
     def _poll(self) -> None:
         self._link.caller.receive(self, 0.0)
@@ -135,7 +144,7 @@ class Link:
         future: ActorFuture[Any] = ActorFuture(self, method)
         values = (*args, *kwargs.values()) if kwargs else args
         sources, args, kwargs = take_futures(args, kwargs)
-        body = messages.encode(self._handle, (method, args, kwargs), *values)
+        body = messages.encode(self._handle, (method, args, kwargs), *values, views=future._refer)
         with self._lock:
             if not sources and not self._held:
                 self._send(future, body)

@@ -9,9 +9,11 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from dsm_native import attached
+from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import check_object_name
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_self
+from dsm_native.arrays.shared_views import refer
 from dsm_native.exceptions import ClosedError, KeyNotFoundError, UsageError
 from dsm_native.nodes.output import share_output_files
 from dsm_native.nodes.preparation import current_environment
@@ -29,6 +31,8 @@ from dsm_native.tasks.outcomes import failure_of
 Instance_co = TypeVar("Instance_co", covariant=True)
 
 _READY_POLL_S = 0.005
+# By actor id, the shared memory of the constructor's arguments, which a restart opens again.
+_shared: PerHandle[dict[str, list[Any]]] = PerHandle(lambda _: {}, close=dict.clear)
 
 
 class Actor(Generic[Instance_co]):
@@ -116,6 +120,7 @@ def open_actor(handle: Handle, cls: Any, args: Any, kwargs: Any, name: str | Non
         # Other processes may be waiting for a named actor, so it survives Ctrl-C in this one.
         if not handle.closed and (name is None or isinstance(error, Exception)):
             actor_records.remove(handle, key, actor_id)
+            _shared.get(handle).pop(actor_id, None)
         raise
     return Actor(handle, key, record.id, record.title)
 
@@ -152,7 +157,8 @@ def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -
 def _create(handle: Handle, key: str, record: Resident, constructor: Any) -> bool:
     """Store a new actor. Return False if another process was faster."""
     tasks_are_submitted()
-    data = pickled(constructor)
+    held: list[Any] = []
+    data = pickled(constructor, views=partial(refer, held))
     renew(handle.name, True)
     share_output_files()
     launch = registry.describe_launch(handle.name, current_environment(), is_nested=True)
@@ -165,6 +171,8 @@ def _create(handle: Handle, key: str, record: Resident, constructor: Any) -> boo
     finally:
         if not is_created:
             actor_records.delete_data(handle, record.id)
+    if held and is_created:
+        _shared.get(handle)[record.id] = held
     return is_created
 
 
@@ -177,3 +185,4 @@ def stop_actor(handle: Handle, actor: Any) -> None:
             f"cannot stop {actor!r}: pass an actor of cluster {handle.name!r}, or its name"
         )
     actor_records.remove(handle, actor._key, actor._id)
+    _shared.get(handle).pop(actor._id, None)

@@ -23,6 +23,7 @@ from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import check_flag
 from dsm_native._native.cluster.handle import Handle
+from dsm_native.arrays.shared_views import refuse
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.nodes.lifetimes import ensure_nodes
 from dsm_native.nodes.preparation import NodeEnvironment, current_environment
@@ -50,6 +51,7 @@ Params = ParamSpec("Params")
 Result = TypeVar("Result")
 
 CHECK_INTERVAL_S = 0.25  # between checks that the keepers are alive
+_refuse_shared = functools.partial(refuse, "a detached task")
 _INLINE_SETTINGS_BYTES = 512
 _IDS_PRUNED_AT = 1024
 
@@ -248,7 +250,7 @@ class DetachedExecutor(futures.Executor):
         handle = self._cluster._handle
         tasks_are_submitted()
         inputs, *arguments = _take_inputs(handle, args, kwargs)
-        body = messages.encode(handle, (fn, *arguments), fn)
+        body = messages.encode(handle, (fn, *arguments), fn, views=_refuse_shared)
         digest, settings = self._encode_settings()
         retries, limit = self._settings["retries"], self._settings["memory_limit"]
         call = Call(name_of(fn), retries, limit, inputs, attached.own() is not None, digest)
@@ -272,7 +274,10 @@ class DetachedExecutor(futures.Executor):
         if self._encoded_settings is None:
             settings, initializer = TaskSettings(**self._settings), None
             if settings.initializer is not None:
-                initializer = pickled(functools.partial(settings.initializer, *settings.initargs))
+                initializer = pickled(
+                    functools.partial(settings.initializer, *settings.initargs),
+                    views=_refuse_shared,
+                )
             settings = settings._replace(initializer=None, initargs=(), memory_limit=None)
             data = pickle.dumps((settings, initializer), 5)
             digest = hashlib.blake2b(data, digest_size=16).digest()

@@ -12,6 +12,7 @@ import time
 from typing import Any
 
 from dsm_native._native.cluster.handle import Handle
+from dsm_native.arrays.shared_views import Reducer
 from dsm_native.regions.sessions import attach_clocks
 from dsm_native.shipping.pickling import pickled
 from dsm_native.sync.queues import Queue
@@ -25,7 +26,7 @@ _SKIPS_MAX = 256
 _ATOMS = frozenset({int, float, bool, str, bytes, type(None)})
 
 
-def encode(handle: Handle, value: Any, *parts: Any) -> Body:
+def encode(handle: Handle, value: Any, *parts: Any, views: Reducer | None = None) -> Body:
     """Pickle a value. If its `parts` are all atoms, the plain pickler suffices."""
     sent = attach_clocks(handle, value)
     if sent is value and _ATOMS.issuperset(map(type, parts)):
@@ -39,7 +40,7 @@ def encode(handle: Handle, value: Any, *parts: Any) -> Body:
         buffers.append(pickle.PickleBuffer(raw))
         return False
 
-    return pickled(sent, buffer_callback, buffers.clear), buffers
+    return pickled(sent, buffer_callback, buffers.clear, views=views), buffers
 
 
 def join(head: bytes, body: Body) -> Any:

@@ -27,7 +27,7 @@ from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.engines import Engine, engine_of
 from dsm_native.scale.host import Settings, WholeChunk, run, unpack_outcome
-from dsm_native.shipping.pickling import pickled
+from dsm_native.shipping.pickling import pickle_for_host
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.tasks.settings import check_settings
 
@@ -92,9 +92,11 @@ class HostsExecutor(futures.Executor):
         }
         self._client, self._options, self._retries = client, options, retries
         self._engine = engine_of(client)
-        pickled_initializer = None if initializer is None else pickled((initializer, initargs))
+        pickled_initializer = (
+            None if initializer is None else pickle_for_host((initializer, initargs))
+        )
         executor_id = b"" if initializer is None else os.urandom(16)
-        self._settings = pickled(
+        self._settings = pickle_for_host(
             Settings(cluster, options, retries, task_timeout, pickled_initializer, executor_id)
         )
         self._running: set[futures.Future[Any]] = set()  # of chunks and of single calls
@@ -124,7 +126,7 @@ class HostsExecutor(futures.Executor):
         future.add_done_callback(self._on_done)
         try:
             chunk = self._start_chunk(
-                host, pickled(fn), [pickled((args, kwargs, observed_revisions()))]
+                host, pickle_for_host(fn), [pickle_for_host((args, kwargs, observed_revisions()))]
             )
         except BaseException as error:
             future.set_exception(error)
@@ -232,7 +234,7 @@ class HostsExecutor(futures.Executor):
                 )
         if buffersize is not None:
             buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
-        function = self._engine.share(pickled(fn))
+        function = self._engine.share(pickle_for_host(fn))
         chunks = (self._start_chunk(None, function, part) for part in parts)
         pending = deque(itertools.islice(chunks, buffersize))
         deadline = deadline_of(timeout)
@@ -398,7 +400,7 @@ class _HostFuture(futures.Future[Any]):
 
 
 def _pickle_row(row: tuple[Any, ...]) -> bytes:
-    return pickled((row, {}, observed_revisions()))
+    return pickle_for_host((row, {}, observed_revisions()))
 
 
 def _pickle_chunks(
@@ -409,7 +411,7 @@ def _pickle_chunks(
     while chunk := list(itertools.islice(rows, min(size, GROUP_MAX))):
         if size > 1 and (has_state or share_mutable_object(chunk)):
             revisions = observed_revisions()
-            yield WholeChunk(pickled([(row, {}, revisions) for row in chunk]), len(chunk))
+            yield WholeChunk(pickle_for_host([(row, {}, revisions) for row in chunk]), len(chunk))
         else:
             yield from _split_into_chunks(map(_pickle_row, chunk), size)
 

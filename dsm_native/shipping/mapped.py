@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native import upstream
+from dsm_native.arrays.memory_files import PATH_PREFIX
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import tensors
 
@@ -56,6 +57,8 @@ def _list_mappings() -> list[Mapping]:
         lines = [os.fsdecode(line).rstrip("\n") for line in file if b"-s " in line[:40]]
     for line in lines:
         bounds, access, offset, device, inode, path = (*line.split(maxsplit=5), "")[:6]
+        if path.startswith(PATH_PREFIX):  # every call passes these by reference (shared_views.py)
+            continue
         start, end = (int(bound, 16) for bound in bounds.split("-"))
         span = Span(device, int(inode), int(offset, 16), end - start, "w" in access)
         if found and found[-1].address + found[-1].span.size == start:

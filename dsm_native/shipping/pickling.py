@@ -15,10 +15,11 @@ import enum
 import functools
 import io
 import itertools
+import operator
 import pickle
 import sys
 from collections import ChainMap
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from importlib.machinery import ModuleSpec, PathFinder
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType
 from typing import Any, NewType
@@ -28,12 +29,15 @@ import cloudpickle  # type: ignore[import-untyped]
 
 from dsm_native._native import containers, upstream
 from dsm_native._native.values.pickles import (
+    OverridablePickler,
     is_read_only,
     needs_reducers,
     plain_pickle_may_copy,
     reduce_array,
     reducers,
 )
+from dsm_native.arrays import shared_views
+from dsm_native.arrays.memory_files import MemoryFile
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import (
     deferred,
@@ -72,6 +76,7 @@ def pickled(
     by_value: list[Any] | None = None,
     extension: Extension | None = None,
     shared: list[Any] | None = None,
+    views: shared_views.Reducer | None = None,
 ) -> bytes:
     """Pickle a value for another process.
 
@@ -84,7 +89,12 @@ def pickled(
         extension: Gets the first chance to reduce each object.
         shared: Receives the tensors in shared memory, which the caller must keep alive until they
             are unpickled. Without this list, such tensors are copied.
+        views: Reduces the arrays of `share` and `zeros`. The default also follows `shared`.
     """
+    if not shared_views.are_present():
+        views = None
+    elif views is None and shared is not None:
+        views = functools.partial(shared_views.refer, shared)
 
     if type(value) is str:  # searching a long text for names would take longer than copying it
         return pickle.dumps(value, 5)
@@ -96,7 +106,7 @@ def pickled(
 
     if arrays is None and cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
-            data = _dump_by_name(value, plain_callback, on_restart, shared)
+            data = _dump_by_name(value, plain_callback, on_restart, shared, views)
             special = b"main__" in data or b"multiprocessing" in data
             special = special or (extension is not None and any(map(data.__contains__, _EXTENDED)))
             if not special and not (
@@ -116,7 +126,7 @@ def pickled(
         try:
             pickler = _Pickler(file, 5, buffer_callback=buffer_callback)
             pickler.arrays, pickler.by_value = arrays, by_value
-            pickler.extension, pickler.shared = extension, shared
+            pickler.extension, pickler.shared, pickler.views = extension, shared, views
             pickler.containers = containers.reducers(False)
             pickler.dump(value)
         except Exception as error:
@@ -133,16 +143,25 @@ def pickled(
         return file.getvalue()
 
 
+def pickle_for_host(call: Any) -> bytes:
+    """Pickle a part of a call for another host. Raise UsageError for a writable shared array."""
+    return pickled(call, views=functools.partial(shared_views.refuse, "another host"))
+
+
 class _NeedsReducersError(pickle.PicklingError):
     """An array would be unpickled read-only."""
 
 
 def _dump_by_name(
-    value: Any, buffer_callback: Any, on_restart: Callable[[], None], shared: list[Any] | None
+    value: Any,
+    buffer_callback: Any,
+    on_restart: Callable[[], None],
+    shared: list[Any] | None,
+    views: shared_views.Reducer | None,
 ) -> bytes:
     """Pickle with the C pickler. The reducers cost microseconds, so they are used once needed."""
     global _uses_reducers
-    if not _uses_reducers and not plain_pickle_may_copy():
+    if views is None and not _uses_reducers and not plain_pickle_may_copy():
         try:
             data = pickle.dumps(value, 5, buffer_callback=buffer_callback)
             if not needs_reducers(data):
@@ -158,7 +177,9 @@ def _dump_by_name(
     if tensor is not None:
         table = {**table, tensor: functools.partial(_reduce_container, table[tensor], shared)}
     with io.BytesIO() as file:
-        pickler = pickle.Pickler(file, 5, buffer_callback=buffer_callback)
+        pickler: Any = OverridablePickler(file, 5, buffer_callback=buffer_callback)
+        if views is not None:
+            pickler.reducer_override = views
         pickler.dispatch_table = {**table, **copyreg.dispatch_table}
         pickler.dump(value)
         return file.getvalue()
@@ -172,12 +193,18 @@ def _reduce_container(reducer: Any, shared: list[Any] | None, value: Any) -> Any
 
 
 class Pickled:
-    """A pickle and its out-of-band buffers. When pickled again, it unpickles as the value."""
+    """A pickle and its out-of-band buffers. When pickled again, it unpickles as the value.
 
-    def __init__(self, data: bytes, *buffers: pickle.PickleBuffer) -> None:
+    `held` lists the shared memory to which the pickle refers. The enclosing call then retains it.
+    """
+
+    def __init__(self, data: Any, *buffers: pickle.PickleBuffer, held: Iterable[Any] = ()) -> None:
         self._parts = pickle.PickleBuffer(data), *buffers
+        self._files = [one for one in held if type(one) is MemoryFile]
 
     def __reduce__(self) -> tuple[Any, ...]:
+        if self._files:
+            return operator.getitem, ((self._files, Pickled(*self._parts)), 1)
         return _unpickled, self._parts
 
 
@@ -278,13 +305,18 @@ class _Pickler(_DefinitionPickler):
     by_value: list[Any] | None
     extension: Extension | None
     shared: list[Any] | None
+    views: shared_views.Reducer | None
     containers: containers.Reducers
 
     def reducer_override(self, value: Any) -> Any:
-        if type(value) in self.containers and type(value) not in copyreg.dispatch_table:
-            return _reduce_container(self.containers[type(value)], self.shared, value)
-        if self.extension and (extended := self.extension(value, self._reduce_by_value)):
+        is_container = type(value) in self.containers and type(value) not in copyreg.dispatch_table
+        extension = None if is_container else self.extension
+        if extension and (extended := extension(value, self._reduce_by_value)):
             return extended
+        if self.views and (reference := self.views(value)) is not NotImplemented:
+            return reference
+        if is_container:
+            return _reduce_container(self.containers[type(value)], self.shared, value)
         if lock := libraries.reduce_tqdm_lock(value):
             return lock
         is_method = type(value) in (MethodType, BuiltinMethodType)

@@ -178,6 +178,7 @@ class ByName:
     def __init__(self, known: Known) -> None:
         self.known = known
         self.definitions: list[Any] = []  # those that it has reduced
+        self.held: list[Any] = []  # the shared memory to which its pickle refers
         self.mapped: MappedMemory | None = None  # set to pickle shared memory by reference
 
     def __call__(self, value: Any, by_value: Any) -> Any:
@@ -343,7 +344,7 @@ def _measure(key: Key, value: Any, known: Known) -> tuple[int, int, list[Any], A
     size = 0 if is_spawned else sum(memoryview(part).nbytes for part in parts)
     substitute = None
     if is_spawned or extension.mapped:  # the task's pickler would refuse or copy a part
-        substitute = _WithDefinitions(extension.definitions, Pickled(*parts))
+        substitute = _WithDefinitions(extension.definitions, Pickled(*parts, held=extension.held))
     return digest, size, extension.definitions, substitute
 
 
@@ -374,7 +375,9 @@ def _pickle(value: Any, extension: ByName, always: bool = False) -> list[Any]:
     """Return the pickle and its buffers. With `always`, the extension sees every object."""
     buffers: list[pickle.PickleBuffer] = []
     arrays = (lambda _: None) if always else None  # this rules out the plain pickler
-    data = pickled(value, buffers.append, buffers.clear, arrays, extension=extension, shared=[])
+    data = pickled(
+        value, buffers.append, buffers.clear, arrays, extension=extension, shared=extension.held
+    )
     return [data, *buffers]
 
 

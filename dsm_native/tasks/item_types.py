@@ -14,6 +14,7 @@ from typing import Any
 
 from dsm_native._native import containers, upstream
 from dsm_native._native.values.record_codec import dump_indexed
+from dsm_native.arrays.shared_views import needs_reducer
 from dsm_native.shipping.pickling import is_importable
 
 ARRAY_BYTES_MAX = 8192
@@ -29,6 +30,8 @@ def check_for(kind: type) -> bool | Callable[[Any], bool]:
         return is_importable
     if kind is array:
         return _is_small_and_writable
+    if issubclass(kind, getattr(sys.modules.get("numpy"), "void", ())):
+        return lambda record: not needs_reducer(record)
     if kind is pickle.PickleBuffer:
         return _is_writable
     return not (
@@ -56,7 +59,9 @@ def _package_of(kind: type) -> str:
 
 
 def _is_small_and_writable(array: Any) -> bool:
-    return bool(array.nbytes <= ARRAY_BYTES_MAX and array.flags.writeable)
+    return bool(array.nbytes <= ARRAY_BYTES_MAX and array.flags.writeable) and not needs_reducer(
+        array
+    )
 
 
 def _is_writable(buffer: pickle.PickleBuffer) -> bool:

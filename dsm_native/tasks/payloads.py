@@ -50,6 +50,7 @@ from dsm_native._native.tasks.payload import (
     store,
 )
 from dsm_native._native.tasks.worker_channel import Outcome, Task
+from dsm_native.arrays.shared_views import needs_reducer
 from dsm_native.exceptions import (
     CorruptError,
     KeyNotFoundError,
@@ -224,7 +225,7 @@ class Payloads:
         if type(value).__module__ in MAIN and (data := self._pickle_instances(value, (value,))):
             return data, PICKLE, ()
         arrays = arrays_among((value,), LARGE_BYTES)
-        if arrays is not None:
+        if arrays is not None and not needs_reducer(value):
             return self._store(arrays, (value,), b"", ARRAY)
         return self._encode(_wrap_large_bytes(value), PICKLE, SPLIT_PICKLE)
 
@@ -237,7 +238,7 @@ class Payloads:
         if with_session is not call:
             return self._encode(with_session, CALL, SPLIT_CALL)
         arrays = arrays_among(args, LARGE_BYTES)
-        if arrays is not None:
+        if arrays is not None and not any(map(needs_reducer, args)):
             rest, large, shared = self._pickled((arrays.without(args), kwargs))
             # A large buffer in `rest` may be one of the arrays, and must retain its identity.
             if not large and not shared and len(rest) <= INLINE_BYTES:

@@ -37,6 +37,7 @@ from dsm_native._native.tasks.payload import (
     store_new_array,
 )
 from dsm_native._native.tasks.task_lock import guarded
+from dsm_native.arrays.shared_views import needs_reducer
 from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.shipping import inheritance, unchanged
 from dsm_native.shipping.costly_globals import CALL_S_MIN, CostMeter
@@ -122,6 +123,7 @@ class TaskPayloads(Payloads):
         if (
             self._is_shm_small is False
             and self._region is not None
+            and not needs_reducer(value)
             and self.stored.bytes < STORED_BYTES_MAX
             and self._trusted_bytes is math.inf
             and SEEN not in handle.kept

@@ -245,8 +245,6 @@ def test_blocks_refuse_invalid_use(triple, label):
             array.writing(index)
     with pytest.raises(IndexError), array.writing(10):
         pass
-    with pytest.raises(TypeError, match="snapshot"):
-        array[3]
     with array.writing(0):
         for second in (array.writing(9), array.reading(9)):
             with pytest.raises(dsm.UsageError, match="open already"), second:

@@ -71,3 +71,14 @@ def read_state():
 def start_program(**options):
     state.append(subprocess.Popen(["sleep", "100"], **options))
     return os.getpid(), state[-1].pid
+
+
+def add_to_all(first, nested=()):
+    for array in first, *(one["array"] for one in nested):
+        array += 1
+    return first
+
+
+def wait_for_flag(flag):
+    while not flag[0]:
+        time.sleep(0.001)

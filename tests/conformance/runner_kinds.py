@@ -76,21 +76,24 @@ def open_joblib(name, workers, **settings):
 
 
 # "shipping": lambdas work, and a call sees the script's globals as they were at its submission.
-POOL = "timeouts recycling shipping subprocesses"
+# "references": a call can write to the arrays of `share` and `zeros`.
+POOL = "references timeouts recycling shipping subprocesses"
 EXECUTOR = f"{POOL} retries futures interrupts"
-MP = "timeouts recycling retries children"  # which `multiprocessing.active_children` lists
+DETACHED = EXECUTOR.replace("references", "")
+# "children": `multiprocessing.active_children` lists the workers.
+MP = "references timeouts recycling retries children"
 
 RUNNERS = {
     "open_one_node": Runner(open_executor, 1, EXECUTOR),
     "open": Runner(open_executor, 2, EXECUTOR),
     "owner": Runner(partial(open_executor, is_owned=True), 2, EXECUTOR),
     "owner_one_node": Runner(partial(open_executor, is_owned=True), 1, EXECUTOR),
-    "detached": Runner(partial(open_executor, detach=True), 2, EXECUTOR),
-    "detached_one_node": Runner(partial(open_executor, detach=True), 1, EXECUTOR),
-    "actor": Runner(open_actor, 1, "futures shipping subprocesses", attempts=1),
+    "detached": Runner(partial(open_executor, detach=True), 2, DETACHED),
+    "detached_one_node": Runner(partial(open_executor, detach=True), 1, DETACHED),
+    "actor": Runner(open_actor, 1, "references futures shipping subprocesses", attempts=1),
     "forked_pool": Runner(partial(open_pool, partial(dsm.Pool, start_method="fork")), 2, POOL),
     "spawned_pool": Runner(partial(open_pool, partial(dsm.Pool, start_method="spawn")), 2, POOL),
-    "joblib": Runner(open_joblib, 2, "timeouts retries shipping subprocesses"),
+    "joblib": Runner(open_joblib, 2, "references timeouts retries shipping subprocesses"),
     "mp_pool": Runner(partial(open_pool, mp.get_context("fork").Pool), 2, MP),
     "mp_executor": Runner(open_mp_executor, 2, MP),
 }

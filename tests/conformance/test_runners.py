@@ -13,6 +13,7 @@ import traceback
 from concurrent import futures
 from importlib.util import find_spec
 
+import numpy as np
 import psutil
 import pytest
 import runner_calls as calls
@@ -224,13 +225,57 @@ def test_subprocess_ends_with_its_worker_unless_it_has_a_session(runner, name):
     os.kill(survivor, signal.SIGKILL)
 
 
+# ---- shared arrays -------------------------------------------------------------------------------
+
+
+@runners_with()
+def test_shared_arrays_are_passed_by_reference_or_refused(submit, runner):
+    large, small = dsm.zeros((3, 10_000)), dsm.zeros(4)
+    constant = np.broadcast_to(small, 4)
+    if runner not in find_runners("references"):
+        with pytest.raises(dsm.UsageError, match="writes would be lost"):
+            submit(calls.add_to_all, 0, nested=[{"array": small[1:]}])
+        assert submit(len, constant).result(TIMEOUT_S) == 4
+        return
+    submit(calls.add_to_all, large[0]).result(TIMEOUT_S).fill(9)  # a result is a copy
+    submit(calls.add_to_all, large[:2], nested=[{"array": small[::-2]}]).result(TIMEOUT_S)
+    assert (large.mean(1).tolist(), small.tolist()) == ([2, 1, 0], [0, 1, 0, 1])
+    with pytest.raises(ValueError, match="read-only"):
+        submit(calls.add_to_all, constant).result(TIMEOUT_S)
+
+
+@runners_with("references")
+def test_queued_call_keeps_its_shared_array_alive(submit, runner):
+    flag = dsm.zeros(1)
+    busy = [submit(calls.wait_for_flag, flag) for _ in range(RUNNERS[runner].workers)]
+    queued = submit(np.sum, dsm.share(np.ones(100_000)))
+    flag[0] = 1
+    assert [one.result(TIMEOUT_S) for one in (*busy, queued)][-1] == 100_000
+
+
+@pytest.mark.sampled(2)
+@runners_with("references")
+def test_initializer_of_a_replacement_gets_the_shared_array(runner, name, log):
+    array = dsm.zeros(1)
+    with open_runner(runner, name, initializer=calls.initialize, initargs=(array,)) as submit:
+        with pytest.raises(dsm.WorkerLostError):
+            submit(calls.crash, log, 3).result(TIMEOUT_S)
+        for array[0] in 1, 2:
+            assert submit(calls.read_state).result(TIMEOUT_S)[0][0] == array[0]
+
+
 # ---- scripts -------------------------------------------------------------------------------------
 
 SCRIPT = """
 import sys
 from runner_kinds import find_runners, open_runner
+from dsm_native import zeros
 
 FACTOR = 2
+OUT = zeros(1)
+
+def count():
+    OUT[0] += 1
 
 class Amount(int):
     pass
@@ -247,6 +292,11 @@ if __name__ == "__main__":
         if sys.argv[1] in find_runners("shipping"):
             FACTOR = 5
             assert submit(lambda: FACTOR).result(60) == 5
+        if sys.argv[1] in find_runners("shipping", "references"):
+            for OUT in OUT, zeros(1), zeros(100_000):
+                submit(count).result(60)
+                submit(count).result(60)
+                assert OUT[0] == 2
 """
 
 

@@ -28,6 +28,7 @@ cdef class PendingCall:
     cdef Py_ssize_t index  # in its job, or -1 for the notice that the job has no more calls
     cdef object value      # the call until it is encoded, later its outcome
     cdef object message    # the encoded call unless it is in `block`, later the encoded outcome
+    cdef object held       # the shared memory to which the encoded call refers
     cdef Block block
     cdef uint64_t serial, size
     cdef uint32_t slot
@@ -44,7 +45,7 @@ cdef class OwnerEnd(QueueEnd):
         workers: The number of workers.
         slots: The most calls that are sent and unfinished.
         result_spools: One spool for each worker.
-        dumps: Serializes a call.
+        dumps: Returns the message for a call, and an object to retain until the call has ended.
         errors: Converts failures to the exceptions that the caller gets (mp/errors.py).
         retries: How often a call is repeated after it has lost its worker.
     """
@@ -183,7 +184,8 @@ cdef class OwnerEnd(QueueEnd):
                 if error is not None or call.job.failure is not None:
                     self.fail(call, call.job.failure if error is None else error)
                 else:
-                    call.slot, call.message = self.free_slots.pop(), message
+                    call.message, call.held = <tuple>message
+                    call.slot = self.free_slots.pop()
                     self.calls[call.slot] = call
                     self.unposted.append(call)
                     self.post()
@@ -224,7 +226,7 @@ cdef class OwnerEnd(QueueEnd):
             self.call_spool.discard_if_huge(&call.block)
             self.call_spool.free(call.block.offset)
         self.pending_bytes -= call.size
-        self.calls[call.slot] = call.message = None
+        self.calls[call.slot] = call.message = call.held = None
         self.free_slots.append(call.slot)
         return 0
 

@@ -10,6 +10,7 @@ from cpython.ref cimport PyObject
 from dsm_native._native.values.cpython_api cimport Class, class_attribute
 
 import copyreg
+import io
 import pickle
 import sys
 from contextvars import ContextVar
@@ -123,7 +124,19 @@ cdef class Output:
         return ndarray, (array.shape, dtype, reference, 0, None, order)
 
 
-cdef bytes pickle_value(object value, list buffers):
+class _OverridablePickler(pickle.Pickler):
+    __slots__ = ("reducer_override",)
+
+
+cdef bytes pickle_customized(object value, object override):
+    if override is None:
+        return bytes(ForkingPickler.dumps(value))
+    file = io.BytesIO()
+    upstream.create_forking_pickler(file, None, override).dump(value)
+    return file.getvalue()
+
+
+cdef bytes pickle_value(object value, list buffers, object override):
     cdef Output output = Output.__new__(Output)
     cdef dict table = {}
     output.chunks, output.buffers = [], buffers
@@ -132,25 +145,30 @@ cdef bytes pickle_value(object value, list buffers):
         table[ndarray] = output.reduce_array
     table.update(dispatch_table)
     table.update(reducers)
-    pickler = Pickler(output, PROTOCOL)
+    if override is None:
+        pickler = Pickler(output, PROTOCOL)
+    else:
+        pickler = _OverridablePickler(output, PROTOCOL)
+        pickler.reducer_override = override
     pickler.dispatch_table = table
     pickler.dump(value)
     return b"".join(output.chunks)
 
 
-def dumps(value):
+def dumps(value, override=None):
     """Serialize a value as `ForkingPickler.dumps` does, and raise what that raises.
 
     The result is the stream, or a list of the stream and memoryviews of bytes. Those refer to the
     value's own memory, so the caller must copy them before the program can change the value.
+    `override` is a `reducer_override` that gets the first chance at each array.
     """
     cdef list buffers = []
     if is_customized():
-        return bytes(ForkingPickler.dumps(value))
+        return pickle_customized(value, override)
     stream = dump_message(value, reducers, PROTOCOL, buffers, BUFFER_BYTES_MIN)
-    if stream is None:
+    if stream is None or (override is not None and b"ndarray" in stream):
         buffers.clear()
-        stream = pickle_value(value, buffers)
+        stream = pickle_value(value, buffers, override)
     return [stream, *[PickleBuffer(one).raw() for one in buffers]] if buffers else stream
 
 

@@ -1,0 +1,84 @@
+"""`share` and `zeros`: plain ndarrays in shared memory, which have no name and need no cluster."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any
+
+from dsm_native._native.parsing import Count
+from dsm_native._typing import defer_imports
+from dsm_native.arrays.geometry import checked_shape
+from dsm_native.arrays.memory_files import allocate
+from dsm_native.arrays.shared_views import extend_process_start
+from dsm_native.exceptions import UsageError
+
+if TYPE_CHECKING:
+    import numpy as np
+else:
+    defer_imports(globals(), "np")
+
+
+def zeros(
+    shape: Count | Iterable[Count], dtype: Any = float, order: str = "C"
+) -> np.ndarray[Any, Any]:
+    """Create an array of zeros in shared memory.
+
+    Tasks, actors, initializers and processes get the array and its views by reference, so their
+    writes are visible to the caller. Results, queues, regions and pickles hold copies. The array
+    has no locks or replicas, and needs no cleanup.
+
+    Args:
+        shape: The length of each axis.
+        dtype: The element type, which must have a fixed size.
+        order: The memory order, "C" or "F".
+
+    Returns:
+        A plain `numpy.ndarray`.
+
+    Raises:
+        UsageError: If the dtype holds Python objects, or the shape or order is invalid.
+        MemoryError: If the array exceeds the available memory.
+    """
+    import numpy as np
+
+    layout: Any = order.upper() if isinstance(order, str) else None
+    if layout not in ("C", "F"):
+        raise UsageError(f"order must be 'C' or 'F', not {order!r}")
+    sample = np.empty(0, dtype)  # numpy expands subarray types, and gives `str` a length
+    if sample.dtype.hasobject:
+        raise UsageError(
+            f"cannot share dtype {sample.dtype}: it refers to objects of one process; use a "
+            "fixed-size dtype"
+        )
+    sizes = checked_shape(shape) + sample.shape[1:]
+    if not (size := math.prod(sizes) * sample.itemsize):
+        return np.zeros(sizes, sample.dtype, layout)
+    extend_process_start()
+    file: Any
+    file, offset = allocate(size)
+    return np.ndarray(sizes, sample.dtype, file, offset, order=layout)
+
+
+def share(array: Any) -> np.ndarray[Any, Any]:
+    """Copy an array into shared memory.
+
+    Tasks, actors, initializers and processes get the copy and its views by reference, so their
+    writes are visible to the caller. Results, queues, regions and pickles hold copies.
+
+    Args:
+        array: Anything that `numpy.asarray` accepts. It stays unchanged.
+
+    Returns:
+        A plain, writable `numpy.ndarray`. It has Fortran order if `array` has.
+
+    Raises:
+        UsageError: If the array holds Python objects.
+        MemoryError: If the array exceeds the available memory.
+    """
+    import numpy as np
+
+    source = np.asarray(array)
+    shared = zeros(source.shape, source.dtype, "F" if source.flags.fnc else "C")
+    shared[...] = source
+    return shared
