@@ -1,4 +1,4 @@
-/* The lock-free array read: collect the tiles and partial writers, copy the bytes, and collect again. */
+/* The lock-free array read: collect the tiles and partial writers, copy, and collect again. */
 #include "array_read.h"
 
 #include <stdlib.h>

@@ -28,6 +28,7 @@ ALIGNMENT = 64  # a cache line, so that writers of different arrays do not slow 
 FILE_BYTES_MIN = 1 << 18
 PACKED_BYTES_MAX = 1 << 28  # of a file with several arrays
 UNPACKED_FILES = 16  # beyond this number, the arrays per file double with every second file
+_MFD_CLOEXEC = 1
 
 # By path and address: the first address, the end, and the file.
 mapped: dict[tuple[str, int], tuple[int, int, weakref.ref[MemoryFile]]] = {}
@@ -116,9 +117,19 @@ def allocate(size: int) -> tuple[MemoryFile, int]:
     return file, offset
 
 
+def _create_memfd(name: str) -> int:
+    """Call the C library, because the `os` of some conda builds lacks this function."""
+    import ctypes
+
+    number: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MFD_CLOEXEC)
+    if number < 0:
+        raise OSError(code := ctypes.get_errno(), os.strerror(code))
+    return number
+
+
 def _create_file(size: int, slot: int) -> MemoryFile:
     packed = max(slot, FILE_BYTES_MIN) << max(0, len(mapped) - UNPACKED_FILES) // 2
-    number = os.memfd_create(PATH_PREFIX.removeprefix("/memfd:") + os.urandom(12).hex())
+    number = _create_memfd(PATH_PREFIX.removeprefix("/memfd:") + os.urandom(12).hex())
     try:
         os.ftruncate(number, max(size, min(packed, PACKED_BYTES_MAX)))
     except BaseException:
