@@ -69,6 +69,19 @@ void dsm_sync_blocks_drop_all(dsm_call *call, const dsm_sync *sync) {
   }
 }
 
+uint64_t dsm_sync_blocks_measure(const dsm_space *space, uint64_t *bytes, uint32_t records) {
+  bool ok;
+  uint64_t hint = dsm_sync_get(space, &dsm_space_control(space)->sync_block_hint, &ok), total = 0;
+  uint64_t backed = ok ? (hint >> NEXT_BITS) * WORDS_PER_PAGE : 0;
+  for (uint32_t block = 1; block < backed && block <= space->layout.sync_block_count; block++) {
+    uint64_t owner = dsm_sync_get(space, word_of(space, block), &ok) >> NEXT_BITS;
+    if (!ok || owner == 0 || owner > records) continue;
+    bytes[owner - 1] += DSM_SYNC_BLOCK_BYTES;
+    total += DSM_SYNC_BLOCK_BYTES;
+  }
+  return total;
+}
+
 /* Claims the consecutive free blocks from `first` on. Only free blocks are noted, so a block that
  * the next store claims was not in a chain before. */
 static uint32_t claim(const dsm_space *space, const dsm_sync *sync, dsm_atomic_u64 *note,

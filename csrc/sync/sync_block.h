@@ -7,7 +7,7 @@
  *      that inherits its lock can thus find and free all blocks that may be outside a chain
  *   I  a block's memory is released before it counts as free, and is backed before it joins a chain
  *
- * All functions need the lock of the queue's record, and may be killed anywhere.
+ * All functions that take a queue need the lock of its record. All may be killed anywhere.
  */
 #ifndef DSM_SYNC_SYNC_BLOCK_H
 #define DSM_SYNC_SYNC_BLOCK_H
@@ -36,6 +36,8 @@ dsm_status dsm_sync_block_next(dsm_call *call, const dsm_sync *sync, uint32_t bl
 void dsm_sync_block_link(const dsm_space *space, const dsm_sync *sync, uint32_t block,
                          uint32_t next);
 bool dsm_sync_block_ours(const dsm_space *space, const dsm_sync *sync, uint32_t block);
+/* Adds the size of each block to its owner's element of `bytes`, and returns the sum. */
+uint64_t dsm_sync_blocks_measure(const dsm_space *space, uint64_t *bytes, uint32_t records);
 
 static inline uint8_t *dsm_sync_block(const dsm_space *space, uint32_t block) {
   return space->control.base + space->layout.sync_block_data +

@@ -30,6 +30,8 @@ void dsm_sync_names_init(dsm_space *space);
 /* Releases the name immediately, so the next open creates a new object. Processes that have the old
  * object open can still use it. */
 dsm_status dsm_sync_delete(dsm_call *call, const dsm_sync *sync);
+/* Whether the record has lost its name. Participants may still have it open. */
+bool dsm_sync_is_deleted(const dsm_space *space, uint32_t index);
 /* Whether the record is a channel that no participant has open, and that has lost its name or has
  * outlived its ttl. */
 bool dsm_sync_channel_abandoned(const dsm_space *space, uint32_t index);

@@ -158,10 +158,14 @@ bool dsm__sync_is_open(const dsm_space *space, uint32_t index) {
   return false;
 }
 
-bool dsm__sync_is_abandoned(const dsm_space *space, uint32_t index) {
+bool dsm_sync_is_deleted(const dsm_space *space, uint32_t index) {
   bool ok;
   uint64_t link = dsm_sync_get(space, &dsm_space_sync(space, index)->link, &ok);
-  return ok && link & DSM__SYNC_NAMELESS && !dsm__sync_is_open(space, index);
+  return ok && link & DSM__SYNC_NAMELESS;
+}
+
+bool dsm__sync_is_abandoned(const dsm_space *space, uint32_t index) {
+  return dsm_sync_is_deleted(space, index) && !dsm__sync_is_open(space, index);
 }
 
 bool dsm__sync_is_unused(const dsm_space *space, uint32_t index) {

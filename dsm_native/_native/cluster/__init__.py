@@ -5,5 +5,6 @@ Modules:
     nodes             the node table, stripe placement and rebalancing
     members           events, and starting and signaling node processes
     check             verification, repair and losses
+    census            the bytes of regions, and the list of channels
     ring              the consistent hash ring
 """
