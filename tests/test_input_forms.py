@@ -30,9 +30,11 @@ import dsm_native as dsm
 from dsm_native import chaos, prometheus, testing
 from dsm_native._base import stale_segments
 from dsm_native._native.parsing import parse_seconds, parse_size
+from dsm_native.etcd.access import Access
 from dsm_native.etcd.application import parse as parse_address
 from dsm_native.joblib_backend import ClusterBackend
 from dsm_native.multiprocessing import Manager, Pool
+from dsm_native.testing.scenario import rewritten
 
 _numbers = itertools.count()
 
@@ -249,7 +251,7 @@ DURATIONS = {
     "memoize": lambda c, t: dsm.memoize(new(), ttl=t, fresh=t, cluster=c)(abs)(-1),
     "Array.snapshot": lambda c, t: c.array("zeros", 2).snapshot(timeout=t).tolist(),
     "task_timeout": lambda c, t: c.submit(abs, -1, task_timeout=t).result(),
-    "executor": lambda c, t: c.executor(task_timeout=t)._timeout,
+    "executor": lambda c, t: c.executor(task_timeout=t)._submitter.settings.task_timeout,
     "AsyncResult.get": lambda c, t: Pool(cluster=c).apply_async(abs, [-1]).get(t),
     "imap": lambda c, t: Pool(cluster=c).imap(abs, [-1]).next(t),
     "checkpoint": lambda c, t: type(c.checkpoint(io.BytesIO(), timeout=t)),
@@ -649,3 +651,25 @@ parse_seconds("ttl", fractions.Fraction(1)), parse_size("size", 1e9)
 print(sorted({"numpy", "pandas", "datetime"} & {*sys.modules}))
 """)
     assert ran.stdout == "[]\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_etcd_files_may_be_in_the_home_directory_and_have_a_mark(encoding, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "password").write_bytes(" pä ss\r\n".encode(encoding))
+    access = Access("user", "password_file=~/password&tls=True&cacert=~/a&cert=~/b&key=~/c")
+    assert (access.read_password(), access.tls) == (" pä ss", True)
+    with pytest.raises(dsm.UsageError, match=f"{tmp_path}/a, {tmp_path}/b, {tmp_path}/c"):
+        access.load_context()
+
+
+@pytest.mark.parametrize("start", ["", "\ufeff", "\ufeff# comment\n"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_scenario_matches_as_editors_save_it(start, newline):
+    text = f"{start}a\n----\nA\n\nb\n----\nB\n".replace("\n", newline)
+    assert rewritten(text, lambda line: [line.upper()]) == text
+
+
+def test_start_method_may_have_any_letter_case():
+    with dsm.Pool(1, start_method="SPAWN") as pool:
+        assert pool.apply(abs, (-1,)) == 1

@@ -6,6 +6,7 @@ effect without a restart.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import socket
@@ -15,9 +16,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
+from dsm_native._native.parsing import as_choice, parse_path
 from dsm_native.exceptions import UsageError
 
 OPTIONS = ("tls", "cacert", "cert", "key", "password_file")
+_FLAGS = ("true", "false")
 PASSWORD_VARIABLE = "DSM_ETCD_PASSWORD"
 
 
@@ -70,12 +73,14 @@ class Access:
                     f"cannot use the etcd URL: option {name!r} is unknown, repeated or empty; "
                     f"the options are {', '.join(OPTIONS)}"
                 )
-            self._options[name] = unquote(value)
+            value = unquote(value)
+            is_flag = name == "tls"
+            self._options[name] = as_choice(value, _FLAGS) if is_flag else parse_path(name, value)
         self._files = [self._options.get(name) for name in ("cacert", "cert", "key")]
         tls = self._options.get("tls", "true" if any(self._files) else "false")
         self.tls = tls == "true"
         for invalid, remedy in (
-            (tls not in ("true", "false"), "tls must be true or false"),
+            (tls not in _FLAGS, "tls must be true or false"),
             (any(self._files) and not self.tls, "remove tls=false or the certificate files"),
             ("key" in self._options and "cert" not in self._options, "key needs cert"),
             (not user and (colon or "password_file" in self._options), "a password needs a user"),
@@ -112,7 +117,8 @@ class Access:
             return self._password
         try:
             if path := self._options.get("password_file"):
-                return Path(path).read_text("utf-8").rstrip("\r\n")
+                encoding = json.detect_encoding(Path(path).read_bytes())  # by byte-order mark
+                return Path(path).read_text(encoding).rstrip("\r\n")
             return os.environ[PASSWORD_VARIABLE]
         except (OSError, ValueError, KeyError) as error:
             cause = "no password is given" if isinstance(error, KeyError) else error

@@ -13,6 +13,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.standard_modules import forward_submodules
+from dsm_native._native.parsing import as_choice
 from dsm_native.pools import forking
 from dsm_native.pools.pool import Pool as Pool
 
@@ -50,6 +51,7 @@ def set_start_method(method: str | None, force: bool = False) -> None:
         RuntimeError: If a method is already set.
         ValueError: If the method is unknown.
     """
+    method = as_choice(method, forking.START_METHODS)
     multiprocessing.set_start_method(method, force)
     forking.chosen_method = method
 

@@ -24,7 +24,7 @@ from dsm_native._base.validation import (
     processors,
 )
 from dsm_native._native import upstream
-from dsm_native._native.parsing import Count, Duration, parse_count
+from dsm_native._native.parsing import Count, Duration, as_choice, parse_count
 from dsm_native.attached import reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
@@ -212,6 +212,7 @@ def _count_workers(requested: int) -> int:
 
 
 def _check_start_method(method: Any, context: BaseContext | None, cluster: object) -> str | None:
+    method = as_choice(method, forking.START_METHODS)
     if context is not None:
         if method not in (None, context.get_start_method()):
             raise UsageError(f"cannot create a Pool: start_method={method!r} contradicts context")

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from dsm_native import attached
 from dsm_native._base.validation import check_name
+from dsm_native._native.parsing import as_choice
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.regions.series import SeriesCore
 from dsm_native._typing import defer_imports
@@ -338,6 +339,7 @@ class Gauge(_Metric):
     _options = ("mode",)
 
     def __init__(self, *arguments: Any, multiprocess_mode: str = "mostrecent", **more: Any) -> None:
+        multiprocess_mode = as_choice(multiprocess_mode, _MODES)
         if multiprocess_mode not in _MODES:
             raise UsageError(
                 f"cannot define a gauge with multiprocess_mode={multiprocess_mode!r}: "

@@ -7,6 +7,7 @@ output, which the caller compares with the original.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 MARK = "----"
@@ -31,17 +32,19 @@ def rewritten(text: str, execute: Execute) -> str:
     """Run a scenario and return its text with the actual output of each block.
 
     Args:
-        text: The contents of a scenario file.
+        text: The contents of a scenario file. Its byte-order mark and line ending are retained.
         execute: Runs one command line and returns the lines that it prints.
 
     Returns:
         The new text. It equals `text` if every command printed the expected lines.
     """
+    bom = "\ufeff" * text.startswith("\ufeff")
+    newline = found[0] if (found := re.search(r"\r\n?|\n", text)) else "\n"
     blocks: list[list[str]] = [[]]
-    for line in text.splitlines():
+    for line in text.removeprefix(bom).splitlines():
         if line.strip():
             blocks[-1].append(line.rstrip())
         elif blocks[-1]:
             blocks.append([])
     done = [_rewritten_block(block, execute) for block in blocks if block]
-    return "\n\n".join("\n".join(block) for block in done) + "\n"
+    return bom + (2 * newline).join(map(newline.join, done)) + newline
