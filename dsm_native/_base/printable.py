@@ -21,6 +21,11 @@ def escape_controls(text: str, backslash: str = "\\") -> str:
     return _UNSAFE.sub(lambda found: backslash + ascii(found[0])[2:-1], text)
 
 
+def escape_line(text: str) -> str:
+    """Escape control characters and newlines, so that the text takes one line."""
+    return escape_controls(text).replace("\n", "\\n")
+
+
 def escape_markup(text: str) -> str:
     """Escape text for an element or a quoted attribute of HTML or SVG."""
     import html  # slow to import, and rarely needed

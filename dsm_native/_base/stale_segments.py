@@ -158,12 +158,22 @@ def belongs(segment: str, clusters: Iterable[str]) -> bool:
 
 def taken_bytes(name: str) -> int:
     """Return the bytes that a cluster uses in /dev/shm, including free space in its segments."""
-    blocks = 0
+    return sum(measure_files(name).values())
+
+
+def measure_files(name: str) -> dict[str, int]:
+    """Return the bytes that each segment of a cluster uses in /dev/shm."""
+    sizes = {}
     for segment in segments():
         if belongs(segment, [name]):
             with contextlib.suppress(FileNotFoundError):
-                blocks += os.stat(f"{FOLDER}/{segment}").st_blocks
-    return blocks * 512
+                sizes[segment] = os.stat(f"{FOLDER}/{segment}").st_blocks * 512
+    return sizes
+
+
+def preview_clean() -> list[str]:
+    """Return the segments and notifiers that `clean` would remove now."""
+    return ownerless() + [name for name in _semaphores() if _unused(name)]
 
 
 def ownerless() -> list[str]:

@@ -58,20 +58,25 @@ def join(cache: CacheBase, key: Any, holder: Holder) -> None:
 
 def forget(
     cache: CacheBase, key: Any, holder: Holder | None = None, timeout: float | None = None
-) -> None:
-    """Drop a clean value, and remove `holder`. Other writers keep holding the key."""
+) -> bool:
+    """Drop a clean value, and remove `holder`. Other writers keep holding the key.
 
-    def attempt() -> None:
+    Returns:
+        False if the entry is dirty, and therefore unchanged.
+    """
+
+    def attempt() -> bool:
         entry = cache._entry(key)
         if not entry.version or entry.dirty:
-            return
+            return not entry.dirty
         if others := tuple(other for other in writers_of(entry) if other != holder):
             cache._amend(key, entry, others, keep_value=False, timeout=timeout)
         else:
             drop(cache, key, entry, timeout)
         cache._notify("invalidate", key)
+        return True
 
-    until_unchanged(attempt)
+    return until_unchanged(attempt)
 
 
 def release(cache: CacheBase, key: Any, holder: Holder, timeout: float) -> None:

@@ -18,7 +18,7 @@ from typing import Any
 
 from dsm_native._base.printable import escape_controls
 from dsm_native._native.parsing import parse_path
-from dsm_native.cli import checkpoints, completion, inspection, objects
+from dsm_native.cli import checkpoints, completion, inspection, objects, removal
 from dsm_native.cli.output import emit, emit_error
 from dsm_native.cli.syntax import parse_duration
 from dsm_native.cluster.cluster import Cluster, visit
@@ -164,13 +164,13 @@ def _chaos(arguments: argparse.Namespace) -> int:
         settings["kinds"] = tuple(requested)
     plan = chaos.Plan(name=arguments.name, **settings)
     report = chaos.run(plan, lambda line: emit(arguments, {"fault": line}, [line]))
-    emit(arguments, report, report.lines())
+    emit(arguments, report, "\n".join(report.lines()).split("\n"))
     return 1 if not report.good else INTERRUPTED if report.interrupted else 0
 
 
 def _completion(arguments: argparse.Namespace) -> int:
     text = completion.script(_parser(), arguments.shell)
-    emit(arguments, text, [text])
+    emit(arguments, text, [text], raw=True)
     return 0
 
 
@@ -238,7 +238,7 @@ def _add_command(
 def _add_viewers(commands: Any, common: argparse.ArgumentParser) -> None:
     add = partial(_add_command, commands, common)
     add("ls", inspection.ls, "list this user's clusters")
-    add("stat", inspection.stat, "show nodes, regions, queues, locks and processes", "+")
+    add("stat", inspection.stat, "show nodes, objects, their memory, and processes", "+")
     objects.add_commands(commands, common)
     top = add("top", _top, "show nodes, tasks, pins and memory, live", "1")
     top.add_argument("--once", action="store_true", help="print one table and exit")
@@ -274,14 +274,19 @@ def _add_operations(commands: Any, common: argparse.ArgumentParser) -> None:
     )
     start.add_argument("--checkpoint-path", metavar="DIR", help="save periodically and at the stop")
     start.add_argument(
-        "--checkpoint-interval", type=float, metavar="S", help="seconds between saves (default: 60)"
+        "--checkpoint-interval",
+        type=parse_duration,
+        metavar="S",
+        help="seconds between saves (default: 60)",
     )
     start.add_argument(
         "--restore", action="store_true", help="fill a new cluster from its newest good checkpoint"
     )
     stop = add("stop", _stop, "stop clusters and delete their data", "+")
     stop.add_argument("--no-checkpoint", action="store_true", help="omit the final checkpoint")
-    add("clean", inspection.clean, "delete all clusters that no process is attached to")
+    clean = add("clean", inspection.clean, "delete all clusters that no process is attached to")
+    clean.add_argument("--dry-run", action="store_true", help="only list what would be deleted")
+    removal.add_commands(add)
     check = add("check", inspection.check, "verify the data of running clusters", "+")
     check.add_argument(
         "--repair", action="store_true", help="repair corrupt data from intact replicas"

@@ -11,7 +11,7 @@ from typing import Any
 from dsm_native._base import other_releases, stale_segments
 from dsm_native._native.parsing import parse_path
 from dsm_native.cli.output import emit
-from dsm_native.cli.top import lock_lines, region_lines, resident_lines
+from dsm_native.cli.top import inventory_lines
 from dsm_native.cluster.cluster import visit
 from dsm_native.exceptions import DSMError, LayoutError
 from dsm_native.health.failures import Failure
@@ -94,11 +94,7 @@ def _stat_lines(stats: dict[str, Any], failures: list[Failure]) -> Iterator[str]
             f"{size(info['used_bytes'])} in use, {size(info['free_bytes'])} to reuse, "
             f"{size(info['limbo_bytes'])} held by views"
         )
-    for line in region_lines(stats):
-        yield f"  {line}"
-    for name, entry in stats["arrays"].items():
-        yield f"  array {name!r}: {entry['shape']} {entry['dtype']}, {size(entry['bytes'])}"
-    for line in [*resident_lines(stats), *lock_lines(stats)]:
+    for line in inventory_lines(stats):
         yield f"  {line}"
     for failure in failures[-FAILURES_SHOWN:]:
         yield f"  {_failure_line(failure)}"
@@ -144,6 +140,16 @@ def verify(arguments: argparse.Namespace) -> int:
 
 def clean(arguments: argparse.Namespace) -> int:
     """Remove the clusters that no process is attached to."""
+    if arguments.dry_run:
+        unused = stale_segments.preview_clean()
+        lines = [f"would remove {segment}" for segment in unused]
+        lines += [
+            f"would delete the data of cluster {name}, which is kept for the next `open`"
+            for name in stale_segments.left()
+        ]
+        lines.append(f"{len(unused)} segments would be removed")
+        emit(arguments, {"removed": [], "would_remove": unused}, lines)
+        return 0
     removed = stale_segments.clean()
     lines = [*(f"removed {segment}" for segment in removed), f"{len(removed)} segments removed"]
     emit(arguments, {"removed": removed}, lines)

@@ -12,10 +12,14 @@ from contextlib import contextmanager
 from fnmatch import translate
 from typing import Any
 
-from dsm_native.cache.contents import Contents
+from dsm_native._base.log import warn
+from dsm_native._base.printable import escape_controls
+from dsm_native._native.cluster.census import list_records
+from dsm_native.cache.contents import Contents, cache_names
 from dsm_native.cli.output import emit, emit_error
-from dsm_native.cli.syntax import format_key, parse_input, parse_key, parse_value
-from dsm_native.cluster.cluster import visit
+from dsm_native.cli.removal import delete_entries
+from dsm_native.cli.syntax import find_json_error, format_key, parse_input, parse_key, parse_value
+from dsm_native.cluster.cluster import Cluster, visit
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 
 _MISSING: Any = object()
@@ -28,8 +32,10 @@ def _region(arguments: argparse.Namespace) -> Iterator[Any]:
     with visit(arguments.name) as cluster:
         cache = getattr(arguments, "cache", None)
         if not cache and arguments.region not in cluster.regions:
+            is_cache = arguments.region in cache_names(cluster._handle)
             raise UsageError(
                 f"cluster {cluster.name!r} has no region {arguments.region!r}; see `dsm stat`"
+                + ", or pass --cache for the cache of that name" * is_cache
             )
         try:
             yield Contents(cluster._handle, cache) if cache else cluster.region(arguments.region)
@@ -45,6 +51,8 @@ def _region(arguments: argparse.Namespace) -> Iterator[Any]:
 
 def get(arguments: argparse.Namespace) -> int:
     """Print a value: a string as it is, and anything else as its `repr`."""
+    if arguments.raw and arguments.json:
+        raise UsageError("cannot print the value with both --raw and --json; pass one of them")
     key = parse_key(arguments.key)
     with _region(arguments) as region:
         value = region.get(key, _MISSING)
@@ -53,27 +61,74 @@ def get(arguments: argparse.Namespace) -> int:
             raise KeyNotFoundError(
                 f"{kind} {getattr(arguments, kind)!r} has no key {key!r}; see `dsm keys`"
             )
+        if arguments.raw:
+            _write_raw(key, value)
+            return 0
         lines = map(str if isinstance(value, str) else repr, [value])
-        emit(arguments, value, lines, raw=not sys.stdout.isatty())  # scripts get the exact value
+        is_terminal = sys.stdout.isatty()  # scripts get the text without escapes
+        emit(arguments, value, map(escape_controls, lines) if is_terminal else lines, raw=True)
     return 0
+
+
+def _write_raw(key: Any, value: Any) -> None:
+    if isinstance(value, str):
+        value = value.encode(errors="surrogateescape")  # as arguments are decoded
+    if not isinstance(value, bytes | bytearray):
+        raise UsageError(
+            f"cannot print key {key!r} with --raw: its value has the type {type(value).__name__}, "
+            "not str or bytes; pass --json instead"
+        )
+    rest = memoryview(value)
+    while rest:  # an unbuffered stream may take only a part
+        rest = rest[sys.stdout.buffer.write(rest) :]
+    sys.stdout.buffer.flush()
 
 
 def put(arguments: argparse.Namespace) -> int:
     """Store a value. `-` reads it from standard input."""
-    if arguments.value != "-":
-        value = arguments.value if arguments.raw else parse_value(arguments.value)
+    if (source := arguments.value) != "-":
+        value = source if arguments.raw else parse_value(source)
     elif sys.stdin is None:
         raise UsageError("cannot read the value: standard input is closed; pass it as an argument")
     else:
-        value = parse_input(sys.stdin.buffer.read(), raw=arguments.raw)
+        value = parse_input(source := sys.stdin.buffer.read(), raw=arguments.raw)
     with visit(arguments.name) as cluster:
+        namesake = _find_namesake(cluster, arguments.region)
         version = cluster.region(arguments.region).put(parse_key(arguments.key), value)
         emit(arguments, {"version": version}, [])
+    if namesake:
+        warn(
+            "dsm put: stored the value in region %r, which is unrelated to the %s of that name; "
+            "this command writes only to regions",
+            arguments.region,
+            namesake,
+        )
+    if not arguments.raw and isinstance(value, str | bytes) and (cause := find_json_error(source)):
+        warn(
+            "dsm put: stored the value as %s, because it is not valid JSON (%s); correct it, or "
+            "pass --raw if that is intended",
+            "a string" if isinstance(value, str) else "bytes",
+            cause,
+        )
     return 0
+
+
+def _find_namesake(cluster: Cluster, name: str) -> str | None:
+    """Return the kind of the object that has this name, unless a region has it."""
+    if name in cluster.regions:
+        return None
+    if name in cache_names(cluster._handle):
+        return "cache"
+    if name in cluster.arrays:
+        return "array"
+    kinds = {kind for _, kind, other, _ in list_records(cluster._handle) if other == name}
+    return min(kinds & {"queue", "channel", "counter"}, default=None)
 
 
 def delete(arguments: argparse.Namespace) -> int:
     """Remove keys, and return 1 if one of them was absent."""
+    if arguments.cache is not None:
+        return delete_entries(arguments)
     gone = []
     with _region(arguments) as region:
         for key in map(parse_key, arguments.keys):
@@ -119,14 +174,20 @@ def add_commands(commands: Any, common: argparse.ArgumentParser) -> None:
         where.add_argument(
             "-r", "--region", default="default", help='the region (default: "default")'
         )
-        if run in (get, keys):
+        if run is not put:
             where.add_argument(
                 "-c",
                 "--cache",
-                help="read this cache instead of a region, without loading missing keys",
+                help="use this cache instead of a region, without its backing store",
             )
         if run in (get, put):
             parser.add_argument("key", help="a Python literal; a string needs no quotes")
+        if run is get:
+            parser.add_argument(
+                "--raw", action="store_true", help="write exactly the stored bytes or text"
+            )
+            # An abbreviation of --region, which --raw would make ambiguous.
+            where.add_argument("--r", dest="region", help=argparse.SUPPRESS)
         if run is put:
             parser.add_argument(
                 "value", help="JSON, a Python literal or text; - reads standard input"

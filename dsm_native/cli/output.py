@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterable
 from typing import Any
 
-from dsm_native._base.printable import escape_controls
+from dsm_native._base.printable import escape_controls, escape_line
 from dsm_native.health.stats import plain
 
 
@@ -17,13 +17,13 @@ def emit(
 ) -> None:
     """Print `data` as one line of JSON under --json, and otherwise `lines`.
 
-    With `raw`, the lines are printed without escaping. The output is flushed.
+    Each line stays one line, unless `raw` turns escaping off. The output is flushed.
     """
     if arguments.json:
         print(json.dumps(plain(data)), flush=True)
     else:
         for line in lines:
-            print(line if raw else escape_controls(line), flush=True)
+            print(line if raw else escape_line(line), flush=True)
 
 
 def emit_error(arguments: argparse.Namespace, message: object) -> None:

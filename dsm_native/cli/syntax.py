@@ -48,6 +48,13 @@ _TEXT = re.compile(
     """,
     re.VERBOSE,
 )
+# Text that was probably meant as JSON, unlike "[INFO] started" and "{name} has left".
+_JSON_LIKE = re.compile(
+    r"""(?: [\s\ufeff] | (?://|\#)[^\n]*+ | /\*.*?\*/ )*+
+        (?: [{\[] \s*+ (?: \\?["'“„‘] | /[/*] | \Z ) | \{ \s*+ \w++ \s*+ [:=]
+          | \[ \s*+ (?: [{\[] | [-\w.]++ \s*+ (?:,|\Z) ) | \[ [^\]]*+ \] [\s,;]*+ \Z )""",
+    re.VERBOSE | re.DOTALL,
+)
 _UNIT_SECONDS = {"": 1, "ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 
 
@@ -165,6 +172,19 @@ def parse_input(data: bytes, *, raw: bool = False) -> Any:
     if container is not None:
         return container
     return data if wide and not (text and text.isascii() or text.endswith("\n")) else text
+
+
+def find_json_error(source: str | bytes) -> str | None:
+    """Return why input that resembles a JSON object or array was not read as one, or None."""
+    if isinstance(source, bytes):
+        source = source.decode(json.detect_encoding(source), "replace")
+    if not _JSON_LIKE.match(source):
+        return None
+    try:
+        json.loads(source.removeprefix("\ufeff"))
+    except (ValueError, RecursionError) as error:
+        return str(error)
+    return "its encoding is not UTF-8"
 
 
 def parse_duration(text: str) -> float:

@@ -7,15 +7,26 @@ import sys
 import time
 from typing import Any
 
-from dsm_native._base.printable import escape_controls
+from dsm_native._base.printable import escape_line
 from dsm_native._base.validation import check_seconds
 from dsm_native.cli.output import emit
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError
-from dsm_native.health.stats import lag_text, pids_text, repairs_text, state_text
+from dsm_native.health.stats import (
+    lag_text,
+    pids_text,
+    rank_channels,
+    rank_objects,
+    rank_uses,
+    repairs_text,
+    size,
+    state_text,
+    ttl_text,
+)
 
 INTERVAL_S_MAX = 86_400.0
 LINES_MAX = 20  # the most lines about queues and locks
+RANKS_MAX = 10  # the most lines about channels, queued tasks or the largest objects
 CLEAR = "\x1b[H\x1b[J"
 COLUMNS = "node  pid      state      incarnation   tasks/s  busy  running  queued        done  pins"
 
@@ -48,7 +59,29 @@ class Top:
                 f"{info['used_bytes'] / 2**20:4.0f} MiB  {info['objects']:8,}"
             )
         self._before, self._since = stats["nodes"], now
-        return [*lines, *region_lines(stats), *resident_lines(stats), *lock_lines(stats)]
+        return [*lines, *inventory_lines(stats)]
+
+
+def inventory_lines(stats: dict[str, Any]) -> list[str]:
+    """Describe all objects and the use of memory, for `dsm stat` and `dsm top`."""
+    lines = region_lines(stats)
+    for name, array in stats["arrays"].items():
+        lines.append(f"array {name!r}: {array['shape']} {array['dtype']}, {size(array['bytes'])}")
+    lines += resident_lines(stats) + lock_lines(stats)
+    for name, channel, count in rank_channels(stats)[:RANKS_MAX]:
+        lines.append(
+            f"channel {name!r}: {channel['messages']:,} messages of at most "
+            f"{channel['history']:,}, {size(count)}, ttl {ttl_text(channel)}"
+        )
+    if (more := len(stats["channels"]) - RANKS_MAX) > 0:
+        lines.append(f"… and {more:,} more channels; use --json to see all")
+    if counts := sorted(stats["primitives"].items()):
+        lines.append("primitives: " + ", ".join(f"{kind}s {count:,}" for kind, count in counts))
+    for failure in stats["background_failures"]:
+        lines.append(f"pid {failure['pid']} cannot {failure['step']}: {failure['error']}")
+    lines.append("memory: " + ", ".join(f"{use} {size(count)}" for use, count in rank_uses(stats)))
+    largest = rank_objects(stats)[:RANKS_MAX]
+    return lines + [f"{size(count):>12}  {name!r} ({kind})" for kind, name, count in largest]
 
 
 def resident_lines(stats: dict[str, Any]) -> list[str]:
@@ -65,9 +98,11 @@ def resident_lines(stats: dict[str, Any]) -> list[str]:
             f"detached tasks: {tasks['queued']:,} queued, {len(tasks['running']):,} running, "
             f"{tasks['results']:,} results stored"
         )
-    return lines + [
+    lines += [
         f"  {task['id']}: {task['function']}(), pid {task['pid']}" for task in tasks["running"]
     ]
+    oldest = stats["queued_detached_tasks"][:RANKS_MAX]
+    return lines + [f"  {task['id']}: {task['function']}(), queued" for task in oldest]
 
 
 def lock_lines(stats: dict[str, Any]) -> list[str]:
@@ -121,7 +156,7 @@ def run(cluster: Cluster, arguments: argparse.Namespace) -> None:
     while True:
         time.sleep(min(interval_s, 0.2) if once else interval_s)
         stats = cluster.stats()
-        text = escape_controls("\n".join(top.lines(stats)))
+        text = "\n".join(map(escape_line, top.lines(stats)))
         emit(
             arguments, stats, [text if once or not sys.stdout.isatty() else CLEAR + text], raw=True
         )

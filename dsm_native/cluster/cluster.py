@@ -20,7 +20,6 @@ from functools import partial
 
 from dsm_native import attached
 from dsm_native._base import stale_segments
-from dsm_native._base.aliases import RETIRED_COUNTERS, with_former
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import close_values
 from dsm_native._base.validation import (
@@ -35,7 +34,6 @@ from dsm_native._base.validation import (
     cluster_name_of,
 )
 from dsm_native._native.cluster.handle import VISITOR, Handle, close_all, end_with_interpreter
-from dsm_native._native.cluster.members import sizes
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, Self, cast, defer_imports
@@ -51,7 +49,6 @@ from dsm_native.exceptions import ClosedError, DSMError, UsageError
 from dsm_native.health import unlinking
 from dsm_native.health.log import EventLog
 from dsm_native.nodes.lifetimes import (
-    LINGER_MAX_S,
     RECOVER_FROM,
     TEMPLATE,
     THREADS_PER_NODE,
@@ -308,39 +305,13 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         """Collect sizes and counts without waiting for any other process.
 
         Returns:
-            Plain data about each node, region, cache, array and attached process, the lengths of
-            queues, the holders of locks, the actors, the detached tasks and background failures.
+            Plain data about the nodes, attached processes, regions, caches, arrays, queues,
+            channels, held locks, actors, detached tasks and background failures. "bytes" has the
+            size of each object, and "memory" divides the shared memory by use.
         """
-        from dsm_native._native.cluster.check import counters
-        from dsm_native.cache.contents import cache_sizes
-        from dsm_native.health.stats import shared_by_name
-        from dsm_native.regions.replicated import ReplicatedRegion
+        from dsm_native.cluster.inventory import take_inventory
 
-        handle, regions = self._handle, self._all_regions()
-        participants = handle.participants()
-        linger_s = sizes(handle)["linger"] / 1000
-        return {
-            "name": handle.name,
-            "detached": stale_segments.detached(handle.name),
-            "linger_s": linger_s if linger_s <= LINGER_MAX_S else None,
-            "stripes": handle.stripes,
-            "replication_factor": handle.replicas,
-            "nodes": self._node_stats(),
-            "shm_bytes": stale_segments.taken_bytes(handle.name),
-            "regions": {region.name: self._count(region) for region in regions},
-            "caches": cache_sizes(handle),
-            "replicated": {
-                region.name: region._stats()
-                for region in regions
-                if isinstance(region, ReplicatedRegion)
-            },
-            "links": list(self.links),
-            "arrays": dict(self._array_stats()),
-            "participants": participants,
-            **shared_by_name(self.default, participants),
-            **self._resident_stats(),
-            "recovery": with_former(counters(handle)) | RETIRED_COUNTERS,
-        }
+        return take_inventory(self)
 
     def dashboard(self, port: Count | None = None) -> Dashboard:
         """Serve a live, read-only page about the cluster on 127.0.0.1.

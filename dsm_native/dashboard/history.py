@@ -15,15 +15,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dsm_native._native.cluster.members import available_bytes
 from dsm_native._native.tasks.mailbox import Mailbox, progress
 from dsm_native.cache.base import MAINTENANCE
-from dsm_native.cache.contents import BOUNDS, cache_names, lookup
-from dsm_native.cache.reads import read_totals
-from dsm_native.cache.settings import SizeLimit
+from dsm_native.cache.contents import cache_names
 from dsm_native.health.stats import used_bytes
 from dsm_native.tasks.scheduler import workload_of
 from dsm_native.tasks.workload import Progress, read_workloads
 
 if TYPE_CHECKING:
-    from dsm_native._native.cluster.handle import Handle
     from dsm_native.attached import ClusterLike
     from dsm_native.health.failures import Failure
 
@@ -48,14 +45,6 @@ class Load(NamedTuple):
     start: float
     end: float
     share: float
-
-
-class CacheUse(NamedTuple):
-    """The reads of a cache by all processes, and its bound."""
-
-    hits: int
-    misses: int
-    bound: SizeLimit | None
 
 
 @dataclass
@@ -84,13 +73,6 @@ class Lane:
         return sum(seen) / len(seen) if seen else 0.0
 
 
-def _use(handle: Handle, name: str) -> CacheUse:
-    if maintenance := MAINTENANCE.peek(handle, name):
-        maintenance.publish_reads()
-    bound = lookup(handle, BOUNDS, name)
-    return CacheUse(*read_totals(handle, name), bound and SizeLimit(*bound))
-
-
 class History:
     """The samples of one dashboard. Only one thread at a time may call `sample`."""
 
@@ -103,18 +85,19 @@ class History:
         self.rates: deque[tuple[float, float]] = deque()  # (time, tasks per second)
         self.memory: deque[tuple[float, float]] = deque()  # (time, bytes in use)
         self.functions: dict[str, Progress] = {}
-        self.caches: dict[str, CacheUse] = {}
         self.memory_limit = 0
         self._done = -1
 
     def sample(self, cluster: ClusterLike) -> None:
         """Take the next sample."""
         before = self.now
+        for name in cache_names(cluster._handle):
+            if maintenance := MAINTENANCE.peek(cluster._handle, name):
+                maintenance.publish_reads()
         self.stats = cluster.stats()
         self.failures = cluster.failures()
         self.maps = progress(cluster._handle)
         self.functions = read_workloads(cluster._handle, workload_of(cluster._handle))
-        self.caches = {name: _use(cluster._handle, name) for name in cache_names(cluster._handle)}
         self.memory_limit = self.stats["shm_bytes"] + available_bytes()
         self.now = time.monotonic()
         nodes = self.stats["nodes"]

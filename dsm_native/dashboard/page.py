@@ -18,9 +18,13 @@ from dsm_native.health.stats import (
     lag_text,
     lifetime_text,
     pids_text,
+    rank_channels,
+    rank_objects,
+    rank_uses,
     repairs_text,
     size,
     state_text,
+    ttl_text,
 )
 
 ROWS_MAX = 12
@@ -125,9 +129,12 @@ class Page:
                 for title, body in [
                     ("Progress by function", _progress(history)),
                     ("Time by function, last 30 seconds", self._functions(history)),
+                    ("Shared memory by use", _memory(stats)),
+                    ("Largest objects", _largest(stats)),
                     ("Actors", _actors(stats)),
                     ("Detached tasks", _detached_tasks(stats)),
-                    ("Caches", _caches(history)),
+                    ("Caches", _caches(stats)),
+                    ("Channels", _channels(stats)),
                     ("Nodes", _nodes(stats)),
                     ("Locks", _locks(stats)),
                     ("Queues", _queues(stats)),
@@ -230,13 +237,33 @@ def _progress(history: History) -> str:
     return _table(("function", "done", "remaining", ""), rows, "No task is running or queued.")
 
 
-def _caches(history: History) -> str:
-    entries, rows = history.stats["regions"] | history.stats["caches"], []
-    busiest = sorted(history.caches.items(), key=lambda item: -item[1].hits - item[1].misses)
-    for name, (hits, misses, bound) in busiest:
-        limit = "none"
-        if bound is not None:
-            limit = f"{bound.limit:,} entries" if bound.counts_entries else size(bound.limit)
+def _memory(stats: dict[str, Any]) -> str:
+    rows = [(use, size(n), _meter(n, stats["shm_bytes"])) for use, n in rank_uses(stats)]
+    return _table(("use", "memory", ""), rows, "No memory is in use.")
+
+
+def _largest(stats: dict[str, Any]) -> str:
+    rows = [(name, kind, size(count)) for kind, name, count in rank_objects(stats)]
+    return _table(("name", "kind", "memory"), rows, "Nothing is stored.")
+
+
+def _channels(stats: dict[str, Any]) -> str:
+    rows = [
+        (name, _number(entry["messages"]), _number(entry["history"]), ttl_text(entry), size(count))
+        for name, entry, count in rank_channels(stats)
+    ]
+    heads = ("channel", "messages", "history", "ttl", "memory")
+    return _table(heads, rows, "There are no channels.")
+
+
+def _caches(stats: dict[str, Any]) -> str:
+    entries, rows, caches = stats["regions"] | stats["caches"], [], stats["cache_usage"].items()
+    for name, usage in sorted(caches, key=lambda item: -item[1]["hits"] - item[1]["misses"]):
+        hits, misses, limit = usage["hits"], usage["misses"], "none"
+        if usage["maxsize"] is not None:
+            limit = f"{usage['maxsize']:,} entries"
+        elif usage["max_bytes"] is not None:
+            limit = size(usage["max_bytes"])
         ratio = f"{hits / (hits + misses):.1%}" if hits + misses else "–"
         rows.append((name, ratio, f"{hits + misses:,}", _number(entries.get(name)), limit))
     return _table(("cache", "hit ratio", "reads", "entries", "bound"), rows, "There are no caches.")
@@ -337,7 +364,10 @@ def _pins(stats: dict[str, Any]) -> str:
 
 
 def _failures(history: History) -> str:
-    rows = []
+    rows = [
+        ("now", f"pid {failure['pid']}", f"cannot {failure['step']}: {failure['error']}", "–")
+        for failure in history.stats["background_failures"]
+    ]
     for failure in reversed(history.failures[-ROWS_MAX:]):
         process = failure.member if failure.node is None else f"node {failure.node}"
         how = failure.signal or f"detected by {failure.detected_by}"

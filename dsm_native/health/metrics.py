@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from dsm_native.health.stats import rank_channels
+
+CHANNELS_MAX = 20  # with series of their own; a service may have a channel per job or connection
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 Sample = tuple[str, Mapping[str, Any], float]  # suffix of the name, labels, value
+Family = tuple[str, str, str, list[Sample]]  # name, type, help text, samples
 
 NODE_METRICS = {  # name: (type, help text, key in Cluster.stats()["nodes"])
     "tasks": ("counter", "Tasks finished.", "tasks_done"),
@@ -43,7 +48,7 @@ def family(name: str, kind: str, text: str, samples: Iterable[Sample]) -> str:
 def exposition(stats: dict[str, Any]) -> str:
     """Format the result of `Cluster.stats`."""
     nodes = stats["nodes"]
-    found: list[tuple[str, str, str, list[Sample]]] = [
+    found: list[Family] = [
         (
             f"node_{name}",
             kind,
@@ -90,9 +95,50 @@ def exposition(stats: dict[str, Any]) -> str:
         (name, "counter", f"{name.replace('_', ' ').capitalize()}.", [("", {}, count)])
         for name, count in stats["recovery"].items()
     ]
+    found += _describe_objects(stats) + _describe_residents(stats)
     return "".join(
         family(f"dsm_{name}", kind, text, samples) for name, kind, text, samples in found if samples
     )
+
+
+def _labeled(label: str, values: Mapping[str, float]) -> list[Sample]:
+    return [("", {label: name}, value) for name, value in values.items()]
+
+
+def _describe_objects(stats: dict[str, Any]) -> list[Family]:
+    largest, caches = rank_channels(stats)[:CHANNELS_MAX], stats["cache_usage"]
+    sizes = stats["bytes"] | {"channels": {name: count for name, _, count in largest}}
+    return [
+        ("memory_bytes", "gauge", "Memory in /dev/shm by use.", _labeled("use", stats["memory"])),
+        *((f"{kind}_bytes", "gauge", f"Memory of the {kind}, with replicas.",
+           _labeled(kind, sizes[f"{kind}s"]))
+          for kind in ("region", "cache", "array", "queue", "channel")),
+        ("channel_messages", "gauge", "Messages that the channel retains.",
+         _labeled("channel", {name: entry["messages"] for name, entry, _ in largest})),
+        ("primitives", "gauge", "Channels, queues, locks and other named primitives.",
+         _labeled("kind", stats["primitives"])),
+        *((f"cache_{key}", "counter", f"Cache {key} of all processes.",
+           _labeled("cache", {name: usage[key] for name, usage in caches.items()}))
+          for key in ("hits", "misses")),
+    ]  # fmt: skip
+
+
+def _describe_residents(stats: dict[str, Any]) -> list[Family]:
+    tasks, states = stats["detached_tasks"], Counter(starting=0, ready=0, failed=0)
+    states.update(actor["state"] for actor in stats["actors"])
+    named = [actor for actor in stats["actors"] if actor["name"] is not None]
+    return [
+        ("actors", "gauge", "Actors by state.", _labeled("state", states)),
+        ("actor_calls_queued", "gauge", "Calls that wait for the actor.",
+         _labeled("actor", {actor["name"]: actor["queued"] for actor in named})),
+        ("actor_restarts", "counter", "Times that the actor's process was replaced.",
+         _labeled("actor", {actor["name"]: actor["restarts"] for actor in named})),
+        ("detached_tasks", "gauge", "Detached tasks by state.",
+         _labeled("state", {"queued": tasks["queued"], "running": len(tasks["running"]),
+                            "finished": tasks["results"]})),
+        ("background_failures", "gauge", "Background steps that keep failing.",
+         [("", {}, len(stats["background_failures"]))]),
+    ]  # fmt: skip
 
 
 def _repairs(stats: dict[str, Any], field: str) -> list[Sample]:

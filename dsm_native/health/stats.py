@@ -117,6 +117,35 @@ def used_bytes(stats: dict[str, Any]) -> int:
     return int(sum(node["used_bytes"] for node in stats["nodes"].values()) + sum(arrays))
 
 
+def rank_channels(stats: dict[str, Any]) -> list[tuple[str, dict[str, Any], int]]:
+    """Return the name, entry and bytes of each channel, largest first."""
+    sizes = stats["bytes"]["channels"]
+    rows = [(name, entry, sizes[name]) for name, entry in stats["channels"].items()]
+    return sorted(rows, key=lambda row: (-row[2], row[0]))
+
+
+def rank_objects(stats: dict[str, Any]) -> list[tuple[str, str, int]]:
+    """Return the kind, name and bytes of each object that takes memory, largest first."""
+    rows = [
+        (kind.removesuffix("s"), name, count)
+        for kind, sizes in stats["bytes"].items()
+        for name, count in sizes.items()
+        if count
+    ]
+    return sorted(rows, key=lambda row: -row[2])
+
+
+def rank_uses(stats: dict[str, Any]) -> list[tuple[str, int]]:
+    """Return the title and bytes of each use of memory, largest first."""
+    rows = [(use.replace("_", " "), count) for use, count in stats["memory"].items() if count]
+    return sorted(rows, key=lambda row: -row[1])
+
+
+def ttl_text(channel: dict[str, Any]) -> str:
+    """Describe a channel's ttl."""
+    return "none" if channel["ttl_s"] is None else f"{channel['ttl_s']:g} s"
+
+
 def repairs_text(totals: dict[str, Any]) -> str:
     """Summarize the anti-entropy counters of a replicated region."""
     return f"{totals['rounds']:,} rounds, {totals['keys_repaired']:,} keys repaired"

@@ -7,6 +7,7 @@ results and the leftovers of killed processes. Any number of processes may do so
 from __future__ import annotations
 
 import contextlib
+import heapq
 import time
 from typing import Any
 
@@ -15,7 +16,7 @@ from dsm_native._base.per_process import HandleSlot
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.primitives.sync import named_objects
 from dsm_native._native.waiting import process_alive
-from dsm_native.exceptions import DSMError, StoreFullError
+from dsm_native.exceptions import DSMError, KeyNotFoundError, StoreFullError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, registry
 from dsm_native.residents.actor_records import CONSTRUCTORS, NAMED, QUEUE
@@ -26,6 +27,7 @@ from dsm_native.residents.shared_parts import SharedParts
 from dsm_native.residents.storage import release_headroom, restore_headroom
 
 PARTS_SWEEP_INTERVAL_S = 60.0
+QUEUED_LISTED_MAX = 1000
 
 _parts_swept_at: HandleSlot[float] = HandleSlot()
 
@@ -94,6 +96,19 @@ def describe(handle: Handle) -> dict[str, Any]:
             results = max(0, len(ledger.states) - unfinished)
     tasks = {"queued": queued, "running": running, "results": results}
     return {"actors": actors, "detached_tasks": tasks}
+
+
+def list_queued(handle: Handle) -> list[dict[str, str]]:
+    """Describe the oldest detached tasks that wait for a node or for their inputs."""
+    queued = []
+    with contextlib.suppress(DSMError):  # a lost node must not hide the other statistics
+        if (ledger := find_ledger(handle)) is not None:
+            ids = ledger.unfinished()
+            for task_id in heapq.nsmallest(QUEUED_LISTED_MAX, ids, lambda one: one.split("-")[1]):
+                if (state := ledger.read_pending(task_id)) is not None and not state.is_running:
+                    with contextlib.suppress(KeyNotFoundError):  # it has just finished
+                        queued.append({"id": task_id, "function": ledger.read_call(task_id).name})
+    return queued
 
 
 def _describe_actor(key: str, record: Resident, queued: int) -> dict[str, Any]:

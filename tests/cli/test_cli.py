@@ -137,6 +137,17 @@ def test_clean_removes_only_dead_clusters(cluster):
     assert len(segments_of(cluster.name)) == 4
 
 
+@pytest.mark.sweep
+def test_dry_run_lists_what_clean_removes_and_removes_nothing(cluster):
+    dead = f"{cluster.name}.dead"
+    kill_whole_cluster(dead)
+    before = set(segments_of(dead))
+    (preview,) = json_output("clean", "--dry-run")
+    assert len(before) == 3
+    assert set(segments_of(dead)) == before <= set(preview["would_remove"])
+    assert sorted(json_output("clean")[0]["removed"]) == sorted(preview["would_remove"])
+
+
 def test_stop_ends_a_detached_cluster(name):
     run(f"import dsm_native as dsm; dsm.Cluster(nodes=2, name={name!r}, stripes=64, detach=True)")
     assert len(node_pids(name)) == 2
