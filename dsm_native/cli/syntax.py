@@ -50,7 +50,7 @@ _TEXT = re.compile(
 )
 # Text that was probably meant as JSON, unlike "[INFO] started" and "{name} has left".
 _JSON_LIKE = re.compile(
-    r"""(?: [\s\ufeff] | (?://|\#)[^\n]*+ | /\*.*?\*/ )*+
+    r"""(?: [\s\ufeff] | (?://|\#|```)[^\n]*+ | /\*.*?\*/ )*+
         (?: [{\[] \s*+ (?: \\?["'“„‘] | /[/*] | \Z ) | \{ \s*+ \w++ \s*+ [:=]
           | \[ \s*+ (?: [{\[] | [-\w.]++ \s*+ (?:,|\Z) ) | \[ [^\]]*+ \] [\s,;]*+ \Z )""",
     re.VERBOSE | re.DOTALL,

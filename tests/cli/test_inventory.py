@@ -219,6 +219,6 @@ def test_put_warns_of_broken_json_but_not_of_text(store, command, caplog):
     command("put", "k", '{"a": 1', "--raw")
     assert not caplog.records
     broken = ['{"a": 1', '{"a": true,}', "{a:1}", "{“a”: 1}", "[1, 2", "[1 2]", '// c\n{"a": 1}']
-    for count, text in enumerate(broken, 1):
+    for count, text in enumerate([*broken, '```json\n{"a": 1}\n```'], 1):
         command("put", "k", text)
         assert (store["k"], caplog.text.count("not valid JSON")) == (text, count)

@@ -1,6 +1,7 @@
 from typing import Any
 
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.primitives.sync import KINDS as KINDS
 
 def measure_objects(
     handle: Handle, channels: str, queues: str
