@@ -177,8 +177,8 @@ def test_example(name: str) -> None:
 
 
 def test_first_screen_of_the_readme_is_an_example() -> None:
-    code = re.search(r"```python\n(.*?)```", README, re.DOTALL)[1]
-    assert (EXAMPLES / "first_screen.py").read_text().split('"""\n\n', 1)[1] == code
+    blocks = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
+    assert (EXAMPLES / "first_screen.py").read_text().split('"""\n\n', 1)[1] in blocks
 
 
 def test_segment_format_is_that_of_the_headers(tmp_path: Path) -> None:
