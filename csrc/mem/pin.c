@@ -1,4 +1,4 @@
-/* Claims, releases and scans the pins of runs. */
+/* Claims and releases the pins of runs. */
 #include "pin.h"
 
 #include "../base/crash.h"
@@ -6,7 +6,6 @@
 #include "backing.h"
 
 #define PINS_OF_PAGE (DSM_PAGE_BYTES / 8)
-#define RUN_MASK ((1ull << DSM_PIN_SEGMENT_SHIFT) - 1) /* node and page */
 
 /* Backs the pins up to `end`. The pins before `first`, and thus their last page, are already
  * backed. */
@@ -71,7 +70,7 @@ static void hint_if_limbo(dsm_space *space, unsigned node) {
 void dsm_pin_release(dsm_space *space, uint32_t index) {
   if (DSM_UNLIKELY(index < space->pin_floor)) return;
   dsm_atomic_u64 *pin = dsm_space_pin(space, space->participant, index);
-  uint64_t node = ((dsm_load_relaxed_u64(pin) & RUN_MASK) >> 32) - 1;
+  uint64_t node = ((dsm_load_relaxed_u64(pin) & DSM_PIN_RUN_MASK) >> 32) - 1;
   dsm_store_seq_cst_u64(pin, 0);
   if (index < dsm_load_relaxed_u32(&space->pin_hint))
     dsm_store_relaxed_u32(&space->pin_hint, index);
@@ -103,56 +102,4 @@ uint32_t dsm_pin_copy(dsm_space *space, uint32_t to) {
                           dsm_load_relaxed_u64(dsm_space_pin(space, space->participant, i)));
   dsm_fence_seq_cst();
   return 0;
-}
-
-/* Checks the runs that writers have pinned for the running checkpoint
- * (checkpoint/snapshot_point.h). */
-static bool is_pinned_by_snapshot(const dsm_space *space, uint64_t word, uint64_t mask) {
-  if (dsm_load_seq_cst_u64(&dsm_space_control(space)->snapshot) == 0) return false;
-  uint64_t count = dsm_load_acquire_u64(&dsm_space_snapshot(space)->pin_count);
-  if (count > DSM_SNAPSHOT_PINS_MAX) count = DSM_SNAPSHOT_PINS_MAX;
-  const dsm_atomic_u64 *pins = dsm_space_snapshot_pins(space);
-  for (uint64_t i = 0; i < count; i++)
-    if ((dsm_load_seq_cst_u64(&pins[i]) & mask) == word) return true;
-  return false;
-}
-
-static uint32_t participants_of(const dsm_space *space) {
-  uint32_t high = dsm_load_acquire_u32(&dsm_space_control(space)->participants_high);
-  return high < space->layout.slot_max ? high : space->layout.slot_max;
-}
-
-/* True if any participant holds a pin that equals `word` under `mask`. */
-static bool held(const dsm_space *space, uint64_t word, uint64_t mask) {
-  dsm_fence_seq_cst();
-  if (is_pinned_by_snapshot(space, word, mask)) return true;
-  uint32_t participants = participants_of(space);
-  for (uint32_t participant = 0; participant < participants; participant++) {
-    uint32_t high = dsm_pin_high_of(space, participant);
-    for (uint32_t i = 0; i < high; i++)
-      if ((dsm_load_seq_cst_u64(dsm_space_pin(space, participant, i)) & mask) == word) return true;
-  }
-  return false;
-}
-
-bool dsm_pin_taken(const dsm_space *space, unsigned node, uint64_t page) {
-  return held(space, dsm_pin_word(node, page), RUN_MASK);
-}
-
-bool dsm_pin_taken_any(const dsm_space *space, unsigned node) {
-  return held(space, dsm_pin_word(node, 0), RUN_MASK & ~(uint64_t)UINT32_MAX);
-}
-
-uint32_t dsm_pin_count(const dsm_space *space, uint32_t participant) {
-  uint32_t high = dsm_pin_high_of(space, participant), count = 0;
-  for (uint32_t i = 0; i < high; i++)
-    count += dsm_load_relaxed_u64(dsm_space_pin(space, participant, i)) != 0;
-  return count;
-}
-
-uint32_t dsm_pin_high(const dsm_space *space) {
-  uint32_t participants = participants_of(space), high = 0;
-  for (uint32_t participant = 0; participant < participants; participant++)
-    high += dsm_pin_high_of(space, participant);
-  return high;
 }

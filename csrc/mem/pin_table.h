@@ -32,4 +32,6 @@ static inline bool dsm_pin_holds_segment(const dsm_space *space, unsigned node,
   return false;
 }
 
+#define DSM_PIN_RUN_MASK ((1ull << DSM_PIN_SEGMENT_SHIFT) - 1) /* node and page */
+
 #endif

@@ -137,7 +137,7 @@ BUGS = (
     Bug(
         "runs pinned for a checkpoint are reused",
         "engine",
-        "mem/pin.c",
+        "mem/pin_scan.c",
         "  if (is_pinned_by_snapshot(space, word, mask)) return true;",
         "  (void)is_pinned_by_snapshot;",
     ),
