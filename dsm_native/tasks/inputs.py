@@ -27,19 +27,18 @@ def take_futures(
 ) -> tuple[Sources, tuple[Any, ...], dict[str, Any]]:
     """Return the futures among the arguments, and the arguments with None in their places."""
     sources: Sources = {}
-    for value in (*args, *kwargs.values()) if kwargs else args:
+    for index, value in enumerate(args):
         if issubclass(type(value), Future):
-            break
-    else:
+            sources.setdefault(value, []).append(index)
+    for keyword, value in kwargs.items():
+        if issubclass(type(value), Future):
+            sources.setdefault(value, []).append(keyword)
+    if not sources:
         return sources, args, kwargs
-    arguments: dict[Any, Any] = dict(enumerate(args))
-    keywords = dict(kwargs)
-    for values in (arguments, keywords):
-        for position, value in values.items():
-            if issubclass(type(value), Future):
-                sources.setdefault(value, []).append(position)
-                values[position] = None
-    return sources, tuple(arguments.values()), keywords
+    if len(args) == 1 and not kwargs:  # a link of a chain
+        return sources, (None,), {}
+    arguments, keywords = fill_inputs(args, kwargs, [(None, places) for places in sources.values()])
+    return sources, tuple(arguments), keywords
 
 
 def fill_inputs(

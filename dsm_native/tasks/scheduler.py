@@ -95,6 +95,7 @@ if TYPE_CHECKING:
 
 BUSY_S = 0.002  # how long a window should keep its node busy
 IDLE_SLICES = 20
+CHECK_INTERVAL_S = 0.05  # between checks of the nodes, while results flow and no change is reported
 DELIVERY_ATTEMPTS = 20  # attempts to complete a future that another thread has locked
 RETRY_INTERVAL_S = 0.0005  # between those attempts
 JOIN_TIMEOUT_S = 5.0
@@ -170,6 +171,7 @@ class Scheduler:
         # Settings that exceed a record are stored, and queued tasks may need superseded ones.
         self._settings_buffers: deque[Any] = deque(maxlen=SETTINGS_RETAINED)
         self._open_pending = False  # a node cannot accept this process's channel yet
+        self._checked_changes, self._check_at = 0, 0.0
         self._closed = ""  # the reason that no more tasks are accepted
         name = f"dsm collector of {handle.name}"
         collected = weakref.ref(self), self._wakeup
@@ -399,12 +401,20 @@ class Scheduler:
         """Run one collector round. Return the change counter and the time slices to wait."""
         changes = self._wakeup.changes()
         self._cancellation.cancel_abandoned()
-        self.processes.check_processes(
-            bool(self._backlog) or any(channel.in_flight for channel in self.channels)
-        )
-        self._follow_nodes()
-        if self.pump() and self._result_pump.is_listening():  # it would wait on the emptied rings
+        # Checking the nodes takes system calls for each, so a flow of results does not repeat it.
+        checks_nodes = changes != self._checked_changes or time.monotonic() >= self._check_at
+        if checks_nodes:
+            has_tasks = bool(self._backlog) or any(one.in_flight for one in self.channels)
+            self.processes.check_processes(has_tasks)
+            self._follow_nodes()
+            self._checked_changes, self._check_at = changes, time.monotonic() + CHECK_INTERVAL_S
+        if not self.pump():
+            self._check_at = 0.0
+            if not checks_nodes:
+                self.wake_collector()
+        elif self._result_pump.is_listening():  # it would wait on the emptied rings
             changes = self._wakeup.interrupt_first(changes)
+            self._checked_changes = changes
         self.workload.publish()
         for channel in self.channels:
             while channel.notices:
@@ -417,7 +427,8 @@ class Scheduler:
         if others:
             self._dispatcher.relieve()
         busy = others and any(channel.in_flight for channel in self.channels)
-        poll_often = busy or self._open_pending or self.processes.waits_for_one()
+        poll_often = busy or not checks_nodes or self._open_pending
+        poll_often = poll_often or self.processes.waits_for_one()
         poll_often = poll_often or any(one.is_polled or one.batches for one in self.channels)
         return changes, 1 if poll_often else IDLE_SLICES
 

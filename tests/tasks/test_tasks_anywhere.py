@@ -18,6 +18,7 @@ from members import await_idle_nodes
 from processes import eventually, expect_line, started
 
 import dsm_native as dsm
+from dsm_native.cluster.tasks import _creation_lock
 
 lock = threading.RLock()
 
@@ -273,7 +274,7 @@ print(asked.result(20), cluster.submit(work, 0).result(20))
 
 
 def test_a_child_submits_though_a_thread_of_its_parent_was_just_beginning_to(shared):
-    with dsm.attach(shared.name) as attached, type(attached)._creation_lock:
+    with dsm.attach(shared.name) as attached, _creation_lock.get():
         child = in_forked_child(lambda: attached.submit(double, 4).result(20))
     assert read_child_result(child) == "8"
 

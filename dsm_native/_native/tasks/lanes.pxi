@@ -8,6 +8,8 @@
 
 @cython.final
 cdef class Permit:
+    """The right of a lane to run one task at a time on a node."""
+
     cdef WorkerChannel channel
     cdef uint32_t incarnation  # of the process that has answered a task of this permit, or 0
     cdef Task task
