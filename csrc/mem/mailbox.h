@@ -58,7 +58,7 @@ typedef struct dsm_wakeup_shm {
 } dsm_wakeup_shm;
 _Static_assert(sizeof(dsm_wakeup_shm) == 64, "one wakeup, one line");
 
-/* The progress of an attempt that runs several calls (dsm_native/_native/tasks/batch_format.pxi). */
+/* The progress of an attempt that runs several calls (_native/tasks/batch_format.pxi). */
 typedef struct dsm_batch_shm {
   dsm_atomic_u64 progress;
   dsm_atomic_u64 item_ns; /* the measured time per call */
