@@ -15,6 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._base.per_process import PerProcess
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
@@ -73,7 +74,7 @@ class Submitter:
             scheduler.payloads.read_only() if self.settings.read_only_args else scheduler.payloads
         )
         if self.at_exit:
-            _awaited_at_exit.add(self)
+            _awaited_at_exit.get().add(self)
         self.scheduler = scheduler  # set last: other threads take it as the end of setup
 
     @property
@@ -240,15 +241,14 @@ def check_recovery(handle: Handle, settings: TaskSettings) -> None:
         )
 
 
-_awaited_at_exit: weakref.WeakSet[Submitter] = weakref.WeakSet()
+# A forked child exits without waiting for its parent's tasks.
+_awaited_at_exit: PerProcess[weakref.WeakSet[Submitter]] = PerProcess(weakref.WeakSet)
 
 
 def _finish_all() -> None:
     """Finish all submitted tasks at interpreter exit, as the standard executors do."""
-    for submitter in list(_awaited_at_exit):
+    for submitter in list(_awaited_at_exit.get()):
         submitter.shutdown(wait=True)
 
 
 upstream.call_before_threads_are_joined(_finish_all)
-# A forked child exits without waiting for its parent's tasks.
-os.register_at_fork(after_in_child=_awaited_at_exit.clear)
