@@ -17,6 +17,7 @@ from dsm_native.exceptions import NodeLostError
 from dsm_native.health.detection import unpacked
 from dsm_native.nodes.lifetimes import ensure_nodes
 from dsm_native.nodes.status import NodeStatus
+from dsm_native.nodes.strays import kill_strays
 from dsm_native.nodes.task_errors import NOT_REPLACED, Ended
 
 FEW_NODES = 4  # so few are often all gone at once
@@ -39,7 +40,10 @@ class Observer(NodeStatus):
         """Check the nodes once, and start them if tasks are waiting and no other process would."""
         entries = self._handle.participants(clients=False)
         nodes = [entry for entry in entries if entry["kind"] == "node"]
-        self._dead = {entry["index"] - 1: entry["pid"] for entry in nodes if not entry["alive"]}
+        dead = {entry["index"] - 1: entry["pid"] for entry in nodes if not entry["alive"]}
+        if dead.items() - self._dead.items():
+            kill_strays()  # the node may never be replaced
+        self._dead = dead
         self._alive = len(self._dead) < len(nodes)
         # Without an owner, no process reports the exit of the last node.
         if self._dead and self._replaces:
@@ -55,7 +59,7 @@ class Observer(NodeStatus):
             except NodeLostError as error:
                 if not self._replaces:
                     raise
-                self._failure = f"failed to start; {error}"
+                self._failure = str(error)
 
     def no_node_left(self) -> bool:
         """Whether no node has had a process for longer than a node takes to start."""
@@ -72,7 +76,9 @@ class Observer(NodeStatus):
             return Ended(node, self._dead[node], "", NOT_REPLACED)
         if not self.no_node_left():
             return None
-        return Ended(node, 0, "", self._failure or f"has had no process for {START_TIMEOUT_S:g} s")
+        if self._failure:
+            return Ended(node, 0, "", self._failure, is_cluster_down=True)
+        return Ended(node, 0, "", f"has had no process for {START_TIMEOUT_S:g} s")
 
     def try_again(self) -> None:
         """Expect a node to start again."""

@@ -2,7 +2,7 @@
 
 The process holds both ends of a pipe. Each end is set to send SIGKILL to the process group when the
 other one closes. That works after any kind of exit, needs no surviving process, and cannot hit a
-reused pid. A subprocess that has left the group, as with `start_new_session=True`, survives.
+reused pid. strays.py covers the subprocesses that have left the group but not the session.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import os
 import signal
 
 from dsm_native._base.threads import unpatched
+from dsm_native.nodes.strays import kill_strays, mark_descendants, release_strays
 
 GRACE_S = 0.5
 
@@ -20,7 +21,9 @@ _ends: list[int] = []
 
 
 def bind_subprocesses() -> None:
-    """Make this process's exit kill its process group, if it leads one."""
+    """Make this process's exit kill its subprocesses, and kill those that a predecessor left."""
+    mark_descendants()
+    kill_strays()
     if _ends or os.getpgrp() != os.getpid():
         return
     with contextlib.suppress(OSError):
@@ -30,9 +33,13 @@ def bind_subprocesses() -> None:
 
 def kill_group_on_close(ends: list[int], group: int) -> None:
     """Make the closing of either end of a pipe kill a process group."""
+    _kill_on_close(ends, -group)
+
+
+def _kill_on_close(ends: list[int], target: int) -> None:
     with contextlib.suppress(OSError):  # a sandbox may refuse the calls
         for end in ends:
-            fcntl.fcntl(end, fcntl.F_SETOWN, -group)
+            fcntl.fcntl(end, fcntl.F_SETOWN, target)
             fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
 
@@ -45,12 +52,19 @@ def grant_grace_period() -> None:
     """
     if not _ends:
         return
+    strays = release_strays()
+    for pid in strays:
+        with contextlib.suppress(OSError):
+            if (group := os.getpgid(pid)) == pid or group not in strays:
+                _ends.extend(os.pipe())
+                _kill_on_close(_ends[-2:], -pid if group == pid else pid)
     with contextlib.suppress(OSError):
-        # This raises if the group has no child of this process.
-        os.waitid(os.P_PGID, os.getpid(), os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        held = os.pipe()[0], *_ends
+        if not strays:  # this raises if the group has no child of this process
+            os.waitid(os.P_PGID, os.getpid(), os.WEXITED | os.WNOHANG | os.WNOWAIT)
+        held = os.pipe()[0], *_ends[:2]
         # They replace its standard streams, so that it keeps no reader of the output waiting.
         actions = [(os.POSIX_SPAWN_DUP2, end, number) for number, end in enumerate(held)]
+        actions += [(os.POSIX_SPAWN_DUP2, end, end) for end in _ends[2:]]
         words = ["sh", "-c", f"read line; exec sleep {GRACE_S}"]
         unpatched("os", "posix_spawn")("/bin/sh", words, {}, file_actions=actions)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dsm_native._native.tasks.worker_channel import DISOWNED, Function, MapResults, Task
-from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
+from dsm_native.exceptions import ClosedError, TaskTimeoutError, WorkerLostError
 
 NOT_REPLACED = "is not replaced, because the cluster was created with recovery='none'"
 
@@ -18,6 +18,7 @@ class Ended:
     pid: int  # 0 if the node never had a process
     ending: str  # how the process exited, if that is known
     why: str = ""  # why no process replaces it
+    is_cluster_down: bool = False  # an ownerless cluster cannot start its first node
 
     def __str__(self) -> str:
         return f"node {self.node} (pid {self.pid}; {self.ending or 'it has ended'})"
@@ -49,8 +50,10 @@ def lost(task: Task, last: Ended, is_bystander: bool) -> BaseException:
     )
 
 
-def given_up(last: Ended) -> WorkerLostError:
+def given_up(last: Ended) -> ClosedError | WorkerLostError:
     """Return the exception for tasks that have no node to run on."""
+    if last.is_cluster_down:
+        return ClosedError(f"no node process is left to run the task: {last.why}")
     return WorkerLostError(
         f"no node process is left to run the task: {last} {last.why}",
         pid=last.pid,

@@ -21,6 +21,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native.nodes.launch import command, load_subprocess, start_process
 from dsm_native.nodes.lifetimes import TEMPLATE, environment_of
 from dsm_native.nodes.restart import Restarts, describe_exit
+from dsm_native.nodes.strays import kill_strays
 
 END_TIMEOUT_S = 5.0
 
@@ -78,6 +79,7 @@ class Worker:
     def reap(self) -> None:
         """Forget the exited process, and set the time at which the next may start."""
         self.restarts.record_exit(self.ready)
+        kill_strays()
         self.process, self.ready = None, False
         if self.socket is not None:
             self.socket.close()
@@ -147,6 +149,8 @@ class Worker:
                 self.process.wait(max(0.0, deadline - time.monotonic()))
             except load_subprocess().TimeoutExpired:
                 self.kill()
+            if self.process.returncode:
+                kill_strays()
         if self.socket is not None:
             self.socket.close()
 

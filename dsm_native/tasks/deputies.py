@@ -35,6 +35,7 @@ from dsm_native._native.tasks.mailbox import LOST, PICKLE
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native.nodes import launch
 from dsm_native.nodes.restart import describe_exit
+from dsm_native.nodes.strays import kill_strays, mark_descendants
 from dsm_native.nodes.subprocesses import kill_group_on_close
 from dsm_native.tasks.nesting import ORPHAN_GRACE_S, Run, Subtasks
 
@@ -111,7 +112,7 @@ class Deputy:
             os.kill(self.pid, number)
 
     def end(self) -> str:
-        """Ask the process to exit, kill what is left of its group, and describe the exit."""
+        """Ask the process to exit, kill its subprocesses, and describe the exit."""
         self.link.send(None)
         deadline = time.monotonic() + EXIT_S
         while not self.has_exited() and time.monotonic() < deadline:
@@ -122,6 +123,8 @@ class Deputy:
             return describe_exit(os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1]))
         except ChildProcessError:
             return ""
+        finally:
+            kill_strays()
 
 
 _deputies: weakref.WeakSet[Deputy] = weakref.WeakSet()
@@ -264,6 +267,7 @@ class Deputies:
 
 def serve(link: Link, endpoint: WorkerEndpoint, subtasks: Subtasks) -> None:
     """In a deputy, run the node's tasks until it sends no more."""
+    mark_descendants()
     link.send(endpoint.handle.participant)
     served = None
     while (message := link.receive()) is not None:

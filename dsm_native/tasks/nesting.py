@@ -32,6 +32,7 @@ from dsm_native._native.tasks.task_lock import guard_class
 from dsm_native._native.tasks.worker_channel import Task
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native.exceptions import ClosedError, UsageError
+from dsm_native.nodes.strays import kill_strays
 from dsm_native.tasks import memory_limit
 from dsm_native.tasks.interrupts import Interrupts
 
@@ -235,6 +236,8 @@ def commit_result() -> bool:
 
 def end_at_once() -> None:
     """Kill this node's process and the programs that its tasks have started."""
+    with contextlib.suppress(MemoryError):  # a task has used up its limit
+        kill_strays(include_own=True)
     if os.getpgrp() == os.getpid():
         os.killpg(0, signal.SIGKILL)
     os.kill(os.getpid(), signal.SIGKILL)

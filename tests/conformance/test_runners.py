@@ -211,15 +211,16 @@ def test_recycling_gives_each_call_a_new_process(runner, name):
         assert len({one.result(3 * TIMEOUT_S) for one in pending}) == REPLACEMENTS
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(5)
+@pytest.mark.parametrize("options", [{}, {"process_group": 0, "env": {}}], ids=["plain", "stray"])
 @runners_with("subprocesses")
-def test_subprocess_ends_with_its_worker_unless_it_has_a_session(runner, name):
+def test_subprocess_ends_with_its_worker_unless_it_has_a_session(runner, name, options):
     with open_runner(runner, name) as submit:
         _, survivor = submit(calls.start_program, start_new_session=True).result(TIMEOUT_S)
-        worker, program = submit(calls.start_program).result(TIMEOUT_S)
+        worker, program = submit(calls.start_program, **options).result(TIMEOUT_S)
         os.kill(worker, signal.SIGKILL)
         await_exit(worker, program)
-        _, program = submit(calls.start_program).result(TIMEOUT_S)
+        _, program = submit(calls.start_program, **options).result(TIMEOUT_S)
     await_exit(program)
     assert psutil.Process(survivor).status() != psutil.STATUS_ZOMBIE
     os.kill(survivor, signal.SIGKILL)

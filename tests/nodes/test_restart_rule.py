@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 
@@ -36,7 +37,7 @@ def test_opened_cluster_gives_up_on_failed_starts_until_the_next_call(name, tmp_
     with dsm.open(name) as cluster, cluster.executor() as pool:
         with monkeypatch.context() as patch:
             patch.setattr("dsm_native.nodes.lifetimes.command", lambda: [f"{tmp_path}/python"])
-            with pytest.raises(dsm.WorkerLostError, match="8 processes in a row"):
+            with pytest.raises(dsm.ClosedError, match="8 processes in a row"):
                 pool.submit(abs, -1).result(3 * TIMEOUT_S)
         assert pool.submit(abs, -2).result(TIMEOUT_S) == 2
 
@@ -65,14 +66,32 @@ def test_node_exits_quietly_if_the_cluster_stops_during_its_start(name, step):
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "True\n", "")
 
 
-def test_subprocess_finishes_its_input_after_an_orderly_exit(name, tmp_path):
+@pytest.mark.parametrize("group", [None, 0])
+def test_subprocess_finishes_its_input_after_an_orderly_exit(name, tmp_path, group):
     def start_writer():
         subprocesses.GRACE_S = 5  # for an overloaded machine
         words = ["sh", "-c", f"cat; sleep 0.2; touch {tmp_path}/complete"]
-        sys.writer = subprocess.Popen(words, stdin=subprocess.PIPE)
+        sys.writer = subprocess.Popen(words, stdin=subprocess.PIPE, process_group=group)
         return sys.writer.pid
 
     with dsm.Cluster(1, name=name) as cluster:
         pid = cluster.submit(start_writer).result(TIMEOUT_S)
     await_exit(pid)
     assert (tmp_path / "complete").exists()
+
+
+def test_exit_of_a_worker_spares_the_strays_of_another(name):
+    def start_stray():
+        sys.stray = subprocess.Popen(["sleep", "100"], process_group=0)
+        return os.getpid(), sys.stray.pid
+
+    with dsm.open(name, nodes=2) as cluster:
+        first, second = (cluster.executor().at(node=node).submit for node in range(2))
+        (worker, stray), (_, spared) = (
+            one(start_stray).result(TIMEOUT_S) for one in (first, second)
+        )
+        os.kill(worker, signal.SIGKILL)
+        await_exit(worker, stray)
+        assert first(os.getpid).result(TIMEOUT_S) != worker
+        assert second(lambda: sys.stray.poll()).result(TIMEOUT_S) is None
+    await_exit(spared)

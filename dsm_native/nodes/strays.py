@@ -1,0 +1,99 @@
+"""Finds strays: subprocesses of a worker that have left its process group, but not its session.
+
+`timeout` and build tools do that. A signal to the group misses them, and the kernel forgets their
+ancestry when a parent exits. A session for each worker would cut it off from the terminal. A worker
+therefore writes a mark, with its pid and session, into the soft limit RLIMIT_LOCKS. Linux has not
+enforced that limit since 2.4.25. Every descendant inherits it, whatever its environment and files.
+
+The mark is all the state, so any process of the same user can kill the strays of exited workers.
+A process is spared in every doubtful case, such as a reuse of its worker's pid.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import signal
+from collections.abc import Iterator
+
+_RLIMIT_LOCKS = 10
+_PID_BITS = 22
+_MAGIC = 0x64736  # the upper 19 bits of a mark
+_PF_EXITING, _PF_FORKNOEXEC = 0x4, 0x40  # flags in /proc/PID/stat
+
+
+def mark_descendants() -> None:
+    """Make this process the worker of the subprocesses that it starts from now on."""
+    _write_mark(0, (_MAGIC << _PID_BITS | os.getsid(0)) << _PID_BITS | os.getpid())
+
+
+def release_strays() -> list[int]:
+    """Return this process's strays, and unmark them. The caller must arrange for their kill."""
+    strays = [pid for pid, worker in _find_strays() if worker == os.getpid()]
+    for pid in strays:
+        _write_mark(pid, resource.RLIM_INFINITY)
+    return strays
+
+
+def kill_strays(*, include_own: bool = False) -> None:
+    """Kill the strays of all exited workers, and optionally those of this process."""
+    killed: set[int] = set()
+    while doomed := {  # repeated, because a stray may fork during a search
+        pid
+        for pid, worker in _find_strays()
+        if pid not in killed and (include_own if worker == os.getpid() else _has_exited(worker))
+    }:
+        for pid in doomed:
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
+        killed |= doomed
+
+
+def _write_mark(pid: int, mark: int) -> None:
+    with contextlib.suppress(OSError, ValueError):  # it has exited, or it has a hard limit
+        resource.prlimit(pid, _RLIMIT_LOCKS, (mark, resource.prlimit(pid, _RLIMIT_LOCKS)[1]))
+
+
+def _find_strays() -> Iterator[tuple[int, int]]:
+    """Yield the pid of each stray with that of its worker."""
+    try:
+        if os.readlink("/proc/self") != str(os.getpid()):  # it shows another namespace
+            return
+        namespace, entries = os.readlink("/proc/self/ns/pid"), os.listdir("/proc")
+    except OSError:
+        return
+    for pid in map(int, filter(str.isdecimal, entries)):
+        try:
+            rest, worker = divmod(resource.prlimit(pid, _RLIMIT_LOCKS)[0], 1 << _PID_BITS)
+            if (
+                rest >> _PID_BITS == _MAGIC
+                and rest % (1 << _PID_BITS) == os.getsid(pid)
+                and worker not in (pid, os.getpgid(pid))
+                and os.readlink(f"/proc/{pid}/ns/pid") == namespace
+                and not _is_node(pid)
+            ):
+                yield pid, worker
+        except OSError:  # it has exited, or belongs to another user
+            continue
+
+
+def _is_node(pid: int) -> bool:
+    """Return whether the process is a node. One that is starting still has its parent's mark."""
+    with open(f"/proc/{pid}/cmdline", "rb") as file:
+        return b"\0-m\0dsm_native.node\0" in file.read() and not _read_flags(pid) & _PF_FORKNOEXEC
+
+
+def _has_exited(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(_read_flags(pid) & _PF_EXITING)
+    try:
+        os.kill(pid, 0)  # /proc may hide it, or no descriptor is free
+    except OSError as error:
+        return isinstance(error, ProcessLookupError)
+    return False
+
+
+def _read_flags(pid: int) -> int:
+    with open(f"/proc/{pid}/stat", "rb") as file:
+        return int(file.read().rpartition(b")")[2].split()[6])
