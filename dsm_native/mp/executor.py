@@ -38,11 +38,13 @@ class ProcessLostError(WorkerLostError, BrokenProcessPool):
 
 class _ExecutorErrors(PoolErrors):
     caught = BaseException
+    unsent_calls = 0
 
     def for_task(self, error: BaseException) -> object:
         return _RemoteError(error)
 
     def for_unsent_call(self, error: BaseException) -> BaseException:
+        self.unsent_calls += 1
         return _attach_traceback(error, _format_traceback(error))
 
     def for_unsent_result(self, error: BaseException, value: object) -> object:
@@ -100,6 +102,14 @@ class _ExecutorSupervisor(Supervisor):
             place.start_time = None
             if self.failure is None:
                 super()._start(place)
+
+    def _start_threads(self) -> None:
+        try:
+            super()._start_threads()
+        except RuntimeError as error:
+            self.break_down(str(error))
+            self.terminate()
+            raise BrokenProcessPool(self.failure) from error
 
     def _handle_failed_start(self, place: Place, pid: int, ending: str, code: int | None) -> None:
         if code is not None and code >= 0:
@@ -204,7 +214,8 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor):
         self._mp_context = context
         self._max_workers = count = operator.index(max_workers)
         limits = {"retries": retries, "task_timeout": task_timeout, "memory_limit": memory_limit}
-        program = Program(_ExecutorErrors(), initializer, initargs, max_tasks_per_child, **limits)
+        self._errors = _ExecutorErrors()
+        program = Program(self._errors, initializer, initargs, max_tasks_per_child, **limits)
         # A future that is sent cannot be canceled, so no more are sent than by the standard class.
         self._supervisor = _ExecutorSupervisor(context.Process, program, count, 2 * count + 1)
         self._growth_lock = threading.RLock()
@@ -229,6 +240,7 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor):
             self._check_open()
             missing = self._max_workers - len(supervisor.places)
             busy = sum(not job.future.done() for job in supervisor.queue.jobs.copy().values())
+            busy += self._errors.unsent_calls  # the standard class counts them too
             if missing and (self._forks or busy >= len(supervisor.places)):
                 supervisor.add_workers(missing if self._forks else 1)
 

@@ -8,6 +8,7 @@ A program has no race, so each difference is a fault. It runs as the main script
 import atexit
 import difflib
 import faulthandler
+import gc
 import importlib
 import os
 import random
@@ -141,7 +142,7 @@ FUNCTIONS = [
     "Box([])", "Box([]).add", "Box.wrap", "functools.partial(with_options, options=shared)",
     "operator.attrgetter('__class__.__name__')", "(lambda item: 0)", "None",
 ]  # fmt: skip
-ERRORS = ["KeyError", "OSError", "Refusal", "StopIteration", "Unpicklable"]
+ERRORS = ["KeyError", "OSError", "Refusal", "Unpicklable"]
 SOURCES = ["items", "tuple(items)", "iter(items)", "(x for x in items)", "collections.deque(items)"]
 # The standard chunk size depends on how many workers are alive, so these exclude recycling.
 DEFAULT_CHUNK_CALLS = [
@@ -183,7 +184,7 @@ EXECUTOR_ENDINGS = [
 ENDINGS = ["sys.exit(3)", "raise Refusal", "pass"]
 
 
-def generate_step(choose, calls, has_state):
+def generate_step(choose, calls, is_serial, has_state):
     """Return the lines that create some items, pass them to the pool and show them again."""
     count = choose([0, 1, 2, 5, 9, 17, 40])
     item = choose(["{}", "{}", "{} if n % 2 else {}", "[{}, {}]"])
@@ -191,8 +192,9 @@ def generate_step(choose, calls, has_state):
     lines += [f"items = [{item.format(choose(ITEMS), choose(ITEMS))} for n in range({count})]"]
     function = choose(FUNCTIONS + ["count"] * 5 * has_state)
     if count and choose(range(4)) == 0:  # one failure, because the first of several is a race
+        errors = ERRORS + ["StopIteration"] * is_serial  # its effect depends on the order of chunks
         function, item = choose(
-            [(f"functools.partial(fail, {kind})", "...") for kind in ERRORS]
+            [(f"functools.partial(fail, {kind})", "...") for kind in errors]
             + [("spoil", "..."), ("callable", "Unpicklable()")]
         )
         lines += [f"items[{choose(range(count))}] = {item}"]
@@ -203,7 +205,7 @@ def generate_step(choose, calls, has_state):
 def generate(seed):
     """Return the main block of a program."""
     choose = random.Random(seed).choice
-    method = {0: "spawn", 1: "forkserver"}.get(seed % 16, "fork")
+    method = {0: "spawn", 1: "forkserver"}.get(seed % 32, "fork")
     is_pool, workers = choose([True, True, False]), choose([1, 1, 2, 3])
     recycling = choose([None, None, 1, 3]) if is_pool and method == "fork" else None
     lines = ["TABLE['set'] = 'before the pool'"]
@@ -218,7 +220,7 @@ def generate(seed):
     lines += ["TABLE['set'] = 'after the pool'"]
     for _ in range(choose([1, 2, 4, 6])):
         calls = POOL_CALLS + DEFAULT_CHUNK_CALLS * (not recycling) if is_pool else EXECUTOR_CALLS
-        lines += generate_step(choose, calls, has_state=is_pool and workers == 1)
+        lines += generate_step(choose, calls, workers == 1, has_state=is_pool and workers == 1)
     if recycling and workers > 1:  # which process gets a call is a race
         lines.remove("TABLE['set'] = 'after the pool'")
     # The standard classes can hang if they end while an abandoned call is being transferred.
@@ -253,19 +255,23 @@ def run(path):
 
 def compare(seed, path):
     """Return the differences between the two runs of a program."""
-    outputs = []
-    for line in IMPORTS.values():
-        path.write_text(line + DEFINITIONS + generate(seed))
-        outputs.append(run(path))
-    if outputs[0][-2:] != ["the end\n", "status 0\n"]:
-        return ["the program does not end with the standard library\n", *outputs[0]]
-    return list(difflib.unified_diff(*outputs, *IMPORTS, n=0))
+    path.write_text(IMPORTS["standard"] + DEFINITIONS + generate(seed))
+    for _ in range(10):  # at exit, the standard executor sometimes writes to a closed pipe
+        if (expected := run(path))[-2:] == ["the end\n", "status 0\n"]:
+            break
+    else:
+        return ["the program does not end with the standard library\n", *expected]
+    path.write_text(IMPORTS["ours"] + DEFINITIONS + generate(seed))
+    return list(difflib.unified_diff(expected, run(path), *IMPORTS, n=0))
 
 
 def main(first, count):
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     for module in ("numpy", "dataclasses", "dsm_native.mp.pool", "dsm_native.mp.executor"):
         importlib.import_module(module)
+    for module in ("popen_fork", "synchronize"):
+        importlib.import_module(f"multiprocessing.{module}")
+    gc.freeze()
     folder, different = Path(tempfile.mkdtemp()), 0
     for seed in range(first, first + count):
         if lines := compare(seed, folder / "program.py"):

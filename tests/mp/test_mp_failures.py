@@ -123,6 +123,22 @@ def test_timeout_applies_to_each_call_of_a_chunk(create):
             list(pool.map(time.sleep, [0, 1000], chunksize=2))
 
 
+@pytest.mark.parametrize("allowed", range(3))
+@pytest.mark.parametrize("create", [FORK.Pool, FORK.ProcessPoolExecutor])
+def test_refused_thread_raises_and_leaves_no_worker(create, allowed, monkeypatch):
+    starts, before = [threading.Thread.start] * allowed, set(mp.active_children())
+
+    def start(thread):
+        if not starts:
+            raise RuntimeError("no more threads")
+        starts.pop()(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start)
+    with pytest.raises(RuntimeError, match="no more threads"), create(2) as pool:
+        pool.map(abs, [1])
+    assert set(mp.active_children()) <= before
+
+
 def test_memory_limit_fails_only_the_greedy_call():
     with FORK.Pool(1, memory_limit="100MB") as pool:
         with pytest.raises(MemoryError):
