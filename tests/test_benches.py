@@ -37,6 +37,7 @@ MAY_BE_ABSENT |= {"task_grid_search", "task_state_dict", "task_state_dict_read"}
 MAY_BE_ABSENT |= {"threads_read", "threads_write", "threads_cache"}
 MAY_BE_ABSENT |= {"agreed_pysyncobj_batches", "agreed_etcd_batches"}
 MAY_BE_ABSENT |= {"processes_reads", "processes_mix", "processes_writes"}
+MAY_BE_ABSENT |= {"mp_grid_mpire"}
 BRIEF_PARTS = [f"regions.{name}" for name in ("basic_calls", "scaling", "memory", "latency")]
 BRIEF_PARTS += ["recovery.killed_holders", "cluster.rebalance", "cluster.ring"]
 PARTS = {name: parts.load_part(name) for name in parts.find_parts()}
