@@ -140,7 +140,9 @@ def measure(quick: bool, rounds: int = 5) -> Findings:
                 items = everything if takes_all else everything[: min(400, max(32, count // 8))]
                 contenders = {name: partial(call, pool, items) for name, pool in pools.items()}
                 if other and title == "map":
-                    contenders["mpire"] = partial(other.map, echo, list(zip(items)))
+                    contenders["mpire"] = partial(
+                        other.map, echo, list(zip(items)), concatenate_numpy_output=False
+                    )
                 seconds = time_rounds(contenders, len(items), 2 if quick else rounds)
                 found.raw[f"mp {title}: {kind}"] = seconds
     summarize(found)
