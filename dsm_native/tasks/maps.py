@@ -100,17 +100,6 @@ def start_map(
     payloads: Any = None,
 ) -> MapResults:
     """Queue all items, and return the object that collects the results by index."""
-    return submit_all(submitter, _create_supply(submitter, function, items, star, chunk, payloads))
-
-
-def _create_supply(
-    submitter: Submitter,
-    function: Any,
-    items: Iterable[Any],
-    star: bool,
-    chunk: int,
-    payloads: Any = None,
-) -> Supply:
     counted = submitter.settings.max_tasks_per_child is not None  # a chunk then counts as one task
     wrapped = counted or chunk > 1
     entry = submitter.encode_function(Chunked(function) if wrapped else function, mapped=True)
@@ -119,7 +108,10 @@ def _create_supply(
         submitter, submitter.width, star=star, wrapped=wrapped, prompt=True, whole=whole
     )
     payloads = payloads or submitter.payloads
-    return Supply(entry, map_results, items, payloads, chunk, None, choose_chunk_test(whole, chunk))
+    chunk_test = choose_chunk_test(whole, chunk)
+    return submit_all(
+        submitter, Supply(entry, map_results, items, payloads, chunk, None, chunk_test)
+    )
 
 
 def choose_chunk_test(is_whole: bool, chunk: int) -> Callable[[list[Any]], bool]:
@@ -193,7 +185,11 @@ def buffered_results(
     end: float | None,
     size: int,
 ) -> Iterator[Any]:
-    """Submit `size` items and yield None. Then yield the results, with at most that many ahead."""
+    """Submit `size` items and yield None. Then yield the results, with at most that many ahead.
+
+    As with `submit`, each item gets its own copy of a callable object. Each refill of the buffer
+    sends the function in its current state, because the caller may change it between results.
+    """
     items, star = rows_of(iterables)
     items = iter(items)
     dependent: list[Any] = []
@@ -208,11 +204,22 @@ def buffered_results(
             yield item
 
     submitter.check()
-    supply = _create_supply(submitter, function, until_future(), star, 1)
-    scheduler, results = submitter.scheduler, supply.receiver
+    scheduler, independent = submitter.scheduler, until_future()
+    counted = submitter.settings.max_tasks_per_child is not None
+    encode = partial(submitter.encode_function, Chunked(function) if counted else function)
+    encoded = encode()
+    results = MapResults(
+        submitter, submitter.width, star=star, wrapped=counted, prompt=True, whole=counted
+    )
+    supply = Supply(encoded, results, independent, submitter.payloads)
     results.least, results.unread_max = AHEAD_MIN * submitter.width, size
 
     def refill() -> int:
+        nonlocal encoded, supply
+        if results.taken and supply.more and results.needs_items():
+            previous, encoded = encoded, encode()
+            if encoded is not previous:
+                supply = Supply(encoded, results, independent, submitter.payloads)
         while supply.more and results.needs_items():
             scheduler.submit(supply, submitter.lane)
             submitter.keep_alive()

@@ -205,6 +205,20 @@ def test_buffered_map_batches_within_its_bound_and_accepts_futures(shared):
         assert list(pool.map(pow, items, [2] * 3, buffersize=2)) == [1, 4, 9]
 
 
+@pytest.mark.parametrize(
+    "settings", [{}, {"max_tasks_per_child": 10**9}, {"memory_limit": 1 << 30}]
+)
+def test_buffered_map_gives_each_item_a_current_copy_of_its_callable(shared, settings):
+    def count(seen, item):
+        seen.append(item)
+        return len(seen)
+
+    pool, counts = shared.executor(**settings), []
+    assert set(pool.map(partial(count, []), range(300), buffersize=100)) == {1}
+    counts.extend(pool.map(partial(count, counts), range(8), buffersize=2))
+    assert counts == [1, 1, 1, 2, 3, 4, 5, 6]
+
+
 NO_SPACE = """
 import resource, dsm_native as dsm
 def produce(fails):
