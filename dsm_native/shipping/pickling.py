@@ -57,6 +57,7 @@ Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to k
 MAIN = ("__main__", "__mp_main__")
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
 _EXTENDED = (b"loguru", b"numba")  # the packages whose objects an extension may reduce
+_SEARCHED_BYTES_MAX = 4096  # a shorter pickle is searched sooner than its value is inspected
 _unimportable: set[str] = set()
 _encoded_names: list[bytes] = []  # the same names, encoded as in a pickle
 _on_node = False
@@ -96,7 +97,8 @@ def pickled(
     elif views is None and shared is not None:
         views = functools.partial(shared_views.refer, shared)
 
-    if type(value) is str:  # searching a long text for names would take longer than copying it
+    # Searching long texts for names would take longer than copying them.
+    if type(value) is str or (type(value) is list and all(map(_is_long_text, value))):
         return pickle.dumps(value, 5)
 
     def plain_callback(buffer: pickle.PickleBuffer) -> Any:
@@ -107,6 +109,8 @@ def pickled(
     if arrays is None and cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
             data = _dump_by_name(value, plain_callback, on_restart, shared, views)
+            if len(data) > _SEARCHED_BYTES_MAX and _has_only_numbers(value):
+                return data
             special = b"main__" in data or b"multiprocessing" in data
             special = special or (extension is not None and any(map(data.__contains__, _EXTENDED)))
             if not special and not (
@@ -183,6 +187,19 @@ def _dump_by_name(
         pickler.dispatch_table = {**table, **copyreg.dispatch_table}
         pickler.dump(value)
         return file.getvalue()
+
+
+def _is_long_text(value: Any) -> bool:
+    return type(value) is str and len(value) > _SEARCHED_BYTES_MAX
+
+
+def _has_only_numbers(value: Any) -> bool:
+    """Return whether the value is a numeric array or a list of them, which names only numpy."""
+    array: Any = getattr(sys.modules.get("numpy"), "ndarray", None)
+    return all(
+        type(one) is array and one.dtype.kind in "biufc" and one.dtype.metadata is None
+        for one in (value if type(value) is list else (value,))
+    )
 
 
 def _reduce_container(reducer: Any, shared: list[Any] | None, value: Any) -> Any:
