@@ -50,6 +50,7 @@ from dsm_native.health.failures import DEATHS, MISSED, event_of
 from dsm_native.nodes import output, releases, subprocesses
 from dsm_native.nodes.lifetimes import RECOVER_FROM, note_command
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
+from dsm_native.nodes.stopping import may_start
 from dsm_native.shipping import definitions, script
 from dsm_native.shipping.namespaces import Namespaces
 from dsm_native.tasks import garbage, memory_limit, reuse
@@ -490,6 +491,9 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         handle = Handle.attach(name, node)
         descriptor = _let_go_of_file_lock(descriptor)
+        if not may_start(handle, is_awaited=True):  # the signal of a stop has missed this process
+            handle.close()
+            return
         note_command(handle, os.environ)
         # Start immediately, because other processes expect heartbeats once the node has joined.
         stopping = os.dup(handle.start_service(node))  # the original is closed when the node leaves

@@ -1,7 +1,8 @@
-"""An actor or a keeper: `python -m dsm_native.resident_main CLUSTER KEY ID DIRECTORY [LOCK]`.
+"""An actor or a keeper: `python -m dsm_native.resident_main CLUSTER KEY ID DIRECTORY MORE`.
 
-KEY is the hexadecimal key of the resident's record (residents/registry.py). LOCK is the descriptor
-of a file lock that keeps the cluster alive until a keeper has attached.
+KEY is the hexadecimal key of the resident's record (residents/registry.py). For an actor, MORE is
+the key of its launch. For a keeper, it is the descriptor of a file lock that keeps the cluster
+alive until it has attached.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from dsm_native.attached import set_current
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError
 from dsm_native.nodes import output, subprocesses
+from dsm_native.nodes.stopping import drop_root, may_start
 from dsm_native.residents.registry import KEEPER
 from dsm_native.tasks.memory_limit import drop_inherited_ceiling
 
@@ -29,34 +31,39 @@ def _run_keeper(name: str, program: str, lock: int) -> None:
     sys.modules["__main__"] = ModuleType("__main__")
     with Cluster._of(Handle.attach(name), 10.0) as cluster:
         os.close(lock)
-        output.forward()
-        Keeper(cluster, program).run()
+        drop_root(cluster._handle)
+        output.forward(cluster._handle)
+        if may_start(cluster._handle, is_awaited=True):  # or a stop's signal has missed it
+            Keeper(cluster, program).run()
 
 
-def _run_actor(name: str, key: str, actor_id: str) -> None:
+def _run_actor(name: str, key: str, actor_id: str, launch: str) -> None:
     from dsm_native.residents.actor_process import ActorProcess
 
     cluster = Cluster._of(Handle.attach(name, VISITOR), 10.0)
     set_current(cluster)  # `open` and `attach` return it, so they do not keep the cluster alive
+    drop_root(cluster._handle)
     subprocesses.bind_subprocesses()
     try:
-        ActorProcess(cluster._handle, key, actor_id).run()
+        if may_start(cluster._handle, is_awaited=True):
+            ActorProcess(cluster._handle, key, actor_id).run(launch)
     finally:
         subprocesses.grant_grace_period()
 
 
-def main(name: str, key: str, resident_id: str, directory: str, lock: str = "") -> None:
+def main(name: str, key: str, resident_id: str, directory: str, more: str = "") -> None:
     """Run the resident until it is no longer needed, or the cluster stops."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # any thread may have started this process
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     drop_inherited_ceiling()
     key = bytes.fromhex(key).decode()
     with contextlib.suppress(OSError):  # a deploy may have removed it
         os.chdir(directory)
     with contextlib.suppress(ClosedError, ClusterNotFoundError):
         if key.startswith(KEEPER):
-            _run_keeper(name, resident_id, int(lock))
+            _run_keeper(name, resident_id, int(more))
         else:
-            _run_actor(name, key, resident_id)
+            _run_actor(name, key, resident_id, more or resident_id)
 
 
 if __name__ == "__main__":

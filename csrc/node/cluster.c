@@ -9,6 +9,7 @@
 #include "../mem/user.h"
 #include "adoption.h"
 #include "takeover.h"
+#include "ending.h"
 #include "lifetime.h"
 #include "registry.h"
 #include "report.h"
@@ -108,6 +109,8 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   if (is_foreign(call->space)) return dsm_adopt_cluster(call);
   dsm_user_serve_request(call->space); /* before any lock, which the requesting process may hold */
   dsm_cluster_state state = dsm_cluster_state_read(cluster);
+  if (state == DSM_STATE_STOPPING && node == DSM_CLIENT && dsm_ending_is_retained(cluster))
+    return dsm_fail(call, DSM_RETRY, "the cluster is being saved", -1, -1, 0, 0);
   if (state == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_NO_CLUSTER, "the cluster is stopping", -1, -1, 0, 0);
   DSM_TRY(follow_with_retries(call));
@@ -237,6 +240,7 @@ static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, 
     return abandoned ? remove_incomplete(space, name) : DSM_EXISTS;
   }
   DSM_TRY(status); /* a local failure says nothing about the cluster */
+  if (dsm_ending_is_retained(cluster)) return DSM_RETRY;
   bool runs = dsm_cluster_running(cluster) && !dsm_lifetime_orphaned(cluster);
   bool used = !exclusive || !dsm_spawner_due(space);
   if (runs && which != DSM_CLEAR_ANY &&

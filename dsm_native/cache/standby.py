@@ -15,23 +15,27 @@ import os
 import select
 import sys
 
-POLL_MS = 100  # without a pidfd
+POLL_MS = 100  # without a pidfd, or while the cluster can pass to another user
 
 
-def wait_for_parent(pid: int, pidfd: int) -> None:
+def wait_for_parent(pid: int, pidfd: int, control: int) -> None:
     """Sleep until the parent has exited, which gives this process another parent."""
     poller = select.poll()
     if pidfd >= 0:
         poller.register(pidfd)
     while os.getppid() == pid:
-        poller.poll(None if pidfd >= 0 else POLL_MS)
+        poller.poll(None if pidfd >= 0 and os.geteuid() else POLL_MS)
+        if os.geteuid() == 0 and os.fstat(control).st_uid:
+            from dsm_native.nodes.user import switch_user
+
+            switch_user(control)
 
 
 def main(
     file_lock: str, owner: str, pidfd: str, settings: str, cluster_name: str, name: str
 ) -> None:
     """Wait for the owner to exit, then save."""
-    wait_for_parent(int(owner), int(pidfd))
+    wait_for_parent(int(owner), int(pidfd), int(file_lock))
     import importlib
     import pickle
 

@@ -2,17 +2,22 @@
 
 Any process may be the last to leave. With a stored schedule, every client therefore saves when it
 closes. The guard saves for clients that a signal has ended, and `dsm stop` saves too.
+
+The process that ends a cluster saves it again after the stop, if others could still write.
 """
 
 from __future__ import annotations
 
 import contextlib
+import time
 
+from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import VISITOR, Handle
-from dsm_native.exceptions import ClosedError, CorruptError, NoReplicasAvailableError
+from dsm_native.exceptions import ClosedError, CorruptError, DSMError, NoReplicasAvailableError
 
 _REGION = OWN_REGIONS + "schedule"
+IN_FLIGHT_S = 0.1  # for writes that started before a stop to take their locks
 
 
 def read_schedule(handle: Handle) -> tuple[float, str] | None:
@@ -40,6 +45,28 @@ def save_if_scheduled(handle: Handle) -> None:
         from dsm_native.checkpoints.timer import save
 
         save(handle, schedule[1], final=True)
+
+
+def save_after_stop(handle: Handle) -> None:
+    """Save the last writes of a stopped cluster. `Handle.retain` must precede the stop."""
+    time.sleep(IN_FLIGHT_S)
+    try:
+        save_if_scheduled(handle)
+    except (DSMError, OSError) as error:
+        warn("cluster %r may have lost writes during its stop: %s", handle.name, error)
+
+
+def end_if_last(handle: Handle) -> None:
+    """Before closing, end a cluster that has no other client, but nodes or actors that write."""
+    with contextlib.suppress(ClosedError, CorruptError):
+        has_others = sum(entry["alive"] for entry in handle.participants()) > 1
+        if has_others and read_schedule(handle) and handle.begin_leaving():
+            handle.retain()
+            handle.stop()
+            try:
+                save_after_stop(handle)
+            finally:
+                handle.unlink()
 
 
 def save_as_visitor(name: str) -> None:

@@ -9,6 +9,7 @@ type of error. The next interval retries, and existing checkpoints stay intact.
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import time
 import warnings
@@ -16,8 +17,15 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dsm_native._base.threads import Thread, unpatched
+from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.checkpoints.directory import read_header, valid_manifests, write_generation, writing
+from dsm_native.checkpoints.directory import (
+    CHECKPOINT_FILE,
+    read_header,
+    valid_manifests,
+    write_generation,
+    writing,
+)
 from dsm_native.checkpoints.set_aside import sweep_own
 from dsm_native.exceptions import ClosedError, CorruptError
 
@@ -31,7 +39,8 @@ def save(handle: Handle, path: str, *, final: bool = False) -> None:
     """Ensure that the directory holds every write that has returned. Concurrent calls share one."""
     requested_at = time.monotonic()
     timeout = max(FINAL_TIMEOUT_S, handle.lock_timeout) if final else None
-    with writing(handle, path, timeout) as cut:
+    with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
+        finishing.callback(_pass_to_cluster_user, handle, path)
         with contextlib.suppress(CorruptError, OSError):
             last = next(valid_manifests(path), None)
             is_own = last is not None and last.cluster == f"{cut.identity[0]:016x}"
@@ -39,6 +48,22 @@ def save(handle: Handle, path: str, *, final: bool = False) -> None:
                 return
         manifest, _ = write_generation(handle, cut, path, False)
         sweep_own(handle, path, manifest)
+
+
+def _pass_to_cluster_user(handle: Handle, path: str) -> None:
+    """Give root's checkpoints to the cluster's new user, whose processes must continue them."""
+    if os.geteuid() or OWN_REGIONS + "schedule" not in handle.region_numbers():  # see schedule.py
+        return
+    with contextlib.suppress(OSError), contextlib.ExitStack() as opened:  # their saves then warn
+        if user := os.fstat(handle.descriptor).st_uid:
+            folder = os.open(path, os.O_DIRECTORY | os.O_NOFOLLOW)
+            opened.callback(os.close, folder)
+            names = os.listdir(folder)
+            own = [name for name in names if name == "lock" or CHECKPOINT_FILE.fullmatch(name)]
+            for name in own:
+                os.chown(name, user, -1, dir_fd=folder, follow_symlinks=False)
+            if own == names:
+                os.fchown(folder, user, -1)
 
 
 class CheckpointTimer:

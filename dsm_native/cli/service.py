@@ -20,7 +20,12 @@ from dsm_native._base import other_releases
 from dsm_native._base.validation import START_TIMEOUT_S, check_name, check_saving
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import clear
-from dsm_native.checkpoints.schedule import save_if_scheduled, store_schedule
+from dsm_native.checkpoints.schedule import (
+    read_schedule,
+    save_after_stop,
+    save_if_scheduled,
+    store_schedule,
+)
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.opening import open as join
 from dsm_native.cluster.settings import keep_until_stopped
@@ -106,7 +111,8 @@ def _notify(state: str) -> None:
 def stop(name: str, checkpoint: bool = True) -> list[int]:
     """Stop a cluster in any state and of any release, and remove its segments.
 
-    With `checkpoint`, a cluster that has a stored schedule is saved first.
+    With `checkpoint`, a cluster that has a stored schedule is saved first, which may still fail
+    without harm. A second checkpoint after the stop adds the writes that returned meanwhile.
 
     Returns:
         The process ids of nodes that did not exit in time.
@@ -125,13 +131,16 @@ def stop(name: str, checkpoint: bool = True) -> list[int]:
         if clear(name, used=True):
             return []
         raise
-    if checkpoint:
+    is_saved = checkpoint and read_schedule(handle) is not None
+    if is_saved:
         _save_before_stop(handle)
     nodes = [one["pid"] for one in handle.participants() if one["kind"] == "node" and one["alive"]]
     handle.stop()
     deadline = time.monotonic() + END_TIMEOUT_S
     while (left := [pid for pid in nodes if _runs(pid)]) and time.monotonic() < deadline:
         time.sleep(POLL_S)
+    if is_saved:
+        save_after_stop(handle)
     handle.unlink()
     handle.close()
     return left
@@ -141,6 +150,7 @@ def _save_before_stop(handle: Handle) -> None:
     try:
         with contextlib.suppress(ClosedError):
             save_if_scheduled(handle)
+            handle.retain()
     except (DSMError, OSError) as error:
         handle.close()
         raise DSMError(

@@ -37,12 +37,12 @@ from dsm_native._native.cluster.handle import VISITOR, Handle, close_all, end_wi
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, Self, cast, defer_imports
-from dsm_native.checkpoints.schedule import read_schedule, save_if_scheduled
+from dsm_native.checkpoints.schedule import end_if_last, read_schedule, save_if_scheduled
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
 from dsm_native.cluster.refusals import Refusals
-from dsm_native.cluster.residents import Residents
+from dsm_native.cluster.residents import Residents, has_residents
 from dsm_native.cluster.settings import ClusterSettings, default_node_count
 from dsm_native.cluster.tasks import Tasks
 from dsm_native.exceptions import ClosedError, DSMError, UsageError
@@ -399,6 +399,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         self._refusals.withdraw_if_fatal()
         try:
             close_values(handle)
+            if self._has_schedule and (scheduler is not None or has_residents(handle)):
+                end_if_last(handle)
         finally:
             handle.close()
 

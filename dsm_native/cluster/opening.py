@@ -31,6 +31,7 @@ from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports, overload
 from dsm_native.checkpoints.schedule import read_schedule, store_schedule
 from dsm_native.cluster.cluster import Cluster
+from dsm_native.cluster.residents import resume_residents
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, DSMError, UsageError
 from dsm_native.nodes.lifetimes import THREADS_PER_NODE, ensure_guard, ensure_nodes, revive
@@ -307,14 +308,22 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
             THREADS_PER_NODE.set(cluster._handle, threads_per_node)
         if nodes is not None:
             ensure_nodes(cluster._handle)
-        if restore and schedule:
-            _require_schedule(cluster._handle, schedule)
-        if schedule := schedule or read_schedule(cluster._handle):
-            cluster._start_checkpoints(*schedule)
+        _resume_work(cluster, schedule, restore)
     except BaseException:
         cluster.close()
         raise
     return cluster
+
+
+def _resume_work(cluster: OpenedCluster, schedule: _Schedule | None, restore: bool) -> None:
+    """Take part in the checkpoints, and continue the tasks that a stop has interrupted."""
+    if restore and schedule:
+        _require_schedule(cluster._handle, schedule)
+        cluster._has_schedule = True
+    if schedule := schedule or read_schedule(cluster._handle):
+        cluster._start_checkpoints(*schedule)
+    if cluster._open_count == 1:
+        resume_residents(cluster._handle)
 
 
 def _check_schedule(name: str, interval: Any, path: Any, restore: bool) -> _Schedule | None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dsm_native._base.threads import Thread, importing
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import nodes_due
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import ClosedError, DSMError
@@ -31,6 +32,18 @@ def has_residents(handle: Handle) -> bool:
         return not handle.closed and OWN_REGIONS + "launches" in handle.region_numbers()
     except DSMError:  # a corrupt cluster must still close
         return False
+
+
+def resume_residents(handle: Handle) -> None:
+    """In a new client, accept the output of residents and continue the detached tasks of a stop."""
+    if has_residents(handle):
+        from dsm_native.nodes.relay import start_relay
+
+        start_relay(handle)
+        if nodes_due(handle):  # a running node would do it
+            from dsm_native.residents.upkeep import hand_over
+
+            hand_over(handle)
 
 
 class Caretaker:

@@ -1,47 +1,55 @@
-"""Remove an opened cluster after all of its participants were killed.
+"""Conduct the stop of a unit, and remove an opened cluster after all participants were killed.
 
-This standalone program runs by path without the package and imports very little. It sleeps in the
-kernel until no process keeps the cluster alive (csrc/node/lifetime.h), waits briefly for a new
-participant, and then removes the cluster. The cluster does not depend on it. If it is killed, the
-next process to open the cluster starts another guard, and starting any cluster removes expired
-ones.
+This standalone program runs by path without the package and imports very little. Each unit
+(unit.py) that uses a cluster has one. The cluster does not depend on it. If it is killed, the next
+process to open the cluster starts another guard, and starting any cluster removes expired ones.
 
-Servers are often stopped by sending SIGTERM to all their processes, and some exit immediately as if
-killed. The guard receives that signal too, and concludes that no new participant will come.
+If the cluster expires or has a stored schedule (checkpoints/schedule.py), one guard is *in charge*.
+It sleeps in the kernel until no process keeps the cluster alive (csrc/node/lifetime.h), waits for a
+new participant, and then saves and removes the cluster. A cluster that cannot be saved is not
+removed. Any other guard exits with the last process of its unit.
+
+SIGTERM means that the unit is stopping. The guard then forbids starts in the unit, waits for its
+clients, ends the workers that the signal has missed, saves the cluster and exits.
 
 A guard that runs as root may be the last process that does. It therefore also responds when a
-worker has dropped root and requests the cluster's files (csrc/mem/user.h).
-
-If the cluster has a stored schedule (checkpoints/schedule.py), the guard saves it while it has no
-client, after SIGTERM, and before it removes it. A cluster that cannot be saved is not removed.
+worker has dropped root and requests the cluster's files (csrc/mem/user.h), and then drops root too.
 
 The arguments are the control segment's descriptor, the seconds to wait after kills, the seconds
-between checkpoints or 0, a command that runs Python code, and the code to complete such a request,
-to save the cluster and to remove it. The linger time is read from the segment, as it can change.
+between checkpoints or 0, the segment's path, a command that runs Python code, and the code to
+complete such a request, to save the cluster and to remove it. The linger time is read from the
+segment, as it can change.
 """
 
 import _thread
 import fcntl
 import os
-import struct
+import signal
 import sys
 import time
 
-FIRST_BYTE = 1 << 48  # csrc/os/os_linux_file_lock.c; file lock 0 is that of keeping
-F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38  # which not every Python's fcntl has
+if __package__:
+    from dsm_native.nodes import unit, user
+else:
+    sys.path.append(os.path.dirname(__file__))
+    unit, user = __import__("unit"), __import__("user")
+
+KEEPING, IN_CHARGE = 0, 64  # file locks; see csrc/node/lifetime.c
 LINGER_OFFSET, ENDS_OFFSET = 232, 240  # docs/segment-format.md
-NEXT_USER_OFFSET = 448
 SEALED_BITS = 44
 POLL_S = 0.25
+STOP_POLL_S = 0.05
 RETRY_S = 5.0
-DRAIN_S = 10.0  # how long the checkpoint after SIGTERM waits for the clients to exit
 FIRST_SAVE_S = 30.0  # after the last client; a sweep may remove the cluster after a minute
+NO_STARTS_S = 3.0  # after SIGTERM; a client that still waits for a call then gets its process
+NO_BACKGROUND_STARTS_S = 30.0
+STOP_S = 90.0  # systemd's timeout; clients that outlive it were not asked to stop
+EXIT_S = 10.0  # for the SIGTERM handlers of workers, whose writes belong in the checkpoint
+MISSED_S = 1.0  # a worker that started so shortly before the guard's signal may have got none
 
 
-def file_lock(descriptor: int, command: int, kind: int) -> int:
-    """Apply an open file description lock to file lock 0. F_OFD_GETLK returns the conflict."""
-    asked = struct.pack("hhqqi4x", kind, os.SEEK_SET, FIRST_BYTE, 1, 0)
-    return int(struct.unpack("hhqqi4x", fcntl.fcntl(descriptor, command, asked))[0])
+def _read_clock() -> float:
+    return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
 class Guard:
@@ -51,7 +59,19 @@ class Guard:
         self.descriptor = descriptor
         self.grace_s = grace_s
         self.interval_s = 0.0
+        self.path = self.cluster = ""
         self.save_command: list[str] = []
+        self.remove_command: list[str] = []
+        self.unit = unit.find_unit()
+        self.may_have_workers = True
+
+    def lock(self, number: int, kind: int) -> bool:
+        """Set or release a file lock. Return False if another process has it."""
+        try:
+            unit.file_lock(self.descriptor, unit.F_OFD_SETLK, kind, number)
+        except (BlockingIOError, PermissionError):
+            return False
+        return True
 
     def save(self) -> bool:
         """Take a checkpoint if the cluster has a schedule. Return False if that fails."""
@@ -63,7 +83,7 @@ class Guard:
 
     def has_clients(self) -> bool:
         """Whether a process keeps the cluster alive."""
-        return file_lock(self.descriptor, F_OFD_GETLK, fcntl.F_WRLCK) != fcntl.F_UNLCK
+        return unit.is_locked(self.descriptor, KEEPING)
 
     def seconds_at(self, offset: int) -> float:
         """Read a checksummed word of milliseconds. The value for "forever" is centuries."""
@@ -71,14 +91,73 @@ class Guard:
         return (word & (1 << SEALED_BITS) - 1) / 1000
 
     def terminate(self, *_: object) -> None:
-        """Handle SIGTERM, which all processes of a server get."""
-        if self.seconds_at(LINGER_OFFSET):
-            file_lock(self.descriptor, F_OFD_SETLK, fcntl.F_UNLCK)
-            deadline = time.monotonic() + DRAIN_S
-            while self.interval_s and self.has_clients() and time.monotonic() < deadline:
-                time.sleep(POLL_S)
-            sys.exit(not self.save())
-        self.grace_s = 0.0
+        """Handle SIGTERM, which all processes of a unit get."""
+        began = _read_clock()
+        self.lock(KEEPING, fcntl.F_UNLCK)
+        self.forbid_starts(awaited=True, background=True)
+        self.count_stop()
+        while self.await_clients(began):
+            self.forbid_starts(awaited=True, background=True)
+            self.end_workers(began)
+            self.count_stop()
+            is_saved = self.save()
+            if not self.list_clients():
+                stays = self.seconds_at(LINGER_OFFSET) or self.has_clients()
+                if is_saved and not stays and self.is_needed():
+                    os.spawnv(os.P_WAIT, self.remove_command[0], self.remove_command)
+                sys.exit(not is_saved)
+        self.forbid_starts(awaited=False, background=False)
+
+    def forbid_starts(self, *, awaited: bool, background: bool) -> None:
+        """Choose which starts of nodes and residents the unit's processes must postpone."""
+        for first, is_set in (unit.NO_BACKGROUND_STARTS, background), (unit.NO_STARTS, awaited):
+            self.lock(first + self.unit, fcntl.F_RDLCK if is_set else fcntl.F_UNLCK)
+
+    def count_stop(self) -> None:
+        """Excuse the running detached tasks, unless they are those of another unit."""
+        if self.may_have_workers or not unit.is_locked(self.descriptor, unit.GUARD, 2 * unit.UNITS):
+            unit.count_stop(self.descriptor)
+
+    def list_clients(self) -> list[float]:
+        """Return the start times of the unit's clients."""
+        is_used = self.has_clients() and not self.gone()
+        attached = unit.list_attached(self.descriptor) if is_used else {}
+        return [start for pid, start in attached.items() if not unit.is_worker(pid, self.cluster)]
+
+    def await_clients(self, began: float) -> bool:
+        """Wait until the unit has no client. Return False if the unit continues instead."""
+        deadline, save_at = began + STOP_S, began + EXIT_S
+        while starts := self.list_clients():
+            now, is_draining = _read_clock(), min(starts) <= began
+            if not is_draining:  # the service has been started again
+                deadline = min(deadline, now + RETRY_S)
+            if now > deadline:
+                return False
+            self.forbid_starts(
+                awaited=is_draining and now < began + NO_STARTS_S,
+                background=is_draining and now < began + NO_BACKGROUND_STARTS_S,
+            )
+            if now > save_at:  # SIGKILL may come first
+                self.save()
+                save_at = _read_clock() + EXIT_S
+            time.sleep(STOP_POLL_S)
+        return True
+
+    def end_workers(self, began: float) -> None:
+        """Pass the signal on to the workers that started too late for it, and wait for all."""
+        deadline, signaled = _read_clock() + EXIT_S, set()
+        while _read_clock() < deadline:
+            workers = unit.list_workers(self.descriptor, self.cluster, self.path)
+            if not workers or self.list_clients():
+                return
+            for pid, start in workers.items():
+                if start > began - MISSED_S and pid not in signaled:
+                    signaled.add(pid)
+                    try:
+                        os.kill(pid, signal.SIGTERM)
+                    except OSError:
+                        continue
+            time.sleep(STOP_POLL_S)
 
     def gone(self) -> bool:
         """Whether the cluster has ended."""
@@ -88,7 +167,7 @@ class Guard:
         """Whether no process attaches in the last participant's timeout, or else our own."""
         began = time.monotonic()
         save_at = began + min(self.interval_s, FIRST_SAVE_S)
-        while not self.has_clients() and not self.gone():
+        while not self.has_clients() and self.is_needed():
             ends, linger = self.seconds_at(ENDS_OFFSET), self.seconds_at(LINGER_OFFSET)
             grace_s = max(linger, self.grace_s)
             if time.monotonic() >= (ends if ends and grace_s else began + grace_s):
@@ -102,17 +181,45 @@ class Guard:
     def serve_user_change(self, command: list[str], starting: _thread.LockType) -> None:
         """Run the command whenever a request is pending, until the files have another owner."""
         starting.release()
+        retry_at = 0.0
         while os.fstat(self.descriptor).st_uid == 0:
-            if any(os.pread(self.descriptor, 8, NEXT_USER_OFFSET)):
+            if user.read_request(self.descriptor)[0] and time.monotonic() > retry_at:
                 os.waitpid(os.posix_spawn(command[0], command, os.environ), 0)
-                time.sleep(RETRY_S)
+                retry_at = time.monotonic() + RETRY_S
             time.sleep(POLL_S)
+        self.save()  # as root, this passes the checkpoints to the new user
+        user.switch_user(self.descriptor)
 
-    def watch(self, remove: list[str]) -> None:
+    def is_needed(self) -> bool:
+        """Whether the cluster runs, and has not got a schedule that only a later guard knows."""
+        return not self.gone() and bool(
+            self.interval_s or not unit.is_locked(self.descriptor, unit.SAVING_GUARD + self.unit)
+        )
+
+    def await_charge(self) -> bool:
+        """Wait until this guard is in charge. Return False if it should exit instead."""
+        own = (unit.SAVING_GUARD if self.interval_s else unit.GUARD) + self.unit
+        while self.is_needed():
+            expires = self.seconds_at(LINGER_OFFSET) <= unit.LINGER_MAX_S
+            if (self.interval_s or expires) and self.lock(IN_CHARGE, fcntl.F_WRLCK):
+                self.may_have_workers = True
+                return True
+            attached = unit.list_attached(self.descriptor)
+            self.may_have_workers = any(unit.is_worker(pid, self.cluster) for pid in attached)
+            if not attached:
+                self.save()
+                self.lock(own, fcntl.F_UNLCK)  # a process attaches before it checks this lock
+                if not (unit.list_attached(self.descriptor) and self.lock(own, fcntl.F_WRLCK)):
+                    break
+            time.sleep(POLL_S * (1 + len(attached) // 8))
+        return False
+
+    def watch(self) -> None:
         """Watch the cluster until it has ended."""
-        while not self.gone():
-            file_lock(self.descriptor, F_OFD_SETLKW, fcntl.F_WRLCK)
-            file_lock(self.descriptor, F_OFD_SETLK, fcntl.F_UNLCK)
+        remove = self.remove_command
+        while self.is_needed():
+            unit.file_lock(self.descriptor, unit.F_OFD_SETLKW, fcntl.F_WRLCK)
+            self.lock(KEEPING, fcntl.F_UNLCK)
             if self.deserted():
                 if not self.save():
                     return
@@ -125,9 +232,9 @@ class Guard:
 if __name__ == "__main__":
     os.chdir("/")
     guard = Guard(int(sys.argv[1]), float(sys.argv[2]))
-    import signal  # only the guard process needs it
-
-    *python, serve_code, save_code, remove_code = sys.argv[4:]
+    guard.path, *python, serve_code, save_code, remove_code = sys.argv[4:]
+    guard.cluster = guard.path.rpartition("-")[2].replace("+", "-")
+    guard.remove_command = [*python, remove_code]
     guard.interval_s, guard.save_command = float(sys.argv[3]), [*python, save_code]
     signal.signal(signal.SIGTERM, guard.terminate)
     if os.geteuid() == 0:
@@ -135,4 +242,5 @@ if __name__ == "__main__":
         starting.acquire()
         _thread.start_new_thread(guard.serve_user_change, ([*python, serve_code], starting))
         starting.acquire(timeout=RETRY_S)
-    guard.watch([*python, remove_code])
+    if guard.await_charge():
+        guard.watch()

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 
 from dsm_native import attached
 from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
+from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import (
     ABANDONED_S,
@@ -30,11 +31,12 @@ from dsm_native._typing import Any
 from dsm_native.checkpoints.schedule import read_schedule
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.launch import command, environment, interpreter
-from dsm_native.nodes.restart import Restarts
-from dsm_native.nodes.status import find_ready_pids
+from dsm_native.nodes.restart import Restarts, find_ready_pids
+from dsm_native.nodes.stopping import may_start
+from dsm_native.nodes.unit import GUARD, SAVING_GUARD, find_unit
+from dsm_native.nodes.unit import LINGER_MAX_S as LINGER_MAX_S
 
 POLL_S = 0.05  # between checks whether a process that is starting has exited
-LINGER_MAX_S = 1e9  # more than thirty years counts as forever
 THREADS_PER_NODE: HandleSlot[int | None] = HandleSlot()  # the value that this process was given
 TEMPLATE: HandleSlot[Any] = HandleSlot()  # the `Template` that forks the nodes
 RECOVER_FROM = "DSM_RECOVER_FROM"  # in `Handle.kept` and a node's environment: a checkpoint's path
@@ -85,7 +87,7 @@ def ensure_nodes(handle: Handle) -> None:
 
 
 def _ensure_nodes(handle: Handle) -> None:
-    if not nodes_due(handle):
+    if not nodes_due(handle) or not may_start(handle, is_awaited=True):
         return
     starts, ready_pids = _starts.get(handle), find_ready_pids(handle)
     restarts = starts.restarts
@@ -126,14 +128,17 @@ def revive(handle: Handle) -> None:
         ensure_nodes(handle)
 
 
-def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S) -> None:
-    """Start a small process that removes an opened cluster if all participants are killed.
+def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S, *, starts: bool = False) -> None:
+    """Start the guard (guard.py) of this process's unit, unless it has one or needs none.
 
-    The guard waits `grace_s` seconds for a new participant. This call does nothing if the cluster
-    already has a guard or needs none.
+    Args:
+        grace_s: How long the guard waits for a new participant after all were killed.
+        starts: Whether this process may start workers, so that a stop needs a guard in any case.
     """
     schedule = read_schedule(handle)
-    if (not schedule and sizes(handle)["linger"] / 1000 > LINGER_MAX_S) or has_guard(handle):
+    is_needed = starts or schedule or sizes(handle)["linger"] / 1000 <= LINGER_MAX_S
+    lock = (SAVING_GUARD if schedule else GUARD) + find_unit()
+    if not is_needed or has_guard(handle, lock):
         return
     save = f"import dsm_native.checkpoints.schedule as s; s.save_as_visitor({handle.name!r})"
     remove = (
@@ -151,6 +156,7 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S) -> None:
         str(LOCK_DESCRIPTOR),
         str(grace_s),
         str(schedule[0] if schedule else 0),
+        f"{FOLDER}/{control_of(handle.name)}",
         interpreter(),
         "-P",
         "-c",
@@ -160,6 +166,7 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S) -> None:
     ]
     start_guard(
         handle,
+        lock,
         [os.fsencode(word) for word in words],
         _encoded(environment(handle.name, len(node_table(handle)))),
     )

@@ -19,6 +19,7 @@ import warnings
 from typing import Any, NamedTuple
 
 from dsm_native import attached
+from dsm_native.nodes import output
 from dsm_native.nodes.launch import (
     PACKAGE_PARENT,
     command,
@@ -32,7 +33,7 @@ from dsm_native.shipping import script
 class Submitter(NamedTuple):
     """The process whose code a task must run. A nested task has that of the outermost task."""
 
-    token: str  # "pid:time", which a reused pid does not repeat
+    token: str  # "pid:time:streams", which a reused pid does not repeat
     installation: str  # see `find_installation`
     launch: bytes  # a pickle of the command, directory and environment that would start a node
 
@@ -58,7 +59,8 @@ def _find_submitter() -> Submitter:
     global _submitter
     if _submitter is None:
         launch = pickle.dumps((command(), make_absolute(""), dict(os.environ)), 5)
-        _submitter = Submitter(f"{os.getpid()}:{time.monotonic_ns()}", find_installation(), launch)
+        token = f"{os.getpid()}:{time.monotonic_ns()}:{output.describe_streams()}"
+        _submitter = Submitter(token, find_installation(), launch)
     return _submitter
 
 
@@ -131,6 +133,7 @@ def take_over(state: NodeEnvironment) -> None:
         with warnings.catch_warnings():
             pass  # this resets the record of shown warnings, which the new submitter has not seen
     _submitter = state.submitter
+    output.serve_streams(_submitter.token.rpartition(":")[2])
     sys.path[:] = state.path if PACKAGE_PARENT in state.path else [*state.path, PACKAGE_PARENT]
     sys.argv[:] = state.arguments
     script.serve(state.main, state.renewed)

@@ -88,12 +88,6 @@ class ExitWatch:
         return None
 
 
-def find_ready_pids(handle: Handle) -> set[int]:
-    """Return the pid of each node's latest process, alive or not, if that has been ready."""
-    entries = handle.participants(clients=False)
-    return {entry["pid"] for entry in entries if entry["ready"] and entry["kind"] == "node"}
-
-
 class NodeStatus:
     """The base of `Supervisor` and `Observer`. Only the collector thread calls it."""
 

@@ -16,10 +16,9 @@ from dsm_native._native.cluster.nodes import node_state, worker_table
 from dsm_native._native.tasks.mailbox import Mailbox
 from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.lifetimes import TEMPLATE
-from dsm_native.nodes.status import (
-    NodeStatus,
-    find_ready_pids,
-)
+from dsm_native.nodes.restart import find_ready_pids
+from dsm_native.nodes.status import NodeStatus
+from dsm_native.nodes.stopping import may_start
 from dsm_native.nodes.task_errors import NOT_REPLACED, Ended
 from dsm_native.nodes.workers import END_TIMEOUT_S, Worker
 
@@ -132,7 +131,7 @@ class Supervisor(NodeStatus):
             worker.ready = worker.process is not None and worker.pid in ready
 
     def _start_if_due(self, worker: Worker) -> None:
-        if worker.given_up or worker.restarts.pause:
+        if worker.given_up or worker.restarts.pause or not may_start(self._handle, is_awaited=True):
             return
         try:
             worker.start()

@@ -285,7 +285,7 @@ class Link:
 
     def check(self) -> None:
         """Restart a dead actor, and fail the calls that it will never answer."""
-        actor_records.try_supervise(self._handle, self.key)
+        actor_records.try_supervise(self._handle, self.key, is_awaited=True)
         record, _ = registry.read(self._handle, self.key)
         number, pid = self.started()
         error = self._find_error(record)

@@ -30,6 +30,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.nodes import output
 from dsm_native.nodes.preparation import take_over
+from dsm_native.nodes.stopping import drop_root
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, messages, registry, upkeep
 from dsm_native.residents.actor_records import CALL, CONSTRUCTORS, LOST, PID_BITS, PROGRESS, REPLY
@@ -60,9 +61,9 @@ class ActorProcess:
         self._loop: Any = None  # runs the methods that are coroutine functions
         self._is_stopped = False
 
-    def run(self) -> None:
-        """Construct the object and serve its calls."""
-        if not registry.claim(self._handle, self._key, self._id):
+    def run(self, launch_key: str) -> None:
+        """Construct the object and serve its calls, unless the record has another launch by now."""
+        if not registry.claim(self._handle, self._key, launch_key):
             return
         Thread(self._watch, name="dsm actor watch").start()
         if not self._construct():
@@ -83,11 +84,13 @@ class ActorProcess:
 
     def _construct(self) -> bool:
         try:
-            launch = pickle.loads(cached_region(self._handle, registry.LAUNCHES)[self._id])
+            record = registry.read(self._handle, self._key)[0] or registry.Resident(self._id)
+            launch = pickle.loads(cached_region(self._handle, registry.LAUNCHES)[record.launch_key])
             definitions.install_on_node()
             take_over(launch.environment)
             output.forward()
-            cls, args, kwargs = pickle.loads(cached_region(self._handle, CONSTRUCTORS)[self._id])
+            constructors = cached_region(self._handle, CONSTRUCTORS)
+            cls, args, kwargs = pickle.loads(constructors[record.constructor_key])
             self._instance = cls(*args, **kwargs)
         except BaseException as error:
             registry.update_own(self._handle, self._key, failure=failure(error))
@@ -100,6 +103,7 @@ class ActorProcess:
         kind, body = CANCELLED, (b"", ())
         try:
             if caller not in self._replies:
+                drop_root(self._handle)
                 self._report_lost_call(caller)
             use_headroom(self._handle, progress.put, link, number << PID_BITS | self._pid)
             is_cancelled = (link, number) in progress and discard(progress, (link, number))
@@ -175,6 +179,7 @@ class ActorProcess:
             run_step(self._handle, "check the record of an actor", self._stop_if_unwanted)
             if self._is_stopped:
                 break
+            run_step(self._handle, "change the user of an actor", drop_root, self._handle)
             if rounds % UPKEEP_ROUNDS == 0:
                 self._is_cleanup_due = True
                 run_step(self._handle, "forget the dead callers", self._forget_dead_callers)

@@ -3,6 +3,9 @@
 An actor has a record (registry.py), a launch, a stored constructor call and a queue of calls. The
 record is written last and deleted first. `remove_leftovers` deletes what a killed process has left.
 
+A launch and a constructor call form a *definition*. A later creator of a named actor stores the
+next one, which takes effect when the actor has no process and the earlier creator has exited.
+
 Each calling process has a queue for replies. PROGRESS holds these keys:
 
     caller                  present while the caller's queue may exist
@@ -18,6 +21,7 @@ from functools import partial
 from typing import Any
 
 from dsm_native._base.background import run_step
+from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
@@ -31,7 +35,7 @@ from dsm_native.sync.queues import Queue
 from dsm_native.tasks.outcomes import failure
 
 NAMED, UNNAMED = "actor:", "unnamed:"  # the starts of keys
-CONSTRUCTORS = OWN_REGIONS + "constructors"  # actor id -> the pickle of (class, args, kwargs)
+CONSTRUCTORS = OWN_REGIONS + "constructors"  # key -> the pickle of (class, args, kwargs)
 PROGRESS = OWN_REGIONS + "actor progress"
 QUEUE = OWN_REGIONS + "actor."  # the start of the name of a queue of calls or replies
 PID_BITS = 22
@@ -40,6 +44,8 @@ IDENTITY_BYTES = _IDENTITY.size
 CALL = struct.Struct(f"<{IDENTITY_BYTES}sQ")  # precedes a call: the caller and the call's number
 REPLY = struct.Struct(f"<{IDENTITY_BYTES}sQB")  # the actor, the number and the kind of outcome
 LOST = 16  # a kind of reply: the call started in an earlier process, whose pid follows
+
+_seen_running: PerHandle[dict[str, str]] = PerHandle(lambda _: {})  # actor ids by key
 
 
 def new_identity() -> bytes:
@@ -63,8 +69,11 @@ def delete_queue(queue: Queue[Any]) -> None:
     queue._remove_orphans()
 
 
-def supervise(handle: Handle, key: str) -> Resident | None:
+def supervise(handle: Handle, key: str, is_awaited: bool = False) -> Resident | None:
     """Restart or remove an actor if that is due. Return its record as it was read.
+
+    Args:
+        is_awaited: Whether this process waits for the actor.
 
     Raises:
         OSError: If no process can be started.
@@ -75,10 +84,19 @@ def supervise(handle: Handle, key: str) -> Resident | None:
     if record.creator != NO_PROCESS and not process_alive(*record.creator):
         remove(handle, key, record.id)
         return None
-    if record.failure is None and not process_alive(*record.process):
+    if process_alive(*record.process):
+        if key.startswith(NAMED):
+            _seen_running.get(handle)[key] = record.id
+    elif record.failure is None:
+        if record.next_definition and not has_creator(record):
+            changes: Any = {"definition": record.next_definition, "next_definition": ()}
+            redefine(handle, key, record, version, failed_starts=0, **changes)
+            return supervise(handle, key, is_awaited)
         pause = record.find_pause()
         if pause == 0:
-            registry.start(handle, key, record, version, partial(try_supervise, handle, key))
+            is_due = is_awaited or _is_current(handle, key, record)
+            if is_due and registry.may_restart(handle, record, is_awaited):
+                registry.start(handle, key, record, version, partial(try_supervise, handle, key))
         elif pause is None:
             error = WorkerLostError(
                 f"cannot start the actor of {record.title}: {record.failed_starts} processes in a "
@@ -90,9 +108,35 @@ def supervise(handle: Handle, key: str) -> Resident | None:
     return record
 
 
-def try_supervise(handle: Handle, key: str) -> None:
+def has_creator(record: Resident) -> bool:
+    """Return whether the process that stored an actor's definition is alive."""
+    return is_alive(bytes.fromhex(record.launch_key))
+
+
+def _is_current(handle: Handle, key: str, record: Resident) -> bool:
+    """Return False if the definition may be from before a full stop, so that a new one is due."""
+    is_older = process_self()[1] <= record.process[1]
+    return has_creator(record) or is_older or _seen_running.get(handle).get(key) == record.id
+
+
+def redefine(handle: Handle, key: str, record: Resident, version: int, **changes: Any) -> bool:
+    """Change a record that has this version, and delete the data that it no longer needs."""
+    changed = record._replace(**changes)
+    if is_written := registry.write(handle, key, version, changed):
+        delete_definitions(handle, record.data_keys - changed.data_keys)
+    return is_written
+
+
+def delete_definitions(handle: Handle, keys: set[str]) -> None:
+    """Delete launches and constructor calls."""
+    for key in keys:
+        discard(cached_region(handle, LAUNCHES), key)
+        discard(cached_region(handle, CONSTRUCTORS), key)
+
+
+def try_supervise(handle: Handle, key: str, is_awaited: bool = False) -> None:
     """Call `supervise`, and leave any failure to the next caller."""
-    run_step(handle, f"restart {key!r}", supervise, handle, key)
+    run_step(handle, f"restart {key!r}", supervise, handle, key, is_awaited)
 
 
 def remove(handle: Handle, key: str, actor_id: str) -> None:
@@ -104,6 +148,7 @@ def remove(handle: Handle, key: str, actor_id: str) -> None:
         if registry.write(handle, key, version, None):
             break
     delete_data(handle, actor_id)
+    delete_definitions(handle, record.data_keys)
     if record.process != process_self():
         registry.await_exit([record.process])
 
@@ -120,8 +165,7 @@ def delete_data(handle: Handle, actor_id: str) -> None:
     for head in list_large_calls(parts):
         if head[CALL.size :].hex() == actor_id:
             parts.release(head)
-    discard(cached_region(handle, LAUNCHES), actor_id)
-    discard(cached_region(handle, CONSTRUCTORS), actor_id)
+    delete_definitions(handle, {actor_id})
 
 
 def remove_leftovers(handle: Handle) -> None:
@@ -136,9 +180,8 @@ def remove_leftovers(handle: Handle) -> None:
         if not key.startswith(KEEPER):
             try_supervise(handle, key)
     actors = {record.id for record in records.values()}
-    for actor_id in orphans:
-        if actor_id not in actors:
-            delete_data(handle, actor_id)
+    for actor_id in set(orphans).difference(actors, *(one.data_keys for one in records.values())):
+        delete_data(handle, actor_id)
     for key in keys:
         link = key if type(key) is bytes else key[0]
         actor_id = link[IDENTITY_BYTES:].hex()

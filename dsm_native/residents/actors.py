@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import time
 from collections.abc import Callable, Mapping
@@ -12,10 +13,10 @@ from dsm_native import attached
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import check_object_name
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.waiting import process_self
+from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.arrays.shared_views import refer
 from dsm_native.exceptions import ClosedError, KeyNotFoundError, UsageError
-from dsm_native.nodes.output import share_output_files
+from dsm_native.nodes.output import share_output
 from dsm_native.nodes.preparation import current_environment
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, registry
@@ -31,6 +32,7 @@ from dsm_native.tasks.outcomes import failure_of
 Instance_co = TypeVar("Instance_co", covariant=True)
 
 _READY_POLL_S = 0.005
+_offered: PerHandle[dict[str, str]] = PerHandle(lambda _: {})  # actor ids by key
 # By actor id, the shared memory of the constructor's arguments, which a restart opens again.
 _shared: PerHandle[dict[str, list[Any]]] = PerHandle(lambda _: {}, close=dict.clear)
 
@@ -127,16 +129,24 @@ def open_actor(handle: Handle, cls: Any, args: Any, kwargs: Any, name: str | Non
 
 def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -> Resident:
     """Create the actor unless its key has one, and wait until a constructor has returned."""
-    is_created, awaited = False, ""
+    is_created, awaited, first_starts = False, "", None
+    if attached.own() is None:
+        share_output(handle)
+    if registry.is_in_use(handle):
+        _offer(handle, key, wanted, constructor)
     while True:
-        record = actor_records.supervise(handle, key) if registry.is_in_use(handle) else None
+        is_in_use = registry.is_in_use(handle)
+        record = actor_records.supervise(handle, key, is_awaited=True) if is_in_use else None
+        if record is not None and first_starts is None:
+            first_starts = record.starts
         if is_created and (record is None or record.id != wanted.id):
             raise ClosedError(
                 f"cannot create the actor of {wanted.title}: another process has stopped it during "
                 "its constructor; create it again"
             )
         if record is None:
-            is_created = _create(handle, key, wanted, constructor)
+            create = partial(_create, handle, key, wanted)
+            is_created = _define(handle, wanted, constructor, create)
         elif record.failure is not None and (is_created or record.id == awaited):
             raise failure_of(*record.failure)
         elif record.failure is not None:
@@ -147,30 +157,73 @@ def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -
                 f"cannot create actor {key.removeprefix(NAMED)!r} from {wanted.title}: an actor "
                 f"of {record.title} has that name; use another name, or call stop_actor first"
             )
-        elif record.is_ready:
+        elif record.is_ready and (record.starts != first_starts or process_alive(*record.process)):
             return record
         else:
             awaited = record.id
             time.sleep(_READY_POLL_S)
 
 
-def _create(handle: Handle, key: str, record: Resident, constructor: Any) -> bool:
+def _create(handle: Handle, key: str, record: Resident, call: bytes) -> bool:
     """Store a new actor. Return False if another process was faster."""
+    cached_region(handle, CONSTRUCTORS).put(record.id, call)
+    _offered.get(handle)[key] = record.id
+    return registry.write(handle, key, 0, record)
+
+
+def _offer(handle: Handle, key: str, wanted: Resident, constructor: Any) -> None:
+    """Store this process's definition as the next one of an existing actor."""
+    record, _ = registry.read(handle, key)
+    if record is None or record.failure is not None:
+        return
+    propose = partial(_propose, handle, key, wanted)
+    if not process_alive(*record.process) and not actor_records.has_creator(record):
+        if record.title == wanted.title:
+            _define(handle, wanted, constructor, propose)
+        else:
+            actor_records.remove(handle, key, record.id)
+    elif record.title == wanted.title and _offered.get(handle).get(key) != record.id:
+        _offered.get(handle)[key] = record.id
+        with contextlib.suppress(Exception):  # the running actor needs nothing of it
+            _define(handle, wanted, constructor, propose)
+
+
+def _propose(handle: Handle, key: str, wanted: Resident, call: bytes) -> bool:
+    """Enter the next definition. Return False if the actor is gone."""
+    constructors = cached_region(handle, CONSTRUCTORS)
+    while True:
+        record, version = registry.read(handle, key)
+        if record is None or record.title != wanted.title:
+            return False
+        keys = wanted.id, record.constructor_key
+        if constructors.get(record.constructor_key) != call:
+            constructors.put(wanted.id, call)
+            keys = wanted.id, wanted.id
+        if actor_records.redefine(handle, key, record, version, next_definition=keys):
+            return True
+
+
+def _define(
+    handle: Handle, record: Resident, constructor: Any, enter: Callable[[bytes], bool]
+) -> bool:
+    """Store a launch under the record's id, and keep it if `enter` accepts the pickled call."""
     tasks_are_submitted()
     held: list[Any] = []
     data = pickled(constructor, views=partial(refer, held))
     renew(handle.name, True)
-    share_output_files()
     launch = registry.describe_launch(handle.name, current_environment(), is_nested=True)
     is_created = False
     restore_headroom(handle)
     try:
-        cached_region(handle, CONSTRUCTORS).put(record.id, data)
+        cached_region(handle, CONSTRUCTORS).put(record.id, b"")  # for `remove_leftovers`
         cached_region(handle, registry.LAUNCHES).put(record.id, launch)
-        is_created = registry.write(handle, key, 0, record)
+        is_created = enter(data)
     finally:
         if not is_created:
-            actor_records.delete_data(handle, record.id)
+            current = registry.read_all(handle).values()  # an interrupt may follow the write
+            actor_records.delete_definitions(
+                handle, {record.id}.difference(*(one.data_keys for one in current))
+            )
     if held and is_created:
         _shared.get(handle)[record.id] = held
     return is_created

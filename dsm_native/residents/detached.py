@@ -19,14 +19,19 @@ from concurrent import futures
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from dsm_native import attached
+from dsm_native._base.background import run_step
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import check_flag
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import nodes_due
 from dsm_native.arrays.shared_views import refuse
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
-from dsm_native.nodes.lifetimes import ensure_nodes
+from dsm_native.nodes.lifetimes import ensure_guard, ensure_nodes
+from dsm_native.nodes.output import share_output
 from dsm_native.nodes.preparation import NodeEnvironment, current_environment
+from dsm_native.nodes.relay import start_relay
+from dsm_native.nodes.stopping import may_start
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import messages, registry
 from dsm_native.residents.finished import FinishedTasks, tag_of
@@ -37,7 +42,7 @@ from dsm_native.residents.keeper_records import (
     notify_keeper,
     revive_keepers,
 )
-from dsm_native.residents.ledger import Call, Ledger, find_ledger, new_id, open_ledger
+from dsm_native.residents.ledger import Call, Ledger, find_ledger, new_id, open_ledger, program_of
 from dsm_native.residents.shared_parts import Part
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.namespaces import name_of
@@ -88,6 +93,15 @@ class DetachedFuture(ResidentFuture[Result]):
         if self._done_callbacks:
             watcher.retained.add(self)
         watcher.add(self)
+
+    def _await_until(self, deadline: float) -> None:
+        """Also start the keeper during a stop, which this wait would otherwise delay."""
+        while (check_at := time.monotonic() + CHECK_INTERVAL_S) < deadline:
+            with contextlib.suppress(TimeoutError):
+                return super()._await_until(check_at)
+            step = self._ledger.handle, "start the keeper of an awaited task", ensure_keeper
+            run_step(*step, self._ledger, program_of(self.id), True)
+        return super()._await_until(deadline)
 
     def running(self) -> bool:
         """Return whether a node has started the task and not finished it."""
@@ -265,7 +279,8 @@ class DetachedExecutor(futures.Executor):
                 raise
         notify_keeper(ledger, future.id)
         with contextlib.suppress(DSMError):  # the keeper reports nodes that cannot start
-            ensure_nodes(handle)  # they replace a keeper that is killed
+            if nodes_due(handle) and may_start(handle):
+                ensure_nodes(handle)  # they replace a keeper that is killed
         self._remember(ledger, future.id)
         return future
 
@@ -291,6 +306,10 @@ class DetachedExecutor(futures.Executor):
         environment = current_environment()
         launch = self._launch
         if launch is None or launch[0] != environment:
+            if attached.own() is None:
+                share_output(handle)
+                start_relay(handle)  # for the log of failures
+                ensure_guard(handle, starts=True)
             identity = environment.path, environment.submitter.installation, environment.main.name
             digest = hashlib.blake2b(ascii(identity).encode(), digest_size=PROGRAM_DIGITS // 2)
             program = digest.hexdigest()

@@ -9,6 +9,7 @@ from typing import Any
 
 from dsm_native import attached
 from dsm_native.exceptions import WorkerLostError
+from dsm_native.nodes.output import log_in_client
 from dsm_native.regions.sessions import attach_clocks
 from dsm_native.residents.futures import FAILURE, RESULT, encode_failure
 from dsm_native.residents.ledger import Call, Ledger, open_ledger
@@ -67,13 +68,22 @@ class Runner:
             except BaseException as error:
                 kind, data = FAILURE, encode_failure(error)
             if ledger.is_own() and commit_result():
-                ledger.finish(task_id, kind, data)
+                finish_and_log(ledger, task_id, call.name, kind, data)
         finally:
             if ledger.is_own():  # a child that the function forked may return here too
                 ledger.requeue(task_id)
 
 
+def finish_and_log(ledger: Ledger, task_id: str, name: str, kind: int, data: bytes) -> None:
+    """Store an outcome. A failure is logged first, because no process may ever read it."""
+    if kind == FAILURE and ledger.read_pending(task_id) is not None:
+        text = f"cluster {ledger.handle.name!r}: detached task {task_id} of {name}() failed"
+        log_in_client(ledger.handle, f"{text}\n{pickle.loads(data)[1].strip()}")
+    ledger.finish(task_id, kind, data)
+
+
 def _start(ledger: Ledger, task_id: str, call: Call) -> bool:
+    ledger.excuse(task_id)
     while (state := ledger.read_pending(task_id)) is not None:
         if state.attempts > call.retries:
             raise WorkerLostError(

@@ -9,7 +9,7 @@ A task that needs the result of another one depends on that task's *gate*. This 
 data, which the keeper completes when the ledger has the outcome.
 
 If the keeper is killed, the nodes interrupt its running tasks. Its successor waits until they have
-stopped and submits them again, which uses one retry.
+stopped and submits them again, which uses one retry. The stop of a unit uses none.
 
 The keeper leaves when it has no task. It deletes its record and then reads the calls, while a
 submitter stores its call and then reads the record. One of them therefore sees the other.
@@ -28,11 +28,19 @@ from typing import Any
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._native.waiting import version_of
-from dsm_native.exceptions import DSMError, KeyNotFoundError, LockTimeoutError, QueueEmptyError
+from dsm_native.exceptions import (
+    DSMError,
+    KeyNotFoundError,
+    LockTimeoutError,
+    QueueEmptyError,
+    WorkerLostError,
+)
 from dsm_native.nodes.preparation import take_over
+from dsm_native.nodes.stopping import drop_root
+from dsm_native.nodes.unit import SIGNAL_SPREAD_S
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import registry
-from dsm_native.residents.detached_run import OnNode, Runner, load_call
+from dsm_native.residents.detached_run import OnNode, Runner, finish_and_log, load_call
 from dsm_native.residents.finished import FinishedTasks, tag_of
 from dsm_native.residents.futures import FAILURE, RESULT, encode_failure
 from dsm_native.residents.keeper_records import inboxes
@@ -81,6 +89,7 @@ class Keeper:
     def _serve(self) -> None:
         handle, busy_at, self._scanned_at = self._handle, time.monotonic(), 0.0
         while not handle.closed:
+            run_step(handle, "change the user of the keeper", drop_root, handle)
             run_step(handle, "finish detached tasks", self._retire_done)
             run_step(handle, "submit detached tasks", self._submit_new)
             run_step(handle, "read the inputs of detached tasks", self._open_announced_gates)
@@ -207,12 +216,23 @@ class Keeper:
                 raise
             del self._submitted[task_id]
 
+    def _excuse(self, task_id: str, error: BaseException) -> bool:
+        """Return whether the task has lost its worker to a stop, and is queued again."""
+        if not isinstance(error, WorkerLostError):
+            return False
+        if "SIGTERM" in str(error):
+            time.sleep(SIGNAL_SPREAD_S)
+        return self._ledger.excuse(task_id)
+
     def _retire(self, task_id: str, error: BaseException | None) -> None:
         ledger = self._ledger
         if isinstance(error, _FailedInputError):
             ledger.finish(task_id, *error.args)
-        elif error is not None:
-            ledger.finish(task_id, FAILURE, encode_failure(error))
+        elif error is not None and not self._excuse(task_id, error):
+            name = "?"
+            with contextlib.suppress(DSMError):  # an unreadable call may be the error
+                name = ledger.read_call(task_id).name
+            finish_and_log(ledger, task_id, name, FAILURE, encode_failure(error))
         if ledger.read_pending(task_id) is None:  # otherwise the next scan finds it
             ledger.retire(task_id)
             self._open_gates(tag_of(task_id))

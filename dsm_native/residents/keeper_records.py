@@ -38,7 +38,7 @@ def notify_keeper(ledger: Ledger, task_id: str, force: bool | None = None) -> No
         use_headroom(ledger.handle, inbox.put, (task_id, force))
 
 
-def ensure_keeper(ledger: Ledger, program: str) -> None:
+def ensure_keeper(ledger: Ledger, program: str, is_awaited: bool = False) -> None:
     """Start the keeper of a program with unfinished tasks, or resume one that was suspended.
 
     Raises:
@@ -53,6 +53,8 @@ def ensure_keeper(ledger: Ledger, program: str) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(record.process[0], signal.SIGCONT)
     if state in "RSDT" or process_alive(*record.process) or _is_idle(ledger, program):
+        return
+    if not registry.may_restart(handle, record, is_awaited):
         return
     if (pause := record.find_pause()) is not None:
         time.sleep(pause)  # the caller may be the last process that keeps the cluster alive

@@ -11,6 +11,7 @@ Each step is one compare-and-swap of the state, so a task has exactly one outcom
     accept   the submitter        none                        QUEUED
     start    a node               QUEUED, RUNNING             RUNNING, with one more attempt
     requeue  an interrupted node  RUNNING                     QUEUED
+    excuse   the keeper, a node   QUEUED, RUNNING; a stop     QUEUED, with one attempt less
     cancel   any process          QUEUED without attempts     CANCELLED
     finish   any process          QUEUED, RUNNING             RESULT, FAILURE or CANCELLED
     finish   in a full store      QUEUED, RUNNING             none
@@ -40,6 +41,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self, version_of
 from dsm_native.exceptions import DSMError, KeyNotFoundError, StoreFullError
 from dsm_native.nodes.status import Process
+from dsm_native.nodes.unit import read_stops
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents.finished import SIGNALS, announce_outcome
 from dsm_native.residents.futures import CANCELLED, FAILURE, encode_failure
@@ -60,7 +62,7 @@ _SWEEP_SHARE = 0.02  # of one CPU
 _DELIVERY_S = 0.5  # the least time for which an outcome is stored, so that waiters can read it
 _SMALL_OUTCOME_BYTES = 200  # such an outcome needs less memory than its call frees
 _HEAD = struct.Struct("<Bd")  # the kind, and `result_ttl` or the time at which the outcome expires
-_PENDING = struct.Struct("<BdIIQ")  # continues with the attempts and the process
+_PENDING = struct.Struct("<BdIIQq")  # continues with the attempts, the process and the stops
 
 
 class Call(NamedTuple):
@@ -83,6 +85,7 @@ class Pending(NamedTuple):
     result_ttl: float
     attempts: int
     process: Process  # the node that is running it, or at first its submitter
+    stops: int = -1  # `read_stops` at the start of the latest attempt, until that is excused
     version: int = 0
 
     @property
@@ -92,7 +95,7 @@ class Pending(NamedTuple):
 
     def pack(self) -> bytes:
         """Return the stored form."""
-        return _PENDING.pack(self.kind, self.result_ttl, self.attempts, *self.process)
+        return _PENDING.pack(self.kind, self.result_ttl, self.attempts, *self.process, self.stops)
 
 
 def new_id(program: str) -> str:
@@ -146,7 +149,8 @@ class Ledger:
 
     def start(self, task_id: str, state: Pending, name: str) -> bool:
         """Begin an attempt in this process. Return False if the state has changed."""
-        running = Pending(RUNNING, state.result_ttl, state.attempts + 1, self._process)
+        stops = read_stops(self.handle.descriptor)
+        running = Pending(RUNNING, state.result_ttl, state.attempts + 1, self._process, stops)
         if not self._swap(task_id, state.version, running.pack()):
             return False
         with contextlib.suppress(StoreFullError):
@@ -162,6 +166,17 @@ class Ledger:
                 self._swap(task_id, state.version, queued.pack())
             except StoreFullError:
                 self.finish(task_id, NO_SPACE)
+
+    def excuse(self, task_id: str) -> bool:
+        """Do not count a lost attempt if a unit has stopped since its start. Return whether so.
+
+        A task without retries is never excused, because it must start at most once.
+        """
+        state = self.read_pending(task_id)
+        if state is None or state.stops in (-1, read_stops(self.handle.descriptor)):
+            return False
+        queued = Pending(QUEUED, state.result_ttl, state.attempts - 1, NO_PROCESS).pack()
+        return self.read_call(task_id).retries > 0 and self._swap(task_id, state.version, queued)
 
     def cancel(self, task_id: str) -> bool:
         """Cancel a task that has never started. Return whether this call did."""
@@ -237,8 +252,8 @@ class Ledger:
         version, head = version_of(self.states, task_id), self._read_head(task_id)
         if not version or not head or head[0] not in (QUEUED, RUNNING):
             return None
-        kind, ttl, attempts, pid, ticks = _PENDING.unpack(head)
-        return Pending(kind, ttl, attempts, (pid, ticks), version)
+        kind, ttl, attempts, pid, ticks, stops = _PENDING.unpack(head)
+        return Pending(kind, ttl, attempts, (pid, ticks), stops, version)
 
     def is_running(self, task_id: str) -> bool:
         """Return whether a live node is running the task."""

@@ -24,16 +24,18 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import decide_restart
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import DSMError, StoreFullError
-from dsm_native.nodes.guard import F_OFD_SETLKW, file_lock
 from dsm_native.nodes.launch import command, make_absolute, module_path, python_path, start_process
+from dsm_native.nodes.lifetimes import ensure_guard
 from dsm_native.nodes.restart import describe_exit
 from dsm_native.nodes.status import ExitWatch, Process, identify_process
+from dsm_native.nodes.stopping import may_start
+from dsm_native.nodes.unit import F_OFD_SETLKW, SIGNAL_SPREAD_S, file_lock
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents.storage import swap, use_headroom
 from dsm_native.shipping import import_guard
 
 RECORDS = OWN_REGIONS + "residents"  # key -> Resident as a tuple
-LAUNCHES = OWN_REGIONS + "launches"  # Resident.id -> the pickle of a Launch
+LAUNCHES = OWN_REGIONS + "launches"  # Resident.launch_key -> the pickle of a Launch
 PROGRAM = "dsm_native.resident_main"
 KEEPER = "keeper:"  # the start of a keeper's key
 EXITS_RETAINED = 8
@@ -56,6 +58,24 @@ class Resident(NamedTuple):
     failure: tuple[bytes, str] | None = None  # why it will not run again, from `outcomes.failure`
     started_at: float = 0.0
     exits: tuple[tuple[int, int], ...] = ()  # the latest pids, each with its exit status
+    # The keys of an actor's launch and constructor call, if they differ from `id`.
+    definition: tuple[str, ...] = ()
+    next_definition: tuple[str, ...] = ()  # that of the latest other creator
+
+    @property
+    def launch_key(self) -> str:
+        """The key of the launch. For an actor, it also identifies the process that stored it."""
+        return self.definition[0] if self.definition else self.id
+
+    @property
+    def constructor_key(self) -> str:
+        """The key of an actor's constructor call."""
+        return self.definition[1] if self.definition else self.id
+
+    @property
+    def data_keys(self) -> set[str]:
+        """The keys of all launches and constructor calls that the record needs."""
+        return {self.launch_key, self.constructor_key, *self.next_definition}
 
     @property
     def is_ready(self) -> bool:
@@ -76,12 +96,13 @@ class Resident(NamedTuple):
         _, gives_up, pause = decide_restart(max(0, self.failed_starts - 1), not self.failed_starts)
         return None if gives_up else max(0.0, self.started_at + pause - time.monotonic())
 
+    def find_exit_code(self) -> int | None:
+        """Return the latest process's status or negated signal, if that is known."""
+        return ExitWatch(self.process).await_code(lambda: dict(self.exits).get(self.process[0]))
+
     def describe_last_exit(self) -> str:
         """Return the cause of the latest exit, as an addition to an error message."""
-        pid = self.process[0]
-        ending = describe_exit(
-            ExitWatch(self.process).await_code(lambda: dict(self.exits).get(pid))
-        )
+        pid, ending = self.process[0], describe_exit(self.find_exit_code())
         return f" (pid {pid}; {ending})" if ending else ""
 
 
@@ -145,18 +166,27 @@ def update_own(handle: Handle, key: str, **changes: Any) -> bool:
             return True
 
 
-def claim(handle: Handle, key: str, resident_id: str) -> bool:
+def claim(handle: Handle, key: str, launch_key: str) -> bool:
     """In a new resident, make sure that the record names it. Return False if it must exit."""
     while True:
         record, version = read(handle, key)
         if record is None and key.startswith(KEEPER):
-            record = Resident(resident_id)
-        if record is None or record.id != resident_id or record.failure is not None:
+            record = Resident(launch_key)
+        if record is None or record.launch_key != launch_key or record.failure is not None:
             return False
         if process_alive(*record.process):
             return record.process == process_self()
         if write(handle, key, version, record.with_process(process_self())):
             return True
+
+
+def may_restart(handle: Handle, record: Resident, is_awaited: bool) -> bool:
+    """Return False while this unit stops. After a SIGTERM, first wait for a stop to show."""
+    if not may_start(handle, is_awaited):
+        return False
+    if record.process != NO_PROCESS and record.find_exit_code() == -signal.SIGTERM:
+        time.sleep(SIGNAL_SPREAD_S)
+    return may_start(handle, is_awaited)
 
 
 def start(
@@ -171,10 +201,11 @@ def start(
         OSError: If no process can be started.
         StoreFullError: If the record does not fit.
     """
-    data = cached_region(handle, LAUNCHES).get(record.id)
-    if data is None:
-        return  # the resident has just been removed
-    process = identify_process(_spawn(handle, pickle.loads(data), key, record.id))
+    data = cached_region(handle, LAUNCHES).get(record.launch_key)
+    if data is None or process_alive(*(read(handle, key)[0] or record).process):
+        return  # another process has just removed or started the resident
+    ensure_guard(handle, starts=True)
+    process = identify_process(_spawn(handle, pickle.loads(data), key, record))
     follow_up: Callable[[], object] | None = on_exit
     try:
         if process[1]:  # otherwise the child enters itself
@@ -190,12 +221,12 @@ def start(
         Thread(_reap, (handle, key, process[0], follow_up), name="dsm resident reaper").start()
 
 
-def _spawn(handle: Handle, launch: Launch, key: str, resident_id: str) -> int:
+def _spawn(handle: Handle, launch: Launch, key: str, record: Resident) -> int:
     """Start the process. It shares no file or terminal with this one, which it may outlive."""
     words = launch.command
     if not os.path.exists(words[0]):  # a deploy has removed the interpreter
         words = [*command()[:-1], PROGRAM]
-    words = [*words, handle.name, key.encode().hex(), resident_id, launch.directory]
+    words = [*words, handle.name, key.encode().hex(), record.id, launch.directory]
     with contextlib.ExitStack() as opened:
         locks = []
         if key.startswith(KEEPER):
@@ -204,7 +235,7 @@ def _spawn(handle: Handle, launch: Launch, key: str, resident_id: str) -> int:
                 locks.append(fcntl.fcntl(control, fcntl.F_DUPFD_CLOEXEC, 3))
             opened.callback(os.close, locks[0])
             file_lock(locks[0], F_OFD_SETLKW, fcntl.F_RDLCK)
-        words += map(str, locks)
+        words.append(str(locks[0]) if locks else record.launch_key)
         child = start_process(words, launch.variables, locks, has_session=True, has_output=False)
     child.returncode = 0  # `_reap` waits for it
     return child.pid

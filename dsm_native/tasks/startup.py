@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 # imported, so they are imported here, by the thread that creates the scheduler.
 import dsm_native._base.progress
 import dsm_native.tasks.executor  # noqa: F401
+from dsm_native._base.stale_segments import detached
+from dsm_native.nodes.lifetimes import ensure_guard
 from dsm_native.nodes.observer import Observer
-from dsm_native.nodes.output import share_output_files
+from dsm_native.nodes.output import share_output
 from dsm_native.tasks.scheduler import Scheduler
 
 if TYPE_CHECKING:
@@ -33,7 +35,9 @@ def start_scheduler(
     if subtasks is not None and subtasks.pid != os.getpid():
         subtasks = None
     if supervisor is None and subtasks is None:
-        share_output_files()
+        share_output(handle)
+        if detached(handle.name):
+            ensure_guard(handle, starts=True)
     scheduler = Scheduler(handle, supervisor or Observer(handle), subtasks, depth)
     scheduler.start()
     return scheduler

@@ -229,3 +229,35 @@ with dsm.Cluster(1, name="shop", stripes=16) as cluster:
         in_child(lambda: expect(deploy(cluster, release), variable))
     assert not [file for file in os.listdir("/dev/shm") if file.endswith("-next")]
 """)
+
+
+def test_residents_and_the_guard_drop_root_and_can_still_print_and_save():
+    run_as_root("""
+import psutil
+saved = os.environ["TMPDIR"] + "/saved"
+cluster = dsm.open("shop", 2, checkpoint_path=saved, checkpoint_interval=999, restore=True)
+actor = cluster.actor(lambda: os.getresuid, name="model")
+job = cluster.executor(detach=True).submit(time.sleep, 999)
+
+def work():
+    output, stream = os.pipe()
+    os.dup2(stream, 1)
+    drop()
+    assert actor().result() == (USER,) * 3
+    cluster.submit(print, "hello").result()
+    assert os.read(output, 99) == b"hello\\n"
+
+def list_users():
+    found = [one.info for one in psutil.process_iter(["environ", "uids"]) if one.pid != os.getpid()]
+    own = os.environ["TMPDIR"]
+    return {one["uids"].real for one in found if (one["environ"] or {}).get("TMPDIR") == own}
+
+in_child(work)
+while list_users() != {USER}:
+    time.sleep(0.05)
+os.kill(cluster.stats()["actors"][0]["pid"], 9)
+assert actor().result() == (USER,) * 3
+in_child(lambda: (drop(), cluster.checkpoint(saved)))
+job.interrupt()
+subprocess.run([sys.executable, "-m", "dsm_native", "stop", "shop"], check=True)
+""")

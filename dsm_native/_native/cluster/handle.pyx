@@ -112,6 +112,19 @@ cdef int announce_exits_of(Handle handle) except -1:
     return 0
 
 
+cdef extern from "node/ending.h":
+    """
+    #define dsm__descriptor(space) ((space)->control.handle)
+    """
+    int dsm__descriptor(const dsm_space *space) noexcept
+    bint dsm_ending_is_due(const dsm_cluster *cluster) noexcept
+    bint dsm_ending_is_retained(const dsm_cluster *cluster) noexcept
+    bint dsm_ending_retain(const dsm_cluster *cluster) noexcept
+
+
+cdef str RETAINED = "retained"  # in `Handle.kept`
+
+
 def find_user(str name):
     """Return the user id in the file names of the cluster of that name.
 
@@ -275,6 +288,8 @@ cdef class Handle:
         handles.add(self)
 
     cdef int refuse(self) except -1:
+        if self.cluster != NULL and dsm_cluster_stopping(self.cluster) and RETAINED in self.kept:
+            return 0
         if self.cluster == NULL or not dsm_cluster_running(self.cluster):
             hold_daemon()
         if self.cluster != NULL and (dsm_cluster_forked(self.cluster) or self.rejoining):
@@ -425,6 +440,23 @@ cdef class Handle:
         self.refuse()
         dsm_cluster_reveal(self.cluster)
 
+    @property
+    def descriptor(self):
+        """The descriptor of the control segment."""
+        self.refuse()
+        return dsm__descriptor(self.space)
+
+    def begin_leaving(self):
+        """Return whether the cluster ends with this handle. The caller must close it next."""
+        self.refuse()
+        return dsm_ending_is_due(self.cluster)
+
+    def retain(self):
+        """Keep the data readable through this handle after a stop. See csrc/node/ending.h."""
+        self.refuse()
+        if dsm_ending_retain(self.cluster):
+            self.kept[RETAINED] = True
+
     def stop(self):
         if self.cluster != NULL:
             dsm_cluster_stop(self.cluster)
@@ -440,7 +472,7 @@ cdef class Handle:
         self.detached = True
 
     def unlink(self):
-        if self.cluster != NULL:
+        if self.cluster != NULL and not dsm_ending_is_retained(self.cluster):
             dsm_cluster_unlink_own(self.cluster)
 
     def open_region(self, str name, uint32_t replicas, bint allow_pickle, bint match):

@@ -18,16 +18,15 @@ cdef extern from "os/os.h" nogil:
 
 cdef extern from *:
     """
-    #define DSM__GUARDING (1 + DSM_NODES_MAX) /* the file lock after those for node starts */
-    static inline dsm_status dsm__guard(const dsm_space *space, const char *const *command,
+    static inline dsm_status dsm__guard(const dsm_space *space, uint32_t lock,
+                                        const char *const *command,
                                         const char *const *environment) {
-      if (dsm_os_file_locked(&space->control, DSM__GUARDING)) return DSM_EXISTS;
-      return dsm_os_process_release(&space->control, DSM__GUARDING,
-                                    &dsm_space_control(space)->detached, DSM_DETACHED,
-                                    (char *const *)command, (char *const *)environment);
+      return dsm_os_process_release(&space->control, lock, &dsm_space_control(space)->state,
+                                    DSM_STATE_RUNNING, (char *const *)command,
+                                    (char *const *)environment);
     }
     """
-    dsm_status dsm__guard(const dsm_space *space, const char *const *command,
+    dsm_status dsm__guard(const dsm_space *space, uint32_t lock, const char *const *command,
                           const char *const *environment) noexcept nogil
     int DSM_OS_LOCK_DESCRIPTOR
 

@@ -372,26 +372,26 @@ ABANDONED_S = DSM_ABANDONED_MS / 1000
 
 cdef extern from *:
     """
-    #define dsm__guarded(space) dsm_os_file_locked(&(space)->control, DSM__GUARDING)
+    #define dsm__guarded(space, lock) dsm_os_file_locked(&(space)->control, lock)
     """
-    bint dsm__guarded(const dsm_space *space) noexcept
+    bint dsm__guarded(const dsm_space *space, uint32_t lock) noexcept
 
 
-def has_guard(Handle handle):
-    """Return whether the cluster's guard is running."""
+def has_guard(Handle handle, uint32_t lock):
+    """Return whether a guard holds this file lock."""
     cdef Call call = Call(handle)
-    return dsm__guarded(call.raw.space)
+    return dsm__guarded(call.raw.space, lock)
 
 
-def start_guard(Handle handle, command, environment):
-    """Start the cluster's guard (dsm_native/nodes/guard.py) as a detached process, if needed."""
+def start_guard(Handle handle, uint32_t lock, command, environment):
+    """Start a guard (dsm_native/nodes/guard.py) as a detached process, if the lock is free."""
     cdef Call call = Call(handle)
     cdef const char **words = list_of(command)
     cdef const char **settings = NULL
     try:
         settings = list_of(environment)
         with nogil:
-            dsm__guard(call.raw.space, words, settings)
+            dsm__guard(call.raw.space, lock, words, settings)
     finally:
         free(words)
         free(settings)

@@ -1,0 +1,145 @@
+"""Writes and logs in a client on behalf of nodes and residents.
+
+Another process cannot open a client's output if that is a socket, such as the journal, or if the
+client has changed its user. A thread of the client then listens on an abstract Unix socket, which
+leaves nothing behind after a kill. Both sides check their peer's credentials.
+
+A connection carries one message: a line with the stream and its identity, and then the data. The
+sender waits for the reply, so a task's output precedes its result.
+"""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import errno
+import os
+import select
+import struct
+
+from dsm_native._base.per_process import PerHandle
+from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.threads import Thread, guarded, importing, unpatched
+from dsm_native._native.cluster.handle import Handle
+from dsm_native.nodes.unit import find_unit
+
+LOG = 0  # the stream for errors on the logger, beside the descriptors 1 and 2
+TIMEOUT_S = 1.0
+_CREDENTIALS = struct.Struct("iI4x")  # the pid and the user
+
+
+def identify_file(info: os.stat_result) -> str:
+    """Return a string that is equal for all descriptors of one file, pipe or socket."""
+    return f"{info.st_dev}.{info.st_ino}"
+
+
+def identify_stream(number: int) -> str:
+    """Identify a descriptor's file. The journal of a unit stays the same across its restarts."""
+    try:
+        identity = identify_file(os.fstat(number))
+    except OSError:
+        return "closed"
+    is_journal = identity == os.environ.get("JOURNAL_STREAM", "").replace(":", ".")
+    return f"journal.{find_unit()}" if is_journal else identity
+
+
+def log_error(text: str) -> None:
+    """Log an error in this process."""
+    with importing:
+        import logging  # slow to import
+
+    logging.getLogger("dsm_native").error("%s", text)
+
+
+def _stat_control(cluster: str) -> os.stat_result:
+    return os.stat(f"{FOLDER}/{control_of(cluster)}")
+
+
+def _find_address(cluster: str, pid: int) -> str:
+    return f"\0dsm-relay-{identify_file(_stat_control(cluster))}-{pid}"
+
+
+def _read_peer(connection: _socket.socket) -> tuple[int, ...]:
+    option = _socket.SOL_SOCKET, _socket.SO_PEERCRED, _CREDENTIALS.size
+    return _CREDENTIALS.unpack(connection.getsockopt(*option))
+
+
+def send(cluster: str, pid: int, stream: int, identity: str, data: bytes) -> bool:
+    """Have a client write the data. Return False if it has no relay or another file.
+
+    Args:
+        identity: The file that the stream must lead to, or "" for any.
+    """
+    try:
+        with contextlib.suppress(PermissionError):
+            os.kill(pid, 0)  # the forks of a dead client still have its socket
+        with contextlib.closing(_socket.socket(_socket.AF_UNIX)) as connection:
+            connection.settimeout(TIMEOUT_S)
+            connection.connect(_find_address(cluster, pid))
+            if _read_peer(connection)[0] != pid:
+                return False
+            connection.sendall(f"{stream}{identity}\n".encode() + data)
+            connection.shutdown(_socket.SHUT_WR)
+            return bool(connection.recv(1))
+    except OSError as error:
+        return isinstance(error, TimeoutError)  # a busy client reads the message later
+
+
+class _Relay:
+    """The listening socket and its thread. If a sandbox refuses either, messages are dropped."""
+
+    def __init__(self, handle: Handle) -> None:
+        self._cluster = handle.name
+        self._listener: _socket.socket | None = None
+        with contextlib.suppress(OSError, RuntimeError), contextlib.ExitStack() as failing:
+            listener = _socket.socket(_socket.AF_UNIX)
+            failing.callback(listener.close)
+            listener.setblocking(True)
+            listener.bind(_find_address(handle.name, os.getpid()))
+            listener.listen(_socket.SOMAXCONN)
+            self._thread = Thread(self._run, (listener,), name="dsm relay")
+            self._thread.start()
+            self._listener = listener
+            failing.pop_all()
+
+    def _run(self, listener: _socket.socket) -> None:
+        with contextlib.closing(listener):
+            while True:
+                try:
+                    descriptor, _ = listener._accept()  # type: ignore[attr-defined]
+                except OSError as error:
+                    if error.errno in (errno.EINVAL, errno.EBADF):  # it was closed
+                        return
+                    unpatched("time", "sleep")(TIMEOUT_S)  # no descriptor is free
+                    continue
+                connection = _socket.socket(fileno=descriptor)
+                with contextlib.suppress(OSError, ValueError), contextlib.closing(connection):
+                    self._serve(connection)
+
+    def _serve(self, connection: _socket.socket) -> None:
+        user = _read_peer(connection)[1]
+        if user not in (0, os.geteuid()) and user != _stat_control(self._cluster).st_uid:
+            return
+        connection.settimeout(10 * TIMEOUT_S)
+        head, _, data = b"".join(iter(lambda: connection.recv(1 << 16), b"")).partition(b"\n")
+        stream, identity = int(head[:1]), head[1:].decode()
+        if stream == LOG:
+            guarded(log_error, data.decode(), what="a logging handler")
+        elif stream in (1, 2) and identity in ("", identify_stream(stream)):
+            while data:
+                try:
+                    data = data[unpatched("os", "write")(stream, data) :]
+                except BlockingIOError:
+                    select.select([], [stream], [])
+        else:
+            return
+        connection.send(b"\1", _socket.MSG_NOSIGNAL)
+
+    def close(self) -> None:
+        if self._listener is not None:
+            with contextlib.suppress(OSError):
+                self._listener.shutdown(_socket.SHUT_RDWR)
+            self._thread.join(TIMEOUT_S)
+
+
+start_relay = PerHandle(_Relay, close=_Relay.close).get

@@ -1,0 +1,95 @@
+"""Runs a program as a service manager would, with a socket as its log."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+
+import psutil
+import pytest
+from processes import environment, eventually
+
+import dsm_native as dsm
+from dsm_native.cli.service import stop
+
+
+class Unit:
+    """The processes that descend from `start`. An environment variable marks them."""
+
+    def __init__(self):
+        self.mark, self.log = os.urandom(8).hex(), ""
+        self._children, self._readers = [], []
+
+    def start(self, *arguments, cwd=None, **variables):
+        journal, stream = socket.socketpair()
+        info = os.fstat(stream.fileno())
+        variables |= {"UNIT": self.mark, "JOURNAL_STREAM": f"{info.st_dev}:{info.st_ino}"}
+        with stream:
+            child = subprocess.Popen(
+                [sys.executable, *arguments],
+                cwd=cwd, env=environment(**variables), stdout=stream, stderr=stream,
+            )  # fmt: skip
+        self._children.append(child)
+        self._readers.append(threading.Thread(target=self._read, args=(journal,), daemon=True))
+        self._readers[-1].start()
+        return child
+
+    def _read(self, journal):
+        with journal, journal.makefile() as lines:
+            for line in lines:
+                self.log += line
+
+    def expect(self, text):
+        eventually(lambda: text in self.log, f"the log has {text!r}")
+
+    def find(self, word=""):
+        """Return the live processes whose command line contains the word."""
+        found = []
+        for process in psutil.process_iter():
+            with contextlib.suppress(psutil.Error):
+                if process.environ().get("UNIT") == self.mark and word in str(process.cmdline()):
+                    found.append(process)
+        return found
+
+    def send(self, *numbers):
+        """Signal all processes. Return whether there were any."""
+        processes = self.find()
+        for number in numbers:
+            for process in processes:
+                with contextlib.suppress(psutil.Error):
+                    process.send_signal(number)
+        return bool(processes)
+
+    def terminate(self):
+        """Send SIGTERM once. All get it together, even if the test pauses in between."""
+        self.send(signal.SIGSTOP, signal.SIGTERM, signal.SIGCONT)
+
+    def await_end(self):
+        eventually(lambda: not self.find(), "the unit has no process")
+        for reader in self._readers:
+            reader.join()
+
+    def kill(self):
+        eventually(lambda: not self.send(signal.SIGSTOP, signal.SIGKILL), "all are killed")
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        print(self.log, *(one.as_dict(["cmdline"]) for one in self.find()), sep="\n")
+        self.kill()
+        for child in self._children:
+            child.wait()
+
+
+@pytest.fixture(name="unit")
+def unit_fixture(name):
+    with Unit() as unit:
+        yield unit
+    with contextlib.suppress(dsm.ClusterNotFoundError):
+        stop(name, checkpoint=False)
