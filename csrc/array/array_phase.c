@@ -24,6 +24,7 @@ static void state_store(const dsm_array *array, uint32_t session, uint64_t seria
   uint64_t value = (serial & STATE_SERIAL_MASK) << STATE_SERIAL_SHIFT | phase;
   dsm_store_seq_cst_u64(&dsm_array_session(array, session)->state,
                         dsm_seal(value, dsm_array_session_salt(array, session)));
+  dsm_fence_release(); /* a snapshot that sees a later store to the elements sees this phase */
 }
 
 static uint64_t serial_of(const dsm_array *array, uint32_t session) {
@@ -328,6 +329,8 @@ static dsm_status finish(dsm_call *call, const dsm_array *array, uint32_t sessio
   if (phase == DSM_ARRAY_PUBLISHING && !dsm_array_trusted(array)) intact = false;
   if (!intact) mark_torn(array, session, first, last);
   DSM_CRASH_POINT("array.recovered");
+  /* If this recovery is killed, the next must not copy to or from tiles that have a new holder. */
+  if (phase >= DSM_ARRAY_IMAGING) dsm_array_phase_set(array, session, DSM_ARRAY_DONE);
   release_tiles(array, session, first, last);
   if (phase == DSM_ARRAY_PUBLISHING || phase == DSM_ARRAY_DONE)
     dsm_array_notifiers_post(call->space, array->entry);

@@ -61,7 +61,7 @@ static dsm_status make(array_story *self, fixture *by) {
   return status;
 }
 
-static bool open_array(fixture *by, dsm_array *array) {
+bool array_story_open(fixture *by, dsm_array *array) {
   uint32_t entry;
   uint64_t segment_number;
   dsm_status status = dsm_array_find(&by->call, NAME, 4, &entry, &segment_number);
@@ -81,7 +81,7 @@ static dsm_array_block block_of(const dsm_array *array, bool entire) {
 static void write_block(fixture *by, uint64_t value, bool restores) {
   dsm_array array;
   uint64_t pages;
-  if (!open_array(by, &array)) return;
+  if (!array_story_open(by, &array)) return;
   dsm_array_block block = block_of(&array, false);
   block.accepts_torn = value == RESCUE;
   dsm_status status = dsm_array_write_begin(&by->call, &array, &block);
@@ -98,7 +98,7 @@ static void write_block(fixture *by, uint64_t value, bool restores) {
 static void replace(array_story *self, fixture *by) {
   dsm_array old, new;
   uint64_t segment_number;
-  if (!open_array(by, &old)) return;
+  if (!array_story_open(by, &old)) return;
   uint32_t entry = old.entry;
   fixture_require(dsm_array_reserve(&by->call, entry, old.number, &segment_number) == DSM_OK,
                   "the entry is reserved");
@@ -125,7 +125,7 @@ static void replace(array_story *self, fixture *by) {
 static uint64_t shown(array_story *self, fixture *by) {
   static uint64_t words[PAGES * DSM_PAGE_BYTES / 8];
   dsm_array array;
-  if (!open_array(by, &array)) return 0;
+  if (!array_story_open(by, &array)) return 0;
   dsm_status status = dsm_array_snapshot_try(&by->call, &array, 0, PAGES * DSM_PAGE_BYTES, words);
   dsm_array_close(&array);
   if (!self->undo && (status == DSM_TORN || status == DSM_LOCK_TIMEOUT)) return UINT64_MAX;
@@ -167,7 +167,7 @@ uint32_t array_story_verify(array_story *self, fixture *by, bool rescued) {
   if (self->what == DEED_CREATE && value == 0)
     fixture_require(make(self, by) == DSM_OK, "the name can be used again");
   write_block(by, RESCUE, false);
-  bool there = open_array(by, &array);
+  bool there = array_story_open(by, &array);
   fixture_require(!there || shown(self, by) == RESCUE, "the survivor's block is there");
   if (there) {
     dsm_check_report report = {0};
@@ -204,7 +204,7 @@ void array_story_recover(array_story *self, fixture *by) {
 
 void array_story_end(fixture *by) {
   dsm_array array;
-  if (!open_array(by, &array)) return;
+  if (!array_story_open(by, &array)) return;
   uint32_t entry = array.entry;
   uint64_t segment_number;
   fixture_require(dsm_array_reserve(&by->call, entry, array.number, &segment_number) == DSM_OK,

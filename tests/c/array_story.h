@@ -7,6 +7,7 @@
 #ifndef DSM_TESTS_ARRAY_STORY_H
 #define DSM_TESTS_ARRAY_STORY_H
 
+#include "../../csrc/array/array.h"
 #include "fixture.h"
 
 typedef enum deed {
@@ -36,6 +37,8 @@ void array_story_recover(array_story *self, fixture *by);
 /* Ends the test unless the array has its old or new state (or a survivor's, if `rescued`) and is
  * still usable. Returns the number of its segments. */
 uint32_t array_story_verify(array_story *self, fixture *by, bool rescued);
+/* Maps the array. False if it does not exist. */
+bool array_story_open(fixture *by, dsm_array *array);
 /* Removes the array. */
 void array_story_end(fixture *by);
 /* For messages. */
