@@ -16,6 +16,7 @@ import pickle
 import sys
 import threading
 from collections.abc import Iterator, Mapping
+from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -24,6 +25,7 @@ from dsm_native import attached
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
 from dsm_native._native.values.script_names import published
+from dsm_native.arrays.shared_views import refer
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError, VersionConflictError
 from dsm_native.regions.hidden import hidden_region, versioned
 from dsm_native.shipping import pickling, script
@@ -52,6 +54,7 @@ class _Shared:
         self.handle = handle
         # (pid, name) -> the definition and its bindings. The pid separates forked children.
         self.published: dict[tuple[int, str], tuple[Any, list[_Binding]]] = {}
+        self.held: dict[str, list[Any]] = {}  # by name: the shared arrays that its pickle refers to
         self.loaded: dict[str, tuple[int, Any]] = {}  # by key: the version and the definition
         self.region_size = 0  # the size of the region at the last check
         self._region: RegionCore | None = None
@@ -111,13 +114,15 @@ def _share(shared: _Shared, names: set[str]) -> None:
         assert region is not None
         owner = served()
         parts: list[Any] = []
+        held: list[Any] = []
         if owner.process == process:
-            region.put(_key(name, owner), _pickle_definition(current, parts))
+            region.put(_key(name, owner), _pickle_definition(current, parts, held))
             script.renewed += 1
         elif _key(name, owner) not in region:  # a node's copy may be older than the stored one
             with contextlib.suppress(VersionConflictError):
-                region.put(_key(name, owner), _pickle_definition(current, []), if_version=0)
+                region.put(_key(name, owner), _pickle_definition(current, [], held), if_version=0)
         shared.published[process, name] = current, _bindings(parts)
+        shared.held[name] = held
         _Shared.any_published = True
         for key in _keys_for_name(region, name, owner):
             if not _is_running(int(key.split(chr(0))[1])):
@@ -161,7 +166,7 @@ def _keys_for_name(region: RegionCore, name: str, owner: Script) -> Iterator[str
             yield key
 
 
-def _pickle_definition(current: Any, parts: list[Any]) -> bytes | str:
+def _pickle_definition(current: Any, parts: list[Any], held: list[Any]) -> bytes | str:
     buffer_bytes = 0
 
     def buffer_callback(buffer: pickle.PickleBuffer) -> bool:
@@ -172,7 +177,9 @@ def _pickle_definition(current: Any, parts: list[Any]) -> bytes | str:
         return True
 
     try:
-        data = pickling.pickled(current, buffer_callback, by_value=parts)
+        data = pickling.pickled(
+            current, buffer_callback, by_value=parts, views=partial(refer, held)
+        )
         if len(data) > BYTES_MAX:
             raise UsageError(
                 f"the globals that it uses take {len(data):,} bytes (limit {BYTES_MAX:,})"

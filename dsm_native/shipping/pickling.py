@@ -516,7 +516,8 @@ def _reduce_for_children(_pickler: Any, value: Any) -> Any:
     if isinstance(value, (type, FunctionType, *WRAPPER_REDUCERS)) and value.__module__ == MAIN[0]:
         if script.is_inherited(value):  # the pool's owner may be the receiver
             return NotImplemented
-        return _arrive_in_child, (pickled(value), id(value), number_of(value))
+        views = functools.partial(shared_views.refer, [])  # the definition retains its arrays
+        return _arrive_in_child, (pickled(value, views=views), id(value), number_of(value))
     return NotImplemented
 
 

@@ -123,6 +123,34 @@ print(array)
     assert (ended.stderr, ended.stdout) == ("", "[1. 2. 3. 0.]\n")
 
 
+GLOBAL = """
+import multiprocessing, sys, dsm_native as dsm
+
+class Job:
+    def run(self):
+        OUT[0] += 1
+
+def run_in_child():
+    child = multiprocessing.get_context("spawn").Process(target=Job().run)
+    child.start()
+    child.join()
+
+with dsm.Cluster(1, name=sys.argv[1]) as cluster:
+    jobs = cluster.queue("jobs")
+    for task in [lambda: jobs.get().run()] * 2 + [run_in_child]:
+        OUT = dsm.zeros(1 << 17)
+        jobs.put(Job())
+        cluster.submit(task).result()
+        print(OUT[0])
+"""
+
+
+def test_class_that_arrives_without_a_task_writes_to_its_global(name):
+    words = [sys.executable, "-c", GLOBAL, name]
+    ended = subprocess.run(words, env=environment(), capture_output=True, text=True, check=False)
+    assert (ended.stderr, ended.stdout) == ("", "1.0\n" * 3)
+
+
 def test_stored_values_are_copies(region):
     array = dsm.zeros(10_000)
     region["bare"], region["nested"], data = array, [array[:3]], pickle.dumps(array)
