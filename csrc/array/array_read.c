@@ -5,9 +5,9 @@
 
 #include "../base/copy.h"
 #include "../base/crash.h"
+#include "../base/sizes.h"
 #include "array_directory.h"
 #include "array_phase.h"
-#include "../base/sizes.h"
 
 typedef struct seen {
   uint32_t holder; /* session + 1, or 0 */
@@ -144,6 +144,18 @@ dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64
   if (status == DSM_OK) status = check_trusted(call, array, first, last);
   if (status == DSM_OK) status = dsm_array_check_torn(call, array, first, last);
   if (before != brief) free(before);
+  return status;
+}
+
+dsm_status dsm_array_snapshot_nested(dsm_call *call, const dsm_array *array, uint64_t low,
+                                     uint64_t high, void *target, uint32_t tries) {
+  dsm_array_block block = dsm_array_block_make(array, low, high);
+  dsm_status status = DSM_RETRY;
+  while (status == DSM_RETRY && tries-- > 0) {
+    status = dsm_array_lock_free_tiles(call, array, &block);
+    if (status == DSM_OK) status = dsm_array_snapshot_try(call, array, low, high, target);
+  }
+  dsm_array_cancel(array, &block);
   return status;
 }
 

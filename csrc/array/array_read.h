@@ -18,6 +18,10 @@
  * (with the tile and pid in the fault), DSM_CORRUPT or DSM_OS. */
 dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64_t low,
                                   uint64_t high, void *target);
+/* Like dsm_array_snapshot_try, but makes up to `tries` attempts while it holds off new blocks. It
+ * is for a thread with an open block, which must not wait for another. */
+dsm_status dsm_array_snapshot_nested(dsm_call *call, const dsm_array *array, uint64_t low,
+                                     uint64_t high, void *target, uint32_t tries);
 /* Copies the bytes of an open reading block. Writers that wait for it change the tiles' words, but
  * no element. Returns DSM_RETRY if the array now has another number, or DSM_CORRUPT. */
 dsm_status dsm_array_snapshot_held(dsm_call *call, const dsm_array *array,

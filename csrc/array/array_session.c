@@ -184,7 +184,22 @@ static dsm_status await_session(dsm_call *call, const dsm_array *array, uint32_t
   return DSM_OK;
 }
 
-/* Waits for the partial writers of the block's bytes, and a writer also for their readers. The
+/* True if another session is a reader or a partial writer of a row that the block touches. */
+static bool shares_row(const dsm_array *array, const dsm_array_block *block, uint32_t session,
+                       dsm_array_claim *seen) {
+  const dsm_array_geometry_shm *geometry = &array->geometry;
+  if (session == block->session ||
+      !dsm_array_claims(array, session, block->first * geometry->tile_bytes,
+                        (block->last + 1) * geometry->tile_bytes, seen))
+    return false;
+  if (geometry->dimensions == 0) return true;
+  uint64_t rows = geometry->shape[geometry->fortran ? geometry->dimensions - 1 : 0];
+  uint64_t row_bytes = geometry->data_bytes / rows;
+  return seen->low / row_bytes * row_bytes < block->high &&
+         block->low / row_bytes * row_bytes < seen->high;
+}
+
+/* Waits for the partial writers of the block's rows, and a writer also for their readers. The
  * caller has locked its tiles or is announced, so later ones wait. */
 static dsm_status await_claims(dsm_call *call, const dsm_array *array, const dsm_array_block *block,
                                bool writes) {
@@ -192,8 +207,7 @@ static dsm_status await_claims(dsm_call *call, const dsm_array *array, const dsm
   dsm_array_claim seen;
   dsm_fence_seq_cst();
   for (uint32_t i = 0; i < dsm_array_sessions(array); i++)
-    while (i != block->session && dsm_array_claims(array, i, block->low, block->high, &seen) &&
-           (writes || seen.phase != DSM_ARRAY_READING))
+    while (shares_row(array, block, i, &seen) && (writes || seen.phase != DSM_ARRAY_READING))
       DSM_TRY(await_session(call, array, i, &seen, &until));
   return DSM_OK;
 }
@@ -204,8 +218,7 @@ static dsm_status await_first_writer(dsm_call *call, const dsm_array *array,
   uint64_t until = 0;
   dsm_array_claim seen;
   for (uint32_t i = 0; !block->is_queued && i < dsm_array_sessions(array); i++)
-    while (i != block->session && dsm_array_claims(array, i, block->low, block->high, &seen) &&
-           seen.phase != DSM_ARRAY_READING) {
+    while (shares_row(array, block, i, &seen) && seen.phase != DSM_ARRAY_READING) {
       if (block->awaited_state && block->awaited_state != seen.state) break;
       block->awaited_state = seen.state;
       DSM_TRY(await_session(call, array, i, &seen, &until));
@@ -240,6 +253,17 @@ dsm_status dsm_array_write_begin(dsm_call *call, const dsm_array *array, dsm_arr
   dsm_status status = write_begin(call, array, block);
   if (status != DSM_OK && status != DSM_LOCK_TIMEOUT) dsm_array_cancel(array, block);
   return status;
+}
+
+dsm_status dsm_array_lock_free_tiles(dsm_call *call, const dsm_array *array,
+                                     dsm_array_block *block) {
+  DSM_TRY(claim(call, array, block));
+  for (uint64_t tile = block->first; tile <= block->last; tile++) {
+    uint32_t unlocked = 0;
+    dsm_cas_acq_rel_u32(&dsm_array_tile(array, tile)->lock, &unlocked, block->session + 1);
+    DSM_CRASH_POINT("tile.locked");
+  }
+  return DSM_OK;
 }
 
 /* After the reader is announced, returns DSM_OK if no writer holds any of its tiles. */

@@ -24,7 +24,7 @@
  *    A writer that has its locks waits for the readers announced earlier, and new readers wait for
  *    the lock. A reader that meets a succession of writers takes the locks until it is announced
  * I  a writer that covers only a part of some tile is *partial*. It unlocks its tiles once it is in
- *    WRITING, and its session then excludes other blocks from [low, high) until it is FREE. It adds
+ *    WRITING, and its session then excludes other blocks from its rows until it is FREE. It adds
  *    2 to the tiles' sequence numbers after its last store and before it becomes FREE
  * I  a block waits for the first partial writer that it meets without holding anything
  * I  before storing to copies, a session checks with its tiles held that the array still has the
@@ -86,6 +86,10 @@ dsm_status dsm_array_write_publish(dsm_call *call, const dsm_array *array, dsm_a
 /* Restores the bytes from the undo image and releases the block. Without an image, marks the tiles
  * as torn and returns DSM_TORN. DSM_CORRUPT has the same meaning as for publishing. */
 dsm_status dsm_array_write_restore(dsm_call *call, const dsm_array *array, dsm_array_block *block);
+/* Locks those tiles of the block that are free, so that no other block starts on them. It never
+ * waits, and can be repeated. dsm_array_cancel ends it. */
+dsm_status dsm_array_lock_free_tiles(dsm_call *call, const dsm_array *array,
+                                     dsm_array_block *block);
 /* Ends a reading block, or a begin that has not succeeded. */
 void dsm_array_cancel(const dsm_array *array, dsm_array_block *block);
 

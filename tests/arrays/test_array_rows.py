@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import multiprocessing
 import random
 import tracemalloc
@@ -88,6 +89,44 @@ def test_open_block_holds_only_its_row_and_is_undone_alone(shared, label, replic
         waiter.result(TIMEOUT_S)
     assert array[4:7].tolist() == [[1, 1], [0, 7], [2, 2]]
     assert array.check() == (0, 0, [])
+
+
+@pytest.mark.parametrize(("order", "step"), [("C", 1), ("F", -1)])
+def test_block_on_one_element_holds_its_row(shared, label, order, step):
+    def is_free(block, index):
+        with contextlib.suppress(dsm.LockTimeoutError), block(index[::step], timeout=0):
+            return True
+        return False
+
+    array = shared.array(label, (3, 5)[::step], order=order)
+    read, write = array.reading, array.writing
+    with ThreadPoolExecutor(1) as thread:
+        for first, second in (write, write), (write, read), (read, write):
+            with first((1, 2)[::step]):
+                found = thread.map(is_free, [second] * 4, [(0, 4), (1, 0), (1, 4), (2, 0)])
+                assert list(found) == [True, False, False, True]
+
+
+def count_forever(array):
+    while True:
+        with array.writing((1, slice(2))) as pair:
+            pair += 1
+
+
+def test_snapshot_inside_a_block_is_not_overtaken_by_writers_of_other_rows(shared, label):
+    array = shared.array(label, (100, 1000), tile_rows=100)
+    writer = multiprocessing.get_context("fork").Process(target=count_forever, args=(array,))
+    writer.start()
+    try:
+        while array.versions()[0] < 50_000:
+            assert writer.is_alive()
+            with array.writing(0) as row:
+                row[0] += 1
+                copy = array.snapshot()
+                assert (copy[0, 0] + 1, copy[1, 0]) == (row[0], copy[1, 1])
+    finally:
+        writer.kill()
+        writer.join()
 
 
 def transfer_forever(array, seed):

@@ -90,6 +90,8 @@ cdef extern from "array/array_session.h" nogil:
 cdef extern from "array/array_read.h" nogil:
     dsm_status dsm_array_snapshot_try(dsm_call *call, const dsm_array *array, uint64_t low,
                                       uint64_t high, void *target) noexcept
+    dsm_status dsm_array_snapshot_nested(dsm_call *call, const dsm_array *array, uint64_t low,
+                                         uint64_t high, void *target, uint32_t tries) noexcept
     dsm_status dsm_array_snapshot_held(dsm_call *call, const dsm_array *array,
                                        const dsm_array_block *block, void *target) noexcept
     uint64_t dsm_array_tile_version(const dsm_array *array, uint64_t tile) noexcept

@@ -53,6 +53,16 @@ cdef class OpenBlocks:
         self.pids = {}
 
 
+cdef bint has_open_block(ArrayMap map, object thread) except -1:
+    if map.open_blocks is None:
+        found = all_open_blocks.setdefault(
+            (map.cluster.space.config.cluster_id, map.array.number), OpenBlocks())
+        with cython.critical_section(map):
+            if map.open_blocks is None:
+                map.open_blocks = found
+    return map.open_blocks.pids.get(thread) is own_pid
+
+
 cdef class ArrayMap:
     """The mapping of an array's segments under one segment number, as a writable buffer."""
 
@@ -258,6 +268,12 @@ cdef class ArrayMap:
                         status = dsm_array_snapshot_try(&call, &self.array, low, high, buffer.buf)
                 if status != DSM_RETRY:
                     break
+            if status == DSM_RETRY and has_open_block(self, get_ident()):
+                with nogil:
+                    status = dsm_array_snapshot_nested(&call, &self.array, low, high, buffer.buf,
+                                                       SNAPSHOT_TRIES)
+                if status == DSM_RETRY:
+                    return False
             if status == DSM_RETRY or status == DSM_LOCK_TIMEOUT:
                 return self.snapshot_held(low, high, <size_t>buffer.buf, timeout)
         finally:
@@ -322,14 +338,8 @@ cdef class ArrayBlock:
     cdef object pid
 
     cdef int prepare(self, ArrayMap map, uint64_t low, uint64_t high, bint writes) except -1:
-        if map.open_blocks is None:
-            found = all_open_blocks.setdefault(
-                (map.cluster.space.config.cluster_id, map.array.number), OpenBlocks())
-            with cython.critical_section(map):
-                if map.open_blocks is None:
-                    map.open_blocks = found
         self.thread, self.pid = get_ident(), own_pid
-        if map.open_blocks.pids.get(self.thread) is self.pid:
+        if has_open_block(map, self.thread):
             raise UsageError(
                 f"cannot open a block of array {map.name!r}: this thread has a block of the array "
                 f"open already, which could deadlock; use one index that covers both")
