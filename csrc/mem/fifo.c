@@ -17,8 +17,13 @@
 _Static_assert(sizeof(dsm_fifo_shm) <= CHUNK_BYTES, "the header takes the place of one chunk");
 
 bool dsm_fifo_open(dsm_fifo *fifo, int file, int event, uint64_t capacity) {
-  dsm_fifo_shm *shared = dsm_os_memory_file_map(file, MAPPED_BYTES);
-  *fifo = (dsm_fifo){.shared = shared, .file = file, .event = event};
+  bool is_limited = dsm_os_address_space_left() != UINT64_MAX;
+  uint64_t bytes = is_limited ? (1 + UNTRIMMED_SLOTS) * CHUNK_BYTES : MAPPED_BYTES;
+  /* A process that maps more must not have to resize the file while another one writes. */
+  if (capacity && is_limited && !dsm_os_memory_file_write(file, MAPPED_BYTES - 1, "", 1))
+    return false;
+  dsm_fifo_shm *shared = dsm_os_memory_file_map(file, bytes);
+  *fifo = (dsm_fifo){.shared = shared, .file = file, .event = event, .mapped_bytes = bytes};
   if (!shared || !capacity) return shared != NULL;
   shared->capacity = capacity;
   return dsm_os_mutex_init(&shared->ends[DSM_FIFO_PUT].mutex) == DSM_OK &&
@@ -26,7 +31,7 @@ bool dsm_fifo_open(dsm_fifo *fifo, int file, int event, uint64_t capacity) {
 }
 
 void dsm_fifo_close(dsm_fifo *fifo) {
-  if (fifo->shared) dsm_os_memory_file_unmap(fifo->shared, MAPPED_BYTES);
+  if (fifo->shared) dsm_os_memory_file_unmap(fifo->shared, fifo->mapped_bytes);
   fifo->shared = NULL;
 }
 
@@ -134,7 +139,7 @@ bool dsm_fifo_transfer(dsm_fifo *fifo, dsm_fifo_role end, void *data, uint64_t b
   for (uint8_t *own = data; bytes;) {
     uint64_t offset = locate_cursor(fifo, end), piece = CHUNK_BYTES - offset % CHUNK_BYTES;
     if (piece > bytes) piece = bytes;
-    if (offset < MAPPED_BYTES) {
+    if (offset < fifo->mapped_bytes) {
       uint8_t *mapped = (uint8_t *)fifo->shared + offset;
       memcpy(is_put ? mapped : own, is_put ? own : mapped, piece);
     } else if (!(is_put ? dsm_os_memory_file_write(fifo->file, offset, own, piece)

@@ -3,7 +3,7 @@
  * The messages form one endless stream of bytes, which is cut into chunks. A chunk is stored in the
  * first free slot, whose pages are reused. If no slot is free, the chunk is stored behind the slots
  * at its position in the stream, and its pages are freed once it has been read. Only the header and
- * the first slots are mapped.
+ * the first slots are mapped, and fewer of those in a process whose address space is limited.
  *
  * Each end has a robust mutex, so one producer and one consumer copy at the same time.
  *
@@ -61,6 +61,7 @@ _Static_assert(sizeof(dsm_fifo_end_shm) == 128, "the other end reads only the se
 typedef struct dsm_fifo {
   dsm_fifo_shm *shared;
   int file, event; /* the caller owns both descriptors */
+  uint64_t mapped_bytes;
   uint64_t cursors[2];
   uint32_t hints[2]; /* the slot that was used last */
 } dsm_fifo;

@@ -298,6 +298,39 @@ def test_signal_handlers_and_greenlets_run_during_a_wait(trigger):
     assert ran.stdout == "7\n", ran.stderr
 
 
+def test_exception_of_a_signal_handler_during_put_reaches_the_caller():
+    signals = [signal.SIGUSR1]
+
+    class Item:
+        def __reduce__(self):
+            if signals:
+                signal.raise_signal(signals.pop())
+            return int, ()
+
+    queue, previous = mp.Queue(), signal.signal(signal.SIGUSR1, lambda *_: 1 / 0)
+    try:
+        with pytest.raises(ZeroDivisionError):
+            queue.put(Item())
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert queue.empty()
+
+
+def test_many_queues_fit_an_address_space_limit_and_reach_a_process_without_it():
+    ran = run("""
+import os, resource, dsm_native.mp as mp
+original = resource.getrlimit(resource.RLIMIT_AS)
+resource.setrlimit(resource.RLIMIT_AS, (2 << 30, original[1]))
+queues = [mp.Queue() for _ in range(300)]
+queues[0].put(item := os.urandom(3_000_000))
+resource.setrlimit(resource.RLIMIT_AS, original)
+args = "target.put(source.get())", {"source": queues[0], "target": queues[1]}
+mp.get_context("spawn").Process(target=exec, args=args).start()
+print(queues[1].get() == item)
+""")
+    assert ran.stdout == "True\n", ran.stderr
+
+
 def test_a_dropped_queue_leaves_no_descriptor_or_mapping():
     queue = mp.JoinableQueue()
     queue.put(1)

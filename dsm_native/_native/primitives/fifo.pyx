@@ -16,6 +16,7 @@ from queue import Empty, Full
 from dsm_native._native.values.messages import dumps, loads
 
 include "../greenlets.pxi"
+include "../values/conversion.pxi"
 
 
 cdef extern from "mem/fifo_tasks.h" nogil:
@@ -195,11 +196,15 @@ cdef class Fifo:
         cdef Py_ssize_t index
         if not self.wait(DSM_FIFO_PUT, deadline):  # before any reducer has an effect
             raise Full
-        try:
-            message = dumps(value)
-        except Exception as error:
+        message, error, interruption = convert(dumps, value)
+        if error is not None or interruption is not None:
             dsm_fifo_wake(&self.fifo, DSM_FIFO_PUT)  # another producer can use the space
-            on_error(error, value)
+            if interruption is not None:
+                raise interruption
+            try:
+                raise error
+            except Exception:  # the standard hook prints the exception that is being handled
+                on_error(error, value)
             return
         cdef list parts = [message] if type(message) is bytes else message
         if not self.lock_when_ready(DSM_FIFO_PUT, deadline):
