@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from multiprocessing import pool
 
@@ -32,6 +33,11 @@ class PoolErrors:
     def for_lost_worker(self, message: str, pid: int, ending: str) -> BaseException:
         """Return the outcome of a call that has no attempt or no worker left."""
         return exceptions.WorkerLostError(message, pid, ending)
+
+    def for_interrupted_call(self) -> BaseException:
+        """Return the outcome of a call whose worker is about to exit because of Ctrl-C."""
+        pid, ending = os.getpid(), "it was ended by KeyboardInterrupt"
+        return self.for_lost_worker(f"a call lost worker {pid}: {ending}", pid, ending)
 
     def for_fork(self, owner: int) -> BaseException:
         """Return the error of a child that uses its parent's pool."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import resource
 import select
 import signal
 import threading
@@ -17,6 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from dsm_native import exceptions
+from dsm_native._base.threads import green
 from dsm_native._native.tasks.call_queue import OwnerEnd
 from dsm_native._native.tasks.spool import Spool, open_memory_file
 from dsm_native._typing import TYPE_CHECKING, Any
@@ -58,13 +60,14 @@ class Supervisor:
     ) -> None:
         self._create_process, self._program = create_process, program
         self._count, self._slots = count, slots
-        self._calls, *self._results = (
-            Descriptor(open_memory_file()) for _ in range(1 + min(count, RESULT_FILES_MAX))
-        )
+        can_share = resource.getrlimit(resource.RLIMIT_FSIZE)[0] == resource.RLIM_INFINITY
+        files = min(count, RESULT_FILES_MAX) if can_share else count
+        self._calls, *self._results = (Descriptor(open_memory_file()) for _ in range(1 + files))
         spools = [Spool(file.fileno(), start) for file, start in map(self._locate, range(count))]
         self.queue = OwnerEnd(
             self._calls.fileno(), count, slots, spools, dump_call, program.errors, program.retries
         )
+        self.queue.has_greenlets = green()
         self._wakeup_reader, self._wakeup_writer = map(
             Descriptor, os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         )
@@ -77,7 +80,7 @@ class Supervisor:
         self._is_stopped = False
 
     def _locate(self, index: int) -> tuple[Descriptor, int]:
-        part, file = divmod(index, RESULT_FILES_MAX)
+        part, file = divmod(index, len(self._results))
         return self._results[file], part * SPOOL_BYTES
 
     def add_workers(self, count: int) -> None:
@@ -106,7 +109,10 @@ class Supervisor:
             if self._is_stopped:
                 return
             args = self._calls, (self._count, self._slots, place.index), *self._locate(place.index)
-            process = self._create_process(target=self._program.run, args=args)
+            target = self._program.run
+            if self.queue.has_greenlets and threading.current_thread() in self.threads:
+                target = self._program.run_without_inherited_greenlets
+            process = self._create_process(target=target, args=args)
             process.start()
             place.process = process
             self.processes.append(process)
@@ -120,7 +126,7 @@ class Supervisor:
 
     def _stop(self) -> None:
         with self._lock:
-            if not self._is_stopped:
+            if not self._is_stopped and os.getpid() == self._pid:
                 self._is_stopped = True
                 self.queue.stop()
                 self._wake_watcher()
@@ -146,7 +152,7 @@ class Supervisor:
         for process in idle:
             if not _wait_readable([process.sentinel], deadline - time.monotonic()):
                 process.terminate()
-        if not self.threads:
+        if not self.threads and self._calls.fileno() >= 0:
             self._watch()
         self.join()
 
@@ -179,6 +185,8 @@ class Supervisor:
             seconds = min(self._start_due_workers(), self._enforce_timeout())
             running = {place.process.sentinel: place for place in self.places if place.process}
             readable = _wait_readable([wakeup, *running], seconds)
+            if os.getpid() != self._pid:  # a greenlet also continues in a forked child
+                return
             if wakeup in readable:
                 os.read(wakeup, 4096)
             if polls := time.monotonic() >= next_poll:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable
 
+from dsm_native._native import upstream
 from dsm_native._native.tasks.call_queue import WorkerEnd
 from dsm_native._native.tasks.spool import Spool
 from dsm_native._typing import Any
@@ -39,6 +41,13 @@ class Program:
                 self.errors.report_initializer(error)
                 return
         end.serve(self.max_calls)
+
+    def run_without_inherited_greenlets(self, *args: Any, **kwargs: Any) -> None:
+        """Call `run` with a new event loop, so that a waiting call cannot resume the program."""
+        if upstream.find_gevent_hub() is not None:
+            hubs = sys.modules["gevent.hub"]
+            hubs.set_hub(hubs.Hub(default=False))
+        self.run(*args, **kwargs)
 
     def _apply_limits(self, end: WorkerEnd, function: Callable[..., Any]) -> Callable[..., Any]:
         if self.memory_limit:

@@ -264,6 +264,81 @@ with context.Manager() as manager, context.Pool(2) as pool:
     assert run_in_small_shm(source) == "[0, 1, 2]\n"
 
 
+def test_call_that_ctrl_c_interrupts_does_not_run_again():
+    ended = run("""
+import signal, dsm_native.mp as mp
+def work():
+    print("started", flush=True)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.raise_signal(signal.SIGINT)
+with mp.get_context("fork").Pool(1) as pool:
+    pool.apply_async(work, error_callback=lambda error: print(type(error).__name__)).wait()
+    print(pool.apply(abs, [-1]))
+""")
+    assert ended.stdout == "started\nWorkerLostError\n1\n", ended.stderr
+
+
+@pytest.mark.parametrize("method", ["terminate", "kill"])
+def test_program_can_abort_an_executor_by_ending_its_workers(method):
+    with FORK.ProcessPoolExecutor(2) as executor:
+        futures = [executor.submit(time.sleep, TIMEOUT_S) for _ in range(8)]
+        eventually(futures[0].running, "the first call is sent")
+        processes = executor._processes.values()
+        if method == "kill":
+            executor.shutdown(wait=False, cancel_futures=True)
+        for process in processes:
+            getattr(process, method)()
+        for future in futures:
+            assert future.cancelled() or type(future.exception(TIMEOUT_S)) is BrokenProcessPool
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_executor_holds_no_descriptor_after_shutdown(count):
+    before = set(os.listdir("/proc/self/fd"))
+    with FORK.ProcessPoolExecutor(2) as executor:
+        assert list(executor.map(abs, [-1] * count)) == [1] * count
+    executor.shutdown()
+    assert len(os.listdir("/proc/self/fd")) <= len(before)
+
+
+def test_many_workers_fit_a_file_size_limit():
+    ended = run("""
+import resource, dsm_native.mp as mp
+resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 30,) * 2)
+context = mp.get_context("fork")
+barrier = context.Barrier(10)
+def create(size):
+    barrier.wait()
+    return bytes(size)
+with context.Pool(10) as pool:
+    assert pool.map(create, [30_000] * 10, 1) == [bytes(30_000)] * 10
+""")
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
+def test_pools_work_and_replace_workers_under_gevent():
+    pytest.importorskip("gevent")
+    ended = run("""
+from gevent import monkey
+monkey.patch_all()
+import time, dsm_native.mp as mp
+def nap(number):
+    time.sleep(0.02)
+    return number
+context = mp.get_context("fork")
+with context.ProcessPoolExecutor(2) as executor:
+    numbers = executor.map(nap, range(6))
+    with context.Pool(1, maxtasksperchild=1) as pool:
+        result = pool.map_async(nap, range(3))
+        owner = mp.current_process()
+        while not result.ready():
+            time.sleep(0.001)
+            assert mp.current_process() is owner
+        print(result.get(), list(pool.imap(nap, numbers)))
+""")
+    assert (ended.stdout, ended.stderr) == ("[0, 1, 2] [0, 1, 2, 3, 4, 5]\n", "")
+
+
 def test_many_workers_fit_the_limits_that_suffice_for_the_standard_pool():
     ended = run("""
 import resource, dsm_native.mp as mp

@@ -19,6 +19,7 @@ cdef enum:
     SECOND_CALL_BYTES = 64 << 20  # of unfinished calls, beyond one for each worker
     SIGNAL_CHECK_US = 100_000
     FULL_RING_US = 1000
+    GREENLET_POLL_US = 2000
 
 
 @cython.final
@@ -52,6 +53,7 @@ cdef class OwnerEnd(QueueEnd):
 
     cdef readonly dict jobs  # the incomplete ones
     cdef readonly uint64_t submitted
+    cdef public bint has_greenlets  # the threads are greenlets, so only the collector receives
     cdef object dumps, errors
     cdef list result_spools, calls, free_slots
     cdef object backlog, unposted, arrivals
@@ -72,7 +74,7 @@ cdef class OwnerEnd(QueueEnd):
         self.retries, self.pid = retries, getpid()
         self.jobs, self.calls, self.free_slots = {}, [None] * slots, list(range(slots))
         self.backlog, self.unposted, self.arrivals = deque(), deque(), deque()
-        self.feeder_lock = allocate_lock()
+        self.feeder_lock = threading.Lock()
         self.feeder_lock.acquire()
 
     cpdef int check_process(self) except -1:
@@ -110,7 +112,7 @@ cdef class OwnerEnd(QueueEnd):
         cdef uint32_t pending = self.queue.slots - len(self.free_slots)
         if self.unencoded is None and not self.backlog:
             return False
-        if self.is_stopped or not self.free_slots or self.unposted:
+        if self.is_stopped or not self.free_slots or self.unposted or not self.is_original[0]:
             return False
         if pending <= 2 * self.queue.workers:
             return pending <= self.queue.workers or self.pending_bytes < SECOND_CALL_BYTES
@@ -390,7 +392,7 @@ cdef class OwnerEnd(QueueEnd):
             self.release_roles()
         while not job.has_outcome():
             notices = dsm_call_queue_notices(&self.queue)
-            if self.start_receiving(thread, False):
+            if not self.has_greenlets and self.start_receiving(thread, False):
                 try:
                     if not self.receive(thread, job) and remaining > 0 and not job.has_outcome():
                         wait_us = <uint32_t>min(remaining * 1e6 + 1, <double>SIGNAL_CHECK_US)
@@ -409,7 +411,7 @@ cdef class OwnerEnd(QueueEnd):
 
     cdef int follow(self, Job job, double seconds) except -1:
         # Sleeps until another thread has delivered an outcome.
-        lock, empty = allocate_lock(), []
+        lock, empty = threading.Lock(), []
         lock.acquire()
         with cython.critical_section(self):
             if job.has_outcome():
@@ -437,7 +439,7 @@ cdef class OwnerEnd(QueueEnd):
         cdef uint32_t notices, wait_us
         cdef bint is_woken
         self.collector = thread
-        while True:
+        while self.is_original[0]:  # a greenlet also continues in a forked child
             notices = dsm_call_queue_notices(&self.queue)
             if self.start_receiving(thread, True):
                 try:
@@ -449,8 +451,12 @@ cdef class OwnerEnd(QueueEnd):
                     return
                 self.post()
                 posted, wait_us = self.posted, FULL_RING_US if self.unposted else IDLE_US
-            with nogil:
-                is_woken = dsm_call_queue_wait_collecting(&self.queue, notices, wait_us)
+            if self.has_greenlets:
+                time.sleep(GREENLET_POLL_US * 1e-6)
+                is_woken = len(self.jobs) > 0 or not self.is_original[0]
+            else:
+                with nogil:
+                    is_woken = dsm_call_queue_wait_collecting(&self.queue, notices, wait_us)
             with cython.critical_section(self):
                 if not is_woken and posted == self.posted:
                     self.call_spool.trim()
@@ -475,8 +481,7 @@ cdef class OwnerEnd(QueueEnd):
         cdef const char *payload = error
         while not self.is_stopped and not dsm_call_queue_recover(&self.queue, worker, payload,
                                                                  len(error)):
-            with nogil:
-                dsm_os_pause(FULL_RING_US)
+            time.sleep(FULL_RING_US * 1e-6)
 
     @cython.critical_section
     def fail_jobs(self, error):
@@ -507,23 +512,3 @@ cdef class OwnerEnd(QueueEnd):
             (<Spool>spool).descriptor = -1
         self.wake_feeder()
         dsm_call_queue_stop(&self.queue)
-
-
-cdef tuple convert(function, value):
-    # Returns the result of an encoder or decoder, its error, and an exception to raise afterward.
-    # An exception that a second attempt does not repeat came from a signal handler. Handlers run
-    # only in the main thread.
-    try:
-        return function(value), None, None
-    except BaseException as error:
-        if current_thread() is not main_thread():
-            return None, error, None
-        if isinstance(error, KeyboardInterrupt):
-            raise
-        first = error
-    try:
-        return function(value), None, first
-    except KeyboardInterrupt:
-        raise
-    except BaseException:
-        return None, first, None

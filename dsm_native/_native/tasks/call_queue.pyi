@@ -66,6 +66,7 @@ class QueueEnd:
 
 @final
 class OwnerEnd(QueueEnd):
+    has_greenlets: bool
     def __init__(
         self,
         descriptor: int,

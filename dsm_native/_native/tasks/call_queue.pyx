@@ -20,10 +20,10 @@ from posix.unistd cimport _exit, getpid
 
 import multiprocessing
 import sys
-from _thread import allocate_lock
+import threading
+import time
 from collections import deque
 from itertools import islice, starmap
-from threading import current_thread, main_thread
 
 from dsm_native._native.values.messages import dumps, loads
 from dsm_native.exceptions import CorruptError
@@ -177,6 +177,7 @@ def decode(message):
     return loads(message) if type(message) is bytes else loads(message[0], message[1:])
 
 
+include "../values/conversion.pxi"
 include "call_jobs.pxi"
 include "call_owner.pxi"
 include "call_worker.pxi"

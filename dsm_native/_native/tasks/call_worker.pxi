@@ -104,6 +104,9 @@ cdef class WorkerEnd(QueueEnd):
                 value = [function(*each) for each in args]
         except self.errors.caught as error:
             success, value = False, self.errors.for_task(error)
+        except KeyboardInterrupt:  # the user wants the call to end, so it gets no retry
+            self.reply(False, self.errors.for_interrupted_call())
+            raise
         return self.reply(success, value)
 
     cdef int reply(self, bint success, object value) except -1:
