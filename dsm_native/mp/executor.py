@@ -13,6 +13,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from concurrent.futures.process import BrokenProcessPool
+from functools import partial
 from itertools import islice
 from multiprocessing import pool
 from multiprocessing.context import BaseContext
@@ -84,9 +85,10 @@ def _attach_traceback(error: BaseException, text: str) -> BaseException:
 
 
 class _ExecutorSupervisor(Supervisor):
-    """Gives up if a worker exits by itself before it is ready, as the standard executor does."""
+    """Gives up as the standard executor does if a start fails, or if the program aborts it."""
 
     failure: str | None = None
+    is_aborting = False  # the program has canceled all futures or terminated a worker
 
     def break_down(self, cause: str, method: str = "terminate") -> None:
         """End the workers with that method of `Process`, and fail the unfinished futures."""
@@ -102,6 +104,24 @@ class _ExecutorSupervisor(Supervisor):
             place.start_time = None
             if self.failure is None:
                 super()._start(place)
+                if place.process is not None:
+                    place.process.terminate = partial(self._abort, place.process.terminate)
+
+    def _abort(self, terminate: Callable[[], None]) -> None:
+        self.is_aborting = True
+        terminate()
+
+    def _reap(self, place: Place) -> None:
+        process = place.process
+        process.join()
+        vars(process).pop("terminate", None)  # the cycle would keep its descriptors open
+        if self.is_aborting and process.exitcode and not (self._is_stopped or place.has_expired):
+            self.break_down(f"worker {process.pid} ended after terminate() or cancel_futures=True")
+        super()._reap(place)
+
+    def _free_files(self) -> None:
+        super()._free_files()
+        self.processes.clear()
 
     def _start_threads(self) -> None:
         try:
@@ -251,7 +271,12 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor):
             wait: Whether to wait until the workers have exited.
             cancel_futures: Whether to cancel the futures that are not running.
         """
-        self._is_shut_down = True
+        with self._growth_lock:
+            self._is_shut_down = True
+            if not self._supervisor.places:
+                self._supervisor.terminate()
+        if cancel_futures:
+            self._supervisor.is_aborting = True
         self._supervisor.queue.close()
         for job in self._supervisor.queue.jobs.copy().values() if cancel_futures else ():
             job.future.cancel()

@@ -121,12 +121,18 @@ class Supervisor:
 
     def _collect(self) -> None:
         self.queue.collect()
+        self._suspend_if_forked()
         if not self._is_stopped:  # a finalizer may be joining this thread while it holds the lock
             self._stop()
 
+    def _suspend_if_forked(self) -> None:
+        # A greenlet continues in a forked child, where its exit would fail inside `threading`.
+        if os.getpid() != self._pid:
+            threading.Event().wait()
+
     def _stop(self) -> None:
         with self._lock:
-            if not self._is_stopped and os.getpid() == self._pid:
+            if not self._is_stopped:
                 self._is_stopped = True
                 self.queue.stop()
                 self._wake_watcher()
@@ -138,6 +144,8 @@ class Supervisor:
 
     def terminate(self) -> None:
         """End all workers without waiting for their calls."""
+        if os.getpid() != self._pid:
+            return
         self._stop()
         deadline = time.monotonic() + EXIT_SECONDS
         idle = []
@@ -185,8 +193,7 @@ class Supervisor:
             seconds = min(self._start_due_workers(), self._enforce_timeout())
             running = {place.process.sentinel: place for place in self.places if place.process}
             readable = _wait_readable([wakeup, *running], seconds)
-            if os.getpid() != self._pid:  # a greenlet also continues in a forked child
-                return
+            self._suspend_if_forked()
             if wakeup in readable:
                 os.read(wakeup, 4096)
             if polls := time.monotonic() >= next_poll:

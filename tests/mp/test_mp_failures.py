@@ -294,7 +294,7 @@ def test_program_can_abort_an_executor_by_ending_its_workers(method):
 
 @pytest.mark.parametrize("count", [0, 1])
 def test_executor_holds_no_descriptor_after_shutdown(count):
-    before = set(os.listdir("/proc/self/fd"))
+    before = os.listdir("/proc/self/fd")
     with FORK.ProcessPoolExecutor(2) as executor:
         assert list(executor.map(abs, [-1] * count)) == [1] * count
     executor.shutdown()
