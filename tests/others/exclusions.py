@@ -50,7 +50,6 @@ EXCLUDED = {
     "mp.py::*::test_del_shutdown": PRIVATE,
     "mp.py::*::test_shutdown_no_wait": PRIVATE,
     "mp.py::*::test_shutdown_deadlock_pickle": PRIVATE,
-    "mp.py::*::test_killed_child": "the call of a killed worker runs again",
     "mp.py::*::test_dict_iter": "a concurrent change never ends an iteration",
     "caches.py::CachetoolsTest::test_*getsizeof*": SIZES,
     "caches.py::CachetoolsTest::test_defaults": SIZES,
