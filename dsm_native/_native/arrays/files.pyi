@@ -1,7 +1,10 @@
-from typing import Any
+from typing import Any, Self
 
+from typing_extensions import disjoint_base
+
+@disjoint_base
 class OwnedDescriptor:
-    def __init__(self, number: int) -> None: ...
+    def __new__(cls, number: int) -> Self: ...
     @property
     def number(self) -> int: ...
 
