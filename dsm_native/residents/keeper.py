@@ -73,6 +73,7 @@ class Keeper:
         self._submitters: dict[bytes, Submitter] = {}  # by the digest of their settings
         self._unsubmitted: dict[str, None] = {}
         self._submitted: dict[str, TaskFuture[None]] = {}
+        self._inherited: dict[str, bytes] = {}  # see `_find_occupied`
         self._done: deque[str] = deque()
         self._gates: dict[str, dict[str, futures.Future[None]]] = {}  # by tag and id
 
@@ -125,13 +126,20 @@ class Keeper:
         if now - self._scanned_at >= SCAN_INTERVAL_S + len(self._submitted) * SCAN_S_PER_TASK:
             found = set(self._ledger.unfinished(self._program)) - self._submitted.keys()
             self._unsubmitted.update(dict.fromkeys(sorted(found)))
+            for task_id in filter(self._ledger.is_running, found):
+                self._inherit(task_id)
             self._scanned_at = now
+        occupied = self._find_occupied()
         for task_id in list(self._unsubmitted):
             state = self._ledger.read_pending(task_id)
             if state is not None and state.is_running:  # for the previous keeper
                 continue
             try:
-                future = state and self._submit(task_id, self._ledger.read_call(task_id))
+                call = state and self._ledger.read_call(task_id)
+                # A running task may wait for a nested one.
+                if call and call.settings_digest in occupied and not call.is_nested:
+                    continue
+                future = call and self._submit(task_id, call)
             except LockTimeoutError:  # a process that holds a lock is paused
                 raise
             except Exception as error:
@@ -143,6 +151,20 @@ class Keeper:
                     self._submitted[task_id] = future
                     future.add_done_callback(partial(self._on_done, task_id))
             del self._unsubmitted[task_id]
+
+    def _inherit(self, task_id: str) -> None:
+        with contextlib.suppress(KeyNotFoundError):  # it has just been retired
+            call = self._ledger.read_call(task_id)
+            settings, _ = pickle.loads(self._ledger.parts.read(call.settings))
+            if settings.max_workers is not None:
+                self._inherited[task_id] = call.settings_digest
+
+    def _find_occupied(self) -> set[bytes]:
+        """Return the digests of the limited executors that still run a previous keeper's task."""
+        for task_id in list(self._inherited):
+            if task_id in self._submitted or not self._ledger.is_running(task_id):
+                del self._inherited[task_id]
+        return set(self._inherited.values())
 
     def _submit(self, task_id: str, call: Call) -> TaskFuture[None]:
         launches = cached_region(self._handle, registry.LAUNCHES)

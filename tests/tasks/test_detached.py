@@ -16,6 +16,7 @@ import pytest
 from processes import await_removal, eventually, run
 
 import dsm_native as dsm
+from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.cli.top import resident_lines
 from dsm_native.residents import registry
 from dsm_native.residents.ledger import Ledger
@@ -181,6 +182,23 @@ def test_killed_keeper_uses_one_retry(one, retries):
     else:
         assert isinstance(future.exception(), dsm.WorkerLostError)
     assert one[f"{label} starts"] == 1 + retries
+
+
+def test_next_keeper_counts_the_running_task_toward_max_workers(name):
+    def ignore_interrupts():
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        sys.modules["dsm_native.tasks.nesting"].ORPHAN_GRACE_S = 2  # until the next keeper runs
+        dsm.current()["first"] = process_self()
+        time.sleep(TIMEOUT_S)
+
+    with dsm.open(name, nodes=2) as cluster:
+        jobs = cluster.executor(detach=True, max_workers=1, retries=0)
+        jobs.submit(ignore_interrupts)
+        eventually(lambda: "first" in cluster, "the first task has started")
+        overlaps = jobs.submit(process_alive, *cluster["first"])
+        (keeper,) = registry.read_all(cluster._handle).values()
+        os.kill(keeper.process[0], signal.SIGKILL)
+        assert not overlaps.result(TIMEOUT_S)
 
 
 def test_record_of_a_killed_idle_keeper_is_deleted(one):
