@@ -48,7 +48,7 @@ from dsm_native.exceptions import (
 )
 from dsm_native.health.failures import DEATHS, MISSED, event_of
 from dsm_native.nodes import output, releases, subprocesses
-from dsm_native.nodes.lifetimes import RECOVER_FROM, note_command
+from dsm_native.nodes.lifetimes import RECOVER_FROM, RECOVERY_SOURCE, note_command
 from dsm_native.nodes.preparation import NodeEnvironment, take_over
 from dsm_native.nodes.stopping import may_start
 from dsm_native.shipping import definitions, script
@@ -403,6 +403,7 @@ def _leave_if_removed(handle: Handle, node: int) -> None:
         return
     if removed:
         _flush_in_time()
+        subprocesses.grant_grace_period()
         os._exit(0)
 
 
@@ -443,7 +444,7 @@ def _start_filler(handle: Handle, node: int) -> None:
     if source := os.environ.pop(RECOVER_FROM, ""):
         from dsm_native.checkpoints.loss_filler import LossFiller
 
-        handle.kept[RECOVER_FROM] = source
+        RECOVERY_SOURCE.set(handle, source)
         LossFiller(handle, source, node)
 
 

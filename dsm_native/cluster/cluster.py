@@ -49,7 +49,7 @@ from dsm_native.exceptions import ClosedError, DSMError, UsageError
 from dsm_native.health import unlinking
 from dsm_native.health.log import EventLog
 from dsm_native.nodes.lifetimes import (
-    RECOVER_FROM,
+    RECOVERY_SOURCE,
     TEMPLATE,
     THREADS_PER_NODE,
     revive,
@@ -230,7 +230,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         if source is not None:
             from dsm_native.checkpoints.loss_filler import LossFiller
 
-            self._handle.kept[RECOVER_FROM] = source
+            RECOVERY_SOURCE.set(self._handle, source)
             self._filler = LossFiller(self._handle, source)
 
     def _start_event_log(self) -> None:

@@ -39,7 +39,8 @@ from dsm_native.nodes.unit import LINGER_MAX_S as LINGER_MAX_S
 POLL_S = 0.05  # between checks whether a process that is starting has exited
 THREADS_PER_NODE: HandleSlot[int | None] = HandleSlot()  # the value that this process was given
 TEMPLATE: HandleSlot[Any] = HandleSlot()  # the `Template` that forks the nodes
-RECOVER_FROM = "DSM_RECOVER_FROM"  # in `Handle.kept` and a node's environment: a checkpoint's path
+RECOVERY_SOURCE: HandleSlot[str] = HandleSlot()  # the path of `recover_from`
+RECOVER_FROM = "DSM_RECOVER_FROM"  # the variable that passes it to a node
 
 
 class _Starts:
@@ -69,7 +70,7 @@ def note_command(handle: Handle, variables: Mapping[str, str]) -> str:
 def environment_of(handle: Handle) -> dict[str, str]:
     """Return the environment with which this process would start a node now."""
     variables = environment(handle.name, len(worker_table(handle)), THREADS_PER_NODE.peek(handle))
-    return variables | {RECOVER_FROM: handle.kept.get(RECOVER_FROM, "")}
+    return variables | {RECOVER_FROM: RECOVERY_SOURCE.peek(handle) or ""}
 
 
 def ensure_nodes(handle: Handle) -> None:

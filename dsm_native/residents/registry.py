@@ -29,6 +29,7 @@ from dsm_native.nodes.lifetimes import ensure_guard
 from dsm_native.nodes.restart import describe_exit
 from dsm_native.nodes.status import ExitWatch, Process, identify_process
 from dsm_native.nodes.stopping import may_start
+from dsm_native.nodes.strays import kill_strays
 from dsm_native.nodes.unit import F_OFD_SETLKW, SIGNAL_SPREAD_S, file_lock
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents.storage import swap, use_headroom
@@ -249,6 +250,7 @@ def _reap(handle: Handle, key: str, pid: int, on_exit: Callable[[], object] | No
         with contextlib.suppress(DSMError):  # errors then lack the cause
             _record_exit(handle, key, pid, code)
         os.waitid(os.P_PID, pid, os.WEXITED)
+    kill_strays()
     if on_exit is not None:
         on_exit()
 
@@ -278,3 +280,5 @@ def await_exit(processes: list[Process]) -> None:
             if time.monotonic() > began + EXIT_S:
                 kill(process)
             time.sleep(_EXIT_POLL_S)
+    if processes:
+        kill_strays()  # the process that started them may have exited

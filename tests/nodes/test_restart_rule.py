@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from processes import TIMEOUT_S, await_exit, run
+from processes import TIMEOUT_S, await_exit, eventually, run
 
 import dsm_native as dsm
 from dsm_native._native.cluster.members import decide_restart
@@ -78,6 +78,19 @@ def test_subprocess_finishes_its_input_after_an_orderly_exit(name, tmp_path, gro
         pid = cluster.submit(start_writer).result(TIMEOUT_S)
     await_exit(pid)
     assert (tmp_path / "complete").exists()
+
+
+def test_stopping_a_busy_actor_kills_its_stray(name):
+    class Builder:
+        def build(self):
+            with subprocess.Popen(["sleep", "100"], process_group=0) as program:
+                dsm.current()["stray"] = program.pid
+
+    with dsm.open(name) as cluster:
+        cluster.actor(Builder, name="builder").build()
+        eventually(lambda: "stray" in cluster, "the program has started")
+        cluster.stop_actor("builder")
+        await_exit(cluster["stray"])
 
 
 def test_exit_of_a_worker_spares_the_strays_of_another(name):
