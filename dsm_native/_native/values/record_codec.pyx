@@ -38,6 +38,7 @@ from libc.string cimport (
 
 import copyreg
 
+from dsm_native._native.containers import reducers as container_reducers
 from dsm_native.exceptions import CorruptError, NestingTooDeepError
 
 
@@ -223,6 +224,12 @@ def dump_with_buffers(value, list buffers not None):
     """Return the value as a record, or None. Its arrays are out of band, and fill the list."""
     cdef Options options = STORED
     options.arrays, options.buffers = Py_None, <PyObject *>buffers
+    record = write_bytes(value, None, True, &options)
+    # An array may belong to a container that has its own reducer. Other values skip that lookup.
+    if record is None or not buffers or not (reducers := container_reducers(True)):
+        return record
+    buffers.clear()
+    options.reducers = <PyObject *>reducers
     return write_bytes(value, None, True, &options)
 
 
