@@ -8,6 +8,7 @@ These patches need no private name: `open` while a worker runs a script's top le
 client, the pickler and resource tracker of `multiprocessing` on a node, and glibc's thresholds.
 
 Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself.
+It recognizes a dtype by the name of numpy's metaclass `_DTypeMeta`, and otherwise uses pickle.
 CPython's private C functions have no fallback, so a build fails without them. They are declared in
 free_threading.pxd, values/cpython_api.pxd and values/record_borrowing.pxi.
 
@@ -62,6 +63,8 @@ SYMBOLS = {
     "multiprocessing:process._ParentProcess": "`parent_process()` is not the pool's owner.",
     "multiprocessing:Lock()._semlock.name": "A lock of the fork context fails in the worker.",
     "multiprocessing.reduction:ForkingPickler._extra_reducers": "Sockets cannot be arguments.",
+    "multiprocessing.reduction:_reduce_method": "Messages with methods go through pickle.",
+    "multiprocessing.reduction:_reduce_partial": "Messages with partials go through pickle.",
     "cloudpickle.cloudpickle:_find_imported_submodules": "A task must import its submodules.",
     "joblib._memmapping_reducer:ArrayMemmapForwardReducer": "Mapped arrays are copied.",
     "joblib._memmapping_reducer:TemporaryResourcesManager._clean_temporary_resources": (

@@ -13,7 +13,7 @@ from dsm_native.shipping import tensors
 
 def test_only_memory_of_this_process_and_its_ancestors_counts_as_shared_on_purpose():
     def is_shared(pid):
-        return tensors._is_shared_on_purpose(f"/dev/shm/torch_{pid}_577129329_0 (deleted)")
+        return tensors.is_shared_on_purpose(f"/dev/shm/torch_{pid}_577129329_0 (deleted)")
 
     assert (is_shared(os.getpid()), is_shared(os.getppid())) == (True, True)
     assert not is_shared(1 << 23)
