@@ -153,17 +153,14 @@ def _list_paths(span: Span, path: str) -> Iterator[str]:
 # ---- on a worker ---------------------------------------------------------------------------------
 
 _duplicates: dict[Span, Any] = {}  # of inherited mappings
+_files: weakref.WeakValueDictionary[tuple[Any, ...], mmap.mmap] = weakref.WeakValueDictionary()
 
 
 def _map(span: Span, path: str) -> memoryview:
     if path:
-        skipped = span.offset % mmap.ALLOCATIONGRANULARITY
-        access = mmap.ACCESS_WRITE if span.is_writable else mmap.ACCESS_READ
-        with open(path, "r+b" if span.is_writable else "rb", buffering=0) as file:
-            if os.fstat(file.fileno()).st_ino == span.inode:
-                size, start = skipped + span.size, span.offset - skipped
-                memory = mmap.mmap(file.fileno(), size, access=access, offset=start)
-                return memoryview(memory)[skipped:]
+        with contextlib.suppress(FileNotFoundError):
+            if (memory := _map_file(span, path)) is not None:
+                return memoryview(memory)[span.offset :][: span.size]
     elif whole := _duplicate_inherited(span):
         view = memoryview(_duplicates[whole]).cast("B")[span.offset - whole.offset :][: span.size]
         return view if span.is_writable else view.toreadonly()
@@ -171,6 +168,20 @@ def _map(span: Span, path: str) -> memoryview:
         "cannot map the shared memory of a global in a worker: the program has closed or replaced "
         "it; keep it open until its tasks have finished"
     )
+
+
+def _map_file(span: Span, path: str) -> mmap.mmap | None:
+    """Map a whole file once for all of its views, because each mapping takes a descriptor."""
+    key, end = (span.device, span.inode, span.is_writable), span.offset + span.size
+    memory = _files.get(key)
+    if memory is None or len(memory) < end:
+        access = mmap.ACCESS_WRITE if span.is_writable else mmap.ACCESS_READ
+        with open(path, "r+b" if span.is_writable else "rb", buffering=0) as file:
+            status = os.fstat(file.fileno())
+            if status.st_ino != span.inode:
+                return None
+            memory = _files[key] = mmap.mmap(file.fileno(), max(status.st_size, end), access=access)
+    return memory
 
 
 def _duplicate_inherited(span: Span) -> Span | None:

@@ -42,6 +42,24 @@ def test_shared_memory_stays_shared_within_a_global_that_changes(tmp_path):
     assert run(tmp_path, SHARED).stdout.split() == ["1", "1", "5", "1", "{32.0}"]
 
 
+VIEWS = """
+import resource, numpy as np, dsm_native as dsm
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+def mark(index):
+    rows[index][0] += 1
+with dsm.Pool(1) as pool:
+    for count in (300, 600):
+        data = np.memmap("data", int, "w+", shape=(count, 4))
+        rows = list(data)
+        pool.map(mark, range(count))
+        print(data[:, 0].sum())
+"""
+
+
+def test_views_of_a_growing_file_that_is_newer_than_the_pool_share_a_descriptor(tmp_path):
+    assert run(tmp_path, VIEWS).stdout == "300\n600\n"
+
+
 UNREAD = """
 import os, numpy as np, dsm_native as dsm
 np.arange(1 << 16).tofile("data")
