@@ -13,6 +13,7 @@ from dsm_native._base.validation import check_count
 from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
 from dsm_native.attached import reattach_scheduler
 from dsm_native.regions.region import Region
+from dsm_native.tasks.chunk_input import are_stored, preserve_items
 from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.maps import buffered_results, results_of, rows_of, start_map
 from dsm_native.tasks.settings import TaskSettings, check_settings
@@ -93,7 +94,7 @@ class ClusterExecutor(futures.Executor):
             iterables: One iterable per parameter of `fn`.
             timeout: Seconds from this call until the iterator raises TimeoutError.
             chunksize: The most items that are pickled together, and so may share objects. Small
-                items are batched in any case. With `buffersize`, items share no objects.
+                items are batched in any case. With `buffersize`, an iterator has no chunks.
             buffersize: The most tasks that are submitted before their results are taken. They are
                 also limited to about 32 MiB. By default, the iterables are consumed at once.
 
@@ -105,16 +106,18 @@ class ClusterExecutor(futures.Executor):
         """
         if (chunksize := parse_count("chunksize", chunksize)) < 1:
             raise ValueError("chunksize must be >= 1.")
-        submitter, end = self._submitter, deadline_of(timeout)
+        submitter, end, chunk = self._submitter, deadline_of(timeout), min(chunksize, 1 << 30)
         if buffersize is not None:
             buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
-            results = buffered_results(submitter, fn, iterables, end, buffersize)
+            results = buffered_results(submitter, fn, iterables, end, buffersize, chunk)
             next(results)  # submits the first items
             return results
         submitter.check()
         items, star = rows_of(iterables)
+        if chunk > 1 and not are_stored(iterables):
+            items = preserve_items(items, chunk)
         payloads = submitter.payloads.for_items(*iterables)
-        map_results = start_map(submitter, fn, items, star, min(chunksize, 1 << 30), payloads)
+        map_results = start_map(submitter, fn, items, star, chunk, payloads)
         return results_of(submitter, map_results, end)
 
     # ---- shutdown --------------------------------------------------------------------------------

@@ -31,6 +31,7 @@ from dsm_native._typing import defer_imports
 from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes.lifetimes import leave_soon
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
+from dsm_native.tasks.chunk_input import are_stored, has_sharing_chunk
 from dsm_native.tasks.future import LazyFuture
 from dsm_native.tasks.inputs import take_futures
 from dsm_native.tasks.outcomes import RemoteTraceback
@@ -184,10 +185,11 @@ def buffered_results(
     iterables: tuple[Iterable[Any], ...],
     end: float | None,
     size: int,
+    chunk: int = 1,
 ) -> Iterator[Any]:
-    """Submit `size` items and yield None. Then yield the results, with at most that many ahead.
+    """Submit `size` tasks and yield None. Then yield the results, with at most that many ahead.
 
-    As with `submit`, each item gets its own copy of a callable object. Each refill of the buffer
+    As with `submit`, each task gets its own copy of a callable object. Each refill of the buffer
     sends the function in its current state, because the caller may change it between results.
     """
     items, star = rows_of(iterables)
@@ -205,21 +207,22 @@ def buffered_results(
 
     submitter.check()
     scheduler, independent = submitter.scheduler, until_future()
-    counted = submitter.settings.max_tasks_per_child is not None
-    encode = partial(submitter.encode_function, Chunked(function) if counted else function)
+    chunk = _choose_buffered_chunk(function, iterables, chunk)
+    whole = chunk > 1 or submitter.settings.max_tasks_per_child is not None
+    encode = partial(submitter.encode_function, Chunked(function) if whole else function)
     encoded = encode()
     results = MapResults(
-        submitter, submitter.width, star=star, wrapped=counted, prompt=True, whole=counted
+        submitter, submitter.width, star=star, wrapped=whole, prompt=True, whole=whole
     )
-    supply = Supply(encoded, results, independent, submitter.payloads)
-    results.least, results.unread_max = AHEAD_MIN * submitter.width, size
+    supply = Supply(encoded, results, independent, submitter.payloads, chunk)
+    results.least, results.unread_max = AHEAD_MIN * submitter.width * chunk, size * chunk
 
     def refill() -> int:
         nonlocal encoded, supply
         if results.taken and supply.more and results.needs_items():
             previous, encoded = encoded, encode()
             if encoded is not previous:
-                supply = Supply(encoded, results, independent, submitter.payloads)
+                supply = Supply(encoded, results, independent, submitter.payloads, chunk)
         while supply.more and results.needs_items():
             scheduler.submit(supply, submitter.lane)
             submitter.keep_alive()
@@ -246,6 +249,20 @@ def buffered_results(
         if is_batched:
             next(singles)
         yield from singles
+
+
+def _choose_buffered_chunk(function: Any, iterables: tuple[Iterable[Any], ...], chunk: int) -> int:
+    """Return the items per task. Reading a chunk of an iterator could exceed the buffer."""
+    if chunk == 1:
+        return 1
+    if are_stored(iterables):
+        return chunk if is_mutable(function) or has_sharing_chunk(iterables, chunk) else 1
+    warn(
+        "map() ignores chunksize for an iterator with buffersize, so its items share no objects "
+        "and no state of the callable; pass a list, or omit one of the two settings",
+        once="buffered chunks",
+    )
+    return 1
 
 
 def _dependent_results(

@@ -19,7 +19,7 @@ import math
 import os
 import time
 from collections.abc import Callable
-from itertools import filterfalse, repeat
+from itertools import filterfalse
 from typing import Any
 
 from dsm_native._base import cgroups
@@ -42,6 +42,7 @@ from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.shipping import inheritance, unchanged
 from dsm_native.shipping.costly_globals import CALL_S_MIN, CostMeter
 from dsm_native.shipping.namespaces import list_wrapped, name_of
+from dsm_native.tasks.chunk_input import are_stored
 from dsm_native.tasks.payloads import (
     LARGE_BYTES,
     STORED,
@@ -59,7 +60,6 @@ from dsm_native.tasks.spill import SpillFile
 STORED_BYTES_MAX = 1 << 26  # above a map's read-ahead, so that lazy maps defer nothing
 BUFFERS_MAX = 64  # the most shared buffers per call; more are stored as one unshared object
 REUSE_S = 1.0  # an unused pickle and its objects are released after one to two such periods
-_SEQUENCES = frozenset({list, tuple, range, repeat})
 _ENDS_BYTES = 1024  # compared first, because a refilled buffer usually differs at its ends
 
 
@@ -100,7 +100,7 @@ class TaskPayloads(Payloads):
         No code of the program runs between the items of a list. A buffer of the previous call then
         stays stored, and is not checked for changes.
         """
-        if not _SEQUENCES.issuperset(map(type, iterables)):
+        if not are_stored(iterables):
             return self
         other = copy.copy(self)
         other._previous = {}

@@ -153,3 +153,46 @@ def test_imap_counts_equal_frames_toward_its_read_ahead(shared):
         for _ in range(9):
             next(results)
         assert results._map.missing <= 25
+
+
+@pytest.mark.parametrize("state", [(), []])
+@pytest.mark.parametrize("buffer", [[0], bytearray(1), np.zeros(3)], ids=type)
+def test_an_executor_sends_each_value_of_a_refilled_object(shared, buffer, state):
+    def refill(wrap):
+        for buffer[0] in range(10):
+            yield Frozen(wrap(buffer))
+        buffer[0] = 99
+
+    read = partial(lambda _, item: item.content[0], state)
+    for wrap in (lambda whole: whole, lambda whole: whole[:1]):
+        assert map_chunks("executor", shared, read, refill(wrap), 4) == list(range(10))
+
+
+def count_visits(item):
+    item.content.append(None)
+    return len(item.content)
+
+
+def test_items_of_a_generator_share_an_object_that_it_does_not_change(shared):
+    visits = []
+    items = (Frozen(visits) for _ in range(8))
+    assert map_chunks("executor", shared, count_visits, items, 4) == [1, 2, 3, 4] * 2
+
+
+@pytest.mark.parametrize("buffersize", [1, 3, 100])
+def test_a_buffered_map_does_not_split_a_chunk_with_state(shared, buffersize):
+    with shared.executor() as executor:
+        run = partial(executor.map, chunksize=4, buffersize=buffersize, timeout=TIMEOUT_S)
+        counts = list(run(make_counter(), range(12)))  # a worker retains the closure
+        assert counts == [first + step for first in counts[::4] for step in range(4)]
+        assert list(run(count_visits, itertools.repeat(Frozen([]), 8))) == [1, 2, 3, 4] * 2
+        items = [Frozen([]) for _ in range(4)] + [Frozen([])] * 4
+        assert list(run(count_visits, items)) == [1, 1, 1, 1, 1, 2, 3, 4]
+
+
+def test_a_buffered_map_reads_no_chunk_of_an_iterator_and_says_so(shared, caplog):
+    numbers = itertools.count()
+    with shared.executor() as executor:
+        executor.map(abs, numbers, chunksize=50, buffersize=2).close()
+    assert next(numbers) <= 2
+    assert "ignores chunksize" in caplog.text
