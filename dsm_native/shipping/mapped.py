@@ -1,4 +1,4 @@
-"""Pickles arrays and ctypes objects in shared or mapped memory by reference, without reading them.
+"""Pickles arrays, tensors and ctypes objects in shared or mapped memory by reference, unread.
 
 A reference names a range of a file by its device and inode, which anonymous shared memory has too.
 A forked worker finds the range among the mappings that it has inherited. It opens the file if the
@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import operator
 import os
 import sys
 import weakref
-from collections.abc import Iterator
+from bisect import bisect_left
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
@@ -21,8 +24,11 @@ from dsm_native._native import upstream
 from dsm_native.arrays.memory_files import PATH_PREFIX
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import tensors
+from dsm_native.shipping.sharing import list_within
 
 _MREMAP_MAYMOVE = 1
+_SHARED, _READ_ONLY = b"-s ", b" r--"  # within the permissions of a mapping
+_ARROW_CLASSES = ("Array", "Buffer", "ChunkedArray", "RecordBatch", "Table")
 
 
 class Span(NamedTuple):
@@ -50,11 +56,11 @@ class Mapping(NamedTuple):
     path: str
 
 
-def _list_mappings() -> list[Mapping]:
-    """Return the shared mappings of this process. Adjacent parts of one file are joined."""
+def _list_mappings(kind: bytes = _SHARED) -> list[Mapping]:
+    """Return this process's mappings of one kind. Adjacent parts of one file are joined."""
     found: list[Mapping] = []
     with open("/proc/self/maps", "rb") as file:
-        lines = [os.fsdecode(line).rstrip("\n") for line in file if b"-s " in line[:40]]
+        lines = [os.fsdecode(line).rstrip("\n") for line in file if kind in line[:40]]
     for line in lines:
         bounds, access, offset, device, inode, path = (*line.split(maxsplit=5), "")[:6]
         if path.startswith(PATH_PREFIX):  # every call passes these by reference (shared_views.py)
@@ -69,9 +75,52 @@ def _list_mappings() -> list[Mapping]:
     return found
 
 
+def _locate(mappings: list[Mapping], start: int, size: int) -> tuple[Span, str] | None:
+    for address, span, path in mappings:
+        if address <= start <= address + span.size - size:
+            return span._replace(offset=span.offset + start - address, size=size), path
+    return None
+
+
+def _find_classes(module: str, *names: str) -> tuple[type, ...]:
+    found = (getattr(sys.modules.get(module), name, None) for name in names)
+    return tuple(one for one in found if isinstance(one, type))
+
+
+def _list_arrow_buffers(value: Any) -> Iterator[Any]:
+    if hasattr(value, "columns") or hasattr(value, "chunks"):
+        for part in value.chunks if hasattr(value, "chunks") else value.columns:
+            yield from _list_arrow_buffers(part)
+    else:
+        yield from filter(None, value.buffers() if hasattr(value, "buffers") else [value])
+
+
+def _locate_arrow(values: list[Any]) -> dict[tuple[int, int], tuple[Span, str]]:
+    """Return the files of read-only buffers, by address and size. Arrow maps them privately."""
+    buffers = [one for value in values for one in _list_arrow_buffers(value) if not one.is_mutable]
+    addresses, files = sorted(one.address for one in buffers), []
+    for mapping in _list_mappings(_READ_ONLY) if buffers else ():
+        start, span, path = mapping
+        is_used = bisect_left(addresses, start) < bisect_left(addresses, start + span.size)
+        if is_used and os.path.isfile(path) and not path.startswith(f"{FOLDER}/dsm-"):
+            files.append(mapping)
+    extents = ((one.address, one.size) for one in buffers)
+    return {extent: found for extent in extents if (found := _locate(files, *extent))}
+
+
+def _is_record(value: Any) -> bool:
+    """An element of a structured array is a view of it."""
+    kind: Any = getattr(sys.modules.get("numpy"), "void", ())
+    return issubclass(type(value), kind) and value.base is not None
+
+
 def _find_extent(value: Any) -> tuple[Any, int, int] | None:
     """Return the owner, lowest address and size of memory that the value has borrowed, or None."""
     array: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
+    if _is_record(value):
+        return _find_extent(value.base)
+    if (storage := tensors.find_borrowed_storage(value)) is not None:
+        return storage, storage.data_ptr(), storage.nbytes()
     if issubclass(type(value), array):
         owner = value
         while issubclass(type(owner.base), array):
@@ -95,28 +144,52 @@ class MappedMemory:
         self._inherited = [mapping.span for mapping in self._mappings]
         self._owners: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 
-    def find_among(self, values: list[Any]) -> bool:
-        """Return whether any of the values is in shared memory. Call this before `reduce`."""
+    def find_reducer(self, value: Any) -> Callable[[Any], Any] | None:
+        """Return the reducer for one pickle of a value, or None if it has no shared memory."""
+        tables = _find_classes("pyarrow", *_ARROW_CLASSES)
+        kinds = _find_classes("numpy", "ndarray", "void") + _find_classes("torch", "Tensor")
+        kinds += tuple(one.__mro__[1] for one in _find_classes("ctypes", "Array"))
+        parts = list_within(value, kinds + tables)
+        buffers = _locate_arrow([one for one in parts if issubclass(type(one), tables)])
+        is_shared = self._find_among(parts)
+        if buffers:
+            return partial(self._reduce_with_arrow, buffers)
+        return self._reduce if is_shared else None
+
+    def _find_among(self, values: list[Any]) -> bool:
         extents = [*filter(None, map(_find_extent, values))]
         # A mapping lasts as long as its owner, so only a new owner can outdate the list.
         if any(self._owners.get(id(owner)) is not owner for owner, _, _ in extents):
             self._mappings = _list_mappings()
             self._owners.update((id(owner), owner) for owner, _, _ in extents)
-        return any(self._locate(start, size) for _, start, size in extents)
+        return any(_locate(self._mappings, start, size) for _, start, size in extents)
 
-    def _locate(self, start: int, size: int) -> tuple[Span, str] | None:
-        for address, span, path in self._mappings:
-            if address <= start <= address + span.size - size:
-                return span._replace(offset=span.offset + start - address, size=size), path
-        return None
+    def _reduce_with_arrow(self, buffers: dict[tuple[int, int], Any], value: Any) -> Any:
+        pyarrow = sys.modules["pyarrow"]
+        if type(value) is pyarrow.Buffer and (found := buffers.get((value.address, value.size))):
+            return _rebuild_arrow_buffer, found
+        if issubclass(type(value), pyarrow.Array) and any(
+            (one.address, one.size) in buffers for one in _list_arrow_buffers(value)
+        ):
+            return value.__reduce__()  # the usual reducer would read a slice to compact it
+        return self._reduce(value)
 
-    def reduce(self, value: Any) -> Any:
+    def _reduce(self, value: Any) -> Any:
         """Return a reduction that refers to the value's memory, or None to copy the value."""
-        if (extent := _find_extent(value)) is None or not self.find_among([value]):
+        if (extent := _find_extent(value)) is None or not self._find_among([value]):
             return None
-        span, path = self._locate(*extent[1:]) or (None, "")
+        if _is_record(value):
+            return operator.getitem, (sys.modules["numpy"].asarray(value), ())
+        span, path = _locate(self._mappings, *extent[1:]) or (None, "")
         is_array = hasattr(value, "strides") and hasattr(value, "__array_interface__")
         if span is None or not tensors.is_shared_on_purpose(path):
+            return None
+        is_tensor = tensors.find_borrowed_storage(value) is not None
+        if is_tensor and not (  # a tensor cannot be read-only, and a subclass reduces to a tensor
+            span.is_writable
+            and not path.startswith(f"{FOLDER}/dsm-")
+            and type(value) is sys.modules["torch"].Tensor
+        ):
             return None
         if is_array and not value.flags.writeable:
             if path.startswith(f"{FOLDER}/dsm-"):  # a view of a region is valid only in its process
@@ -131,6 +204,10 @@ class MappedMemory:
                 once="unreachable mapping",
             )
             return None
+        if is_tensor:
+            view = value.storage_offset(), tuple(value.shape), value.stride()
+            details = value.dtype, view, value.requires_grad, vars(value)
+            return _rebuild_tensor, (span, path, *details)
         if not is_array:
             return _rebuild_ctype, (span, path, *upstream.split_ctypes_array(type(value)))
         layout = value.shape, value.dtype, value.__array_interface__["data"][0] - extent[1]
@@ -211,6 +288,23 @@ def _rebuild_array(span: Span, path: str, kind: Any, layout: Any, state: dict[st
     if state:
         vars(array).update(state)
     return array
+
+
+def _rebuild_tensor(
+    span: Span, path: str, dtype: Any, view: Any, requires_grad: bool, state: dict[str, Any]
+) -> Any:
+    import torch
+
+    storage = torch.frombuffer(_map(span, path), dtype=torch.uint8).untyped_storage()
+    tensor = torch.empty(0, dtype=dtype).set_(storage, *view).requires_grad_(requires_grad)
+    vars(tensor).update(state)
+    return tensor
+
+
+def _rebuild_arrow_buffer(span: Span, path: str) -> Any:
+    import pyarrow  # type: ignore[import-untyped]
+
+    return pyarrow.py_buffer(_map(span, path))
 
 
 def _rebuild_ctype(span: Span, path: str, kind: Any, lengths: list[int]) -> Any:

@@ -326,13 +326,11 @@ class _Pickler(_DefinitionPickler):
     containers: containers.Reducers
 
     def reducer_override(self, value: Any) -> Any:
-        is_container = type(value) in self.containers and type(value) not in copyreg.dispatch_table
-        extension = None if is_container else self.extension
-        if extension and (extended := extension(value, self._reduce_by_value)):
+        if self.extension and (extended := self.extension(value, self._reduce_by_value)):
             return extended
         if self.views and (reference := self.views(value)) is not NotImplemented:
             return reference
-        if is_container:
+        if type(value) in self.containers and type(value) not in copyreg.dispatch_table:
             return _reduce_container(self.containers[type(value)], self.shared, value)
         if lock := libraries.reduce_tqdm_lock(value):
             return lock

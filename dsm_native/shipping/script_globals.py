@@ -41,7 +41,7 @@ from dsm_native.exceptions import UsageError
 from dsm_native.shipping import inheritance, libraries, namespaces, script
 from dsm_native.shipping.mapped import MappedMemory
 from dsm_native.shipping.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled
-from dsm_native.shipping.sharing import is_mutable, list_within
+from dsm_native.shipping.sharing import is_mutable
 from dsm_native.shipping.unchanged import Memo
 
 DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
@@ -179,14 +179,14 @@ class ByName:
         self.known = known
         self.definitions: list[Any] = []  # those that it has reduced
         self.held: list[Any] = []  # the shared memory to which its pickle refers
-        self.mapped: MappedMemory | None = None  # set to pickle shared memory by reference
+        self.mapped: Callable[[Any], Any] | None = None  # reduces shared memory to references
 
     def __call__(self, value: Any, by_value: Any) -> Any:
         """Return the value's reduction or None. `by_value(value)` returns cloudpickle's."""
         if not isinstance(value, DEFINITIONS):
             if self.known.restores_originals and self.known.has(value):  # a compiled function
                 return self.known.reduce(value)
-            return (self.mapped and self.mapped.reduce(value)) or libraries.reduce_for_pool(value)
+            return (self.mapped and self.mapped(value)) or libraries.reduce_for_pool(value)
         if self.known.has(value):
             self.definitions.append(value)
             return self.known.reduce(value)
@@ -342,6 +342,8 @@ def _measure(key: Key, value: Any, known: Known) -> tuple[int, int, list[Any], A
     extension = ByName(known)
     digest, parts, is_spawned = _digest(key, value, extension)
     size = 0 if is_spawned else sum(memoryview(part).nbytes for part in parts)
+    if extension.mapped and not is_spawned:  # a worker's own object is valid without its file
+        size = sys.maxsize
     substitute = None
     if is_spawned or extension.mapped:  # the task's pickler would refuse or copy a part
         substitute = _WithDefinitions(extension.definitions, Pickled(*parts, held=extension.held))
@@ -361,8 +363,8 @@ def time_globals(functions: list[Any], extension: Any) -> Iterator[tuple[float, 
 def _digest(key: Key, value: Any, extension: ByName) -> tuple[int, list[Any], bool]:
     """Return a checksum of the value's pickle, its parts, and whether it needs a spawn."""
     known = extension.known
-    if known.mapped is not None and known.mapped.find_among(list_within(value)):
-        extension.mapped = known.mapped
+    if known.mapped is not None:
+        extension.mapped = known.mapped.find_reducer(value)
     with inheritance.spawning() as inherited:
         compared = parts = _pickle(value, extension, always=extension.mapped is not None)
         if known.has_own_generators(key) and _GENERATOR_MARK.search(parts[0]):

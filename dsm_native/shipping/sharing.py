@@ -135,6 +135,6 @@ def is_mutable(value: Any) -> bool:
 share_mutable_object: Callable[[list[Any]], bool] = partial(have_in_common, _rule_for, is_mutable)
 
 
-def list_within(value: Any, kind: type | None = None) -> list[Any]:
-    """Return the instances of a class within a value. The default is all objects with a buffer."""
+def list_within(value: Any, kind: type | tuple[type, ...]) -> list[Any]:
+    """Return the instances of classes within a value."""
     return find_within(_rule_for, value, kind)

@@ -42,6 +42,23 @@ def maps_received_tensors() -> bool:
         return not all(map(is_shared_on_purpose, mappings))
 
 
+def find_borrowed_storage(value: Any) -> Any:
+    """Return the storage of a tensor from `from_numpy` or `frombuffer`, or None."""
+    torch: Any = sys.modules.get("torch")
+    if not hasattr(torch, "nn") or type(value) not in (torch.Tensor, torch.nn.Parameter):
+        return None
+    if not _has_plain_storage(value) or value.is_shared() or value.is_conj() or value.is_neg():
+        return None
+    storage = value.untyped_storage()
+    return None if storage.resizable() else storage
+
+
+def _has_plain_storage(tensor: Any) -> bool:
+    is_strided = tensor.layout is sys.modules["torch"].strided
+    is_dense = is_strided and not (tensor.is_nested or tensor.is_quantized)
+    return bool(is_dense and tensor.is_cpu and tensor.numel())
+
+
 def reduce_shared_tensor(value: Any) -> Any:
     """Return a reduction that maps a deliberately shared tensor's memory, or else None.
 
@@ -50,8 +67,7 @@ def reduce_shared_tensor(value: Any) -> Any:
     torch = sys.modules.get("torch")
     if torch is None or type(value) is not getattr(torch, "Tensor", None):
         return None
-    is_dense = value.layout is torch.strided and not (value.is_nested or value.is_quantized)
-    if not (is_dense and value.is_cpu and value.numel() and value.is_shared()):
+    if not (_has_plain_storage(value) and value.is_shared()):
         return None
     if not upstream.has_all("torch:"):
         raise UsageError(

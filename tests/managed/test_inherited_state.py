@@ -14,6 +14,7 @@ def create(name):
         np.memmap(name, "f8", "w+", offset=4104, shape=4),
         np.ndarray(4, "f8", blocks[name].buf),
         mp.RawArray("d", 4),
+        np.frombuffer(mp.RawArray("d", 8), "f8,f8,f8,f8")[1],
     ]
 class Model:
     weights = {"anonymous": np.frombuffer(mmap.mmap(-1, 32))}
@@ -76,6 +77,53 @@ with dsm.Pool(1) as pool:
 
 def test_a_mapped_file_is_not_read_to_detect_changes(tmp_path):
     assert run(tmp_path, UNREAD).stdout == "3 2 False\n3 4 False\n"
+
+
+ARROW = """
+import os, numpy as np, pyarrow as pa, dsm_native as dsm
+def load(name):
+    table = pa.table({"x": np.arange(1 << 16)})
+    with pa.ipc.new_file(name, table.schema) as writer:
+        writer.write(table)
+    table = pa.ipc.open_file(pa.memory_map(name)).read_all()
+    return [table, table["x"][10:9000]]
+def read():
+    return early[0]["x"][3].as_py(), state["early"][1][state["at"]].as_py()
+early = load("data")
+state = {"early": early[:], "private": pa.array([1, None])}
+with dsm.Pool(1, start_method="fork") as pool:
+    state["at"] = 0
+    print(*pool.apply(read))
+    os.truncate("data", 4096)  # reading any later page now raises SIGBUS
+    for state["at"] in (1, 2):
+        print(*pool.apply(read))
+"""
+
+
+def test_a_file_that_arrow_has_mapped_is_not_read(tmp_path):
+    pytest.importorskip("pyarrow")
+    assert run(tmp_path, ARROW).stdout == "3 10\n3 11\n3 12\n"
+
+
+TENSORS = """
+import mmap, numpy as np, torch, dsm_native as dsm
+def create():
+    return torch.from_numpy(np.frombuffer(mmap.mmap(-1, 32)))[1::2]
+def advance():
+    for tensor in (bare, *state["tensors"]):
+        tensor.data[1] += state["step"]
+bare = create()
+state = {"tensors": [create(), torch.nn.Parameter(create()), torch.zeros(2).share_memory_()]}
+with dsm.Pool(1, start_method="fork") as pool:
+    for state["step"] in (1, 2, 4):
+        pool.apply(advance)
+print({tuple(tensor.tolist()) for tensor in (bare, *state["tensors"])})
+"""
+
+
+def test_a_tensor_that_wraps_shared_memory_stays_shared(tmp_path):
+    pytest.importorskip("torch")
+    assert run(tmp_path, TENSORS).stdout == "{(0.0, 7.0)}\n"
 
 
 RESET = """

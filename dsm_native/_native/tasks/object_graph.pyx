@@ -6,7 +6,6 @@
 #
 # A search holds a reference to each object that it has met, so no address is reused meanwhile.
 cimport cython
-from cpython.buffer cimport PyObject_CheckBuffer
 from cpython.mem cimport PyMem_Calloc, PyMem_Free
 from cpython.object cimport Py_TYPE, PyObject
 
@@ -137,15 +136,15 @@ def have_in_common(rule_for, matters, list values):
     return False
 
 
-def find_within(rule_for, value, kind=None):
-    """Return the instances of a class within a value. The default is all objects with a buffer."""
+def find_within(rule_for, value, kind):
+    """Return the instances of classes within a value."""
     cdef Search search = Search([value], rule_for)
     cdef Py_ssize_t at = 0
     cdef list matches = []
     while at < len(search.found):
         if search.visit(at) == NULL:
             part = search.found[at]
-            if PyObject_CheckBuffer(part) if kind is None else issubclass(type(part), kind):
+            if issubclass(type(part), kind):
                 matches.append(part)
         at += 1
     return matches
