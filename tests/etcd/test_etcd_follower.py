@@ -33,7 +33,10 @@ def test_keys_of_classes_that_the_follower_does_not_have(shop, monkeypatch):
     colour = module.Colour = enum.Enum("Colour", "RED BLUE", module="paints")
     region, near = shop.region("paints"), shop.region("paints", consistency="causal")
     imported = []
-    monkeypatch.setattr("dsm_native._native.values.keys.import_module", imported.append)
+    monkeypatch.setattr(
+        "dsm_native._native.values.keys.import_module",
+        lambda name: sys.modules.get(name) or imported.append(name),
+    )
     for anew in (False, True):
         shop._follower.close()
         monkeypatch.setitem(sys.modules, "paints", module)
