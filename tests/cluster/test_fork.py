@@ -289,3 +289,23 @@ def test_a_fork_leaves_a_file_alone_that_got_the_number_of_a_closed_segment(name
     with dsm.open(name):
         in_child(become_a_daemon)
     assert (tmp_path / "log").read_text().rstrip(".") == "first"
+
+
+def test_child_of_a_daemon_thread_exits_after_its_cluster_has_stopped(name, tmp_path):
+    source = """
+import dsm_native as dsm, multiprocessing, signal, sys, threading
+cluster = dsm.open(sys.argv[1], nodes=1, checkpoint_path=sys.argv[2], checkpoint_interval=600)
+def stop_cluster():
+    signal.alarm(20)
+    cluster["used"] = True
+    cluster._handle.stop()
+child = multiprocessing.get_context("fork").Process(target=stop_cluster)
+thread = threading.Thread(target=child.start, daemon=True)
+thread.start()
+thread.join()
+child.join()
+cluster._attachment.unlink()
+print(child.exitcode)
+"""
+    result = run(source, name, str(tmp_path))
+    assert result.stdout == "0\n", result.stderr

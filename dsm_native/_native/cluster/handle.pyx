@@ -73,7 +73,7 @@ cdef extern from * nogil:
     void leave_cluster "dsm__leave"(dsm_cluster *cluster) noexcept
 
 handles = weakref.WeakSet()  # those of this process that are open
-cdef bint ending = False
+cdef object exiting_thread = None  # the one that closes the handles at exit
 cdef uint64_t joins = 0
 cdef object reopen_named = None
 cdef object close_named = None
@@ -88,8 +88,8 @@ ON_REJOIN = "on rejoin"  # in `Handle.kept`: a forked child calls it with the ha
 
 def end_with_interpreter():
     """From now on, block daemon threads that use a closed handle instead of raising in them."""
-    global ending
-    ending = True
+    global exiting_thread
+    exiting_thread = threading.current_thread()
 
 
 def on_fork(reopen, close):
@@ -161,9 +161,11 @@ cdef double wait_for_creator(str name, double started) except -1:
 cdef int hold_daemon() except -1:
     # Python freezes daemon threads at exit, but handles are closed slightly earlier. A daemon
     # thread that used one would print a traceback during an orderly exit. The package's own threads
-    # exit by themselves and are joined.
+    # exit by themselves and are joined. The exiting thread is a daemon if one forked this process.
     cdef object thread = threading.current_thread()
-    while ending and thread.daemon and not getattr(thread, "ends_with_cluster", False):
+    if exiting_thread is None or thread is exiting_thread:
+        return 0
+    while thread.daemon and not getattr(thread, "ends_with_cluster", False):
         time.sleep(1)
     return 0
 
