@@ -355,9 +355,10 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         dashboard, self._dashboard = self._dashboard, None
         try:
             with contextlib.ExitStack() as finishing:
-                if timer is not None and (is_owner or self._saves_without_owner):
+                is_used = not self._handle.forked  # most workers of a pool only inherit it
+                if is_used and timer is not None and (is_owner or self._saves_without_owner):
                     finishing.callback(timer.close)  # it also saves what a cache fails to flush
-                elif not self._is_observer and self is not attached.own():
+                elif is_used and not self._is_observer and self is not attached.own():
                     finishing.callback(self._save_if_scheduled)
                 if dashboard is not None:
                     dashboard.close()

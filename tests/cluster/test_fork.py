@@ -309,3 +309,12 @@ print(child.exitcode)
 """
     result = run(source, name, str(tmp_path))
     assert result.stdout == "0\n", result.stderr
+
+
+def test_only_a_child_that_uses_the_cluster_takes_a_final_checkpoint(name, tmp_path):
+    with dsm.open(name, nodes=1, checkpoint_path=tmp_path, checkpoint_interval=600) as cluster:
+        for count, work in enumerate([int, lambda: cluster.default.put("key", 1)]):
+            child = multiprocessing.get_context("fork").Process(target=work)
+            child.start()
+            child.join()
+            assert len(list(tmp_path.glob("*.json"))) == count
