@@ -99,7 +99,7 @@ def _stat_lines(stats: dict[str, Any], failures: list[Failure]) -> Iterator[str]
     for failure in failures[-FAILURES_SHOWN:]:
         yield f"  {_failure_line(failure)}"
     for entry in stats["participants"]:
-        if entry["kind"] != "node" and entry["pid"] != os.getpid():
+        if entry["alive"] and entry["kind"] != "node" and entry["pid"] != os.getpid():
             yield f"  {entry['kind']}: pid {entry['pid']}, {entry['pins']} pins"
 
 

@@ -66,10 +66,12 @@ def stop_actors(arguments: argparse.Namespace) -> int:
 
 def cancel_tasks(arguments: argparse.Namespace) -> int:
     """Cancel detached tasks, and interrupt those that are running."""
+    from dsm_native.residents.detached import find_task
 
     def cancel(task_id: str) -> str:
         try:
-            is_cancelled = cluster.task(task_id).interrupt(arguments.force)
+            future = find_task(cluster._handle, task_id, watch=False)
+            is_cancelled = future.interrupt(arguments.force)
         except KeyNotFoundError:
             return f"there is no detached task {task_id!r}; see `dsm stat`"
         return "" if is_cancelled else f"cannot cancel task {task_id}: it has already finished"

@@ -45,7 +45,9 @@ class Top:
         elapsed = max(now - self._since, 1e-9)
         pins = {entry["node"]: entry["pins"] for entry in stats["participants"]}
         # Excluding this process.
-        others = sum(entry["node"] is None for entry in stats["participants"]) - 1
+        others = (
+            sum(entry["alive"] and entry["node"] is None for entry in stats["participants"]) - 1
+        )
         lines = [f"cluster {stats['name']}, {others} other processes"]
         lines.append(COLUMNS + "    memory   objects")
         for node, info in stats["nodes"].items():

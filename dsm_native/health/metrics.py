@@ -89,7 +89,7 @@ def exposition(stats: dict[str, Any]) -> str:
         ("pins", "gauge", "Objects pinned by open views.",
          [("", {}, sum(entry["pins"] for entry in stats["participants"]))]),
         ("processes", "gauge", "Processes that are attached.",
-         [("", {}, len(stats["participants"]))]),
+         [("", {}, sum(entry["alive"] for entry in stats["participants"]))]),
     ]  # fmt: skip
     found += [
         (name, "counter", f"{name.replace('_', ' ').capitalize()}.", [("", {}, count)])

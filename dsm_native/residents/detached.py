@@ -141,15 +141,15 @@ class DetachedFuture(ResidentFuture[Result]):
         return attached.reattach_object, (self._ledger.handle.name, "task", self.id)
 
 
-def find_task(handle: Handle, task_id: str) -> DetachedFuture[Any]:
-    """See `Cluster.task`."""
+def find_task(handle: Handle, task_id: str, *, watch: bool = True) -> DetachedFuture[Any]:
+    """See `Cluster.task`. With `watch`, this process starts missing keepers until the task ends."""
     if not isinstance(task_id, str):
         raise UsageError(f"task_id must be the str that `future.id` gave, not {task_id!r}")
     if find_ledger(handle) is None or not task_id.isascii() or len(task_id) > 255:
         raise KeyNotFoundError(task_id)
     future: DetachedFuture[Any] = DetachedFuture(handle, str.__str__(task_id))
     future._poll(strict=True)
-    if future._state == "PENDING":
+    if watch and future._state == "PENDING":
         future._watch()
     return future
 

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import itertools
+import re
+import time
 
 import pytest
 from processes import await_exit, segments_of
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
+from dsm_native.cli import main
 from dsm_native.cli.service import stop
+from dsm_native.residents import registry
+from dsm_native.residents.detached import DetachedFuture
 
 PRELUDE = """
 import os, signal, sys, time, dsm_native as dsm
@@ -125,3 +130,29 @@ def test_every_write_before_the_end_of_the_cluster_is_restored(name, tmp_path, e
         assert cluster["count"] >= acknowledged.stat().st_size > 0
         assert grid.sum() == 28
         assert cluster.region("ordered")["key"] == 1
+
+
+def test_commands_on_a_stopped_unit_show_no_client_and_start_none(unit, name, capsys, monkeypatch):
+    source = """
+jobs = dsm.open(name, nodes=1, stripes=16, linger=60).executor(detach=True)
+print("id:", [jobs.submit(job).id for _ in range(2)][1], flush=True)
+await_stop()
+"""
+    run_until_stopped(unit, name, source, "job runs")
+    for verb, *options in (["stat"], ["top", "--once"], ["metrics"]):
+        assert main([verb, name, *options]) == 0
+    output = capsys.readouterr().out
+    assert "client: pid" not in output
+    assert ", 0 other processes" in output
+    assert re.search(r"^dsm_processes\S* 1$", output, re.MULTILINE)
+    interrupt = DetachedFuture.interrupt
+
+    def interrupt_after_a_pause(future, force):
+        time.sleep(0.5)
+        return interrupt(future, force)
+
+    starts = []
+    monkeypatch.setattr(registry, "start", lambda _handle, key, *_: starts.append(key))
+    monkeypatch.setattr(DetachedFuture, "interrupt", interrupt_after_a_pause)
+    assert main(["cancel", name, re.search(r"\w{12}-\w{16}-\w{16}", unit.log)[0]]) == 0
+    assert not starts
