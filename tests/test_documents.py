@@ -23,6 +23,7 @@ from processes import ROOT, await_removal, environment
 import dsm_native as dsm
 from dsm_native import cli, prometheus, testing
 from dsm_native._base.aliases import CLASSES
+from dsm_native.health.metrics import exposition
 from dsm_native.regions.region import DirectRegion
 
 README = ROOT / "README.md"
@@ -140,8 +141,17 @@ def test_sources_that_a_page_names_without_their_folder_exist(page):
     assert set(named) <= there
 
 
-def test_names_that_the_documents_use_exist():
+def expose_every_metric(cluster):
+    cluster.cache("pages"), cluster.queue("jobs").put(1), cluster.array("grid", (1,), "int64")
+    cluster.actor(dict, name="model")
+    _channel = cluster.channel("news")
+    with cluster.lock("till"):
+        return exposition(cluster.stats())
+
+
+def test_names_that_the_documents_use_exist(cluster):
     core = "".join(path.read_text() for path in ROOT.glob("csrc/*/*.[ch]"))
+    core += expose_every_metric(cluster)  # metrics have the same prefix
     known = {name: getattr(dsm, name) for name in dsm.__all__}
     known |= {"dsm": dsm, "cluster": dsm.Cluster, "Region": DirectRegion}
     for page, path in PAGES.items():
