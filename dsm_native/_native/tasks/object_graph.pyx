@@ -6,7 +6,7 @@
 #
 # A search holds a reference to each object that it has met, so no address is reused meanwhile.
 cimport cython
-from cpython.mem cimport PyMem_Calloc, PyMem_Free
+from cpython.mem cimport PyMem_Calloc, PyMem_Free, PyMem_Realloc
 from cpython.object cimport Py_TYPE, PyObject
 
 
@@ -48,23 +48,41 @@ cdef int add_part(PyObject *part, void *found) except -1:
 cdef class Search:
     """Attributes each object to the root from which it is reached first."""
 
-    cdef list found, roots  # the objects in the order of their discovery, and the root of each
+    cdef list found         # the objects in the order of their discovery
+    cdef Py_ssize_t *roots  # the root of each
+    cdef Py_ssize_t root_count, root_capacity
     cdef Visit *visits      # a hash table of the objects that have several references
     cdef size_t slots, used
     cdef dict rules
-    cdef object rule_for
+    cdef object rule_for, last_kind, last_rule
 
     def __cinit__(self, list values, rule_for):
         cdef Py_ssize_t root = 0
-        self.found, self.roots, self.rules, self.rule_for = [], [], {}, rule_for
+        self.found, self.rules, self.rule_for = [], {}, rule_for
         for value in values:
             add_part(<PyObject *>value, <void *>self.found)
-            if len(self.roots) < len(self.found):
-                self.roots.append(root)
+            self.assign_root(root)
             root += 1
+        if self.root_count:  # most values need a slot, because several lists refer to them
+            self.grow(2 * self.root_count)
 
     def __dealloc__(self):
         PyMem_Free(self.visits)
+        PyMem_Free(self.roots)
+
+    cdef inline int assign_root(self, Py_ssize_t root) except -1:
+        # Sets the root of the objects that were found since the last call.
+        cdef Py_ssize_t at, count = len(self.found)
+        cdef void *roots
+        if count > self.root_capacity:
+            roots = PyMem_Realloc(self.roots, 2 * count * sizeof(Py_ssize_t))
+            if roots == NULL:
+                raise MemoryError()
+            self.roots, self.root_capacity = <Py_ssize_t *>roots, 2 * count
+        for at in range(self.root_count, count):
+            self.roots[at] = root
+        self.root_count = count
+        return 0
 
     cdef inline Visit *slot_of(self, PyObject *value) noexcept:
         cdef size_t at = <size_t>value * 0x9E3779B97F4A7C15UL >> 32
@@ -72,9 +90,11 @@ cdef class Search:
             at += 1
         return &self.visits[at & (self.slots - 1)]
 
-    cdef int grow(self) except -1:
+    cdef int grow(self, size_t least) except -1:
         cdef Visit *old = self.visits
-        cdef size_t at, count = self.slots, slots = max(4 * count, <size_t>SLOTS_MIN)
+        cdef size_t at, count = self.slots, slots = SLOTS_MIN
+        while slots < least:
+            slots *= 2
         cdef Visit *visits = <Visit *>PyMem_Calloc(slots, sizeof(Visit))
         if visits == NULL:
             raise MemoryError()
@@ -89,17 +109,22 @@ cdef class Search:
         # Returns the earlier visit of an object, or else adds its parts and returns NULL.
         cdef Visit *slot
         cdef bint may_recur = Py_REFCNT(PyList_GET_ITEM(self.found, at)) > 2  # a parent and `found`
-        value, root, rule = self.found[at], self.roots[at], None
+        cdef Py_ssize_t root = self.roots[at]
+        value, rule = self.found[at], None
         kind = type(value)
         if kind is dict or kind is list or kind is tuple:
             rule = True
-        elif (rule := self.rules.get(<size_t><void *>kind)) is None:
-            rule = self.rules[<size_t><void *>kind] = self.rule_for(kind)
+        elif kind is self.last_kind:
+            rule = self.last_rule
+        else:
+            if (rule := self.rules.get(<size_t><void *>kind)) is None:
+                rule = self.rules[<size_t><void *>kind] = self.rule_for(kind)
+            self.last_kind, self.last_rule = kind, rule
         if rule is False:
             return NULL
         if may_recur:
             if 2 * self.used >= self.slots:
-                self.grow()
+                self.grow(4 * self.slots)
             slot = self.slot_of(<PyObject *>value)
             if slot.value != NULL:
                 return slot
@@ -111,8 +136,7 @@ cdef class Search:
         elif PyObject_IS_GC(value):
             with cython.critical_section(value):
                 Py_TYPE(value).tp_traverse(<PyObject *>value, add_part, <void *>self.found)
-        while len(self.roots) < len(self.found):
-            self.roots.append(root)
+        self.assign_root(root)
         return NULL
 
 
@@ -128,7 +152,7 @@ def have_in_common(rule_for, matters, list values):
     cdef Search search = Search(values, rule_for)
     while at < len(search.found):
         earlier = search.visit(at)
-        if earlier != NULL and earlier.root not in (NO_ROOT, <Py_ssize_t>search.roots[at]):
+        if earlier != NULL and earlier.root not in (NO_ROOT, search.roots[at]):
             if matters(search.found[at]):
                 return True
             earlier.root = NO_ROOT
