@@ -30,10 +30,10 @@ import cloudpickle  # type: ignore[import-untyped]
 from dsm_native._native import containers, upstream
 from dsm_native._native.values.pickles import (
     OverridablePickler,
+    array_reducers,
     is_read_only,
     needs_reducers,
     plain_pickle_may_copy,
-    reduce_array,
     reducers,
 )
 from dsm_native.arrays import shared_views
@@ -174,17 +174,16 @@ def _dump_by_name(
             pass
         _uses_reducers = True
         on_restart()
-    table = containers.reducers(False)
-    if "numpy" in sys.modules:
-        table = table | {kind: one for kind, one in reducers().items() if one is reduce_array}
+    table = containers.reducers(False) | array_reducers()
     tensor = getattr(sys.modules.get("torch"), "Tensor", None)
     if tensor is not None:
-        table = {**table, tensor: functools.partial(_reduce_container, table[tensor], shared)}
+        table[tensor] = functools.partial(_reduce_container, table[tensor], shared)
+    table.update(copyreg.dispatch_table)
     with io.BytesIO() as file:
         pickler: Any = OverridablePickler(file, 5, buffer_callback=buffer_callback)
         if views is not None:
             pickler.reducer_override = views
-        pickler.dispatch_table = {**table, **copyreg.dispatch_table}
+        pickler.dispatch_table = table
         pickler.dump(value)
         return file.getvalue()
 

@@ -132,14 +132,18 @@ def reduce_array(array):
     return writable((again, (pickle.PickleBuffer(laid), dtype, array.shape, order)))
 
 
-def reducers():
-    """Return the dispatch table for values that are stored in a region."""
+def array_reducers():
+    """Return the dispatch table for the array classes that numpy has imported."""
     numpy = sys.modules.get("numpy")
     # A module that is still being imported lacks its classes.
     kinds = [getattr(numpy, name, None) for name in ("ndarray", "recarray", "matrix", "memmap")]
     kinds.append(getattr(sys.modules.get("numpy.ma"), "MaskedArray", None))
-    arrays = dict.fromkeys(filter(None, kinds), reduce_array)
-    return {**arrays, **container_reducers(True), **copyreg.dispatch_table}
+    return dict.fromkeys(filter(None, kinds), reduce_array)
+
+
+def reducers():
+    """Return the dispatch table for values that are stored in a region."""
+    return {**array_reducers(), **container_reducers(True), **copyreg.dispatch_table}
 
 
 cdef inline bint has(bytes pickled, bytes part) noexcept:
