@@ -1,6 +1,8 @@
 """`dsm_native.Pool`, `cluster.map` and `submit` beside the standard pool, for each kind of data.
 
-The kinds and calls are those of pool_grid.py.
+The kinds and calls are those of pool_grid.py. Each kind starts with an untimed map, in which the
+cluster's nodes import the libraries that the forked pools have inherited. The number of rounds is
+even, so that both orders of the contenders count equally.
 """
 
 import multiprocessing
@@ -21,7 +23,11 @@ def submit_each(cluster, items: list) -> list:
     return [future.result() for future in [cluster.submit(echo, item) for item in items]]
 
 
-CLUSTER_CALLS = {"map": CALLS["map"][0], "apply_async": submit_each}
+CLUSTER_CALLS = {
+    "map": CALLS["map"][0],
+    "apply_async": submit_each,
+    "maps of 16": CALLS["maps of 16"][0],
+}
 
 
 def measure(quick: bool) -> Findings:
@@ -39,7 +45,9 @@ def measure(quick: bool) -> Findings:
                 if title in CLUSTER_CALLS:
                     ours["grid_cluster"] = partial(CLUSTER_CALLS[title], cluster, items)
                 contenders = {**ours, "standard": partial(call, peer, items)}
-                seconds = time_rounds(contenders, len(items), 2 if quick else 3)
+                if title == "map":
+                    time_rounds(contenders, len(items), 1)
+                seconds = time_rounds(contenders, len(items), 2 if quick else 4)
                 found.raw[f"tasks {title}: {kind}"] = seconds
                 for name in ours:
                     cells[name].append(
