@@ -146,7 +146,7 @@ bool dsm_os_file_lock(const dsm_os_segment *segment, uint32_t number, dsm_os_loc
 }
 
 bool dsm_os_file_locked(const dsm_os_segment *segment, uint32_t number) {
-  DSM_ASSERT(number == 0);
+  if (number != 0) return false; /* a simulated process can take no other lock */
   return strongest_lock_of_others(&world->segments[segment->handle]) != DSM_OS_UNLOCKED;
 }
 
