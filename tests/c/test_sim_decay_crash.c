@@ -199,7 +199,7 @@ int main(void) {
   kill_during("decay", decay);
   kill_during("growth", grow_by_chunk);
   kill_during("streamed put", stream);
-  CHECK(crash_deaths > 50);
+  CHECK(crash_deaths > 400 / rounds_thinning());
   printf("%u deaths\n", crash_deaths);
   return check_result("sim_decay_crash");
 }
