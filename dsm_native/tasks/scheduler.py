@@ -299,10 +299,11 @@ class Scheduler:
         """Deliver new results and refill the windows, without waiting. Return whether any came."""
         if self.foreign:
             return False
-        for node in take_replies(self.channels, self._arrived, BUSY_S):
+        has_results, corrupt = take_replies(self.channels, self._arrived, BUSY_S)
+        for node in corrupt:
             self.processes.kill(node)  # the replacement starts with an empty mailbox
-        has_results = bool(self._arrived)
-        if has_results:
+        if self._arrived:  # the small results of a batch have gone directly to its map
+            has_results = True
             self._deliver()
         if self.dependencies.finished:
             has_results = True  # a failure completes further futures

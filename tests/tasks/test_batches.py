@@ -307,3 +307,29 @@ def test_a_stopped_caller_blocks_no_node_and_loses_nothing_to_a_kill(cluster):
         os.kill(pids[0], signal.SIGKILL)
         client.send_signal(signal.SIGCONT)
         assert client.wait(TIMEOUT_S) == 0
+
+
+def test_collector_that_takes_the_results_of_a_batch_wakes_the_caller(tmp_path, monkeypatch):
+    gate = tmp_path / "gate"
+
+    def pass_gate(item):
+        while not gate.exists():
+            time.sleep(0.001)
+        return item
+
+    class LateListener:
+        """Leaves all replies to the collector, like a caller that is preempted before it sleeps."""
+
+        def __getattr__(self, name):
+            return getattr(wakeup, name)
+
+        def listen_first(self, _handle, changes, *_):
+            gate.touch()
+            eventually(lambda: wakeup.changes() != changes, "the collector wakes the caller")
+
+    with dsm.Cluster(1) as cluster, monkeypatch.context() as patch:
+        assert cluster.map(abs, [-1]) == [1]
+        pump = cluster._get_scheduler()._result_pump
+        wakeup = pump._wakeup
+        patch.setattr(pump, "_wakeup", LateListener())
+        assert cluster.map(pass_gate, [7]) == [7]

@@ -50,8 +50,12 @@ def feed_common(backlog, list channels, Wakeup wakeup, store_buffers=None):
 
 @guarded
 def take_replies(list channels, arrived, double busy_s):
-    """Call `take` and `adapt` on each channel. Return the nodes whose mailboxes are corrupt."""
+    """Call `take` and `adapt` on each channel.
+
+    Return whether there was any reply, and the nodes whose mailboxes are corrupt.
+    """
     cdef WorkerChannel channel
+    cdef bint has_replies = False
     corrupt = ()
     for channel in channels:
         if not channel.incarnation:
@@ -59,10 +63,11 @@ def take_replies(list channels, arrived, double busy_s):
         handle_ready(channel.handle)
         try:
             if dsm_mailbox_ring_has_input(&channel.box().to_sender) and channel.take(arrived):
+                has_replies = True
                 channel.adapt(busy_s)
         except CorruptError:
             corrupt += (channel.node,)
-    return corrupt
+    return has_replies, corrupt
 
 
 @guarded
