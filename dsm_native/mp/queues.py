@@ -100,7 +100,8 @@ class Queue(standard.Queue):  # type: ignore[type-arg]
 
     def join_thread(self) -> None:
         """Return at once, because no item waits for a thread. The queue must be closed."""
-        assert self._closed, f"Queue {self!r} not closed"
+        if not self._closed:
+            raise AssertionError(f"Queue {self!r} not closed")
 
     def cancel_join_thread(self) -> None:
         """Do nothing, because a process never waits for its items when it exits."""
