@@ -47,6 +47,11 @@ class ClusterExecutor(futures.Executor):
         """The number of tasks that run at once. Dask reads this, as on the standard executors."""
         return self._submitter.width
 
+    @property
+    def _broken(self) -> BaseException | None:
+        """The initializer's error, under the name that programs read on the standard executors."""
+        return self._submitter.broken
+
     # ---- submitting ----------------------------------------------------------------------------
 
     def submit(
