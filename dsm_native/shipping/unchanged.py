@@ -70,7 +70,10 @@ def _inspect(watch: Watch, value: Any) -> Sequence[Any] | None:
         or kind.__module__ in ("dataclasses", "typing")
         or issubclass(kind, enum.Enum)
     ):
-        attributes = object.__getattribute__(value, "__dict__") if kind.__dictoffset__ else None
+        try:
+            attributes = object.__getattribute__(value, "__dict__") if kind.__dictoffset__ else None
+        except AttributeError:  # from Python 3.12 on, a type variable hides its dict
+            return None
         return [attributes, *gc.get_referents(value)]
     return None
 
