@@ -32,16 +32,16 @@ static size_t whole_pages(size_t bytes) {
 
 void *__wrap_mmap(void *address, size_t bytes, int protection, int flags, int descriptor,
                   off_t offset) {
+  (void)address;
+  /* Without a reservation to align and trim, the core makes one mapping and unmaps all of it. */
+  if (protection == PROT_NONE) return MAP_FAILED;
   size_t padded = whole_pages(bytes) + 2 * GUARD_BYTES;
   uint8_t *guards =
       __real_mmap(NULL, padded, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (guards == MAP_FAILED) return MAP_FAILED;
   void *inside =
       __real_mmap(guards + GUARD_BYTES, bytes, protection, flags | MAP_FIXED, descriptor, offset);
-  if (inside == MAP_FAILED)
-    __real_munmap(guards, padded);
-  else if (flags & MAP_FIXED) /* the caller's reservation, which the mapping was to replace */
-    __real_munmap(address, bytes);
+  if (inside == MAP_FAILED) __real_munmap(guards, padded);
   return inside;
 }
 
