@@ -63,6 +63,10 @@ def _inspect(watch: Watch, value: Any) -> Sequence[Any] | None:
         return (value.tzinfo,)
     if kind.__module__ == "numpy" and issubclass(kind, sys.modules["numpy"].number):
         return ()
+    if name == "builtins.frozendict":
+        return [*value, *value.values()]
+    if name == "builtins.sentinel" and value.__module__ == "dataclasses":
+        return ()
     if kind.__module__ in ("numpy", "typing") and is_importable(value):
         return ()
     if (
