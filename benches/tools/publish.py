@@ -56,7 +56,7 @@ def format_measurement(result: dict, name: str) -> str:
 
 
 def format_headlines(result: dict, _: dict) -> str:
-    """Return the README's three measurements, quoted from the tables of the performance page."""
+    """Return the README's measurements, quoted from the other tables."""
     latency = result["raw"].get("latency_us", {}).get(OURS)
     medians = "not measured"
     if latency:
@@ -65,9 +65,16 @@ def format_headlines(result: dict, _: dict) -> str:
         ("`get` / `put` of 64 bytes with two replicas, median", medians),
         ("Opening a 480 MB data frame with `view`", format_measurement(result, "frame_view")),
         (
-            "Time of `Pool.map` over a million integers, relative to the faster of "
-            "`multiprocessing.Pool` and mpire with their default chunks",
-            format_measurement(result, "map_best_peer"),
+            "Time of `mp.Pool` relative to the standard pool, over a grid of data types and calls: "
+            "geometric mean / worst cell",
+            " / ".join(format_measurement(result, f"mp_grid_{row}") for row in ("mean", "worst")),
+        ),
+        (
+            "Time of `dsm.share` / a first `put` with two replicas, for 512 MB, relative to "
+            "filling a `SharedMemory`",
+            " / ".join(
+                format_measurement(result, f"large_{row}") for row in ("share", "first_put")
+            ),
         ),
     ]
     host = result["machine"]
