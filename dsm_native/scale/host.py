@@ -18,6 +18,7 @@ from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.etcd.application import observe_revisions, observed_revisions
 from dsm_native.exceptions import UsageError
+from dsm_native.shipping.namespaces import Afresh
 from dsm_native.shipping.pickling import Pickled, pickled
 from dsm_native.tasks.executor import submitter_of
 from dsm_native.tasks.maps import Chunked, each_of, start_map, submit_group
@@ -124,7 +125,7 @@ def run(settings: bytes, function: bytes, calls: bytes) -> bytes:
     task = partial(call, Pickled(function))
     if type(items) is WholeChunk:
         results = MapResults(submitter, 1, wrapped=True, whole=True)
-        submit_group(submitter, Chunked(task), results, Pickled(items.calls), items.length)
+        submit_group(submitter, Afresh(Chunked(task)), results, Pickled(items.calls), items.length)
     elif pickle.loads(settings).initializer:  # the node must unpickle them to share its globals
         results = start_map(submitter, task, map(Pickled, items))
     else:

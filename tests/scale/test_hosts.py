@@ -202,10 +202,10 @@ def test_calls_and_results_carry_the_etcd_session(pool):
 
 
 def test_a_chunk_with_state_runs_in_order_on_one_copy(pool):
-    seen = []
-    by_item = pool.map(lambda own: own.append(0) or len(own), [seen] * 12, chunksize=6)
-    by_function = pool.map(lambda _: seen.append(0) or len(seen), range(12), chunksize=6)
-    assert list(by_item) == list(by_function) == [1, 2, 3, 4, 5, 6] * 2
+    seen = []  # five chunks, so that one of the four nodes gets two
+    by_item = pool.map(lambda own: own.append(0) or len(own), [seen] * 30, chunksize=6)
+    by_function = pool.map(lambda _: seen.append(0) or len(seen), range(30), chunksize=6)
+    assert list(by_item) == list(by_function) == [1, 2, 3, 4, 5, 6] * 5
 
 
 def test_call_that_exits_affects_no_other(pool):
