@@ -161,6 +161,7 @@ static void mark(const dsm_array *array, uint32_t copy, uint32_t session) {
   dsm_store_relaxed_u32(&to->pid, dsm_load_relaxed_u32(&words->pid));
   dsm_store_seq_cst_u64(&to->state,
                         dsm_seal(DSM_ARRAY_PUBLISHING, dsm_array_session_salt(array, session)));
+  dsm_fence_release(); /* a repair that sees a part of the block in this copy sees the mark */
 }
 
 bool dsm_array_marked(const dsm_array *array, uint32_t copy, uint32_t session, uint64_t *low,

@@ -64,6 +64,12 @@ static void copy_tile(const dsm_array *array, uint64_t low, uint64_t high, uint3
   dsm_copy_out(target + (to - low), primary + to, high - to);
 }
 
+/* False if the image was destroyed while the caller copied from it. */
+static bool image_survived(const dsm_array *array, uint32_t image) {
+  dsm_fence_acquire();
+  return dsm_array_header(array, image)->magic == DSM_ARRAY_MAGIC;
+}
+
 static dsm_status copy_tiles(dsm_call *call, const dsm_array *array, uint64_t low, uint64_t high,
                              const seen *before, uint8_t *target) {
   uint64_t tile_bytes = array->geometry.tile_bytes, first = low / tile_bytes;
@@ -72,7 +78,7 @@ static dsm_status copy_tiles(dsm_call *call, const dsm_array *array, uint64_t lo
     uint64_t tile = at / tile_bytes, end = dsm_min((tile + 1) * tile_bytes, high), from, to;
     DSM_TRY(image_range(call, array, tile, before[tile - first], &image, &from, &to));
     copy_tile(array, at, end, image, from, to, target + (at - low));
-    if (image && dsm_array_header(array, image)->magic != DSM_ARRAY_MAGIC) return DSM_RETRY;
+    if (image && !image_survived(array, image)) return DSM_RETRY;
     at = end;
   }
   return DSM_OK;
@@ -95,7 +101,7 @@ static dsm_status hide_writer(dsm_call *call, const dsm_array *array, uint64_t l
   to = dsm_min(to, high);
   if (from >= to) return DSM_OK;
   dsm_copy_out(target + (from - low), dsm_array_data(array, image) + from, to - from);
-  return dsm_array_header(array, image)->magic == DSM_ARRAY_MAGIC ? DSM_OK : DSM_RETRY;
+  return image_survived(array, image) ? DSM_OK : DSM_RETRY;
 }
 
 /* Returns DSM_RETRY if a partial writer has changed its phase. One that starts and ends during the

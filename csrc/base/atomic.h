@@ -18,6 +18,14 @@ _Static_assert(sizeof(dsm_atomic_u64) == 8, "an atomic word is as wide as its in
 _Static_assert(sizeof(dsm_atomic_u32) == 4, "an atomic word is as wide as its integer");
 _Static_assert(ATOMIC_LLONG_LOCK_FREE == 2, "64-bit atomics are lock-free");
 
+/* C11 lets later plain stores and weaker loads pass a seq_cst store. dsm_store_seq_cst forbids that
+ * on every CPU. On x86-64, the store itself is a full fence. */
+static inline void dsm__fence_after_store(void) {
+#if !defined(__x86_64__)
+  atomic_thread_fence(memory_order_seq_cst);
+#endif
+}
+
 #define DSM_ATOMIC_DEFINE(type, suffix)                                                            \
   static inline type dsm_load_relaxed_##suffix(const _Atomic(type) *word) {                        \
     return atomic_load_explicit(word, memory_order_relaxed);                                       \
@@ -36,6 +44,7 @@ _Static_assert(ATOMIC_LLONG_LOCK_FREE == 2, "64-bit atomics are lock-free");
   }                                                                                                \
   static inline void dsm_store_seq_cst_##suffix(_Atomic(type) *word, type value) {                 \
     atomic_store_explicit(word, value, memory_order_seq_cst);                                      \
+    dsm__fence_after_store();                                                                      \
   }                                                                                                \
   static inline type dsm_fetch_add_relaxed_##suffix(_Atomic(type) *word, type value) {             \
     return atomic_fetch_add_explicit(word, value, memory_order_relaxed);                           \
@@ -74,7 +83,7 @@ static inline void dsm_cpu_relax(void) {
 #if defined(__x86_64__)
   __builtin_ia32_pause();
 #elif defined(__aarch64__)
-  __asm__ volatile("yield");
+  __asm__ volatile("isb" ::: "memory"); /* `yield` takes no time on a core with one thread */
 #endif
 }
 

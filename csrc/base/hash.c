@@ -1,7 +1,7 @@
 /* Hashes long inputs. Those of 129 to 240 bytes use the mixing step from hash.h. Longer ones use
  * eight sums over 64-byte stripes, in the widest vectors that the CPU has.
  *
- * The loop is compiled for AVX2, SSE2 (every x86-64 CPU) and plain integers. AVX2 is selected at
+ * The loop is compiled for AVX2, SSE2 (every x86-64 CPU), NEON and plain integers. AVX2 is selected at
  * run time, from a table that the compiler's runtime library fills before main. All variants return
  * the same value. The tests build each by setting DSM_HASH_WIDTH_BITS to 64, 128 or 256.
  */
@@ -12,12 +12,16 @@
 #ifndef DSM_HASH_WIDTH_BITS
 #ifdef __x86_64__
 #define DSM_HASH_WIDTH_BITS 256
+#elif defined(__aarch64__)
+#define DSM_HASH_WIDTH_BITS 128
 #else
 #define DSM_HASH_WIDTH_BITS 64
 #endif
 #endif
 
-#if DSM_HASH_WIDTH_BITS > 64
+#ifdef __aarch64__
+#include <arm_neon.h>
+#elif DSM_HASH_WIDTH_BITS > 64
 #include <immintrin.h>
 #endif
 
@@ -49,13 +53,19 @@ static void consume_stripe(uint64_t sums[8], const unsigned char *bytes,
 typedef uint64_t lanes128 __attribute__((vector_size(16)));
 
 #define LANES lanes128
-#define LANES_FUNCTION consume_sse2
+#define LANES_FUNCTION consume_128
 #define LANES_TARGET
+#ifdef __aarch64__
+#define LANES_MULTIPLY(a, b)                                                                       \
+  (lanes128) vmull_u32(vmovn_u64((uint64x2_t)(a)), vmovn_u64((uint64x2_t)(b)))
+#define LANES_SWAP(a) (lanes128) vextq_u64((uint64x2_t)(a), (uint64x2_t)(a), 1)
+#else
 #define LANES_MULTIPLY(a, b) (lanes128) _mm_mul_epu32((__m128i)(a), (__m128i)(b))
 #define LANES_SWAP(a) (lanes128) _mm_shuffle_epi32((__m128i)(a), 0x4E)
+#endif
 #include "hash_lanes.h"
 
-#if DSM_HASH_WIDTH_BITS > 128
+#if DSM_HASH_WIDTH_BITS > 128 && defined(__x86_64__)
 
 typedef uint64_t lanes256 __attribute__((vector_size(32)));
 
@@ -67,13 +77,13 @@ typedef uint64_t lanes256 __attribute__((vector_size(32)));
 #include "hash_lanes.h"
 
 static consume_function *widest_consume(void) {
-  return __builtin_cpu_supports("avx2") ? consume_avx2 : consume_sse2;
+  return __builtin_cpu_supports("avx2") ? consume_avx2 : consume_128;
 }
 
 #else
 
 static consume_function *widest_consume(void) {
-  return consume_sse2;
+  return consume_128;
 }
 
 #endif

@@ -120,6 +120,7 @@ uint32_t dsm_call_queue_notices(const dsm_call_queue *queue) {
 }
 
 void dsm_call_queue_notify(dsm_call_queue *queue) {
+  dsm_fence_release(); /* a thread that sees the notice sees its cause */
   dsm_fetch_add_relaxed_u32(&queue->notices, 1);
   dsm_fence_seq_cst();
   wake(&queue->shared->leader_sleep, ASLEEP);

@@ -123,6 +123,7 @@ void dsm_wakeup_signal(dsm_wakeup_shm *wakeup) {
 void dsm_wakeup_signal_second(dsm_wakeup_shm *wakeup) {
   dsm_fence_release(); /* publish earlier stores before the call */
   dsm_fetch_add_relaxed_u32(&wakeup->called, 1);
+  dsm_fence_release(); /* a listener that sees the new futex word sees the call */
   dsm_fetch_add_relaxed_u32(&wakeup->rung[DSM_LISTENER_SECOND], 1);
   dsm_os_word_wake(&wakeup->rung[DSM_LISTENER_SECOND], 1);
 }
