@@ -5,6 +5,7 @@
 #define DSM_BASE_LIMITS_H
 
 #define DSM_PAGE_BYTES 4096u /* unit of the layout; larger values get deferred checksums */
+#define DSM_KERNEL_PAGE_BYTES_MAX 65536u /* the largest pages of aarch64 */
 /* Arena page. A small stripe fits in one, and four share a TLB entry. */
 #define DSM_ARENA_PAGE_BYTES 1024u
 #define DSM_LINE_BYTES 64u         /* cache line; alignment of large values */

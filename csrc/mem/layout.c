@@ -2,6 +2,7 @@
 #include "layout.h"
 
 #include "../base/hash.h"
+#include "../base/sizes.h"
 #include "listeners.h"
 #include "mailbox.h"
 #include "turn.h"
@@ -122,7 +123,10 @@ dsm_status dsm_layout_compute(const dsm_config_shm *config, dsm_layout *out) {
       area_bytes(config, DSM_SYNC_BLOCKS_MIN * DSM_SYNC_BLOCK_BYTES, 4) / DSM_SYNC_BLOCK_BYTES;
   out->sync_block_count = (uint32_t)(blocks < DSM_SYNC_BLOCKS_MAX ? blocks : DSM_SYNC_BLOCKS_MAX);
   out->sync_blocks = take(&end, (out->sync_block_count + 1ull) * 8);
+  /* Blocks have kernel pages to themselves. They count from 1, and block 0 would start a page. */
+  end = dsm_round_up(end, DSM_KERNEL_PAGE_BYTES_MAX) + DSM_SYNC_BLOCK_BYTES;
   out->sync_block_data = take(&end, (uint64_t)out->sync_block_count * DSM_SYNC_BLOCK_BYTES);
+  end = dsm_round_up(end, DSM_KERNEL_PAGE_BYTES_MAX);
   out->links = take(&end, (uint64_t)DSM_NODES_MAX * DSM_NODES_MAX * sizeof(dsm_link_shm));
   out->snapshot = take(&end, sizeof(dsm_snapshot_shm));
   out->snapshot_stripes = take(&end, stripes * sizeof(dsm_snapshot_stripe_shm));

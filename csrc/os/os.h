@@ -132,6 +132,8 @@ void dsm_os_segment_chown(const dsm_os_segment *segment, unsigned user);
 /* Does so for all of our segments and named semaphores whose names start with `name` and "-". */
 void dsm_os_segments_chown(const char *name, unsigned user);
 
+/* The size of the kernel's pages. A power of two, and at least DSM_PAGE_BYTES. */
+uint64_t dsm_os_page_bytes(void);
 /* The size of a huge page, whether or not the kernel grants any. A power of two. */
 uint64_t dsm_os_huge_page_bytes(void);
 /* Maps a part of a file for reading and writing, at an address where huge pages are possible.

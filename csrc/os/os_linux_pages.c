@@ -21,20 +21,20 @@
 
 #define PREFAULT_BYTES (2 * DSM_MIB) /* per call, which blocks the mmap calls of other threads */
 
-static uint64_t page_bytes(void) {
+uint64_t dsm_os_page_bytes(void) {
   return (uint64_t)sysconf(_SC_PAGESIZE);
 }
 
 /* A huge page replaces one page table, which is a page of 8-byte entries. */
 uint64_t dsm_os_huge_page_bytes(void) {
-  return page_bytes() / 8 * page_bytes();
+  return dsm_os_page_bytes() / 8 * dsm_os_page_bytes();
 }
 
 uint8_t *dsm_os_map(int descriptor, uint64_t offset, uint64_t bytes, bool shared) {
   int flags = (shared ? MAP_SHARED : MAP_PRIVATE) | MAP_NORESERVE, access = PROT_READ | PROT_WRITE;
   uint64_t huge = dsm_os_huge_page_bytes();
   uint8_t *area = MAP_FAILED;
-  bytes = dsm_round_up(bytes, page_bytes());
+  bytes = dsm_round_up(bytes, dsm_os_page_bytes());
   if (bytes >= huge)
     area = mmap(NULL, bytes + huge, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (area == MAP_FAILED) {
@@ -59,7 +59,7 @@ dsm_status dsm_os_private_open(const dsm_os_segment *segment, uint64_t offset, u
                                uint8_t **out) {
   struct stat info;
   if (!ours(segment, &info)) return DSM_OS;
-  uint64_t before = offset % page_bytes();
+  uint64_t before = offset % dsm_os_page_bytes();
   uint8_t *start = dsm_os_map(segment->handle, offset - before, before + bytes, false);
   if (!start) return DSM_OS;
   *out = start + before;
@@ -67,7 +67,7 @@ dsm_status dsm_os_private_open(const dsm_os_segment *segment, uint64_t offset, u
 }
 
 void dsm_os_private_close(uint8_t *start, uint64_t bytes) {
-  uint64_t before = (uintptr_t)start % page_bytes();
+  uint64_t before = (uintptr_t)start % dsm_os_page_bytes();
   munmap(start - before, before + bytes);
 }
 
@@ -83,12 +83,13 @@ bool dsm_os_back_with_huge_pages(uint8_t *start, uint64_t bytes) {
 
 void dsm_os_prefault(uint8_t *start, uint64_t bytes) {
   uint64_t end = (uintptr_t)start + bytes;
-  for (uint64_t at = dsm_round_down((uintptr_t)start, page_bytes()); at < end; at += PREFAULT_BYTES)
+  for (uint64_t at = dsm_round_down((uintptr_t)start, dsm_os_page_bytes()); at < end;
+       at += PREFAULT_BYTES)
     if (madvise((void *)at, dsm_min(end - at, PREFAULT_BYTES), MADV_POPULATE_WRITE) < 0) return;
 }
 
 void dsm_os_advise_huge_pages(void *start, uint64_t bytes) {
   /* Rounding outward keeps an allocation of malloc in one mapping, which realloc can move. */
-  uint64_t first = dsm_round_down((uintptr_t)start, page_bytes());
+  uint64_t first = dsm_round_down((uintptr_t)start, dsm_os_page_bytes());
   madvise((void *)first, (uintptr_t)start + bytes - first, MADV_HUGEPAGE);
 }

@@ -2,14 +2,16 @@
 #include "sync_block.h"
 
 #include "../base/crash.h"
+#include "../base/sizes.h"
 #include "../mem/backing.h"
 
 #define NEXT_BITS 24 /* a word: number of the record + 1 | next block */
 #define NEXT_MASK ((1u << NEXT_BITS) - 1)
+#define BORROWED NEXT_MASK /* in place of the next block */
 #define WORDS_PER_PAGE (DSM_PAGE_BYTES / 8)
 
 _Static_assert(DSM_SYNCS_MAX < 1u << (44 - NEXT_BITS), "an owner fits beside the next block");
-_Static_assert(DSM_SYNC_BLOCKS_MAX <= NEXT_MASK, "a block's number fits");
+_Static_assert(DSM_SYNC_BLOCKS_MAX < BORROWED, "a block's number fits");
 
 static dsm_atomic_u64 *word_of(const dsm_space *space, uint32_t block) {
   return (dsm_atomic_u64 *)(void *)(space->control.base + space->layout.sync_blocks) + block;
@@ -41,10 +43,33 @@ void dsm_sync_block_link(const dsm_space *space, const dsm_sync *sync, uint32_t 
   dsm_store_release_u64(word_of(space, block), sealed(space, sync, block, next));
 }
 
-void dsm_sync_block_drop(const dsm_space *space, uint32_t block) {
-  uint64_t offset = (uint64_t)(dsm_sync_block(space, block) - space->control.base);
-  dsm_os_segment_discard(&space->control, offset, DSM_SYNC_BLOCK_BYTES);
+/* Keeps other queues from taking a free block. Returns false if the block is in use. */
+static bool borrow(const dsm_space *space, const dsm_sync *sync, uint32_t block) {
+  uint64_t found = 0, borrowed = sealed(space, sync, block, BORROWED);
+  dsm_cas_acq_rel_u64(word_of(space, block), &found, borrowed);
+  DSM_CRASH_POINT("sync.block.borrowed");
+  return found == 0 || found == borrowed;
+}
+
+static void discard(const dsm_space *space, uint64_t first, uint64_t count) {
+  uint64_t origin = space->layout.sync_block_data - DSM_SYNC_BLOCK_BYTES;
+  dsm_os_segment_discard(&space->control, origin + first * DSM_SYNC_BLOCK_BYTES,
+                         count * DSM_SYNC_BLOCK_BYTES);
+}
+
+void dsm_sync_block_drop(const dsm_space *space, const dsm_sync *sync, uint32_t block) {
+  uint64_t page_bytes = dsm_min(dsm_os_page_bytes(), DSM_KERNEL_PAGE_BYTES_MAX);
+  uint32_t per_page = (uint32_t)dsm_max(page_bytes / DSM_SYNC_BLOCK_BYTES, 1);
+  uint32_t first = block - block % per_page;
+  bool is_last = true;
+  for (uint32_t other = first; is_last && other < first + per_page; other++)
+    is_last = other == block || borrow(space, sync, other);
+  discard(space, is_last ? first : block, is_last ? per_page : 1);
   DSM_CRASH_POINT("sync.block.emptied");
+  for (uint32_t other = first; other < first + per_page; other++) {
+    uint64_t borrowed = sealed(space, sync, other, BORROWED);
+    if (other != block) dsm_cas_acq_rel_u64(word_of(space, other), &borrowed, 0);
+  }
   dsm_store_release_u64(word_of(space, block), 0);
 }
 
@@ -65,7 +90,7 @@ void dsm_sync_blocks_drop_all(dsm_call *call, const dsm_sync *sync) {
   uint64_t end = ((hint >> NEXT_BITS) + 1) * WORDS_PER_PAGE; /* the hint can be one page behind */
   for (uint32_t block = 1; block < end && block <= space->layout.sync_block_count; block++) {
     if (populate_word(call, block, &pages) != DSM_OK) return;
-    if (dsm_sync_block_ours(space, sync, block)) dsm_sync_block_drop(space, block);
+    if (dsm_sync_block_ours(space, sync, block)) dsm_sync_block_drop(space, sync, block);
   }
 }
 

@@ -6,6 +6,8 @@
  *   I  before a queue takes blocks or leaves one, it records them in a word of its own. The process
  *      that inherits its lock can thus find and free all blocks that may be outside a chain
  *   I  a block's memory is released before it counts as free, and is backed before it joins a chain
+ *   I  a kernel page that holds several blocks is released with the last of them. The queue borrows
+ *      the free ones meanwhile. After a kill, dropping its own block again returns them
  *
  * All functions that take a queue need the lock of its record. All may be killed anywhere.
  */
@@ -27,7 +29,7 @@ static inline uint64_t dsm_sync_note_make(uint32_t block, uint32_t count) {
 dsm_status dsm_sync_blocks_take(dsm_call *call, const dsm_sync *sync, dsm_atomic_u64 *note,
                                 uint32_t *first, uint32_t *count);
 /* Frees the block and releases its memory. */
-void dsm_sync_block_drop(const dsm_space *space, uint32_t block);
+void dsm_sync_block_drop(const dsm_space *space, const dsm_sync *sync, uint32_t block);
 /* Frees all blocks of a record without following its chains, by reading every block's word. */
 void dsm_sync_blocks_drop_all(dsm_call *call, const dsm_sync *sync);
 /* The block that follows, or 0; DSM_CORRUPT if the block is not this queue's. */

@@ -82,7 +82,7 @@ static dsm_status trim(dsm_call *call, const dsm_sync *sync) {
     DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_SPARES], &spares));
     if (spares <= most) return DSM_OK;
     DSM_TRY(take_spare(call, sync, &block));
-    dsm_sync_block_drop(space, block);
+    dsm_sync_block_drop(space, sync, block);
     dsm_sync_set(space, &record->far_words[DSM__QUEUE_NOTE], 0);
   }
 }
@@ -204,7 +204,7 @@ dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync) {
   bool chained = block == first >> TURN_BITS || block == next || block == claims;
   for (uint64_t i = 0; i < (note & 255) && !chained; i++)
     if (dsm_sync_block_ours(space, sync, (uint32_t)(block + i)))
-      dsm_sync_block_drop(space, (uint32_t)(block + i));
+      dsm_sync_block_drop(space, sync, (uint32_t)(block + i));
   dsm_sync_set(space, &record->far_words[DSM__QUEUE_NOTE], 0);
   for (; next; spares++) DSM_TRY(dsm_sync_block_next(call, sync, next, &next));
   dsm_sync_set(space, &record->far_words[DSM__QUEUE_SPARES], spares);
@@ -214,7 +214,7 @@ dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync) {
 static dsm_status free_chain(dsm_call *call, const dsm_sync *sync, uint32_t block) {
   for (uint32_t next; block; block = next) {
     DSM_TRY(dsm_sync_block_next(call, sync, block, &next));
-    dsm_sync_block_drop(call->space, block);
+    dsm_sync_block_drop(call->space, sync, block);
   }
   return DSM_OK;
 }

@@ -1,5 +1,6 @@
 /* The simulated kernel: segments, their names and their memory budget. */
 #define _GNU_SOURCE
+#include "../../csrc/base/sizes.h"
 #include "os_sim_world.h"
 
 #include <stdlib.h>
@@ -251,8 +252,10 @@ dsm_status dsm_os_segment_populate(const dsm_os_segment *segment, uint64_t offse
   sim_segment *slot = &world->segments[segment->handle];
   if (offset > slot->bytes || bytes > slot->bytes - offset) return DSM_USAGE;
   if (world->back_calls++ >= world->refuse_at) return DSM_STORE_FULL;
-  uint64_t first = offset / DSM_PAGE_BYTES, missing = 0;
-  uint64_t end = (offset + bytes + DSM_PAGE_BYTES - 1) / DSM_PAGE_BYTES;
+  uint64_t first = dsm_round_down(offset, dsm_os_page_bytes()) / DSM_PAGE_BYTES, missing = 0;
+  uint64_t end = dsm_min(dsm_round_up(offset + bytes, dsm_os_page_bytes()),
+                         dsm_round_up(slot->bytes, DSM_PAGE_BYTES)) /
+                 DSM_PAGE_BYTES;
   for (uint64_t page = first; page < end; page++) missing += !slot->backed[page];
   if (missing == 0) return DSM_OK;
   if (missing * DSM_PAGE_BYTES > world->available_bytes) return DSM_STORE_FULL;
@@ -264,8 +267,8 @@ dsm_status dsm_os_segment_populate(const dsm_os_segment *segment, uint64_t offse
 
 void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint64_t bytes) {
   sim_segment *slot = &world->segments[segment->handle];
-  uint64_t first = (offset + DSM_PAGE_BYTES - 1) / DSM_PAGE_BYTES;
-  uint64_t last = (offset + bytes) / DSM_PAGE_BYTES;
+  uint64_t first = dsm_round_up(offset, dsm_os_page_bytes()) / DSM_PAGE_BYTES;
+  uint64_t last = dsm_round_down(offset + bytes, dsm_os_page_bytes()) / DSM_PAGE_BYTES;
   if (first > last) first = last; /* within one page */
   for (uint64_t at = offset; at < offset + bytes;) {
     uint64_t page = at / DSM_PAGE_BYTES, end = (page + 1) * DSM_PAGE_BYTES;
@@ -279,6 +282,14 @@ void dsm_os_segment_discard(const dsm_os_segment *segment, uint64_t offset, uint
 bool dsm_os_segment_can_discard(const dsm_os_segment *segment) {
   (void)segment;
   return true;
+}
+
+void dsm_sim_page_bytes_set(uint64_t bytes) {
+  world->page_bytes = bytes;
+}
+
+uint64_t dsm_os_page_bytes(void) {
+  return world->page_bytes ? world->page_bytes : DSM_PAGE_BYTES;
 }
 
 uint64_t dsm_os_huge_page_bytes(void) {

@@ -46,6 +46,8 @@ void dsm_sim_processor_set(uint32_t processor);
  * sleeping. */
 void dsm_sim_while_waiting(void (*call)(void *argument), void *argument);
 
+/* Sets the unit in which memory is backed and released. Call it before a segment exists. */
+void dsm_sim_page_bytes_set(uint64_t bytes);
 /* Bytes that can still be backed. */
 void dsm_sim_available_set(uint64_t bytes);
 /* Lets that many more calls for backing through and refuses the rest; UINT64_MAX: never. */

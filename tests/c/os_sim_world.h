@@ -51,6 +51,7 @@ typedef struct sim_world {
   uint32_t running; /* pid */
   uint64_t now_ns, random_state, idle_calls;
   uint64_t available_bytes, backed_bytes, back_calls, refuse_at;
+  uint64_t page_bytes;                    /* 0: DSM_PAGE_BYTES */
   uint64_t calls, fail_from, fail_to;     /* calls that fail for local reasons */
   uint32_t processors[SIM_PROCESSES_MAX]; /* by pid - 1; 0: the process's own */
   void (*while_waiting)(void *argument);

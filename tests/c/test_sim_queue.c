@@ -6,6 +6,7 @@
 #include "../../csrc/mem/lock.h"
 #include "../../csrc/sync/sync_queue_chain.h"
 #include "check_main.h"
+#include "crash_hook.h"
 #include "crash_story.h"
 #include "leaks_ignored.h"
 #include "os_sim.h"
@@ -16,13 +17,18 @@
 static fixture owner, victim, first;
 static uint32_t owner_pid, victim_pid, first_pid;
 
-static void begin(uint64_t seed) {
+static void begin_with_pages(uint64_t seed, uint64_t page_bytes) {
   fixture_shape shape = {CLUSTER, 1, 1, 1, 4ull << 20};
   dsm_sim_start(seed);
+  dsm_sim_page_bytes_set(page_bytes);
   owner_pid = dsm_sim_process_pid();
   owner = fixture_create(&shape);
   victim = crash_attach(CLUSTER, &victim_pid);
   first = crash_attach(CLUSTER, &first_pid);
+}
+
+static void begin(uint64_t seed) {
+  begin_with_pages(seed, DSM_PAGE_BYTES);
 }
 
 static void end(void) {
@@ -155,7 +161,65 @@ static void test_corrupted_long_item(void) {
   end();
 }
 
+static void put_numbers(fixture *by, const dsm_sync *sync, uint32_t from, uint32_t to) {
+  bool more;
+  for (uint32_t i = from; i < to; i++)
+    fixture_require(dsm_sync_queue_put(&by->call, sync, 6, &i, 4, &more) == DSM_OK, "put");
+}
+
+/* The two queues grow in turns, so they share kernel pages. */
+static void test_emptied_queues_release_their_pages(uint64_t page_bytes) {
+  enum { ITEMS = 20000 };
+  dsm_sync_request other = {
+      .name = "other", .name_bytes = 5, .kind = DSM_SYNC_QUEUE, .settings = {0, 1}};
+  begin_with_pages(18, page_bytes);
+  dsm_sim_process_run(owner_pid);
+  dsm_sync queues[2] = {sync_story_open(&unbounded, &owner)};
+  CHECK_EQUAL(dsm_sync_open(&owner.call, &other, &queues[1]), DSM_OK);
+  uint64_t before = dsm_sim_backed_bytes();
+  for (uint32_t i = 0; i < 2 * ITEMS; i++) put_numbers(&owner, &queues[i % 2], i / 2, i / 2 + 1);
+  uint64_t grown = dsm_sim_backed_bytes() - before;
+  for (int i = 0; i < 2; i++) take_in_order(&owner, &queues[i], ITEMS, 1);
+  CHECK(dsm_sim_backed_bytes() - before < grown / 8);
+  end();
+}
+
+static void take_and_drop_block(void *context) {
+  const dsm_sync *sync = context;
+  dsm_atomic_u64 *note = &sync->record->far_words[DSM__QUEUE_NOTE];
+  uint32_t block, count = 1;
+  CHECK_EQUAL(dsm_sync_take(&victim.call, sync), DSM_OK);
+  CHECK_EQUAL(dsm_sync_blocks_take(&victim.call, sync, note, &block, &count), DSM_OK);
+  dsm_sync_block_drop(victim.call.space, sync, block);
+}
+
+static bool kill_while_dropping(void *context, unsigned at) {
+  const dsm_sync *sync = context;
+  const dsm_space *space = owner.call.space;
+  dsm_sim_process_run(victim_pid);
+  bool killed = crash_jump(at, take_and_drop_block, context);
+  dsm_sim_process_kill(victim_pid);
+  dsm_sim_process_run(owner_pid);
+  CHECK_EQUAL(dsm_sync_take(&owner.call, sync), DSM_OK);
+  const uint64_t *words = (const void *)(space->control.base + space->layout.sync_blocks);
+  if (dsm_sim_backed(&space->control, space->layout.sync_blocks))
+    for (uint32_t block = 0; block < 8; block++) CHECK_EQUAL(words[block], 0);
+  CHECK(!dsm_sim_backed(&space->control, space->layout.sync_block_data));
+  return killed;
+}
+
+static void test_kill_leaves_no_borrowed_block(void) {
+  begin_with_pages(19, DSM_KERNEL_PAGE_BYTES_MAX);
+  dsm_sim_process_run(owner_pid);
+  dsm_sync sync = sync_story_open(&unbounded, &owner);
+  CHECK(crash_each(1, 1, kill_while_dropping, &sync) >= 6);
+  end();
+}
+
 int main(void) {
+  for (uint64_t bytes = DSM_PAGE_BYTES; bytes <= DSM_KERNEL_PAGE_BYTES_MAX; bytes *= 4)
+    test_emptied_queues_release_their_pages(bytes);
+  test_kill_leaves_no_borrowed_block();
   test_items_survive_a_lack_of_memory();
   test_corrupted_long_item();
   test_many_are_delivered_again();
