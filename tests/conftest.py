@@ -71,7 +71,9 @@ def _no_child_left() -> Iterator[None]:
     left = []
     for child in multiprocessing.active_children():
         if child not in before:
-            child.join(max(0.0, deadline - time.monotonic()))
+            # `join` returns early if another thread has reaped the child but not yet recorded that.
+            while child.is_alive() and time.monotonic() < deadline:
+                child.join(deadline - time.monotonic())
             if child.is_alive():
                 left.append(child)
                 child.kill()
