@@ -184,15 +184,17 @@ static dsm_status await_session(dsm_call *call, const dsm_array *array, uint32_t
   return DSM_OK;
 }
 
-/* True if another session is a reader or a partial writer of a row that the block touches. */
-static bool shares_row(const dsm_array *array, const dsm_array_block *block, uint32_t session,
-                       dsm_array_claim *seen) {
+/* True if another session is a reader or a partial writer of a row that the block touches.
+ * Without an undo image a reader covers whole tiles, so that it can take snapshots of them. */
+static bool shares_row(const dsm_array *array, const dsm_array_block *block, bool writes,
+                       uint32_t session, dsm_array_claim *seen) {
   const dsm_array_geometry_shm *geometry = &array->geometry;
   if (session == block->session ||
       !dsm_array_claims(array, session, block->first * geometry->tile_bytes,
                         (block->last + 1) * geometry->tile_bytes, seen))
     return false;
   if (geometry->dimensions == 0) return true;
+  if (geometry->copies == 1 && (!writes || seen->phase == DSM_ARRAY_READING)) return true;
   uint64_t rows = geometry->shape[geometry->fortran ? geometry->dimensions - 1 : 0];
   uint64_t row_bytes = geometry->data_bytes / rows;
   return seen->low / row_bytes * row_bytes < block->high &&
@@ -207,18 +209,19 @@ static dsm_status await_claims(dsm_call *call, const dsm_array *array, const dsm
   dsm_array_claim seen;
   dsm_fence_seq_cst();
   for (uint32_t i = 0; i < dsm_array_sessions(array); i++)
-    while (shares_row(array, block, i, &seen) && (writes || seen.phase != DSM_ARRAY_READING))
+    while (shares_row(array, block, writes, i, &seen) &&
+           (writes || seen.phase != DSM_ARRAY_READING))
       DSM_TRY(await_session(call, array, i, &seen, &until));
   return DSM_OK;
 }
 
 /* Waits for one partial writer while blocks on other rows of its tiles can still start. */
-static dsm_status await_first_writer(dsm_call *call, const dsm_array *array,
-                                     dsm_array_block *block) {
+static dsm_status await_first_writer(dsm_call *call, const dsm_array *array, dsm_array_block *block,
+                                     bool writes) {
   uint64_t until = 0;
   dsm_array_claim seen;
   for (uint32_t i = 0; !block->is_queued && i < dsm_array_sessions(array); i++)
-    while (shares_row(array, block, i, &seen) && seen.phase != DSM_ARRAY_READING) {
+    while (shares_row(array, block, writes, i, &seen) && seen.phase != DSM_ARRAY_READING) {
       if (block->awaited_state && block->awaited_state != seen.state) break;
       block->awaited_state = seen.state;
       DSM_TRY(await_session(call, array, i, &seen, &until));
@@ -236,7 +239,7 @@ static void unlock_tiles(const dsm_array *array, const dsm_array_block *block) {
 
 static dsm_status write_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   DSM_TRY(claim(call, array, block));
-  DSM_TRY(await_first_writer(call, array, block));
+  DSM_TRY(await_first_writer(call, array, block, true));
   for (; block->taken <= block->last - block->first; block->taken++)
     DSM_TRY(take_tile(call, array, block, block->first + block->taken));
   DSM_TRY(check_current(call, array, block));
@@ -313,7 +316,7 @@ static dsm_status announce(dsm_call *call, const dsm_array *array, dsm_array_blo
 
 static dsm_status read_begin(dsm_call *call, const dsm_array *array, dsm_array_block *block) {
   DSM_TRY(claim(call, array, block));
-  DSM_TRY(await_first_writer(call, array, block));
+  DSM_TRY(await_first_writer(call, array, block, false));
   if (!block->is_announced) DSM_TRY(announce(call, array, block));
   DSM_TRY(await_claims(call, array, block, false));
   DSM_TRY(check_current(call, array, block));

@@ -107,6 +107,22 @@ def test_block_on_one_element_holds_its_row(shared, label, order, step):
                 assert list(found) == [True, False, False, True]
 
 
+def test_reader_without_an_undo_image_can_take_a_snapshot_of_its_tile(shared, label):
+    array = shared.array(label, (4, 2), replication_factor=1, undo=False)
+
+    def is_free(block):
+        with contextlib.suppress(dsm.LockTimeoutError), block(3, timeout=0):
+            return True
+        return False
+
+    with ThreadPoolExecutor(1) as thread:
+        with array.reading(0):
+            assert list(thread.map(is_free, [array.writing, array.reading])) == [False, True]
+            assert not array.snapshot().any()
+        with array.writing(0):
+            assert list(thread.map(is_free, [array.writing, array.reading])) == [True, False]
+
+
 def count_forever(array):
     while True:
         with array.writing((1, slice(2))) as pair:
