@@ -63,3 +63,15 @@ def may_read_ahead(iterator: Any) -> bool:
     if type(iterator) is enumerate:
         return may_read_ahead(iterator.__reduce__()[1][0])
     return type(iterator) in _STORED_ITERATORS
+
+
+def count_stored(items: Any) -> int:
+    """Return the number of items, or 0 if only the program's own code could tell."""
+    kind = type(items)
+    if kind is zip:
+        return min(map(count_stored, items.__reduce__()[1]), default=0)
+    if kind is enumerate:
+        return count_stored(items.__reduce__()[1][0])
+    if kind in _STORED_ITERATORS:
+        return int(items.__length_hint__())
+    return len(items) if kind is tuple or kind is type({}.items()) else 0

@@ -12,7 +12,7 @@ from dsm_native._native.values.codec cimport (
 )
 from dsm_native._native.core cimport (
     DSM_ANY_VERSION, DSM_CORRUPT, DSM_LOCK_TIMEOUT, DSM_OK, dsm_add, dsm_ahead, dsm_ahead_heads,
-    dsm_ahead_slots, dsm_call, dsm_call_make, dsm_delete, dsm_key, dsm_part, dsm_put, dsm_space,
+    dsm_ahead_slots, dsm_call, dsm_delete, dsm_key, dsm_part, dsm_put, dsm_space,
     dsm_status, dsm_value, uint32_t, uint64_t, uint8_t,
 )
 from dsm_native._native.faults cimport fault_error
@@ -21,11 +21,13 @@ from dsm_native._native.regions.reader cimport (
     BATCH, RegionReader, encode_own_key, encode_own_sought_key, level_of, region_ready,
 )
 from dsm_native._native.values.record_codec cimport RECORD_BYTES_MAX, encode_record
-from dsm_native._native.waiting cimport TimedCall
+from dsm_native._native.waiting cimport Call, TimedCall
+
+from contextlib import suppress
 
 from dsm_native._native.regions import mapping_arguments
 from dsm_native._native.regions.mapping_arguments import (
-    choose_amount, iterate_pairs, may_read_ahead,
+    choose_amount, count_stored, iterate_pairs, may_read_ahead,
 )
 from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import DSMError, UsageError, ValueTypeError
@@ -38,16 +40,30 @@ cdef extern from "stripe/prefetch.h":
     void dsm_ahead_slabs(dsm_ahead *ahead, const dsm_space *space, uint64_t length) noexcept
     void dsm_ahead_extents(const dsm_ahead *ahead, const dsm_space *space, int region) noexcept
 
+cdef extern from "object/presize.h" nogil:
+    void dsm_presize_tables(dsm_space *space, uint64_t keys, unsigned replicas) noexcept
+    void dsm_shrink_tables(dsm_space *space) noexcept
+
 cdef extern from "Python.h":
     bint PyTuple_CheckExact(PyObject *value)
     Py_ssize_t PyTuple_GET_SIZE(PyObject *pair)
     PyObject *PyTuple_GET_ITEM(PyObject *pair, Py_ssize_t index)
 
 cdef extern from *:
+    """
+    /* Assigning the result of dsm_call_make goes through a copy, which stalls the CPU. */
+    static inline void start_call(dsm_call *call, dsm_space *space) {
+      memset(call, 0, sizeof *call);
+      call->space = space;
+      call->fault.stripe = call->fault.node = -1;
+    }
+    """
+    void start_call(dsm_call *call, dsm_space *space) noexcept
     void prefetch "__builtin_prefetch"(const void *address)
 
 cdef enum:
     USUAL_RECORD_BYTES = 300
+    BULK_KEYS_MIN = 50_000  # fewer do not repay two passes over the stripes
     HEADER_BYTES = 24  # of an object (csrc/stripe/object.h)
 
 cdef object ONE = mapping_arguments.ONE
@@ -115,6 +131,74 @@ cdef inline void prefetch_pairs(list pairs, Py_ssize_t first) noexcept:
             prefetch(PyList_GET_ITEM(pairs, i + BATCH))
 
 
+cdef put_all(RegionCore region, items, timeout):
+    cdef list keys, values
+    cdef Py_ssize_t first
+    cdef bint stored = False
+    try:
+        if type(items) is dict:  # a snapshot, because other threads may change the dict
+            if not HAS_GIL:
+                items = (<dict>items).copy()
+            keys = list(items)
+            values = list(items.values())
+            for first in range(0, len(keys), BATCH):
+                region.put_batch(keys, values, first, min(len(keys) - first, <Py_ssize_t>BATCH),
+                                 timeout)
+                stored = True
+            return
+        if type(items) is list:
+            pairs = iter(items)
+        else:
+            pairs = iter(iterate_pairs(items))
+            if not may_read_ahead(pairs):  # it may reuse a value, or read the earlier items
+                region_ready(region)
+                for key, value in pairs:
+                    region.store(key, value, DSM_ANY_VERSION, timeout)
+                    stored = True
+                return
+        failure = None
+        first = 0
+        while failure is None:
+            first += BATCH
+            if HAS_GIL and type(items) is list:  # it borrows the pairs
+                prefetch_pairs(items, first)
+            keys = []
+            values = []
+            try:
+                for key, value in pairs:
+                    keys.append(key)
+                    values.append(value)
+                    if len(keys) == BATCH:
+                        break
+            except BaseException as error:  # store the earlier items first
+                failure = error
+            region.put_batch(keys, values, 0, len(keys), timeout)
+            stored |= len(keys) > 0
+            if len(keys) < BATCH:
+                break
+        if failure is not None:
+            raise failure
+    except DSMError as error:
+        error._in_batch(stored)
+        raise
+
+
+cdef put_bulk(RegionCore region, items, uint64_t count, timeout):
+    cdef uint32_t replicas = region.replication_factor
+    cdef Call call = Call(region.handle, 0)
+    with nogil:
+        dsm_presize_tables(call.raw.space, count, replicas)
+    call.leave()
+    try:
+        put_all(region, items, timeout)
+    finally:
+        with suppress(DSMError):  # the cluster was closed meanwhile
+            call.enter(0)
+            with nogil:
+                dsm_shrink_tables(call.raw.space)
+            call.leave()
+
+
 cdef class RegionCore(RegionReader):
     """Reads and changes of one region's objects. See `dsm_native.Region`."""
 
@@ -135,7 +219,7 @@ cdef class RegionCore(RegionReader):
         cdef dsm_call call
         cdef dsm_status status = DSM_LOCK_TIMEOUT
         if change.kind != OP_PUT or not is_long_work(change.value.length):
-            call = dsm_call_make(self.handle.space, 0)
+            start_call(&call, self.handle.space)
             call.prefetched = change.prefetched
             status = apply_change(&call, change)
             if status == DSM_OK:
@@ -287,59 +371,19 @@ cdef class RegionCore(RegionReader):
             timeout: Seconds to wait for a stripe's lock. Defaults to `lock_timeout`.
             consistency: Validated, but every write to a strong region is strong.
         """
-        cdef list keys, values
-        cdef Py_ssize_t first
-        cdef bint stored = False
+        cdef uint64_t count
         if timeout is not None:
             seconds_of(timeout)
         if consistency is not None:
             level_of(consistency)
-        try:
-            if type(items) is dict:  # a snapshot, because other threads may change the dict
-                if not HAS_GIL:
-                    items = (<dict>items).copy()
-                keys = list(items)
-                values = list(items.values())
-                for first in range(0, len(keys), BATCH):
-                    self.put_batch(keys, values, first, min(len(keys) - first, <Py_ssize_t>BATCH),
-                                   timeout)
-                    stored = True
-                return
-            if type(items) is list:
-                pairs = iter(items)
-            else:
-                pairs = iter(iterate_pairs(items))
-                if not may_read_ahead(pairs):  # it may reuse a value, or read the earlier items
-                    region_ready(self)
-                    for key, value in pairs:
-                        self.store(key, value, DSM_ANY_VERSION, timeout)
-                        stored = True
-                    return
-            failure = None
-            first = 0
-            while failure is None:
-                first += BATCH
-                if HAS_GIL and type(items) is list:  # it borrows the pairs
-                    prefetch_pairs(items, first)
-                keys = []
-                values = []
-                try:
-                    for key, value in pairs:
-                        keys.append(key)
-                        values.append(value)
-                        if len(keys) == BATCH:
-                            break
-                except BaseException as error:  # store the earlier items first
-                    failure = error
-                self.put_batch(keys, values, 0, len(keys), timeout)
-                stored |= len(keys) > 0
-                if len(keys) < BATCH:
-                    break
-            if failure is not None:
-                raise failure
-        except DSMError as error:
-            error._in_batch(stored)
-            raise
+        if type(items) is dict or type(items) is list:
+            count = len(items)
+        else:
+            count = count_stored(items)
+        if count >= BULK_KEYS_MIN:
+            put_bulk(self, items, count, timeout)
+        else:
+            put_all(self, items, timeout)
 
     def delete(self, key, *, if_version=None, timeout=None, consistency=None):
         """Remove a key.
