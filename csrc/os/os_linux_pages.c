@@ -5,6 +5,7 @@
  * mapping whose address and file offset agree modulo the huge page size.
  */
 #define _GNU_SOURCE
+#include <sched.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
@@ -20,6 +21,9 @@
 #endif
 
 #define PREFAULT_BYTES (2 * DSM_MIB) /* per call, which blocks the mmap calls of other threads */
+#define THREADS_MAX 4u
+#define THREAD_BYTES_MIN (32 * DSM_MIB) /* several milliseconds of work */
+#define PIECE_BYTES (8 * DSM_MIB)
 
 uint64_t dsm_os_page_bytes(void) {
   return (uint64_t)sysconf(_SC_PAGESIZE);
@@ -71,21 +75,63 @@ void dsm_os_private_close(uint8_t *start, uint64_t bytes) {
   munmap(start - before, before + bytes);
 }
 
+/* A range whose pieces several threads take in turn, until one is refused. */
+typedef struct range_job {
+  bool (*back)(uint64_t at, uint64_t bytes);
+  uint64_t end, step;
+  dsm_atomic_u64 next;
+  dsm_atomic_u32 refused;
+} range_job;
+
+static void back_pieces(void *argument) {
+  range_job *job = argument;
+  uint64_t piece = dsm_max(job->step, PIECE_BYTES), at;
+  while ((at = dsm_fetch_add_relaxed_u64(&job->next, piece)) < job->end)
+    for (uint64_t end = dsm_min(at + piece, job->end); at < end; at += job->step) {
+      if (dsm_load_relaxed_u32(&job->refused)) return;
+      if (!job->back(at, dsm_min(end - at, job->step))) dsm_store_relaxed_u32(&job->refused, 1);
+    }
+}
+
+static uint64_t count_threads(uint64_t bytes) {
+  cpu_set_t allowed;
+  uint64_t useful = dsm_min(bytes / THREAD_BYTES_MIN, THREADS_MAX);
+  if (useful < 2 || sched_getaffinity(0, sizeof allowed, &allowed) < 0) return 1;
+  return dsm_min(useful, (uint64_t)CPU_COUNT(&allowed));
+}
+
+/* The kernel clears a new page on the CPU that asks for it, which takes longer than the copy that
+ * follows. A long range is therefore shared among threads. They have ended when this returns. */
+static bool back_range(bool (*back)(uint64_t, uint64_t), uint64_t start, uint64_t end,
+                       uint64_t step) {
+  if (start >= end) return true;
+  range_job job = {.back = back, .end = end, .step = step, .next = start};
+  dsm_os_thread *others[THREADS_MAX - 1];
+  uint64_t wanted = count_threads(end - start) - 1, started = 0;
+  while (started < wanted && dsm_os_thread_start(back_pieces, &job, &others[started]) == DSM_OK)
+    started++;
+  back_pieces(&job);
+  while (started) dsm_os_thread_join(others[--started]);
+  return !dsm_load_relaxed_u32(&job.refused);
+}
+
+static bool populate(uint64_t at, uint64_t bytes) {
+  return madvise((void *)at, bytes, MADV_POPULATE_WRITE) == 0;
+}
+
+/* EAGAIN concerns only this huge page, of which another thread is using a part. */
+static bool collapse(uint64_t at, uint64_t bytes) {
+  return populate(at, 1) && (madvise((void *)at, bytes, MADV_COLLAPSE) == 0 || errno == EAGAIN);
+}
+
 bool dsm_os_back_with_huge_pages(uint8_t *start, uint64_t bytes) {
-  uint64_t huge = dsm_os_huge_page_bytes(), end = (uintptr_t)start + bytes;
-  for (uint64_t at = dsm_round_up((uintptr_t)start, huge); at + huge <= end; at += huge) {
-    if (madvise((void *)at, 1, MADV_POPULATE_WRITE) < 0) return false;
-    /* EAGAIN concerns only this huge page, of which another thread is using a part. */
-    if (madvise((void *)at, huge, MADV_COLLAPSE) < 0 && errno != EAGAIN) return false;
-  }
-  return true;
+  uint64_t huge = dsm_os_huge_page_bytes(), at = (uintptr_t)start;
+  return back_range(collapse, dsm_round_up(at, huge), dsm_round_down(at + bytes, huge), huge);
 }
 
 void dsm_os_prefault(uint8_t *start, uint64_t bytes) {
-  uint64_t end = (uintptr_t)start + bytes;
-  for (uint64_t at = dsm_round_down((uintptr_t)start, dsm_os_page_bytes()); at < end;
-       at += PREFAULT_BYTES)
-    if (madvise((void *)at, dsm_min(end - at, PREFAULT_BYTES), MADV_POPULATE_WRITE) < 0) return;
+  uint64_t at = (uintptr_t)start;
+  back_range(populate, dsm_round_down(at, dsm_os_page_bytes()), at + bytes, PREFAULT_BYTES);
 }
 
 void dsm_os_advise_huge_pages(void *start, uint64_t bytes) {

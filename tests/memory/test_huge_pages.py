@@ -108,6 +108,24 @@ def test_refused_calls_change_no_result_and_a_full_store_raises(run, fault):
     assert run(script, 200 * MIB) == "full\n"
 
 
+@pytest.mark.parametrize("fault", ["refuse_holes=0", "huge_pages_left=9", "refuse_prefault=1"])
+def test_threads_that_share_a_long_range_back_exactly_that_range(run, fault):
+    knob, value = fault.split("=")
+    script = f"""
+        import tempfile
+        from dsm_native._native.huge_pages import SharedMapping
+        knob({knob!r}).value = {value}
+        with tempfile.TemporaryFile(dir="/dev/shm", buffering=0) as file:
+            file.truncate(90 << 20)
+            os.pwrite(file.fileno(), b"kept", 50 << 20)
+            mapping = SharedMapping(file.fileno(), 90 << 20)
+            mapping.prefault(3 << 20, 70 << 20)
+            assert memoryview(mapping)[50 << 20 :][:5] == b"kept\\0"
+            print(used())
+    """
+    assert run(script) == ("0\n" if knob == "refuse_prefault" else "70\n")
+
+
 def test_refusal_is_repeated_at_most_once_a_second(run):
     script = """
         import time
