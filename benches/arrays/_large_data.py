@@ -21,7 +21,7 @@ from benches.harness.rounds import Findings, ratio
 from benches.peers import PeerAbsentError, open_peer
 
 SIZE, QUICK_SIZE = 512_000_000, 4_000_000
-ROUNDS = 3
+ROUNDS = 5
 FRAME = (1080, 1920, 3)
 SLOTS = 4
 FORK = multiprocessing.get_context("fork")

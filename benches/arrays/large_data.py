@@ -6,6 +6,7 @@ from benches.harness.rounds import Findings
 from benches.harness.targets import Target
 
 PREFIX = "large"
+TIME_LIMIT_S = 400
 ALL_ROWS = (*ROWS, SORTED_ROW, RAY_ROW)
 TARGETS = tuple(
     Target(row.name(PREFIX), f"{row.what} / {row.peer}", row.must, row.aim) for row in ALL_ROWS

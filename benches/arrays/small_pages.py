@@ -9,6 +9,7 @@ from benches.harness.targets import Target
 
 PR_SET_THP_DISABLE = 41
 PREFIX = "small_pages"
+TIME_LIMIT_S = 400
 TARGETS = tuple(
     Target(row.name(PREFIX), f"{row.what}, no huge pages / {row.peer}", None, None) for row in ROWS
 )
