@@ -19,7 +19,7 @@ from urllib.parse import unquote
 from dsm_native._native.parsing import as_choice, parse_path
 from dsm_native.exceptions import UsageError
 
-OPTIONS = ("tls", "cacert", "cert", "key", "password_file")
+OPTIONS = ("tls", "cacert", "cert", "key", "password_file", "allow_pickle")
 _FLAGS = ("true", "false")
 PASSWORD_VARIABLE = "DSM_ETCD_PASSWORD"
 
@@ -74,13 +74,16 @@ class Access:
                     f"the options are {', '.join(OPTIONS)}"
                 )
             value = unquote(value)
-            is_flag = name == "tls"
+            is_flag = name in ("tls", "allow_pickle")
             self._options[name] = as_choice(value, _FLAGS) if is_flag else parse_path(name, value)
         self._files = [self._options.get(name) for name in ("cacert", "cert", "key")]
         tls = self._options.get("tls", "true" if any(self._files) else "false")
         self.tls = tls == "true"
+        allow_pickle = self._options.get("allow_pickle", "false")
+        self.allow_pickle = allow_pickle == "true"
         for invalid, remedy in (
             (tls not in _FLAGS, "tls must be true or false"),
+            (allow_pickle not in _FLAGS, "allow_pickle must be true or false"),
             (any(self._files) and not self.tls, "remove tls=false or the certificate files"),
             ("key" in self._options and "cert" not in self._options, "key needs cert"),
             (not user and (colon or "password_file" in self._options), "a password needs a user"),

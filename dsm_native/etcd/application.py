@@ -1,7 +1,7 @@
 """The application that `dsm.open("etcd://a:2379,b:2379/shop")` returns.
 
-Its regions are stored in etcd and shared by all machines. Features that need shared memory use the
-host's own cluster, which is opened on first use.
+Its regions, locks, counters and queues are stored in etcd and shared by all machines. Tasks and
+replicas use the host's own cluster, which is opened on first use.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ import atexit
 import re
 import struct
 import threading
-from collections.abc import Callable, Iterable
+import weakref
+from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from dsm_native import attached
 from dsm_native._base.aliases.names import pickled_as
@@ -22,6 +23,7 @@ from dsm_native._base.validation import (
     OWN_REGIONS,
     check_level,
     check_name,
+    check_object_name,
     check_region_name,
     redact,
 )
@@ -29,14 +31,20 @@ from dsm_native._native import hooks
 from dsm_native._native.parsing import Count, Duration, Size, as_choice
 from dsm_native._typing import defer_imports
 from dsm_native.etcd.access import Access, remove_password
+from dsm_native.etcd.alternatives import explain_missing
+from dsm_native.etcd.counter import EtcdCounter
 from dsm_native.etcd.follower import Follower
 from dsm_native.etcd.gateway import Gateway
-from dsm_native.etcd.keyspace import application_prefix
+from dsm_native.etcd.keyspace import application_prefix, revision_of
 from dsm_native.etcd.leases import Leases
 from dsm_native.etcd.lock import EtcdLock
+from dsm_native.etcd.marks import Marks
 from dsm_native.etcd.near import NearRegion
+from dsm_native.etcd.queue import EtcdQueue, open_queue
+from dsm_native.etcd.queue_waits import QueueWatcher
 from dsm_native.etcd.region import EtcdRegion
 from dsm_native.exceptions import ClosedError, UsageError
+from dsm_native.regions.region import Region
 from dsm_native.regions.transaction import RETRIES
 
 if TYPE_CHECKING:
@@ -51,23 +59,6 @@ SCHEME = "etcd"
 PORT = 2379
 _TOKEN = struct.Struct("<Q")
 OpenHost = Callable[[str], Any]
-# Features that need shared memory, and their alternatives across hosts.
-LOCAL_ONLY = {
-    "array": "Dask arrays, or Ray objects",
-    "queue": "a broker, such as Redis streams or Celery; or tasks of HostsExecutor",
-    "semaphore": "lock(name)",
-    "barrier": "a counter by region.add(), and region.wait()",
-    "event": "region.put(), and region.wait()",
-    "condition": "region.wait()",
-    "channel": "a broker; or region.put(), and region.wait()",
-    "counter": "region.add()",
-    "atomic": "region.add(), or region.apply()",
-    "cache": "a region with put(ttl=…)",
-    "actor": "an actor of Dask or Ray",
-    "stop_actor": "an actor of Dask or Ray",
-    "task": "a broker, such as Celery",
-    "checkpoint": "`etcdctl snapshot save`",
-}
 
 
 def parse(url: str) -> tuple[tuple[str, ...], str]:
@@ -108,7 +99,7 @@ def _parse_member(text: str, url: str) -> str:
 
 
 class Application:
-    """Regions that many machines share, and this host's own cluster. Created by `dsm.open`.
+    """Objects that many machines share, and this host's own cluster. Created by `dsm.open`.
 
     `map`, `submit` and `executor` use this host's nodes. `dsm_native.scale` uses all hosts.
     """
@@ -122,6 +113,12 @@ class Application:
         self._prefix = application_prefix(self.name)
         self._gateway = Gateway(members, timeout_s, access)
         self._process_leases = PerProcess(partial(Leases, self._gateway))
+        self._marks = PerProcess(partial(Marks, self._gateway, self._prefix))
+        self._shared = PerProcess(weakref.WeakValueDictionary[object, Any])
+        self._sharing = PerProcess(threading.RLock)
+        self._free_slots = PerProcess(list[str])  # see queue_store.py
+        self._allow_pickle = access.allow_pickle
+        self._reentrant_locks: set[str] = set()
         self._held_locks = PerProcess(lambda: threading.local())
         self._open_host = open_host
         self._host: Any = None
@@ -142,7 +139,7 @@ class Application:
         consistency: str | None = None,
         replication_factor: Count | None = None,
         allow_pickle: bool | None = None,
-        conflict: Any = None,
+        conflict: str | Callable[..., Any] | None = None,
         protocol: str | None = None,
         learners: Count | None = None,
         anti_entropy_interval: Duration | EllipsisType | None = ...,
@@ -158,7 +155,8 @@ class Application:
             replication_factor: Ignored, because each etcd member has a replica.
             allow_pickle: Whether to read and write values other than `None`, `bool`, `int`,
                 `float`, `str`, `bytes` and arrays. Defaults to False, because any client that can
-                write to etcd could then run code here.
+                write to etcd could then run code here. `?allow_pickle=true` in the URL changes the
+                default.
             conflict: Only "last_write_wins" is supported.
             protocol: Ignored, because Raft orders all writes.
             learners: Ignored.
@@ -173,6 +171,8 @@ class Application:
         """
         self._gateway.check_open()
         name, consistency = check_region_name(name), check_level(consistency)
+        if allow_pickle is None:
+            allow_pickle = self._allow_pickle
         if ttl is not None or max_bytes is not None:
             raise UsageError(
                 f"cannot open region {name!r} with ttl or max_bytes: etcd does not evict values; "
@@ -224,10 +224,6 @@ class Application:
 
     __iter__ = None  # item access alone would make it look iterable
 
-    def lock(self, name: str) -> EtcdLock:
-        """Return the `EtcdLock` with this name, which all machines share."""
-        return EtcdLock(self._locks, name)
-
     def transaction(self, *, timeout: Duration | None = None) -> Any:
         """Start a transaction on `default`. Its `region(other)` adds other regions."""
         return self.default.transaction(timeout=timeout)
@@ -241,6 +237,62 @@ class Application:
     ) -> Result:
         """Call `function(transaction)` and commit, retrying on conflicts like `Region.transact`."""
         return self.default.transact(function, retries=retries, timeout=timeout)
+
+    def _commit(self, request: dict[str, Any], timeout: Duration | None = None) -> dict[str, Any]:
+        """Run an etcd transaction exactly once. See `Marks.commit`."""
+        reply = self._marks.get().commit(request, timeout)
+        if reply.get("succeeded"):
+            self._observe(revision_of(reply), own=True)
+        return reply
+
+    # ---- named objects -------------------------------------------------------------------------
+
+    def lock(self, name: str, reentrant: bool | None = None) -> EtcdLock:
+        """Return the `EtcdLock` with this name, which all machines share.
+
+        Args:
+            name: The lock's name.
+            reentrant: Whether the holder may acquire it again. Defaults to the value that this
+                process last passed for the name, or else to False.
+        """
+        if reentrant:
+            self._reentrant_locks.add(name)
+        elif reentrant is not None:
+            self._reentrant_locks.discard(name)
+        return EtcdLock(
+            self._locks, name, isinstance(name, Hashable) and name in self._reentrant_locks
+        )
+
+    def counter(self, name: str) -> EtcdCounter:
+        """Return the `EtcdCounter` with this name, which all machines share. It starts at 0."""
+        self._gateway.check_open()
+        return EtcdCounter(self, check_object_name(name))
+
+    def queue(
+        self, name: str, maxsize: Count | None = None, acknowledge: bool | None = None
+    ) -> EtcdQueue:
+        """Open or create a first-in, first-out queue that all machines share.
+
+        Args:
+            name: The queue's name, 1 to 255 bytes.
+            maxsize: The most items that it holds. The default, 0, means no limit. Another value
+                than before changes the existing queue for all processes, and discards no item.
+            acknowledge: Whether items must be acknowledged. An item is delivered again seven to ten
+                seconds after its consumer is killed, stopped or disconnected.
+
+        Returns:
+            The `EtcdQueue`.
+
+        Raises:
+            UsageError: If an argument is invalid, or the existing queue differs in `acknowledge`.
+        """
+        return open_queue(self, name, maxsize, acknowledge)
+
+    def _share(self, key: object, create: Callable[[], Result]) -> Result:
+        """Return the one object that this process has for a key while the object is in use."""
+        with self._sharing.get():
+            shared: Result = self._shared.get().setdefault(key, create())
+            return shared
 
     # ---- sessions ------------------------------------------------------------------------------
 
@@ -260,10 +312,11 @@ class Application:
             else follower.mark.started
         )
 
-    def session(self, *, after: bytes | None = None) -> EtcdSession:
+    def session(self, *, home: Count | None = None, after: bytes | None = None) -> EtcdSession:
         """Return a session, whose reads see all earlier calls of this process.
 
         Args:
+            home: Ignored, because a host has one replica.
             after: The token of another session. This process then reads nothing older than that
                 session has seen. Pickled regions and applications carry such a token.
 
@@ -283,7 +336,7 @@ class Application:
 
     @property
     def host(self) -> Any:
-        """This host's own `Cluster`, for arrays, queues and other shared-memory objects."""
+        """This host's own `Cluster`, whose objects no other host sees."""
         with self._host_lock.get():
             if self._host is None or self._host.closed:
                 if not self._open_count:
@@ -303,6 +356,7 @@ class Application:
         follower.wait()  # outside the lock, so that other threads need not wait for etcd
         return follower
 
+    @overload
     def map(
         self,
         function: Callable[[Item], Result],
@@ -311,18 +365,81 @@ class Application:
         retries: Count = 1,
         progress: Callable[[int], None] | bool | None = None,
         task_timeout: Duration | None = None,
-    ) -> list[Result]:
+        return_exceptions: Literal[False] = False,
+    ) -> list[Result]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., Result],
+        items: Iterable[Any],
+        second_items: Iterable[Any],
+        /,
+        *more_items: Iterable[Any],
+        retries: Count = 1,
+        progress: Callable[[int], None] | bool | None = None,
+        task_timeout: Duration | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[Result]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., Result],
+        items: Iterable[Any],
+        *more_items: Iterable[Any],
+        retries: Count = 1,
+        progress: Callable[[int], None] | bool | None = None,
+        task_timeout: Duration | None = None,
+        return_exceptions: bool,
+    ) -> list[Result | BaseException]: ...
+
+    def map(
+        self,
+        function: Callable[..., Any],
+        items: Iterable[Any],
+        *more_items: Iterable[Any],
+        retries: Count = 1,
+        progress: Callable[[int], None] | bool | None = None,
+        task_timeout: Duration | None = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
         """Run `function(item)` for each item on this host's nodes. See `Cluster.map`."""
-        results: list[Result] = self.host.map(
-            function, items, retries=retries, progress=progress, task_timeout=task_timeout
+        results: list[Any] = self.host.map(
+            function,
+            items,
+            *more_items,
+            retries=retries,
+            progress=progress,
+            task_timeout=task_timeout,
+            return_exceptions=return_exceptions,
         )
         return results
 
     def submit(
-        self, function: Callable[..., Result], /, *args: Any, **kwargs: Any
+        self,
+        function: Callable[..., Result],
+        /,
+        *args: Any,
+        node: Count | None = None,
+        near: Any = None,
+        region: Region | None = None,
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
+        **kwargs: Any,
     ) -> TaskFuture[Result]:
         """Schedule `function(*args, **kwargs)` on a node of this host. See `Cluster.submit`."""
-        return cast("TaskFuture[Result]", self.host.submit(function, *args, **kwargs))
+        future: TaskFuture[Result] = self.host.submit(
+            function,
+            *args,
+            node=node,
+            near=near,
+            region=region,
+            retries=retries,
+            task_timeout=task_timeout,
+            **kwargs,
+        )
+        return future
 
     def executor(
         self,
@@ -356,16 +473,10 @@ class Application:
         )
         return executor
 
-    def _reject_local_feature(self, name: str) -> Any:
-        if name in LOCAL_ONLY:
-            raise UsageError(
-                f"cannot call {name}() on an etcd application: it works within one host; use "
-                f".host.{name}(...) there. Across hosts, use {LOCAL_ONLY[name]}"
-            )
-        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-
     if not TYPE_CHECKING:  # so that type checkers report unknown attributes
-        __getattr__ = _reject_local_feature
+
+        def __getattr__(self, name: str) -> Any:
+            raise explain_missing(name)
 
     # ---- lifetime ------------------------------------------------------------------------------
 
@@ -377,8 +488,8 @@ class Application:
     def close(self) -> None:
         """Undo one call of `open`.
 
-        The last call releases this process's locks and leaves the host's cluster. The application's
-        regions then raise ClosedError.
+        The last call releases this process's locks, requeues its unacknowledged items and leaves
+        the host's cluster. The application's objects then raise ClosedError.
         """
         with self._host_lock.get():
             self._open_count = max(0, self._open_count - 1)
@@ -389,7 +500,13 @@ class Application:
             host, self._host = self._host, None
             self._replica_regions.clear()
         self._leases.close()
+        self._marks.get().close()
         self._gateway.closed = True
+        with self._sharing.get():
+            shared = list(self._shared.get().values())
+        for each in shared:
+            if isinstance(each, QueueWatcher):
+                each.close()
         if follower is not None:
             follower.close()
         if host is not None and host is not attached.own():
@@ -508,6 +625,7 @@ def observe_revisions(seen: list[tuple[str, int]]) -> None:
 def _revoke_leases() -> None:
     for application in list(_applications.values()):
         application._leases.close()
+        application._marks.get().close()
 
 
 atexit.register(_revoke_leases)

@@ -59,20 +59,6 @@ def is_overdue(gateway: Gateway, pair: Pair) -> bool:
     return "lease" in pair and read_deadline(pair) <= read_clock(gateway)
 
 
-def overdue_conditions(gateway: Gateway, etcd_key: str) -> list[dict[str, Any]]:
-    """Return conditions that hold if a key's value is overdue.
-
-    They compare the lease ID, so they may also hold for a lease that carries no deadline.
-    """
-    now = read_clock(gateway)
-    first_future = max(math.floor(now) + 1 - EPOCH, 0) if now else 1 << DEADLINE_BITS
-    bound = min(first_future << (RANDOM_BITS + CHECKSUM_BITS), (1 << 63) - 1)
-    return [
-        {"key": etcd_key, "target": "LEASE", "result": result, "lease": str(lease)}
-        for result, lease in (("GREATER", 0), ("LESS", bound))
-    ]
-
-
 def grant_lease(gateway: Gateway, etcd_key: str, ttl: Duration, deadline: float) -> str:
     """Create the lease for one value and return its ID. An unused lease expires by itself."""
     seconds = math.ceil(min(check_seconds("ttl", ttl), 1e18))  # etcd reports its own limit

@@ -38,7 +38,7 @@ from dsm_native.etcd.gateway import REQUEST_S, CompactedError, LostError, Watch
 from dsm_native.etcd.keyspace import (
     ETCD_ID_KEY,
     from_base64,
-    prefix_end,
+    replicated_range,
     revision_of,
     split_key,
     to_base64,
@@ -344,11 +344,7 @@ class Follower:
         self._next_expiry = min(self._expiring.values(), default=(math.inf, ""))[0]
 
     def _follow_from(self, revision: int) -> None:
-        request = {
-            "key": to_base64(self._prefix),
-            "range_end": to_base64(prefix_end(self._prefix)),
-            "start_revision": str(revision),
-        }
+        request = {**replicated_range(self._prefix), "start_revision": str(revision)}
         with self._gateway.watch({"create_request": request}, QUIET_S, self._on_silence) as watch:
             self._watch = watch
             try:
@@ -367,7 +363,8 @@ class Follower:
     def _apply(self, events: Iterable[dict[str, Any]]) -> None:
         groups = itertools.groupby(events, lambda event: int(event["kv"]["mod_revision"]))
         for revision, group in groups:
-            changes = list(group)
+            # Marks and ticks have no second "/", and must not make readers wait.
+            changes = [event for event in group if from_base64(event["kv"]["key"]).count(b"/") > 1]
             if revision <= self.mark.applied:
                 continue  # a new watch repeats the applied revision
             self.mark.begin(revision, PARTIAL if len(changes) > 1 else CONSISTENT)
@@ -412,10 +409,7 @@ class Follower:
                 latest state.
         """
         limit = PAGE
-        body: dict[str, Any] = {
-            "key": to_base64(self._prefix),
-            "range_end": to_base64(prefix_end(self._prefix)),
-        }
+        body = replicated_range(self._prefix)
         loaded_keys: dict[str, set[bytes]] = {}
         if revision is None:
             self.mark.begin(self.mark.started, LOADING)

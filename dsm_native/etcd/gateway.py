@@ -4,7 +4,7 @@
   or has lost its leader would otherwise answer after seven seconds or never.
 - A read is repeated at the next member until its deadline.
 - A write is repeated only if it was certainly not applied. A lost reply raises OutcomeUnknownError,
-  because a second attempt could overwrite a newer value.
+  because a second attempt could overwrite a newer value. marks.py finds out the outcome.
 
 Each thread has its own connection. A forked child opens new ones.
 """
@@ -327,12 +327,17 @@ class Gateway:
             self._raise_error_reply(response.status, b"".join(parts))
         return reply
 
-    def _disconnect(self) -> str:
-        """Close the thread's connection, move new connections on, and return the member's name."""
+    def close_connection(self) -> None:
+        """Close the calling thread's connection."""
         local = self._local
         if local.connection is not None:
             local.connection.close()
             local.connection = None
+
+    def _disconnect(self) -> str:
+        """Close the thread's connection, move new connections on, and return the member's name."""
+        local = self._local
+        self.close_connection()
         if self._member_index == local.member_index:
             self._member_index = (local.member_index + 1) % len(self.members)
         return self.members[local.member_index]

@@ -1,11 +1,14 @@
-"""The encoding of keys and values in etcd. No other module knows it.
+"""The encoding of keys and values in etcd.
 
     shop/pages/…   a key of region "pages" of application "shop": its type byte and its bytes
     shop/tick      written to make the replicas advance to the current revision
+    shop/mark:…    the outcome of a client's latest conditional write (marks.py)
+    shop/#…        counters and queues, which sort before the keys that hosts replicate
     dsm_native.id  random bytes that distinguish this etcd from another with the same settings
 
 A value is a codec byte and the encoded value, as in shared memory. Names are percent-encoded, so
-they contain no "/". The gateway's JSON holds bytes as base64 and 64-bit numbers as strings.
+they contain no "/". Only the keys of regions have a second "/", and every release ignores the
+others. The gateway's JSON holds bytes as base64 and 64-bit numbers as strings.
 """
 
 from __future__ import annotations
@@ -51,6 +54,26 @@ def application_prefix(name: str) -> bytes:
 def region_prefix(application: bytes, region: str) -> bytes:
     """Return the prefix of all etcd keys of a region."""
     return application + quote(region, safe="").encode() + b"/"
+
+
+def object_prefix(application: bytes, kind: str, name: str) -> bytes:
+    """Return the prefix of all etcd keys of a counter or a queue."""
+    return application + f"#{kind}:{quote(name, safe='')}:".encode()
+
+
+def mark_key(application: bytes, name: str) -> str:
+    """Return the etcd key of a mark. Hosts watch it, so each marked write advances the replicas."""
+    return to_base64(application + f"mark:{name}".encode())
+
+
+def prefix_range(prefix: bytes) -> dict[str, Any]:
+    """Return the range of the keys that start with a prefix."""
+    return {"key": to_base64(prefix), "range_end": to_base64(prefix_end(prefix))}
+
+
+def replicated_range(application: bytes) -> dict[str, Any]:
+    """Return the range of an application's keys without its counters and queues."""
+    return {**prefix_range(application), "key": to_base64(prefix_end(application + b"#"))}
 
 
 def split_key(application: bytes, etcd_key: bytes) -> tuple[str, bytes] | None:
@@ -129,6 +152,21 @@ def check_version(name: str, version: Any) -> int:
 def version_condition(etcd_key: str, version: int) -> dict[str, Any]:
     """Return the condition that a key has this version. 0 means that it is absent."""
     return {"key": etcd_key, "target": "MOD", "result": "EQUAL", "mod_revision": str(version)}
+
+
+def put_request(etcd_key: str, data: bytes = b"", lease: str = "0") -> dict[str, Any]:
+    """Return the operation of a transaction that writes a key."""
+    return {"request_put": {"key": etcd_key, "value": to_base64(data), "lease": lease}}
+
+
+def range_request(etcd_key: str) -> dict[str, Any]:
+    """Return the operation of a transaction that reads a key."""
+    return {"request_range": {"key": etcd_key}}
+
+
+def delete_request(etcd_key: str) -> dict[str, Any]:
+    """Return the operation of a transaction that deletes a key."""
+    return {"request_delete_range": {"key": etcd_key}}
 
 
 def metadata_range(etcd_key: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The leases of locks. etcd deletes a lease's keys unless the lease is renewed in time.
+"""The leases of locks and deliveries. etcd deletes a lease's keys unless it is renewed in time.
 
 One thread per process renews them, and exits when there are none. A forked child does not renew
 its parent's leases.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dsm_native._base.validation import check_seconds
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 else:
     defer_imports(globals(), "Gateway")
 
+PROCESS_LEASE_S = 10
 RENEWALS = 3  # per TTL
 
 
@@ -33,6 +35,27 @@ class Leases:
         self._ttls: dict[str, int] = {}
         self._wakeup = threading.Event()
         self._thread: threading.Thread | None = None
+        self._process_lease = ""
+        self._deferred: dict[Callable[[float | None], None], None] = {}
+
+    def get_process_lease(self) -> str:
+        """Return the lease that ends with this process. After `drop`, it is a new one."""
+        if self._process_lease not in self._ttls:
+            lease = self.grant(PROCESS_LEASE_S)
+            self.keep_alive(lease, PROCESS_LEASE_S)
+            self._process_lease = lease
+        return self._process_lease
+
+    def defer(self, cleanup: Callable[[float | None], None]) -> None:
+        """Call `cleanup(timeout)` after each renewal until it succeeds. Safe in a finalizer."""
+        self._deferred[cleanup] = None
+
+    def run_deferred(self, timeout: float | None = None, deadline: float = math.inf) -> None:
+        """Call the deferred functions now. Threads that race may each call the same one."""
+        for cleanup in self._deferred.copy():
+            if seconds_left(deadline):
+                cleanup(timeout)
+                self._deferred.pop(cleanup, None)
 
     def grant(self, ttl: float, timeout: float | None = None) -> str:
         """Create a lease of `ttl` seconds and return its ID. An unused lease expires by itself."""
@@ -96,4 +119,6 @@ class Leases:
                     self._wakeup.set()  # retry at once, before the lease expires
                 except DSMError:
                     pass
+            with contextlib.suppress(DSMError):
+                self.run_deferred(0, self._gateway.deadline_after(REQUEST_S))
             self._wakeup.wait(min(ttls.values()) / RENEWALS)

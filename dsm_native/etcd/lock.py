@@ -45,18 +45,21 @@ RECHECK_S = 5.0  # a waiter asks etcd this often, in case it has missed the rele
 class EtcdLock(Taken):
     """A lock for all machines, with the interface of `threading.Lock`. Created by `lock(key)`.
 
-    The lock belongs to a thread and is not reentrant. It excludes only other users of the same
-    lock. A background thread renews its lease. Another process can acquire it seven to ten seconds
-    after the holder's process exits, is stopped or is disconnected.
+    The lock belongs to a thread. It excludes only other users of the same lock. A background thread
+    renews its lease. Another process can acquire it seven to ten seconds after the holder's process
+    exits, is stopped or is disconnected.
+
+    Attributes:
+        reentrant: Whether the holder may acquire the lock again through this handle.
     """
 
-    def __init__(self, region: EtcdRegion, key: Any) -> None:
-        self._region, self._key = region, key
+    def __init__(self, region: EtcdRegion, key: Any, reentrant: bool = False) -> None:
+        self._region, self._key, self.reentrant = region, key, reentrant
         self._etcd_key = encode_key(region._application._locks._prefix, self._address)
 
     @property
-    def _held(self) -> dict[str, tuple[str, int]]:
-        """The locks of this thread, through any handle: (lease, revision) by etcd key."""
+    def _held(self) -> dict[str, tuple[str, int, int]]:
+        """The locks of this thread, through any handle: (lease, revision, depth) by etcd key."""
         return vars(self._region._application._held_locks.get())
 
     @property
@@ -68,7 +71,7 @@ class EtcdLock(Taken):
         """A fencing token, which grows from one holder to the next."""
         return self._ownership()[1]
 
-    def _ownership(self) -> tuple[str, int]:
+    def _ownership(self) -> tuple[str, int, int]:
         held = self._held.get(self._etcd_key)
         if held is None:
             raise NotOwnerError(f"{self!r} is not held by this thread; acquire it first")
@@ -101,6 +104,10 @@ class EtcdLock(Taken):
 
     def _take(self, deadline: float) -> bool:
         if self._etcd_key in self._held:
+            if self.reentrant:
+                lease, revision, depth = self._ownership()
+                self._held[self._etcd_key] = lease, revision, depth + 1
+                return True
             raise UsageError(
                 f"cannot acquire {self!r}: this thread already holds it, and it is not reentrant"
             )
@@ -113,7 +120,7 @@ class EtcdLock(Taken):
                 revision = self._attempt(lease, request_deadline)
                 if revision > 0:
                     application._leases.keep_alive(lease, LEASE_S)
-                    self._held[self._etcd_key] = lease, revision
+                    self._held[self._etcd_key] = lease, revision, 1
                     acquired = True
                     return True
             except GoneError:  # the lease expired while this process was stopped
@@ -139,20 +146,17 @@ class EtcdLock(Taken):
         value = to_base64(encode_value(self._key, holder, False))
         put = {"request_put": {"key": self._etcd_key, "value": value, "lease": lease}}
         try:
-            reply = locks._change(
+            return locks._change(
                 self._address, put, 0, None, self._request_timeout(request_deadline)
             )
-            return int(reply["header"]["revision"])
         except VersionConflictError as error:
             return -error.version
         except StoreFullError:  # the caller revokes the lease, which undoes the put
             raise
-        except OutcomeUnknownError:  # the key's lease identifies its holder
-            pair = locks._find(self._address, self._request_timeout(request_deadline))
-            if pair is None:
-                return self._attempt(lease, request_deadline)
-            version = int(pair["mod_revision"])
-            return version if pair.get("lease") == lease else -version
+        except OutcomeUnknownError as error:
+            raise UnreachableError(
+                f"cannot acquire {self!r}: etcd did not reply in time"
+            ) from error
 
     def _wait_for_release(self, version: int, seconds: float) -> None:
         application = self._region._application
@@ -177,7 +181,10 @@ class EtcdLock(Taken):
         Raises:
             NotOwnerError: If this thread does not hold the lock, or its lease has expired.
         """
-        lease, _ = self._ownership()
+        lease, revision, depth = self._ownership()
+        if depth > 1:
+            self._held[self._etcd_key] = lease, revision, depth - 1
+            return
         del self._held[self._etcd_key]
         try:
             self._region._application._leases.revoke(lease)
@@ -212,4 +219,5 @@ class EtcdLock(Taken):
         return f"<EtcdLock {self._key!r}{where}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return EtcdLock, (self._region, self._key)
+        # Earlier releases can unpickle a lock that is not reentrant.
+        return EtcdLock, (self._region, self._key, *([True] if self.reentrant else []))

@@ -18,7 +18,7 @@ from dsm_native.etcd.keyspace import (
     encode_key,
     from_base64,
     metadata_range,
-    prefix_end,
+    prefix_range,
     region_prefix,
     revision_of,
     split_key,
@@ -144,7 +144,7 @@ class EtcdReader(Region[Key, Value]):
             return False
 
     def _key_range(self) -> dict[str, Any]:
-        return {"key": to_base64(self._prefix), "range_end": to_base64(prefix_end(self._prefix))}
+        return prefix_range(self._prefix)
 
     def __len__(self) -> int:
         complete_pending(self._identity)

@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from dsm_native._base.validation import check_level, check_lock_timeout, redact
@@ -17,15 +18,17 @@ from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.regions.mapping_arguments import ONE, choose_amount
 from dsm_native._native.regions.pending_writes import complete_pending, watch_reads
 from dsm_native._native.regions.prefixes import Prefix
-from dsm_native.etcd.expiry import grant_lease, list_pairs, overdue_conditions, remove_overdue
-from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, seconds_left
+from dsm_native.etcd.expiry import grant_lease, remove_overdue
+from dsm_native.etcd.gateway import REQUEST_S, UNCHANGED, GoneError, seconds_left
 from dsm_native.etcd.keyspace import (
     OPERATIONS_MAX,
     VALUE_BYTES_MAX,
     check_version,
+    delete_request,
     encode_key,
     encode_value,
     metadata_range,
+    range_request,
     revision_of,
     to_base64,
     version_condition,
@@ -51,18 +54,12 @@ from dsm_native.regions.transaction import RETRIES, Result, pause, transact
 _MISSING = object()
 
 
-def _first_response(reply: dict[str, Any]) -> dict[str, Any]:
-    """Return the result of the first operation that a transaction ran."""
-    response: dict[str, Any] = next(iter(reply["responses"][0].values()))
-    return response
-
-
 class EtcdRegion(EtcdReader[Key, Value]):
     """A strong region in etcd. Created by `Application.region`.
 
     Every machine reads the latest completed write. Calls take milliseconds, and a value has at most
-    1 MiB. A call without a reply raises UnreachableError if nothing was changed, and
-    OutcomeUnknownError if the write may have been applied.
+    1 MiB. If a reply is lost, `add`, `apply`, transactions and conditional writes find out whether
+    they were applied, until their timeout. Other writes raise OutcomeUnknownError at once.
     """
 
     def _change(
@@ -73,48 +70,47 @@ class EtcdRegion(EtcdReader[Key, Value]):
         while_held: EtcdLock | None,
         timeout: Duration | None,
         unless_overdue: bool = False,
-    ) -> dict[str, Any]:
-        """Apply an operation if the conditions hold, and return its response with the header.
+    ) -> int:
+        """Apply a put or a deletion if the conditions hold, and return its revision.
 
         With `unless_overdue`, a value that has outlived its TTL is removed first.
 
         Raises:
             VersionConflictError: If `if_version` does not match.
             NotOwnerError: If the lock `while_held` was lost.
+            KeyNotFoundError: If the key to delete is absent.
         """
         complete_pending(self._identity)
         etcd_key, gateway = encode_key(self._prefix, key), self._application._gateway
-        conditions = []
+        deadline = gateway.deadline_after(timeout)
+        conditions, reads = [], [{"request_range": metadata_range(etcd_key)}]
         if if_version is not None:
-            conditions.append(version_condition(etcd_key, check_version("if_version", if_version)))
+            if_version = check_version("if_version", if_version)
+            conditions.append(version_condition(etcd_key, if_version))
         if while_held is not None:
             conditions.append(while_held._condition())
-        read = {"request_range": metadata_range(etcd_key)}
-
-        def send(success: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-            request = {"compare": conditions, "success": [success], "failure": [read]}
-            reply = gateway.change("/v3/kv/txn", request, timeout)
-            return reply, _first_response(reply)
-
-        if unless_overdue:
-            overdue = overdue_conditions(gateway, etcd_key)
-            guard = {"compare": overdue, "success": [read], "failure": [operation]}
-            reply, response = send({"request_txn": guard})
-            if reply.get("succeeded") and response.get("succeeded"):  # nothing was changed
-                remove_overdue(gateway, list_pairs(response), timeout)
-                reply, response = send(operation)
-            elif reply.get("succeeded"):
-                response = _first_response(response)
-        else:
-            reply, response = send(operation)
-        if not reply.get("succeeded") and remove_overdue(gateway, list_pairs(reply), timeout):
-            reply, response = send(operation)
+            reads.append(range_request(while_held._etcd_key))
+        commit = self._application._commit if conditions else partial(gateway.change, "/v3/kv/txn")
+        if "request_delete_range" in operation:
+            conditions.append({**version_condition(etcd_key, 0), "result": "GREATER"})
+        request = {"compare": conditions, "success": [operation], "failure": reads}
+        no_ttl = {"key": etcd_key, "target": "LEASE", "result": "EQUAL", "lease": "0"}
+        first = {**request, "compare": [*conditions, no_ttl]} if unless_overdue else request
+        reply = commit(first, timeout)
+        if not reply.get("succeeded"):
+            pairs = reply["responses"][0]["response_range"].get("kvs", ())
+            has_ttl = any("lease" in pair for pair in pairs)
+            removed = remove_overdue(gateway, pairs, seconds_left(deadline))
+            if removed or (unless_overdue and has_ttl):
+                reply = commit(request, seconds_left(deadline))
+        self._application._observe(revision_of(reply), own=bool(reply.get("succeeded")))
         if reply.get("succeeded"):
-            self._application._observe(revision_of(reply), own=True)
-            return {**response, "header": reply["header"]}
-        self._application._observe(revision_of(reply))
-        (found,) = versions_of(reply)
-        if if_version is None or found == if_version:
+            return revision_of(reply)
+        found, *fences = versions_of(reply)
+        if if_version in (None, found):
+            if while_held is None or fences == [while_held.fence]:
+                self._application._observe(revision_of(reply), own=True)
+                raise KeyNotFoundError(key)
             raise NotOwnerError(
                 f"cannot change {key!r}: {while_held!r} is no longer held. {UNCHANGED}; acquire "
                 f"the lock again"
@@ -164,16 +160,22 @@ class EtcdRegion(EtcdReader[Key, Value]):
         etcd_key = encode_key(self._prefix, key)
         data = encode_value(key, value, self._allow_pickle)
         operation: dict[str, Any] = {"key": etcd_key, "value": to_base64(data)}
-        if ttl is not None:
-            operation["lease"] = grant_lease(self._application._gateway, etcd_key, ttl, deadline)
-            timeout = seconds_left(deadline)
-        if if_version is None and while_held is None:
-            reply = self._application._gateway.change("/v3/kv/put", operation, timeout)
-            self._application._observe(revision_of(reply), own=True)
-        else:
-            request = {"request_put": operation}
-            reply = self._change(key, request, if_version, while_held, timeout, bool(if_version))
-        return revision_of(reply)
+        gateway = self._application._gateway
+        while True:
+            if ttl is not None:
+                operation["lease"] = grant_lease(gateway, etcd_key, ttl, deadline)
+                timeout = seconds_left(deadline)
+            try:
+                if if_version is not None or while_held is not None:
+                    put = {"request_put": operation}
+                    return self._change(key, put, if_version, while_held, timeout, bool(if_version))
+                revision = revision_of(gateway.change("/v3/kv/put", operation, timeout))
+            except GoneError:  # a short TTL has passed while a member did not reply
+                if not seconds_left(deadline):
+                    raise
+            else:
+                self._application._observe(revision, own=True)
+                return revision
 
     def __setitem__(self, key: Key, value: Value) -> None:
         self.put(key, value)
@@ -253,11 +255,8 @@ class EtcdRegion(EtcdReader[Key, Value]):
             KeyNotFoundError: If the key is absent, or its value has expired.
         """
         check_level(consistency)
-        request = {"request_delete_range": {"key": encode_key(self._prefix, key)}}
-        reply = self._change(key, request, if_version, while_held, timeout, unless_overdue=True)
-        if not int(reply.get("deleted", 0)):
-            raise KeyNotFoundError(key)
-        return revision_of(reply)
+        request = delete_request(encode_key(self._prefix, key))
+        return self._change(key, request, if_version, while_held, timeout, unless_overdue=True)
 
     def __delitem__(self, key: Any) -> None:
         self.delete(key)
@@ -321,7 +320,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
         Raises:
             KeyNotFoundError: If the key is absent and there is no `default`.
             LockTimeoutError: If other writers kept changing the key until the timeout.
-            OutcomeUnknownError: If the result may or may not have been stored.
+            OutcomeUnknownError: If etcd did not report the outcome before the timeout.
         """
         check_level(consistency)
         deadline = self._application._gateway.deadline_after(timeout)
@@ -339,10 +338,9 @@ class EtcdRegion(EtcdReader[Key, Value]):
                 "ignore_lease": found is not None,
             }
             try:
-                reply = self._change(
+                return result, self._change(
                     key, {"request_put": put}, version, None, seconds_left(deadline)
                 )
-                return result, revision_of(reply)
             except VersionConflictError as error:
                 pause(attempt)
                 if not seconds_left(deadline):
@@ -358,7 +356,7 @@ class EtcdRegion(EtcdReader[Key, Value]):
         """Start a strictly serializable transaction.
 
         Its commit raises LimitError beyond 128 keys read or 128 keys written, and
-        OutcomeUnknownError if the reply is lost.
+        OutcomeUnknownError if etcd does not report the outcome before the timeout.
         """
         return EtcdTransaction(self, timeout)
 

@@ -135,10 +135,9 @@ class _State:
             ],
         }
         self.state = "aborted"  # until the commit is confirmed
-        reply = self.application._gateway.change("/v3/kv/txn", request, self.timeout)
+        reply = self.application._commit(request, self.timeout)
         revision = revision_of(reply)
         if reply.get("succeeded"):
-            self.application._observe(revision, own=True)
             self.versions = {
                 self.names[etcd_key]: revision
                 for etcd_key, data in self.written.items()
@@ -199,8 +198,8 @@ class EtcdView(TransactionSteps):
 class EtcdTransaction(TransactionBlock, EtcdView):
     """A transaction in etcd, and its view of one region. Created by `EtcdRegion.transaction`.
 
-    It has the interface of `Transaction`. Its commit raises OutcomeUnknownError if the reply is
-    lost, and LimitError beyond 128 keys read or 128 keys written.
+    It has the interface of `Transaction`. Its commit raises LimitError beyond 128 keys read or 128
+    keys written.
     """
 
     def __init__(self, region: EtcdRegion, timeout: Duration | None) -> None:

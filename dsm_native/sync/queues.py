@@ -48,6 +48,15 @@ _KEY_START = struct.Struct("II")  # queue and pid of ItemKey in _native/primitiv
 _MISSING = object()
 
 
+def check_acknowledged(name: str, acknowledge: bool) -> None:
+    """Raise UsageError unless a queue with this setting supports `take`."""
+    if not acknowledge:
+        raise UsageError(
+            f"cannot take() from queue {name!r}: it has no acknowledgement; "
+            f"use get(), or create the queue with acknowledge=True"
+        )
+
+
 @with_aliases
 class Delivery(Generic[Item]):
     """An item that was taken from a queue and must be finished with `ack` or `nack`.
@@ -75,7 +84,7 @@ class Delivery(Generic[Item]):
     def __del__(self) -> None:
         if getattr(self, "_open", False) and os.getpid() == self._pid:
             with contextlib.suppress(DSMError):  # the cluster may have stopped
-                self.nack()
+                self._abandon()
                 warnings.warn(
                     f"a delivery from queue {self._queue.name!r} was dropped without ack() or "
                     "nack(), so its item was requeued; finish it or use it in a `with` block",
@@ -92,14 +101,23 @@ class Delivery(Generic[Item]):
             ForkedError: If called in a forked child of the process that received the item.
         """
         self._check()
-        self._queue._acknowledge(self._claim, self._receipt, self._key)
+        self._finish(True)
         self._open = False
 
     def nack(self) -> None:
         """Requeue the item, so that it is the next one that any consumer takes."""
         self._check()
-        self._queue._complete(self._claim, self._receipt, False)
+        self._finish(False)
         self._open = False
+
+    def _finish(self, done: bool) -> None:
+        if done:
+            self._queue._acknowledge(self._claim, self._receipt, self._key)
+        else:
+            self._queue._complete(self._claim, self._receipt, False)
+
+    def _abandon(self) -> None:
+        self.nack()
 
     def _check(self) -> None:
         if os.getpid() != self._pid:
@@ -215,7 +233,7 @@ class Queue(QueueCore, Generic[Item]):
             QueueEmptyError: If no item arrived in time.
             UsageError: If the queue was opened without `acknowledge=True`.
         """
-        self._acknowledged()
+        check_acknowledged(self.name, self.acknowledge)
         return Delivery(self, block, timeout)
 
     def task_done(self) -> None:
@@ -259,13 +277,6 @@ class Queue(QueueCore, Generic[Item]):
     def full(self) -> bool:
         """Return whether `put` would wait. Another process can change that at any time."""
         return 0 < self.maxsize <= self.qsize()
-
-    def _acknowledged(self) -> None:
-        if not self.acknowledge:
-            raise UsageError(
-                f"cannot take() from queue {self.name!r}: it has no acknowledgement; "
-                f"use get(), or create the queue with acknowledge=True"
-            )
 
     # ---- in an event loop -----------------------------------------------------------------------
 

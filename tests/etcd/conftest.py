@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 from etcd_members import Members, etcd
+from etcd_proxy import Proxy
 from processes import fresh_name
 
 import dsm_native as dsm
+from dsm_native.etcd import gateway
 
 # Those modules test the behavior of regions. The same tests run here over etcd.
 sys.path.append(str(Path(__file__).parent.parent / "regions"))
@@ -52,3 +54,24 @@ def region(shared: Shared, request: pytest.FixtureRequest) -> Iterator[Any]:
     opened = shared.region(f"{abs(hash(request.node.name))}")
     yield opened
     opened.clear()
+
+
+@pytest.fixture
+def proxy(members: Members, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
+    monkeypatch.setattr(gateway, "REQUEST_S", 60)  # so that only the proxy loses replies
+    with Proxy(members.clients[0]) as started:
+        yield started
+
+
+@pytest.fixture
+def direct(members: Members) -> Iterator[Any]:
+    """An empty application."""
+    with dsm.open(f"{members.address}/{fresh_name()}", lock_timeout=60) as opened:
+        yield opened
+
+
+@pytest.fixture
+def proxied(proxy: Proxy, direct: Any) -> Iterator[Any]:
+    """The application `direct`, as another client reaches it through the proxy."""
+    with dsm.open(f"{proxy.address}/{direct.name}", lock_timeout=60) as opened:
+        yield opened

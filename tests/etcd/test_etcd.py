@@ -43,7 +43,7 @@ def test_unreachable_etcd_is_reported():
 
 
 def test_a_lost_answer_is_an_unknown_outcome():
-    """A change is sent once, a read until it has an answer."""
+    """An unconditional change is sent once, a read until it has an answer."""
     asked = []
     with socket.create_server(("127.0.0.1", 0)) as server:
 
@@ -61,7 +61,7 @@ def test_a_lost_answer_is_an_unknown_outcome():
         thread.start()
         with dsm.open(f"etcd://127.0.0.1:{server.getsockname()[1]}/shop") as shop:
             region = shop.region("pages")
-            for change in (lambda: region.put("a", 1), lambda: region.delete("a", if_version=1)):
+            for change in (lambda: region.put("a", 1), lambda: region.delete("a")):
                 asked.clear()
                 with pytest.raises(dsm.OutcomeUnknownError, match="may have been made"):
                     change()
@@ -95,8 +95,8 @@ def test_values_expire(application):
 
 
 def test_host_local_features_are_refused_with_an_explanation(application):
-    with pytest.raises(dsm.UsageError, match=r"\.host\.queue"):
-        application.queue("jobs")
+    with pytest.raises(dsm.UsageError, match=r"region\.wait"):
+        application.event("ready")
     application.host.queue("jobs").put(1)
     with pytest.raises(dsm.UsageError, match="this host"):
         application.region("a").view("a")

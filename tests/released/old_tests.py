@@ -33,6 +33,12 @@ EXCLUDED = {
     "reference": "it tests the release's own C sources",
     "released": "this checkout checks the same fixtures",
     "style": "it tests the release's source files",
+    "etcd/test_etcd.py::test_a_lost_answer_is_an_unknown_outcome": (
+        "it expects an error for a conditional write, which now finds out its outcome"
+    ),
+    "etcd/test_etcd.py::test_host_local_features_are_refused_with_an_explanation": (
+        "it expects an error for a queue, which etcd now stores"
+    ),
     "managed/test_like_spawn.py::test_workers_follow_changes_of_globals": (
         "it expects a NameError for a global that a forked worker has"
     ),

@@ -45,7 +45,9 @@ def etcd(shop: Application, pool: HostsExecutor) -> None:
     assert_type(shop.transact(lambda transaction: describe(1)), str)
     assert_type(pool.submit(describe, 1).result(), str)
     assert_type(list(pool.map(describe, [1])), list[str])
-    shop.queue("jobs")  # type: ignore[attr-defined]
+    assert_type(shop.counter("done").add(), int)
+    assert_type(shop.queue("jobs").qsize(), int)
+    shop.event("ready")  # type: ignore[attr-defined]
 
 
 def regions(cluster: dsm.Cluster) -> None:

@@ -1,0 +1,43 @@
+"""Reduces the conflicts between callers that read a key and then write it conditionally."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Iterator
+
+from dsm_native._base.entropy import chance
+from dsm_native.etcd.gateway import REQUEST_S
+
+PAUSE_MAX_S = 0.25
+
+
+class Turnstile:
+    """Lets the threads of one process pass one at a time. No result depends on that."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+
+    @contextlib.contextmanager
+    def enter(self) -> Iterator[None]:
+        """Wait for the other threads, but not for one that cannot reach etcd."""
+        lock = self._lock
+        if not lock.acquire(timeout=REQUEST_S):
+            self._lock = threading.Lock()  # an interrupt may have left the old one locked
+            yield
+            return
+        try:
+            yield
+        finally:
+            lock.release()
+
+
+def pace_attempts() -> Iterator[None]:
+    """Yield without end. The random pauses between grow, in units of one attempt's duration."""
+    factor = 2
+    while True:
+        started_at = time.monotonic()
+        yield
+        factor = min(2 * factor, 32)
+        time.sleep(chance.uniform(0, min(PAUSE_MAX_S, factor * (time.monotonic() - started_at))))

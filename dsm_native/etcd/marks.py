@@ -1,0 +1,209 @@
+"""Applies an etcd transaction exactly once, even if its request or reply is lost or late.
+
+A mark is a key that one call uses at a time. The transaction requires the mark's last revision and
+writes APPLIED to it. After a lost reply, the client writes CANCELED under the same condition. At
+most one of the two succeeds, so the mark holds the outcome, whatever others have written since. A
+canceled request can never be applied, and the client sends a new one.
+
+Later calls reuse the mark. Its lease outlasts each call's timeout and is never renewed, so no
+thread is needed and the marks of a killed process expire. A request that arrives after that fails,
+because etcd rejects a transaction that writes with an expired lease.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from dsm_native._native.parsing import Duration
+from dsm_native.etcd.access import AccessDeniedError
+from dsm_native.etcd.gateway import (
+    REQUEST_S,
+    UNCHANGED,
+    Gateway,
+    GoneError,
+    QuotaExceededError,
+    seconds_left,
+)
+from dsm_native.etcd.keyspace import (
+    OPERATIONS_MAX,
+    mark_key,
+    put_request,
+    range_request,
+    revision_of,
+    to_base64,
+    version_condition,
+)
+from dsm_native.exceptions import DSMError, OutcomeUnknownError, StoreFullError, UnreachableError
+
+APPLIED, CANCELED = b"applied", b"canceled"
+REUSE_S = 30  # a lease has this much time for later calls
+TIMEOUT_MAX_S = 3600  # a longer timeout does not make the lease longer
+Message = dict[str, Any]
+
+
+@dataclass(eq=False)
+class _Mark:
+    key: str
+    lease: str
+    expires_at: float  # etcd does not end the lease before this
+    revision: int = 0
+
+    def encode(self, outcome: bytes) -> bytes:
+        """Return the value that records the outcome of the current attempt."""
+        return b"%b after %d" % (outcome, self.revision)
+
+    def guard(self, request: Message, outcome: bytes) -> Message:
+        """Return the transaction with the mark as the last entry of each of its lists."""
+        success = request.get("success", [])
+        if len(success) == OPERATIONS_MAX:  # etcd adds only the longest list of each level
+            success = [
+                {"request_txn": {"success": success[start : start + 2]}}
+                for start in range(0, OPERATIONS_MAX, 2)
+            ]
+        return {
+            "compare": [*request.get("compare", ()), version_condition(self.key, self.revision)],
+            "success": [*success, put_request(self.key, self.encode(outcome), self.lease)],
+            "failure": [*request.get("failure", ()), range_request(self.key)],
+        }
+
+
+def _has_space_for_mark(request: Message) -> bool:
+    nested = 2 if len(request["success"]) == OPERATIONS_MAX else 0
+    return len(request.get("compare", ())) + 1 + nested <= OPERATIONS_MAX
+
+
+class Marks:
+    """The marks of one process in one application. Any thread may call the methods."""
+
+    def __init__(self, gateway: Gateway, prefix: bytes) -> None:
+        self._gateway, self._prefix = gateway, prefix
+        self._idle: list[_Mark] = []
+        self._unsettled: set[_Mark] = set()  # their calls have raised, and may still be applied
+
+    def commit(self, request: Message, timeout: Duration | None = None) -> Message:
+        """Run a transaction whose failure branch only reads, and return etcd's reply.
+
+        If the reply to a successful transaction was lost, the result has no "responses".
+
+        Raises:
+            UnreachableError: If the transaction was not applied in time, and never will be.
+            OutcomeUnknownError: If etcd did not report the outcome in time.
+            GoneError: If the transaction uses an expired lease.
+        """
+        deadline = self._gateway.deadline_after(timeout)
+        if _has_space_for_mark(request):
+            # A full etcd still deletes keys, and a user may have access to single regions only.
+            with contextlib.suppress(StoreFullError, AccessDeniedError):
+                return self._commit_marked(request, deadline)
+        return self._gateway.change("/v3/kv/txn", request, seconds_left(deadline))
+
+    def _commit_marked(self, request: Message, deadline: float) -> Message:
+        while True:
+            mark = self._take(deadline)
+            try:
+                reply = self._attempt(mark, request, deadline)
+            except GoneError:
+                self._revoke(mark, seconds_left(deadline))
+                if not mark.revision:  # the mark is new, so the lease is the caller's
+                    raise
+                continue
+            except (UnreachableError, StoreFullError, AccessDeniedError):
+                self._idle.append(mark)
+                raise
+            except BaseException:
+                self._unsettled -= {
+                    each for each in self._unsettled.copy() if not seconds_left(each.expires_at)
+                }
+                self._unsettled.add(mark)
+                raise
+            self._idle.append(mark)
+            if reply is not None:
+                return reply
+            if not seconds_left(deadline):
+                raise UnreachableError(
+                    f"no member of etcd at {', '.join(self._gateway.members)} applied the write "
+                    f"in time. {UNCHANGED}"
+                )
+
+    def _take(self, deadline: float) -> _Mark:
+        """Return an unused mark that exists at least until the deadline."""
+        needed_s = min(seconds_left(deadline), TIMEOUT_MAX_S) + 2 * REQUEST_S
+        with contextlib.suppress(IndexError):
+            while True:
+                if seconds_left((mark := self._idle.pop()).expires_at) > needed_s:
+                    return mark
+        ttl = math.ceil(2 * needed_s) + REUSE_S
+        expires_at = time.monotonic() + ttl
+        reply = self._gateway.read("/v3/lease/grant", {"TTL": str(ttl)}, seconds_left(deadline))
+        return _Mark(mark_key(self._prefix, os.urandom(12).hex()), reply["ID"], expires_at)
+
+    def _attempt(self, mark: _Mark, request: Message, deadline: float) -> Message | None:
+        """Send the transaction once. Return None if it was not evaluated, and never will be."""
+        guarded = mark.guard(request, APPLIED)
+        try:
+            reply = self._gateway.change("/v3/kv/txn", guarded, seconds_left(deadline))
+        except OutcomeUnknownError as error:
+            recovered = self._settle(mark, error, deadline)
+            if recovered is None and isinstance(error, QuotaExceededError):
+                raise
+            return recovered
+        response = reply["responses"].pop()
+        if reply.get("succeeded"):
+            mark.revision = revision_of(reply)
+            return reply
+        (pair,) = response["response_range"].get("kvs", [{}])
+        if int(pair.get("mod_revision", 0)) == mark.revision:
+            return reply
+        return self._read_outcome(mark, pair)  # a proxy repeated the request, or etcd was restored
+
+    def _settle(self, mark: _Mark, error: OutcomeUnknownError, deadline: float) -> Message | None:
+        """Cancel an unconfirmed attempt, or return its reply if it was applied."""
+        if not seconds_left(deadline) and not isinstance(error, QuotaExceededError):
+            raise error
+        try:
+            if isinstance(error, QuotaExceededError):  # etcd has finished with the request
+                found = self._gateway.read(
+                    "/v3/kv/range", {"key": mark.key}, seconds_left(deadline)
+                )
+                return self._read_outcome(mark, found.get("kvs", [{}])[0])
+            cancel = mark.guard({}, CANCELED)
+            reply = self._gateway.read("/v3/kv/txn", cancel, seconds_left(deadline))
+        except DSMError as cause:
+            raise OutcomeUnknownError(*error.args) from cause
+        if reply.get("succeeded"):
+            mark.revision = revision_of(reply)
+            return None
+        pairs = reply["responses"][0]["response_range"].get("kvs")
+        if not pairs:  # the lease has expired
+            raise error
+        return self._read_outcome(mark, pairs[0])
+
+    @staticmethod
+    def _read_outcome(mark: _Mark, pair: Message) -> Message | None:
+        is_applied = pair.get("value") == to_base64(mark.encode(APPLIED))
+        mark.revision = int(pair.get("mod_revision", 0))
+        if not pair:
+            mark.expires_at = 0.0
+        return {"succeeded": True, "header": {"revision": mark.revision}} if is_applied else None
+
+    def _revoke(self, mark: _Mark, timeout: float | None) -> None:
+        with contextlib.suppress(GoneError):
+            self._gateway.read("/v3/lease/revoke", {"ID": mark.lease}, timeout)
+
+    def cancel_unsettled(self, timeout: float | None) -> None:
+        """Ensure that no request of a call that has raised is applied from now on."""
+        for mark in self._unsettled.copy():
+            self._revoke(mark, timeout)
+            self._unsettled.discard(mark)
+
+    def close(self) -> None:
+        """Delete the unused marks. If etcd is unreachable, they expire."""
+        with contextlib.suppress(DSMError, IndexError):
+            self.cancel_unsettled(0)
+            while True:
+                self._revoke(self._idle.pop(), 0)

@@ -1,0 +1,206 @@
+"""Conditional writes, counters and queues take effect once, whichever message is lost or late."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from children import Child
+from etcd_members import etcd
+from etcd_proxy import lose_reply, lose_request
+from processes import eventually
+
+import dsm_native as dsm
+from dsm_native.etcd.keyspace import prefix_range
+
+
+def list_marks(shop):
+    return shop._gateway.read("/v3/kv/range", prefix_range(shop._prefix + b"mark:")).get("kvs", [])
+
+
+@pytest.fixture(params=["request", "reply", "both replies", "cancel's reply", "overtaking", "late"])
+def disturbed(request, proxy):
+    """Return a function that makes a call with a fault in its write, after `skip` good ones."""
+
+    def call(function, *arguments, skip=0, **keywords):
+        held = []
+        faults = {
+            "request": [lose_request],
+            "reply": [lose_reply],
+            "both replies": [lose_reply, lose_reply],
+            "cancel's reply": [lose_request, lose_reply, None, lose_reply],
+            "overtaking": [held.append, lambda cancel: held[0]()],
+            "late": [held.append, held.append],
+        }[request.param]
+        proxy.faults.extend([None] * skip + faults)
+        result = function(*arguments, **keywords)
+        assert not proxy.faults
+        for forward in held:
+            forward()
+        return result
+
+    return call
+
+
+def test_region_writes_are_applied_once(proxied, disturbed):
+    region, calls = proxied.default, []
+    assert disturbed(region.add, "n", 5) == 5
+    result = disturbed(region.apply, "n", lambda value: calls.append(value) or 2 * value)
+    assert (result, calls) == (region.get_versioned("n"), [5])
+    assert disturbed(region.transact, lambda tx: tx.add("n")) == region["n"] == 11
+    version = disturbed(region.put, "a", 1, if_version=0, ttl=600)
+    assert region.get_versioned("a") == (1, version)
+    assert disturbed(region.delete, "a", if_version=version, skip=1) > version
+    lock = proxied.lock("till")
+    assert disturbed(lock.acquire)
+    assert disturbed(region.put, "b", 1, while_held=lock) == region.get_versioned("b")[1]
+    disturbed(region.delete, "b", while_held=lock)
+    with pytest.raises(dsm.KeyNotFoundError):
+        region.delete("b", while_held=lock)
+    assert disturbed(region.setdefault, "c", 3) == disturbed(region.pop, "c") == 3
+    assert dict(region) == {"n": 11}
+
+
+def test_counter_and_queue_calls_are_applied_once(proxied, disturbed):
+    counter = proxied.counter("done")
+    assert (disturbed(counter.add, 2), disturbed(counter.reset), counter.get()) == (2, 2, 0)
+    plain, jobs = disturbed(proxied.queue, "plain"), proxied.queue("jobs", acknowledge=True)
+    for item in range(3):
+        disturbed(plain.put, item)
+    assert [disturbed(plain.get, skip=skip) for skip in (0, 1)] == [0, 1]
+    disturbed(plain.task_done)
+    assert (plain.qsize(), plain.unfinished_tasks) == (1, 2)
+    jobs.put("job")
+    disturbed(disturbed(jobs.take).nack)
+    delivery = disturbed(jobs.take)
+    assert (delivery.item, delivery.delivery_count) == ("job", 2)
+    disturbed(delivery.ack)
+    assert (jobs.qsize(), jobs.unfinished_tasks) == (0, 0)
+
+
+@pytest.mark.parametrize("applied", [False, True])
+def test_outcome_is_known_after_other_writes_and_compaction(
+    members, proxy, proxied, direct, applied
+):
+    def interfere(forward):
+        if applied:
+            forward()
+        direct.default.add("n")  # the same value as that of a lost request
+        members.compact()
+
+    proxy.faults.append(interfere)
+    assert proxied.default.add("n") == (1 if applied else 2)
+    assert direct["n"] == 2
+
+
+def test_late_request_fails_when_its_condition_holds_again(proxy, proxied, direct):
+    held = []
+    direct["a"] = 1
+    proxy.faults.append(held.append)
+    with pytest.raises(dsm.VersionConflictError):
+        proxied.default.put("a", 2, if_version=0)
+    del direct["a"]
+    held[0]()
+    proxied.close()  # deletes the mark, which was also absent when the request was sent
+    assert b"lease not found" in held[0]()[1]
+    assert "a" not in direct
+
+
+@pytest.mark.parametrize(
+    ("reads", "writes"), [(0, 128), (125, 128), (127, 127), (126, 128), (128, 1), (128, 128)]
+)
+def test_largest_transactions_commit(proxy, proxied, direct, reads, writes):
+    if (reads, writes) in [(0, 128), (125, 128), (127, 127)]:
+        proxy.faults.append(lose_reply)
+    with proxied.transaction() as tx:
+        assert not any(key in tx for key in range(reads))
+        for key in range(writes):
+            tx[key] = key
+    assert dict(direct.default.items()) == {key: key for key in range(writes)}
+
+
+def test_outcome_is_unknown_only_at_the_timeout(proxy, proxied, direct):
+    def cut(forward):
+        forward()
+        proxy.is_cut = True
+
+    proxy.faults.append(cut)
+    with ThreadPoolExecutor(1) as thread:
+        result = thread.submit(proxied.default.add, "n")
+        eventually(lambda: len(proxy.requests) > 8, "the client keeps asking")
+        proxy.is_cut = False
+        assert result.result() == 1
+    proxy.faults.extend([lose_request] * 1000)
+    with pytest.raises(dsm.OutcomeUnknownError):
+        proxied.default.put("a", 1, if_version=0, timeout=1)
+    proxy.faults.clear()
+    assert proxied.default.add("n") == direct["n"] == 2
+
+
+@pytest.mark.parametrize("applied", [False, True])
+def test_interrupted_take_does_not_keep_the_item(proxy, proxied, monkeypatch, applied):
+    def interrupt(*arguments):
+        raise KeyboardInterrupt
+
+    jobs, held = proxied.queue("jobs", acknowledge=True), []
+    jobs.put("job")
+    proxy.faults.append(lose_reply if applied else held.append)
+    with monkeypatch.context() as patch:
+        patch.setattr(proxied._marks.get(), "_settle", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            jobs.take()
+    assert jobs.qsize() == 1
+    for forward in held:
+        forward()
+    assert jobs.get_nowait() == "job"
+
+
+def test_marks_are_reused_expire_and_end_with_the_application(proxied, direct):
+    for key in range(10):
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(proxied.default.add, key).result()
+    (mark,) = list_marks(direct)
+    direct._gateway.read("/v3/lease/revoke", {"ID": mark["lease"]})
+    assert proxied.default.add(0) == 2
+    proxied.close()
+    assert list_marks(direct) == []
+
+
+def test_forked_child_has_its_own_mark(direct):
+    direct.default.add("n")
+    with Child(lambda send: send((direct.default.add("n"), len(list_marks(direct))))) as child:
+        assert child.receive() == (2, 2)
+
+
+@pytest.mark.parametrize(
+    "offset", [0, pytest.param(1, marks=pytest.mark.long)], ids=["leader", "follower"]
+)
+def test_death_of_a_member_is_invisible(offset):
+    with etcd() as members, dsm.open(f"{members.address}/shop", lock_timeout=60) as shop:
+        victim = shop._gateway._member_index = (members.leader(0) + offset) % 3
+        counter, jobs = shop.counter("done"), shop.queue("jobs")
+        killed, sent, received = threading.Event(), [], []
+
+        def work(thread):
+            is_last = False
+            while not is_last:
+                is_last = killed.is_set()
+                shop.default.add(thread % 3)
+                shop.transact(lambda tx: tx.add(thread % 3))
+                sent.append(number := counter.add())
+                jobs.put(number)
+                received.append(jobs.get(timeout=60))
+                jobs.task_done()
+
+        with ThreadPoolExecutor(6) as threads:
+            results = threads.map(work, range(6))
+            try:
+                eventually(lambda: len(received) > 6, "the threads work")
+                members.kill(victim)
+            finally:
+                killed.set()
+            list(results)
+        assert sorted(received) == sorted(sent) == list(range(1, counter.get() + 1))
+        assert sum(shop.default.values()) == 2 * len(sent)
+        assert jobs.unfinished_tasks == 0
