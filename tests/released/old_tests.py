@@ -28,6 +28,7 @@ EXCLUDED = {
     "kill": "it tests the release's own C programs",
     "litmus": "it tests the release's own C programs",
     "mutations": "it tests the release's own C sources",
+    "arrays/test_arrays.py::test_blocks_refuse_invalid_use": "it expects that indexing is refused",
     "others": "it runs the suites of other projects, as `make others` does",
     "protocols": "it needs the release's compiled test bindings",
     "reference": "it tests the release's own C sources",
