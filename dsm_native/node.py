@@ -352,10 +352,20 @@ class TaskRunner:
                 elif not wait(1 if self.subtasks.leaving or deferred else IDLE_SLICES):
                     self._suspend_caches()
                     garbage.collect_when_idle()
+                    garbage.collect_overdue(self._forget_exited_senders)
             except KeyboardInterrupt:
                 pass  # it arrived after its task had finished
         for deputies in self._deputies:
             deputies.close()
+
+    def _forget_exited_senders(self) -> None:
+        """Drop the functions and initializers of processes that could not withdraw them."""
+        endpoint = self.endpoint
+        if self.subtasks.idle and not endpoint.deferred:
+            alive = {one["index"] for one in endpoint.handle.participants() if one["alive"]}
+            for key in [key for key in endpoint.functions if key >> 32 not in alive]:
+                del endpoint.functions[key]
+                endpoint.set_up.pop(key, None)
 
     def _suspend_caches(self) -> None:
         """Stop saving for a program that has exited. Its next release has other backing stores."""

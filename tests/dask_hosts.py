@@ -19,6 +19,11 @@ class Hosts:
 
     def __init__(self, client: Any, names: list[str]) -> None:
         self.client, self.names = client, names
+        address = client.scheduler.address
+        self.connection = f"import distributed; client = distributed.Client({address!r})"
+
+    def create_future(self) -> Any:
+        return self.client.submit(int)
 
     def wait_for_all(self) -> None:
         """Wait until every killed worker has been replaced."""

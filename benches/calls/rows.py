@@ -303,7 +303,7 @@ REASONS = {
     "AtomicArray.delete Barrier.delete Condition.delete Counter.delete Event.delete": ONCE,
     "Lock.delete Queue.delete Semaphore.delete Cache.messages": ONCE,
     "Channel.delete Channel.__iter__": ONCE,
-    "ClusterExecutor.__enter__ ClusterExecutor.shutdown": ONCE,
+    "ClusterExecutor.__enter__ ClusterExecutor.broadcast ClusterExecutor.shutdown": ONCE,
     "Cluster.stop_actor DetachedExecutor.__enter__ DetachedExecutor.shutdown": ONCE,
     "Cluster.forget_dead_holders": ONCE,
     "ActorFuture.interrupt DetachedExecutor.at": REFUSED,

@@ -199,6 +199,11 @@ def detached(name: str) -> bool:
     return _read(control_of(name), DETACHED_OFFSET, 4) == DETACHED
 
 
+def read_identity(name: str) -> int:
+    """Return the random number that identifies this machine's cluster, or 0 if it has none."""
+    return _read(control_of(name), IDENTITY_OFFSET, 8)
+
+
 def other_layout(name: str) -> int | None:
     """Return the cluster's layout version if it differs from that of this release, else None."""
     control = control_of(name)

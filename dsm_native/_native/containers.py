@@ -143,6 +143,8 @@ def rebuild_tensor(
         storage = _copy_to_storage(elements)
     elif type(elements.obj) in (PinnedBuffer, PrivateBuffer):
         storage = torch.frombuffer(_map_privately(elements), dtype=torch.uint8).untyped_storage()
+    elif make_writable := getattr(elements.obj, "dsm_make_writable", None):  # a broadcast value
+        storage = torch.frombuffer(make_writable(elements), dtype=torch.uint8).untyped_storage()
     elif (storage := _storages.get(id(elements))) is None:
         finalize(elements, _storages.pop, id(elements), None)
         storage = _storages[id(elements)] = _copy_to_storage(elements)

@@ -74,6 +74,10 @@ SYMBOLS = {
     "joblib:parallel.ParallelBackendBase._prepare_worker_env": "Nodes retain their thread limits.",
     "gevent._hub_local:get_hub_if_exists": "A wait blocks the other greenlets of its thread.",
     "numpy.ma:MaskedArray()._fill_value": "A masked array is stored with an explicit fill value.",
+    "ray.experimental.internal_kv:_internal_kv_put": "Hosts free broadcasts with the Ray job.",
+    "ray.experimental.internal_kv:_internal_kv_get": "Hosts free broadcasts with the Ray job.",
+    "ray.experimental.internal_kv:_internal_kv_del": "Hosts free broadcasts with the Ray job.",
+    "ray.experimental.internal_kv:_internal_kv_exists": "Hosts free broadcasts with the Ray job.",
     "socketio:PubSubManager._get_logger": "Errors go to the logger `socketio`.",
     "loguru:logger._core.levels": "Workers use their own sinks.",
     "loguru:logger._core.handlers": "Workers use their own sinks.",
@@ -463,3 +467,14 @@ def open_storage(location: int | tuple[Any, ...], size: int) -> Any:
     if isinstance(location, int):
         return storages._new_shared_fd_cpu(location, size)
     return storages._new_shared_filename_cpu(*location)
+
+
+def find_ray_store(action: str) -> Any:
+    """Return a function of Ray's key-value store, or None unless Ray has all four."""
+    functions = {
+        "put": find("ray.experimental.internal_kv:_internal_kv_put"),
+        "get": find("ray.experimental.internal_kv:_internal_kv_get"),
+        "del": find("ray.experimental.internal_kv:_internal_kv_del"),
+        "exists": find("ray.experimental.internal_kv:_internal_kv_exists"),
+    }
+    return functions[action] if all(functions.values()) else None

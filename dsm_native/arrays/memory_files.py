@@ -117,7 +117,7 @@ def allocate(size: int) -> tuple[MemoryFile, int]:
     return file, offset
 
 
-def _create_memfd(name: str) -> int:
+def create_memfd(name: str) -> int:
     """Call the C library, because the `os` of some conda builds lacks this function."""
     import ctypes
 
@@ -129,7 +129,7 @@ def _create_memfd(name: str) -> int:
 
 def _create_file(size: int, slot: int) -> MemoryFile:
     packed = max(slot, FILE_BYTES_MIN) << max(0, len(mapped) - UNPACKED_FILES) // 2
-    number = _create_memfd(PATH_PREFIX.removeprefix("/memfd:") + os.urandom(12).hex())
+    number = create_memfd(PATH_PREFIX.removeprefix("/memfd:") + os.urandom(12).hex())
     try:
         os.ftruncate(number, max(size, min(packed, PACKED_BYTES_MAX)))
     except BaseException:

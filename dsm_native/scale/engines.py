@@ -12,28 +12,36 @@ import uuid
 import weakref
 from collections.abc import Callable
 from concurrent import futures
-from functools import cache, cached_property, partial
+from functools import cache, cached_property, lru_cache, partial
 from typing import Any, Protocol
 
 from dsm_native.exceptions import UsageError, WorkerLostError
+from dsm_native.scale.boards import Board, DaskBoard, OpenBoard, RayBoard, install_board
+from dsm_native.shipping.packing import Parts
 
-SHARED_BYTES = 65536  # data of this size that several chunks need is sent to each host once
 COUNTS_MAX = 100_000  # above this, Dask's scheduler drops the counts of finished calls
 WITHDRAWN = 1 << 40  # the start count of a call that must not start
-Run = Callable[..., bytes]
+Run = Callable[..., Any]
 
 
 class Engine(Protocol):
     """The operations that `HostsExecutor` needs from Dask or Ray."""
 
-    def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[bytes]:
+    client: Any
+    open_board: OpenBoard  # for a worker
+
+    @property
+    def board(self) -> Board:
+        """The submitter's access to the board."""
+
+    def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
         """Call run(*arguments) on a worker. `host` is a preferred value of `hosts()`, or None."""
 
-    def withdraw(self, call: futures.Future[bytes]) -> bool:
+    def withdraw(self, call: futures.Future[Any]) -> bool:
         """Return True if the call will never start. `cancel` also succeeds for a running call."""
 
-    def share(self, data: bytes) -> Any:
-        """Return an argument that represents the data, so that each host receives it once."""
+    def publish(self, key: str, parts: Parts) -> Any:
+        """Copy a parcel to a place that outlives the hosts, and return its source."""
 
     def hosts(self) -> dict[str, Any]:
         """Return the engine's identifier of each host, by name."""
@@ -61,7 +69,7 @@ def _install_start_counter(dask_scheduler: Any = None) -> None:
     dask_scheduler.handlers.setdefault("dsm_begin", count_start)
 
 
-def _run_counted(name: str, retries: int, run: Run, *arguments: Any) -> bytes:
+def _run_counted(name: str, retries: int, run: Run, *arguments: Any) -> Any:
     """Enforce `retries`. Dask restarts the calls of a lost worker by its own setting."""
     from distributed import get_worker
     from distributed.utils import sync
@@ -82,40 +90,46 @@ class DaskEngine:
     """Runs calls through a `distributed.Client`."""
 
     def __init__(self, client: Any) -> None:
-        self._client = client
-        self._names = weakref.WeakKeyDictionary[futures.Future[bytes], str]()
+        self.client = client
+        self._names = weakref.WeakKeyDictionary[futures.Future[Any], str]()
+        self.open_board: OpenBoard = partial(DaskBoard, client.id)
+
+    @cached_property
+    def board(self) -> Board:
+        self.client.run_on_scheduler(install_board)
+        return DaskBoard(self.client.id, self.client)
 
     @cached_property
     def _executor(self) -> Any:
-        self._client.run_on_scheduler(_install_start_counter)
-        return self._client.get_executor(pure=False)
+        self.client.run_on_scheduler(_install_start_counter)
+        return self.client.get_executor(pure=False)
 
-    def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[bytes]:
+    def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
         placement = {} if host is None else {"workers": [host], "allow_other_workers": True}
         name = f"dsm-{uuid.uuid4().hex}"
-        future: futures.Future[bytes] = self._executor.submit(
+        future: futures.Future[Any] = self._executor.submit(
             _run_counted, name, retries, run, *arguments, key=name, **placement
         )
         self._names[future] = name
         return future
 
-    def withdraw(self, call: futures.Future[bytes]) -> bool:
+    def withdraw(self, call: futures.Future[Any]) -> bool:
         if call.done() or call not in self._names:
             return False
-        client = self._client
+        client = self.client
         starts: int = client.sync(client.scheduler.dsm_begin, run=self._names[call], withdraw=True)
         return starts >= WITHDRAWN
 
-    def share(self, data: bytes) -> Any:
-        # Scattered data is lost with its host, whereas Dask recomputes the result of a call.
-        return data if len(data) < SHARED_BYTES else self._client.submit(bytes, data, pure=False)
+    def publish(self, key: str, parts: Parts) -> Any:
+        # Scattered data would be lost with its hosts, and be sent to each worker of a host.
+        self.board.put(key, parts)
 
     def hosts(self) -> dict[str, Any]:
-        workers = self._client.scheduler_info(n_workers=-1)["workers"]
+        workers = self.client.scheduler_info(n_workers=-1)["workers"]
         return {str(worker["name"]): address for address, worker in workers.items()}
 
     def slots(self) -> int:
-        return sum(self._client.nthreads().values())
+        return sum(self.client.nthreads().values())
 
     def is_loss(self, error: BaseException) -> bool:
         return type(error).__name__ == "KilledWorker"
@@ -127,6 +141,14 @@ def _remote_function(ray: Any, run: Run) -> Any:
     return ray.remote(num_cpus=1, max_retries=0)(run)
 
 
+@lru_cache(maxsize=1024)
+def _place_function(ray: Any, run: Run, host: Any) -> Any:
+    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+    placement = "SPREAD" if host is None else NodeAffinitySchedulingStrategy(host, soft=True)
+    return _remote_function(ray, run).options(scheduling_strategy=placement)
+
+
 class RayEngine:
     """Runs calls through the Ray cluster that this process has connected to.
 
@@ -135,21 +157,17 @@ class RayEngine:
     """
 
     def __init__(self, ray: Any) -> None:
-        self._ray = ray
+        self.client, self.board = ray, RayBoard()
+        self.open_board: OpenBoard = RayBoard
 
-    def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[bytes]:
-        from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-        placement = "SPREAD" if host is None else NodeAffinitySchedulingStrategy(host, soft=True)
-        remote = _remote_function(self._ray, run).options(scheduling_strategy=placement)
-        future: futures.Future[bytes] = futures.Future()
+    def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
+        remote = _place_function(self.client, run, host)
+        future: futures.Future[Any] = futures.Future()
         self._start(future, partial(remote.remote, *arguments), retries)
         return future
 
-    def _start(
-        self, future: futures.Future[bytes], submit: Callable[[], Any], retries: int
-    ) -> None:
-        def finish(attempt: futures.Future[bytes]) -> None:
+    def _start(self, future: futures.Future[Any], submit: Callable[[], Any], retries: int) -> None:
+        def finish(attempt: futures.Future[Any]) -> None:
             error = attempt.exception()
             if error is not None and retries and self.is_loss(error) and not future.cancelled():
                 # This runs in Ray's I/O thread, which must not call Ray.
@@ -164,30 +182,34 @@ class RayEngine:
                 _resolve(future, error)
 
         call = submit()
-        future.add_done_callback(lambda done: done.cancelled() and self._ray.cancel(call))
+        future.add_done_callback(lambda done: done.cancelled() and self.client.cancel(call))
         call.future().add_done_callback(finish)
 
-    def withdraw(self, call: futures.Future[bytes]) -> bool:
+    def withdraw(self, call: futures.Future[Any]) -> bool:
         return False  # Ray does not report whether a call has started
 
-    def share(self, data: bytes) -> Any:
-        return data if len(data) < SHARED_BYTES else self._ray.put(data)
+    def publish(self, key: str, parts: Parts) -> Any:
+        source = self.client.put(parts)
+        self.board.put(key, b"needed")
+        return source
 
     def hosts(self) -> dict[str, Any]:
-        nodes = [node for node in self._ray.nodes() if node["Alive"] and "CPU" in node["Resources"]]
+        nodes = [
+            node for node in self.client.nodes() if node["Alive"] and "CPU" in node["Resources"]
+        ]
         return {node["NodeName"]: node["NodeID"] for node in nodes}
 
     def slots(self) -> int:
-        return int(self._ray.cluster_resources().get("CPU", 1))
+        return int(self.client.cluster_resources().get("CPU", 1))
 
     def is_loss(self, error: BaseException) -> bool:
-        errors = self._ray.exceptions
+        errors = self.client.exceptions
         killed = errors.WorkerCrashedError | errors.NodeDiedError | errors.OutOfMemoryError
         # A large result stays on its host until it is fetched, and is lost with that host.
         return isinstance(error, killed | errors.ObjectLostError)
 
 
-def _resolve(future: futures.Future[bytes], outcome: bytes | BaseException) -> None:
+def _resolve(future: futures.Future[Any], outcome: object) -> None:
     with contextlib.suppress(futures.InvalidStateError):  # it was cancelled
         if isinstance(outcome, BaseException):
             future.set_exception(outcome)

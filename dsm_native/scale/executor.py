@@ -7,9 +7,8 @@ nodes. The engine's overhead of some milliseconds is therefore paid once per chu
 from __future__ import annotations
 
 import itertools
-import os
-import pickle
 import threading
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
@@ -22,18 +21,28 @@ from dsm_native._base.progress import Bar
 from dsm_native._base.validation import check_count, check_name
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_key
-from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native.etcd.application import observed_revisions
 from dsm_native.exceptions import UsageError, WorkerLostError
+from dsm_native.scale.encoding import (
+    CALLS_MAX,
+    Calls,
+    Needs,
+    choose_sizes,
+    divide_chunks,
+    encode_chosen_chunks,
+    encode_chunks,
+)
 from dsm_native.scale.engines import Engine, engine_of
-from dsm_native.scale.host import Settings, WholeChunk, run, unpack_outcome
+from dsm_native.scale.host import run
+from dsm_native.scale.local_handles import Inbox, warn_of_foreign
+from dsm_native.scale.messages import ATOMS, Chunk, Code, Reply, decode_outcome
+from dsm_native.shipping.functions import has_state
 from dsm_native.shipping.pickling import pickle_for_host
-from dsm_native.shipping.sharing import is_mutable, share_mutable_object
+from dsm_native.tasks.broadcasts import Broadcasts
+from dsm_native.tasks.maps import rows_of
 from dsm_native.tasks.settings import check_settings
 
 Result = TypeVar("Result")
-CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # per chunk
-CHUNKS_PER_SLOT = 4  # so that all slots finish at about the same time
 
 
 class HostsExecutor(futures.Executor):
@@ -51,9 +60,9 @@ class HostsExecutor(futures.Executor):
         retries: How often a call restarts after its process or host is lost. It then raises
             `WorkerLostError`. If a host is lost, the other calls of the same chunk restart too.
         task_timeout: Seconds after which the process that runs a call is killed.
-        initializer: Runs once in each node before its first call. It runs again only if more than
-            four executors with initializers alternate on a host.
-        initargs: The arguments of `initializer`.
+        initializer: Runs in each node before its first call.
+        initargs: The arguments of `initializer`. If they are large, each host receives them once,
+            and its nodes share their arrays copy-on-write.
         **options: Keywords of `dsm.open` for each host's cluster.
 
     Raises:
@@ -92,14 +101,14 @@ class HostsExecutor(futures.Executor):
         }
         self._client, self._options, self._retries = client, options, retries
         self._engine = engine_of(client)
-        pickled_initializer = (
-            None if initializer is None else pickle_for_host((initializer, initargs))
-        )
-        executor_id = b"" if initializer is None else os.urandom(16)
-        self._settings = pickle_for_host(
-            Settings(cluster, options, retries, task_timeout, pickled_initializer, executor_id)
-        )
-        self._running: set[futures.Future[Any]] = set()  # of chunks and of single calls
+        self._settings = pickle_for_host((cluster, options, retries, task_timeout))
+        self._needs, self._initializer = Needs(self._engine), None
+        if initializer is not None:  # each executor runs it, as its effects may have been undone
+            self._initializer = self._needs.encode_code((initializer, initargs), has_own_copy=True)
+        self._broadcasts = Broadcasts()
+        self._inbox: Callable[[], Inbox | None] = lambda: None  # a weak reference
+        # The futures of chunks and of single calls, with the objects that they keep alive.
+        self._running: dict[futures.Future[Any], object] = {}
         self._lock = threading.Condition()
         self._is_shut_down = False
         # Results are unpickled in this thread, so that the engine's thread stays free.
@@ -113,21 +122,36 @@ class HostsExecutor(futures.Executor):
         """Schedule `fn(*args, **kwargs)` on any host, and return its future."""
         return self._submit(None, fn, args, kwargs)
 
+    def broadcast(self, value: Any) -> Any:
+        """Send a value once to each host that needs it, including hosts that join later.
+
+        A call that contains the handle, at any depth, gets the value in its place. Its arrays are
+        read-only views of the host's one copy. Each node unpickles the other parts once.
+
+        Args:
+            value: Any picklable object. Later changes to it do not reach the calls.
+
+        Returns:
+            An opaque handle. The value is freed with the handle or at `shutdown`, once the
+            submitted calls that use it have finished.
+
+        Raises:
+            RuntimeError: If `shutdown` was called.
+        """
+        self._check_open()
+        return self._broadcasts.add(Needs(self._engine).publish(value))
+
     def _submit(self, host: Any, fn: Any, args: Any, kwargs: Any) -> futures.Future[Any]:
-        if any(issubclass(type(value), futures.Future) for value in (*args, *kwargs.values())):
-            raise UsageError(
-                "cannot submit a call with a future as an argument: HostsExecutor does not support "
-                "dependencies; pass future.result()"
-            )
         future = _HostFuture(self._engine)
         with self._lock:  # from now on, `shutdown` waits for this future before it stops `_reader`
             self._check_open()
-            self._running.add(future)
+            self._running[future] = None
+            needs = Needs(self._engine, self._needs)
         future.add_done_callback(self._on_done)
         try:
-            chunk = self._start_chunk(
-                host, pickle_for_host(fn), [pickle_for_host((args, kwargs, observed_revisions()))]
-            )
+            function = needs.encode_code(fn, is_fresh=has_state(fn), is_reused=False)
+            calls = Calls([needs.encode_call(args, kwargs)], needs)
+            chunk = self._start_chunk(host, function, needs, calls)
         except BaseException as error:
             future.set_exception(error)
             raise
@@ -140,26 +164,41 @@ class HostsExecutor(futures.Executor):
             raise RuntimeError("cannot schedule new futures after shutdown")
 
     def _start_chunk(
-        self, host: Any, function: Any, calls: list[bytes] | WholeChunk
-    ) -> futures.Future[bytes]:
-        arguments = self._settings, function, pickle.dumps(calls)
-        future = self._engine.submit(host, self._retries, run, *arguments)
+        self, host: Any, function: Code, common: Needs, calls: Calls
+    ) -> futures.Future[Reply]:
+        needs, chunk, inbox = Needs(self._engine, common, calls.needs), Chunk(), None
+        chunk.settings, chunk.initializer = self._settings, self._initializer
+        chunk.function, chunk.calls, chunk.whole_length = function, calls.calls, calls.whole_length
+        chunk.parcels, chunk.handles = list(needs.parcels), needs.handles
+        chunk.revisions, chunk.open_board = observed_revisions(), self._engine.open_board
+        if needs.handles:
+            inbox = self._inbox() or Inbox(self._engine.board)
+            self._inbox, chunk.inbox = weakref.ref(inbox), inbox.key
+        sources = [parcel.source for parcel in needs.parcels.values()]
+        future = self._engine.submit(host, self._retries, run, chunk, *sources)
         with self._lock:
-            self._running.add(future)
-        future.add_done_callback(self._on_done)
+            self._running[future] = needs, inbox
+        future.add_done_callback(self._on_chunk_done)
         return future
+
+    def _on_chunk_done(self, chunk: futures.Future[Reply]) -> None:
+        try:  # the program may never read the results
+            if not chunk.cancelled() and chunk.exception() is None:
+                warn_of_foreign(chunk.result().foreign)
+        finally:
+            self._on_done(chunk)
 
     def _on_done(self, future: futures.Future[Any]) -> None:
         with self._lock:
-            self._running.discard(future)
+            self._running.pop(future, None)
             if not self._running:
                 self._lock.notify_all()
 
-    def _outcomes(self, chunk: futures.Future[bytes], deadline: float | None) -> list[bytes]:
+    def _outcomes(self, chunk: futures.Future[Reply], deadline: float | None) -> list[Any]:
         try:
-            remaining = time_left(deadline)
-            outcomes: list[bytes] = pickle.loads(chunk.result(remaining))
-            return outcomes
+            reply = chunk.result(time_left(deadline))
+            warn_of_foreign(reply.foreign)  # the future's callbacks may run later
+            return list(reply.outcomes)
         except Exception as error:
             if self._engine.is_loss(error):
                 raise WorkerLostError(
@@ -168,20 +207,20 @@ class HostsExecutor(futures.Executor):
                 ) from error
             raise
 
-    def _schedule_finish(self, future: _HostFuture, chunk: futures.Future[bytes]) -> None:
+    def _schedule_finish(self, future: _HostFuture, chunk: futures.Future[Reply]) -> None:
         try:
             self._reader.submit(self._finish, future, chunk)
         except RuntimeError:  # the interpreter is exiting, so the thread accepts no work
             self._finish(future, chunk)
 
-    def _finish(self, future: _HostFuture, chunk: futures.Future[bytes]) -> None:
+    def _finish(self, future: _HostFuture, chunk: futures.Future[Reply]) -> None:
         if chunk.cancelled():
             futures.Future.cancel(future)
         if not future.set_running_or_notify_cancel():
             return
         try:
             (outcome,) = self._outcomes(chunk, None)
-            future.set_result(unpack_outcome(outcome))
+            future.set_result(decode_outcome(outcome))
         except BaseException as error:
             future.set_exception(error)
 
@@ -215,27 +254,31 @@ class HostsExecutor(futures.Executor):
         Returns:
             An iterator of the results, in order.
         """
+        engine, needs = self._engine, Needs(self._engine, self._needs)
         self._check_open()
-        call_count = min(map(length_hint, iterables), default=0)
-        rows = zip(*iterables, strict=False)
-        parts: Iterable[list[bytes] | WholeChunk]
-        if chunksize is None:
-            calls: Iterable[bytes] = map(_pickle_row, rows)
-            if not call_count and buffersize is None:  # all are submitted now, so count them
-                call_count = len(calls := list(calls))
-            size = call_count // (CHUNKS_PER_SLOT * max(1, self._engine.slots()))
-            parts = _split_into_chunks(calls, min(max(size, 1), CALLS_MAX))
-        else:
-            parts = _pickle_chunks(fn, rows, check_count("chunksize", chunksize, 1, 1 << 30))
-            if not call_count and buffersize is None:
-                parts = list(parts)
-                call_count = sum(
-                    one.length if type(one) is WholeChunk else len(one) for one in parts
-                )
         if buffersize is not None:
             buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
-        function = self._engine.share(pickle_for_host(fn))
-        chunks = (self._start_chunk(None, function, part) for part in parts)
+        call_count = min(map(length_hint, iterables), default=0)
+        must_count = not call_count and buffersize is None  # all are submitted now
+        items, star = rows_of(iterables)
+        parts: Iterable[Calls]
+        if chunksize is None:
+            parts = encode_chunks(engine, items, star, itertools.repeat(CALLS_MAX))
+        else:
+            chunksize = check_count("chunksize", chunksize, 1, 1 << 30)
+            parts = encode_chosen_chunks(engine, fn, items, star, chunksize)
+        if must_count:
+            parts = list(parts)
+            call_count = sum(part.length for part in parts)
+        if chunksize is None:
+            may_grow = buffersize is None and not progress  # both count in chunks
+            sizes = choose_sizes(call_count, max(1, engine.slots()), may_grow)
+            if must_count:
+                parts = divide_chunks(parts, sizes)
+            else:
+                parts = encode_chunks(engine, items, star, sizes)
+        function = needs.encode_code(fn, has_own_copy=has_state(fn))
+        chunks = (self._start_chunk(None, function, needs, part) for part in parts)
         pending = deque(itertools.islice(chunks, buffersize))
         deadline = deadline_of(timeout)
         if progress is True:
@@ -250,8 +293,8 @@ class HostsExecutor(futures.Executor):
 
     def _results(
         self,
-        pending: deque[futures.Future[bytes]],
-        chunks: Iterator[futures.Future[bytes]],
+        pending: deque[futures.Future[Reply]],
+        chunks: Iterator[futures.Future[Reply]],
         deadline: float | None,
         progress: Callable[[int], None] | None,
     ) -> Iterator[Any]:
@@ -262,9 +305,12 @@ class HostsExecutor(futures.Executor):
                 pending.extend(itertools.islice(chunks, 1))
                 if progress is not None:
                     progress(len(outcomes))
+                if ATOMS.issuperset(map(type, outcomes)):
+                    yield from outcomes
+                    continue
                 outcomes.reverse()
                 while outcomes:
-                    yield unpack_outcome(outcomes.pop())
+                    yield decode_outcome(outcomes.pop())
         finally:
             for chunk in pending:
                 chunk.cancel()
@@ -343,7 +389,7 @@ class HostsExecutor(futures.Executor):
         self.shutdown()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Stop accepting calls. The hosts keep running.
+        """Stop accepting calls, and free the broadcast values. The hosts keep running.
 
         Args:
             wait: Whether to wait until all submitted calls have finished.
@@ -353,6 +399,8 @@ class HostsExecutor(futures.Executor):
         with self._lock:
             self._is_shut_down = True
             running = list(self._running)
+            self._needs = Needs(self._engine)
+        self._broadcasts.release()
         for future in running if cancel_futures else ():
             if self._engine.withdraw(future):
                 future.cancel()
@@ -381,7 +429,7 @@ class _HostFuture(futures.Future[Any]):
     def __init__(self, engine: Engine) -> None:
         super().__init__()
         self._engine = engine
-        self.chunk: futures.Future[bytes] | None = None
+        self.chunk: futures.Future[Reply] | None = None
 
     def cancel(self) -> bool:
         """Cancel the call if it has not started, and return whether it is cancelled."""
@@ -397,33 +445,3 @@ class _HostFuture(futures.Future[Any]):
             "cannot interrupt the call: HostsExecutor does not support that; use cancel() before "
             "the call starts, or set task_timeout"
         )
-
-
-def _pickle_row(row: tuple[Any, ...]) -> bytes:
-    return pickle_for_host((row, {}, observed_revisions()))
-
-
-def _pickle_chunks(
-    function: Any, rows: Iterator[tuple[Any, ...]], size: int
-) -> Iterator[list[bytes] | WholeChunk]:
-    """Pickle chunks of a size that the program has chosen. Split them only if it cannot tell."""
-    has_state = is_mutable(function)
-    while chunk := list(itertools.islice(rows, min(size, GROUP_MAX))):
-        if size > 1 and (has_state or share_mutable_object(chunk)):
-            revisions = observed_revisions()
-            yield WholeChunk(pickle_for_host([(row, {}, revisions) for row in chunk]), len(chunk))
-        else:
-            yield from _split_into_chunks(map(_pickle_row, chunk), size)
-
-
-def _split_into_chunks(rows: Iterable[bytes], size: int) -> Iterator[list[bytes]]:
-    """Group pickled arguments into chunks of `size` calls, or fewer if they are large."""
-    calls, length = [], 0
-    for row in rows:
-        calls.append(row)
-        length += len(row)
-        if len(calls) == size or length > BYTES_MAX:
-            yield calls
-            calls, length = [], 0
-    if calls:
-        yield calls

@@ -1,73 +1,49 @@
 """Runs a chunk of calls on the nodes of the host whose Dask or Ray worker received it.
 
-The worker treats functions, arguments and results as bytes, so only the nodes and the submitter
-need their classes. Each worker opens the host's cluster once, and all workers of a host share it.
+Each worker opens the host's cluster once, and all workers of a host share it. A node retains an
+unpickled initializer or function, with the parcels in it, while the worker refers to its entry.
 """
 
 from __future__ import annotations
 
 import os
 import pickle
+from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.stale_segments import detached
-from dsm_native._native.tasks.worker_channel import MapResults
+from dsm_native._native.tasks.worker_channel import Function, MapResults
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
-from dsm_native.etcd.application import observe_revisions, observed_revisions
 from dsm_native.exceptions import UsageError
+from dsm_native.scale.local_handles import post_foreign, select_foreign
+from dsm_native.scale.messages import (
+    ATOMS,
+    PARCEL_BYTES_MIN,
+    Chunk,
+    Code,
+    Deferred,
+    Reply,
+    decode_call,
+    decode_whole,
+    encode_failure,
+    run_call,
+)
+from dsm_native.scale.parcels import HostCopy, hold_parcel, load_private
 from dsm_native.shipping.namespaces import Afresh
-from dsm_native.shipping.pickling import Pickled, pickled
+from dsm_native.shipping.packing import Parts
+from dsm_native.shipping.pickling import Pickled
 from dsm_native.tasks.executor import submitter_of
 from dsm_native.tasks.maps import Chunked, each_of, start_map, submit_group
-from dsm_native.tasks.outcomes import failure, failure_of
+from dsm_native.tasks.retention import get_retained, retain
 from dsm_native.tasks.submitter import Submitter
 
 HOST_VARIABLE = "DSM_HOST"  # overrides the cluster's name, to simulate hosts on one machine
 LINGER_S = 60  # an engine may stop all its workers between two chunks
 INITIALIZED_MAX = 4  # executors per worker whose initializers' globals the nodes retain
-
-
-class Settings(NamedTuple):
-    """The settings of a host's cluster and of its executor.
-
-    Attributes:
-        initializer: The pickled initializer and its arguments, or None.
-        executor_id: Distinguishes executors that have the same initializer. Each one runs it again,
-            because its effects may have been undone meanwhile.
-    """
-
-    cluster: str
-    options: dict[str, Any]
-    retries: int
-    task_timeout: float | None
-    initializer: bytes | None
-    executor_id: bytes
-
-
-class WholeChunk(NamedTuple):
-    """The pickled list of `length` calls, which run in order on one copy."""
-
-    calls: bytes
-    length: int
-
-
-def call(function: Any, arguments: Any) -> bytes:
-    """Run one call on a node, and return its pickled outcome.
-
-    The arguments, which may be pickled, include the etcd revisions that the caller has observed.
-    The outcome includes those that the call has observed.
-    """
-    try:
-        args, kwargs, revisions_seen = (
-            pickle.loads(arguments) if type(arguments) is bytes else arguments
-        )
-        observe_revisions(revisions_seen)
-        return pickled((True, function(*args, **kwargs), observed_revisions()))
-    except BaseException as error:  # SystemExit would terminate the engine's worker
-        return pickle.dumps((False, failure(error), observed_revisions()))
+FUNCTIONS_MAX = 64  # per executor
 
 
 def initialize(initializer: tuple[Any, Any]) -> None:
@@ -76,74 +52,114 @@ def initialize(initializer: tuple[Any, Any]) -> None:
     function(*arguments)
 
 
-_submitters: dict[bytes, Submitter] = {}
-_opening = declare_lock()
+def _defer_loading(code: Code) -> Any:
+    return Pickled(code.data) if type(code.data) is bytes else Deferred(load_private, code.data)
 
 
-def _get_submitter(settings: bytes) -> Submitter:
-    with _opening.get():
-        submitter = _submitters.pop(settings, None)
-        if submitter is None or not submitter.is_usable():
-            submitter = _open_submitter(*pickle.loads(settings)[:-1])
-            initialized = [
-                item for item in (*_submitters, settings) if pickle.loads(item).executor_id
-            ]
-            for item in initialized[:-INITIALIZED_MAX]:
-                del _submitters[item]
-        _submitters[settings] = submitter  # the most recently used one is last
-        return submitter
-
-
-def _open_submitter(
-    name: str,
-    options: dict[str, Any],
-    retries: int,
-    task_timeout: float | None,
-    initializer: bytes | None,
-) -> Submitter:
+def open_host_cluster(name: str, options: dict[str, Any]) -> Cluster:
+    """Open this host's cluster. One that this call creates lingers by default."""
     name = os.environ.get(HOST_VARIABLE, name)
-    defaults: dict[str, Any] = {} if detached(name) else {"linger": LINGER_S}  # for a new one
+    defaults: dict[str, Any] = {} if detached(name) else {"linger": LINGER_S}
     try:
         cluster: Cluster = open_cluster(name, **defaults | options)
     except UsageError:  # the cluster has an owner, and so no linger time
         if options:
             raise
         cluster = open_cluster(name)
-    executor = cluster.executor(
-        retries=retries,
-        task_timeout=task_timeout,
-        initializer=None if initializer is None else initialize,
-        initargs=() if initializer is None else (Pickled(initializer),),
-    )
-    return submitter_of(executor)
+    return cluster
 
 
-def run(settings: bytes, function: bytes, calls: bytes) -> bytes:
-    """Run a function on the host's nodes for each item of a chunk, and return the outcomes."""
-    submitter = _get_submitter(settings)
-    items = pickle.loads(calls)
-    task = partial(call, Pickled(function))
-    if type(items) is WholeChunk:
+class _Runner:
+    """This worker's counterpart of all executors with the same settings and initializer."""
+
+    def __init__(self, settings: bytes, initializer: Code | None) -> None:
+        name, options, retries, task_timeout = pickle.loads(settings)
+        self.cluster = open_host_cluster(name, options)
+        executor = self.cluster.executor(
+            retries=retries,
+            task_timeout=task_timeout,
+            initializer=None if initializer is None else initialize,
+            initargs=() if initializer is None else (_defer_loading(initializer),),
+        )
+        self.submitter: Submitter = submitter_of(executor)
+        self.submitter.at_exit = False  # or the scheduler would retain it after its last map
+        self.functions: dict[tuple[bool, Code], Function] = {}
+
+    def prepare(self, code: Code, is_whole: bool) -> Function:
+        """Return the entry of a function."""
+        with _opening.get():
+            if (entry := self.functions.pop((is_whole, code), None)) is None:
+                # The list counts as state, so that the cluster's own table does not retain it.
+                task: Any = partial(run_call, _defer_loading(code), [])
+                if is_whole or code.is_fresh:
+                    task = Afresh(Chunked(task) if is_whole else task)
+                entry = self.submitter.encode_function(task, mapped=True)
+            if len(code.data) < PARCEL_BYTES_MIN:
+                self.functions[is_whole, code] = entry
+            if len(self.functions) > FUNCTIONS_MAX:
+                del self.functions[next(iter(self.functions))]
+            return entry
+
+
+_runners: dict[tuple[bytes, Code | None], _Runner] = {}  # the most recently used one is last
+_opening = declare_lock()
+
+
+def _get_runner(settings: bytes, initializer: Code | None) -> _Runner:
+    with _opening.get():
+        runner = _runners.pop((settings, initializer), None)
+        if runner is None or not runner.submitter.is_usable():
+            runner = _Runner(settings, initializer)
+        _runners[settings, initializer] = runner
+        for key in [key for key in _runners if key[1]][:-INITIALIZED_MAX]:
+            del _runners[key]
+        return runner
+
+
+def _check_users(parcel: str) -> bool:
+    """Return whether the parcel is held. If not, have the nodes drop the code that contains it."""
+    if get_retained((HostCopy, parcel)):
+        return True
+    with _opening.get():
+        schedulers = {runner.submitter.scheduler for runner in _runners.values()}
+        tables: list[dict[Any, Any]] = [_runners, *(one.functions for one in _runners.values())]
+        while tables:
+            table = tables.pop()
+            for key in [key for key in table if key[1] and parcel in key[1].parcels]:
+                del table[key]
+    for scheduler in schedulers:
+        scheduler.release_unused()
+    return False
+
+
+def run(chunk: Chunk, *sources: Parts | None) -> Reply:
+    """Run the calls of a chunk on the host's nodes. `sources` are those of its parcels."""
+    runner, board = _get_runner(chunk.settings, chunk.initializer), chunk.open_board()
+    if foreign := select_foreign(chunk.handles):
+        post_foreign(board, chunk.inbox, foreign)
+    hold: Callable[..., HostCopy] = partial(hold_parcel, runner.cluster, board)
+    copies = list(map(hold, chunk.parcels, sources))
+    try:
+        outcomes = each_of(runner.submitter, _start_calls(runner, chunk))
+    finally:
+        copies.clear()
+        for parcel in chunk.parcels:
+            retain((_check_users, parcel), None, partial(_check_users, parcel))
+    if not ATOMS.issuperset(map(type, outcomes)):  # a killed node's call has an exception
+        outcomes = [encode_failure(o) if isinstance(o, BaseException) else o for o in outcomes]
+    return Reply(outcomes, foreign)
+
+
+def _start_calls(runner: _Runner, chunk: Chunk) -> MapResults:
+    submitter, calls = runner.submitter, chunk.calls
+    function = runner.prepare(chunk.function, bool(chunk.whole_length))
+    if chunk.whole_length:
         results = MapResults(submitter, 1, wrapped=True, whole=True)
-        submit_group(submitter, Afresh(Chunked(task)), results, Pickled(items.calls), items.length)
-    elif pickle.loads(settings).initializer:  # the node must unpickle them to share its globals
-        results = start_map(submitter, task, map(Pickled, items))
-    else:
-        results = start_map(submitter, task, items)
-    outcomes = each_of(submitter, results)
-    return pickle.dumps(
-        [
-            # The cluster reports an exception for a call whose node was killed.
-            pickle.dumps((False, failure(item), [])) if isinstance(item, BaseException) else item
-            for item in outcomes
-        ]
-    )
-
-
-def unpack_outcome(outcome: bytes) -> Any:
-    """Return the result of a call, or raise its exception."""
-    succeeded, value, revisions_seen = pickle.loads(outcome)
-    observe_revisions(revisions_seen)
-    if succeeded:
-        return value
-    raise failure_of(*value)
+        group = Deferred(decode_whole, calls[0], chunk.revisions)
+        return submit_group(submitter, function, results, group, chunk.whole_length)
+    if chunk.initializer:  # the node's own unpickling shares the initializer's globals
+        plain = {*ATOMS, tuple}
+        calls = [call if type(call) in plain else Deferred(decode_call, call) for call in calls]
+    if chunk.revisions:
+        calls = [[call, chunk.revisions] for call in calls]
+    return start_map(submitter, function, calls)

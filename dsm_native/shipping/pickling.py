@@ -78,6 +78,7 @@ def pickled(
     extension: Extension | None = None,
     shared: list[Any] | None = None,
     views: shared_views.Reducer | None = None,
+    observer: shared_views.Reducer | None = None,
 ) -> bytes:
     """Pickle a value for another process.
 
@@ -91,11 +92,14 @@ def pickled(
         shared: Receives the tensors in shared memory, which the caller must keep alive until they
             are unpickled. Without this list, such tensors are copied.
         views: Reduces the arrays of `share` and `zeros`. The default also follows `shared`.
+        observer: Called with each object that is not of a built-in type, and may reduce it.
     """
     if not shared_views.are_present():
         views = None
     elif views is None and shared is not None:
         views = functools.partial(shared_views.refer, shared)
+    if observer is not None:
+        views = observer if views is None else functools.partial(_reduce_by_either, observer, views)
 
     # Searching long texts for names would take longer than copying them.
     if type(value) is str or (type(value) is list and all(map(_is_long_text, value))):
@@ -147,9 +151,14 @@ def pickled(
         return file.getvalue()
 
 
-def pickle_for_host(call: Any) -> bytes:
-    """Pickle a part of a call for another host. Raise UsageError for a writable shared array."""
-    return pickled(call, views=functools.partial(shared_views.refuse, "another host"))
+def _reduce_by_either(first: shared_views.Reducer, second: shared_views.Reducer, value: Any) -> Any:
+    return second(value) if (reduction := first(value)) is NotImplemented else reduction
+
+
+# Pickles a part of a call for another host. It raises UsageError for a writable shared array.
+pickle_for_host = functools.partial(
+    pickled, views=functools.partial(shared_views.refuse, "another host")
+)
 
 
 class _NeedsReducersError(pickle.PicklingError):

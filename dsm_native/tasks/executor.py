@@ -13,6 +13,7 @@ from dsm_native._base.validation import check_count
 from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
 from dsm_native.attached import reattach_scheduler
 from dsm_native.regions.region import Region
+from dsm_native.tasks.broadcasts import Broadcasts, LocalValue
 from dsm_native.tasks.chunk_input import are_stored, preserve_items
 from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.maps import buffered_results, results_of, rows_of, start_map
@@ -36,6 +37,7 @@ class ClusterExecutor(futures.Executor):
 
     def __init__(self, submitter: Submitter) -> None:
         self._submitter = submitter
+        self._broadcasts = Broadcasts()
 
     def __reduce__(self) -> tuple[Any, ...]:
         submitter, settings = self._submitter, self._submitter.settings
@@ -77,6 +79,25 @@ class ClusterExecutor(futures.Executor):
             Exception: Any error from pickling the function or its arguments.
         """
         return self._submitter.submit(fn, args, kwargs)
+
+    def broadcast(self, value: Any) -> Any:
+        """Store a value once for many calls, as `HostsExecutor.broadcast` does on each host.
+
+        A call that contains the handle, at any depth, gets the value in its place. Its arrays are
+        read-only views of one shared copy. Each node unpickles the other parts once.
+
+        Args:
+            value: Any picklable object. Later changes to it do not reach the calls.
+
+        Returns:
+            An opaque handle. The value is freed with the handle or at `shutdown`, once the
+            submitted calls that use it have finished.
+
+        Raises:
+            RuntimeError: If `shutdown` was called.
+        """
+        self._submitter.check()
+        return self._broadcasts.add(LocalValue(value))
 
     # ---- maps ----------------------------------------------------------------------------------
 
@@ -135,6 +156,7 @@ class ClusterExecutor(futures.Executor):
             cancel_futures: Whether to cancel the tasks that have not started.
         """
         self._submitter.shutdown(wait, cancel_futures=cancel_futures)
+        self._broadcasts.release()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         """Call `shutdown`. After Ctrl-C in the block, abandon the executor's tasks first."""

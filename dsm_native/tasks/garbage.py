@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import gc
 import time
+import weakref
 from collections.abc import Callable
 
 from dsm_native.tasks.process_size import HAS_RESERVE, read_sizes
@@ -55,6 +56,27 @@ def collect_when_idle() -> None:
         _Meter.was_busy = False
         used = _measure()
         _Meter.idle = _collect() if used - _Meter.idle > CHECKED_BYTES else min(used, _Meter.idle)
+
+
+class Overdue:
+    """Mappings that are due to be freed when this object is. See `collect_overdue`."""
+
+    def __init__(self, *mappings: object) -> None:
+        self._mappings = weakref.WeakSet(mappings)
+        self.add = self._mappings.add
+        weakref.finalize(self, _overdue.append, (self._mappings, 1)).atexit = False
+
+
+_overdue: list[tuple[weakref.WeakSet[object], int]] = []  # each with its number of idle periods
+
+
+def collect_overdue(drop_references: Callable[[], None]) -> None:
+    """Collect in an idle node that has overdue mappings, at growing intervals."""
+    entries = [_overdue.pop() for _ in range(len(_overdue))]
+    if any(mappings and periods.bit_count() == 1 for mappings, periods in entries):
+        drop_references()
+        _collect()
+    _overdue.extend((mappings, periods + 1) for mappings, periods in entries if mappings)
 
 
 def _collect() -> int:

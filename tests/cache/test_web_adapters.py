@@ -621,10 +621,10 @@ def test_adapters_leave_a_cluster_of_another_layout_to_its_workers(site, caplog)
 
 
 def test_the_default_linger_of_a_hosts_executor_does_not_replace_a_chosen_one(site):
-    from dsm_native.scale.host import _open_submitter
+    from dsm_native.scale.host import open_host_cluster
 
     with dsm.open(site, linger=None) as cluster:
-        _open_submitter(site, {}, 0, None, None).shutdown()
+        open_host_cluster(site, {}).close()
         assert cluster.stats()["linger_s"] is None
 
 

@@ -21,16 +21,18 @@ from processes import fresh_name, node_pids
 
 TESTS = Path(__file__).parent.parent
 sys.path += [str(TESTS / "scale"), str(TESTS.parent)]
-pytest.register_assert_rewrite("test_hosts")
+pytest.register_assert_rewrite("test_broadcast", "test_hosts")
 local_ray = pytest.importorskip(
     "benches.peers.local_ray", reason="not run: ray is not installed, or not for this Python"
 )
 ray = local_ray.ray
 
+from test_broadcast import *  # noqa: E402, F403
 from test_hosts import *  # noqa: E402, F403
 
 # CI runs all of these tests on Dask, and on Ray only those that depend most on the engine.
 ON_RAY_IN_CI = ("behaves_like", "find_their_hosts", "errors_come", "cancelled", "host_is_killed")
+ON_RAY_IN_CI += ("one_copy_per_host", "engine_futures")
 if SAMPLED:
     for test in [name for name in globals() if name.startswith("test_")]:
         if not any(part in test for part in ON_RAY_IN_CI):
@@ -45,6 +47,12 @@ class Hosts:
     def __init__(self, cluster: Any) -> None:
         self._cluster, self.names = cluster, [fresh_name(), fresh_name()]
         self._nodes = {name: self._start(name) for name in self.names}
+        self.connection = (
+            f"import ray as client; client.init({cluster.address!r}, log_to_driver=False)"
+        )
+
+    def create_future(self) -> Any:
+        return ray.put(0)
 
     def _start(self, name: str) -> Any:
         path = os.pathsep.join(entry for entry in sys.path if entry)

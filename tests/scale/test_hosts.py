@@ -11,12 +11,14 @@ import time
 from concurrent import futures
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from etcd_members import etcd
 from processes import eventually
 
 import dsm_native as dsm
 from dsm_native.scale import HostsExecutor, engines
+from dsm_native.scale.messages import Reply
 
 
 @pytest.fixture
@@ -48,6 +50,8 @@ def test_hosts_executor_behaves_like_other_executors(pool, tmp_path):
 class Idle:
     """An engine whose only chunk is controlled by the test."""
 
+    open_board = None
+
     def __init__(self):
         self.chunk = futures.Future()
 
@@ -74,10 +78,9 @@ def test_all_results_are_available_after_shutdown(idle):
     idle.chunk.add_done_callback(lambda _: over.wait(0.5))  # until `shutdown` returns, if it does
     with HostsExecutor(None) as pool:
         future = pool.submit(abs, 1)
-        threading.Thread(target=idle.chunk.set_result, args=(b"",)).start()
+        threading.Thread(target=idle.chunk.set_result, args=(Reply([1], []),)).start()
     over.set()
-    with pytest.raises(EOFError):  # as from unpickling b""
-        future.result(20)
+    assert future.result(20) == 1
     with pytest.raises(RuntimeError, match="after shutdown"):
         pool.submit(abs, 1)
 
@@ -102,7 +105,6 @@ def test_call_that_has_not_started_can_be_cancelled(idle):
 
 
 def test_shutdown_returns_when_its_calls_are_abandoned(idle):
-    idle.share = bytes
     pool = HostsExecutor(None)
     pool.map(abs, [1], chunksize=1)
     ending = threading.Thread(target=pool.shutdown, daemon=True)
@@ -206,6 +208,61 @@ def test_a_chunk_with_state_runs_in_order_on_one_copy(pool):
     by_item = pool.map(lambda own: own.append(0) or len(own), [seen] * 30, chunksize=6)
     by_function = pool.map(lambda _: seen.append(0) or len(seen), range(30), chunksize=6)
     assert list(by_item) == list(by_function) == [1, 2, 3, 4, 5, 6] * 5
+
+
+def test_each_submit_and_map_gets_a_new_copy_of_a_callable_object(pool):
+    class Count:
+        calls = 0
+
+        def __call__(self, _):
+            self.calls += 1
+            return self.calls
+
+    for _ in range(5):  # more often than there are nodes
+        assert [pool.submit(Count(), 0).result(), *pool.map(Count(), [0])] == [1, 1]
+
+
+def test_each_encoding_of_calls_and_results_preserves_the_value(pool):
+    values = [
+        1,
+        1 << 80,
+        -0.0,
+        True,
+        None,
+        "\ud800",
+        "x" * 200_000,
+        b"",
+        (1,),
+        [1, []],
+        {},
+        OSError(),
+    ]
+    assert repr(list(pool.map(lambda one: one, values))) == repr(values)
+    rows = list(zip(values, values, strict=True))
+    assert repr(list(pool.map(lambda *row: row, values, iter(values)))) == repr(rows)
+    assert list(pool.map(abs, range(40_000))) == list(range(40_000))
+    assert list(pool.map(abs)) == list(pool.map(abs, [])) == []
+
+    def refill():
+        block = np.empty(20_000)
+        for number in range(3):
+            block[:] = number
+            yield block
+
+    results = list(pool.map(lambda block: block.__iadd__(1), refill()))
+    assert [set(block.__imul__(2)) for block in results] == [{2}, {4}, {6}]
+
+
+def test_engine_futures_are_refused_as_arguments(pool, hosts):
+    future = hosts.create_future()
+    for call in (
+        lambda: pool.submit(abs, future),
+        lambda: pool.submit(dict, value=future),
+        lambda: pool.map(abs, [future]),
+        lambda: pool.map([].append, [future] * 2, chunksize=2),
+    ):
+        with pytest.raises(dsm.UsageError, match=r"pool\.broadcast"):
+            call()
 
 
 def test_call_that_exits_affects_no_other(pool):

@@ -1,0 +1,111 @@
+"""A small table in the engine's scheduler, which the submitter and all workers can reach.
+
+It lists the parcels that are still needed, and takes the reports of calls that are still running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from dsm_native._native import upstream
+
+SWEEP_S = 1.0  # between two searches of Dask's scheduler for the entries of lost clients
+
+
+class Board(Protocol):
+    """The operations of the table. They block, so the engine's own threads must not call them."""
+
+    def put(self, key: str, value: Any) -> None:
+        """Store bytes. Dask also accepts a list of arrays."""
+
+    def get(self, key: str) -> Any:
+        """Return the value, or None."""
+
+    def has(self, key: str) -> bool:
+        """Return whether the key exists."""
+
+    def delete(self, key: str) -> None:
+        """Delete the key if it exists."""
+
+
+def install_board(dask_scheduler: Any = None) -> None:
+    """Add a handler to Dask's scheduler that stores entries while their client is connected."""
+    tables: dict[str, dict[str, Any]] = {}
+
+    def sweep(owner: str) -> None:
+        if tables[owner] and owner in dask_scheduler.clients:
+            asyncio.get_running_loop().call_later(SWEEP_S, sweep, owner)
+        else:
+            del tables[owner]
+
+    async def serve(owner: str, action: str, key: str, value: Any = None) -> Any:
+        table = tables.get(owner, {})
+        if action == "put":
+            table[key] = value
+            if owner not in tables:
+                tables[owner] = table
+                sweep(owner)
+        elif action == "delete":
+            table.pop(key, None)
+        return {"value": table.get(key) if action == "get" else key in table}
+
+    dask_scheduler.handlers.setdefault("dsm_board", serve)
+
+
+class DaskBoard:
+    """The entries of the client with the id `owner`, for that client or else for this worker."""
+
+    def __init__(self, owner: str, client: Any = None) -> None:
+        from distributed import get_worker
+
+        self._owner, self._peer = owner, client or get_worker()
+
+    def _call(self, action: str, key: str, value: Any = None) -> Any:
+        from distributed.utils import sync
+
+        peer, request = self._peer, {"action": action, "key": key, "value": value}
+        timeout = 60 if action in ("has", "delete") else None  # the peer's loop may have stopped
+        handler = peer.scheduler.dsm_board
+        reply = sync(peer.loop, handler, owner=self._owner, callback_timeout=timeout, **request)
+        return reply["value"]
+
+    def put(self, key: str, value: Any) -> None:
+        from distributed.protocol import to_serialize
+
+        if type(value) is list and self._peer.scheduler.address.startswith("inproc"):
+            value = [part.copy() for part in value]  # this transport passes references
+        self._call("put", key, to_serialize(value))
+
+    def get(self, key: str) -> Any:
+        return self._call("get", key)
+
+    def has(self, key: str) -> bool:
+        return bool(self._call("has", key))
+
+    def delete(self, key: str) -> None:
+        self._call("delete", key)
+
+
+class RayBoard:
+    """Entries in the head's key-value store. Ray ends the workers of a killed submitter."""
+
+    def _call(self, action: str, key: str, *value: bytes, fallback: Any = None) -> Any:
+        function = upstream.find_ray_store(action)
+        return fallback if function is None else function(key, *value, namespace="dsm_native")
+
+    def put(self, key: str, value: Any) -> None:
+        self._call("put", key, value)
+
+    def get(self, key: str) -> Any:
+        return self._call("get", key)
+
+    def has(self, key: str) -> bool:
+        return bool(self._call("exists", key, fallback=True))
+
+    def delete(self, key: str) -> None:
+        self._call("del", key)
+
+
+OpenBoard = Callable[[], Board]

@@ -1,0 +1,170 @@
+"""Encodes functions and arguments in the submitter, and groups the calls of a map into chunks."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from concurrent import futures
+from functools import partial
+from typing import Any, NamedTuple
+
+from dsm_native._native.tasks.worker_channel import GROUP_MAX
+from dsm_native.exceptions import UsageError
+from dsm_native.scale.engines import Engine
+from dsm_native.scale.local_handles import LocalHandle, describe_handle
+from dsm_native.scale.messages import ATOMS, NUMBERS, PARCEL_BYTES_MIN, Code, join_parts
+from dsm_native.scale.parcels import Parcel, load_shared
+from dsm_native.shipping.packing import Parts, split_value
+from dsm_native.shipping.pickling import pickle_for_host, pickled
+from dsm_native.shipping.sharing import is_mutable, share_mutable_object
+from dsm_native.tasks.broadcasts import Broadcast
+from dsm_native.tasks.payloads import LARGE_BYTES
+
+FIRST_CALLS_MAX, CALLS_MAX, BYTES_MAX = 1000, 50_000, 1 << 20  # per chunk
+CHUNKS_PER_SLOT = 4  # so that all slots finish at about the same time
+
+
+class Needs:
+    """Pickles values, and collects the parcels and the local handles within them."""
+
+    def __init__(self, engine: Engine, *others: Needs) -> None:
+        self._engine = engine
+        self.parcels: dict[str, Parcel] = {}
+        self.handles: set[LocalHandle] = set()
+        for other in others:
+            self._add(other)
+
+    def _add(self, other: Needs) -> None:
+        self.parcels |= other.parcels
+        self.handles |= other.handles
+
+    def _observe(self, value: Any) -> Any:
+        if type(value) is Broadcast:
+            parcel = value.get_stored()
+            if type(parcel) is Parcel and parcel.client is self._engine.client:
+                self.parcels[parcel.key] = parcel
+                self._add(parcel.needs)
+                return load_shared, (parcel.key,)
+        elif handle := describe_handle(value):
+            self.handles.add(handle)
+        return NotImplemented
+
+    def split(self, value: Any, bytes_min: int = LARGE_BYTES) -> Parts:
+        """Pickle a part of a call."""
+        return split_value(partial(pickle_for_host, observer=self._observe), value, bytes_min)
+
+    def publish(self, value: Any) -> Parcel:
+        """Publish a value whose arrays are all read-only in the calls."""
+        parts = split_value(partial(pickled, observer=self._observe), value)
+        return Parcel(self._engine, parts, self)
+
+    def encode_code(
+        self,
+        code: Any,
+        *,
+        has_own_copy: bool = False,
+        is_fresh: bool = False,
+        is_reused: bool = True,
+    ) -> Code:
+        """Encode a function, or an initializer with its arguments. Many chunks may reuse it."""
+        data, *buffers = parts = self.split(code, PARCEL_BYTES_MIN if is_reused else sys.maxsize)
+        if is_reused and (buffers or len(data) >= PARCEL_BYTES_MIN):
+            parcel = Parcel(self._engine, parts, None)
+            data = parcel.key
+            self.parcels[data] = parcel
+        return Code(data, tuple(self.parcels), os.urandom(16) if has_own_copy else b"", is_fresh)
+
+    def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Encode the arguments of one call."""
+        refuse_futures((*args, *kwargs.values()))
+        return join_parts(self.split((args, kwargs)))
+
+
+def refuse_futures(arguments: Iterable[Any]) -> None:
+    """Raise UsageError for a future or a reference, which a node could not resolve."""
+    of_dask = getattr(sys.modules.get("distributed"), "Future", ())
+    of_ray = getattr(sys.modules.get("ray"), "ObjectRef", ())
+    for kind in map(type, arguments):
+        if issubclass(kind, (futures.Future, of_dask, of_ray)):
+            is_ray = issubclass(kind, of_ray)
+            name = "a Ray reference" if is_ray else "a future"
+            raise UsageError(
+                f"cannot submit a call with {name} as an argument: HostsExecutor does not support "
+                f"dependencies; pass {'ray.get(reference)' if is_ray else 'future.result()'}, or "
+                "pool.broadcast(value) for a value that many calls use"
+            )
+
+
+class Calls(NamedTuple):
+    """The encoded calls of one chunk. See `Chunk` for `whole_length`."""
+
+    calls: list[Any]
+    needs: Needs
+    whole_length: int = 0
+
+    @property
+    def length(self) -> int:
+        """The number of calls."""
+        return self.whole_length or len(self.calls)
+
+
+def choose_sizes(count: int, slots: int, may_grow: bool) -> Iterator[int]:
+    """Yield the sizes of a map's chunks.
+
+    A grown chunk has no more calls than a slot has run before it, so it at most doubles the time
+    until its first result.
+    """
+    most, sent = min(max(count // (CHUNKS_PER_SLOT * slots), 1), CALLS_MAX), 0
+    while True:
+        size = min(most, max(FIRST_CALLS_MAX, sent // slots if may_grow else 0))
+        sent += size
+        yield size
+
+
+def encode_chunks(
+    engine: Engine, items: Iterable[Any], star: bool, sizes: Iterator[int]
+) -> Iterator[Calls]:
+    """Encode each item when it is yielded. A chunk of large items ends early."""
+    items = iter(items)
+    for size in sizes:
+        calls, needs, length = [], Needs(engine), 0
+        for item in itertools.islice(items, size):
+            if NUMBERS.issuperset(map(type, item)) if star else type(item) in NUMBERS:
+                calls.append(item)
+                continue
+            row = item if star else (item,)
+            if ATOMS.issuperset(map(type, row)):
+                calls.append(item)
+                length += sum(map(sys.getsizeof, row))
+            else:
+                calls.append(needs.encode_call(row, {}))
+                length += len(calls[-1])
+            if length > BYTES_MAX:
+                break
+        if not calls:
+            return
+        yield Calls(calls, needs)
+
+
+def divide_chunks(chunks: Iterable[Calls], sizes: Iterator[int]) -> Iterator[Calls]:
+    """Divide the chunks of an iterator, whose length is known only once it is encoded."""
+    for chunk in chunks:
+        calls = iter(chunk.calls)
+        while part := list(itertools.islice(calls, next(sizes))):
+            yield Calls(part, chunk.needs)
+
+
+def encode_chosen_chunks(
+    engine: Engine, function: Any, items: Iterable[Any], star: bool, size: int
+) -> Iterator[Calls]:
+    """Encode chunks of a size that the program has chosen. Split them only if it cannot tell."""
+    has_state, items = is_mutable(function), iter(items)
+    while chunk := list(itertools.islice(items, min(size, GROUP_MAX))):
+        if size > 1 and (has_state or share_mutable_object(chunk)):
+            rows, needs = chunk if star else list(zip(chunk)), Needs(engine)
+            refuse_futures(itertools.chain.from_iterable(rows))
+            yield Calls([join_parts(needs.split(rows))], needs, len(rows))
+        else:
+            yield from encode_chunks(engine, chunk, star, itertools.repeat(size))

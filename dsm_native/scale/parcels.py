@@ -1,0 +1,196 @@
+"""Parcels: broadcast values, large initializers and large functions, which a host fetches once.
+
+The submitter publishes a parcel through the engine, and chunks carry only its key. The first worker
+of a host that needs it fills an anonymous file whose name has the key. Other processes find that
+file among the descriptors of the cluster's participants, so no directory can become stale.
+
+- A worker searches and fills under a lock of the cluster. A killed worker's incomplete file
+  vanishes with it, so every file that is found is complete.
+- A worker holds the file, with a shared `flock`, during its chunks and while the board has the key.
+- A node retains the unpickled value while any worker holds the file.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import fcntl
+import os
+import time
+import weakref
+from functools import partial
+from typing import Any, NoReturn
+
+from dsm_native import attached
+from dsm_native._base.per_process import PerProcess
+from dsm_native._base.threads import Thread
+from dsm_native._native.arrays.files import OwnedDescriptor, read_available_bytes
+from dsm_native._native.huge_pages import SharedMapping
+from dsm_native.arrays.memory_files import create_memfd
+from dsm_native.cluster.cluster import Cluster
+from dsm_native.exceptions import UsageError
+from dsm_native.scale.boards import Board
+from dsm_native.scale.engines import Engine
+from dsm_native.shipping.packing import Parts, pack, unpack
+from dsm_native.tasks import garbage
+from dsm_native.tasks.broadcasts import map_file, retain_value
+from dsm_native.tasks.retention import get_retained, retain
+
+FILE_PREFIX = "dsm-parcel-"
+EXIT_S = 1.0
+
+# ---- in the submitter ----------------------------------------------------------------------------
+
+
+class Parcel:
+    """A published value. It is withdrawn when this object is freed.
+
+    Attributes:
+        source: The argument that gives a worker the parts, or None if the board has them.
+        needs: The `Needs` of the value itself.
+    """
+
+    def __init__(self, engine: Engine, parts: Parts, needs: Any) -> None:
+        import numpy as np
+
+        self.key, self.client, self.needs = os.urandom(16).hex(), engine.client, needs
+        finalizer = weakref.finalize(self, _start_withdrawal, engine.board, self.key, os.getpid())
+        finalizer.atexit = False
+        self.source = engine.publish(self.key, [np.frombuffer(part, "u1") for part in parts])
+
+    def __reduce__(self) -> NoReturn:
+        raise UsageError(
+            "cannot pickle the handle from HostsExecutor.broadcast(): it is valid only in the "
+            "calls of a HostsExecutor with the same client; pass the value itself"
+        )
+
+
+_withdrawals: PerProcess[dict[str, Thread]] = PerProcess(dict)
+
+
+def _start_withdrawal(board: Board, key: str, pid: int) -> None:
+    """Delete the key in a new thread, because a finalizer may run in the engine's own."""
+
+    def withdraw() -> None:
+        with contextlib.suppress(Exception):  # the client has closed, which frees its parcels
+            board.delete(key)
+        del _withdrawals.get()[key]
+
+    if pid == os.getpid():
+        try:
+            _withdrawals.get().setdefault(key, Thread(withdraw)).start()
+        except RuntimeError:  # the interpreter is exiting
+            del _withdrawals.get()[key]
+
+
+@atexit.register
+def _await_withdrawals() -> None:
+    """Let the threads leave Ray's native code before the interpreter is finalized."""
+    deadline = time.monotonic() + EXIT_S
+    for thread in _withdrawals.get().copy().values():
+        thread.join(max(0.0, deadline - time.monotonic()))
+
+
+# ---- in a worker ---------------------------------------------------------------------------------
+
+
+class HostCopy:
+    """A worker's hold on its host's copy of a parcel."""
+
+    def __init__(self, file: OwnedDescriptor) -> None:
+        fcntl.flock(file.number, fcntl.LOCK_SH)
+        self._file = file
+
+
+def hold_parcel(cluster: Cluster, board: Board, key: str, source: Parts | None) -> HostCopy:
+    """Return the host's copy of a parcel, and fetch it if the host has none."""
+    copy: HostCopy | None = get_retained((HostCopy, key))
+    if copy is not None:
+        return copy
+    with cluster.lock(f"\0parcel {key}"):
+        file = _open_copy(cluster, key) or _create_copy(key, source or board.get(key))
+    held: HostCopy = retain((HostCopy, key), HostCopy(file), partial(board.has, key))
+    return held
+
+
+def _create_copy(key: str, parts: Parts | None) -> OwnedDescriptor:
+    if parts is None:
+        raise UsageError(
+            "cannot fetch a value for the call: the scheduler dropped it when it lost the client; "
+            "create a new HostsExecutor, and broadcast the value again"
+        )
+
+    def allocate(size: int) -> SharedMapping:
+        if size > (available := read_available_bytes(size)):
+            raise MemoryError(
+                f"cannot store a value of {size:,} bytes on host {os.uname().nodename!r}: only "
+                f"{available:,} bytes of memory are available; delete the handles of other "
+                "broadcast values, or send a smaller one"
+            )
+        os.ftruncate(file.number, size)
+        mapping = SharedMapping(file.number, size)
+        mapping.prefault(0, size)
+        os.posix_fallocate(file.number, 0, size)
+        return mapping
+
+    file: Any = OwnedDescriptor(create_memfd(FILE_PREFIX + key))
+    try:
+        pack(parts, allocate)
+        complete: OwnedDescriptor = file
+        return complete
+    finally:
+        file = None  # a traceback must not keep an incomplete file open
+
+
+def _open_copy(cluster: attached.ClusterLike, key: str) -> OwnedDescriptor | None:
+    name = FILE_PREFIX + key
+    for participant in reversed(cluster._handle.participants()):  # the workers are last
+        folder, numbers = f"/proc/{participant['pid']}/fd", []
+        with contextlib.suppress(*_UNREADABLE):
+            numbers = os.listdir(folder)
+        for number in reversed(numbers):
+            with contextlib.suppress(*_UNREADABLE):
+                if name in os.readlink(link := f"{folder}/{number}"):
+                    file = OwnedDescriptor(os.open(link, os.O_RDONLY))
+                    if name in os.readlink(f"/proc/self/fd/{file.number}"):  # or it was reused
+                        return file
+    return None
+
+
+_UNREADABLE = (FileNotFoundError, ProcessLookupError, PermissionError)
+
+# ---- on a node -----------------------------------------------------------------------------------
+
+
+def load_shared(key: str) -> Any:
+    """Return this node's value of a broadcast."""
+    if known := get_retained(key):
+        return known[0]
+    file = _require_copy(key)
+    return retain_value(key, map_file(file.number), partial(_is_held, file))
+
+
+def load_private(key: str) -> Any:
+    """Return a new copy of a parcel's value. Its arrays share each page until they change it."""
+    file = _require_copy(key)
+    view = map_file(file.number)
+    retain(key, garbage.Overdue(), partial(_is_held, file)).add(view.obj)
+    return unpack(view)
+
+
+def _require_copy(key: str) -> OwnedDescriptor:
+    if (file := _open_copy(attached.current(), key)) is None:
+        raise UsageError(
+            "cannot open this host's copy of a value for the call: the worker's descriptors are "
+            "not readable in /proc; run the worker and the host's cluster as the same user"
+        )
+    return file
+
+
+def _is_held(file: OwnedDescriptor) -> bool:
+    try:
+        fcntl.flock(file.number, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    fcntl.flock(file.number, fcntl.LOCK_UN)
+    return False
