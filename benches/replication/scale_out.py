@@ -1,4 +1,4 @@
-"""Multiple machines: etcd regions against the bare gateway, and two-host tasks against Dask.
+"""Multiple machines: etcd regions against the bare gateway.
 
 Everything runs on this machine. Three etcd members use loopback and no disk, and two clusters
 represent the hosts.
@@ -6,10 +6,8 @@ represent the hosts.
 
 import functools
 import http.client
-import importlib.util
 import json
 import shutil
-import tempfile
 import time
 
 import dsm_native as dsm
@@ -105,59 +103,13 @@ def regions(rounds: int, calls: int) -> Findings:
     return found
 
 
-def tasks(many: int) -> Findings:
-    """Tiny tasks per second: on the nodes of two hosts, and in the partitions of a Dask bag."""
-    from dask import bag
-    from distributed import Client, Nanny, Scheduler, SpecCluster
-
-    from dsm_native.scale import HostsExecutor
-
-    def worker(name: str, folder: str) -> dict:
-        options = {
-            "name": name,
-            "nthreads": 1,
-            "dashboard_address": "127.0.0.1:0",
-            "host": "127.0.0.1",
-            "local_directory": folder,
-        }
-        return {"cls": Nanny, "options": {**options, "env": {"DSM_HOST": name}}}
-
-    found = Findings()
-    scheduler = {
-        "cls": Scheduler,
-        "options": {"dashboard": False, "dashboard_address": "127.0.0.1:0", "host": "127.0.0.1"},
-    }
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        SpecCluster(
-            {name: worker(name, folder) for name in HOSTS}, scheduler, silence_logs=50
-        ) as cluster,
-        Client(cluster) as client,
-        HostsExecutor(client, linger=0) as pool,
-    ):
-        client.wait_for_workers(len(HOSTS))
-        list(pool.map(abs, range(100), chunksize=1))  # both have nodes by now
-        calls = {
-            "two hosts": lambda: list(pool.map(abs, range(many))),
-            "Dask": lambda: bag.range(many, npartitions=4 * len(HOSTS)).map(abs).compute(),
-        }
-        taken = interleave({name: one_round(tuple, call, many) for name, call in calls.items()}, 3)
-    found.raw["ns_per_item_on_hosts"] = taken
-    found.figures["hosts_dask"] = ratio(taken["Dask"], taken["two hosts"])
-    return found
-
-
-def scale_out(rounds: int, calls: int, many: int) -> Findings:
+def scale_out(rounds: int, calls: int) -> Findings:
     """The rows of the table."""
     found = Findings()
     if shutil.which("etcd") is None:
         found.unmeasured |= dict.fromkeys(ETCD_ROWS, "etcd is not installed")
     else:
         found.merge(regions(rounds, calls))
-    if importlib.util.find_spec("distributed") is None:
-        found.unmeasured["hosts_dask"] = "distributed is not installed"
-    else:
-        found.merge(tasks(many))
     return found
 
 
@@ -170,13 +122,10 @@ TARGETS = (
     Target(
         "etcd_get", "strong gets per second / direct requests to etcd", 0.8, None, at_least=True
     ),
-    Target(
-        "hosts_dask", "items of a map per second, 2 hosts / a Dask bag", None, None, at_least=True
-    ),
 )
 
 
 def measure(quick: bool) -> Findings:
     if quick:
-        return scale_out(rounds=2, calls=5, many=1_000)
-    return scale_out(rounds=7, calls=20, many=30_000)
+        return scale_out(rounds=2, calls=5)
+    return scale_out(rounds=7, calls=20)
