@@ -235,6 +235,7 @@ def guards(name):
     return [line for line in lines if line and f"clear({name!r}," in line[-1]]
 
 
+@pytest.mark.sweep
 def test_abandoned_cluster_is_removed_completely(name, monkeypatch):
     monkeypatch.setattr(opening, "ensure_guard", partial(lifetimes.ensure_guard, grace_s=1))
     with Child(lambda send: (small(name), send("in"), signal.pause())) as child:

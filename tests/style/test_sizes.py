@@ -37,7 +37,7 @@ def test_python_functions_are_short(path):
     for node in ast.walk(ast.parse(text(path))):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             length = node.end_lineno - node.lineno + 1
-            assert length - count_string_lines(node) <= FUNCTION_MAX, (
+            assert length <= FUNCTION_MAX or length - count_string_lines(node) <= FUNCTION_MAX, (
                 f"{node.name} has {length} lines"
             )
 

@@ -35,12 +35,7 @@ def forward_to_subtask(tensor):
     return dsm.current().submit(increment, tensor).result()
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("strategy", ["file_descriptor", "file_system"])
-def test_every_call_copies_a_batch_and_shares_a_shared_tensor(strategy):
-    torch, joblib = pytest.importorskip("torch"), pytest.importorskip("joblib")
-    import dsm_native.joblib_backend  # noqa: F401
-
+def create_tensors(torch, strategy):
     before = torch.multiprocessing.get_sharing_strategy()
     torch.multiprocessing.set_sharing_strategy(strategy)
     try:
@@ -49,23 +44,39 @@ def test_every_call_copies_a_batch_and_shares_a_shared_tensor(strategy):
     finally:
         torch.multiprocessing.set_sharing_strategy(before)
     assert batch.is_shared()
+    return batch, shared
+
+
+def check_every_call(cluster, pool, joblib, batch, shared):
+    calls = [
+        lambda one: cluster.submit(increment, one).result(),
+        lambda one: cluster.submit(lambda: increment(one)).result(),
+        lambda one: cluster.submit(forward_to_subtask, one).result(),
+        lambda one: cluster.map(increment, [one])[0],
+        lambda one: next(cluster.executor().map(increment, [one])),
+        lambda one: pool.map(increment, [one])[0],
+        lambda one: pool.apply(increment, [one]),
+    ]
+    for count, call in enumerate(calls, 1):
+        assert (call(batch).sum(), batch.sum()) == (2, 0), count
+        call(shared).zero_()  # a result is a copy
+        assert shared.sum() == 2 * count
+    for one in (batch, shared):  # joblib copies all arguments, as its own backends do
+        expected = one.sum() + 2
+        [result] = joblib.Parallel(2, backend="dsm_native")([joblib.delayed(increment)(one)])
+        assert (result.sum(), one.sum() + 2) == (expected, expected)
+    retried = cluster.submit(increment_and_die_once, batch, cluster.default).result()
+    assert (retried.sum(), batch.sum()) == (2, 0)
+    assert cluster.default.pop("tries") == 2
+
+
+@pytest.mark.long
+def test_every_call_copies_a_batch_and_shares_a_shared_tensor():
+    """Both strategies use the same workers, each of which takes seconds to import PyTorch."""
+    torch, joblib = pytest.importorskip("torch"), pytest.importorskip("joblib")
+    import dsm_native.joblib_backend  # noqa: F401
+
+    pairs = [create_tensors(torch, strategy) for strategy in ("file_descriptor", "file_system")]
     with dsm.Cluster(nodes=1) as cluster, dsm.Pool(1) as pool:
-        calls = [
-            lambda one: cluster.submit(increment, one).result(),
-            lambda one: cluster.submit(lambda: increment(one)).result(),
-            lambda one: cluster.submit(forward_to_subtask, one).result(),
-            lambda one: cluster.map(increment, [one])[0],
-            lambda one: next(cluster.executor().map(increment, [one])),
-            lambda one: pool.map(increment, [one])[0],
-            lambda one: pool.apply(increment, [one]),
-        ]
-        for count, call in enumerate(calls, 1):
-            assert (call(batch).sum(), batch.sum()) == (2, 0), count
-            call(shared).zero_()  # a result is a copy
-            assert shared.sum() == 2 * count
-        for one in (batch, shared):  # joblib copies all arguments, as its own backends do
-            expected = one.sum() + 2
-            [result] = joblib.Parallel(2, backend="dsm_native")([joblib.delayed(increment)(one)])
-            assert (result.sum(), one.sum() + 2) == (expected, expected)
-        retried = cluster.submit(increment_and_die_once, batch, cluster.default).result()
-        assert (retried.sum(), batch.sum()) == (2, 0)
+        for batch, shared in pairs:
+            check_every_call(cluster, pool, joblib, batch, shared)
