@@ -2,17 +2,18 @@
 PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
-PROCESSORS := $(shell nproc)
+# Both counts respect the CPU quota and the memory. The second also respects /dev/shm.
+PROCESSORS ?= $(shell $(PYTHON) scripts/machine.py compilers)
+WORKERS ?= $(shell $(PYTHON) scripts/machine.py test-workers)
 SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* dsm_native/_native/*/*.p[yx][xdi] \
 	tests/protocols/*.pyx) setup.py
-# One worker more than CPUs, because the tests spend much of their time waiting.
-PYTEST := $(BIN)/python -m pytest -q -n $(shell expr $(PROCESSORS) + 1) --dist worksteal -m "not sweep"
+PYTEST = $(BIN)/python -m pytest -q -rsfE -n $(WORKERS) --dist worksteal -m "not sweep"
 # The kill tests single-step the library of the package itself.
 CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.implementation.cache_tag)')/libdsm_core.a
-KILL = $(MAKE) -C tests/kill CORE_RELEASE=$(abspath $(CORE_LIBRARY))
+KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
 
-.PHONY: help build demo test test-rest test-releases test-old test-lowest test-newest test-all test-long \
-	others bench microbench wheel test-wheel \
+.PHONY: help build demo test test-container test-unconfined test-rest test-releases test-old test-lowest test-newest test-all test-long \
+	test-campaigns test-pythons arm others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan brief-sim brief-linux tsan \
 	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release-fixtures clean
 
@@ -22,13 +23,13 @@ help:
 	@sed -n 's/^## //p' Makefile | awk -F ': ' '{ printf "make %-19s %s\n", $$1, $$2 }'
 
 $(BIN)/python:
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "Python 3.11 or newer is needed: make PYTHON=python3.12 ..."; exit 1; }
-	$(PYTHON) -m venv $(VENV)
+	@$(PYTHON) scripts/machine.py check
+	$(PYTHON) -m venv $(VENV) || { rm -f $@; exit 1; }
 	$(BIN)/python -m pip install -q --upgrade pip
 
 # Installed in place, so that a changed .py file needs no build, and a C change compiles few files.
 $(VENV)/installed: $(BIN)/python pyproject.toml
+	@$(BIN)/python scripts/machine.py check
 	$(BIN)/python -m pip install -q --group build
 	@echo "installing dsm_native in place: about two minutes"
 	PYTHONWARNINGS=ignore $(BIN)/python -m pip install -q --no-build-isolation -e .
@@ -62,6 +63,15 @@ test: build $(VENV)/test
 	$(KILL) put
 	$(PYTEST) $(CORE_TESTS)
 
+## test-container: Run demo and test with the limits of a small container (needs root)
+test-container: build $(VENV)/test
+	.ci/container make demo test
+
+RACING := barriers cache executor key_lock levels open queue tasks transactions
+## test-unconfined: Run the tests of test that a container skips, or whose processes race
+test-unconfined: build $(VENV)/test
+	DSM_MUST_FIT=1 $(PYTEST) -k "needs $(RACING:%=or test_%.py)" $(CORE_TESTS)
+
 ## test-rest: Run all other Python tests
 test-rest: build $(VENV)/test
 	$(PYTEST) $(addprefix --ignore=,$(CORE_TESTS))
@@ -69,7 +79,7 @@ test-rest: build $(VENV)/test
 
 ## test-releases: Run the examples and doc pages of every release against this checkout
 test-releases: build $(VENV)/test
-	$(PYTEST) -rsf --dist loadgroup tests/released/old_programs.py
+	$(PYTEST) --dist loadgroup tests/released/old_programs.py
 	$(BIN)/python -m pytest -q -m sweep tests/released/old_programs.py
 
 ## test-old: Run the latest release's tests of the public API against this checkout
@@ -88,12 +98,24 @@ test-newest:
 ## test-all: Run test, test-rest, test-releases, ctest and kill
 test-all: test test-rest test-releases ctest kill
 
-## test-long: Run test-all, every campaign in full, old tests, other Pythons and dependencies (hours)
-test-long: $(VENV)/torch test-all asan tsan memcheck crash levels sim fuzz mutations
+LONG_PARTS ?= $(VENV)/torch test test-rest test-releases ctest kill asan tsan memcheck crash levels sim \
+	fuzz mutations test-campaigns others test-old test-lowest test-newest test-pythons arm
+## test-long: Run every test and campaign in full, and list the result of each part (hours)
+test-long:
+	@status=0; results=; for part in $(LONG_PARTS); do \
+	  start=$$(date +%s); \
+	  if $(MAKE) $$part; then result=passed; else result=FAILED; status=1; fi; \
+	  results="$$results $$result $$part $$(($$(date +%s) - start))"; \
+	done; printf '%s  %-16s %6s s\n' $$results; exit $$status
+
+## test-campaigns: Run the Python tests that are marked long at full length
+test-campaigns: build $(VENV)/test
 	$(BIN)/python -m pip install -q --group bench
 	DSM_LONG=1 $(BIN)/python -m pytest -q -m long --timeout 3600
-	$(MAKE) others test-old test-lowest test-newest
-	$(MAKE) wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14 3.14t 3.15"
+
+## test-pythons: Build and test a wheel for every supported Python
+test-pythons:
+	$(MAKE) -j1 wheel test-wheel PYTHONS="3.11 3.12 3.13 3.14 3.14t 3.15"
 
 PYTHONS ?= 3.11
 ## wheel: Build a wheel from the source distribution for each of PYTHONS
@@ -126,7 +148,8 @@ build/others: | $(VENV)/built
 # Each suite stays in one worker, so that Ray starts only once.
 ## others: Run the test suites of other projects against our classes, and our tests on Ray
 others: build $(VENV)/test build/others
-	$(BIN)/python -m pytest -q -rsf -n 4 --dist loadfile -o 'python_files=suite_*.py' tests/others
+	$(BIN)/python -m pytest -q -rsf -n $$(($(WORKERS) * 4 / 3)) --maxprocesses 4 --dist loadfile \
+	  -o 'python_files=suite_*.py' tests/others
 
 $(VENV)/bench: $(VENV)/built $(VENV)/test
 	$(BIN)/python -m pip install -q --group bench
@@ -197,6 +220,10 @@ cross:
 	$(CROSS_CC) -std=gnu11 -O0 -Wall -Wextra -Werror -fPIC -shared -Wl,--no-undefined \
 	  csrc/*/*.c -o build/libdsm_core_aarch64.so -lpthread -lm
 
+## arm: Run the C tests and the README's examples on aarch64 under qemu
+arm: build
+	$(MAKE) -k -C tests/arm -j$(PROCESSORS)
+
 ## memcheck: Check the data that the bindings pass to the core, under Valgrind
 memcheck: build $(VENV)/test
 	$(BIN)/python tests/regions/memcheck.py
@@ -232,7 +259,7 @@ $(VENV)/fuzz: $(VENV)/installed
 # for FUZZ_SECONDS each (60 by default). Needs clang.
 ## fuzz: Fuzz the readers of keys, records and checkpoints for FUZZ_SECONDS each
 fuzz: build $(VENV)/fuzz
-	$(MAKE) -C tests/fuzz -j$(PROCESSORS) PYTHON=$(abspath $(BIN))/python
+	$(MAKE) -C tests/fuzz -j$(PROCESSORS) PYTHON=$(if $(filter /%,$(BIN)),,../../)$(BIN)/python
 
 ## litmus: Count the outcomes that each memory order allows between two processes
 litmus:

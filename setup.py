@@ -6,9 +6,9 @@ DSM_CYTHON_CACHE names a directory in which several builds share Cython's output
 """
 
 import os
+import runpy
 import shutil
 import sys
-import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from glob import glob
 
@@ -25,7 +25,8 @@ CORE = sorted(glob("csrc/*/*.c"))
 # These modules let tests call the protocol cores. An installed package does not contain them.
 IN_PLACE = {"--inplace", "editable_wheel", "develop"} & {*sys.argv}
 FOR_TESTS = glob("tests/protocols/*.pyx") if IN_PLACE else []
-PROCESSORS = len(os.sched_getaffinity(0))
+MACHINE = runpy.run_path("scripts/machine.py")
+PROCESSORS = MACHINE["count_compilers"]()
 FLAGS = ["-std=gnu11", "-g0", "-Wall", "-Wextra", "-Wno-unused-parameter", "-fvisibility=hidden"]
 FLAGS += ["-fno-lto"]  # or a Python built with -flto would recompile the core for each binding
 USER_FLAGS = os.environ.get("DSM_CFLAGS", "").split()
@@ -116,12 +117,6 @@ def remove_orphans() -> None:
                     os.remove(path)
 
 
-def check_free_threading() -> None:
-    """Refuse a free-threaded Python that lacks what the bindings' locking relies on."""
-    if sysconfig.get_config_var("Py_GIL_DISABLED") and sys.version_info < (3, 14):
-        sys.exit("a free-threaded build of dsm_native needs Python 3.14 or later")
-
-
 def choose_cache_options() -> dict[str, object]:
     """Return the options with which Cython uses DSM_CYTHON_CACHE.
 
@@ -149,7 +144,7 @@ def binding(path: str) -> Extension:
 
 # From Python 3.14 on, Cython's worker processes import this file.
 if __name__ == "__main__":
-    check_free_threading()
+    MACHINE["check_requirements"]()
     remove_orphans()
     setup(
         cmdclass={"build_ext": Build},

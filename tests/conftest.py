@@ -6,6 +6,7 @@ import gc
 import multiprocessing
 import os
 import resource
+import shutil
 import signal
 import time
 from collections.abc import Iterator
@@ -54,6 +55,20 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("sweep") and "PYTEST_XDIST_WORKER" in os.environ:
         pytest.skip("it would disturb the clusters of other workers; run without -n")
+    for marker in item.iter_markers("needs"):
+        if shortage := find_shortage(**marker.kwargs):
+            (pytest.fail if os.environ.get("DSM_MUST_FIT") else pytest.skip)(
+                f"{item.name} needs {shortage}"
+            )
+
+
+def find_shortage(shm_mib: int = 0, files: int = 0) -> str | None:
+    """Return the requirement of a `needs` marker that this machine does not meet."""
+    if (free := shutil.disk_usage("/dev/shm").free >> 20) < shm_mib:
+        return f"{shm_mib} MiB of /dev/shm, and {free} are free"
+    if (limit := resource.getrlimit(resource.RLIMIT_NOFILE)[1]) < files:
+        return f"{files} open files, and the hard limit is {limit}"
+    return None
 
 
 @pytest.fixture(scope="session", autouse=True)

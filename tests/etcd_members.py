@@ -93,10 +93,11 @@ class Members:
 
 @contextlib.contextmanager
 def etcd(count: int = 3) -> Iterator[Members]:
-    """Members for the duration of a block, their data in memory; skipped where etcd is missing."""
+    """Members for a block, in memory if it is ample; skipped where etcd is missing."""
     if ETCD is None:
         pytest.skip("etcd is not installed (Debian: apt install etcd-server)")
-    with tempfile.TemporaryDirectory(prefix="etcd", dir="/dev/shm") as folder:
+    parent = "/dev/shm" if shutil.disk_usage("/dev/shm").free > 2 << 30 else None
+    with tempfile.TemporaryDirectory(prefix="etcd", dir=parent) as folder:
         members = None
         try:
             members = Members(Path(folder), count)

@@ -26,7 +26,8 @@ from dsm_native._native.waiting import pidfd_open
 
 TESTS = Path(__file__).resolve().parent
 ROOT = TESTS.parent
-PREFIX = f"t{os.getpid()}."
+# CI runs tests as root, and meanwhile as another user in a PID namespace.
+PREFIX = f"{'u' if os.getuid() else 't'}{os.getpid()}."
 FREE_THREADED = "t" in sys.abiflags
 # Deprecations are errors in the tests, their scripts and their nodes. From 3.12, Python also warns
 # when a process with threads forks, which the tests do on purpose.

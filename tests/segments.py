@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
+import weakref
+from collections.abc import Iterator
 
 import dsm_native as dsm
 
@@ -41,13 +44,13 @@ class Segment:
     def __init__(self, name: str, node: int | None = None) -> None:
         tail = "" if node is None else f"-n{node}"
         self.path = f"/dev/shm/dsm-{os.getuid()}-{name}{tail}"
-        descriptor = os.open(self.path, os.O_RDWR)
+        self.descriptor = descriptor = os.open(self.path, os.O_RDWR)
         self.bytes = mmap.mmap(descriptor, os.fstat(descriptor).st_size)
-        os.close(descriptor)
+        weakref.finalize(self, os.close, descriptor)
 
     def flip(self, needle: bytes, at: int = 0, bit: int = 1) -> bool:
         """Flips a bit `at` bytes behind the start of the first place that holds the needle."""
-        found = self.bytes.find(needle)
+        found = next(self._search(needle), -1)
         if found >= 0:
             self.bytes[found + at] ^= bit
         return found >= 0
@@ -64,11 +67,22 @@ class Segment:
 
     def find_all(self, needle: bytes) -> list[int]:
         """Every place that holds the needle."""
-        places, at = [], self.bytes.find(needle)
-        while at >= 0:
-            places.append(at)
-            at = self.bytes.find(needle, at + 1)
-        return places
+        return list(self._search(needle))
+
+    def _search(self, needle: bytes) -> Iterator[int]:
+        """Search only backed pages, because reading a hole would take memory from /dev/shm."""
+        end = 0
+        while end < len(self.bytes):
+            try:
+                start = os.lseek(self.descriptor, end, os.SEEK_DATA)
+            except OSError as error:
+                if error.errno == errno.ENXIO:
+                    return
+                raise
+            end = os.lseek(self.descriptor, start, os.SEEK_HOLE)
+            while (at := self.bytes.find(needle, start, end)) >= 0:
+                yield at
+                start = at + 1
 
     def empty(self) -> None:
         """Zero everything at once, before another process can copy a part of it elsewhere."""

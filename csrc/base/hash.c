@@ -1,9 +1,9 @@
 /* Hashes long inputs. Those of 129 to 240 bytes use the mixing step from hash.h. Longer ones use
  * eight sums over 64-byte stripes, in the widest vectors that the CPU has.
  *
- * The loop is compiled for AVX2, SSE2 (every x86-64 CPU), NEON and plain integers. AVX2 is selected at
- * run time, from a table that the compiler's runtime library fills before main. All variants return
- * the same value. The tests build each by setting DSM_HASH_WIDTH_BITS to 64, 128 or 256.
+ * The loop is compiled for AVX2, SSE2, NEON and plain integers. AVX2 is selected at run time, from
+ * a table that the compiler's runtime library fills before main. All variants return the same
+ * value. The tests build each by setting DSM_HASH_WIDTH_BITS to 64, 128 or 256.
  */
 #include "hash.h"
 

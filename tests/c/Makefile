@@ -13,6 +13,7 @@
 ROOT := ../..
 OUT := $(ROOT)/build/c
 CC ?= gcc
+CROSS_CC ?= aarch64-linux-gnu-gcc
 TSAN_CC ?= clang
 WARNINGS := -Wall -Wextra -Werror
 DEBUG_FLAGS ?= -g
@@ -20,6 +21,7 @@ BRIEF_OPTIMIZATION ?= -O1
 CORE_FLAGS := -std=gnu11 $(DEBUG_FLAGS) $(WARNINGS) -DDSM_CRASH_POINTS -DDSM_DEBUG_CHECKS
 
 FLAGS_ctest := -O2
+FLAGS_arm := -O2 -g0 -fPIC -fvisibility=hidden -static
 FLAGS_asan := -O1 -fsanitize=address,undefined -fno-sanitize-recover=all -fno-omit-frame-pointer
 FLAGS_tsan := $(BRIEF_OPTIMIZATION) -fsanitize=thread
 
@@ -41,7 +43,7 @@ SLOW_TESTS := test_membership $(filter test_crash_%,$(TESTS)) $(addprefix test_s
 QUICK_TESTS := $(filter-out $(SLOW_TESTS),$(TESTS))
 THREAD_TESTS := $(filter test_thread_%,$(TESTS))
 
-.PHONY: ctest asan brief-sim brief-linux tsan brief-programs crash clean
+.PHONY: ctest asan brief-sim brief-linux tsan brief-programs arm-sim crash clean
 .DEFAULT_GOAL := ctest
 
 # run <flavour> <tests>: runs JOBS tests at a time, and fails if any of them fails. Tests name their
@@ -49,14 +51,15 @@ THREAD_TESTS := $(filter test_thread_%,$(TESTS))
 define run
 	@set -e; printf '%s\n' $(2) | xargs -P $(JOBS) -n 1 sh -c ' \
 	  start=$$(date +%s%N); \
-	  timeout $(TEST_TIMEOUT) $(OUT)/$(1)/$$0 || \
+	  timeout $(TEST_TIMEOUT) $(EMULATOR) $(OUT)/$(1)/$$0 || \
 	    { echo "$(1): $$0 FAILED with status $$? (124 is a timeout)"; exit 1; }; \
 	  echo "$(1): $$0 ok, $$(( ($$(date +%s%N) - start) / 1000000 )) ms"'
 	@left=$(if $(filter-out $(SIM_TESTS),$(2)),$$(ls /dev/shm | grep '^dsm-[0-9]*-ctest-' || true)); \
 	if [ -n "$$left" ]; then echo "left in /dev/shm: $$left"; exit 1; fi
 endef
 TEST_TIMEOUT ?= 300
-JOBS ?= $(shell nproc)
+JOBS ?= $(shell for kind in compilers test-workers; do \
+  $(or $(PYTHON),python3) $(ROOT)/scripts/machine.py $$kind; done | sort -n | head -1)
 
 define flavour
 $(OUT)/$(1)/core/replica/%.o: FLAGS_$(1) += -include crash_stores.h
@@ -86,6 +89,7 @@ endef
 $(eval $(call flavour,ctest,$(CC)))
 $(eval $(call flavour,asan,$(CC)))
 $(eval $(call flavour,tsan,$(TSAN_CC)))
+$(eval $(call flavour,arm,$(CROSS_CC)))
 .SECONDARY:
 
 ctest: $(addprefix $(OUT)/ctest/,$(TESTS))
@@ -106,6 +110,13 @@ tsan: $(addprefix $(OUT)/tsan/,$(THREAD_TESTS))
 
 brief-programs: $(addprefix $(OUT)/asan/,$(QUICK_TESTS)) $(addprefix $(OUT)/ctest/,$(SLOW_TESTS)) \
   $(addprefix $(OUT)/tsan/,$(THREAD_TESTS))
+
+# ../arm/Makefile builds the programs, and names them in PART.
+arm-sim: export DSM_TEST_ROUNDS := brief
+arm-sim: EMULATOR := qemu-aarch64 -cpu neoverse-n1
+arm-sim: TEST_TIMEOUT := 3600
+arm-sim:
+	$(call run,arm,$(PART))
 
 CRASH_TESTS := $(filter %_crash test_crash_%,$(TESTS))
 crash: export DSM_TEST_ROUNDS := all

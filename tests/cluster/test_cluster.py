@@ -10,6 +10,7 @@ from members import kinds
 from processes import await_collection, await_removal, eventually, node_pids, run, started
 
 import dsm_native as dsm
+from dsm_native._base.cgroups import cpu_quota
 from dsm_native.cluster.cluster import visit
 
 SMALL = "nodes=2, stripes=64"
@@ -51,7 +52,7 @@ def test_settings_outside_their_range_are_refused(settings, said_about):
 
 def test_defaults_fit_the_machine(name):
     with dsm.Cluster(name=name, stripes=64) as cluster:
-        assert len(cluster.nodes) == min(os.cpu_count(), 63)
+        assert len(cluster.nodes) == min(len(os.sched_getaffinity(0)), cpu_quota() or 63, 63)
         assert cluster.stats()["replication_factor"] == min(2, len(cluster.nodes))
 
 
@@ -126,7 +127,7 @@ def test_the_number_of_regions_grows_with_the_segments(name, tmp_path):
         assert len(cluster.region(last)) == 1
         assert cluster.check().clean
         cluster.checkpoint(tmp_path)
-    with dsm.restore(tmp_path) as again:
+    with dsm.restore(tmp_path, segment_bytes=80 << 20) as again:
         assert len(again.regions) == 5120
         assert again.region(last)["key"] == 1
 
@@ -220,6 +221,7 @@ def test_attached_handles_learn_that_the_cluster_stopped(name):
 
 
 @pytest.mark.usefixtures("many_descriptors")
+@pytest.mark.needs(files=8192)
 def test_participant_table_has_a_limit(name, tmp_path):
     with dsm.Cluster(nodes=1, name=name, stripes=1, segment_bytes="64m") as cluster:
         handles = [dsm.attach(name) for _ in range(1024)]

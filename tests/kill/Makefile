@@ -25,11 +25,16 @@ WRAP := -Wl,--wrap=mmap,--wrap=munmap,--wrap=dsm_os_random_u64
 .PHONY: all put cache corruption quick crash clean
 all: $(BUILD)/step $(BUILD)/step_cache $(BUILD)/corruption
 
-put: $(BUILD)/step
-	$(BUILD)/step --quick
+# step <program> <arguments>: builds and runs it, or says why this machine cannot. DSM_MUST_STEP
+# makes the latter a failure.
+step = +@if $(BUILD)/can_step; then $(MAKE) -s $(BUILD)/$(1) && $(BUILD)/$(1) $(2); \
+	else [ -z "$$DSM_MUST_STEP" ]; fi
 
-cache: $(BUILD)/step_cache
-	$(BUILD)/step_cache --quick
+put: $(BUILD)/can_step
+	$(call step,step,--quick)
+
+cache: $(BUILD)/can_step
+	$(call step,step_cache,--quick)
 
 # A fixed seed, so that a failure repeats. `crash` draws a new one.
 corruption: $(BUILD)/corruption
@@ -37,10 +42,14 @@ corruption: $(BUILD)/corruption
 
 quick: cache corruption
 
-crash: all
-	$(BUILD)/step
-	$(BUILD)/step_cache
+crash: $(BUILD)/can_step $(BUILD)/corruption
+	$(call step,step)
+	$(call step,step_cache)
 	$(BUILD)/corruption --count 100000
+
+$(BUILD)/can_step: can_step.c
+	@mkdir -p $(@D)
+	$(CC) $(WARN) $< -o $@
 
 $(BUILD)/release/%.o: ../../csrc/%.c $(CORE_HEADERS)
 	@mkdir -p $(@D)

@@ -17,7 +17,7 @@ import sys
 from pathlib import Path
 
 SECONDS_MAX = 300
-SOURCES = ("csrc", "dsm_native", "tests", "docs", "*.py", "*.toml", "*.md", "LICENSE")
+SOURCES = ("csrc", "dsm_native", "tests", "docs", "scripts", "*.py", "*.toml", "*.md", "LICENSE")
 BUILD_PRODUCTS = ("build/objects-*", "build/lib.*", "build/c/ctest", "build/kill/release")
 PROGRAM_FOLDERS = {"c": "build/c/ctest", "kill": "build/kill"}
 NO_WARNINGS = ("WARNINGS=-w", "WARN=-std=gnu11 -w")  # a bug may leave a variable unused

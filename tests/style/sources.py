@@ -58,7 +58,7 @@ def core() -> list[Path]:
 
 
 def python() -> list[Path]:
-    return found("dsm_native/**/*.py", "setup.py")
+    return found("dsm_native/**/*.py", "setup.py", "scripts/*.py")
 
 
 def bindings() -> list[Path]:

@@ -323,6 +323,7 @@ def test_queue_grows_as_memory_allows_and_frees_it_again(shared, acknowledge):
     assert shared_memory(shared) < before + (1 << 20)
 
 
+@pytest.mark.needs(shm_mib=300)
 def test_put_without_memory_raises_and_changes_nothing():
     with dsm.Cluster(nodes=1, stripes=64, segment_bytes=16 << 20, name=fresh_name()) as cluster:
         found, refused = cluster.queue("all of it"), None
