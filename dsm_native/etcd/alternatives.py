@@ -42,7 +42,10 @@ def explain_missing(name: str) -> AttributeError:
     """Return the error for an attribute that an application does not have."""
     start = f"cannot use {name} on an etcd application: it works within one host"
     if name in ACROSS_HOSTS:
-        return LocalOnlyError(f"{start}. Across hosts, use {ACROSS_HOSTS[name]}")
+        return LocalOnlyError(
+            f"{start}. Across hosts, use {ACROSS_HOSTS[name]}. .host.{name} is no replacement, "
+            f"because it covers only this host, and other hosts do not see its objects"
+        )
     if name in OF_ONE_HOST:
         return LocalOnlyError(
             f"{start}; use .host.{name} for this host's nodes and shared memory. It covers "

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dsm_native._base.entropy import chance
 from dsm_native.etcd.gateway import REQUEST_S
 
-PAUSE_MAX_S = 0.25
+PAUSE_MAX_S = 0.5
 
 
 class Turnstile:
@@ -33,8 +33,9 @@ class Turnstile:
             lock.release()
 
 
-def pace_attempts() -> Iterator[None]:
-    """Yield without end. The random pauses between grow, in units of one attempt's duration."""
+def pace_attempts(at_once: int = 1) -> Iterator[None]:
+    """Yield without end. After `at_once` attempts, pause randomly for ever more of their time."""
+    yield from [None] * (at_once - 1)
     factor = 2
     while True:
         started_at = time.monotonic()

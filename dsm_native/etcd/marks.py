@@ -52,6 +52,7 @@ class _Mark:
     lease: str
     expires_at: float  # etcd does not end the lease before this
     revision: int = 0
+    is_reused: bool = False
 
     def encode(self, outcome: bytes) -> bytes:
         """Return the value that records the outcome of the current attempt."""
@@ -109,7 +110,7 @@ class Marks:
                 reply = self._attempt(mark, request, deadline)
             except GoneError:
                 self._revoke(mark, seconds_left(deadline))
-                if not mark.revision:  # the mark is new, so the lease is the caller's
+                if not mark.is_reused:  # the expired lease is the caller's
                     raise
                 continue
             except (UnreachableError, StoreFullError, AccessDeniedError):
@@ -136,6 +137,7 @@ class Marks:
         with contextlib.suppress(IndexError):
             while True:
                 if seconds_left((mark := self._idle.pop()).expires_at) > needed_s:
+                    mark.is_reused = True
                     return mark
         ttl = math.ceil(2 * needed_s) + REUSE_S
         expires_at = time.monotonic() + ttl

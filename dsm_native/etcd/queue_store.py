@@ -5,12 +5,17 @@
     state:tail          written once per item that is put, so etcd's count of writes is the next N
     state:head          written once per item that is delivered for the first time
     state:done          written once per finished item
-    state:taken:SLOT    "N DELIVERIES" of an item before the head that is not consumed yet
+    state:taken:SLOT    stands for an item before the head that is not consumed yet
     state:holder:SLOT   exists while a consumer has that item, and has the lease of its process
 
 An item that is taken and has no holder is delivered again. Each step is one transaction, so a kill
 leaves nothing to repair. A get without acknowledgement also claims the item before it deletes it,
 so that a lost reply cannot lose the item.
+
+Consumers do not conflict while enough items wait. Each advances the head if it is before the tail,
+and learns its N from the reply. Its key "taken" is therefore empty at first, and holds
+"N DELIVERIES" once the item is requeued. The empty keys, in the order of their creation, stand for
+the first items that no key names. That recovers N after a kill or a lost reply.
 
 etcd visits every key of a range, whatever the limit, and also the deleted ones until a compaction.
 Items are therefore addressed by number, and a process reuses its slots.
@@ -18,7 +23,9 @@ Items are therefore addressed by number, and a process reuses its slots.
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -108,6 +115,9 @@ class QueueStore:
     def _key(self, suffix: str) -> str:
         return to_base64(self._prefix + suffix.encode())
 
+    def _item_key(self, number: int) -> str:
+        return self._key(f"item:{number:019}")
+
     def _range(self, suffix: str) -> dict[str, Any]:
         return prefix_range(self._prefix + suffix.encode())
 
@@ -192,7 +202,7 @@ class QueueStore:
                     version_condition(self._key(SETTINGS), state.settings_version),
                     self._compare_count(TAIL, "EQUAL", state.tail),
                 ]
-                write = put_request(self._key(f"item:{state.tail}"), data)
+                write = put_request(self._item_key(state.tail), data)
                 request = {"compare": conditions, "success": [write, put_request(self._key(TAIL))]}
                 if (reply := self._application._commit(request)).get("succeeded"):
                     self.written_revision = revision_of(reply)
@@ -203,88 +213,149 @@ class QueueStore:
 
     def claim(self, acknowledge: bool) -> Claim | QueueState:
         """Claim the first item, or return the state of an empty queue."""
-        with self._consumers.enter():
-            for _ in pace_attempts():
-                state = self.read(acknowledge)
-                if not state.has_item():
-                    break
-                claim = self._choose_returned(state) if state.returned else self._choose_head(state)
-                if claim is None:
-                    continue
-                try:
-                    if self._acquire(claim):
+        for _ in pace_attempts(at_once=2):  # the second usually finds the queue empty
+            state = self.read(acknowledge)
+            if state.returned:
+                with self._consumers.enter():
+                    state = self.read(acknowledge)
+                    if claim := self._claim_returned(state):
                         return claim
-                except BaseException:
-                    self.release_later(claim)
-                    raise
-                self._returned = []
+            if not state.has_item():
+                break
+            if not state.returned and (claim := self._claim_head(state)):
+                return claim
         return state
 
-    def _choose_head(self, state: QueueState) -> Claim:
+    def _claim_head(self, state: QueueState) -> Claim | None:
+        free_slots = self._application._free_slots.get()
         try:
-            slot = self._application._free_slots.get().pop()
+            slot = free_slots.pop()
         except IndexError:
             slot = os.urandom(12).hex()
-        return Claim(slot, state.head, 1, 0, state.created)
+        claim = Claim(slot, state.head, 1, 0, state.created)
+        head, taken = self._key(HEAD), self._key(TAKEN + slot)
+        operations = [range_request(head), put_request(head), put_request(taken)]
+        with self._release_on_error(claim):
+            found = self._acquire(claim, self._compare_count(HEAD, "LESS", state.tail), operations)
+            if found is None:
+                free_slots.append(slot)
+                return None
+            if found:
+                claim.number = int(found.get(head, {}).get("version", 0))
+            else:  # if the slot is no longer held, `_load` fails
+                numbers = {x.slot: x.number for x in self._list_taken(self.read(), held=True)}
+                claim.number = numbers.get(slot, 0)
+            return self._load(claim, found)
 
-    def _choose_returned(self, state: QueueState) -> Claim | None:
+    def _claim_returned(self, state: QueueState) -> Claim | None:
+        if not state.returned:
+            return None
         if len(self._returned) != state.returned:
-            reads = [{"request_range": self._range(suffix)} for suffix in (TAKEN, HOLDER)]
-            reply = self.gateway.read("/v3/kv/txn", {"success": reads})
-            pairs = {self._suffix(pair): pair for pair in list_pairs(reply)}
-            claims = []
-            for suffix, pair in pairs.items():
-                slot = suffix.rpartition(":")[2]
-                if HOLDER + slot not in pairs:
-                    number, deliveries = map(int, from_base64(pair["value"]).split())
-                    version = int(pair["mod_revision"])
-                    claims.append(Claim(slot, number, deliveries + 1, version, state.created))
-            self._returned = sorted(claims, key=lambda claim: -claim.number)
+            returned = self._list_taken(state, held=False)
+            self._returned = sorted(returned, key=lambda claim: -claim.number)
         try:
-            return self._returned.pop()
+            claim = self._returned.pop()
         except IndexError:
             return None
+        claim.deliveries += 1
+        taken = self._key(TAKEN + claim.slot)
+        write = put_request(taken, b"%d %d" % (claim.number, claim.deliveries))
+        with self._release_on_error(claim):
+            found = self._acquire(claim, version_condition(taken, claim.version), [write])
+            if found is None:
+                self._returned = []
+                return None
+            return self._load(claim, found)
 
-    def _acquire(self, claim: Claim) -> bool:
-        """Become the holder of an item and read it. Return False if another consumer was faster."""
-        item, taken, holder = self._keys_of(claim)
-        lease = self._application._leases.get_process_lease()
-        conditions = [self._compare_creation(claim.queue_created)]
-        operations = [
-            range_request(item),
-            put_request(taken, b"%d %d" % (claim.number, claim.deliveries)),
-            put_request(holder, claim.token, lease),
-        ]
-        if claim.version:
-            conditions.append(version_condition(taken, claim.version))
+    def _list_taken(self, state: QueueState, held: bool) -> list[Claim]:
+        """Return the latest deliveries of the items before a state's head, held or returned."""
+        items = {
+            "key": self._item_key(0),
+            "range_end": self._item_key(state.head),
+            "keys_only": True,
+        }
+        slots = [self._range(TAKEN), self._range(HOLDER)]
+        for ranges in (slots, [*slots, items]):  # the range of items is slow, and seldom needed
+            reads = [{"request_range": each} for each in ranges]
+            responses = self.gateway.read("/v3/kv/txn", {"success": reads})["responses"]
+            taken, holders, *stored = (
+                {
+                    self._suffix(pair).rpartition(":")[2]: pair
+                    for pair in list_pairs(each["response_range"])
+                }
+                for each in responses
+            )
+            wanted = {slot for slot in taken if (slot in holders) == held}
+            records = {
+                slot: tuple(map(int, from_base64(pair["value"]).split()))
+                for slot, pair in taken.items()
+                if "value" in pair
+            }
+            if wanted <= records.keys():
+                break
         else:
-            conditions.append(self._compare_count(HEAD, "EQUAL", claim.number))
-            operations.append(put_request(self._key(HEAD)))
+            unnamed = sorted(taken.keys() - records, key=lambda x: int(taken[x]["create_revision"]))
+            numbers = sorted(set(map(int, stored[0])) - {number for number, _ in records.values()})
+            records |= {slot: (number, 1) for slot, number in zip(unnamed, numbers, strict=False)}
+        return [
+            Claim(slot, number, deliveries, int(taken[slot]["mod_revision"]), state.created)
+            for slot, (number, deliveries) in records.items()
+            if slot in wanted
+        ]
+
+    @contextlib.contextmanager
+    def _release_on_error(self, claim: Claim) -> Iterator[None]:
         try:
-            reply = self._application._commit({"compare": conditions, "success": operations})
+            yield
+        except BaseException:
+            self.release_later(claim)
+            raise
+
+    def _acquire(
+        self, claim: Claim, condition: Any, operations: list[Any]
+    ) -> dict[str, Pair] | None:
+        """Become the holder of a slot, and read the item that it probably stands for.
+
+        Returns:
+            The pairs that were read, by key, which are none if the reply was lost. None if another
+            consumer was faster.
+        """
+        item, _, holder = self._keys_of(claim)
+        lease = self._application._leases.get_process_lease()
+        request = {
+            "compare": [self._compare_creation(claim.queue_created), condition],
+            "success": [range_request(item), *operations, put_request(holder, claim.token, lease)],
+        }
+        try:
+            reply = self._application._commit(request)
         except GoneError:  # this process was stopped or disconnected
             self._application._leases.drop(lease)
-            return False
+            return None
         if not reply.get("succeeded"):
-            if not claim.version:
-                self._application._free_slots.get().append(claim.slot)
-            return False
+            return None
         self.written_revision = claim.version = revision_of(reply)
-        if "responses" not in reply:
-            reread = {
-                "compare": [version_condition(taken, claim.version)],
-                "success": operations[:1],
+        reads = (each.get("response_range", {}) for each in reply.get("responses", ()))
+        return {pair["key"]: pair for read in reads for pair in list_pairs(read)}
+
+    def _load(self, claim: Claim, found: dict[str, Pair]) -> Claim | None:
+        """Add the item's data to a claim. Return None if the claim is already lost."""
+        item, _, holder = self._keys_of(claim)
+        pair = found.get(item)
+        if pair is None:
+            request = {
+                "compare": [version_condition(holder, claim.version)],
+                "success": [range_request(item)],
             }
-            reply = self.gateway.read("/v3/kv/txn", reread)
+            reply = self.gateway.read("/v3/kv/txn", request)
             if not reply.get("succeeded"):
-                return False
-        (pair,) = reply["responses"][0]["response_range"].get("kvs", [{}])
+                return None
+            (pair,) = list_pairs(reply) or [{}]
         claim.data = from_base64(pair.get("value", ""))
-        return True
+        return claim
 
     def _keys_of(self, claim: Claim) -> list[str]:
-        suffixes = f"item:{claim.number}", TAKEN + claim.slot, HOLDER + claim.slot
-        return [self._key(suffix) for suffix in suffixes]
+        slot = claim.slot
+        return [self._item_key(claim.number), self._key(TAKEN + slot), self._key(HOLDER + slot)]
 
     def _end_claim(self, claim: Claim, writes: list[Any]) -> bool:
         """Apply the writes. Return False if the queue was deleted, or raise NotOwnerError."""
@@ -314,7 +385,7 @@ class QueueStore:
     def restore(self, claim: Claim) -> None:
         """Requeue an item that was consumed for a caller that no longer wants it."""
         writes = [
-            put_request(self._key(f"item:{claim.number}"), claim.data),
+            put_request(self._item_key(claim.number), claim.data),
             put_request(self._key(TAKEN + claim.token.decode()), b"%d 0" % claim.number),
         ]
         self._commit([self._compare_creation(claim.queue_created)], writes)

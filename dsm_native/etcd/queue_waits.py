@@ -29,7 +29,7 @@ Result = TypeVar("Result")
 Condition = Callable[[QueueState], bool]
 QUIET_S = 5.0  # after this long without a change, the thread checks that its member is alive
 LINGER_S = 5.0  # the thread outlives the last wait by this
-HESITATION_S = 0.1
+HESITATION_MIN_S, HESITATION_MAX_S = 0.02, 0.25
 SLEEP_MAX_S = 3600.0
 
 
@@ -40,6 +40,7 @@ class _Waiter:
     refused: QueueState  # the state in which its latest attempt failed
     connections: int  # the watcher's count before that attempt
     loop: object = None  # has its own line, so that it holds up no thread while it is blocked
+    is_overtaken: bool = False  # the queue was empty at some time while it hesitated
 
 
 class QueueWatcher:
@@ -70,9 +71,9 @@ class QueueWatcher:
         with self._line_up(_Waiter(condition, woken.set, result, connections)) as waiter:
             while True:
                 woken.wait(min(seconds_left(deadline), SLEEP_MAX_S))
-                time.sleep(self._hesitate(deadline))
+                time.sleep(self._hesitate(waiter, deadline))
                 woken.clear()
-                if self._is_due(waiter) or not seconds_left(deadline):
+                if self._should_attempt(waiter, deadline):
                     waiter.connections, result = self._connections, attempt()
                     if self._is_last_attempt(waiter, result, deadline):
                         return result
@@ -101,9 +102,9 @@ class QueueWatcher:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(min(seconds_left(deadline), SLEEP_MAX_S)):
                         await woken.wait()
-                await asyncio.sleep(self._hesitate(deadline))
+                await asyncio.sleep(self._hesitate(waiter, deadline))
                 woken.clear()
-                if self._is_due(waiter) or not seconds_left(deadline):
+                if self._should_attempt(waiter, deadline):
                     waiter.connections = self._connections
                     result = await _run_in_thread(attempt, undo)
                     if self._is_last_attempt(waiter, result, deadline):
@@ -130,24 +131,34 @@ class QueueWatcher:
 
     def _is_due(self, waiter: _Waiter) -> bool:
         """Return whether another attempt may succeed or raise."""
-        state = self._state
-        # A restored etcd reuses revisions, so they are compared within one connection only.
-        if self.store.gateway.closed or waiter.connections != self._connections:
-            return self.store.gateway.closed or state is None or waiter.condition(state)
+        is_reconnected, state = waiter.connections != self._connections, self._state
+        if self.store.gateway.closed or state is None:
+            return self.store.gateway.closed or is_reconnected
         # A state from before this process's latest write would wake the next in line for nothing.
-        oldest = max(waiter.refused.revision + 1, self.store.written_revision)
-        return state is not None and state.revision >= oldest and waiter.condition(state)
+        if state.revision < self.store.written_revision:
+            return False
+        # A restored etcd reuses revisions, so they are compared within one connection only.
+        is_newer = is_reconnected or state.revision > waiter.refused.revision
+        return is_newer and waiter.condition(state)
 
-    def _hesitate(self, deadline: float) -> float:
+    def _should_attempt(self, waiter: _Waiter, deadline: float) -> bool:
+        is_due = self._is_due(waiter)
+        if is_due and waiter.is_overtaken:
+            waiter.wake()  # this is a new race, so it hesitates again
+        return (is_due and not waiter.is_overtaken) or not seconds_left(deadline)
+
+    def _hesitate(self, waiter: _Waiter, deadline: float) -> float:
+        waiter.is_overtaken = False
         return min(chance.uniform(0, self._hesitation_s), seconds_left(deadline))
 
     def _is_last_attempt(self, waiter: _Waiter, result: object, deadline: float) -> bool:
         if not isinstance(result, QueueState):
-            self._hesitation_s /= 4
+            self._hesitation_s = 0.0
             return True
         if not seconds_left(deadline):
             return True
-        self._hesitation_s, waiter.refused = HESITATION_S, result
+        self._hesitation_s = min(4 * self._hesitation_s or HESITATION_MIN_S, HESITATION_MAX_S)
+        waiter.refused = result
         return False
 
     def _wake_first(self) -> None:
@@ -155,6 +166,8 @@ class QueueWatcher:
             for line in list(self._lines.values()):
                 if line and self._is_due(line[0]):
                     line[0].wake()
+                elif line and line[0].condition is QueueState.has_item:  # others must not starve
+                    line[0].is_overtaken = True
 
     def close(self) -> None:
         """Stop the thread, and let the waiters find that the application is closed."""

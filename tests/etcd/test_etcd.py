@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -103,6 +104,26 @@ def test_host_local_features_are_refused_with_an_explanation(application):
     for bound in ({"ttl": 5}, {"max_bytes": "1M"}):
         with pytest.raises(dsm.UsageError, match=r"put\(ttl="):
             application.region("a", **bound)
+
+
+def test_advice_for_barriers_events_and_semaphores_holds_across_hosts(application, other):
+    def work(shop):
+        region = shop.region("advice")
+        region.wait("event", newer_than=0)
+        permit = shop.queue("permits").take()
+        region["sum"] += 1
+        permit.nack()
+        region.add("barrier")
+        arrived = version = 0
+        while arrived < 4:
+            arrived, version = region.wait("barrier", newer_than=version)
+        return region["sum"]
+
+    application.queue("permits", acknowledge=True).put(None)
+    with ThreadPoolExecutor(4) as threads:
+        sums = threads.map(work, [application, other] * 2)
+        application.region("advice").put_many({"sum": 0, "event": True})
+        assert list(sums) == [4] * 4
 
 
 def test_another_host_sees_the_writes_in_a_token(application, other):

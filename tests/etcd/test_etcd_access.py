@@ -6,14 +6,15 @@ import pickle
 import shutil
 import subprocess
 import types
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from etcd_members import ETCD, free_ports
-from processes import fresh_name
+from processes import eventually, fresh_name
 
 import dsm_native as dsm
 from dsm_native.cli import service
-from dsm_native.etcd.keyspace import to_base64
+from dsm_native.etcd.keyspace import prefix_range, to_base64
 
 ALL_KEYS = {"permType": "READWRITE", "key": to_base64(b"shop/"), "range_end": to_base64(b"shop0")}
 ID_KEY = {"permType": "READWRITE", "key": to_base64(b"dsm_native.id")}
@@ -84,6 +85,22 @@ def test_all_calls_work_and_tokens_are_renewed(secure):
             secure.root._gateway.change("/v3/auth/user/changepw", body)
             assert near.add("count") == near["count"] == number + 1
             assert shop._gateway._token != token
+
+
+def test_queues_need_no_further_permission(secure):
+    with dsm.open(secure.url("web:s3cret%2F%40")) as shop, ThreadPoolExecutor(1) as thread:
+        jobs = shop.queue("jobs")
+        item = thread.submit(jobs.get, timeout=60)
+        eventually(lambda: jobs._watchers.get()._state, "the consumer watches the queue")
+        jobs.put(shop.counter("done").add())
+        assert item.result() == 1
+
+
+def test_user_of_one_region_can_add_without_a_mark(secure):
+    permission = {**ALL_KEYS, **prefix_range(b"narrow/default/")}
+    secure.root._gateway.change("/v3/auth/role/grant", {"name": "web", "perm": permission})
+    with dsm.open(secure.url("web:s3cret%2F%40", name="narrow")) as shop:
+        assert [shop.default.add("n"), shop.default.add("n")] == [1, 2]
 
 
 def test_password_from_a_file_or_the_environment(secure, tmp_path, monkeypatch):

@@ -19,7 +19,14 @@ def list_marks(shop):
     return shop._gateway.read("/v3/kv/range", prefix_range(shop._prefix + b"mark:")).get("kvs", [])
 
 
-@pytest.fixture(params=["request", "reply", "both replies", "cancel's reply", "overtaking", "late"])
+@pytest.fixture(
+    params=[
+        "cancel's reply",
+        "overtaking",
+        "late",
+        *(pytest.param(x, marks=pytest.mark.long) for x in ("request", "reply", "both replies")),
+    ]
+)
 def disturbed(request, proxy):
     """Return a function that makes a call with a fault in its write, after `skip` good ones."""
 
@@ -133,7 +140,7 @@ def test_outcome_is_unknown_only_at_the_timeout(proxy, proxied, direct):
         assert result.result() == 1
     proxy.faults.extend([lose_request] * 1000)
     with pytest.raises(dsm.OutcomeUnknownError):
-        proxied.default.put("a", 1, if_version=0, timeout=1)
+        proxied.default.put("a", 1, if_version=0, timeout=2)
     proxy.faults.clear()
     assert proxied.default.add("n") == direct["n"] == 2
 
@@ -178,7 +185,9 @@ def test_forked_child_has_its_own_mark(direct):
 )
 def test_death_of_a_member_is_invisible(offset):
     with etcd() as members, dsm.open(f"{members.address}/shop", lock_timeout=60) as shop:
-        victim = shop._gateway._member_index = (members.leader(0) + offset) % 3
+        while (leader := members.leader(0)) is None:
+            assert len(members.living()) == 3
+        victim = shop._gateway._member_index = (leader + offset) % 3
         counter, jobs = shop.counter("done"), shop.queue("jobs")
         killed, sent, received = threading.Event(), [], []
 

@@ -12,6 +12,8 @@ from fractions import Fraction
 import numpy as np
 import pytest
 from children import Child
+from etcd_members import etcd
+from etcd_proxy import lose_reply
 from processes import eventually
 
 import dsm_native as dsm
@@ -65,6 +67,41 @@ def test_consumer_whose_lease_expired_loses_only_redelivered_items(proxied, dire
     assert stopped.get_nowait() == 2
     proxied.close()
     assert (other.get(), other.unfinished_tasks) == (2, 1)
+
+
+@pytest.mark.parametrize("faults", [[], [lose_reply]], ids=["reply", "lost reply"])
+def test_overtaken_consumer_gets_the_next_item_without_a_conflict(proxy, proxied, direct, faults):
+    jobs, other = proxied.queue("jobs", acknowledge=True), direct.queue("jobs")
+    for item in range(13):
+        other.put(item)
+    stale = jobs._store.read()
+    held = [other.take() for _ in range(11)]
+    held.pop(4).ack()
+    held.pop(1).nack()
+    proxy.faults.extend(faults)
+    assert items.decode_item(jobs._store._claim_head(stale).data, False) == 11
+    direct.close()
+    eventually(lambda: jobs.qsize() == 11, "the items are requeued")
+    received = []
+    while not jobs.empty():
+        delivery = jobs.take()
+        received.append((delivery.item, delivery.delivery_count))
+        delivery.ack()
+    assert received == [*((item, 2) for item in range(11) if item != 4), (12, 1)]
+    assert jobs._store._claim_head(stale) is None
+
+
+def test_full_etcd_refuses_items_and_still_deletes():
+    with etcd(1) as members, dsm.open(f"{members.address}/shop", lock_timeout=60) as shop:
+        jobs, version = shop.queue("jobs"), shop.default.put("a", 1)
+        jobs.put(1)
+        shop._gateway.read("/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"})
+        with pytest.raises(dsm.StoreFullError):
+            jobs.put(2)
+        assert jobs.qsize() == 1
+        assert shop.default.delete("a", if_version=version) > version
+        jobs.delete()
+        assert jobs.empty()
 
 
 def test_waiters_share_one_watch_and_an_item_wakes_one(proxy, proxied, direct, monkeypatch):
