@@ -73,6 +73,11 @@ static dsm_status lay_out_node(const dsm_config_shm *config, dsm_layout *out) {
   out->node_routes = take(&end, stripes * 8);
   out->node_table_copy = take(&end, sizeof(dsm_node_table_shm));
   out->stripe_copies = take(&end, stripes * sizeof(dsm_stripe_copy_shm));
+  if (config->node_count >= DSM_PACKED_NODES_MIN && stripes <= DSM_PACKED_STRIPES_MAX)
+    out->packed_copies =
+        take(&end, sizeof(dsm_packed_copies_shm) +
+                       (stripes * config->replicas / config->node_count + config->replicas) *
+                           sizeof(dsm_stripe_copy_shm));
   out->page_count = config->node_segment_bytes / DSM_ARENA_PAGE_BYTES;
   out->pages = take(&end, out->page_count * sizeof(dsm_page_shm));
   out->node_regions = take(&end, out->region_max * sizeof(dsm_region_shm));

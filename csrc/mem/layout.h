@@ -301,6 +301,19 @@ _Static_assert(sizeof(dsm_stripe_copy_shm) == 192, "three cache lines; the first
 _Static_assert(offsetof(dsm_stripe_copy_shm, gen) == 56, "a reader needs one line");
 _Static_assert(offsetof(dsm_stripe_copy_shm, partial) == 80, "a small change needs two");
 
+/* With many nodes, each stores few stripes. The copies of a node's initial stripes are then packed
+ * after the ordinary ones, which get memory only when they are needed (stripe/packing.h). */
+#define DSM_PACKED_NODES_MIN 17u
+#define DSM_PACKED_STRIPES_MAX 1024u
+#define DSM_SPARSE_MAGIC 0x535250534D534400ull /* "\0DSMSPRS" */
+
+typedef struct dsm_packed_copies_shm {
+  _Alignas(64) dsm_atomic_u64 sparse;     /* DSM_SPARSE_MAGIC: the ordinary copies do not exist */
+  _Alignas(64) dsm_stripe_copy_shm empty; /* stands in for each of them meanwhile */
+  dsm_stripe_copy_shm copies[];
+} dsm_packed_copies_shm;
+_Static_assert(sizeof(dsm_packed_copies_shm) == 256, "a line and one copy");
+
 /* A page map entry. It is maintained for a run's first page; `run` is also set for its last
  * page. */
 typedef struct dsm_page_shm {
@@ -483,6 +496,7 @@ typedef struct dsm_layout {
   uint64_t node_checksums_owed, node_routes, node_regions, node_table_copy, stripe_copies, pages,
       data;
   uint64_t node_bytes;
+  uint64_t packed_copies; /* 0: the cluster packs none */
   uint32_t sync_block_count, region_max, sync_max, pin_max, worker_max;
   /* The slots are, in order: the owner, the workers, DSM_CLIENTS_BACKED clients, the observers, and
    * the other clients. Those last slots are backed when they are first taken. */

@@ -56,6 +56,8 @@ typedef struct dsm_space {
   dsm_atomic_u64 nodes_lost; /* bit per corrupt node that this process is rebuilding */
   void (*release_deferred)(struct dsm_space *space); /* see backing.h */
   dsm_atomic_u64 huge_pages_at_ns; /* after a refusal, none are requested before this time */
+  /* For each initial replica of a stripe: its index among the packed copies << 6 | 1 + its node. */
+  uint16_t packed[DSM_REPLICAS_MAX][DSM_PACKED_STRIPES_MAX];
 } dsm_space;
 
 _Static_assert(offsetof(dsm_space, nodes) == offsetof(dsm_space, segments[1]), "no gap between");
@@ -303,10 +305,37 @@ static inline dsm_atomic_u64 *dsm_space_snapshot_pins(const dsm_space *space) {
   return (dsm_atomic_u64 *)(void *)(space->control.base + space->layout.snapshot_pins);
 }
 
+static inline dsm_packed_copies_shm *dsm_space_packed_copies(const dsm_space *space,
+                                                             unsigned node) {
+  return (dsm_packed_copies_shm *)(void *)(space->nodes[node].base + space->layout.packed_copies);
+}
+
+/* The offset of a stripe's copy at a node that stores the stripe. It never changes. */
+static inline uint64_t dsm_space_stored_copy_offset(const dsm_space *space, unsigned node,
+                                                    uint32_t stripe) {
+  if (DSM_UNLIKELY(space->layout.packed_copies))
+    for (unsigned i = 0; i < DSM_REPLICAS_MAX; i++)
+      if ((space->packed[i][stripe] & 63u) == 1 + node)
+        return space->layout.packed_copies + sizeof(dsm_packed_copies_shm) +
+               (uint64_t)(space->packed[i][stripe] >> 6) * sizeof(dsm_stripe_copy_shm);
+  return space->layout.stripe_copies + stripe * sizeof(dsm_stripe_copy_shm);
+}
+
+/* It is not inlined, so that the calls of small clusters stay short. */
+uint64_t dsm__space_packed_copy_offset(const dsm_space *space, unsigned node, uint32_t stripe);
+
+/* The offset of a stripe's copy at any mapped node, or of the empty copy that stands in for it. */
+static inline uint64_t dsm_space_copy_offset(const dsm_space *space, unsigned node,
+                                             uint32_t stripe) {
+  if (DSM_UNLIKELY(space->layout.packed_copies))
+    return dsm__space_packed_copy_offset(space, node, stripe);
+  return space->layout.stripe_copies + stripe * sizeof(dsm_stripe_copy_shm);
+}
+
 static inline dsm_stripe_copy_shm *dsm_space_stripe_copy(const dsm_space *space, unsigned node,
                                                          uint32_t stripe) {
-  return (dsm_stripe_copy_shm *)(void *)(space->nodes[node].base + space->layout.stripe_copies) +
-         stripe;
+  return (dsm_stripe_copy_shm *)(void *)(space->nodes[node].base +
+                                         dsm_space_copy_offset(space, node, stripe));
 }
 
 static inline dsm_page_shm *dsm_space_page(const dsm_space *space, unsigned node, uint64_t page) {

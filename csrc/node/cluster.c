@@ -56,8 +56,7 @@ static dsm_status check_control(dsm_call *call, dsm_cluster *cluster, const char
   if (space->control.bytes != space->layout.control_bytes)
     return dsm_fail(call, DSM_CORRUPT, "the control segment has the wrong size", -1, -1,
                     space->control.bytes, space->layout.control_bytes);
-  dsm__cluster_configure(cluster, &config);
-  return DSM_OK;
+  return dsm__cluster_configure(cluster, &config);
 }
 
 /* Whether the recorded pids are those of another PID namespace. */

@@ -10,6 +10,9 @@
 #include "../mem/lock.h"
 #include "../mem/user.h"
 #include "../object/stripe_lock.h"
+#include "../proto/hash_ring.h"
+#include "../proto/placement.h"
+#include "../stripe/packing.h"
 #include "registry.h"
 
 #define UNLINK_WAIT_MS 200u
@@ -25,7 +28,30 @@ dsm_cluster *dsm__cluster_new(void) {
   return cluster;
 }
 
-void dsm__cluster_configure(dsm_cluster *cluster, const dsm_config_shm *config) {
+/* Fills space->packed from the placement that the cluster was created with. */
+static dsm_status compute_packing(dsm_space *space) {
+  if (!space->layout.packed_copies) return DSM_OK;
+  uint32_t weights[DSM_NODES_MAX] = {0}, counts[DSM_NODES_MAX] = {0};
+  dsm_placement_list lists[DSM_PACKED_STRIPES_MAX];
+  dsm_placement_rules rules = {space->stripe_count, space->replicas, weights,
+                               space->config.virtual_nodes};
+  for (unsigned node = 0; node < space->config.node_count; node++)
+    weights[node] = DSM_HASH_RING_WEIGHT_ONE;
+  void *scratch = malloc(dsm_placement_bytes(&rules));
+  if (!scratch) return DSM_OS;
+  memset(lists, DSM_PLACEMENT_NO_NODE, sizeof lists);
+  dsm_status status = dsm_placement_plan(&rules, scratch, lists);
+  free(scratch);
+  for (uint32_t stripe = 0; stripe < space->stripe_count && status == DSM_OK; stripe++)
+    for (uint32_t i = 0; i < space->replicas; i++) {
+      unsigned node = lists[stripe].nodes[i];
+      if (counts[node] < dsm_packing_capacity(&space->layout))
+        space->packed[i][stripe] = (uint16_t)(counts[node]++ << 6 | (1 + node));
+    }
+  return status;
+}
+
+dsm_status dsm__cluster_configure(dsm_cluster *cluster, const dsm_config_shm *config) {
   dsm_space *space = &cluster->space;
   space->config = *config;
   space->hash_seed = config->hash_seed;
@@ -33,6 +59,7 @@ void dsm__cluster_configure(dsm_cluster *cluster, const dsm_config_shm *config) 
   space->stripe_shift = 64 - (uint32_t)__builtin_ctz(config->stripe_count);
   space->replicas = config->replicas;
   memcpy(cluster->name, config->name, sizeof cluster->name - 1);
+  return compute_packing(space);
 }
 
 void dsm__cluster_free(dsm_cluster *cluster) {

@@ -28,7 +28,7 @@ typedef struct dsm_cluster {
 /* Returns a handle with one reference and no mappings, or NULL if there is no memory. */
 dsm_cluster *dsm__cluster_new(void);
 /* Adopts a configuration whose layout has been computed. */
-void dsm__cluster_configure(dsm_cluster *cluster, const dsm_config_shm *config);
+dsm_status dsm__cluster_configure(dsm_cluster *cluster, const dsm_config_shm *config);
 /* Unmaps and frees. */
 void dsm__cluster_free(dsm_cluster *cluster);
 

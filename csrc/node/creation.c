@@ -115,7 +115,7 @@ static dsm_status create(dsm_call *call, dsm_cluster *cluster, const dsm_config_
                     "the sizes of the cluster are invalid (segment_bytes={left}, stripes={right}); "
                     "use larger segments or fewer stripes",
                     -1, -1, config->node_segment_bytes, config->stripe_count);
-  dsm__cluster_configure(cluster, config);
+  DSM_TRY(dsm__cluster_configure(cluster, config));
   space->node_count = config->node_count;
   space->user = dsm_os_user();
   dsm_space_segment_name(name, space, -1);

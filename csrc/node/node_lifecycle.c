@@ -11,6 +11,7 @@
 #include "../mem/region_record.h"
 #include "../mem/backing.h"
 #include "../mem/user.h"
+#include "../stripe/packing.h"
 #include "../stripe/route.h"
 #include "../stripe/stripe.h"
 #include "event.h"
@@ -32,7 +33,6 @@ static dsm_status fill(dsm_call *call, unsigned node, uint32_t segment_number) {
   header->segment_number = dsm_headers_segment_number(segment_number);
   DSM_CRASH_POINT("create.header");
   for (uint32_t stripe = 0; stripe < space->stripe_count; stripe++) {
-    dsm_stripe_init(call->space, node, stripe);
     /* A copy with the original's seal, so that the control segment is no single point of failure
      * (I-7). */
     dsm_store_relaxed_u64(dsm_space_node_route(space, node, stripe),
@@ -56,7 +56,9 @@ dsm_status dsm_node_make(dsm_call *call, unsigned node, uint32_t segment_number)
   dsm_user_share(space, &space->nodes[node]);
   space->segment_numbers[node] = segment_number;
   DSM_CRASH_POINT("create.node");
-  status = dsm_backing_acquire(call, &space->nodes[node], 0, space->layout.pages);
+  status = dsm_backing_acquire(call, &space->nodes[node], 0, space->layout.stripe_copies);
+  if (status == DSM_OK)
+    status = dsm_packing_init(call, node, segment_number == 1 && node < space->config.node_count);
   DSM_TRY(store_full(call, status, node, space->layout.pages));
   dsm_backing_prepare(call, 2 * DSM_PAGE_BYTES); /* both ends of the page map */
   return fill(call, node, segment_number);

@@ -9,6 +9,7 @@
 #include "../mem/nodes.h"
 #include "../mem/region_record.h"
 #include "../repair/repair.h"
+#include "../stripe/packing.h"
 #include "../stripe/pending_extent.h"
 #include "../stripe/route.h"
 #include "../stripe/table.h"
@@ -62,7 +63,7 @@ static bool lacks_any(const dsm_move *self, const dsm_route *route) {
   return false;
 }
 
-static dsm_status check_wanted(dsm_call *call, const dsm_move *self, const dsm_route *route) {
+static dsm_status prepare_targets(dsm_call *call, const dsm_move *self, const dsm_route *route) {
   for (uint32_t position = 0; position < self->count; position++) {
     unsigned node = self->nodes[position];
     dsm_node_entry entry;
@@ -72,6 +73,7 @@ static dsm_status check_wanted(dsm_call *call, const dsm_move *self, const dsm_r
         self->lost >> node & 1)
       return dsm_fail(call, DSM_RETRY, "the target node is not in service", (int)node, self->stripe,
                       entry.state, DSM_NODE_UP);
+    DSM_TRY(dsm_packing_expand(call, node));
   }
   return DSM_OK;
 }
@@ -249,7 +251,7 @@ static dsm_status step(dsm_call *call, dsm_move *self, const dsm_route *route, b
   if (self->published) return tidy(call, self, route, done);
   bool ready = true;
   DSM_TRY(choose_source(call, self, route));
-  DSM_TRY(check_wanted(call, self, route));
+  DSM_TRY(prepare_targets(call, self, route));
   if (lacks_any(self, route)) DSM_TRY(fill(call, self, route, &ready));
   if (!ready) return DSM_OK;
   DSM_TRY(publish(call, self, route));

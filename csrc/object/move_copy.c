@@ -24,7 +24,7 @@ static void give_up(dsm_call *call, uint32_t stripe, unsigned node) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   bool ok;
   uint64_t gen = dsm_sealed_load(call->space, node + 1, &copy->gen, &ok);
-  dsm_stripe_init(call->space, node, stripe);
+  dsm_stripe_init(call->space, node, copy);
   dsm_sealed_store(call->space, node + 1, &copy->gen, gen + 1);
 }
 

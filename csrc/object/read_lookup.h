@@ -35,7 +35,8 @@ dsm_status dsm_read_elsewhere(dsm_call *call, const dsm_key *key, dsm_read *read
 /* The object's address. It is derived from the stripe copy, because a view may outlive the node's
  * mapping. */
 static inline const uint8_t *dsm_read_object(const dsm_space *space, const dsm_read *read) {
-  return (const uint8_t *)(read->copy - read->stripe) - space->layout.stripe_copies + read->offset;
+  return (const uint8_t *)read->copy -
+         dsm_space_stored_copy_offset(space, read->node, read->stripe) + read->offset;
 }
 
 static inline const uint8_t *dsm_read_value(const dsm_space *space, const dsm_read *read) {

@@ -329,7 +329,7 @@ static void give_up(dsm_verify *verify, unsigned node) {
   dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, verify->stripe);
   uint64_t gen = next_gen(verify);
   dsm_pending_extents_forget(verify->call, verify->stripe, node);
-  dsm_stripe_init(space, node, verify->stripe);
+  dsm_stripe_init(space, node, copy);
   dsm_sealed_store(space, node + 1, &copy->gen, gen);
 }
 

@@ -4,8 +4,7 @@
 #include "../base/crash.h"
 #include "table.h"
 
-void dsm_stripe_init(dsm_space *space, unsigned node, uint32_t stripe) {
-  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(space, node, stripe);
+void dsm_stripe_init(dsm_space *space, unsigned node, dsm_stripe_copy_shm *copy) {
   dsm_atomic_u64 *words = (dsm_atomic_u64 *)(void *)copy;
   for (size_t i = 0; i < sizeof *copy / sizeof *words; i++)
     dsm_sealed_store(space, node + 1, &words[i], 0);

@@ -27,7 +27,7 @@ uint64_t dsm_stripe_take_run(dsm_log *log, unsigned node, uint32_t stripe);
 dsm_status dsm_stripe_release_reserved(dsm_call *call, uint32_t stripe, unsigned node);
 
 /* Initializes an empty stripe copy of a new node. Call it before any other process can attach. */
-void dsm_stripe_init(dsm_space *space, unsigned node, uint32_t stripe);
+void dsm_stripe_init(dsm_space *space, unsigned node, dsm_stripe_copy_shm *copy);
 
 /* Reads the generation of the stripe copy at a node. Returns DSM_CORRUPT if its check fails. */
 static inline dsm_status dsm_stripe_gen(dsm_call *call, unsigned node, uint32_t stripe,

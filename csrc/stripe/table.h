@@ -93,8 +93,7 @@ static inline uint32_t dsm_slot_home(uint64_t hash, uint32_t capacity) {
 static inline bool dsm_table_decode(const dsm_space *space, unsigned node, uint32_t stripe,
                                     uint64_t word, dsm_table *out) {
   bool ok;
-  dsm_locator locator = dsm_locator_make(node + 1, space->layout.stripe_copies +
-                                                       stripe * sizeof(dsm_stripe_copy_shm) +
+  dsm_locator locator = dsm_locator_make(node + 1, dsm_space_copy_offset(space, node, stripe) +
                                                        offsetof(dsm_stripe_copy_shm, table));
   uint64_t value = dsm_unseal(word, locator, &ok);
   out->size = (unsigned)(value & 63);
