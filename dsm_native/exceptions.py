@@ -282,7 +282,7 @@ class TornWriteError(DSMError):
 
 
 class SystemCallError(DSMError, OSError):
-    """A system call failed."""
+    """A system call failed. The message names it."""
 
 
 class NodeLostError(DSMError):

@@ -74,8 +74,16 @@ static uint64_t release_runs(dsm_call *call, unsigned node, uint64_t bytes, uint
   return released;
 }
 
+/* Without holes, a released run keeps its memory, but needs free space to be backed again. */
+static bool can_release(const dsm_space *space, unsigned node) {
+  return dsm_space_intact(space, node) && dsm_os_segment_can_discard(&space->nodes[node]);
+}
+
 uint64_t dsm_backing_release_free(dsm_call *call, unsigned node) {
   dsm_call own = dsm_call_make(call->space, 0);
+  if (!dsm_os_segment_can_discard(&call->space->nodes[node]) &&
+      dsm_os_available_bytes() < call->space->layout.node_bytes)
+    return 0;
   uint64_t reserve = dsm_arena_reserve_pages(call->space) * DSM_ARENA_PAGE_BYTES;
   own.uses_reserve = reserve && dsm_os_available_bytes() >= reserve + SPARE_BYTES;
   return release_runs(&own, node, UINT64_MAX, 1);
@@ -88,8 +96,7 @@ static bool suffices(dsm_call *call, uint64_t bytes) {
     dsm_call own = dsm_call_make(call->space, 0);
     dsm_arena_usage usage;
     /* Read without the locks. A stale count costs only a failed attempt or a retry. */
-    if (dsm_space_intact(call->space, node) &&
-        dsm_arena_available_read(&own, node, &usage) == DSM_OK)
+    if (can_release(call->space, node) && dsm_arena_available_read(&own, node, &usage) == DSM_OK)
       available += usage.free_pages * DSM_ARENA_PAGE_BYTES;
   }
   return available >= bytes;
@@ -102,7 +109,7 @@ uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t bytes, int held) {
   if (bytes < BYTES_MIN) bytes = BYTES_MIN;
   for (unsigned node = 0; node < space->node_count && given < bytes; node++) {
     dsm_call own = dsm_call_make(call->space, 0);
-    if (!dsm_space_intact(space, node)) continue;
+    if (!can_release(space, node)) continue;
     if ((int)node != held && dsm__arena_lock(&own, node) != DSM_OK) continue;
     given += release_runs(&own, node, bytes - given, PAGES_MIN);
     if ((int)node != held) dsm__arena_unlock(&own, node);

@@ -111,8 +111,14 @@ static uint32_t find_slot(const dsm_fifo_shm *shared, uint64_t chunk, uint32_t h
   return DSM_FIFO_SLOTS;
 }
 
-static uint32_t assign_slot(dsm_fifo_shm *shared, uint64_t chunk) {
+static uint32_t assign_slot(const dsm_fifo *fifo, uint64_t chunk) {
+  dsm_fifo_shm *shared = fifo->shared;
   uint64_t read_chunks = dsm_load_acquire_u64(&shared->read_chunks);
+  /* A kernel that cannot punch holes has retained the chunks behind the slots. */
+  if (shared->overflow_end && shared->overflow_end <= read_chunks) {
+    dsm_os_memory_file_truncate(fifo->file, slot_offset(DSM_FIFO_SLOTS));
+    shared->overflow_end = 0;
+  }
   for (uint32_t slot = 0; slot < DSM_FIFO_SLOTS; slot++) {
     if (dsm_load_relaxed_u64(&shared->slots[slot]) > read_chunks) continue;
     if (slot >= shared->recent_slots) shared->recent_slots = slot + 1;
@@ -121,6 +127,7 @@ static uint32_t assign_slot(dsm_fifo_shm *shared, uint64_t chunk) {
     dsm_store_release_u64(&shared->slots[slot], chunk + 1);
     return slot;
   }
+  if (shared->overflow_end <= chunk) shared->overflow_end = chunk + 1;
   return DSM_FIFO_SLOTS;
 }
 
@@ -128,8 +135,7 @@ static uint32_t assign_slot(dsm_fifo_shm *shared, uint64_t chunk) {
 static uint64_t locate_cursor(dsm_fifo *fifo, dsm_fifo_role end) {
   uint64_t chunk = fifo->cursors[end] / CHUNK_BYTES, within = fifo->cursors[end] % CHUNK_BYTES;
   uint32_t slot = find_slot(fifo->shared, chunk, fifo->hints[end]);
-  if (slot == DSM_FIFO_SLOTS && end == DSM_FIFO_PUT && within == 0)
-    slot = assign_slot(fifo->shared, chunk);
+  if (slot == DSM_FIFO_SLOTS && end == DSM_FIFO_PUT && within == 0) slot = assign_slot(fifo, chunk);
   fifo->hints[end] = slot;
   return slot_offset(slot == DSM_FIFO_SLOTS ? slot + chunk : slot) + within;
 }

@@ -45,6 +45,7 @@ typedef struct dsm_fifo_shm {
   dsm_fifo_signal_shm signals[3];
   uint64_t capacity; /* in messages */
   dsm_atomic_u64 read_chunks;
+  uint64_t overflow_end;    /* 1 + the latest chunk behind the slots, or 0 after a truncation */
   dsm_atomic_u64 trim_ns;   /* when the next trim is due, or 0 */
   dsm_atomic_u32 is_polled; /* whether any process watches the event descriptor */
   uint32_t recent_slots;    /* no slot from this one on has got a chunk since the last trim */

@@ -6,6 +6,7 @@
 #include <sys/stat.h>
 
 #include "os.h"
+#include "os_failure.h"
 
 #define SHM_FOLDER "/dev/shm"
 
@@ -17,7 +18,7 @@ static inline uint64_t identity(const struct stat *info) {
  * descriptors, and the next file that it opens reuses the number. */
 static inline bool ours(const dsm_os_segment *segment, struct stat *info) {
   if (fstat(segment->handle, info) == 0 && identity(info) == segment->file) return true;
-  errno = EBADF;
+  dsm_os_fail_with("fstat", EBADF);
   return false;
 }
 

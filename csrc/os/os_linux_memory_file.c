@@ -54,6 +54,10 @@ bool dsm_os_memory_file_read(int file, uint64_t offset, void *target, uint64_t b
   return true;
 }
 
+bool dsm_os_memory_file_truncate(int file, uint64_t bytes) {
+  return ftruncate(file, (off_t)bytes) == 0;
+}
+
 void dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t bytes) {
   fallocate(file, FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, (off_t)offset, (off_t)bytes);
 }

@@ -43,10 +43,12 @@ uint8_t *dsm_os_map(int descriptor, uint64_t offset, uint64_t bytes, bool shared
     area = mmap(NULL, bytes + huge, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (area == MAP_FAILED) {
     area = mmap(NULL, bytes, access, flags, descriptor, (off_t)offset);
+    if (area == MAP_FAILED) dsm_os_fail("mmap");
     return area == MAP_FAILED ? NULL : area;
   }
   uint64_t gap = (offset - (uintptr_t)area) & (huge - 1);
   if (mmap(area + gap, bytes, access, flags | MAP_FIXED, descriptor, (off_t)offset) == MAP_FAILED) {
+    dsm_os_fail("mmap");
     munmap(area, bytes + huge);
     return NULL;
   }

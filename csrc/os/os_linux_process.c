@@ -10,15 +10,13 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/mman.h>
 #include <sys/random.h>
-#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
 #include "../base/check.h"
-#include "../base/limits.h"
+#include "os_failure.h"
 
 #ifndef SYS_pidfd_open
 #define SYS_pidfd_open 434
@@ -83,7 +81,7 @@ dsm_status dsm_os_process_self(dsm_os_process *out) {
   process_stat stat = {0};
   dsm_status status = read_stat((uint32_t)getpid(), &stat);
   *out = (dsm_os_process){.pid = (uint32_t)getpid(), .start_ticks = stat.start_ticks};
-  return status == DSM_OK ? DSM_OK : DSM_OS;
+  return status == DSM_OK ? DSM_OK : dsm_os_fail("open(/proc/PID/stat)");
 }
 
 char dsm_os_process_state(const dsm_os_process *process) {
@@ -101,9 +99,11 @@ bool dsm_os_process_alive(const dsm_os_process *process) {
   return (stat.state != 'Z' && stat.state != 'X') || stat.threads > 1;
 }
 
+/* The link reads "pid:[INODE]". In older versions of gVisor, each stat reports another inode. */
 uint64_t dsm_os_pid_namespace(void) {
-  struct stat info;
-  return stat("/proc/self/ns/pid", &info) == 0 ? (uint64_t)info.st_ino : 0;
+  char link[48] = {0};
+  if (readlink("/proc/self/ns/pid", link, sizeof link - 1) < 0) return 0;
+  return strtoull(link + strlen("pid:["), NULL, 10);
 }
 
 int dsm_os_pidfd_open(uint32_t pid) {
@@ -206,20 +206,4 @@ void dsm_os_processor_leave(void) {
   CPU_CLR(here, &others);
   if (CPU_COUNT(&others) == 0 || sched_setaffinity(0, sizeof others, &others) < 0) return;
   sched_setaffinity(0, sizeof allowed, &allowed);
-}
-
-const volatile uint32_t *dsm_os_fork_flag_open(void) {
-  uint32_t *page =
-      mmap(NULL, DSM_PAGE_BYTES, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
-  if (page == MAP_FAILED) return NULL;
-  if (madvise(page, DSM_PAGE_BYTES, MADV_WIPEONFORK) < 0) {
-    munmap(page, DSM_PAGE_BYTES);
-    return NULL;
-  }
-  *page = 1;
-  return page;
-}
-
-void dsm_os_fork_flag_close(const volatile uint32_t *flag) {
-  if (flag) munmap((void *)(uintptr_t)flag, DSM_PAGE_BYTES);
 }

@@ -24,7 +24,8 @@
 #ifndef SYS_close_range
 #define SYS_close_range 436
 #endif
-#define CLOSED_ONE_BY_ONE_MAX 65536u /* the limit can be a billion */
+#define CLOSED_ONE_BY_ONE_MAX 65536u       /* the limit can be a billion */
+#define BACKGROUND_MARK (0x64736ull << 44) /* dsm_native/nodes/marks.py */
 
 bool dsm_os_process_signal(const dsm_os_process *process, int descriptor, dsm_os_signal signal) {
   static const int numbers[] = {[DSM_OS_SIGNAL_KILL] = SIGKILL,
@@ -95,7 +96,7 @@ dsm_status dsm_os_process_start(char *const *command, char *const *environment,
   if (!program_open(&next, command, environment)) return DSM_OS;
   int failed = program_run(&next, &pid);
   program_close(&next);
-  if (failed) return DSM_OS;
+  if (failed) return dsm_os_fail_with("posix_spawn", failed);
   dsm_os_process_of((uint32_t)pid, out);
   return DSM_OK;
 }
@@ -116,6 +117,10 @@ static void close_others(unsigned kept) {
   close_between(kept + 1, ~0u);
 }
 
+/* The exit status of the clone is 0, NOT_NEEDED, or an error number that may have this bit. */
+#define OPEN_FAILED 128
+#define NOT_NEEDED 255
+
 /* Runs in a single-threaded clone, so it may only make system calls. Returns the exit status. */
 static int lock_and_run(const program *next, int file, uint32_t number, const dsm_atomic_u32 *word,
                         uint32_t expected) {
@@ -125,16 +130,27 @@ static int lock_and_run(const program *next, int file, uint32_t number, const ds
   close_others((unsigned)file);
   /* The lock belongs to the descriptor, not to the process. */
   int own = open(path, O_RDWR | O_CLOEXEC);
-  if (own < 0) return DSM_OS;
+  if (own < 0) return OPEN_FAILED | errno;
   dsm_os_segment locked = {.handle = own};
   if (!dsm_os_file_lock(&locked, number, DSM_OS_EXCLUSIVE) ||
       dsm_load_acquire_u32(word) != expected)
-    return DSM_EXISTS;
+    return NOT_NEEDED;
   if (own == DSM_OS_LOCK_DESCRIPTOR ? fcntl(own, F_SETFD, 0) < 0
                                     : dup2(own, DSM_OS_LOCK_DESCRIPTOR) < 0)
-    return DSM_OS;
+    return OPEN_FAILED | errno;
   setsid();
-  return program_run(next, &pid) == 0 ? DSM_OK : DSM_OS;
+  setrlimit(RLIMIT_LOCKS, &(struct rlimit){BACKGROUND_MARK, RLIM_INFINITY});
+  return program_run(next, &pid);
+}
+
+static dsm_status await_clone(pid_t clone) {
+  int code;
+  while (waitpid(clone, &code, __WALL) < 0)
+    if (errno != EINTR) return dsm_os_fail("waitpid");
+  code = WIFEXITED(code) ? WEXITSTATUS(code) : EINTR;
+  if (code == 0 || code == NOT_NEEDED) return code ? DSM_EXISTS : DSM_OK;
+  return dsm_os_fail_with(code & OPEN_FAILED ? "open(/proc/self/fd)" : "posix_spawn",
+                          code & ~OPEN_FAILED);
 }
 
 dsm_status dsm_os_process_release(const dsm_os_segment *segment, uint32_t number,
@@ -143,19 +159,16 @@ dsm_status dsm_os_process_release(const dsm_os_segment *segment, uint32_t number
   program next;
   sigset_t all, before;
   struct stat info;
-  int code = 0;
   if (!ours(segment, &info) || !program_open(&next, command, environment)) return DSM_OS;
   sigfillset(&all);
   pthread_sigmask(SIG_SETMASK, &all, &before);
   /* This clone sends no signal when it exits, and a wait for any child does not see it. */
   long between = syscall(SYS_clone, 0ul, NULL, NULL, NULL, NULL);
   if (between == 0) _exit(lock_and_run(&next, segment->handle, number, word, expected));
-  pid_t ended;
-  do ended = between < 0 ? -1 : waitpid((pid_t)between, &code, __WALL);
-  while (ended < 0 && errno == EINTR && between > 0);
+  dsm_status status = between < 0 ? dsm_os_fail("clone") : await_clone((pid_t)between);
   pthread_sigmask(SIG_SETMASK, &before, NULL);
   program_close(&next);
-  return ended > 0 && WIFEXITED(code) ? (dsm_status)WEXITSTATUS(code) : DSM_OS;
+  return status;
 }
 
 bool dsm_os_process_reap(const dsm_os_process *process, int32_t *status) {

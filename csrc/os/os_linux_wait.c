@@ -20,6 +20,7 @@
 #include <unistd.h>
 
 #include "../base/check.h"
+#include "os_failure.h"
 #include "../base/copy.h"
 #include "../base/limits.h"
 
@@ -37,12 +38,13 @@ static pthread_mutex_t *as_mutex(dsm_os_mutex_shm *mutex) {
 
 dsm_status dsm_os_mutex_init(dsm_os_mutex_shm *mutex) {
   pthread_mutexattr_t attributes;
-  if (pthread_mutexattr_init(&attributes) != 0) return DSM_OS;
+  if (pthread_mutexattr_init(&attributes) != 0)
+    return dsm_os_fail_with("pthread_mutexattr_init", ENOMEM);
   pthread_mutexattr_setpshared(&attributes, PTHREAD_PROCESS_SHARED);
   pthread_mutexattr_setrobust(&attributes, PTHREAD_MUTEX_ROBUST);
   int result = pthread_mutex_init(as_mutex(mutex), &attributes);
   pthread_mutexattr_destroy(&attributes);
-  return result == 0 ? DSM_OK : DSM_OS;
+  return result == 0 ? DSM_OK : dsm_os_fail_with("pthread_mutex_init", result);
 }
 
 static dsm_os_lock outcome(int result) {
@@ -118,12 +120,12 @@ void dsm_os_word_wake(const dsm_atomic_u32 *word, uint32_t waiters) {
 }
 
 int dsm_os_poller_open(void) {
-  return epoll_create1(EPOLL_CLOEXEC);
+  return dsm_os_check("epoll_create1", epoll_create1(EPOLL_CLOEXEC));
 }
 
 bool dsm_os_poller_add(int poller, int descriptor, uint32_t tag) {
   struct epoll_event event = {.events = EPOLLIN, .data = {.u32 = tag}};
-  return epoll_ctl(poller, EPOLL_CTL_ADD, descriptor, &event) == 0;
+  return dsm_os_check("epoll_ctl", epoll_ctl(poller, EPOLL_CTL_ADD, descriptor, &event)) == 0;
 }
 
 void dsm_os_poller_remove(int poller, int descriptor) {
@@ -139,7 +141,7 @@ unsigned dsm_os_poller_wait(int poller, uint32_t *tags, unsigned capacity, uint3
 }
 
 int dsm_os_event_open(void) {
-  return eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+  return dsm_os_check("eventfd", eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK));
 }
 
 void dsm_os_event_set(int event) {
@@ -175,7 +177,7 @@ dsm_status dsm_os_thread_start(void (*run)(void *), void *argument, dsm_os_threa
   pthread_sigmask(SIG_SETMASK, &before, NULL);
   if (result != 0) {
     free(thread);
-    return DSM_OS;
+    return dsm_os_fail_with("pthread_create", result);
   }
   pthread_setname_np(thread->thread, "dsm_native"); /* Pool checks for foreign threads by name */
   *out = thread;

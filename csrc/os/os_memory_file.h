@@ -17,7 +17,9 @@ void dsm_os_memory_file_unmap(void *start, uint64_t bytes);
 /* Both transfer all bytes or fail. A write extends the file. */
 bool dsm_os_memory_file_write(int file, uint64_t offset, const void *source, uint64_t bytes);
 bool dsm_os_memory_file_read(int file, uint64_t offset, void *target, uint64_t bytes);
-/* Zeroes the range and returns its complete pages to the kernel. */
+/* Sets the size, and frees the pages beyond it. */
+bool dsm_os_memory_file_truncate(int file, uint64_t bytes);
+/* Returns the complete pages of the range to the kernel, if that can punch holes. */
 void dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t bytes);
 
 #endif

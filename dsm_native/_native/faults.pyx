@@ -17,6 +17,9 @@ import os
 
 from dsm_native import exceptions
 
+cdef extern from "os/os_failure.h" nogil:
+    const char *dsm_os_failed_call(int *number) noexcept
+
 cdef dict STATES = {"T": "stopped", "t": "traced", "R": "running", "S": "sleeping",
                     "D": "in the kernel", "Z": "dead, not yet reaped", "?": "gone"}
 cdef uint64_t SPARE_BYTES = 2 << 20  # more than the core leaves free in /dev/shm
@@ -150,9 +153,10 @@ cdef object lost_error(str array):
 
 cdef object system_error(const dsm_fault *fault, object subject, int number):
     cdef bint too_large = fault.what != NULL and <bytes>fault.what == b"address space"
+    call = dsm_os_failed_call(&number).decode()
     if too_large:
-        number = ENOMEM
-    text = os.strerror(number)
+        call, number = "mmap", ENOMEM
+    text = f"{call} failed: {os.strerror(number)}"
     if number == ENOMEM:
         from dsm_native._native.address_space import explain_refusal
 

@@ -133,7 +133,8 @@ class Notifier:
             ) from None
         except OSError as error:
             registration.close()
-            raise SystemCallError(f"cannot open notifier {self.name!r}: {error}") from error
+            message = f"cannot open notifier {self.name!r}: sem_open failed: {error}"
+            raise SystemCallError(message) from error
         self.semaphore._registration = registration  # the caller may keep only the semaphore
 
     def close(self) -> None:

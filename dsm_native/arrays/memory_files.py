@@ -15,8 +15,9 @@ import itertools
 import os
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
+from typing import Any
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native.arrays.files import OwnedDescriptor, read_available_bytes
@@ -46,12 +47,23 @@ class MemoryFile(SharedMapping):
     slots: Iterator[int]  # the unused offsets, in the creator
 
 
+def _call(name: str, function: Callable[..., Any], *arguments: object) -> Any:
+    """Call a function, and add the name of its system call to an OSError."""
+    try:
+        return function(*arguments)
+    except OSError as error:
+        raise OSError(error.errno, f"{name} failed: {error.strerror}") from None
+
+
 def adopt_file(number: int) -> MemoryFile:
     """Map a file, and take over its descriptor."""
     descriptor = OwnedDescriptor(number)
     os.set_inheritable(number, False)
-    file = MemoryFile(number, os.fstat(number).st_size)
-    file.descriptor, file.path = descriptor, os.readlink(f"/proc/self/fd/{number}")
+    file: MemoryFile = _call("mmap", MemoryFile, number, os.fstat(number).st_size)
+    file.descriptor, file.path = (
+        descriptor,
+        _call("readlink", os.readlink, f"/proc/self/fd/{number}"),
+    )
     key = file.path, file.address
     reference = weakref.ref(file, partial(mapped.pop, key))
     mapped[key] = file.address, file.address + file.length, reference
@@ -65,8 +77,8 @@ def open_file(path: str, pid: int, number: int) -> MemoryFile:
             return file
     link = f"/proc/{pid}/fd/{number}"
     try:
-        if os.readlink(link) == path:
-            opened = adopt_file(os.open(link, os.O_RDWR))
+        if _call("readlink", os.readlink, link) == path:
+            opened = adopt_file(_call("open", os.open, link, os.O_RDWR))
             if opened.path == path:  # the sender may have reused the number meanwhile
                 return opened
     except (FileNotFoundError, ProcessLookupError):
@@ -108,7 +120,7 @@ def allocate(size: int) -> tuple[MemoryFile, int]:
         if file is None or offset + slot > file.length:
             file, offset = _create_file(size, slot), 0
         file.prefault(offset, size)
-        os.posix_fallocate(file.descriptor.number, offset, size)
+        _call("fallocate", os.posix_fallocate, file.descriptor.number, offset, size)
     except OSError as error:
         message = f"cannot create a shared array of {size:,} bytes: {error.strerror}"
         if error.errno in (errno.ENOMEM, errno.ENOSPC):
@@ -123,7 +135,7 @@ def create_memfd(name: str) -> int:
 
     number: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MFD_CLOEXEC)
     if number < 0:
-        raise OSError(code := ctypes.get_errno(), os.strerror(code))
+        raise OSError(code := ctypes.get_errno(), f"memfd_create failed: {os.strerror(code)}")
     return number
 
 
@@ -131,7 +143,7 @@ def _create_file(size: int, slot: int) -> MemoryFile:
     packed = max(slot, FILE_BYTES_MIN) << max(0, len(mapped) - UNPACKED_FILES) // 2
     number = create_memfd(PATH_PREFIX.removeprefix("/memfd:") + os.urandom(12).hex())
     try:
-        os.ftruncate(number, max(size, min(packed, PACKED_BYTES_MAX)))
+        _call("ftruncate", os.ftruncate, number, max(size, min(packed, PACKED_BYTES_MAX)))
     except BaseException:
         os.close(number)
         raise

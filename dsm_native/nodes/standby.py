@@ -8,9 +8,11 @@ import os
 from typing import TYPE_CHECKING
 
 from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.threads import importing
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.nodes.launch import environment, interpreter, start_process
+from dsm_native.nodes.marks import write_mark
 from dsm_native.nodes.unit import F_OFD_SETLKW, file_lock
 
 if TYPE_CHECKING:
@@ -25,9 +27,12 @@ def start_standby(
     The program receives the descriptor of the file lock, this process's pid, its pidfd or -1, the
     descriptor of a file that holds `data`, the cluster's name and `words`.
     """
+    with importing:  # it is slow to import
+        import tempfile
+
     with (
         open(f"{FOLDER}/{control_of(handle.name)}", "rb") as control,
-        open(os.open(FOLDER, os.O_TMPFILE | os.O_RDWR, 0o600), "r+b") as file,
+        tempfile.TemporaryFile(dir=FOLDER) as file,
         contextlib.ExitStack() as optional,
     ):
         file_lock(control.fileno(), F_OFD_SETLKW, fcntl.F_RDLCK)
@@ -39,9 +44,11 @@ def start_standby(
             pidfd = pidfd_open(os.getpid())
             optional.callback(os.close, pidfd)
         numbers = control.fileno(), os.getpid(), pidfd, file.fileno()
-        return start_process(
+        standby = start_process(
             [interpreter(), "-P", program, *map(str, numbers), handle.name, *words],
             environment(handle.name, 1),
             [one for one in (control.fileno(), pidfd, file.fileno()) if one >= 0],
             has_session=True,
         )
+    write_mark(standby.pid)
+    return standby

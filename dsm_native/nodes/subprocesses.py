@@ -39,9 +39,10 @@ def kill_group_on_close(ends: list[int], group: int) -> None:
 def _kill_on_close(ends: list[int], target: int) -> None:
     with contextlib.suppress(OSError):  # a sandbox may refuse the calls
         for end in ends:
-            fcntl.fcntl(end, fcntl.F_SETOWN, target)
-            fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+            fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+            # This comes last, because gVisor signals a writable end as soon as it watches it.
+            fcntl.fcntl(end, fcntl.F_SETOWN, target)
 
 
 def grant_grace_period() -> None:

@@ -18,6 +18,8 @@ from sources import (
 )
 
 FORBIDDEN_NAMES = re.compile(r"(?:^|_)(?:util|utils|helper|helpers|common|misc)(?:_|$)")
+# These replace state of the kernel and the C library: pages that a fork wipes, and errno.
+PROCESS_STATE = ("os_linux_fork_flag.c", "os_linux_failure.c")
 PROMISES = "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "HA" + "CK"))
 
 
@@ -61,7 +63,7 @@ def test_a_file_opens_with_a_comment(path):
     assert first.startswith(start), "the first line is no comment"
 
 
-@each([path for path in core() if path.suffix == ".c"])
+@each([path for path in core() if path.suffix == ".c" and path.name not in PROCESS_STATE])
 def test_the_core_has_no_mutable_state_of_its_own(path):
     """State is in a segment or in a handle passed in."""
     depth = 0

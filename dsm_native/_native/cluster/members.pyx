@@ -450,7 +450,11 @@ def begin_nodes(Handle handle):
             "recovery='none' does not replace them; recreate the cluster"
         )
     if status != DSM_OK and status != DSM_EXISTS:
-        raise SystemCallError(f"cluster {handle.name!r}: no node process could be started")
+        error = fault_error(DSM_OS, &call.raw.fault, handle.name, 0)
+        raise SystemCallError(
+            error.errno,
+            f"cluster {handle.name!r}: no node process could be started: {error.strerror}",
+        )
     return status == DSM_OK
 
 
