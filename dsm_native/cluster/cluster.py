@@ -269,6 +269,10 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         self._dashboard: Dashboard | None = None
         self._subscriptions = weakref.WeakSet()
         unlinking.watch_in_children(handle)
+        if os.getpid() == 1:
+            from dsm_native.nodes.orphans import start_reaper
+
+            start_reaper()
         attached.add(self)
         try:
             self.default = self.region(DEFAULT_REGION)

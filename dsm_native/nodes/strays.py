@@ -2,8 +2,7 @@
 
 `timeout` and build tools do that. A signal to the group misses them, and the kernel forgets their
 ancestry when a parent exits. A session for each worker would cut it off from the terminal. A worker
-therefore writes a mark, with its pid and session, into the soft limit RLIMIT_LOCKS. Linux has not
-enforced that limit since 2.4.25. Every descendant inherits it, whatever its environment and files.
+therefore gives itself a mark (marks.py), which its descendants inherit.
 
 The mark is all the state, so any process of the same user can kill the strays of exited workers.
 A process is spared in every doubtful case, such as a reuse of its worker's pid.
@@ -13,26 +12,24 @@ from __future__ import annotations
 
 import contextlib
 import os
-import resource
 import signal
 from collections.abc import Iterator
 
-_RLIMIT_LOCKS = 10
-_PID_BITS = 22
-_MAGIC = 0x64736  # the upper 19 bits of a mark
+from dsm_native.nodes.marks import read_mark, write_mark
+
 _PF_EXITING, _PF_FORKNOEXEC = 0x4, 0x40  # flags in /proc/PID/stat
 
 
 def mark_descendants() -> None:
     """Make this process the worker of the subprocesses that it starts from now on."""
-    _write_mark(0, (_MAGIC << _PID_BITS | os.getsid(0)) << _PID_BITS | os.getpid())
+    write_mark(0, os.getsid(0), os.getpid())
 
 
 def release_strays() -> list[int]:
-    """Return this process's strays, and unmark them. The caller must arrange for their kill."""
+    """Return this process's strays, and disown them. The caller must arrange for their kill."""
     strays = [pid for pid, worker in _find_strays() if worker == os.getpid()]
     for pid in strays:
-        _write_mark(pid, resource.RLIM_INFINITY)
+        write_mark(pid)
     return strays
 
 
@@ -50,11 +47,6 @@ def kill_strays(*, include_own: bool = False) -> None:
         killed |= doomed
 
 
-def _write_mark(pid: int, mark: int) -> None:
-    with contextlib.suppress(OSError, ValueError):  # it has exited, or it has a hard limit
-        resource.prlimit(pid, _RLIMIT_LOCKS, (mark, resource.prlimit(pid, _RLIMIT_LOCKS)[1]))
-
-
 def _find_strays() -> Iterator[tuple[int, int]]:
     """Yield the pid of each stray with that of its worker."""
     try:
@@ -65,10 +57,10 @@ def _find_strays() -> Iterator[tuple[int, int]]:
         return
     for pid in map(int, filter(str.isdecimal, entries)):
         try:
-            rest, worker = divmod(resource.prlimit(pid, _RLIMIT_LOCKS)[0], 1 << _PID_BITS)
+            session, worker = read_mark(pid) or (0, 0)
             if (
-                rest >> _PID_BITS == _MAGIC
-                and rest % (1 << _PID_BITS) == os.getsid(pid)
+                worker
+                and session == os.getsid(pid)
                 and worker not in (pid, os.getpgid(pid))
                 and os.readlink(f"/proc/{pid}/ns/pid") == namespace
                 and not _is_node(pid)
