@@ -28,6 +28,7 @@ from benches.peers import OURS
 
 DOCUMENTS = ("README.md", "docs/performance.md", "benches/targets.md")
 MARKED_BLOCK = re.compile(r"(<!-- figures:(\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
+LINE_MOVE_US = 0.1  # an assumption, which docs/performance.md states
 INSTRUCTION_LABELS = {
     "dict get": "`dict.get`",
     "get": "`get`",
@@ -163,6 +164,19 @@ def format_workers(result: dict, _: dict) -> str:
     return format_table(heading, lines) if lines else "Not measured.\n"
 
 
+def format_shared_lines(result: dict, _: dict) -> str:
+    """Return the measured contention of each call, and the ceiling that it suggests."""
+    lines = []
+    for call, row in result["raw"].get("shared_lines", {}).items():
+        moved = row["contended"]
+        estimate = "Scales"
+        if moved:
+            estimate = f"Serializes near {float(f'{1 / (moved * LINE_MOVE_US):.1g}'):g} million/s"
+        lines.append((call, f"{row['hottest']:.2f}", f"{moved:.1f}", estimate))
+    heading = ("Call", "Hottest line, measured", "All contended lines, measured", "Estimate")
+    return format_table(heading, lines) if lines else "Not measured.\n"
+
+
 def format_instructions(_: dict, instructions: dict) -> str:
     """Return the instruction count of each basic call."""
     counts = instructions.get("each", {})
@@ -183,6 +197,7 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "targets": format_targets,
     "hit_ratios": format_hit_ratios,
     "workers": format_workers,
+    "shared_lines": format_shared_lines,
     "instructions": format_instructions,
 }
 
