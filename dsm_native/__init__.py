@@ -71,6 +71,7 @@ from dsm_native.exceptions import (
 )
 
 if TYPE_CHECKING:
+    from dsm_native import scale as scale
     from dsm_native import stores
     from dsm_native._base.stale_segments import clean
     from dsm_native._native.cluster.ring import HashRing
@@ -303,6 +304,7 @@ _LATE = {
     "WorkerLostError": "exceptions",
     "memoize": "cache.memoize",
     "restore": "cluster.restore",
+    "scale": "scale",
     "share": "arrays.anonymous",
     "stores": "stores",
     "verify": "cluster.restore",

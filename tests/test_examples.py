@@ -86,6 +86,7 @@ PROOFS = {
         r"300 requests, 3 workers killed; the last answer: visitor 300",
         r"all workers exited, and the count is complete: True",
     ],
+    "batch_scoring": [r"24 jobs in 24 attempts", r"every label is right: True"],
     "two_hosts": [
         r"the other host ended well: True",
         r"every page is right: True",

@@ -605,6 +605,8 @@ def arrive(url: str, host_name: str, timeout_s: float, token: bytes) -> Applicat
 
 def observed_revisions() -> list[tuple[str, int]]:
     """Return each application's URL and observed revision, for `observe_revisions` elsewhere."""
+    if not _applications:  # a node asks after each call of a map
+        return []
     return [
         (application.url, application._observed_revision())
         for application in list(_applications.values())

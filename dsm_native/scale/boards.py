@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any, Protocol
 
 from dsm_native._native import upstream
@@ -72,11 +73,9 @@ class DaskBoard:
         return reply["value"]
 
     def put(self, key: str, value: Any) -> None:
-        from distributed.protocol import to_serialize
-
         if type(value) is list and self._peer.scheduler.address.startswith("inproc"):
             value = [part.copy() for part in value]  # this transport passes references
-        self._call("put", key, to_serialize(value))
+        self._call("put", key, import_module("distributed.protocol").to_serialize(value))
 
     def get(self, key: str) -> Any:
         return self._call("get", key)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import itertools
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent import futures
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native.exceptions import UsageError
@@ -100,7 +100,7 @@ def refuse_futures(arguments: Iterable[Any]) -> None:
 class Calls(NamedTuple):
     """The encoded calls of one chunk. See `Chunk` for `whole_length`."""
 
-    calls: list[Any]
+    calls: Sequence[Any]
     needs: Needs
     whole_length: int = 0
 
@@ -127,10 +127,18 @@ def encode_chunks(
     engine: Engine, items: Iterable[Any], star: bool, sizes: Iterator[int]
 ) -> Iterator[Calls]:
     """Encode each item when it is yielded. A chunk of large items ends early."""
-    items = iter(items)
+    start = 0
+    while type(items) in (range, list):  # slices of numbers need no step per item
+        numbers = cast(Sequence[Any], items)[start : start + next(sizes)]
+        if not numbers or not (type(items) is range or NUMBERS.issuperset(map(type, numbers))):
+            break
+        yield Calls(numbers, Needs(engine))
+        start += len(numbers)
+    rest: Iterator[Any]
+    rest = iter(items[start:]) if type(items) is range else itertools.islice(items, start, None)
     for size in sizes:
         calls, needs, length = [], Needs(engine), 0
-        for item in itertools.islice(items, size):
+        for item in itertools.islice(rest, size):
             if NUMBERS.issuperset(map(type, item)) if star else type(item) in NUMBERS:
                 calls.append(item)
                 continue

@@ -368,8 +368,9 @@ class HostsExecutor(futures.Executor):
     def actor(self, *_args: Any, **_kwargs: Any) -> NoReturn:
         """Raise UsageError, because an actor serves the processes of one host."""
         raise UsageError(
-            "cannot create an actor on a HostsExecutor: an actor serves one host; call "
-            "dsm_native.current().actor(...) in a task, or use an actor of Dask or Ray"
+            "cannot create an actor on a HostsExecutor: an actor serves one host; use an actor "
+            "of Dask or Ray, or call dsm_native.current().actor(...) in a task for a separate "
+            "actor on each host"
         )
 
     # ---- shutdown ------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from typing import Any
 
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.stale_segments import detached
-from dsm_native._native.tasks.worker_channel import Function, MapResults
+from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import UsageError
@@ -36,7 +36,7 @@ from dsm_native.shipping.namespaces import Afresh
 from dsm_native.shipping.packing import Parts
 from dsm_native.shipping.pickling import Pickled
 from dsm_native.tasks.executor import submitter_of
-from dsm_native.tasks.maps import Chunked, each_of, start_map, submit_group
+from dsm_native.tasks.maps import Chunked, each_of, submit_all, submit_group
 from dsm_native.tasks.retention import get_retained, retain
 from dsm_native.tasks.submitter import Submitter
 
@@ -162,4 +162,5 @@ def _start_calls(runner: _Runner, chunk: Chunk) -> MapResults:
         calls = [call if type(call) in plain else Deferred(decode_call, call) for call in calls]
     if chunk.revisions:
         calls = [[call, chunk.revisions] for call in calls]
-    return start_map(submitter, function, calls)
+    results = MapResults(submitter, submitter.width)  # not prompt: the reply needs all results
+    return submit_all(submitter, Supply(function, results, calls, submitter.payloads))

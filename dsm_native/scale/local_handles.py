@@ -28,9 +28,9 @@ def describe_handle(value: Any) -> LocalHandle | None:
     if not str(getattr(type(value).__reduce__, "__module__", "")).startswith("dsm_native."):
         return None
     rebuild, arguments, *_ = value.__reduce__()
-    if not any(mark in getattr(rebuild, "__name__", "") for mark in MARKS):
+    cluster = next((one for one in arguments if isinstance(one, str)), None)
+    if cluster is None or not any(mark in getattr(rebuild, "__name__", "") for mark in MARKS):
         return None
-    cluster = next(one for one in arguments if isinstance(one, str))
     return type(value).__name__, cluster, read_identity(cluster)
 
 

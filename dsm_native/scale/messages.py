@@ -14,7 +14,7 @@ the program's classes. The type of a call or an outcome says how it is encoded:
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -59,7 +59,7 @@ class Chunk:
     settings: bytes  # the pickle of the cluster's name and options, `retries` and `task_timeout`
     initializer: Code | None
     function: Code
-    calls: list[Any]
+    calls: Sequence[Any]
     whole_length: int  # if not 0, `calls` has one encoded list of that many calls, for one node
     revisions: list[tuple[str, int]]
     parcels: list[str]

@@ -119,6 +119,7 @@ def test_large_initargs_are_shared_until_a_node_writes(hosts):
 
 
 def test_broadcast_of_a_killed_submitter_is_freed(hosts):
+    hosts.wait_for_all()
     program = f"""
 import sys
 sys.path += {[str(Path(__file__).parent), str(Path(__file__).parents[1])]}
@@ -143,17 +144,7 @@ signal.pause()
     await_freeing(name)
 
 
-def test_broadcast_outlives_the_only_host_that_had_it(hosts):
-    hosts.wait_for_all()
-    with HostsExecutor(hosts.client, linger=0, nodes=2, retries=3) as pool:
-        model = pool.broadcast(np.ones(LENGTH))
-        with pytest.raises(dsm.UsageError, match="pass the value itself"):
-            pickle.dumps(model)
-        victim, *_ = pool.submit(locate, model).result()
-        hosts.kill(victim)
-
-        def has_returned():
-            calls = pool.map(lambda _: (dsm.current().name, model.sum()), range(8), chunksize=1)
-            return (victim, LENGTH) in list(calls)
-
-        eventually(has_returned, "the host has the value again", timeout_s=90)
+def test_plain_pickle_of_a_local_broadcast_contains_the_value():
+    with dsm.Cluster(nodes=1) as cluster, cluster.executor() as pool:
+        data = pickle.dumps(pool.broadcast(np.ones(LENGTH)))
+    assert pickle.loads(data).sum() == LENGTH

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pickle
 import signal
 import sys
 import threading
@@ -265,6 +266,13 @@ def test_engine_futures_are_refused_as_arguments(pool, hosts):
             call()
 
 
+def test_local_handle_on_its_own_host_works_without_a_warning(pool, name, caplog):
+    with dsm.Cluster(nodes=1, name=name) as here:  # these hosts share this /dev/shm
+        counter = here.counter("done")
+        assert pool.submit(lambda: counter.add() and counter).result().get() == 1
+    assert "another host" not in caplog.text
+
+
 def test_call_that_exits_affects_no_other(pool):
     results = pool.map(lambda code: code and sys.exit(code), [0, 3], chunksize=2, timeout=60)
     assert next(results) == 0
@@ -401,3 +409,19 @@ def test_tasks_see_the_globals_of_their_initializer(pool):
     with pool.executor(initializer=script["load"], initargs=(7,)) as prepared:
         assert prepared.submit(script["use"]).result() == 7
         assert list(prepared.map(lambda given: given(), [script["use"]] * 3)) == [7] * 3
+
+
+def test_broadcast_outlives_the_only_host_that_had_it(hosts):
+    hosts.wait_for_all()
+    with HostsExecutor(hosts.client, linger=0, nodes=2, retries=3) as pool:
+        model = pool.broadcast(np.ones(100_000))
+        with pytest.raises(dsm.UsageError, match="pass the value itself"):
+            pickle.dumps(model)
+        victim = pool.submit(host, model).result()
+        hosts.kill(victim)
+
+        def has_returned():
+            calls = pool.map(lambda _: (dsm.current().name, model.sum()), range(8), chunksize=1)
+            return (victim, 100_000) in list(calls)
+
+        eventually(has_returned, "the host has the value again", timeout_s=90)
