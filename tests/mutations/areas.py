@@ -73,6 +73,7 @@ AREAS = {
         "nodes/test_restart_rule.py -k consecutive",
     ),
     "mailboxes": ("c/test_sim_mailbox",),
+    "transport": ("c/test_call_queue", "c/test_fifo"),
     "scheduler": ("tasks/test_attempts.py", "tasks/test_task_machine.py"),
     "queues": ("c/test_sim_queue", "c/test_sim_sync", "sync/test_queue.py"),
     "listeners": ("sync/test_event_loops.py", "regions/test_key_wait.py"),
