@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
+import itertools
 import os
 import pickle
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
@@ -22,9 +23,10 @@ from dsm_native import attached
 from dsm_native._base.background import run_step
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread
-from dsm_native._base.validation import check_flag
+from dsm_native._base.validation import check_count, check_flag
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
+from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native.arrays.shared_views import refuse
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.nodes.lifetimes import ensure_guard, ensure_nodes
@@ -283,6 +285,49 @@ class DetachedExecutor(futures.Executor):
                 ensure_nodes(handle)  # they replace a keeper that is killed
         self._remember(ledger, future.id)
         return future
+
+    def map(
+        self,
+        fn: Callable[..., Result],
+        *iterables: Iterable[Any],
+        timeout: Duration | None = None,
+        chunksize: Count = 1,  # noqa: ARG002 - part of the standard signature
+        buffersize: Count | None = None,
+    ) -> Iterator[Result]:
+        """Submit a task for each item, and return an iterator over the results, in order.
+
+        If the iterator ends early, the tasks that have not started are cancelled.
+
+        Args:
+            fn: The function.
+            iterables: One iterable per parameter of `fn`.
+            timeout: Seconds from this call until the iterator raises TimeoutError.
+            chunksize: Has no effect.
+            buffersize: The most tasks that are submitted before their results are taken. By
+                default, the iterables are consumed at once.
+
+        Returns:
+            An iterator that yields each result, or raises the task's exception.
+
+        Raises:
+            ValueError: If `buffersize` is less than 1.
+        """
+        size = None if buffersize is None else check_count("buffersize", buffersize, 1, 1 << 30)
+        end = deadline_of(timeout)
+        calls = itertools.starmap(functools.partial(self.submit, fn), zip(*iterables, strict=False))
+        waiting = deque(itertools.islice(calls, size))
+
+        def results() -> Iterator[Result]:
+            try:
+                while waiting:
+                    waiting[0].result(None if end is None else max(end - time.monotonic(), 0))
+                    waiting.extend(itertools.islice(calls, 1 if size else 0))
+                    yield waiting.popleft().result()
+            finally:
+                for future in reversed(waiting):
+                    future.cancel()
+
+        return results()
 
     def _encode_settings(self) -> tuple[bytes, Part]:
         """Pickle the settings once, with a digest. Only nodes unpickle the initializer."""

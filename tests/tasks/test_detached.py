@@ -50,6 +50,15 @@ def one():
         yield cluster
 
 
+def test_a_buffered_map_reads_only_as_far_as_its_buffer(one):
+    jobs, numbers = one.executor(detach=True), iter(range(6))
+    results = jobs.map(pow, numbers, [2] * 9, buffersize=2)
+    assert (next(results), next(numbers)) == (0, 3)
+    assert list(results) == [1, 4, 16, 25]
+    with pytest.raises(ValueError, match="buffersize"):
+        jobs.map(abs, [1], buffersize=0)
+
+
 def hold(label):
     cluster = dsm.current()
     cluster.default.add(f"{label} starts")
