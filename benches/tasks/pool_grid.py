@@ -2,12 +2,17 @@
 
 Each task returns its argument, so the times are those of the transport. All pools are forked and
 warm. mpire takes part in `map`, its fastest call. Run this module to print every cell.
+
+A full garbage collection of the imported libraries takes longer than a round, and would fall on
+one contender by chance. The objects that exist before a measurement are therefore frozen. Each
+contender still pays for collecting the objects that it creates.
 """
 
 import collections
 import dataclasses
 import datetime
 import decimal
+import gc
 import multiprocessing
 import pathlib
 import statistics
@@ -15,7 +20,7 @@ import sys
 import time
 import uuid
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib.util import find_spec
 
@@ -83,10 +88,22 @@ CALLS = {  # each with whether it gets all items, or only as many as suit calls 
 }
 
 
+@contextmanager
+def frozen_heap():
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+
+
 def time_rounds(contenders: dict[str, Callable], count: int, rounds: int) -> dict[str, list]:
+    """Return the seconds of each round. Use it within `frozen_heap`, which unfreezes the items."""
     seconds = {name: [] for name in contenders}
+    gc.freeze()
     for number in range(rounds):
         for name in list(contenders)[:: (-1) ** number]:
+            gc.collect()
             start = time.perf_counter()
             results = contenders[name]()
             seconds[name].append(time.perf_counter() - start)
@@ -122,9 +139,9 @@ def summarize(found: Findings) -> None:
             found.unmeasured[target] = f"{peer} is not installed"
 
 
-def measure(quick: bool, rounds: int = 5) -> Findings:
+def measure(quick: bool, rounds: int = 6) -> Findings:
     found, kinds, other = Findings(), list_kinds(), None
-    with ExitStack() as stack:
+    with frozen_heap(), ExitStack() as stack:
         pools = {
             name: stack.enter_context(module.get_context("fork").Pool(WORKERS))
             for name, module in (("ours", mp), ("standard", multiprocessing))

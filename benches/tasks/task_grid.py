@@ -11,7 +11,7 @@ from functools import partial
 import dsm_native
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
-from benches.tasks.pool_grid import CALLS, WORKERS, echo, list_kinds, time_rounds
+from benches.tasks.pool_grid import CALLS, WORKERS, echo, frozen_heap, list_kinds, time_rounds
 
 TARGETS = (
     Target("grid_pool", "dsm_native.Pool / standard pool, worst kind of data and call", 1.5, 1.0),
@@ -33,6 +33,7 @@ CLUSTER_CALLS = {
 def measure(quick: bool) -> Findings:
     found, kinds, cells = Findings(), list_kinds(), {"grid_pool": [], "grid_cluster": []}
     with (
+        frozen_heap(),
         dsm_native.Pool(WORKERS, start_method="fork") as pool,
         multiprocessing.get_context("fork").Pool(WORKERS) as peer,
         dsm_native.Cluster(WORKERS) as cluster,
@@ -47,7 +48,7 @@ def measure(quick: bool) -> Findings:
                 contenders = {**ours, "standard": partial(call, peer, items)}
                 if title == "map":
                     time_rounds(contenders, len(items), 1)
-                seconds = time_rounds(contenders, len(items), 2 if quick else 4)
+                seconds = time_rounds(contenders, len(items), 2 if quick else 6)
                 found.raw[f"tasks {title}: {kind}"] = seconds
                 for name in ours:
                     cells[name].append(
