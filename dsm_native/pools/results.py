@@ -138,7 +138,7 @@ class ResultIterator:
                         self._wait_for_capacity()
         except BaseException as error:
             self._end(error)
-            self._submitter.scheduler.pump()  # sends the items that preceded the error
+            self._submitter.scheduler.poll()  # sends the items that preceded the error
         else:
             self._end(None)
 
@@ -211,8 +211,7 @@ class ResultIterator:
         if not wait_until(lambda: results.has_next() or not results.missing, time_left(end)):
             raise multiprocessing.TimeoutError
 
-    def __next__(self) -> Any:
-        return self.next()
+    __next__ = next  # noqa: A003 - the method, without a second call for each item
 
     def __iter__(self) -> ResultIterator:
         return self

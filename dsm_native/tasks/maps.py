@@ -474,7 +474,7 @@ def _run(
     while supply.more or map_results.missing or (progress and reported < map_results.created):
         if supply.more and map_results.needs_items():
             scheduler.submit(supply, submitter.lane)
-            scheduler.pump()
+            scheduler.poll()
         else:
             scheduler.wait_until(has_work, PROGRESS_INTERVAL_S)
         if raises and map_results.failure is not None:

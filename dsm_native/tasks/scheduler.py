@@ -316,6 +316,11 @@ class Scheduler:
         self._dispatcher.balance()
         return has_results
 
+    def poll(self) -> None:
+        """Call `pump` from a thread that is not waiting, while another one may be."""
+        if self.pump() and self._result_pump.is_listening():  # it would wait on the emptied rings
+            self._wakeup.interrupt_first(0)
+
     def _deliver(self) -> None:
         for _ in range(DELIVERY_ATTEMPTS):
             if deliver(self._arrived, self._complete):
