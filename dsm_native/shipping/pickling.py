@@ -31,6 +31,7 @@ from dsm_native._native import containers, upstream
 from dsm_native._native.values.pickles import (
     OverridablePickler,
     array_reducers,
+    has_any,
     is_read_only,
     needs_reducers,
     plain_pickle_may_copy,
@@ -57,7 +58,6 @@ Encoded = tuple[bytes, int, Any]  # the payload, its codec, and the objects to k
 MAIN = ("__main__", "__mp_main__")
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
 _EXTENDED = (b"loguru", b"numba")  # the packages whose objects an extension may reduce
-_SEARCHED_BYTES_MAX = 4096  # a shorter pickle is searched sooner than its value is inspected
 _unimportable: set[str] = set()
 _encoded_names: list[bytes] = []  # the same names, encoded as in a pickle
 _on_node = False
@@ -79,6 +79,7 @@ def pickled(
     shared: list[Any] | None = None,
     views: shared_views.Reducer | None = None,
     observer: shared_views.Reducer | None = None,
+    tables: Any = None,
 ) -> bytes:
     """Pickle a value for another process.
 
@@ -93,6 +94,7 @@ def pickled(
             are unpickled. Without this list, such tensors are copied.
         views: Reduces the arrays of `share` and `zeros`. The default also follows `shared`.
         observer: Called with each object that is not of a built-in type, and may reduce it.
+        tables: The `Tables` that provide the pickles of large globals.
     """
     if not shared_views.are_present():
         views = None
@@ -101,8 +103,7 @@ def pickled(
     if observer is not None:
         views = observer if views is None else functools.partial(_reduce_by_either, observer, views)
 
-    # Searching long texts for names would take longer than copying them.
-    if type(value) is str or (type(value) is list and all(map(_is_long_text, value))):
+    if type(value) is str:  # searching a long text for names would take longer than copying it
         return pickle.dumps(value, 5)
 
     def plain_callback(buffer: pickle.PickleBuffer) -> Any:
@@ -113,13 +114,8 @@ def pickled(
     if arrays is None and cloudpickle.list_registry_pickle_by_value() <= _unimportable:
         try:
             data = _dump_by_name(value, plain_callback, on_restart, shared, views)
-            if len(data) > _SEARCHED_BYTES_MAX and _has_only_numbers(value):
-                return data
-            special = b"main__" in data or b"multiprocessing" in data
-            special = special or (extension is not None and any(map(data.__contains__, _EXTENDED)))
-            if not special and not (
-                _encoded_names and any(mark in data for mark in _encoded_names)
-            ):
+            extended = () if extension is None else _EXTENDED
+            if not has_any(data, (b"main__", b"multiprocessing", *extended, *_encoded_names)):
                 return data
         except (pickle.PicklingError, AttributeError, TypeError, ImportError):
             pass  # cloudpickle either succeeds or reports the error
@@ -135,8 +131,10 @@ def pickled(
             pickler = _Pickler(file, 5, buffer_callback=buffer_callback)
             pickler.arrays, pickler.by_value = arrays, by_value
             pickler.extension, pickler.shared, pickler.views = extension, shared, views
-            pickler.containers = containers.reducers(False)
+            pickler.containers, pickler.tables = containers.reducers(False), tables
             pickler.dump(value)
+            if tables is not None:
+                tables.check_sharing(pickler)
         except Exception as error:
             if not isinstance(error, UsageError) and not inheritance.is_refused(error):
                 _name_global(value, error)
@@ -195,19 +193,6 @@ def _dump_by_name(
         pickler.dispatch_table = table
         pickler.dump(value)
         return file.getvalue()
-
-
-def _is_long_text(value: Any) -> bool:
-    return type(value) is str and len(value) > _SEARCHED_BYTES_MAX
-
-
-def _has_only_numbers(value: Any) -> bool:
-    """Return whether the value is a numeric array or a list of them, which names only numpy."""
-    array: Any = getattr(sys.modules.get("numpy"), "ndarray", None)
-    return all(
-        type(one) is array and one.dtype.kind in "biufc" and one.dtype.metadata is None
-        for one in (value if type(value) is list else (value,))
-    )
 
 
 def _reduce_container(reducer: Any, shared: list[Any] | None, value: Any) -> Any:
@@ -332,6 +317,7 @@ class _Pickler(_DefinitionPickler):
     shared: list[Any] | None
     views: shared_views.Reducer | None
     containers: containers.Reducers
+    tables: Any
 
     def reducer_override(self, value: Any) -> Any:
         if self.extension and (extended := self.extension(value, self._reduce_by_value)):
@@ -365,7 +351,7 @@ class _Pickler(_DefinitionPickler):
                 return reduced
             if self.by_value is not None:
                 self.by_value.append(value)
-            return _known_by_name(value, reduced)
+            return _known_by_name(value, reduced, self.tables)
         rebuild, (function, token, serializer, settings) = value.__reduce__()
         key = {"authkey": upstream.authkey_of(value)}
         return rebuild, (function, token, serializer, {**settings, **key})
@@ -377,7 +363,7 @@ class _Pickler(_DefinitionPickler):
 # A node also binds definitions of `__main__` to their names (definitions.py).
 
 
-def _known_by_name(value: Any, reduction: Any) -> Any:
+def _known_by_name(value: Any, reduction: Any, tables: Any) -> Any:
     make, arguments, state, _, _, set_up = reduction
     if isinstance(value, type):
         _is_original.setdefault(value, True)
@@ -392,7 +378,10 @@ def _known_by_name(value: Any, reduction: Any) -> Any:
         namespace, slots = value.__globals__, state[1]
         arguments[1][namespaces.ORIGIN] = namespace.get(namespaces.ORIGIN, id(namespace))
         used = _add_globals_of_class_bodies(value, slots["__globals__"])
-        slots["__globals__"] = namespaces.globals_to_send(namespace, used)
+        used = namespaces.globals_to_send(namespace, used)
+        if tables is not None:
+            used = {name: tables.substitute(one) for name, one in used.items()}
+        slots["__globals__"] = used
         make, arguments = namespaces.function_among, (make, *arguments)
     name = value.__qualname__
     number = 0
@@ -459,6 +448,12 @@ def is_pickled_by_value(module: str) -> bool:
     return bool(_unimportable) and any(
         module == name or module.startswith(name + ".") for name in _unimportable
     )
+
+
+def has_modules_by_value() -> bool:
+    """Return whether any module other than the script is pickled by value."""
+    modules = cloudpickle.list_registry_pickle_by_value()
+    return len(modules) > (MAIN[1] in modules)
 
 
 def is_importable(function: Any) -> bool:

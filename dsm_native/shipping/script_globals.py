@@ -29,7 +29,6 @@ import re
 import sys
 import time
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial, partialmethod, singledispatchmethod
 from types import CodeType, FunctionType, MethodType, ModuleType
@@ -42,11 +41,11 @@ from dsm_native.shipping import inheritance, libraries, namespaces, script
 from dsm_native.shipping.mapped import MappedMemory
 from dsm_native.shipping.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled
 from dsm_native.shipping.sharing import is_mutable
+from dsm_native.shipping.tables import CONTAINERS, Tables
 from dsm_native.shipping.unchanged import Memo
 
 DEFINITIONS = (type, FunctionType, *WRAPPER_REDUCERS)
 _ABSENT = object()
-_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _GENERATOR_MARK = re.compile(rb"[Rr]andom|Generator|main__")  # a pickle without it has no generator
 # Attributes through which a decorator or descriptor refers to a function.
 _WRAPPERS: dict[type, tuple[str, ...]] = {
@@ -216,6 +215,7 @@ class WithGlobals(ByName):
     def __init__(self, known: Known) -> None:
         super().__init__(known)
         self._bindings: dict[Key, _Binding] = {}
+        self.tables: Tables | None = None
 
     def __call__(self, value: Any, by_value: Any) -> Any:
         reduction = super().__call__(value, by_value)
@@ -294,13 +294,15 @@ class WithGlobals(ByName):
         if self.known.has_object(key, value):
             return 0, 0, _Original([])
         measure = partial(_measure, key, value, self.known)
-        if issubclass(type(value), _CONTAINERS):
+        if issubclass(type(value), CONTAINERS):
             measure = partial(self.known.measured.get, key, id(value), measure, [value])
         digest, size, definitions, substitute = measure()
         changes = self.known.count_changes(key, value, digest)
         # After a change, tasks may have changed the object that their worker has started with.
         if not changes and self.known.has_value(key, digest, size):
             return digest, changes, _Original(definitions)
+        if substitute is None and self.tables is not None:
+            return digest, changes, self.tables.substitute(value)
         return digest, changes, substitute or value
 
     def list_used(self, function: Any) -> set[Key]:

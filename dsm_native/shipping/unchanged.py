@@ -18,13 +18,12 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-import cloudpickle  # type: ignore[import-untyped]
-
 from dsm_native._native import upstream
 from dsm_native._native.tasks.watch import Watch
+from dsm_native._native.values.record_codec import dump_call
 from dsm_native.regions.region import Region
 from dsm_native.shipping import namespaces, script
-from dsm_native.shipping.pickling import is_importable, number_of
+from dsm_native.shipping.pickling import has_modules_by_value, is_importable, number_of
 from dsm_native.shipping.sharing import list_within
 
 ENTRIES_MAX = 64
@@ -49,20 +48,30 @@ _HOLDERS = (
 )  # fmt: skip
 
 
+def list_constant_parts(value: Any) -> Sequence[Any] | None:
+    """Return the parts of an object that is known never to change, or None for any other."""
+    kind = type(value)
+    name = f"{kind.__module__}.{kind.__name__}"
+    if name in _CONSTANT_NAMES or kind in _CONSTANTS:
+        return ()
+    if name in ("datetime.datetime", "datetime.time"):
+        return (value.tzinfo,)
+    is_number = kind.__module__ == "numpy" and issubclass(kind, sys.modules["numpy"].number)
+    return () if is_number else None
+
+
 def _inspect(watch: Watch, value: Any) -> Sequence[Any] | None:
     """Return the parts on which an object's pickle depends, or None if they are unknown."""
     kind = type(value)
     name = f"{kind.__module__}.{kind.__name__}"
     if kind is types.FunctionType or issubclass(kind, type):
         return _inspect_definition(watch, value)
-    if kind in _CONSTANTS or name in _CONSTANT_NAMES or issubclass(kind, Region):
+    if (parts := list_constant_parts(value)) is not None:
+        return parts
+    if issubclass(kind, Region):
         return ()
     if kind is types.ModuleType:
         return () if watch.look_up(sys.modules.get, value.__name__) is value else None
-    if name in ("datetime.datetime", "datetime.time"):
-        return (value.tzinfo,)
-    if kind.__module__ == "numpy" and issubclass(kind, sys.modules["numpy"].number):
-        return ()
     if name == "builtins.frozendict":
         return [*value, *value.values()]
     if name == "builtins.sentinel" and value.__module__ == "dataclasses":
@@ -109,7 +118,7 @@ def _inspect_definition(watch: Watch, value: Any) -> Sequence[Any] | None:
 
 def _watch(values: Sequence[Any]) -> Watch | None:
     watch = Watch()
-    return watch if watch.add(values, partial(_inspect, watch)) else None
+    return watch if watch.add(values, partial(_inspect, watch), {}) else None
 
 
 class Memo:
@@ -126,7 +135,12 @@ class Memo:
         return entry is not None and not entry[0].has_any(list_within(value, object))
 
     def get(
-        self, key: Hashable, state: Any, compute: Callable[[], Result], inputs: Sequence[Any] | None
+        self,
+        key: Hashable,
+        state: Any,
+        compute: Callable[[], Result],
+        inputs: Sequence[Any] | None,
+        instead: Callable[[], Result] | None = None,
     ) -> Result:
         """Return the result of `compute`, or an earlier one that is still valid.
 
@@ -135,9 +149,10 @@ class Memo:
             state: Anything else on which the result depends. It is compared with `==`.
             compute: Computes the result.
             inputs: The objects that must not change. With None, the result itself must not.
+            instead: Replaces `compute` if its result would not be remembered.
         """
-        if cloudpickle.list_registry_pickle_by_value() - {"__mp_main__"}:
-            return compute()
+        if has_modules_by_value():
+            return (instead or compute)()
         # Pickles also depend on imported submodules, virtual subclasses and registered reducers.
         state = state, len(sys.modules), abc.get_cache_token(), [*copyreg.dispatch_table.values()]
         entry = self._entries.get(key)
@@ -152,9 +167,9 @@ class Memo:
             self._misses.clear()
         misses = self._misses[key] = self._misses.get(key, 0) + 1
         if misses == 1 or (misses > 4 and misses % RETRY_INTERVAL):
-            return compute()
+            return (instead or compute)()
         watch = None if inputs is None else _watch(inputs)  # first, as a thread may change them
-        result = compute()
+        result = instead() if instead and not watch else compute()
         if watch := _watch([result]) if inputs is None else watch:
             self._entries[key] = watch, state, result, inputs
             self._used.add(key)
@@ -168,14 +183,9 @@ class Memo:
                 self._entries.pop(key, None)
 
 
-class Definitions:
-    """A pickled list of classes and functions. It is unpickled again only if they have changed."""
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _load_definitions, (self._data,)
+def wrap_definitions(data: bytes) -> bytes:
+    """Wrap a pickled list of definitions, so that it is unpickled again only if they change."""
+    return dump_call(_load_definitions, (data,))
 
 
 loaded = Memo()

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice, repeat, takewhile, tee
+from itertools import chain, islice, repeat
 from typing import Any
 
 from dsm_native._native.tasks.item_pickles import ItemPickler, load_group
+from dsm_native._native.tasks.object_graph import read_recording
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
-from dsm_native.tasks.item_types import check_for
+from dsm_native.tasks.item_types import check_without_arrow
 
 _SEQUENCES = frozenset({list, tuple, range, repeat})
 
@@ -40,19 +41,16 @@ def preserve_items(items: Iterable[Any], chunk: int) -> Iterator[Any]:
         definitions[:] = current
         return b"local"
 
-    dump = ItemPickler(note_definitions, check_for).dump
+    dump = ItemPickler(note_definitions, check_without_arrow).dump
 
     def read_chunk() -> list[Any]:
-        leading, trailing = tee(islice(source, chunk))
-        before: list[Any] = list(takewhile(bool, map(dump, leading)))  # up to the first large item
-        values = list(trailing)
-        after = list(map(dump, values[: len(before)]))
-        if before != after:
-            for index, (old, new) in enumerate(zip(before, after, strict=True)):
-                if old != new:  # equal values can have different pickles, so compare their copies
-                    first = load_group(definitions, old)
-                    if new is None or dump(first) != dump(load_group(definitions, new)):
-                        values[index] = first
+        values, records = read_recording(islice(source, chunk), dump)  # up to the first large item
+        for index, old in records.items():
+            # Equal values can have different pickles, so their copies are compared.
+            if (new := dump(values[index])) != old:
+                first = load_group(definitions, old)
+                if new is None or dump(first) != dump(load_group(definitions, new)):
+                    values[index] = first
         return values
 
     return chain.from_iterable(iter(read_chunk, []))

@@ -1,6 +1,6 @@
-"""Decides which objects the pickler for the items of a batch may handle (item_pickles.pyx).
+"""Decides which objects a task's records and the pickler for items (item_pickles.pyx) may hold.
 
-That pickler has none of the reducers of `shipping/pickling.py`. It leaves a value to that module if
+They have none of the reducers of `shipping/pickling.py`. They leave a value to that module if
 the value holds an object that one of them could apply to.
 """
 
@@ -13,9 +13,10 @@ from types import BuiltinMethodType, FunctionType, MethodType
 from typing import Any
 
 from dsm_native._native import containers, upstream
-from dsm_native._native.values.record_codec import dump_indexed
+from dsm_native._native.values.pickles import is_read_only
+from dsm_native._native.values.record_codec import dump_collecting
 from dsm_native.arrays.shared_views import needs_reducer
-from dsm_native.shipping.pickling import is_importable
+from dsm_native.shipping.pickling import has_modules_by_value, is_importable
 
 ARRAY_BYTES_MAX = 8192
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
@@ -25,6 +26,19 @@ _WRAPPERS = {"functools", "typing"}  # their objects are pickled by value if the
 
 def check_for(kind: type) -> bool | Callable[[Any], bool]:
     """Return whether instances of the type are ordinary, or a function that checks one instance."""
+    if kind is pickle.PickleBuffer:  # Arrow's buffers are read-only
+        return lambda buffer: (
+            memoryview(buffer).nbytes <= ARRAY_BYTES_MAX and not is_read_only(buffer)
+        )
+    if issubclass(kind, getattr(sys.modules.get("pyarrow"), "Array", ())):  # as in pandas
+        return lambda array: array.get_total_buffer_size() <= containers.SLACK_BYTES
+    if kind.__name__ == "cython_function_or_method":
+        return is_importable
+    return check_without_arrow(kind)
+
+
+def check_without_arrow(kind: type) -> bool | Callable[[Any], bool]:
+    """Like `check_for`, but refuse Arrow's arrays and all read-only buffers."""
     array = getattr(sys.modules.get("numpy"), "ndarray", ())
     if kind is FunctionType:
         return is_importable
@@ -39,23 +53,27 @@ def check_for(kind: type) -> bool | Callable[[Any], bool]:
         or issubclass(kind, array)
         or kind in containers.reducers(False)
         or kind in upstream.find(_EXTRA_REDUCERS, ())
-        or _package_of(kind) in _WRAPPERS
-        or not _SPECIAL_BASES.isdisjoint(map(_package_of, kind.__mro__))
+        or _is_special(kind)
     )
 
 
-def dump_record(value: Any) -> bytes | None:
-    """Return the pickle of a small value of built-in and numpy types, or None for other values."""
-    return dump_indexed(value, [], False, upstream.find(_EXTRA_REDUCERS), _is_ordinary_array)
+def dump_record(value: Any, inline_max: int) -> tuple[bytes | None, list[type], list[Any]]:
+    """Return a record or None, the script's classes in it, and its buffers above `inline_max`."""
+    reducers = upstream.find(_EXTRA_REDUCERS)
+    record, named, classes, arrays, buffers = dump_collecting(value, reducers, inline_max + 1)
+    if (arrays and any(map(needs_reducer, arrays))) or (
+        (named or classes) and (has_modules_by_value() or any(map(_is_special, named + classes)))
+    ):
+        return None, [], []
+    return record, classes, buffers and [pickle.PickleBuffer(one).raw() for one in buffers]
 
 
-def _is_ordinary_array(array: Any) -> bool:
-    check = check_for(type(array))
-    return check(array) if callable(check) else check
-
-
-def _package_of(kind: type) -> str:
-    return str(kind.__module__).partition(".")[0]
+def _is_special(kind: type) -> bool:
+    for base in kind.__mro__[:-1]:
+        package = str(base.__module__).partition(".")[0]
+        if package in _SPECIAL_BASES or (base is kind and package in _WRAPPERS):
+            return True
+    return False
 
 
 def _is_small_and_writable(array: Any) -> bool:

@@ -20,13 +20,12 @@ import os
 import pickle
 import struct
 from collections.abc import Callable, Container, Iterable
-from functools import partial
 from typing import Any, TypeVar
 
 from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
-from dsm_native._native.tasks.item_pickles import ItemPickler
+from dsm_native._native.tasks.item_pickles import ItemPickler, load_group, load_pickle
 from dsm_native._native.tasks.mailbox import (
     ARRAY,
     CALL,
@@ -50,6 +49,7 @@ from dsm_native._native.tasks.payload import (
     store,
 )
 from dsm_native._native.tasks.worker_channel import Outcome, Task
+from dsm_native._native.values.record_codec import dump_call
 from dsm_native.arrays.shared_views import needs_reducer
 from dsm_native.exceptions import (
     CorruptError,
@@ -61,10 +61,10 @@ from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.sessions import attach_clocks
 from dsm_native.shipping.pickling import MAIN, Extension, pickled
 from dsm_native.shipping.pickling import Encoded as Encoded
-from dsm_native.shipping.unchanged import ENTRIES_MAX, Definitions, Memo
+from dsm_native.shipping.unchanged import ENTRIES_MAX, Memo, wrap_definitions
 from dsm_native.tasks.item_types import check_for, dump_record
 from dsm_native.tasks.outcomes import failure_of
-from dsm_native.tasks.reuse import map_argument
+from dsm_native.tasks.reuse import map_argument, view_argument
 from dsm_native.tasks.spill import SpillFile, allocate, folder
 
 REGION = "\0payloads"  # user region names cannot start with a null character
@@ -74,6 +74,7 @@ INLINE_BYTES = RECORD_BYTES_MAX - 2048  # a record's capacity, less the payload'
 # holds the buffer sizes and the pickle. It follows the keys, or is stored before the buffers if it
 # is too long for a record.
 _HEAD = struct.Struct("<HIQQ")
+_IS_COPIED = 1 << 31  # in the number of buffers: the decoded value refers to none of them
 _ALIGNMENT = 64
 _DEFINITIONS_BYTES_MAX = 12288  # they share a record with the items of a batch
 SMALL_SHM_BYTES = 1 << 30  # task data leaves a quarter of a smaller /dev/shm to everything else
@@ -222,12 +223,12 @@ class Payloads:
         with_session = attach_clocks(self._handle, value)
         if with_session is not value:
             return self._encode(with_session, PICKLE, SPLIT_PICKLE)
-        if type(value).__module__ in MAIN and (data := self._pickle_instances(value, (value,))):
-            return data, PICKLE, ()
         arrays = arrays_among((value,), LARGE_BYTES)
         if arrays is not None and not needs_reducer(value):
             return self._store(arrays, (value,), b"", ARRAY)
-        return self._encode(_wrap_large_bytes(value), PICKLE, SPLIT_PICKLE)
+        return self.encode_record(value, (value,)) or self._encode(
+            _wrap_large_bytes(value), PICKLE, SPLIT_PICKLE
+        )
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Encoded:
         """Encode all arguments of a call."""
@@ -243,47 +244,79 @@ class Payloads:
             # A large buffer in `rest` may be one of the arrays, and must retain its identity.
             if not large and not shared and len(rest) <= INLINE_BYTES:
                 return self._store(arrays, args, rest, CALL_ARRAYS)
-        elif any(type(one).__module__ in MAIN for one in args) and (
-            data := self._pickle_instances(call, args)
-        ):
-            return data, CALL, ()
-        return self._encode(call, CALL, SPLIT_CALL)
+        return self.encode_record(call, args, CALL, SPLIT_CALL) or self._encode(
+            call, CALL, SPLIT_CALL
+        )
+
+    def encode_record(
+        self,
+        value: Any,
+        parts: tuple[Any, ...] = (),
+        small: int = PICKLE,
+        large: int = SPLIT_PICKLE,
+    ) -> Encoded | None:
+        """Encode a value without the general pickler and without the session, or return None.
+
+        The script's classes are pickled apart, so that their pickle is reused. If the value holds
+        the arguments or the result `parts`, that is also tried for a small value that is no record.
+        """
+        data, classes, buffers = dump_record(value, LARGE_BYTES)
+        if data is None and parts:
+            classes += [type(one) for one in parts if type(one).__module__ in MAIN]
+            if classes:
+                (data, classes), buffers = self._pickle_instances(value, classes), []
+        if data is None:
+            return None
+        if classes:
+            if len(data) >> 32 or not (definitions := self._pickle_apart(value, classes)):
+                return None
+            data = dump_call(load_group, (definitions, data), len(buffers))
+        is_copied = not buffers or all(type(one.obj) is bytes for one in buffers)
+        return self.pack(data, buffers, small, large, is_copied)
 
     def item_pickler(self) -> ItemPickler:
         """Return a pickler for the small items of one map, or the small results of one batch."""
-        return ItemPickler(self._pickle_definitions, check_for)
+        return ItemPickler(self._pickle_small_definitions, check_for)
 
-    def _pickle_definitions(self, definitions: list[Any]) -> bytes | None:
+    def _pickle_small_definitions(self, definitions: list[Any]) -> bytes | None:
+        data = self._pickle_definitions(definitions)
+        return data if data and len(data) <= _DEFINITIONS_BYTES_MAX else None
+
+    def _pickle_definitions(self, definitions: list[Any], instead: Any = None) -> bytes | None:
         def pickle_all() -> bytes | None:
             data, buffers, shared = self._pickled(definitions)
-            if buffers or shared or len(data) > _DEFINITIONS_BYTES_MAX:
+            if buffers or shared:
                 return None
-            return pickle.dumps(Definitions(data), 5) if b"dsm_native" in data else data
+            return wrap_definitions(data) if b"dsm_native" in data else data
 
-        return self._reuse([list, *definitions], pickle_all)
+        return self._reuse([list, *definitions], pickle_all, instead)
 
-    def _reuse(self, inputs: list[Any], compute: Callable[[], Result]) -> Result:
+    def _reuse(
+        self, inputs: list[Any], compute: Callable[[], Result], instead: Any = None
+    ) -> Result:
         """Return an earlier result of `compute` if nothing within its inputs has changed."""
         known = self.extension and getattr(self.extension(), "known", None)
         state = self.extension, known and known.get_state()
-        return self._pickles.get(tuple(map(id, inputs)), state, compute, inputs)
+        return self._pickles.get(tuple(map(id, inputs)), state, compute, inputs, instead)
 
-    def _pickle_instances(self, value: Any, parts: tuple[Any, ...]) -> bytes | None:
-        """Pickle a small value apart from the script's classes, whose pickle can then be reused."""
-        kinds = tuple(map(id, map(type, parts)))
+    def _pickle_instances(self, value: Any, classes: list[type]) -> tuple[bytes | None, list[Any]]:
+        kinds = tuple(map(id, classes))
         pickler = self._idle_picklers.pop(kinds, None) or ItemPickler(None, check_for)
-        data = pickler.dump_alone(value, partial(self._pickle_apart, value))
+        result = pickler.dump_alone(value)
         if len(self._idle_picklers) >= ENTRIES_MAX:
             self._idle_picklers.clear()
         self._idle_picklers[kinds] = pickler
-        return data
+        return result
 
     def _pickle_apart(self, value: Any, definitions: list[Any]) -> bytes | None:
+        try:
+            data = self._pickle_definitions(definitions, instead=bytes)
+        except Exception:  # the general pickler reports it
+            return None
         # An object that the value shares with its classes, such as a sentinel, needs one pickle.
-        data, key = self._pickle_definitions(definitions), (id(list), *map(id, definitions))
-        return (
-            data if object not in definitions and self._pickles.is_apart_from(key, value) else None
-        )
+        key = id(list), *map(id, definitions)
+        is_apart = data and id(object) not in key and self._pickles.is_apart_from(key, value)
+        return data if is_apart else None
 
     def _store(self, arrays: Arrays, values: tuple[Any, ...], rest: bytes, codec: int) -> Encoded:
         joined, held = self.store_buffers(arrays.bytes_of(values))
@@ -335,7 +368,9 @@ class Payloads:
         """Return a key that is never reused."""
         return f"{self._sender}{next(_numbers)}".encode()
 
-    def _pickled(self, value: Any) -> tuple[bytes, list[memoryview], list[Any] | None]:
+    def _pickled(
+        self, value: Any, tables: Any = None
+    ) -> tuple[bytes, list[memoryview], list[Any] | None]:
         """Return the pickle, the large buffers that it lacks, and the objects to keep alive."""
         buffers: list[memoryview] = []
         shared: list[Any] | None = [] if self.shares_tensors else None
@@ -347,28 +382,39 @@ class Payloads:
             buffers.append(raw)
             return False
 
-        extension = None if self.extension is None else self.extension()
-        data = pickled(value, buffer_callback, buffers.clear, extension=extension, shared=shared)
+        extension: Any = None if self.extension is None else self.extension()
+        if hasattr(extension, "tables"):
+            extension.tables = tables
+        data = pickled(
+            value, buffer_callback, buffers.clear, extension=extension, shared=shared, tables=tables
+        )
         return data, buffers, shared
 
     def _encode(self, value: Any, small: int, large: int) -> Encoded:
-        if record := dump_record(value):
-            return record, small, ()
         data, buffers, shared = self._pickled(value)
         payload, codec, held = self.pack(data, buffers, small, large)
         return payload, codec, (held, shared) if shared else held
 
-    def pack(self, data: bytes, buffers: list[memoryview], small: int, large: int) -> Encoded:
+    def pack(
+        self,
+        data: bytes,
+        buffers: list[memoryview],
+        small: int,
+        large: int,
+        is_copied: bool = False,
+    ) -> Encoded:
         """Pack a pickle and its buffers.
 
-        The codec is `small` if one record fits all, else `large`.
+        The codec is `small` if one record fits all, else `large`. `is_copied` says that unpickling
+        copies all buffers, so that a node can read them in place.
         """
+        if not buffers and len(data) <= INLINE_BYTES:
+            return data, small, ()
         body = struct.pack(f"<{len(buffers)}Q", *(buffer.nbytes for buffer in buffers)) + data
         inline = len(body) <= INLINE_BYTES
-        if inline and not buffers:
-            return data, small, ()
         joined, held = self.store_buffers(buffers if inline else [body, *buffers])
-        head = _HEAD.pack(len(joined), len(buffers), len(body), 0 if inline else checksum(body))
+        count = len(buffers) | _IS_COPIED * is_copied
+        head = _HEAD.pack(len(joined), count, len(body), 0 if inline else checksum(body))
         return head + joined + (body if inline else b""), large, held
 
     def open(self, task: Task) -> tuple[bytes, ...]:
@@ -403,7 +449,7 @@ class Payloads:
         elif task.outcome_codec == ITEM_PICKLE:
             value = task.unpickler_of_item.load(value)
         elif task.outcome_codec >= PICKLE:
-            value = pickle.loads(value)
+            value = load_pickle(value)
         if task.kind == RESULT:
             return True, value
         if task.kind == REFUSED:
@@ -432,11 +478,14 @@ class Payloads:
     ) -> Any:
         """Return the decoded value, whose buffers `own` provides. Unpickling may raise anything."""
         if codec in (PICKLE, CALL):
-            return pickle.loads(payload)
+            return load_pickle(payload)
         if codec not in STORED:
             raise CorruptError(
                 f"cannot decode task data: unknown codec {codec}; submit the task again"
             )
+        is_split = own is map_argument and codec in (SPLIT_PICKLE, SPLIT_CALL)
+        if is_split and _HEAD.unpack_from(payload)[1] & _IS_COPIED:
+            own = view_argument
         stored = [self._load(key, self.spill, own) for key in self.keys_of(codec, payload)]
         return self._decode(codec, payload, stored)
 
@@ -451,6 +500,7 @@ class Payloads:
                 args[position] = array
             return args, kwargs
         keys_length, count, length, check = _HEAD.unpack_from(payload)
+        count &= ~_IS_COPIED
         body: Any = payload[_HEAD.size + keys_length :]
         if not body:
             first, *others = stored
@@ -462,7 +512,7 @@ class Payloads:
                 )
             stored = others or [first[_padded(length) :]]
         sizes = struct.unpack_from(f"<{count}Q", body)
-        return pickle.loads(body[8 * count :], buffers=_parts(stored, sizes))
+        return load_pickle(body[8 * count :], _parts(stored, sizes))
 
     @staticmethod
     def keys_of(codec: int, payload: bytes) -> tuple[bytes, ...]:

@@ -56,6 +56,12 @@ def map_argument(key: bytes, view: memoryview) -> memoryview:
     return memoryview(mapping)
 
 
+def view_argument(_key: bytes, view: memoryview) -> memoryview:
+    """Return a stored argument in place, for a caller that copies it."""
+    garbage.note_loaded(view.nbytes)
+    return view
+
+
 def _is_unchanged(view: memoryview) -> bool:
     """Return whether no page of a private mapping was written to. False if that is unknown."""
     first = address(view) // mmap.PAGESIZE

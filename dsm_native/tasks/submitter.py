@@ -19,7 +19,7 @@ from dsm_native._base.per_process import PerProcess
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
-from dsm_native._native.tasks.mailbox import plain
+from dsm_native._native.tasks.mailbox import ITEM_PICKLE, plain
 from dsm_native._native.tasks.worker_channel import Function, Lane, MapResults, Outcome, Task
 from dsm_native.attached import reattach_scheduler
 from dsm_native.exceptions import ClosedError, InitializerError, UsageError
@@ -186,6 +186,8 @@ class Submitter:
     def result_of(self, entry: Any) -> Any:
         """Return the result for an entry of a `MapResults`, or raise its exception."""
         if type(entry) is Outcome:
+            if entry.outcome_codec == ITEM_PICKLE:  # the common case, with fewer calls
+                return entry.unpickler_of_item.load(entry.outcome)
             succeeded, entry = self.read_outcome(entry)
             if not succeeded:
                 try:

@@ -42,6 +42,7 @@ from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.shipping import inheritance, unchanged
 from dsm_native.shipping.costly_globals import CALL_S_MIN, CostMeter
 from dsm_native.shipping.namespaces import list_wrapped, name_of
+from dsm_native.shipping.tables import Tables
 from dsm_native.tasks.chunk_input import are_stored
 from dsm_native.tasks.payloads import (
     LARGE_BYTES,
@@ -81,6 +82,7 @@ class TaskPayloads(Payloads):
         self.is_backlogged: Callable[[], bool] = bool  # whether a new task would have to wait
         self.spill = SpillFile.create()
         self._meter, self._expires_at = CostMeter(), 0.0
+        self._tables = unchanged.Memo()
 
     def read_only(self) -> TaskPayloads:
         """Return an encoder whose buffers the nodes use in place, without write access."""
@@ -113,7 +115,7 @@ class TaskPayloads(Payloads):
 
     def close(self) -> None:
         """Close the temporary file, and release the objects of reusable pickles."""
-        self._pickles = unchanged.Memo()
+        self._pickles, self._tables = unchanged.Memo(), unchanged.Memo()
         if self.spill is not None:
             self.spill.close()
 
@@ -158,7 +160,9 @@ class TaskPayloads(Payloads):
 
     def _encode_function(self, function: Any, parts: list[Any]) -> Encoded:
         try:
-            data, buffers, shared = self._reuse(parts, functools.partial(self._pickled, function))
+            data, buffers, shared = self._reuse(
+                parts, functools.partial(self._pickle_function, function)
+            )
             payload, codec, held = self.pack(data, buffers, PICKLE, SPLIT_PICKLE)
             return store_deferred(payload, codec, held), codec, (held, shared) if shared else held
         except RuntimeError as error:
@@ -167,6 +171,11 @@ class TaskPayloads(Payloads):
         with inheritance.spawning() as inherited:
             payload, codec, held = self.encode_now(function)
         return payload, codec, (held, inherited)
+
+    def _pickle_function(self, function: Any) -> tuple[bytes, list[memoryview], list[Any] | None]:
+        tables = Tables(self._tables)
+        result = self._pickled(function, tables)
+        return result if tables.are_apart else self._pickled(function)
 
     def encode_now(self, value: Any) -> Encoded:
         """Pickle a value without deferring its buffers."""
@@ -271,6 +280,7 @@ class TaskPayloads(Payloads):
         if time.monotonic() > self._expires_at:
             self._expires_at = time.monotonic() + REUSE_S
             self._pickles.expire()
+            self._tables.expire()
             unchanged.loaded.expire()
         if not self._unreferenced:  # called twice for each task
             return

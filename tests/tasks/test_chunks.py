@@ -168,6 +168,26 @@ def test_an_executor_sends_each_value_of_a_refilled_object(shared, buffer, state
         assert map_chunks("executor", shared, read, refill(wrap), 4) == list(range(10))
 
 
+@dataclasses.dataclass
+class Wrapper:
+    row: object
+
+    def __getitem__(self, _index):
+        return self.row
+
+
+@pytest.mark.parametrize(
+    "wrap", [Wrapper, lambda row: (row,), lambda row: {0: row}, lambda row: [row]]
+)
+def test_an_executor_sends_each_value_of_a_refilled_part_of_new_items(shared, wrap):
+    def refill(row=([0],)):
+        for row[0][0] in range(20):
+            yield wrap(row)
+
+    results = shared.executor().map(lambda item: item[0][0][0], refill(), chunksize=10)
+    assert list(results) == [*range(20)]
+
+
 def count_visits(item):
     item.content.append(None)
     return len(item.content)

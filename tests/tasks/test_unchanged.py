@@ -102,6 +102,76 @@ def test_tasks_see_every_change_and_an_unchanged_global_is_not_pickled_again():
     assert (done.returncode, done.stderr) == (0, "")
 
 
+TABLES = """
+import copyreg, numpy, dsm_native as dsm
+pickles = []
+copyreg.pickle(complex, lambda one: pickles.append(0) or (complex, (one.real, one.imag)))
+def work():
+    return TABLE[7][0] + WEIGHTS[0] + step, ALIAS is TABLE, OTHER[0] is TABLE[7]
+def count():
+    TABLE[0].append(WEIGHTS[0])
+    return len(TABLE[0])
+def check(call):
+    global ALIAS, OTHER, TABLE, WEIGHTS, step
+    ALIAS = TABLE = {number: [number] for number in range(2000)} | {"probe": 1j}
+    OTHER, WEIGHTS = [None], numpy.zeros(1)
+    for _ in range(2):
+        reused = 0
+        for step in range(12):
+            pickles.clear()
+            assert call(work) == work()
+            reused += not pickles
+        assert reused
+        TABLE[7][0] += 1
+with dsm.Pool(1) as pool:
+    check(pool.apply)
+with dsm.Cluster(1) as cluster:
+    check(lambda function: cluster.submit(function).result())
+    for OTHER in [TABLE[7]], [TABLE[7], *range(3000)]:
+        assert [cluster.submit(work).result() for _ in range(4)] == [work()] * 4
+    assert [cluster.submit(count).result() for _ in range(6)] == [2, 3, 4, 5, 6, 7]
+"""
+
+
+def test_a_table_is_not_pickled_again_because_of_other_globals_and_retains_its_sharing():
+    done = run(TABLES)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+NESTED = """
+import copyreg, dataclasses, enum, pathlib, numpy, dsm_native as dsm
+pickles, Color = [], enum.Enum("Color", "RED GREEN")
+copyreg.pickle(complex, lambda one: pickles.append(0) or (complex, (one.real, one.imag)))
+@dataclasses.dataclass
+class Box:
+    content: object
+    probe, tags = 1j, []
+def check(boxes, color):
+    assert boxes[0] is boxes[1] and color.name == "GREEN"
+    if hasattr(boxes[0].content, "flags"):
+        boxes[0].content[0] += 0
+    return boxes, color, boxes[0].content is boxes[0].tags
+frozen = numpy.arange(9000.0).reshape(3, -1).T
+frozen.flags.writeable = False
+with dsm.Cluster(1) as cluster:
+    for content in 1, frozen, [b"x" * 50_000] * 2, "y" * 50_000, pathlib.Path("a"), Box.tags:
+        reused = 0
+        for _ in range(8):
+            pickles.clear()
+            call = [Box(content)] * 2, Color.GREEN
+            boxes, color, is_shared = cluster.submit(check, *call).result()
+            assert repr(boxes) == repr(call[0]) and type(boxes[0]) is Box and color is Color.GREEN
+            assert is_shared == (content is Box.tags)
+            reused += not pickles
+        assert reused or is_shared, type(content)
+"""
+
+
+def test_classes_within_any_argument_are_not_pickled_again():
+    done = run(NESTED)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 COSTLY = """
 import types, dsm_native as dsm
 from dsm_native.shipping import costly_globals
@@ -137,6 +207,16 @@ def test_items_that_are_records_keep_their_types_and_contents(shared):
         results = shared.map(lambda item: item, items)
         assert repr(results) == repr(items)
         assert all(one.flags.writeable for one in results if type(one) is np.ndarray)
+
+
+def test_small_frames_and_series_are_intact_in_a_batch(shared):
+    pandas = pytest.importorskip("pandas")
+    frame = pandas.DataFrame({"number": range(30), "label": "a"}).rename_axis(columns="field")
+    items = [*(row for _, row in frame.iterrows()), *(frame[start:] for start in range(30))]
+    for result, item in zip(shared.map(lambda item: item, items), items, strict=True):
+        assert result.equals(item)
+        assert all(map(pandas.Index.identical, result.axes, item.axes))
+        result.iloc[0] = item.iloc[0]  # it is writable
 
 
 def test_an_executor_accepts_the_lock_of_tqdm():

@@ -3,6 +3,9 @@
 # A queued batch may hold any number of items. Each node gets a piece from its front, sized by the
 # measured time per item. No method runs Python code or a garbage collection, so every item of a map
 # is in exactly one task at all times.
+cdef extern from "Python.h":
+    void PyObject_GC_UnTrack(void *value)
+
 cdef enum:
     BATCHES_MAX = 3            # in flight on one node
     BATCH_BYTES_MAX = 16384    # of the entries in one record
@@ -192,6 +195,7 @@ cdef class Batch(Task):
             outcome.kind, outcome.outcome_codec = record.kind, record.codec
             outcome.outcome, outcome.channel = value, self.channel
             outcome.unpickler_of_item = self.unpickler
+            PyObject_GC_UnTrack(<void *>outcome)  # thousands of them would cause full collections
             self.map.put_outcome(index, outcome, record.bytes)
         return 0
 

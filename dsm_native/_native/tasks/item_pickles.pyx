@@ -13,10 +13,10 @@ import io
 import copyreg
 import pickle
 import sys
-from types import BuiltinFunctionType, FunctionType, ModuleType
+from types import BuiltinFunctionType, ModuleType
 
 from dsm_native._native import upstream
-from dsm_native._native.values.record_codec import dump_indexed, load_indexed
+from dsm_native._native.values import record_codec
 
 cdef enum:
     BYTES_MAX = 8192     # of one pickle
@@ -27,7 +27,9 @@ cdef enum:
     ALONE_DEFINITIONS_MAX = 8
 
 cdef bytes CALL_MARK = b"!"
-cdef object BytesIO = io.BytesIO
+cdef object BytesIO = io.BytesIO, pickle_loads = pickle.loads
+cdef object dump_indexed = record_codec.dump_indexed, load_indexed = record_codec.load_indexed
+cdef object load_with_buffers = record_codec.load_with_buffers
 
 
 class _Pickler(pickle.Pickler):
@@ -38,6 +40,7 @@ class _Unpickler(pickle.Unpickler):
     """A subclass, whose instances accept `persistent_load` in all Python versions."""
 
 
+@cython.final
 cdef class _Table:
     """The classes and functions that the pickles refer to."""
 
@@ -60,9 +63,10 @@ cdef class _Table:
             if len(value) > BYTES_MAX:
                 raise pickle.PicklingError("the value is too large")
             return None
-        if kind is int or kind is float or kind is tuple or kind is dict or kind is list:
+        if (kind is int or kind is float or kind is tuple or kind is dict or kind is list
+                or kind is bool or value is None):
             return None
-        index = self.indexes.get(id(value))
+        index = self.indexes.get(<size_t><void *>value)
         if index is not None:
             return index
         is_definition = isinstance(value, type) or (
@@ -73,7 +77,7 @@ cdef class _Table:
                 check = self.checks[kind] = self.check_for(kind)
             if check is False or (check is not True and not check(value)):
                 raise pickle.PicklingError("the value needs the general pickler")
-            if kind is not FunctionType:
+            if check is True or not callable(value):  # a function has passed `is_importable`
                 return None
         index = self.indexes[id(value)] = len(self.definitions)
         self.definitions.append(value)
@@ -97,7 +101,7 @@ cdef class _Table:
 
     cdef bytes call_record_of(self, value):
         kind = type(value)
-        index = self.indexes.get(id(kind))
+        index = self.indexes.get(<size_t><void *>kind)
         if index is None or self.checks.get(kind) is not True or kind in self.irregular:
             return None
         reduction = None if kind in copyreg.dispatch_table else value.__reduce_ex__(5)
@@ -139,19 +143,13 @@ cdef class ItemPickler:
         self.refusals = 0
         return data
 
-    def dump_alone(self, value, encode):
-        """Return a complete pickle of the value, or None. `encode` pickles the current table."""
-        if len(self.table.definitions) > ALONE_DEFINITIONS_MAX:
-            return None
-        data = self.try_dump(value)
-        try:
-            definitions = None if data is None else encode(self.table.definitions)
-        except Exception:
-            return None
-        if definitions is None:
-            return None
-        self.refusals = 0
-        return pickle.dumps(_Group(definitions, data), 5)
+    def dump_alone(self, value):
+        """Return the value's pickle or None, and the table, which the caller must pickle."""
+        is_small = len(self.table.definitions) <= ALONE_DEFINITIONS_MAX
+        data = self.try_dump(value) if is_small else None
+        if data is not None:
+            self.refusals = 0
+        return data, self.table.definitions[:]
 
     cdef bytes try_dump(self, value):
         self.refusals += 1
@@ -241,9 +239,16 @@ class _Group:
         return load_group, self.arguments
 
 
-def load_group(definitions, bytes data):
-    """Return the value that `dump_group` or `dump_alone` has pickled."""
-    return unpickle(data, pickle.loads(definitions) if type(definitions) is bytes else definitions)
+def load_group(definitions, bytes data, *buffers):
+    """Return the value of a pickle that refers to a table. The table may be pickled too."""
+    table = load_pickle(definitions) if type(definitions) is bytes else definitions
+    return load_indexed(data, table, buffers) if buffers else unpickle(data, table)
+
+
+cpdef load_pickle(data, buffers=None):
+    """Return what `pickle.loads` does, but sooner for a record."""
+    value = load_with_buffers(data, buffers)
+    return pickle_loads(data, buffers=buffers) if value is NotImplemented else value
 
 
 cdef object unpickle(bytes data, list definitions):

@@ -514,12 +514,7 @@ cdef class Supply:
         cdef uint64_t started = dsm_os_monotonic_ns()
         cdef Batch batch
         try:
-            value = values
-            # The general pickler is slow for many instances of the script's classes.
-            if len(values) > SMALL_CHUNK and (
-                    count_builtins(<PyObject *>values[0], RECORD_BYTES_MAX, 0) < 0):
-                value = self.pickler.dump_group(values) or values
-            batch = self.group(value, len(values))
+            batch = self.group(values, len(values), True)
             batch.cost_ns = dsm_os_monotonic_ns() - started
             return batch
         except Exception as error:
@@ -554,12 +549,22 @@ cdef class Supply:
         finally:
             unlock_tasks(&hold)
 
-    cpdef Batch group(self, value, Py_ssize_t count):
+    cdef tuple encode_items(self, list values):
+        # The general pickler is slow for many instances of the script's classes.
+        if len(values) <= SMALL_CHUNK or (
+                count_builtins(<PyObject *>values[0], RECORD_BYTES_MAX, 0) >= 0):
+            return self.payloads.encode(values)
+        encoded = None
+        if not has_session(self.handle, &self.kept_count):
+            encoded = self.payloads.encode_record(values)
+        return encoded or self.payloads.encode(self.pickler.dump_group(values) or values)
+
+    cpdef Batch group(self, value, Py_ssize_t count, bint is_list=False):
         """Return a batch of `count` items, which the value holds and which share its pickle."""
         cdef Hold hold
         cdef uint64_t started = dsm_os_monotonic_ns()
         cdef Py_ssize_t before = self.payloads.new_bytes, sent = self.payloads.sent_bytes
-        body, codec, payloads = self.payloads.encode(value)
+        body, codec, payloads = self.encode_items(value) if is_list else self.payloads.encode(value)
         cdef Py_ssize_t weight = <Py_ssize_t>self.payloads.new_bytes - before + len(body)
         if self.receiver.unread_max != ALL_ITEMS:
             # An input that is read ahead produces its buffers, even if they equal stored ones.

@@ -6,19 +6,27 @@
 #
 # A search holds a reference to each object that it has met, so no address is reused meanwhile.
 cimport cython
+from cpython.dict cimport PyDict_Next
 from cpython.mem cimport PyMem_Calloc, PyMem_Free, PyMem_Realloc
 from cpython.object cimport Py_TYPE, PyObject
+from dsm_native._native.free_threading cimport HAS_GIL
+from dsm_native._native.values.cpython_api cimport Class, PyBaseObject_Type, class_attribute
+
+from weakref import getweakrefcount
 
 
 cdef extern from "Python.h":
     bint PyObject_IS_GC(object value)
     Py_ssize_t Py_REFCNT(PyObject *value)
+    Py_ssize_t Py_SIZE(PyObject *value)
+    PyObject **PySequence_Fast_ITEMS(PyObject *sequence)
     PyObject *PyList_GET_ITEM(object values, Py_ssize_t index)
 
 cdef enum:
     FLAT_TUPLE_MAX = 16  # items that are cheaper to check again than to remember
     SLOTS_MIN = 64
     NO_ROOT = -1
+    SETTLED_PARTS_MAX = 200
 
 cdef struct Visit:
     PyObject *value
@@ -158,6 +166,64 @@ def have_in_common(rule_for, matters, list values):
             earlier.root = NO_ROOT
         at += 1
     return False
+
+
+cdef Py_ssize_t count_settled(PyObject *value, bint is_private, Py_ssize_t budget) except -2:
+    # Returns the budget less the value's size, or -1 if that is too large or if other code could
+    # change the value. `is_private` says that only the caller can reach the value's parent.
+    cdef Py_ssize_t at = 0
+    cdef PyObject *key
+    cdef PyObject *item
+    is_private = is_private and Py_REFCNT(value) == 1
+    kind, budget = type(<object>value), budget - 1
+    if kind is str or kind is bytes:
+        budget -= len(<object>value) // 4
+    elif kind is tuple or (kind is list and is_private):
+        while budget >= 0 and at < Py_SIZE(value):
+            budget = count_settled(PySequence_Fast_ITEMS(value)[at], is_private, budget)
+            at += 1
+    elif kind is dict and is_private:
+        while budget >= 0 and PyDict_Next(<object>value, &at, &key, &item):
+            budget = count_settled(item, True, count_settled(key, True, budget))
+    elif not is_atom(<object>value):
+        if budget < 0 or not is_private or not is_plain_instance(<object>value):
+            return -1
+        Py_TYPE(<object>value).tp_traverse(value, count_attribute, &budget)
+    return max(budget, -1)
+
+
+cdef int count_attribute(PyObject *value, void *context) except -1:
+    cdef Py_ssize_t *budget = <Py_ssize_t *>context
+    budget[0] = count_settled(value, True, budget[0])
+    return 0
+
+
+cdef bint is_plain_instance(object value) except -1:
+    # Whether its attributes are its complete state, and no weak reference leads to it.
+    cdef Class *kind = <Class *>Py_TYPE(value)
+    for name in ("__reduce_ex__", "__reduce__", "__getstate__"):
+        if class_attribute(kind, name) != class_attribute(&PyBaseObject_Type, name):
+            return False
+    return (kind.tp_new == PyBaseObject_Type.tp_new and PyObject_IS_GC(value)
+            and not getweakrefcount(value))
+
+
+def read_recording(items, record):
+    """Return a list of an iterator's items, and `record(item)` by index for those that may change.
+
+    An item cannot change if it consists of constants and of objects that nothing else refers
+    to. Once `record` has returned None, it is not called again.
+    """
+    cdef list values = []
+    cdef dict records = {}
+    for value in items:
+        if record is not None and count_settled(<PyObject *>value, HAS_GIL, SETTLED_PARTS_MAX) < 0:
+            if (recorded := record(value)) is None:
+                record = None
+            else:
+                records[len(values)] = recorded
+        values.append(value)
+    return values, records
 
 
 def find_within(rule_for, value, kind):

@@ -4,7 +4,10 @@ from typing import Any, final
 @final
 class Watch:
     def add(
-        self, values: Iterable[Any], inspect: Callable[[Any], Sequence[Any] | None]
+        self,
+        values: Iterable[Any],
+        inspect: Callable[[Any], Sequence[Any] | None],
+        seen: dict[int, Any],
     ) -> bool: ...
     def look_up(self, function: Callable[..., Any], *arguments: Any) -> Any: ...
     def has_any(self, values: list[Any]) -> bool: ...

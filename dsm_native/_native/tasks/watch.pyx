@@ -54,14 +54,14 @@ cdef class Watch:
     def __cinit__(self):
         self.objects, self.parts, self.lookups = [], [], []
 
-    def add(self, values, inspect):
+    def add(self, values, inspect, dict seen not None):
         """Record the values at any depth. Return False if one of them cannot be watched.
 
         `inspect(value)` is called for all but scalars and built-in containers. It returns the parts
-        to record as well, which are none for a constant, or None to give up.
+        to record as well, which are none for a constant, or None to give up. `seen` receives all
+        objects but the scalars, by their addresses.
         """
         cdef list waiting = [tuple(values)]
-        cdef dict seen = {}
         cdef Py_ssize_t first
         while waiting:
             for value in waiting.pop():
@@ -101,7 +101,10 @@ cdef class Watch:
             if self.addresses is None:
                 self.addresses = {id(one) for one in self.objects
                                   if type(one) in (list, dict) or id(type(one)) in CONTAINERS}
-        return not self.addresses.isdisjoint(map(id, values))
+        for value in values:
+            if <size_t><void *>value in self.addresses:
+                return True
+        return False
 
     def is_unchanged(self):
         """Return whether all objects have the same parts, and all look-ups the same results."""

@@ -150,6 +150,14 @@ cdef inline bint has(bytes pickled, bytes part) noexcept:
     return memmem(<char *>pickled, len(pickled), <char *>part, len(part)) != NULL
 
 
+def has_any(bytes pickled not None, parts):
+    """Return whether one of the parts occurs. This is several times faster than `in`."""
+    for part in parts:
+        if has(pickled, part):
+            return True
+    return False
+
+
 cpdef bint needs_reducers(bytes pickled):
     """Return whether a plain pickle must be redone with the reducers.
 

@@ -266,7 +266,7 @@ def dump_indexed(value, list classes not None, bint can_grow, dict reducers=None
     Each array must be small and pass `check_array`.
     """
     cdef Options options = STORED
-    cdef list arrays = []
+    cdef list arrays = None if check_array is None else []
     options.classes, options.buffer_bytes_min = <PyObject *>classes, 4 * RECORD_BYTES_MAX
     options.reducers = NULL if reducers is None else <PyObject *>reducers
     options.arrays = NULL if check_array is None else <PyObject *>arrays
@@ -274,6 +274,31 @@ def dump_indexed(value, list classes not None, bint can_grow, dict reducers=None
     return None if record is None or (arrays and not all(map(check_array, arrays))) else record
 
 
-def load_indexed(bytes data not None, list classes not None):
-    """Return the value of a record from `dump_indexed`. Raises CorruptError for any other bytes."""
-    return read_record(data, len(data), None, <PyObject *>classes)
+def dump_collecting(value, dict reducers, Py_ssize_t buffer_bytes_min):
+    """Return a record or None, and four lists of the objects that the writer has met.
+
+    These are the classes that the record names, those that it refers to by index because other
+    processes cannot import them, all arrays, and the arrays and bytes objects that are out of band.
+    """
+    cdef Options options = STORED
+    cdef list named = [], classes = [], arrays = [], buffers = []
+    options.named, options.classes = <PyObject *>named, <PyObject *>classes
+    options.arrays, options.buffers = <PyObject *>arrays, <PyObject *>buffers
+    options.reducers = NULL if reducers is None else <PyObject *>reducers
+    options.buffer_bytes_min = buffer_bytes_min
+    return write_bytes(value, None, True, &options), named, classes, arrays, buffers
+
+
+def dump_call(function, tuple arguments, Py_ssize_t buffer_count=0):
+    """Return a record that calls an importable function with bytes objects and then the buffers."""
+    cdef bytes argument
+    cdef list parts = [HEADER, f"c{function.__module__}\n{function.__name__}\n(".encode()]
+    for argument in arguments:
+        parts += b"B", (<object>len(argument)).to_bytes(4, "little"), argument
+    parts += b"\x97" * buffer_count, b"tR."
+    return b"".join(parts)
+
+
+def load_indexed(bytes data not None, list classes not None, buffers=None):
+    """Return the value of a record with indexes. Raises CorruptError for any other bytes."""
+    return read_record(data, len(data), None, <PyObject *>classes, buffers)

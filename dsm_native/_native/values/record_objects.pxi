@@ -4,6 +4,13 @@
 # library's that this file reproduces. Each call checks that again, so a changed class or a new
 # entry of `copyreg` takes effect at once.
 
+cdef extern from *:
+    """
+    #include "datetime.h"
+    #define dsm__date_bytes(date) ((void)PyDateTimeAPI, ((PyDateTime_Date *)(date))->data)
+    """
+    const unsigned char *date_bytes "dsm__date_bytes"(PyObject *date)
+
 cdef dict dispatch_table = copyreg.dispatch_table
 cdef object NEW_OBJECT = copyreg.__newobj__
 cdef bytes GETATTR = b"cbuiltins\ngetattr\n", UTC = b"cdatetime\ntimezone.utc\n"
@@ -63,14 +70,16 @@ cdef PyObject *dataclass_fields(Class *kind, PyObject *method) noexcept:
 
 cdef Form form_of_c_type(Class *kind) noexcept:
     cdef const char *name = kind.tp_name
+    if strcmp(name, b"datetime.date") == 0:
+        return DATE
     if strncmp(name, b"numpy.", 6) == 0:
         return form_of_numpy_type(kind)
     if strcmp(name, b"builtin_function_or_method") == 0:
         return BUILTIN
     if strcmp(name, b"datetime.datetime") == 0 or strcmp(name, b"datetime.time") == 0:
         return REDUCED_WITH_FOLD
-    if (strcmp(name, b"decimal.Decimal") == 0 or strcmp(name, b"datetime.date") == 0
-            or strcmp(name, b"datetime.timedelta") == 0 or strcmp(name, b"range") == 0):
+    if (strcmp(name, b"decimal.Decimal") == 0 or strcmp(name, b"datetime.timedelta") == 0
+            or strcmp(name, b"range") == 0):
         return REDUCED
     if strcmp(name, b"datetime.timezone") == 0:
         return TIMEZONE
@@ -214,18 +223,26 @@ cdef bint write_class_index(Writer *writer, PyObject *kind) except -1:
         if PySequence_Fast_ITEMS(writer.options.classes)[index] == kind:
             return (write_number(writer, BININT1, index, 1)
                     and write_created(writer, BINPERSID, kind))
-    return False
+    if writer.options.named == NULL or Py_SIZE(writer.options.classes) >= 256:
+        return False
+    PyList_Append(writer.options.classes, kind)
+    return write_class_index(writer, kind)
 
 
 cdef bint write_class(Writer *writer, PyObject *kind) except -1:
     cdef ClassName name
-    if writer.options.classes != NULL:
+    if writer.options.classes != NULL and writer.options.named == NULL:
         return write_class_index(writer, kind)
     if Py_TYPE(kind) != &PyType_Type and not (
             is_unregistered(Py_TYPE(kind)) and find_reducer(writer, Py_TYPE(kind)) == NULL):
         return False
-    return (find_class_name(kind, &name, not writer.options.protocol)
-            and write_global(writer, kind, &name))
+    if writer.options.named == NULL:
+        return (find_class_name(kind, &name, not writer.options.protocol)
+                and write_global(writer, kind, &name))
+    if not find_class_name(kind, &name, False) or strstr(name.module, b"main__") != NULL:
+        return write_class_index(writer, kind)
+    PyList_Append(writer.options.named, kind)
+    return write_global(writer, kind, &name)
 
 
 cdef bint write_function(Writer *writer, PyObject *function) except -1:
@@ -417,6 +434,10 @@ cdef bint write_instance(Writer *writer, PyObject *value, PyObject *shared, int 
                              shared, depth)
     if not write_value(writer, <PyObject *>plan.kind, depth):
         return False
+    if plan.form == DATE:
+        return (write_opcode(writer, MARK)
+                and write_sized(writer, SHORT_BINBYTES, BINBYTES, date_bytes(value), 4)
+                and write_opcode(writer, TUPLE) and write_created(writer, REDUCE, shared))
     if plan.form == COUNTER:
         return write_counts(writer, <object>value, shared, depth)
     if plan.form == MEMBER_BY_VALUE:

@@ -39,6 +39,7 @@ cdef enum Form:  # how the instances of a class are written
     NUMPY_SCALAR
     NUMPY_DTYPE
     NUMPY_ARRAY
+    DATE
     REDUCED
     REDUCED_WITH_FOLD
     TIMEZONE
@@ -51,6 +52,7 @@ cdef struct Plan:
 
 cdef struct Options:  # all zero for a stored value without arrays
     PyObject *classes  # the list of classes that are written as their indexes, or NULL for names
+    PyObject *named  # if not NULL, collects the classes that have names; `classes` gets the others
     PyObject *reducers  # the dict of `ForkingPickler`'s reducers if they apply, or NULL
     PyObject *arrays  # NULL refuses arrays. None accepts them, and a list also collects them.
     PyObject *buffers  # the list of objects whose bytes are out of band, or NULL
@@ -416,7 +418,8 @@ cdef inline bint write_compound(Writer *writer, PyObject *value, PyObject *share
 
 cdef bint write_contents(Writer *writer, PyObject *value, PyObject *shared, int depth) except -1:
     if PyBytes_CheckExact(value):
-        if writer.options.protocol and Py_SIZE(value) >= writer.options.buffer_bytes_min:
+        if (writer.options.protocol or writer.options.named != NULL) and (
+                Py_SIZE(value) >= writer.options.buffer_bytes_min):
             return (write_value(writer, <PyObject *>bytes, depth) and write_opcode(writer, MARK)
                     and write_buffer(writer, value) and write_opcode(writer, TUPLE)
                     and write_created(writer, REDUCE, shared))
