@@ -78,6 +78,7 @@ SYMBOLS = {
     "ray.experimental.internal_kv:_internal_kv_get": "Hosts free broadcasts with the Ray job.",
     "ray.experimental.internal_kv:_internal_kv_del": "Hosts free broadcasts with the Ray job.",
     "ray.experimental.internal_kv:_internal_kv_exists": "Hosts free broadcasts with the Ray job.",
+    "pandas:Index._simple_new": "Unpickling an index validates its labels.",
     "socketio:PubSubManager._get_logger": "Errors go to the logger `socketio`.",
     "loguru:logger._core.levels": "Workers use their own sinks.",
     "loguru:logger._core.handlers": "Workers use their own sinks.",
@@ -368,6 +369,13 @@ def find_gevent_hub() -> Any:
 def fill_value_of(array: Any) -> Any:
     """Return the fill value of a masked array, or None if it has the default of its dtype."""
     return array._fill_value if hasattr(array, "_fill_value") else array.fill_value
+
+
+def create_index(kind: Any, labels: Any, name: Any) -> Any:
+    """Return a pandas index of the array of another index. Pickles name this function."""
+    if hasattr(kind, "_simple_new"):
+        return kind._simple_new(labels, name)
+    return kind(labels, dtype=labels.dtype, name=name)
 
 
 def read_flask_caching_config(backend: Any) -> Any:

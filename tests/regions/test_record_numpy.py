@@ -193,6 +193,16 @@ def test_large_bytes_of_a_message_are_not_copied():
     assert messages.loads(stream, [buffer.obj]) is data
 
 
+@pytest.mark.parametrize("dtype", [None, "string", "string[python]", object, "category"])
+def test_a_pandas_index_in_a_message_comes_back_as_from_pickle(dtype):
+    pandas = pytest.importorskip("pandas")
+    index = pandas.Index(["b", None, "a"], dtype, name=("field", 1))
+    (ours, again), expected = send([index, index]), pickle.loads(pickle.dumps(index))
+    assert ours is again
+    assert vars(ours).keys() == vars(expected).keys()
+    pandas.testing.assert_index_equal(ours, expected, exact=True)
+
+
 def test_callables_are_records():
     scale = Scale()
     scale.factor = 2

@@ -17,6 +17,7 @@ from types import BuiltinFunctionType, ModuleType
 
 from dsm_native._native import upstream
 from dsm_native._native.values import record_codec
+from dsm_native._native.values.indexes import index_reducers
 
 cdef enum:
     BYTES_MAX = 8192     # of one pickle
@@ -126,6 +127,7 @@ cdef class ItemPickler:
     cdef _Table table
     cdef object encode, pickler, clear_memo, dump_value
     cdef list written
+    cdef dict reducers
     cdef bint is_sampled
     cdef Py_ssize_t encoded_count, refusals
 
@@ -209,11 +211,13 @@ cdef class ItemPickler:
 
     cdef bytes pickled(self, value):
         if self.pickler is None:
-            self.written = []
+            self.written, self.reducers = [], index_reducers()
             self.pickler = _Pickler(_File(self.written.append), 5)
             self.pickler.persistent_id = self.table.identify
             self.clear_memo, self.dump_value = self.pickler.clear_memo, self.pickler.dump
         self.table.budget = OBJECTS_MAX
+        if self.reducers:
+            self.pickler.dispatch_table = self.reducers | copyreg.dispatch_table
         try:
             self.dump_value(value)
             if len(self.written) == 1 and len(self.written[0]) <= BYTES_MAX:

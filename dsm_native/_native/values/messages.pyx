@@ -17,6 +17,7 @@ from contextvars import ContextVar
 from multiprocessing import reduction
 
 from dsm_native._native import upstream
+from dsm_native._native.values.indexes import index_reducers
 from dsm_native._native.values.record_codec import dump_message, load_with_buffers
 
 cdef enum:
@@ -143,6 +144,7 @@ cdef bytes pickle_value(object value, list buffers, object override):
     if find_numpy():
         table = scalar_reducers.copy()
         table[ndarray] = output.reduce_array
+        table.update(index_reducers())
     table.update(dispatch_table)
     table.update(reducers)
     if override is None:
