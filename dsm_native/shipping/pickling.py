@@ -430,7 +430,8 @@ def _set_up(definition: Any, state: Any) -> None:
         set_up(definition, state)
     elif not _is_original.setdefault(definition, False):  # the original must not be overwritten
         namespaces.set_up_class(definition, state[0], functools.partial(set_up, definition, state))
-    definition.__qualname__ = name  # the state of a nested class lacks it
+    if definition.__qualname__ != name:  # an equal string would count as a change (unchanged.py)
+        definition.__qualname__ = name  # the state of a nested class lacks it
     if number and _on_node:
         _numbers[definition] = number
         if isinstance(definition, type):

@@ -124,6 +124,18 @@ def test_a_stopped_caller_neither_splits_a_chunk_nor_blocks_its_node(cluster):
         assert client.wait(TIMEOUT_S) == 0
 
 
+def test_a_map_that_receives_results_interrupts_the_listening_thread(cluster, monkeypatch):
+    cluster.map(abs, range(4))
+    scheduler, caller = cluster._get_scheduler(), threading.get_ident()
+    pump, before = scheduler.pump, scheduler._wakeup.changes()
+    monkeypatch.setattr(scheduler, "pump", lambda: pump() or True)
+    monkeypatch.setattr(
+        scheduler._result_pump, "is_listening", lambda: threading.get_ident() == caller
+    )
+    assert cluster.map(abs, [-1]) == [1]
+    assert scheduler._wakeup.changes() > before
+
+
 def test_only_mutable_objects_count_as_shared():
     constants = ["a", (1, ("b",)), Frozen(2), datetime.date.max, pathlib.Path("a"), np.float32(1)]
     constants += [abs, np.sum, str.upper, partial(pow, exp=2), Frozen, signal.SIGINT, lambda: 0]

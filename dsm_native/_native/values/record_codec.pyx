@@ -8,9 +8,10 @@
 # with each part. It leaves any other value to pickle as a whole. Only the outermost object may have
 # its own reducer, which then runs before the writer starts.
 #
-# The items of a map refer to their classes by index instead of by name (item_pickles.pyx). Such
-# records are never stored in a region, and neither are messages (messages.pyx). A stored record
-# has its arrays out of band, like any stored pickle, so that a view can use them in place.
+# The items of a map refer to their classes by index instead of by name (item_pickles.pyx), and
+# other task data does so for the script's classes. Such records are never the values of a region,
+# and neither are messages (messages.pyx). A stored record has its arrays out of band, like any
+# stored pickle, so that a view can use them in place.
 #
 #   record_borrowing.pxi  borrowed references without the GIL
 #   record_names.pxi      strings, and the names of classes
