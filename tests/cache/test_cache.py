@@ -324,6 +324,7 @@ def test_local_copies_expire_and_are_never_stale(shared, label):
     assert cache.get("short") is None
 
 
+@pytest.mark.needs(shm_mib=256)
 def test_local_copies_are_bounded(shared, label):
     cache = shared.cache(label, live=True)
     for number in range(10):
