@@ -12,6 +12,7 @@
 #include "../base/sizes.h"
 #include "os.h"
 #include "os_linux_file.h"
+#include "os_linux_thread.h"
 
 #ifndef MADV_POPULATE_WRITE
 #define MADV_POPULATE_WRITE 23
@@ -24,6 +25,7 @@
 #define THREADS_MAX 4u
 #define THREAD_BYTES_MIN (32 * DSM_MIB) /* several milliseconds of work */
 #define PIECE_BYTES (8 * DSM_MIB)
+#define STACK_BYTES (DSM_MIB / 4) /* glibc retains stacks, and they count toward RLIMIT_DATA */
 
 uint64_t dsm_os_page_bytes(void) {
   return (uint64_t)sysconf(_SC_PAGESIZE);
@@ -110,7 +112,8 @@ static bool back_range(bool (*back)(uint64_t, uint64_t), uint64_t start, uint64_
   range_job job = {.back = back, .end = end, .step = step, .next = start};
   dsm_os_thread *others[THREADS_MAX - 1];
   uint64_t wanted = count_threads(end - start) - 1, started = 0;
-  while (started < wanted && dsm_os_thread_start(back_pieces, &job, &others[started]) == DSM_OK)
+  while (started < wanted &&
+         dsm_os_thread_start_sized(back_pieces, &job, STACK_BYTES, &others[started]) == DSM_OK)
     started++;
   back_pieces(&job);
   while (started) dsm_os_thread_join(others[--started]);

@@ -21,6 +21,7 @@
 
 #include "../base/check.h"
 #include "os_failure.h"
+#include "os_linux_thread.h"
 #include "../base/copy.h"
 #include "../base/limits.h"
 
@@ -167,13 +168,22 @@ static void *thread_main(void *self) {
 }
 
 dsm_status dsm_os_thread_start(void (*run)(void *), void *argument, dsm_os_thread **out) {
+  return dsm_os_thread_start_sized(run, argument, 0, out);
+}
+
+dsm_status dsm_os_thread_start_sized(void (*run)(void *), void *argument, uint64_t stack_bytes,
+                                     dsm_os_thread **out) {
   struct dsm_os_thread *thread = malloc(sizeof *thread);
   if (!thread) return DSM_OS;
   *thread = (struct dsm_os_thread){.run = run, .argument = argument};
   sigset_t all, before;
   sigfillset(&all);
   pthread_sigmask(SIG_SETMASK, &all, &before);
-  int result = pthread_create(&thread->thread, NULL, thread_main, thread);
+  pthread_attr_t attributes;
+  pthread_attr_init(&attributes);
+  if (stack_bytes) pthread_attr_setstacksize(&attributes, stack_bytes);
+  int result = pthread_create(&thread->thread, &attributes, thread_main, thread);
+  pthread_attr_destroy(&attributes);
   pthread_sigmask(SIG_SETMASK, &before, NULL);
   if (result != 0) {
     free(thread);

@@ -126,6 +126,19 @@ def test_threads_that_share_a_long_range_back_exactly_that_range(run, fault):
     assert run(script) == ("0\n" if knob == "refuse_prefault" else "70\n")
 
 
+def test_threads_of_a_long_range_leave_the_memory_limit_to_the_program(run):
+    script = """
+        def private_kib():
+            with open("/proc/self/status") as file:
+                return int(file.read().split("VmData:")[1].split()[0])
+        dsm.zeros(1 << 20, "u1")
+        before = private_kib()
+        dsm.zeros(70 << 20, "u1")
+        print(private_kib() - before)
+    """
+    assert int(run(script)) < 4096
+
+
 def test_refusal_is_repeated_at_most_once_a_second(run):
     script = """
         import time
