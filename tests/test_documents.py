@@ -136,7 +136,9 @@ def test_files_that_the_documents_name_exist():
 def test_sources_that_a_page_names_without_their_folder_exist(page):
     named = re.findall(r"\b(?!test_)\w+\.(?:[ch]|pyx?|pxd)\b", PAGES[f"docs/{page}.md"].read_text())
     there = {
-        path.name for top in ("csrc", "dsm_native", "tests") for path in (ROOT / top).rglob("*.*")
+        path.name
+        for top in ("csrc", "dsm_native", "scripts", "tests")
+        for path in (ROOT / top).rglob("*.*")
     }
     assert set(named) <= there
 
