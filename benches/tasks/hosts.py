@@ -1,4 +1,4 @@
-"""`HostsExecutor` against the plain engine with the same chunks, in CPU time of all processes.
+"""`HostsExecutor` against the plain engine in its best form, in CPU time of all processes.
 
 Everything runs on this machine. Each of two hosts has one slot and a cluster with one node.
 """
@@ -142,13 +142,18 @@ def compare(engine: str, quick: bool) -> Findings:
         HostsExecutor(client, nodes=1, linger=0) as pool,
     ):
         map_blocks, map_chunks = wrap(predict), wrap(run_chunk)
+
+        def submit_blocks():  # one task for each block, as in the peer
+            model = pool.broadcast(weights)
+            return [call.result() for call in [pool.submit(predict, model, one) for one in blocks]]
+
         workloads = {
             "items": {
                 "ours": lambda: list(pool.map(abs, items)),
                 "peer": lambda: list(itertools.chain(*map(pickle.loads, map_chunks(chunks)))),
             },
             "model": {
-                "ours": lambda: list(pool.map(partial(predict, pool.broadcast(weights)), blocks)),
+                "ours": submit_blocks,
                 "peer": lambda: map_blocks([share(weights)] * len(blocks), blocks),
             },
         }

@@ -16,6 +16,7 @@ from dsm_native.scale.engines import Engine
 from dsm_native.scale.local_handles import LocalHandle, describe_handle
 from dsm_native.scale.messages import ATOMS, NUMBERS, PARCEL_BYTES_MIN, Code, join_parts
 from dsm_native.scale.parcels import Parcel, load_shared
+from dsm_native.shipping.functions import fingerprint, has_state
 from dsm_native.shipping.packing import Parts, split_value
 from dsm_native.shipping.pickling import pickle_for_host, pickled
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
@@ -82,6 +83,24 @@ class Needs:
         return join_parts(self.split((args, kwargs)))
 
 
+class LastFunction:
+    """Encodes the functions of single calls. It reuses the pickle of an unchanged one."""
+
+    def __init__(self) -> None:
+        self._known: tuple[Any, Any, Code, set[LocalHandle]] | None = None
+
+    def encode(self, function: Any, needs: Needs) -> Code:
+        """Encode the function, and add what it needs. Any thread may call this."""
+        known, signature = self._known, fingerprint(function)
+        if known is not None and known[0] is function and known[1] == signature:
+            needs.handles |= known[3]
+            return known[2]
+        code = needs.encode_code(function, is_fresh=has_state(function), is_reused=False)
+        if signature is not None and len(code.data) < PARCEL_BYTES_MIN:  # it has no broadcast
+            self._known = function, signature, code, set(needs.handles)
+        return code
+
+
 def refuse_futures(arguments: Iterable[Any]) -> None:
     """Raise UsageError for a future or a reference, which a node could not resolve."""
     of_dask = getattr(sys.modules.get("distributed"), "Future", ())
@@ -130,12 +149,14 @@ def encode_chunks(
     start = 0
     while type(items) in (range, list):  # slices of numbers need no step per item
         numbers = cast(Sequence[Any], items)[start : start + next(sizes)]
-        if not numbers or not (type(items) is range or NUMBERS.issuperset(map(type, numbers))):
+        if not numbers:
+            return
+        if not (type(items) is range or NUMBERS.issuperset(map(type, numbers))):
             break
         yield Calls(numbers, Needs(engine))
         start += len(numbers)
-    rest: Iterator[Any]
-    rest = iter(items[start:]) if type(items) is range else itertools.islice(items, start, None)
+
+    rest: Iterator[Any] = itertools.islice(items, start, None)
     for size in sizes:
         calls, needs, length = [], Needs(engine), 0
         for item in itertools.islice(rest, size):

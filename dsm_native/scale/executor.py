@@ -26,6 +26,7 @@ from dsm_native.exceptions import UsageError, WorkerLostError
 from dsm_native.scale.encoding import (
     CALLS_MAX,
     Calls,
+    LastFunction,
     Needs,
     choose_sizes,
     divide_chunks,
@@ -105,7 +106,7 @@ class HostsExecutor(futures.Executor):
         self._needs, self._initializer = Needs(self._engine), None
         if initializer is not None:  # each executor runs it, as its effects may have been undone
             self._initializer = self._needs.encode_code((initializer, initargs), has_own_copy=True)
-        self._broadcasts = Broadcasts()
+        self._broadcasts, self._last_function = Broadcasts(), LastFunction()
         self._inbox: Callable[[], Inbox | None] = lambda: None  # a weak reference
         # The futures of chunks and of single calls, with the objects that they keep alive.
         self._running: dict[futures.Future[Any], object] = {}
@@ -149,7 +150,7 @@ class HostsExecutor(futures.Executor):
             needs = Needs(self._engine, self._needs)
         future.add_done_callback(self._on_done)
         try:
-            function = needs.encode_code(fn, is_fresh=has_state(fn), is_reused=False)
+            function = self._last_function.encode(fn, needs)
             calls = Calls([needs.encode_call(args, kwargs)], needs)
             chunk = self._start_chunk(host, function, needs, calls)
         except BaseException as error:

@@ -15,17 +15,23 @@ from processes import eventually, started
 
 import dsm_native as dsm
 from dsm_native.scale import HostsExecutor
+from dsm_native.shipping.pickling import pickled
+from dsm_native.tasks.broadcasts import LocalValue
 
 LENGTH = 100_000
 
 
 def locate(array, _item=None):
     """Return the host, and the inode and name of the file that holds the array."""
+    return dsm.current().name, *find_file(array)
+
+
+def find_file(array):
     for line in Path("/proc/self/maps").read_text().splitlines():
         span, _, _, _, *file = line.split()
         start, end = (int(word, 16) for word in span.split("-"))
         if start <= array.ctypes.data < end:
-            return dsm.current().name, *file[:2]
+            return file[:2]
     raise AssertionError("the array is not mapped")
 
 
@@ -97,10 +103,10 @@ def test_broadcast_has_one_copy_per_host_until_its_handle_or_executor_ends(creat
 
 def test_broadcast_tensor_stays_in_the_shared_copy():
     torch = pytest.importorskip("torch")
-    with dsm.Cluster(nodes=1) as cluster, cluster.executor() as pool:
-        model = pool.broadcast(torch.arange(LENGTH))
-        place, last = pool.submit(lambda: (locate(model.numpy()), int(model[-1]))).result()
-    assert (place[2][:10], last) == ("/memfd:dsm", LENGTH - 1)
+    stored = LocalValue(torch.arange(LENGTH))
+    tensor = pickle.loads(pickled(stored, shared=[]))  # a node would take seconds to import torch
+    assert find_file(tensor.numpy())[1].startswith("/memfd:dsm")
+    assert tensor[-1] == LENGTH - 1
 
 
 def test_large_initargs_are_shared_until_a_node_writes(hosts):

@@ -273,6 +273,14 @@ def test_local_handle_on_its_own_host_works_without_a_warning(pool, name, caplog
     assert "another host" not in caplog.text
 
 
+def test_submit_sends_the_current_globals_of_a_function(pool):
+    script = {"__name__": "__main__"}
+    exec("def read(): return value", script)
+    for value in (1, 1, 2, [3], 2):
+        script["value"] = value
+        assert pool.submit(script["read"]).result() == value
+
+
 def test_call_that_exits_affects_no_other(pool):
     results = pool.map(lambda code: code and sys.exit(code), [0, 3], chunksize=2, timeout=60)
     assert next(results) == 0

@@ -118,6 +118,7 @@ def test_late_host_shares_one_copy_and_reports_local_handles(client, name, tmp_p
             assert set(found.stdout.split()) == {inode}
 
             assert sorted(pool.map(lambda _: counter.add(), range(3))) == [1, 2, 3]
+            eventually(lambda: count_warnings("Counter"), "one of the threads has logged")
             assert (counter.get(), count_warnings("Counter")) == (0, 1)
             pool.submit(lambda: dsm.current().lock("theirs")).result()
             assert count_warnings("Lock") == 1
