@@ -22,6 +22,7 @@ ARRAY_BYTES_MAX = 8192
 _EXTRA_REDUCERS = "multiprocessing.reduction:ForkingPickler._extra_reducers"
 _SPECIAL_BASES = {"dsm_native", "loguru", "multiprocessing", "torch", "tqdm"}  # by package
 _WRAPPERS = {"functools", "typing"}  # their objects are pickled by value if the wrapped one is
+_reducers: dict[type, Any] | None = None  # those of `multiprocessing`, once it is imported
 
 
 def check_for(kind: type) -> bool | Callable[[Any], bool]:
@@ -59,12 +60,15 @@ def check_without_arrow(kind: type) -> bool | Callable[[Any], bool]:
 
 def dump_record(value: Any, inline_max: int) -> tuple[bytes | None, list[type], list[Any]]:
     """Return a record or None, the script's classes in it, and its buffers above `inline_max`."""
-    reducers = upstream.find(_EXTRA_REDUCERS)
-    record, named, classes, arrays, buffers = dump_collecting(value, reducers, inline_max + 1)
-    if (arrays and any(map(needs_reducer, arrays))) or (
-        (named or classes) and (has_modules_by_value() or any(map(_is_special, named + classes)))
-    ):
+    global _reducers
+    if _reducers is None:
+        _reducers = upstream.find(_EXTRA_REDUCERS)
+    record, named, classes, arrays, buffers = dump_collecting(value, _reducers, inline_max + 1)
+    if (arrays and any(map(needs_reducer, arrays))) or (named and has_modules_by_value()):
         return None, [], []
+    for kind in named + classes:
+        if _is_special(kind):
+            return None, [], []
     return record, classes, buffers and [pickle.PickleBuffer(one).raw() for one in buffers]
 
 

@@ -209,6 +209,7 @@ class Payloads:
         self._is_shm_small: bool | None = None
         self.spill: SpillFile | None = None  # the submitter's file
         self.extension: Callable[[], Extension] | None = None  # creates one for each pickle
+        self._known_script: tuple[Any, Any] = None, None  # that factory, and its `Known`
         self._pickles = Memo()  # of functions and classes
         self._idle_picklers: dict[tuple[int, ...], ItemPickler] = {}  # by the types of their values
 
@@ -295,8 +296,12 @@ class Payloads:
         self, inputs: list[Any], compute: Callable[[], Result], instead: Any = None
     ) -> Result:
         """Return an earlier result of `compute` if nothing within its inputs has changed."""
-        known = self.extension and getattr(self.extension(), "known", None)
-        state = self.extension, known and known.get_state()
+        extension, known = self._known_script
+        if extension is not self.extension:
+            extension = self.extension
+            known = extension and getattr(extension(), "known", None)
+            self._known_script = extension, known
+        state = extension, known and known.get_state()
         return self._pickles.get(tuple(map(id, inputs)), state, compute, inputs, instead)
 
     def _pickle_instances(self, value: Any, classes: list[type]) -> tuple[bytes | None, list[Any]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import itertools
 import pathlib
 import pickle
@@ -207,6 +208,12 @@ def test_items_that_are_records_keep_their_types_and_contents(shared):
         results = shared.map(lambda item: item, items)
         assert repr(results) == repr(items)
         assert all(one.flags.writeable for one in results if type(one) is np.ndarray)
+
+
+def test_dates_in_a_batch_have_their_values_and_hashes(shared):
+    days = [*map(datetime.date.fromordinal, range(1, 3_652_059, 9973)), datetime.date.max]
+    results = shared.map(lambda day: {day: day.toordinal()}, days)
+    assert results == [{day: day.toordinal()} for day in days]
 
 
 def test_small_frames_and_series_are_intact_in_a_batch(shared):

@@ -8,7 +8,15 @@ cdef extern from *:
     """
     #include "datetime.h"
     #define dsm__date_bytes(date) ((void)PyDateTimeAPI, ((PyDateTime_Date *)(date))->data)
+    static PyObject *dsm__create_date(PyObject *kind, const unsigned char *data) {
+      PyObject *date = ((PyTypeObject *)kind)->tp_alloc((PyTypeObject *)kind, 0);
+      if (!date) return NULL;
+      ((PyDateTime_Date *)date)->hashcode = -1;
+      memcpy(dsm__date_bytes(date), data, 4);
+      return date;
+    }
     """
+    PyObject *create_date "dsm__create_date"(PyObject *kind, const unsigned char *data) except NULL
     const unsigned char *date_bytes "dsm__date_bytes"(PyObject *date)
 
 cdef dict dispatch_table = copyreg.dispatch_table

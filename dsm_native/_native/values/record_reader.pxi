@@ -317,7 +317,20 @@ cdef bint read_class_index(Reader *reader) except -1:
     resume_collector(reader)
     reader.ran_python = True
     drop_items(&reader.stack, reader.stack.count - 1)
-    return push(reader, Py_NewRef(PySequence_Fast_ITEMS(reader.classes)[index]))
+    cdef PyObject *kind = PySequence_Fast_ITEMS(reader.classes)[index]
+    return read_date(reader, kind) or push(reader, Py_NewRef(kind))
+
+
+cdef inline bint read_date(Reader *reader, PyObject *kind) except -1:
+    # Runs the call of `date` with its four bytes as one step. False if anything else follows.
+    cdef const unsigned char *at = reader.at
+    if not (reader.end - at >= 9 and at[0] == MARK and at[1] == SHORT_BINBYTES and at[2] == 4
+            and 1 <= at[5] <= 12 and at[7] == TUPLE and at[8] == REDUCE and PyType_Check(kind)
+            and (<Class *>kind).tp_flags & Py_TPFLAGS_IMMUTABLETYPE
+            and form_of_c_type(<Class *>kind) == DATE):
+        return False
+    reader.at += 9
+    return push(reader, create_date(kind, at + 3))
 
 
 cdef PyObject *find_member(PyObject *kind, PyObject *arguments) noexcept:
