@@ -3,6 +3,7 @@
 
 #include "../base/crash.h"
 #include "../base/sizes.h"
+#include "growth.h"
 #include "lock.h"
 #include "nodes.h"
 #include "pin.h"
@@ -13,7 +14,6 @@
 #define RECLAIM_TRIES 3
 #define CHUNK_PAGES_MIN 256u  /* a small arena grows by 256 KiB at a time */
 #define CHUNK_PAGES_MAX 2048u /* a large one by 2 MiB */
-#define FIRST_PAGES 1024u     /* the first chunks of all arenas together, at most */
 #define COLD_PAGES 8192u      /* a longer run is not cut from a chunk, but backed by itself */
 #define GROWTH_WAIT_MS 20u    /* for the lock, once the memory has been obtained */
 #define UNBACKED_STEPS 64u    /* runs examined before the end of the segment is preferred */
@@ -96,8 +96,7 @@ static dsm_status plan_growth(dsm_call *call, unsigned node, uint64_t pages,
   if (log.status != DSM_OK) return log.status;
   if (out->page == 0) return full(call, node, pages);
   uint64_t backed = usage.total_pages - usage.unbacked_pages;
-  uint64_t first = FIRST_PAGES / call->space->config.node_count;
-  uint64_t usual = dsm_min(dsm_arena_chunk_pages(backed), dsm_max(first, backed / 2));
+  uint64_t usual = dsm_min(dsm_arena_chunk_pages(backed), dsm_growth_limit(call->space, backed));
   out->chunk = dsm_min(dsm_max(usual, pages), out->found);
   return DSM_OK;
 }

@@ -4,6 +4,7 @@
 #include "../base/crash.h"
 #include "../base/sizes.h"
 #include "../mem/backing.h"
+#include "../mem/growth.h"
 #include "../mem/nodes.h"
 #include "../mem/run.h"
 #include "../stripe/route.h"
@@ -123,8 +124,9 @@ static bool end_period(dsm_call *call, unsigned node, uint64_t deadline_ns) {
   if (dsm_arena_usage_read(call, node, &usage) != DSM_OK) return true;
   uint64_t idle = dsm_min(dsm_load_relaxed_u32(idle_pages), usage.free_pages);
   uint64_t busy = usage.free_pages - idle;
+  uint64_t backed = usage.total_pages - usage.unbacked_pages - idle;
   uint64_t retained = dsm_arena_reserve_pages(space) +
-                      dsm_arena_chunk_pages(usage.total_pages - usage.unbacked_pages - idle);
+                      dsm_min(dsm_arena_chunk_pages(backed), dsm_growth_limit(space, backed));
   bool complete = idle < retained + RUN_PAGES_MIN ||
                   !dsm_os_segment_can_discard(&space->nodes[node]) ||
                   release_excess(call, node, busy + retained, deadline_ns);

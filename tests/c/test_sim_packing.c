@@ -85,7 +85,6 @@ static void try_corruption(size_t offset, size_t bytes) {
   for (int pass = 0; pass < 2; pass++) {
     CHECK_EQUAL(dsm_check(&owner.call, true, NULL, NULL, &report), DSM_OK);
     CHECK(pass || (report.problems > 0) == (bytes > 8)); /* one mark is redundant */
-    ;
   }
   verify(NULL, &owner, false);
   fixture_close(&owner, true);
