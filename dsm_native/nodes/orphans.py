@@ -3,15 +3,17 @@
 Guards, nodes, actors and standbys can outlive their parents, and then become children of PID 1. A
 thread waits for those that have a mark (marks.py), each by its pid. It takes no exit status from
 the program's own children. It runs until the program exits, because a guard outlives its cluster.
+`threading` does not list it, because a program may wait for all threads after closing its clusters.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import threading
 import time
 
-from dsm_native._base.threads import Thread, unpatched
+from dsm_native._base.threads import start_native, unpatched
 from dsm_native.nodes.launch import interpreter
 from dsm_native.nodes.marks import has_marks, read_mark
 
@@ -19,6 +21,7 @@ POLL_S = 0.25
 STATUS_S = 2.0  # for the thread that has started a node or an actor to read its exit status
 _NAME_BYTES = 15  # of a process in /proc
 
+reaper_ids: set[int] = set()  # the native id of the thread, once it runs
 _running = unpatched("_thread", "allocate_lock")()
 
 
@@ -26,29 +29,35 @@ def start_reaper() -> None:
     """Start the thread, unless it runs."""
     if _running.acquire(blocking=False):
         try:
-            Thread(_reap_forever, name="dsm orphan reaper").start()
+            start_native(_reap_forever)
         except RuntimeError:  # no thread is available, so the next cluster tries again
             _running.release()
 
 
 def _reap_forever() -> None:
+    reaper_ids.add(threading.get_native_id())
     found_at: dict[int, float] = {}
+    foreign: set[int] = set()  # a program can collect thousands, so each is examined once
     while True:
         unpatched("time", "sleep")(POLL_S)
-        now = time.monotonic()
-        found_at = {pid: found_at.get(pid, now) for pid in _list_zombies()}
+        now, pids = time.monotonic(), _list_candidates()
+        foreign &= pids
+        zombies = [pid for pid in pids - foreign if _has_zombie(os.P_PID, pid)]
+        found_at = {pid: found_at.get(pid, now) for pid in zombies}
         for pid, since in found_at.items():
             with contextlib.suppress(OSError):  # another thread has reaped it
-                if _is_ours(pid) and (_is_adopted(pid) or now - since >= STATUS_S):
+                if not _is_ours(pid):
+                    foreign.add(pid)
+                elif _is_adopted(pid) or now - since >= STATUS_S:
                     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG)
 
 
-def _list_zombies() -> list[int]:
+def _list_candidates() -> set[int]:
+    """Return all pids, or none if this process has no zombie."""
     with contextlib.suppress(OSError):
         if _has_zombie(os.P_ALL, 0):
-            pids = map(int, filter(str.isdecimal, os.listdir("/proc")))
-            return [pid for pid in pids if _has_zombie(os.P_PID, pid)]
-    return []
+            return set(map(int, filter(str.isdecimal, os.listdir("/proc"))))
+    return set()
 
 
 def _has_zombie(kind: int, pid: int) -> bool:
@@ -65,7 +74,9 @@ def _is_adopted(pid: int) -> bool:
 
 def _is_ours(pid: int) -> bool:
     if has_marks():
-        return read_mark(pid) not in (None, read_mark(0))  # a worker may have started this program
+        # In a default container, not even root can read the mark of another user's process.
+        with contextlib.suppress(PermissionError):
+            return read_mark(pid) not in (None, read_mark(0))  # PID 1 may have inherited a mark
     with open(f"/proc/{pid}/comm", "rb") as file:
         name = os.fsencode(os.path.basename(interpreter()))[:_NAME_BYTES]
         return _is_adopted(pid) and file.read().rstrip(b"\n") == name

@@ -24,6 +24,7 @@ from typing import Any
 
 from dsm_native._base.threads import Thread
 from dsm_native._native import upstream
+from dsm_native.nodes.orphans import reaper_ids
 from dsm_native.shipping import libraries
 from dsm_native.shipping.top_level import GuardedScript
 
@@ -76,7 +77,7 @@ def _list_native_threads() -> list[tuple[str, str]]:
     """Return the name and state of each thread that is not known to be harmless."""
     ids, found = os.listdir("/proc/self/task"), []
     known = {one.native_id for one in threading.enumerate() if not upstream.is_foreign_thread(one)}
-    for thread in {*map(int, ids)} - known - {threading.get_native_id()}:
+    for thread in {*map(int, ids)} - known - reaper_ids - {threading.get_native_id()}:
         with contextlib.suppress(OSError), open(f"/proc/self/task/{thread}/stat", "rb") as file:
             name, _, rest = os.fsdecode(file.read()).partition("(")[2].rpartition(")")
             fields = rest.split()
