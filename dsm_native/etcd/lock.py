@@ -153,10 +153,14 @@ class EtcdLock(Taken):
             return -error.version
         except StoreFullError:  # the caller revokes the lease, which undoes the put
             raise
-        except OutcomeUnknownError as error:
-            raise UnreachableError(
-                f"cannot acquire {self!r}: etcd did not reply in time"
-            ) from error
+        except OutcomeUnknownError:  # without a mark, the key's lease identifies its holder
+            pair = locks._find(self._address, self._request_timeout(request_deadline))
+            if pair is None and seconds_left(request_deadline):
+                return self._attempt(lease, request_deadline)
+            if pair is None:
+                return 0
+            version = int(pair["mod_revision"])
+            return version if pair.get("lease") == lease else -version
 
     def _wait_for_release(self, version: int, seconds: float) -> None:
         application = self._region._application

@@ -12,6 +12,7 @@ from etcd_proxy import lose_reply, lose_request
 from processes import eventually
 
 import dsm_native as dsm
+from dsm_native.etcd import marks
 from dsm_native.etcd.keyspace import prefix_range
 
 
@@ -125,6 +126,15 @@ def test_largest_transactions_commit(proxy, proxied, direct, reads, writes):
         for key in range(writes):
             tx[key] = key
     assert dict(direct.default.items()) == {key: key for key in range(writes)}
+
+
+@pytest.mark.parametrize("fault", [lose_request, lose_reply])
+def test_acquire_without_a_mark_finds_out_its_outcome(proxy, proxied, direct, monkeypatch, fault):
+    monkeypatch.setattr(marks, "_has_space_for_mark", lambda _: False)  # as for a restricted user
+    proxy.faults.append(fault)
+    with proxied.lock("till"):
+        assert direct.lock("till").locked()
+    assert not proxy.faults
 
 
 def test_outcome_is_unknown_only_at_the_timeout(proxy, proxied, direct):
