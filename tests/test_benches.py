@@ -31,6 +31,7 @@ from benches.tools import against  # noqa: E402
 pytestmark = pytest.mark.timeout(420)  # a minute where nothing else runs
 MAY_BE_ABSENT = {"agreed_pysyncobj", "agreed_etcd", "memoize_diskcache"}
 MAY_BE_ABSENT |= {"hosts_model_dask", "hosts_model_ray", "hosts_items_dask", "hosts_items_ray"}
+MAY_BE_ABSENT |= {"hosts_chunks_dask", "hosts_chunks_ray"}
 MAY_BE_ABSENT |= {"ring_lookup", "near_get", "near_seen", "etcd_put", "etcd_get"}
 MAY_BE_ABSENT |= {"memoize_dogpile", "memoize_django", "hit_ratio"}
 MAY_BE_ABSENT |= {"cache_bounded", "cache_evict", "memoize_miss", "cache_write_back"}

@@ -24,12 +24,18 @@ from dsm_native.scale import HostsExecutor
 HOSTS = ("bench.left", "bench.right")
 BLOCKS, CHUNKS = 60, 8
 ENGINES = {"Dask": "distributed", "Ray": "ray"}
-WORKLOADS = {"model": "a 50 MB model and 60 blocks", "items": "a map of 100,000 tiny items"}
+WORKLOADS = {
+    "model": "a 50 MB model and 60 blocks",
+    "items": "a map of 100,000 tiny items in default chunks",
+    "chunks": "a map of 100,000 tiny items in 8 chunks",
+}
 PEERS = {
     ("model", "Dask"): "Dask with scatter",
     ("model", "Ray"): "Ray with put",
     ("items", "Dask"): "Dask in 8 chunks",
     ("items", "Ray"): "Ray in 8 chunks",
+    ("chunks", "Dask"): "Dask in 8 chunks",
+    ("chunks", "Ray"): "Ray in 8 chunks",
 }
 TARGETS = tuple(
     Target(
@@ -147,10 +153,14 @@ def compare(engine: str, quick: bool) -> Findings:
             model = pool.broadcast(weights)
             return [call.result() for call in [pool.submit(predict, model, one) for one in blocks]]
 
+        def run_chunks():
+            return list(itertools.chain(*map(pickle.loads, map_chunks(chunks))))
+
         workloads = {
-            "items": {
-                "ours": lambda: list(pool.map(abs, items)),
-                "peer": lambda: list(itertools.chain(*map(pickle.loads, map_chunks(chunks)))),
+            "items": {"ours": lambda: list(pool.map(abs, items)), "peer": run_chunks},
+            "chunks": {
+                "ours": lambda: list(pool.map(abs, items, chunksize=size)),
+                "peer": run_chunks,
             },
             "model": {
                 "ours": submit_blocks,

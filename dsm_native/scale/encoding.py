@@ -16,14 +16,14 @@ from dsm_native.scale.engines import Engine
 from dsm_native.scale.local_handles import LocalHandle, describe_handle
 from dsm_native.scale.messages import ATOMS, NUMBERS, PARCEL_BYTES_MIN, Code, join_parts
 from dsm_native.scale.parcels import Parcel, load_shared
-from dsm_native.shipping.functions import fingerprint, has_state
+from dsm_native.shipping.functions import fingerprint
 from dsm_native.shipping.packing import Parts, split_value
 from dsm_native.shipping.pickling import pickle_for_host, pickled
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
 from dsm_native.tasks.broadcasts import Broadcast
 from dsm_native.tasks.payloads import LARGE_BYTES
 
-FIRST_CALLS_MAX, CALLS_MAX, BYTES_MAX = 1000, 50_000, 1 << 20  # per chunk
+CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # per chunk
 CHUNKS_PER_SLOT = 4  # so that all slots finish at about the same time
 
 
@@ -61,21 +61,14 @@ class Needs:
         parts = split_value(partial(pickled, observer=self._observe), value)
         return Parcel(self._engine, parts, self)
 
-    def encode_code(
-        self,
-        code: Any,
-        *,
-        has_own_copy: bool = False,
-        is_fresh: bool = False,
-        is_reused: bool = True,
-    ) -> Code:
+    def encode_code(self, code: Any, *, has_own_copy: bool = False, is_reused: bool = True) -> Code:
         """Encode a function, or an initializer with its arguments. Many chunks may reuse it."""
         data, *buffers = parts = self.split(code, PARCEL_BYTES_MIN if is_reused else sys.maxsize)
         if is_reused and (buffers or len(data) >= PARCEL_BYTES_MIN):
             parcel = Parcel(self._engine, parts, None)
             data = parcel.key
             self.parcels[data] = parcel
-        return Code(data, tuple(self.parcels), os.urandom(16) if has_own_copy else b"", is_fresh)
+        return Code(data, tuple(self.parcels), os.urandom(16) if has_own_copy else b"")
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Encode the arguments of one call."""
@@ -95,7 +88,7 @@ class LastFunction:
         if known is not None and known[0] is function and known[1] == signature:
             needs.handles |= known[3]
             return known[2]
-        code = needs.encode_code(function, is_fresh=has_state(function), is_reused=False)
+        code = needs.encode_code(function, is_reused=False)
         if signature is not None and len(code.data) < PARCEL_BYTES_MIN:  # it has no broadcast
             self._known = function, signature, code, set(needs.handles)
         return code
@@ -129,26 +122,16 @@ class Calls(NamedTuple):
         return self.whole_length or len(self.calls)
 
 
-def choose_sizes(count: int, slots: int, may_grow: bool) -> Iterator[int]:
-    """Yield the sizes of a map's chunks.
-
-    A grown chunk has no more calls than a slot has run before it, so it at most doubles the time
-    until its first result.
-    """
-    most, sent = min(max(count // (CHUNKS_PER_SLOT * slots), 1), CALLS_MAX), 0
-    while True:
-        size = min(most, max(FIRST_CALLS_MAX, sent // slots if may_grow else 0))
-        sent += size
-        yield size
+def choose_size(count: int, slots: int) -> int:
+    """Return the default number of calls in each chunk of a map."""
+    return min(max(count // (CHUNKS_PER_SLOT * slots), 1), CALLS_MAX)
 
 
-def encode_chunks(
-    engine: Engine, items: Iterable[Any], star: bool, sizes: Iterator[int]
-) -> Iterator[Calls]:
+def encode_chunks(engine: Engine, items: Iterable[Any], star: bool, size: int) -> Iterator[Calls]:
     """Encode each item when it is yielded. A chunk of large items ends early."""
     start = 0
     while type(items) in (range, list):  # slices of numbers need no step per item
-        numbers = cast(Sequence[Any], items)[start : start + next(sizes)]
+        numbers = cast(Sequence[Any], items)[start : start + size]
         if not numbers:
             return
         if not (type(items) is range or NUMBERS.issuperset(map(type, numbers))):
@@ -157,7 +140,7 @@ def encode_chunks(
         start += len(numbers)
 
     rest: Iterator[Any] = itertools.islice(items, start, None)
-    for size in sizes:
+    while True:
         calls, needs, length = [], Needs(engine), 0
         for item in itertools.islice(rest, size):
             if NUMBERS.issuperset(map(type, item)) if star else type(item) in NUMBERS:
@@ -177,11 +160,11 @@ def encode_chunks(
         yield Calls(calls, needs)
 
 
-def divide_chunks(chunks: Iterable[Calls], sizes: Iterator[int]) -> Iterator[Calls]:
+def divide_chunks(chunks: Iterable[Calls], size: int) -> Iterator[Calls]:
     """Divide the chunks of an iterator, whose length is known only once it is encoded."""
     for chunk in chunks:
         calls = iter(chunk.calls)
-        while part := list(itertools.islice(calls, next(sizes))):
+        while part := list(itertools.islice(calls, size)):
             yield Calls(part, chunk.needs)
 
 
@@ -189,11 +172,15 @@ def encode_chosen_chunks(
     engine: Engine, function: Any, items: Iterable[Any], star: bool, size: int
 ) -> Iterator[Calls]:
     """Encode chunks of a size that the program has chosen. Split them only if it cannot tell."""
-    has_state, items = is_mutable(function), iter(items)
+    has_state = is_mutable(function)
+    if type(items) is range and not has_state:
+        yield from encode_chunks(engine, items, star, min(size, GROUP_MAX))
+        return
+    items = iter(items)
     while chunk := list(itertools.islice(items, min(size, GROUP_MAX))):
         if size > 1 and (has_state or share_mutable_object(chunk)):
             rows, needs = chunk if star else list(zip(chunk)), Needs(engine)
             refuse_futures(itertools.chain.from_iterable(rows))
             yield Calls([join_parts(needs.split(rows))], needs, len(rows))
         else:
-            yield from encode_chunks(engine, chunk, star, itertools.repeat(size))
+            yield from encode_chunks(engine, chunk, star, size)

@@ -28,7 +28,7 @@ from dsm_native.scale.encoding import (
     Calls,
     LastFunction,
     Needs,
-    choose_sizes,
+    choose_size,
     divide_chunks,
     encode_chosen_chunks,
     encode_chunks,
@@ -37,7 +37,6 @@ from dsm_native.scale.engines import Engine, engine_of
 from dsm_native.scale.host import run
 from dsm_native.scale.local_handles import Inbox, warn_of_foreign
 from dsm_native.scale.messages import ATOMS, Chunk, Code, Reply, decode_outcome
-from dsm_native.shipping.functions import has_state
 from dsm_native.shipping.pickling import pickle_for_host
 from dsm_native.tasks.broadcasts import Broadcasts
 from dsm_native.tasks.maps import rows_of
@@ -264,7 +263,7 @@ class HostsExecutor(futures.Executor):
         items, star = rows_of(iterables)
         parts: Iterable[Calls]
         if chunksize is None:
-            parts = encode_chunks(engine, items, star, itertools.repeat(CALLS_MAX))
+            parts = encode_chunks(engine, items, star, CALLS_MAX)
         else:
             chunksize = check_count("chunksize", chunksize, 1, 1 << 30)
             parts = encode_chosen_chunks(engine, fn, items, star, chunksize)
@@ -272,13 +271,12 @@ class HostsExecutor(futures.Executor):
             parts = list(parts)
             call_count = sum(part.length for part in parts)
         if chunksize is None:
-            may_grow = buffersize is None and not progress  # both count in chunks
-            sizes = choose_sizes(call_count, max(1, engine.slots()), may_grow)
+            size = choose_size(call_count, max(1, engine.slots()))
             if must_count:
-                parts = divide_chunks(parts, sizes)
+                parts = divide_chunks(parts, size)
             else:
-                parts = encode_chunks(engine, items, star, sizes)
-        function = needs.encode_code(fn, has_own_copy=has_state(fn))
+                parts = encode_chunks(engine, items, star, size)
+        function = needs.encode_code(fn)
         chunks = (self._start_chunk(None, function, needs, part) for part in parts)
         pending = deque(itertools.islice(chunks, buffersize))
         deadline = deadline_of(timeout)

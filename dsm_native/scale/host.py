@@ -91,8 +91,8 @@ class _Runner:
             if (entry := self.functions.pop((is_whole, code), None)) is None:
                 # The list counts as state, so that the cluster's own table does not retain it.
                 task: Any = partial(run_call, _defer_loading(code), [])
-                if is_whole or code.is_fresh:
-                    task = Afresh(Chunked(task) if is_whole else task)
+                if is_whole:
+                    task = Afresh(Chunked(task))
                 entry = self.submitter.encode_function(task, mapped=True)
             if len(code.data) < PARCEL_BYTES_MIN:
                 self.functions[is_whole, code] = entry

@@ -44,13 +44,11 @@ class Code(NamedTuple):
         data: The pickle, or the key of the parcel that has it.
         parcels: The keys of all parcels that it needs.
         copy_id: Distinguishes users that must not share an unpickled copy.
-        is_fresh: Whether each task gets a new copy.
     """
 
     data: bytes | str
     parcels: tuple[str, ...] = ()
     copy_id: bytes = b""
-    is_fresh: bool = False
 
 
 class Chunk:

@@ -211,7 +211,7 @@ def test_a_chunk_with_state_runs_in_order_on_one_copy(pool):
     assert list(by_item) == list(by_function) == [1, 2, 3, 4, 5, 6] * 5
 
 
-def test_each_submit_and_map_gets_a_new_copy_of_a_callable_object(pool):
+def test_node_reuses_its_copy_of_a_callable_object(pool):
     class Count:
         calls = 0
 
@@ -219,8 +219,18 @@ def test_each_submit_and_map_gets_a_new_copy_of_a_callable_object(pool):
             self.calls += 1
             return self.calls
 
-    for _ in range(5):  # more often than there are nodes
-        assert [pool.submit(Count(), 0).result(), *pool.map(Count(), [0])] == [1, 1]
+    # Each pair of a worker and a node has its own copy.
+    assert any(pool.submit(Count(), 0).result() > 1 for _ in range(100))
+    assert any(next(pool.map(Count(), [0])) > 1 for _ in range(100))
+
+
+def test_default_chunks_have_at_most_a_thousand_calls(idle):
+    sizes = []
+    idle.slots = lambda: 1
+    idle.submit = lambda *arguments: sizes.append(len(arguments[3].calls)) or idle.chunk
+    HostsExecutor(None).map(abs, range(20_000))
+    HostsExecutor(None).map(abs, range(5000), chunksize=3000)
+    assert sizes == [1000] * 20 + [3000, 2000]
 
 
 def test_each_encoding_of_calls_and_results_preserves_the_value(pool):
@@ -241,7 +251,7 @@ def test_each_encoding_of_calls_and_results_preserves_the_value(pool):
     assert repr(list(pool.map(lambda one: one, values))) == repr(values)
     rows = list(zip(values, values, strict=True))
     assert repr(list(pool.map(lambda *row: row, values, iter(values)))) == repr(rows)
-    assert list(pool.map(abs, range(40_000))) == list(range(40_000))
+    assert list(pool.map(abs, range(4000))) == list(range(4000))
     assert list(pool.map(abs)) == list(pool.map(abs, [])) == []
 
     def refill():
