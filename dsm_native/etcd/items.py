@@ -24,19 +24,31 @@ _REMEDY = "if all clients of this etcd are trusted, add ?allow_pickle=true to it
 
 
 class _PlainPickler(pickle.Pickler):
+    def __init__(self, stream: io.BytesIO) -> None:
+        super().__init__(stream, protocol=5)
+        self._arrays: dict[int, bytes] = {}  # by identity, so that pickle stores each one once
+
     def persistent_id(self, value: Any) -> bytes | None:
         kind = type(value)
         if kind in _BUILT_IN or kind in PLAIN_CLASSES or (kind is type and value in PLAIN_CLASSES):
             return None
-        try:
-            return encoded_value(value, False)  # an array
-        except ValueTypeError:
-            raise ValueTypeError(f"the type {kind.__qualname__} needs pickle") from None
+        if id(value) not in self._arrays:
+            try:
+                self._arrays[id(value)] = encoded_value(value, False)
+            except ValueTypeError:
+                raise ValueTypeError(f"the type {kind.__qualname__} needs pickle") from None
+        return self._arrays[id(value)]
 
 
 class _PlainUnpickler(pickle.Unpickler):
+    def __init__(self, stream: io.BytesIO) -> None:
+        super().__init__(stream)
+        self._arrays: dict[int, tuple[bytes, Any]] = {}
+
     def persistent_load(self, data: bytes) -> Any:
-        return decode_value(data, False)
+        if id(data) not in self._arrays:
+            self._arrays[id(data)] = data, decode_value(data, False)
+        return self._arrays[id(data)][1]
 
     def find_class(self, module: str, name: str) -> type:
         for kind in PLAIN_CLASSES:
@@ -49,7 +61,7 @@ def _encode_plain(item: Any) -> bytes:
     with contextlib.suppress(ValueTypeError):
         return encoded_value(item, False)
     stream = io.BytesIO()
-    _PlainPickler(stream, protocol=5).dump(item)
+    _PlainPickler(stream).dump(item)
     return CONTAINER_CODEC + stream.getvalue()
 
 

@@ -150,6 +150,14 @@ def test_items_keep_their_types(shop):
         assert repr(pickle.loads(pickle.dumps(jobs)).get()) == repr(item)
 
 
+def test_array_that_an_item_contains_often_stays_one_array(shop):
+    jobs, array = shop.queue("repeated"), np.zeros(1000)
+    jobs.put([array] * 200 + [array.copy()])
+    first, *_, same, equal = jobs.get()
+    assert first is same
+    assert first is not equal
+
+
 class Unreadable:
     def __reduce__(self):
         return divmod, (1, 0)
