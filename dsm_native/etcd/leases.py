@@ -31,7 +31,7 @@ class Leases:
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._ttls: dict[str, int] = {}
         self._wakeup = threading.Event()
         self._thread: threading.Thread | None = None
@@ -42,8 +42,10 @@ class Leases:
         """Return the lease that ends with this process. After `drop`, it is a new one."""
         if self._process_lease not in self._ttls:
             lease = self.grant(PROCESS_LEASE_S)
-            self.keep_alive(lease, PROCESS_LEASE_S)
-            self._process_lease = lease
+            with self._lock:
+                if self._process_lease not in self._ttls:  # or another thread was faster
+                    self.keep_alive(lease, PROCESS_LEASE_S)
+                    self._process_lease = lease
         return self._process_lease
 
     def defer(self, cleanup: Callable[[float | None], None]) -> None:

@@ -91,6 +91,15 @@ def test_overtaken_consumer_gets_the_next_item_without_a_conflict(proxy, proxied
     assert jobs._store._claim_head(stale) is None
 
 
+def test_threads_that_start_together_renew_one_lease(direct, monkeypatch):
+    own, barrier = direct._leases, threading.Barrier(4)
+    grant = own.grant
+    monkeypatch.setattr(own, "grant", lambda ttl: (barrier.wait(), grant(ttl))[1])
+    with ThreadPoolExecutor(4) as threads:
+        (lease,) = set(threads.map(lambda _: own.get_process_lease(), range(4)))
+    assert list(own._ttls) == [lease]
+
+
 def test_full_etcd_refuses_items_and_still_deletes():
     with etcd(1) as members, dsm.open(f"{members.address}/shop", lock_timeout=60) as shop:
         jobs, version = shop.queue("jobs"), shop.default.put("a", 1)
