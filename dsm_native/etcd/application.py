@@ -603,6 +603,11 @@ def arrive(url: str, host_name: str, timeout_s: float, token: bytes) -> Applicat
     return application
 
 
+def is_pickle_allowed() -> bool:
+    """Return whether the URL of an open application has `allow_pickle=true`."""
+    return any(each._allow_pickle and not each.closed for each in list(_applications.values()))
+
+
 def observed_revisions() -> list[tuple[str, int]]:
     """Return each application's URL and observed revision, for `observe_revisions` elsewhere."""
     if not _applications:  # a node asks after each call of a map

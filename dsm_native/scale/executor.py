@@ -37,6 +37,7 @@ from dsm_native.scale.engines import Engine, engine_of
 from dsm_native.scale.host import run
 from dsm_native.scale.local_handles import Inbox, warn_of_foreign
 from dsm_native.scale.messages import ATOMS, Chunk, Code, Reply, decode_outcome
+from dsm_native.scale.script_classes import add_script_classes
 from dsm_native.shipping.pickling import pickle_for_host
 from dsm_native.tasks.broadcasts import Broadcasts
 from dsm_native.tasks.maps import rows_of
@@ -149,7 +150,7 @@ class HostsExecutor(futures.Executor):
             needs = Needs(self._engine, self._needs)
         future.add_done_callback(self._on_done)
         try:
-            function = self._last_function.encode(fn, needs)
+            function = self._last_function.encode(add_script_classes(self._engine, fn), needs)
             calls = Calls([needs.encode_call(args, kwargs)], needs)
             chunk = self._start_chunk(host, function, needs, calls)
         except BaseException as error:
@@ -276,7 +277,7 @@ class HostsExecutor(futures.Executor):
                 parts = divide_chunks(parts, size)
             else:
                 parts = encode_chunks(engine, items, star, size)
-        function = needs.encode_code(fn)
+        function = needs.encode_code(add_script_classes(engine, fn))
         chunks = (self._start_chunk(None, function, needs, part) for part in parts)
         pending = deque(itertools.islice(chunks, buffersize))
         deadline = deadline_of(timeout)

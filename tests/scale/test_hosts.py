@@ -204,6 +204,29 @@ def test_calls_and_results_carry_the_etcd_session(pool):
         assert pool.submit(change, shop.url).result() == (before, shop.session().token())
 
 
+def test_calls_read_instances_of_the_scripts_classes_from_etcd(pool, monkeypatch):
+    def define(name, **members):
+        kind = type(name, (), {"__module__": "__main__", **members})
+        monkeypatch.setattr(sys.modules["__main__"], name, kind, raising=False)
+        return kind
+
+    def store(_):  # it does not refer to the class
+        with dsm.open(url, lock_timeout=60) as there:
+            there["last"] = job = there.queue("jobs").get_nowait()
+        return job.version
+
+    define("Unused", lock=threading.Lock())
+    with etcd(1) as members:
+        url = f"{members.address}/classes?allow_pickle=true"
+        with dsm.open(url, lock_timeout=60) as shop:
+            for version in range(2):
+                kind = define("Job", version=version)
+                for _ in range(3):
+                    shop.queue("jobs").put(kind())
+                assert [pool.submit(store, 0).result(), *pool.map(store, [0, 0])] == [version] * 3
+                assert type(shop["last"]) is kind
+
+
 def test_a_chunk_with_state_runs_in_order_on_one_copy(pool):
     seen = []  # five chunks, so that one of the four nodes gets two
     by_item = pool.map(lambda own: own.append(0) or len(own), [seen] * 30, chunksize=6)
