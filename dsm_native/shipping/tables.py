@@ -4,8 +4,8 @@ A table is a built-in container that holds only such containers and constants. W
 global counts as one depends only on its value, and never on what is cached. An unchanged function
 therefore always has the same pickle, by which a node recognizes it and retains its state.
 
-Separate pickles share no object. If a table has anything but strings and numbers in common with
-the rest of the function, the caller must pickle the function again without tables.
+Separate pickles share no object. If a table has a container, or a possible sentinel, in
+common with the rest of the function, the caller must pickle the function again without tables.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from functools import partial
 from itertools import combinations
 from typing import Any
 
-from dsm_native._native.tasks.watch import Watch
+from dsm_native._native.tasks.watch import Watch, find_constants
 from dsm_native.shipping.pickling import has_modules_by_value, is_importable
 from dsm_native.shipping.unchanged import Memo, list_constant_parts
 
@@ -25,10 +25,10 @@ TABLE_BYTES_MIN = 4096
 
 
 class _Table:
-    """Unpickles as the container. `addresses` are those of the objects within it."""
+    """Unpickles as the container. `parts` are the objects within it, by address."""
 
-    def __init__(self, data: bytes, addresses: set[int]) -> None:
-        self.data, self.addresses = data, addresses
+    def __init__(self, data: bytes, parts: dict[int, Any]) -> None:
+        self.data, self.parts = data, parts
 
     def __reduce__(self) -> tuple[Any, ...]:
         return pickle.loads, (self.data,)
@@ -51,7 +51,9 @@ def _pickle_table(container: Any) -> _Table | None:
         data = pickle.dumps(container, 5)
     except Exception:  # the function's pickler reports it
         return None
-    return _Table(data, seen.keys() - unique) if len(data) >= TABLE_BYTES_MIN else None
+    for address in unique:
+        seen.pop(address, None)
+    return _Table(data, seen) if len(data) >= TABLE_BYTES_MIN else None
 
 
 class Tables:
@@ -73,6 +75,11 @@ class Tables:
 
     def check_sharing(self, pickler: pickle.Pickler) -> None:
         """Set `are_apart`, once the pickler has written everything else."""
-        if parts := [table.addresses for _, table in self._found.values() if table]:
-            parts.append(set(pickler.memo.copy()))
-            self.are_apart = all(one.isdisjoint(other) for one, other in combinations(parts, 2))
+        if tables := [table.parts for _, table in self._found.values() if table]:
+            rest = pickler.memo.copy()
+            # The names and constants of code are in tuples, and are no sentinels.
+            constants = find_constants(one for _, one in rest.values() if type(one) is not tuple)
+            addresses = [rest.keys(), *(parts.keys() for parts in tables)]
+            self.are_apart = all(
+                one.isdisjoint(other) for one, other in combinations(addresses, 2)
+            ) and not any(find_constants(parts.values(), constants) for parts in tables)

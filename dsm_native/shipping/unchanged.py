@@ -16,6 +16,7 @@ import sys
 import types
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, TypeVar
 
 from dsm_native._native import upstream
@@ -27,6 +28,7 @@ from dsm_native.shipping.pickling import has_modules_by_value, is_importable, nu
 from dsm_native.shipping.sharing import list_within
 
 ENTRIES_MAX = 64
+CONSTANTS_MAX, CONSTANT_LENGTH_MAX = 64, 64  # each task with an instance carries them
 RETRY_INTERVAL = 32  # for watching objects that have changed several times in a row
 
 Result = TypeVar("Result")
@@ -121,6 +123,22 @@ def _watch(values: Sequence[Any]) -> Watch | None:
     return watch if watch.add(values, partial(_inspect, watch), {}) else None
 
 
+def list_constants(definitions: Sequence[Any]) -> list[Any]:
+    """Return small constants that instances may share with their classes, such as defaults."""
+
+    def is_simple(value: Any) -> bool:
+        parts = value if type(value) in (tuple, frozenset) else [value]
+        return len(parts) <= CONSTANT_LENGTH_MAX and all(
+            (type(one) in (str, bytes) and len(one) * len(parts) <= CONSTANT_LENGTH_MAX)
+            or type(one) in (int, float, bool, types.NoneType)
+            or type(one).__module__ in ("datetime", "decimal")
+            for one in parts
+        )
+
+    constants = (_watch(definitions) or Watch()).collect_constants()
+    return [*islice(filter(is_simple, constants.values()), CONSTANTS_MAX)]
+
+
 class Memo:
     """Remembers results by key, and keeps the objects on which they depend alive."""
 
@@ -129,10 +147,10 @@ class Memo:
         self._misses: dict[Hashable, int] = {}  # in a row
         self._used: set[Hashable] = set()
 
-    def is_apart_from(self, key: Hashable, value: Any) -> bool:
-        """Return whether an entry exists, and none of its containers is within the value."""
+    def find_shared_constants(self, key: Hashable, value: Any) -> dict[int, Any] | None:
+        """Return an entry's constants in the value. None if it is absent or shares a container."""
         entry = self._entries.get(key)
-        return entry is not None and not entry[0].has_any(list_within(value, object))
+        return None if entry is None else entry[0].find_shared_constants(list_within(value, object))
 
     def get(
         self,

@@ -58,15 +58,19 @@ def check_without_arrow(kind: type) -> bool | Callable[[Any], bool]:
     )
 
 
-def dump_record(value: Any, inline_max: int) -> tuple[bytes | None, list[type], list[Any]]:
+def dump_record(
+    value: Any, inline_max: int, table: Any = ()
+) -> tuple[bytes | None, list[type], list[Any]]:
     """Return a record or None, the script's classes in it, and its buffers above `inline_max`."""
     global _reducers
     if _reducers is None:
         _reducers = upstream.find(_EXTRA_REDUCERS)
-    record, named, classes, arrays, buffers = dump_collecting(value, _reducers, inline_max + 1)
+    record, named, classes, arrays, buffers = dump_collecting(
+        value, _reducers, inline_max + 1, table
+    )
     if (arrays and any(map(needs_reducer, arrays))) or (named and has_modules_by_value()):
         return None, [], []
-    for kind in named + classes:
+    for kind in named + classes[len(table) :]:
         if _is_special(kind):
             return None, [], []
     return record, classes, buffers and [pickle.PickleBuffer(one).raw() for one in buffers]

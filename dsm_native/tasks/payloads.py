@@ -61,7 +61,7 @@ from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.sessions import attach_clocks
 from dsm_native.shipping.pickling import MAIN, Extension, pickled
 from dsm_native.shipping.pickling import Encoded as Encoded
-from dsm_native.shipping.unchanged import ENTRIES_MAX, Memo, wrap_definitions
+from dsm_native.shipping.unchanged import ENTRIES_MAX, Memo, list_constants, wrap_definitions
 from dsm_native.tasks.item_types import check_for, dump_record
 from dsm_native.tasks.outcomes import failure_of
 from dsm_native.tasks.reuse import map_argument, view_argument
@@ -269,7 +269,12 @@ class Payloads:
         if data is None:
             return None
         if classes:
-            if len(data) >> 32 or not (definitions := self._pickle_apart(value, classes)):
+            definitions, table = self._pickle_apart(value, classes)
+            if table:
+                data, classes, buffers = dump_record(value, LARGE_BYTES, table)
+                if len(classes) > len(table):
+                    return None
+            if definitions is None or data is None or len(data) >> 32:
                 return None
             data = dump_call(load_group, (definitions, data), len(buffers))
         is_copied = not buffers or all(type(one.obj) is bytes for one in buffers)
@@ -280,17 +285,14 @@ class Payloads:
         return ItemPickler(self._pickle_small_definitions, check_for)
 
     def _pickle_small_definitions(self, definitions: list[Any]) -> bytes | None:
-        data = self._pickle_definitions(definitions)
+        data = self._reuse([list, *definitions], lambda: self._pickle_definitions(definitions))
         return data if data and len(data) <= _DEFINITIONS_BYTES_MAX else None
 
-    def _pickle_definitions(self, definitions: list[Any], instead: Any = None) -> bytes | None:
-        def pickle_all() -> bytes | None:
-            data, buffers, shared = self._pickled(definitions)
-            if buffers or shared:
-                return None
-            return wrap_definitions(data) if b"dsm_native" in data else data
-
-        return self._reuse([list, *definitions], pickle_all, instead)
+    def _pickle_definitions(self, definitions: list[Any]) -> bytes | None:
+        data, buffers, shared = self._pickled(definitions)
+        if buffers or shared:
+            return None
+        return wrap_definitions(data) if b"dsm_native" in data else data
 
     def _reuse(
         self, inputs: list[Any], compute: Callable[[], Result], instead: Any = None
@@ -313,15 +315,27 @@ class Payloads:
         self._idle_picklers[kinds] = pickler
         return result
 
-    def _pickle_apart(self, value: Any, definitions: list[Any]) -> bytes | None:
+    def _pickle_table(self, definitions: list[Any]) -> tuple[Any, ...]:
+        """Return the pickled definitions and constants, their list, their addresses and its key."""
+        table, key = definitions + list_constants(definitions), (id(tuple), *map(id, definitions))
+        data = None if id(object) in key else self._pickle_definitions(table)
+        return () if data is None else (data, table, {*map(id, table)}, key)
+
+    def _pickle_apart(self, value: Any, definitions: list[Any]) -> tuple[bytes | None, Any]:
+        """Return a pickled table or None, and the table if the value holds one of its constants."""
         try:
-            data = self._pickle_definitions(definitions, instead=bytes)
+            entry = self._reuse(
+                [tuple, *definitions], lambda: self._pickle_table(definitions), tuple
+            )
         except Exception:  # the general pickler reports it
-            return None
-        # An object that the value shares with its classes, such as a sentinel, needs one pickle.
-        key = id(list), *map(id, definitions)
-        is_apart = data and id(object) not in key and self._pickles.is_apart_from(key, value)
-        return data if is_apart else None
+            entry = ()
+        if entry:
+            data, table, addresses, key = entry
+            # Any other object that the value shares with its classes needs one pickle.
+            shared = self._pickles.find_shared_constants(key, value)
+            if shared is not None and addresses.issuperset(shared):
+                return data, table if shared else None
+        return None, None
 
     def _store(self, arrays: Arrays, values: tuple[Any, ...], rest: bytes, codec: int) -> Encoded:
         joined, held = self.store_buffers(arrays.bytes_of(values))

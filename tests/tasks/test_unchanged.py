@@ -173,6 +173,45 @@ def test_classes_within_any_argument_are_not_pickled_again():
     assert (done.returncode, done.stderr) == (0, "")
 
 
+SENTINELS = """
+import dataclasses, datetime, pathlib, sys, dsm_native as dsm
+from dsm_native.tasks.payloads import Payloads
+MISSING = "not known"
+ROWS = [MISSING] * 5000
+@dataclasses.dataclass
+class Job:
+    AUTO, ORIGIN, NEVER, NESTED = "auto", (0, 0), datetime.date.max, ((1,), 2)
+    mode: object
+    other: object
+def has_constant(jobs, name):
+    return jobs[0].mode is getattr(jobs[0], name)
+general, encode = [], Payloads._encode
+Payloads._encode = lambda *arguments: general.append(0) or encode(*arguments)
+with dsm.Cluster(1) as cluster:
+    for other in 0, pathlib.Path("a"):
+        for name in "AUTO", "ORIGIN", "NEVER", "NESTED":
+            job = Job(getattr(Job, name), other)
+            general.clear()
+            for _ in range(8):
+                assert cluster.submit(has_constant, [job], name).result(), name
+                assert cluster.submit(lambda job: has_constant([job], name), job).result(), name
+            assert other or name == "NESTED" or len(general) < 16
+    assert cluster.submit(lambda: ROWS[0] is MISSING).result()
+    assert cluster.submit(lambda row, mark: row[0] is mark, ["ab"], "ab").result()
+    deep = []
+    for _ in range(1100):
+        deep = [deep]
+    if sys.version_info < (3, 12):  # later versions have a limit of their own for pickle
+        sys.setrecursionlimit(5000)
+        assert cluster.submit(len, deep).result() == 1
+"""
+
+
+def test_constants_retain_their_identity_within_a_call():
+    done = run(SENTINELS)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 COSTLY = """
 import types, dsm_native as dsm
 from dsm_native.shipping import costly_globals

@@ -11,6 +11,7 @@ from collections import Counter, OrderedDict, defaultdict, deque
 
 cdef extern from "Python.h":
     bint PyObject_IS_GC(object value)
+    Py_ssize_t Py_REFCNT(PyObject *value)
     PyObject **PySequence_Fast_ITEMS(object sequence)
 
 cdef object END = object()  # follows the parts of each object
@@ -44,12 +45,54 @@ cdef inline int visit_parts(object value, visitproc visit, void *context) except
         return Py_TYPE(value).tp_traverse(<PyObject *>value, visit, context)
 
 
+cdef inline bint is_copied_constant(object value) except -1:
+    # Whether the object is immutable, and one pickle preserves its identity but two do not.
+    kind = type(value)
+    if kind is int or kind is float or kind is bool or value is None or isinstance(value, type):
+        return False
+    if kind is str or kind is bytes or kind is tuple:
+        return len(value) > (kind is not tuple)
+    return kind is frozenset or not PyObject_IS_GC(value)
+
+
+cdef int add_constant(PyObject *part, void *context) except -1:
+    # A constant that two objects and `among` refer to has at least three references.
+    cdef PyObject **arguments = <PyObject **>context
+    cdef bint takes_all = <object>arguments[1] is None
+    if (takes_all or Py_REFCNT(part) > 2) and is_copied_constant(<object>part) and (
+            takes_all or <size_t>part in <dict>arguments[1]):
+        (<dict>arguments[0])[<size_t>part] = <object>part
+    return 0
+
+
+cdef int add_constants(PyObject *part, void *context) except -1:
+    if type(<object>part) is tuple:
+        Py_TYPE(<object>part).tp_traverse(part, add_constant, context)
+    return add_constant(part, context)
+
+
+cpdef dict find_constants(objects, dict among=None):
+    """Return by address the constants that the objects hold as values, directly or in a tuple.
+
+    A program may use one as a sentinel. `among` is an earlier result, and limits this one to it.
+    """
+    cdef dict found = {}
+    cdef PyObject *arguments[2]
+    arguments[0], arguments[1] = <PyObject *>found, <PyObject *>among
+    for value in objects:
+        if PyObject_IS_GC(value):
+            with cython.critical_section(value):
+                Py_TYPE(value).tp_traverse(<PyObject *>value, add_constants, arguments)
+    return found
+
+
 @cython.final
 cdef class Watch:
     """Records objects and look-ups. Once it is complete, any thread may call `is_unchanged`."""
 
     cdef list objects, parts, lookups
     cdef set addresses  # of the objects, once they are needed
+    cdef dict constants  # within the objects and look-ups, likewise
 
     def __cinit__(self):
         self.objects, self.parts, self.lookups = [], [], []
@@ -95,16 +138,22 @@ cdef class Watch:
         self.lookups.append((function, arguments, result))
         return result
 
-    def has_any(self, list values):
-        """Return whether one of the values is a mutable container that this watch has recorded."""
+    cpdef dict collect_constants(self):
+        """Return the constants within the recorded objects and look-ups, by address."""
+        return find_constants([[one[2] for one in self.lookups], *self.objects])
+
+    def find_shared_constants(self, list values):
+        """Return the recorded constants within the values, or None for a recorded container."""
         with cython.critical_section(self):
             if self.addresses is None:
+                self.constants = self.collect_constants()
                 self.addresses = {id(one) for one in self.objects
                                   if type(one) in (list, dict) or id(type(one)) in CONTAINERS}
+            addresses, constants = self.addresses, self.constants
         for value in values:
-            if <size_t><void *>value in self.addresses:
-                return True
-        return False
+            if <size_t><void *>value in addresses:
+                return None
+        return find_constants(values, constants)
 
     def is_unchanged(self):
         """Return whether all objects have the same parts, and all look-ups the same results."""

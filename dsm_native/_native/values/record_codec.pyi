@@ -20,7 +20,10 @@ def dump_indexed(
     check_array: Callable[[Any], bool] | None = None,
 ) -> bytes | None: ...
 def dump_collecting(
-    value: object, reducers: dict[type, Any] | None, buffer_bytes_min: int
+    value: object,
+    reducers: dict[type, Any] | None,
+    buffer_bytes_min: int,
+    table: Sequence[Any] = (),
 ) -> tuple[bytes | None, list[type], list[type], list[Any], list[Any]]: ...
 def dump_call(
     function: Callable[..., Any], arguments: tuple[bytes, ...], buffer_count: int = 0

@@ -37,6 +37,7 @@ from libc.string cimport (
     memchr, memcmp, memcpy, memset, strchr, strcmp, strlen, strncmp, strrchr, strstr,
 )
 
+import builtins
 import copyreg
 
 from dsm_native._native.containers import reducers as container_reducers
@@ -122,7 +123,7 @@ cdef inline bint write_pass(Writer *writer, object value, object reduction) exce
 cdef bint write_record(Writer *writer, object value, object reduction, unsigned char *buffer,
                        bint can_grow, const Options *options) except -1:
     writer.options = options
-    start_writer(writer, buffer, can_grow, options.protocol != 0)
+    start_writer(writer, buffer, can_grow, options.protocol != 0 or options.named != NULL)
     start_borrowing()
     if (reduction is None and not is_container(<PyObject *>value)
             and is_unsupported_instance(writer, <PyObject *>value)):
@@ -275,19 +276,25 @@ def dump_indexed(value, list classes not None, bint can_grow, dict reducers=None
     return None if record is None or (arrays and not all(map(check_array, arrays))) else record
 
 
-def dump_collecting(value, dict reducers, Py_ssize_t buffer_bytes_min):
+def dump_collecting(value, dict reducers, Py_ssize_t buffer_bytes_min, table=()):
     """Return a record or None, and four lists of the objects that the writer has met.
 
     These are the classes that the record names, those that it refers to by index because other
     processes cannot import them, all arrays, and the arrays and bytes objects that are out of band.
+    The second list starts with `table`, whose constants the record also refers to by index.
     """
     cdef Options options = STORED
-    cdef list named = [], classes = [], arrays = [], buffers = []
+    cdef list named = [], classes = list(table), arrays = [], buffers = []
     options.named, options.classes = <PyObject *>named, <PyObject *>classes
     options.arrays, options.buffers = <PyObject *>arrays, <PyObject *>buffers
     options.reducers = NULL if reducers is None else <PyObject *>reducers
     options.buffer_bytes_min = buffer_bytes_min
-    return write_bytes(value, None, True, &options), named, classes, arrays, buffers
+    options.indexes_constants = len(classes) > 0
+    try:
+        record = write_bytes(value, None, True, &options)
+    except NestingTooDeepError:  # only Python's recursion limit applies to task data
+        record = None
+    return record, named, classes, arrays, buffers
 
 
 def dump_call(function, tuple arguments, Py_ssize_t buffer_count=0):

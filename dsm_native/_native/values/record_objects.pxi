@@ -20,7 +20,7 @@ cdef extern from *:
     const unsigned char *date_bytes "dsm__date_bytes"(PyObject *date)
 
 cdef dict dispatch_table = copyreg.dispatch_table
-cdef object NEW_OBJECT = copyreg.__newobj__
+cdef object NEW_OBJECT = copyreg.__newobj__, GET_ATTRIBUTE = builtins.getattr
 cdef bytes GETATTR = b"cbuiltins\ngetattr\n", UTC = b"cdatetime\ntimezone.utc\n"
 
 
@@ -225,12 +225,18 @@ cdef bint write_global(Writer *writer, PyObject *definition, const ClassName *na
             and write_memoize(writer, memo_entry(writer, definition)))
 
 
-cdef bint write_class_index(Writer *writer, PyObject *kind) except -1:
+cdef inline Py_ssize_t find_index(Writer *writer, PyObject *value) noexcept:
     cdef Py_ssize_t index
     for index in range(min(Py_SIZE(writer.options.classes), 256)):
-        if PySequence_Fast_ITEMS(writer.options.classes)[index] == kind:
-            return (write_number(writer, BININT1, index, 1)
-                    and write_created(writer, BINPERSID, kind))
+        if PySequence_Fast_ITEMS(writer.options.classes)[index] == value:
+            return index
+    return -1
+
+
+cdef bint write_class_index(Writer *writer, PyObject *kind) except -1:
+    cdef Py_ssize_t index = find_index(writer, kind)
+    if index >= 0:
+        return write_number(writer, BININT1, index, 1) and write_created(writer, BINPERSID, kind)
     if writer.options.named == NULL or Py_SIZE(writer.options.classes) >= 256:
         return False
     PyList_Append(writer.options.classes, kind)

@@ -285,6 +285,12 @@ cdef bint read_global(Reader *reader) except -1:
     cdef const unsigned char *start = reader.at - 1
     cdef ClassName name
     cdef PyObject *loaded
+    if (reader.classes != NULL and reader.end - start > len(GETATTR)
+            and memcmp(start, <char *>GETATTR, len(GETATTR)) == 0):  # an enum in an item of a map
+        reader.at = start + len(GETATTR)
+        resume_collector(reader)
+        reader.ran_python = True
+        return push(reader, Py_NewRef(<PyObject *>GET_ATTRIBUTE))
     name.module = read_line(reader, &name.module_length)
     name.qualname = read_line(reader, &name.qualname_length)
     if name.module == NULL or name.qualname == NULL:

@@ -57,6 +57,7 @@ cdef struct Options:  # all zero for a stored value without arrays
     PyObject *arrays  # NULL refuses arrays. None accepts them, and a list also collects them.
     PyObject *buffers  # the list of objects whose bytes are out of band, or NULL
     Py_ssize_t buffer_bytes_min  # from this size on, an array is out of band, or refused
+    bint indexes_constants  # whether `classes` may also hold constants
     int protocol  # that of `multiprocessing` for a message, else 0
 
 cdef struct Writer:
@@ -290,6 +291,8 @@ cdef bint write_value(Writer *writer, PyObject *value, int depth) except -1:
     entry = memo_entry(writer, value)
     if entry.state != UNSEEN:
         return write_reference(writer, entry.state)
+    if writer.options.indexes_constants and find_index(writer, value) >= 0:
+        return write_class_index(writer, value)
     if PyUnicode_CheckExact(value):
         return write_text(writer, value) and write_memoize(writer, entry)
     entry.state = UNFINISHED
@@ -310,6 +313,8 @@ cdef inline bint write_item(Writer *writer, PyObject *value, int depth,
     if not (writer.memoizes or is_inner_key or length > REPEATED_LENGTH_MAX) or (
             Py_REFCNT(value) == 1):
         writer.at = at + 2 + length
+    elif writer.options.indexes_constants:
+        return write_value(writer, value, depth)
     else:
         entry = memo_entry(writer, value)
         if entry.state != UNSEEN:
