@@ -65,8 +65,11 @@ def dask_hosts(threads: int = 2) -> Iterator[Hosts]:
 
 def serve(threads: int, names: list[str]) -> None:
     """Runs them until standard input ends; prints the scheduler's address."""
+    import dask
     from distributed import Nanny, Scheduler, SpecCluster
 
+    # By default, a worker that is down 15 s after an earlier kill is closed and never replaced.
+    dask.config.set({"distributed.deploy.lost-worker-timeout": "1h"})
     here = {"host": "127.0.0.1"}
     workers = {
         name: {
