@@ -81,7 +81,12 @@ async def started(*coroutines):
 
 
 def descriptors():
-    return len(os.listdir("/proc/self/fd"))
+    """Return the open files. A count would fall when the garbage of other tests is collected."""
+    found = set()
+    for number in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            found.add((number, os.readlink(f"/proc/self/fd/{number}")))
+    return found
 
 
 def test_another_process_wakes_each_kind_of_waiter(corner, run_loop, without_timer):
@@ -130,7 +135,7 @@ def test_many_waiters_share_one_descriptor_and_leave_nothing(corner, run_loop):
         before = descriptors()
         keys = await started(*(region.wait_async(number) for number in range(2000)))
         consumers = await started(*(queue.get_async() for _ in range(200)))
-        assert descriptors() == before + 1
+        assert len(descriptors() - before) == 1
         region[1234] = "only"
         assert (await keys[1234])[0] == "only"
         assert sum(task.done() for task in keys) == 1
@@ -144,7 +149,7 @@ def test_many_waiters_share_one_descriptor_and_leave_nothing(corner, run_loop):
         await asyncio.gather(*keys, *consumers, return_exceptions=True)
         assert waits() == 0
         assert not any(waker.lines for waker in event_loops._wakers.values())
-        while descriptors() > before:
+        while descriptors() - before:
             await asyncio.sleep(0.01)
 
     run_loop(main())
@@ -158,7 +163,7 @@ def test_closed_loop_closes_its_descriptor(corner, run_loop):
     for _ in range(5):
         assert run_loop(event.wait_async(0.001)) is False
     gc.collect()
-    assert descriptors() == before
+    assert descriptors() <= before
     assert not event_loops._wakers
 
 
