@@ -80,18 +80,20 @@ static void verify_outcome(crash_story *self, fixture *by, bool rescued) {
   fixture_require(dsm_channel_read_span(&by->call, &sync, &span) == DSM_OK, "the state is valid");
   for (uint64_t number = span.oldest; number <= span.last; number++)
     fixture_require(stored(by, sync.index, number) == number, "a committed message is stored");
-  put(by, &sync, span.last + 1);
+  if (*(const bool *)self->context) put(by, &sync, span.last + 1);
   delete_and_sweep(by, &sync);
   for (uint64_t record = 0; record < RECORDS; record++)
     for (uint64_t number = 1; number <= MESSAGES + 1; number++)
       fixture_require(stored(by, record, number) == 0, "no message of a deleted channel remains");
 }
 
-int main(void) {
+/* A further put overwrites an uncommitted message. Without one, the sweep must delete it. */
+static void try_kills(bool puts_again) {
   fixture_shape shape = {CLUSTER, 2, 2, 1, 4ull << 20};
   crash_story story = {.cluster = CLUSTER,
                        .name = "channel",
                        .replicas = 2,
+                       .context = &puts_again,
                        .stride = 1,
                        .second_stride = 1,
                        .second_every = 4,
@@ -100,6 +102,12 @@ int main(void) {
                        .verify_outcome = verify_outcome};
   dsm_sim_start(7);
   crash_story_describe(&story, fixture_create(&shape));
-  CHECK(crash_deaths > 50);
+  dsm_sim_stop();
+}
+
+int main(void) {
+  try_kills(true);
+  try_kills(false);
+  CHECK(crash_deaths > 100);
   return check_result("sim_channel");
 }

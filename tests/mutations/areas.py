@@ -78,7 +78,11 @@ AREAS = {
     "queues": ("c/test_sim_queue", "c/test_sim_sync", "sync/test_queue.py"),
     "listeners": ("sync/test_event_loops.py", "regions/test_key_wait.py"),
     "channels": ("c/test_sim_channel", "sync/test_channels.py"),
-    "key_locks": ("regions/test_key_lock_records.py", "regions/test_key_lock.py"),
+    "key_locks": (
+        "c/test_sim_key_lock",
+        "regions/test_key_lock_records.py",
+        "regions/test_key_lock.py",
+    ),
     "arrays": (
         "c/test_sim_array_crash",
         "arrays/test_arrays.py",

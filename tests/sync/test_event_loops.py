@@ -173,7 +173,7 @@ def test_listeners_of_killed_processes_are_reused(cluster):
         send(all(listener.descriptor >= 0 for listener in listeners))
         signal.pause()
 
-    for deaths in range(1, 4):  # the cluster has 1,056 listeners
+    for deaths in range(1, 7):  # about twice DSM_LISTENERS_MAX in total
         with Child(open_listeners) as child:
             assert child.receive()
             child.kill()
