@@ -35,6 +35,7 @@ WARNING_RULES = (
     "error::DeprecationWarning",
     "error::PendingDeprecationWarning",
     "ignore:This process:DeprecationWarning",
+    "ignore:pkg_resources:DeprecationWarning",  # the agents of the oldest Ray import it
 )
 TIMEOUT_S = 20.0
 _serial = itertools.count(1)
