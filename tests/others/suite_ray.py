@@ -78,8 +78,9 @@ def hosts() -> Iterator[Hosts]:
 
     with local_ray.without_api_server():
         cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 0})
-    started = Hosts(cluster)
+    # Connect first. An old Ray attaches the driver to any local node, which a test may kill.
     ray.init(address=cluster.address, log_to_driver=False)
+    started = Hosts(cluster)
     yield started
     ray.shutdown()
     cluster.shutdown()
