@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from importlib.util import find_spec
 
 import pytest
@@ -12,12 +13,13 @@ OURS = "from dsm_native.multiprocessing import Pool\n"
 SPAWNING = OURS + "import functools\nPool = functools.partial(Pool, start_method='spawn')\n"
 
 
-def compare(tmp_path, source, method, starts=(SPAWNING,)):
+def compare(tmp_path, source, method, starts=(SPAWNING,), warning=""):
     expected = run(tmp_path / "standard", STANDARD.format(method) + source).stdout
     assert expected
     for number, start in enumerate(starts):
         found = run(tmp_path / f"ours{number}", start + source)
-        assert (found.stdout, found.stderr) == (expected, "")
+        assert found.stdout == expected, found.stderr
+        assert re.fullmatch(warning, found.stderr)
 
 
 TOP_LEVEL = """
@@ -268,7 +270,10 @@ def needs(module, *values, marks=()):
     ],
 )
 def test_a_script_prints_the_same(tmp_path, source, method):
-    compare(tmp_path, source, method, (OURS, SPAWNING) if method == "fork" else (OURS,))
+    if method == "fork":
+        compare(tmp_path, source, method, (OURS, SPAWNING))
+    else:
+        compare(tmp_path, source, method, (OURS,), "Pool does not fork, because the global .*\n")
 
 
 CHANGES = """
