@@ -22,6 +22,7 @@ from cpython.long cimport PyLong_AsLongLongAndOverflow
 from cpython.ref cimport PyObject
 from dsm_native._native.values.codec cimport CODEC_INT64, Encoded, decode_plain, encode_plain
 from dsm_native._native.core cimport int64_t, uint16_t
+from dsm_native._native.tasks.item_pickles cimport ItemPickler, ItemUnpickler
 from dsm_native._native.tasks.mailbox cimport (
     TASK_KILLABLE, TASK_MOVABLE, TASK_ONCE, RECORD_DECLINED, RECORD_LOST, dsm_batch_shm,
     PAYLOAD_BATCH, PAYLOAD_ITEM_PICKLE, PAYLOAD_PLAIN_MAX,
@@ -182,6 +183,15 @@ cdef object encode_builtin(object value, Item *item, bint containers):
         if item.length:
             item.codec = PAYLOAD_RECORD
     return None
+
+
+cdef inline bint encode_similar(object value, Item *item, ItemPickler pickler) except -1:
+    # Most items are like the one before. If that needed the pickler, skip the other attempts.
+    if pickler is None or not pickler.expects_record:
+        return False
+    item.length, item.bytes = pickler.write_similar(value, item.record), item.record
+    item.codec = PAYLOAD_ITEM_PICKLE if item.length else 0
+    return item.length > 0
 
 
 cdef inline void refer_to(Item *item, uint8_t codec, bytes data) noexcept:

@@ -31,7 +31,8 @@ cdef class BatchRun:
     cdef Py_ssize_t kept_count   # the size of `Handle.kept` when it last had no session, or -1
     cdef bytes body
     cdef Py_ssize_t at           # the next entry of the stream
-    cdef object unpickler, pickler
+    cdef ItemUnpickler unpickler
+    cdef ItemPickler pickler
     cdef object definitions      # those of the pickler that the sender has
     cdef object function         # for the trace
     cdef uint32_t started        # items
@@ -156,8 +157,11 @@ cdef class BatchRun:
         if left < 0 or entry_length(entry) > left:
             raise CorruptError("cannot decode an item of a map: its batch is cut off")
         self.at += ENTRY_HEAD_BYTES + entry_length(entry)
-        value = decode_item(entry[0], entry + ENTRY_HEAD_BYTES, entry_length(entry))
-        return self.unpickler.load(value) if entry[0] == PAYLOAD_ITEM_PICKLE else value
+        if entry[0] != PAYLOAD_ITEM_PICKLE:
+            return decode_item(entry[0], entry + ENTRY_HEAD_BYTES, entry_length(entry))
+        if self.unpickler is None:
+            raise CorruptError("cannot decode an item of a map: its batch has no classes")
+        return self.unpickler.read(entry + ENTRY_HEAD_BYTES, entry_length(entry))
 
     # ---- timing --------------------------------------------------------------------------------
 
@@ -199,6 +203,9 @@ cdef class BatchRun:
     cdef int reply_result(self, result) except -1:
         cdef Item item
         if not has_session(self.endpoint.handle, &self.kept_count):
+            if (self.pickler is not None and self.pickler.definitions is self.definitions
+                    and encode_similar(result, &item, self.pickler)):
+                return self.reply(RECORD_RESULT, &item)
             _keep = encode_builtin(result, &item, True)
             if item.codec:
                 return self.reply(RECORD_RESULT, &item)

@@ -77,7 +77,7 @@ cdef class Batch(Task):
     cdef uint64_t cost_ns      # of pickling the group, which estimates the cost of unpickling it
     cdef bint is_open          # whether items may be appended
     cdef bint is_whole         # whether the items must run in order, on one copy of the group
-    cdef object unpickler      # for the pickled results
+    cdef ItemUnpickler unpickler  # for the pickled results
 
     def completed(self):
         """Mark the batch as no longer wanted and release its inputs, wherever it is."""

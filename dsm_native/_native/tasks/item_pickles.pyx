@@ -7,7 +7,7 @@
 # values are records (record_codec.pyx) if possible, which is several times faster. An instance that
 # reduces to a call of its class, such as a path, is CALL_MARK and a record of that call.
 cimport cython
-from dsm_native._native.values.record_codec cimport is_record
+from dsm_native._native.values.record_codec cimport decode_indexed, encode_indexed, is_record
 
 import io
 import copyreg
@@ -18,6 +18,7 @@ from types import BuiltinFunctionType, ModuleType
 from dsm_native._native import upstream
 from dsm_native._native.values import record_codec
 from dsm_native._native.values.indexes import index_reducers
+from dsm_native.exceptions import CorruptError
 
 cdef enum:
     BYTES_MAX = 8192     # of one pickle
@@ -44,15 +45,6 @@ class _Unpickler(pickle.Unpickler):
 @cython.final
 cdef class _Table:
     """The classes and functions that the pickles refer to."""
-
-    cdef list definitions
-    cdef list ordinary  # the same, with None for all but the classes whose instances need no check
-    cdef dict indexes  # by id
-    cdef set irregular  # the classes for which `call_record_of` has failed
-    cdef dict checks   # by type
-    cdef object check_for, check_array, reducers
-    cdef Py_ssize_t listed_count  # of definitions and checks, when `ordinary` was built
-    cdef Py_ssize_t budget  # of objects in the current pickle
 
     def identify(self, value):
         """Return the value's index, or None to pickle it. Raise if it needs the general pickler."""
@@ -123,27 +115,30 @@ cdef class ItemPickler:
             decides this for one instance.
     """
 
-    cdef readonly bytes definitions
-    cdef _Table table
-    cdef object encode, pickler, clear_memo, dump_value
-    cdef list written
-    cdef dict reducers
-    cdef bint is_sampled
-    cdef Py_ssize_t encoded_count, refusals
-
     def __cinit__(self, encode, check_for):
         self.table = _Table()
         self.table.definitions, self.table.indexes, self.table.checks = [], {}, {}
         self.table.ordinary, self.table.irregular = [], set()
         self.table.check_for, self.encode, self.encoded_count = check_for, encode, -1
 
-    def dump(self, value):
+    cpdef bytes dump(self, value):
         """Return the value's pickle, or None if the value is large or needs the general pickler."""
         data = None if self.encode is None else self.try_dump(value)
         if data is None or not self.encode_table():
             return None
         self.refusals = 0
+        self.expects_record = is_record(data, len(data)) and self.table.check_array is None
         return data
+
+    cdef Py_ssize_t write_similar(self, value, unsigned char *buffer) except -1:
+        cdef Py_ssize_t length = 0
+        if self.expects_record and self.encoded_count == len(self.table.definitions):
+            try:
+                length = encode_indexed(value, self.table.ordinary, self.table.reducers, buffer)
+            except Exception:  # the general pickler either succeeds or reports the error
+                pass
+        self.expects_record = length > 0
+        return length
 
     def dump_alone(self, value):
         """Return the value's pickle or None, and the table, which the caller must pickle."""
@@ -246,7 +241,7 @@ class _Group:
 def load_group(definitions, bytes data, *buffers):
     """Return the value of a pickle that refers to a table. The table may be pickled too."""
     table = load_pickle(definitions) if type(definitions) is bytes else definitions
-    return load_indexed(data, table, buffers) if buffers else unpickle(data, table)
+    return load_indexed(data, table, buffers) if buffers else unpickle(data, len(data), table)
 
 
 cpdef load_pickle(data, buffers=None):
@@ -255,13 +250,15 @@ cpdef load_pickle(data, buffers=None):
     return pickle_loads(data, buffers=buffers) if value is NotImplemented else value
 
 
-cdef object unpickle(bytes data, list definitions):
-    if is_record(data, len(data)):
-        return load_indexed(data, definitions)
-    if data.startswith(CALL_MARK):
-        index, arguments = load_indexed(data[1:], definitions)
+cdef object unpickle(const unsigned char *data, Py_ssize_t length, list definitions):
+    if definitions is None:
+        raise CorruptError("cannot decode an item of a task: the table of its classes is missing")
+    if is_record(data, length):
+        return decode_indexed(data, length, definitions)
+    if length and data[0] == CALL_MARK[0]:
+        index, arguments = decode_indexed(data + 1, length - 1, definitions)
         return definitions[index](*arguments)
-    unpickler = _Unpickler(BytesIO(data))
+    unpickler = _Unpickler(BytesIO(data[:length]))
     unpickler.persistent_load = definitions.__getitem__
     return unpickler.load()
 
@@ -277,18 +274,17 @@ cdef class _File:
 cdef class ItemUnpickler:
     """Unpickles the values of an `ItemPickler`. `decode(definitions)` runs at the first use."""
 
-    cdef readonly bytes definitions
-    cdef object decode
-    cdef list table
-
     def __cinit__(self, bytes definitions, decode):
         self.definitions, self.decode = definitions, decode
 
-    def load(self, bytes data):
+    cpdef load(self, bytes data):
         """Return the value. Unpickling may run any code and raise any exception."""
+        return self.read(data, len(data))
+
+    cdef read(self, const unsigned char *data, Py_ssize_t length):
         if self.table is None:
             table = self.decode(self.definitions)
             with cython.critical_section(self):
                 if self.table is None:
                     self.table = table
-        return unpickle(data, self.table)
+        return unpickle(data, length, self.table)

@@ -6,6 +6,7 @@ cdef enum:
     AHEAD_BYTES_MAX = 1 << 25
     SMALL_CHUNK = 8        # a sequence with larger chunks streams only its scalars
     REPEATS_AHEAD = 8      # groups per node that an iterator admits if their buffers are stored
+    RECORDS_UNCHECKED = 15  # of a sequence, between two checks of the clock and the limits
     UNPICKLERS_MAX = 256
     TAKEN_MAX = 4096       # results that stay in the list after they were taken
 
@@ -271,7 +272,7 @@ cdef class MapResults:
         cdef Py_ssize_t at
         while (outcome := self.next_encoded()) is not None:
             at = self.taken - self.base
-            if outcome.outcome_codec != PAYLOAD_ITEM_PICKLE:
+            if outcome.outcome_codec != PAYLOAD_ITEM_PICKLE or outcome.unpickler_of_item is None:
                 value = read(outcome)
             else:
                 try:
@@ -352,7 +353,8 @@ cdef class Supply:
     cdef readonly MapResults receiver
     cdef readonly bint more  # whether there may be more items
     cdef Function function
-    cdef object rest, payloads, pickler, is_item_error, is_indivisible
+    cdef ItemPickler pickler
+    cdef object rest, payloads, is_item_error, is_indivisible
     cdef object chunks       # if not None, the items after the chunk that `rest` iterates over
     cdef object singles      # items of a group that could not be pickled together
     cdef Handle handle
@@ -419,7 +421,8 @@ cdef class Supply:
             if value is missing:
                 self.more, self.growing = False, None
                 raise StopIteration
-            if self.is_stored and unchecked and self.growing is not None and self.growing.is_open:
+            if (self.is_stored and unchecked and is_scalar(value) and self.growing is not None
+                    and self.growing.is_open):
                 lock_tasks(&hold)
                 try:
                     value = self.append_scalars(value, unchecked)
@@ -428,8 +431,10 @@ cdef class Supply:
                 unchecked = 0
                 if value is missing:
                     continue
-            _keep = self.encode_small(value, &item)
+            keep = self.encode_small(value, &item)
             if item.codec:
+                if self.is_stored and not is_scalar(value):  # a pickle may take any time
+                    unchecked = min(unchecked, <Py_ssize_t>RECORDS_UNCHECKED * (keep is None))
                 lock_tasks(&hold)
                 try:
                     task = self.append(&item)
@@ -480,6 +485,8 @@ cdef class Supply:
         item.codec = 0
         if (self.is_whole or not self.receiver.is_sliced
                 or has_session(self.handle, &self.kept_count)):
+            return None
+        if encode_similar(value, item, self.pickler):
             return None
         keep = encode_builtin(value, item, alone)
         if not item.codec and alone:

@@ -46,7 +46,7 @@ from collections import deque
 from itertools import islice
 from pickle import loads
 
-from dsm_native._native.tasks.item_pickles import ItemUnpickler, Unsent
+from dsm_native._native.tasks.item_pickles import Unsent
 from dsm_native._native.tasks.task_lock import guard_class, guarded
 from dsm_native.exceptions import CorruptError
 
@@ -110,7 +110,7 @@ cdef class Outcome:
     cdef public uint8_t outcome_codec
     cdef public int channel          # of the node that last received the task
     cdef public object outcome    # as received; no user code has run on it
-    cdef readonly object unpickler_of_item  # for PAYLOAD_ITEM_PICKLE
+    cdef readonly ItemUnpickler unpickler_of_item  # for PAYLOAD_ITEM_PICKLE
 
 
 cdef class Task(Outcome):

@@ -46,7 +46,7 @@ from functools import partial
 from signal import SIGKILL
 from types import FunctionType
 
-from dsm_native._native.tasks.item_pickles import ItemUnpickler, Unsent
+from dsm_native._native.tasks.item_pickles import Unsent
 from dsm_native._native.tasks.payload import load_array
 from dsm_native._native.tasks.task_lock import guard_members
 from dsm_native.exceptions import CorruptError

@@ -26,6 +26,12 @@ cdef inline bint is_record(const unsigned char *data, uint64_t length) noexcept:
 # CorruptError for any other bytes.
 cdef object decode_record(const unsigned char *data, uint64_t length)
 
+# As encode_record and decode_record, with each class as its index in the list. The length is also 0
+# for a value with an array, and for one with only scalars, dicts, lists and tuples.
+cdef Py_ssize_t encode_indexed(object value, list classes, dict reducers,
+                               unsigned char *buffer) except -1
+cdef object decode_indexed(const unsigned char *data, uint64_t length, list classes)
+
 # The name by which other processes find a class. Both parts are ASCII and borrowed from the class.
 cdef struct ClassName:
     const char *module

@@ -153,6 +153,17 @@ cdef Py_ssize_t encode_record(object value, unsigned char *buffer) except -1:
     return writer.at - buffer if write_record(&writer, value, None, buffer, False, &STORED) else 0
 
 
+cdef Py_ssize_t encode_indexed(object value, list classes, dict reducers,
+                               unsigned char *buffer) except -1:
+    cdef Writer writer
+    cdef Options options = STORED
+    options.classes = <PyObject *>classes
+    options.reducers = NULL if reducers is None else <PyObject *>reducers
+    if not write_record(&writer, value, None, buffer, False, &options) or writer.is_plain:
+        return 0
+    return writer.at - buffer
+
+
 cdef bytes record_bytes(object value):
     return reduced_record_bytes(value, None)
 
@@ -207,6 +218,10 @@ cdef object read_record(const unsigned char *data, uint64_t length, object find_
 
 cdef object decode_record(const unsigned char *data, uint64_t length):
     return read_record(data, length, None, NULL)
+
+
+cdef object decode_indexed(const unsigned char *data, uint64_t length, list classes):
+    return read_record(data, length, None, <PyObject *>classes)
 
 
 def dumps(value):
@@ -300,9 +315,11 @@ def dump_collecting(value, dict reducers, Py_ssize_t buffer_bytes_min, table=())
 def dump_call(function, tuple arguments, Py_ssize_t buffer_count=0):
     """Return a record that calls an importable function with bytes objects and then the buffers."""
     cdef bytes argument
+    cdef uint32_t length
     cdef list parts = [HEADER, f"c{function.__module__}\n{function.__name__}\n(".encode()]
     for argument in arguments:
-        parts += b"B", (<object>len(argument)).to_bytes(4, "little"), argument
+        length = <object>len(argument)  # raises if it does not fit
+        parts += b"B", (<char *>&length)[:4], argument
     parts += b"\x97" * buffer_count, b"tR."
     return b"".join(parts)
 

@@ -179,8 +179,10 @@ cdef inline MemoEntry *probe(MemoEntry *memo, size_t mask, PyObject *value) noex
 
 cdef int grow_memo(Writer *writer) except -1:
     cdef size_t mask = 4 * writer.memo_mask + 3, i
+    # For a constant size, gcc emits `rep stos`, which is slower than libc's vector stores.
+    cdef volatile size_t stack_bytes = sizeof(writer.memo_stack)
     if writer.memo == NULL:
-        memset(writer.memo_stack, 0, sizeof(writer.memo_stack))
+        memset(writer.memo_stack, 0, stack_bytes)
         writer.memo, writer.memo_mask = writer.memo_stack, MEMO_STACK_ENTRIES - 1
         writer.memo_capacity_left = MEMO_STACK_ENTRIES * 5 // 8
         return 0
