@@ -14,12 +14,14 @@ import gc
 import pickle
 import sys
 import types
+import zlib
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
 from dsm_native._native import upstream
+from dsm_native._native.tasks.item_pickles import load_group
 from dsm_native._native.tasks.watch import Watch
 from dsm_native._native.values.record_codec import dump_call
 from dsm_native.regions.region import Region
@@ -29,6 +31,7 @@ from dsm_native.shipping.sharing import list_within
 
 ENTRIES_MAX = 64
 CONSTANTS_MAX, CONSTANT_LENGTH_MAX = 64, 64  # each task with an instance carries them
+COMPRESSED_BYTES_MAX = 1 << 16  # of a table; a larger one mostly holds data, not code
 RETRY_INTERVAL = 32  # for watching objects that have changed several times in a row
 
 Result = TypeVar("Result")
@@ -139,6 +142,11 @@ def list_constants(definitions: Sequence[Any]) -> list[Any]:
     return [*islice(filter(is_simple, constants.values()), CONSTANTS_MAX)]
 
 
+def _describe_process() -> tuple[Any, ...]:
+    """Pickles also depend on imported submodules, virtual subclasses and registered reducers."""
+    return len(sys.modules), abc.get_cache_token(), [*copyreg.dispatch_table.values()]
+
+
 class Memo:
     """Remembers results by key, and keeps the objects on which they depend alive."""
 
@@ -151,6 +159,20 @@ class Memo:
         """Return an entry's constants in the value. None if it is absent or shares a container."""
         entry = self._entries.get(key)
         return None if entry is None else entry[0].find_shared_constants(list_within(value, object))
+
+    def find(self, key: Hashable, state: Any, default: Any = None) -> Any:
+        """Return an earlier result of `get` that is still valid, or else the default."""
+        entry = self._entries.get(key)
+        if (
+            entry is None
+            or entry[1] != (state, _describe_process())
+            or has_modules_by_value()
+            or not entry[0].is_unchanged()
+        ):
+            return default
+        self._used.add(key)
+        self._misses[key] = 1
+        return entry[2]
 
     def get(
         self,
@@ -169,16 +191,12 @@ class Memo:
             inputs: The objects that must not change. With None, the result itself must not.
             instead: Replaces `compute` if its result would not be remembered.
         """
+        result: Result = self.find(key, state, _ABSENT)
+        if result is not _ABSENT:
+            return result
         if has_modules_by_value():
             return (instead or compute)()
-        # Pickles also depend on imported submodules, virtual subclasses and registered reducers.
-        state = state, len(sys.modules), abc.get_cache_token(), [*copyreg.dispatch_table.values()]
-        entry = self._entries.get(key)
-        result: Result
-        if entry is not None and entry[1] == state and entry[0].is_unchanged():
-            self._used.add(key)
-            self._misses[key], result = 1, entry[2]
-            return result
+        state = state, _describe_process()
         self._entries.pop(key, None)
         if len(self._misses) >= ENTRIES_MAX and key not in self._misses:
             self.expire()
@@ -203,7 +221,22 @@ class Memo:
 
 def wrap_definitions(data: bytes) -> bytes:
     """Wrap a pickled list of definitions, so that it is unpickled again only if they change."""
-    return dump_call(_load_definitions, (data,))
+    return dump_call(_load_definitions, (data,)) if _has_copies(data) else data
+
+
+def prepare_table(data: bytes) -> tuple[Callable[..., Any], bytes]:
+    """For a pickled list of definitions, return a function like `load_group` and its table.
+
+    Each task with an instance carries the table. Compression fits more of them into a mailbox.
+    """
+    if not _has_copies(data):
+        return load_group, data
+    return _load_instances, zlib.compress(data) if len(data) <= COMPRESSED_BYTES_MAX else data
+
+
+def _has_copies(data: bytes) -> bool:
+    """Return whether the pickle may hold a definition by value, which is slow to unpickle."""
+    return b"dsm_native" in data
 
 
 loaded = Memo()
@@ -211,4 +244,12 @@ loaded = Memo()
 
 def _load_definitions(data: bytes) -> Any:
     state = namespaces.find_active(), script.identify_served()
-    return loaded.get(data, state, partial(pickle.loads, data), None)
+    return loaded.find(data, state) or loaded.get(data, state, partial(_unpickle, data), None)
+
+
+def _load_instances(table: bytes, *record: Any) -> Any:
+    return load_group(_load_definitions(table), *record)
+
+
+def _unpickle(data: bytes) -> Any:
+    return pickle.loads(data if data.startswith(pickle.PROTO) else zlib.decompress(data))

@@ -63,7 +63,7 @@ def dump_record(
 ) -> tuple[bytes | None, list[type], list[Any]]:
     """Return a record or None, the script's classes in it, and its buffers above `inline_max`."""
     global _reducers
-    if _reducers is None:
+    if _reducers is None and "multiprocessing.reduction" in sys.modules:
         _reducers = upstream.find(_EXTRA_REDUCERS)
     record, named, classes, arrays, buffers = dump_collecting(
         value, _reducers, inline_max + 1, table

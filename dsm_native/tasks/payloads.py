@@ -20,12 +20,13 @@ import os
 import pickle
 import struct
 from collections.abc import Callable, Container, Iterable
+from functools import partial
 from typing import Any, TypeVar
 
 from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.regions.region import RegionCore
-from dsm_native._native.tasks.item_pickles import ItemPickler, load_group, load_pickle
+from dsm_native._native.tasks.item_pickles import ItemPickler, load_pickle
 from dsm_native._native.tasks.mailbox import (
     ARRAY,
     CALL,
@@ -61,7 +62,13 @@ from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.sessions import attach_clocks
 from dsm_native.shipping.pickling import MAIN, Extension, pickled
 from dsm_native.shipping.pickling import Encoded as Encoded
-from dsm_native.shipping.unchanged import ENTRIES_MAX, Memo, list_constants, wrap_definitions
+from dsm_native.shipping.unchanged import (
+    ENTRIES_MAX,
+    Memo,
+    list_constants,
+    prepare_table,
+    wrap_definitions,
+)
 from dsm_native.tasks.item_types import check_for, dump_record
 from dsm_native.tasks.outcomes import failure_of
 from dsm_native.tasks.reuse import map_argument, view_argument
@@ -276,7 +283,8 @@ class Payloads:
                     return None
             if definitions is None or data is None or len(data) >> 32:
                 return None
-            data = dump_call(load_group, (definitions, data), len(buffers))
+            load, pickled_table = definitions
+            data = dump_call(load, (pickled_table, data), len(buffers))
         is_copied = not buffers or all(type(one.obj) is bytes for one in buffers)
         return self.pack(data, buffers, small, large, is_copied)
 
@@ -285,26 +293,31 @@ class Payloads:
         return ItemPickler(self._pickle_small_definitions, check_for)
 
     def _pickle_small_definitions(self, definitions: list[Any]) -> bytes | None:
-        data = self._reuse([list, *definitions], lambda: self._pickle_definitions(definitions))
+        data = self._reuse(
+            [list, *definitions], lambda: self._pickle_definitions(definitions, wrap_definitions)
+        )
         return data if data and len(data) <= _DEFINITIONS_BYTES_MAX else None
 
-    def _pickle_definitions(self, definitions: list[Any]) -> bytes | None:
+    def _pickle_definitions(
+        self, definitions: list[Any], wrap: Callable[[bytes], Result]
+    ) -> Result | None:
         data, buffers, shared = self._pickled(definitions)
-        if buffers or shared:
-            return None
-        return wrap_definitions(data) if b"dsm_native" in data else data
+        return None if buffers or shared else wrap(data)
 
     def _reuse(
         self, inputs: list[Any], compute: Callable[[], Result], instead: Any = None
     ) -> Result:
         """Return an earlier result of `compute` if nothing within its inputs has changed."""
+        key = tuple(map(id, inputs))
+        return self._pickles.get(key, self._describe_script(), compute, inputs, instead)
+
+    def _describe_script(self) -> tuple[Any, Any]:
         extension, known = self._known_script
         if extension is not self.extension:
             extension = self.extension
             known = extension and getattr(extension(), "known", None)
             self._known_script = extension, known
-        state = extension, known and known.get_state()
-        return self._pickles.get(tuple(map(id, inputs)), state, compute, inputs, instead)
+        return extension, known and known.get_state()
 
     def _pickle_instances(self, value: Any, classes: list[type]) -> tuple[bytes | None, list[Any]]:
         kinds = tuple(map(id, classes))
@@ -316,21 +329,24 @@ class Payloads:
         return result
 
     def _pickle_table(self, definitions: list[Any]) -> tuple[Any, ...]:
-        """Return the pickled definitions and constants, their list, their addresses and its key."""
-        table, key = definitions + list_constants(definitions), (id(tuple), *map(id, definitions))
-        data = None if id(object) in key else self._pickle_definitions(table)
-        return () if data is None else (data, table, {*map(id, table)}, key)
+        """Return the pickled definitions and constants, their list and their addresses."""
+        if id(object) in map(id, definitions):
+            return ()
+        table = definitions + list_constants(definitions)
+        data = self._pickle_definitions(table, prepare_table)
+        return () if data is None else (data, table, {*map(id, table)})
 
-    def _pickle_apart(self, value: Any, definitions: list[Any]) -> tuple[bytes | None, Any]:
-        """Return a pickled table or None, and the table if the value holds one of its constants."""
+    def _pickle_apart(self, value: Any, definitions: list[Any]) -> tuple[Any, Any]:
+        """Return a prepared table or None, and its list if the value holds one of its constants."""
+        key = id(tuple), *map(id, definitions)
         try:
-            entry = self._reuse(
-                [tuple, *definitions], lambda: self._pickle_table(definitions), tuple
+            entry = self._pickles.find(key, self._describe_script()) or self._reuse(
+                [tuple, *definitions], partial(self._pickle_table, definitions), tuple
             )
         except Exception:  # the general pickler reports it
             entry = ()
         if entry:
-            data, table, addresses, key = entry
+            data, table, addresses = entry
             # Any other object that the value shares with its classes needs one pickle.
             shared = self._pickles.find_shared_constants(key, value)
             if shared is not None and addresses.issuperset(shared):

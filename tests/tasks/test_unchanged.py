@@ -15,7 +15,7 @@ import pytest
 from campaigns import choose_seed
 from processes import run
 
-from dsm_native.shipping.unchanged import Memo
+from dsm_native.shipping.unchanged import COMPRESSED_BYTES_MAX, Memo
 from dsm_native.tasks import task_payloads
 
 
@@ -253,6 +253,35 @@ def test_dates_in_a_batch_have_their_values_and_hashes(shared):
     days = [*map(datetime.date.fromordinal, range(1, 3_652_059, 9973)), datetime.date.max]
     results = shared.map(lambda day: {day: day.toordinal()}, days)
     assert results == [{day: day.toordinal()} for day in days]
+
+
+def test_runs_of_similar_items_may_end_with_any_other_item(shared):
+    day, chance = datetime.date(2026, 1, 2), random.Random(choose_seed())
+    makers = [
+        int,
+        lambda n: {"number": n},
+        lambda n: {"number": n, "day": day},
+        lambda n: [[day, n]] * 2,
+        lambda n: (day, "x" * (4050 + n)),  # around the longest record
+        lambda n: (day, Counter([n])),
+        lambda n: (day, pathlib.Path(str(n))),
+        lambda n: {n},
+    ]
+    runs = [*chance.choices(makers, k=200), lambda n: (day, np.full(2, n)), *makers]
+    items = [make(number) for make in runs for number in range(chance.randint(1, 60))]
+    results = shared.map(lambda item: item, items)
+    assert [*map(repr, results)] == [*map(repr, items)]
+    assert all(one[0] is one[1] for one in results if type(one) is list)
+
+
+@pytest.mark.parametrize("size", [0, COMPRESSED_BYTES_MAX // 2, COMPRESSED_BYTES_MAX])
+def test_instances_arrive_with_a_class_of_any_size(shared, size):
+    class Sample:
+        text = "x" * size
+
+    for _ in range(6):
+        sample, length = shared.submit(lambda one: (one, len(one.text)), Sample()).result()
+        assert (type(sample), length) == (Sample, size)
 
 
 def test_small_frames_and_series_are_intact_in_a_batch(shared):
