@@ -7,6 +7,7 @@ import itertools
 import pathlib
 import pickle
 import random
+import re
 from collections import Counter, OrderedDict, defaultdict, deque
 from types import SimpleNamespace
 
@@ -282,6 +283,19 @@ def test_instances_arrive_with_a_class_of_any_size(shared, size):
     for _ in range(6):
         sample, length = shared.submit(lambda one: (one, len(one.text)), Sample()).result()
         assert (type(sample), length) == (Sample, size)
+
+
+def test_the_traceback_of_a_bad_argument_starts_in_the_users_code(shared):
+    class Broken:
+        def __init__(self):
+            self.number = 1
+
+        def __setstate__(self, state):
+            raise ValueError("bad state")
+
+    for _ in range(4):
+        error = shared.submit(id, Broken()).exception()
+        assert re.findall(r", in (\S+)", str(error.__cause__)) == ["__setstate__"]
 
 
 def test_small_frames_and_series_are_intact_in_a_batch(shared):
