@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import mmap
-import os
 import re
 import subprocess
 from pathlib import Path
@@ -13,6 +12,7 @@ from small_shm import MIB, run_in_small_shm
 
 import dsm_native as dsm
 from dsm_native._native.huge_pages import HUGE_PAGE_BYTES, SharedMapping
+from dsm_native.arrays.memory_files import create_memfd
 
 PRELUDE = """if True:
         import ctypes, itertools, os, signal, warnings, numpy as np, dsm_native as dsm
@@ -70,7 +70,7 @@ def test_large_data_gets_huge_pages_and_a_small_cluster_none(run):
 
 @pytest.mark.usefixtures("_granted")
 def test_shared_mapping_gets_huge_pages_and_retains_its_contents():
-    with open(os.memfd_create("test"), "r+b", buffering=0) as file:
+    with open(create_memfd("test"), "r+b", buffering=0) as file:
         file.write(b"first")
         file.truncate(5 * MIB)
         mapping = SharedMapping(file.fileno(), 5 * MIB)
