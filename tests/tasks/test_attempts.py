@@ -6,8 +6,9 @@ import sys
 from functools import partial
 
 import pytest
+from children import Child
 from logged_calls import crash, guard, hold, nap, note, pids_of
-from processes import TIMEOUT_S, await_exit, eventually, run
+from processes import TIMEOUT_S, await_exit, eventually, run, stop
 
 import dsm_native as dsm
 
@@ -219,10 +220,48 @@ def test_buffered_map_gives_each_item_a_current_copy_of_its_callable(shared, set
     assert counts == [1, 1, 1, 2, 3, 4, 5, 6]
 
 
+def test_late_interrupt_spares_a_task_that_is_not_claimed_yet():
+    def signal_before_each_claim():
+        runner = dsm.current()._subtasks._endpoint.slow
+        admit = runner.admit
+        runner.admit = lambda sender: signal.raise_signal(signal.SIGINT) or admit(sender)
+
+    with dsm.Cluster(nodes=1) as cluster:
+        cluster.submit(signal_before_each_claim).result()
+        with Child(lambda send: send(cluster.submit(abs, -1).result())) as other:
+            assert other.receive() == 1
+        assert cluster.map(abs, [-2, -3]) == [2, 3]
+
+
+def test_forked_submitter_never_gets_the_result_of_its_killed_sibling():
+    def submit(label, send):
+        future = cluster.submit(str, label)
+        eventually(lambda: cluster._get_scheduler().channels[0].in_flight, "the task is sent")
+        send(cluster._handle.participant)
+        send(future.result())
+
+    def is_free(slot):
+        return all(one["index"] != slot for one in cluster._handle.participants())
+
+    with dsm.Cluster(nodes=1, detection="relaxed") as cluster:
+        [node] = await_nodes(cluster)
+        stop(node)
+        try:
+            with Child(partial(submit, "first")) as first:
+                slot = first.receive()
+            eventually(partial(is_free, slot), "the slot of the killed process is free")
+            with Child(partial(submit, "second")) as second:
+                assert second.receive() == slot
+                os.kill(node, signal.SIGCONT)
+                assert second.receive() == "second"
+        finally:
+            os.kill(node, signal.SIGCONT)
+
+
 NO_SPACE = """
 import resource, dsm_native as dsm
 def produce(fails):
-    resource.setrlimit(resource.RLIMIT_FSIZE, (0, -1))  # the temporary file cannot grow
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))  # no file can grow
     if fails:
         raise KeyError("x" * (20 << 20))
     return bytes(20 << 20)

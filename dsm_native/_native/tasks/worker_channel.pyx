@@ -67,8 +67,8 @@ cdef extern from "Python.h":
     int pause_collector "dsm__pause_collector"() noexcept
     int PyGC_Enable() noexcept
 
-# Serials do not start at 0, so that a slot's next participant cannot match its predecessor's
-# replies.
+# Each process, also a forked one, starts its serials at the current time. The tasks and replies
+# that a killed process has left in its mailboxes then match no task of its slot's next participant.
 cdef uint64_t first_serial = dsm_os_monotonic_ns()
 cdef uint64_t serials = first_serial
 cdef uint64_t NEVER = <uint64_t>-1
@@ -929,7 +929,15 @@ def _release_all():
         wakeup.release()
 
 
+def _renew_serials():
+    global first_serial, serials
+    cdef uint64_t used = serials - first_serial
+    serials = dsm_os_monotonic_ns()
+    first_serial = serials - used
+
+
 os.register_at_fork(after_in_child=_release_all)
+os.register_at_fork(after_in_child=_renew_serials)
 
 
 cdef object serial_of(Task task):

@@ -23,7 +23,7 @@ from dsm_native._native.free_threading cimport HAS_GIL
 from dsm_native._native.tasks.attempt cimport (
     DSM_VERDICT_DOOMED, DSM_VERDICT_WANTED, dsm_attempt_claim, dsm_attempt_finish, dsm_attempt_read,
     dsm_attempt_resume, dsm_attempt_shm, dsm_attempt_start, dsm_attempt_verdict_of,
-    dsm_attempt_verdict,
+    dsm_attempt_verdict, DSM_ATTEMPT_QUEUED, dsm_attempt_phase_of,
 )
 from dsm_native._native.tasks.mailbox cimport (
     decoded, dsm_wakeup_await_call, dsm_wakeup_signal, dsm_wakeup_signal_second, dsm_wakeup_shm,
@@ -213,8 +213,11 @@ cdef class WorkerEndpoint(Mailbox):
         """Return whether a task is unwanted, and whether it is doomed."""
         cdef TaskMessage task
         task.sender, task.session, task.record.slot, task.record.serial = origin
-        cdef dsm_attempt_verdict verdict = dsm_attempt_verdict_of(
-            dsm_attempt_read(self.attempt_of(&task), task.record.serial))
+        cdef uint64_t state = dsm_attempt_read(self.attempt_of(&task), task.record.serial)
+        cdef dsm_attempt_verdict verdict = dsm_attempt_verdict_of(state)
+        # Otherwise a late signal for the previous task would drop this one before its claim.
+        if dsm_attempt_phase_of(state) == DSM_ATTEMPT_QUEUED:
+            verdict = DSM_VERDICT_WANTED
         return (verdict != DSM_VERDICT_WANTED or not self.sender_listens(task.sender, task.session),
                 verdict == DSM_VERDICT_DOOMED)
 
