@@ -7,6 +7,7 @@
 #include "../mem/lock.h"
 #include "../mem/pin.h"
 #include "../mem/user.h"
+#include "../sync/sync.h"
 #include "adoption.h"
 #include "takeover.h"
 #include "ending.h"
@@ -310,9 +311,21 @@ void dsm_cluster_enter(dsm_cluster *cluster) {
   dsm_fetch_add_relaxed_u64(&cluster->references, INSIDE);
 }
 
+static bool has_slot(const dsm_cluster *cluster) {
+  return cluster->space.participant != DSM_NOBODY && !dsm_cluster_forked(cluster);
+}
+
+/* A view or a thread inside a call may keep the slot until the process exits, and the slot is then
+ * reaped as after a kill. Locks stay held meanwhile, because they may guard a mapped array. */
+static void announce_close(dsm_cluster *cluster) {
+  dsm_call call = dsm_call_make(&cluster->space, ATTACH_WAIT_MS);
+  dsm_report_closed(&cluster->space);
+  if (dsm_load_relaxed_u64(&cluster->references) > 1) dsm_sync_leave_barriers(&call);
+}
+
 void dsm_cluster_leave(dsm_cluster *cluster) {
   dsm_service_stop(cluster);
-  if (!dsm_cluster_forked(cluster)) dsm_report_closed(&cluster->space);
+  if (has_slot(cluster)) announce_close(cluster);
   dsm_lifetime_leave(cluster);
   dsm_cluster_unref(cluster);
 }
@@ -322,7 +335,7 @@ static void drop(dsm_cluster *cluster, uint64_t references) {
       references)
     return;
   dsm_service_stop(cluster);
-  if (cluster->space.participant != DSM_NOBODY && !dsm_cluster_forked(cluster)) {
+  if (has_slot(cluster)) {
     dsm_call call = dsm_call_make(&cluster->space, ATTACH_WAIT_MS);
     dsm_registry_leave(&call);
   }

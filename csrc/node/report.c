@@ -40,12 +40,12 @@ static bool has_left(dsm_call *call, uint32_t participant) {
          dsm_nodes_has_left(call, participant - 1);
 }
 
-#define CLOSED 2u /* value of a client's `ready` */
+#define CLOSED 2u /* value of `ready` for a client or the owner */
 
 void dsm_report_closed(const dsm_space *space) {
-  if (space->participant >= space->layout.clients_first &&
-      space->participant < DSM_PARTICIPANTS_MAX)
-    dsm_store_release_u32(&dsm_space_participant(space, space->participant)->ready, CLOSED);
+  uint32_t self = space->participant;
+  if (self == 0 || (self >= space->layout.clients_first && self < DSM_PARTICIPANTS_MAX))
+    dsm_store_release_u32(&dsm_space_participant(space, self)->ready, CLOSED);
 }
 
 /* Whether the exit of that incarnation is not an event. A client that closed in order may exit
@@ -54,9 +54,9 @@ void dsm_report_closed(const dsm_space *space) {
 static bool is_no_member(const dsm_participant_shm *slot, uint32_t incarnation) {
   uint32_t ready = dsm_load_acquire_u32(&slot->ready);
   uint32_t kind = dsm_load_acquire_u32(&slot->kind);
-  return kind == DSM_PARTICIPANT_FREE || kind == DSM_PARTICIPANT_FORKING ||
+  return kind == DSM_PARTICIPANT_FREE || kind == DSM_PARTICIPANT_FORKING || ready == CLOSED ||
          (kind == DSM_PARTICIPANT_CLIENT &&
-          (ready == CLOSED || dsm_load_acquire_u32(&slot->incarnation) != incarnation));
+          dsm_load_acquire_u32(&slot->incarnation) != incarnation);
 }
 
 dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incarnation,

@@ -16,7 +16,7 @@
  * watching. Nothing is recorded for a child that was being forked, or while the cluster stops. */
 dsm_status dsm_report_death(dsm_call *call, uint32_t participant, uint32_t incarnation,
                             uint64_t noticed_ns);
-/* For a client that closes its handle or exits on purpose. Its exit is then not a death. */
+/* For a client or owner that closes its handle or exits on purpose. Its exit is then no death. */
 void dsm_report_closed(const dsm_space *space);
 /* Reports the removal of a node that has no process, unless its exit was already reported as
  * that. */

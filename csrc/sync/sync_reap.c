@@ -55,6 +55,18 @@ dsm_status dsm_sync_reap_all(dsm_call *call, uint32_t participant, uint32_t inca
   return worst;
 }
 
+void dsm_sync_leave_barriers(dsm_call *call) {
+  uint32_t count, self = call->space->participant;
+  uint32_t incarnation =
+      dsm_load_relaxed_u32(&dsm_space_participant(call->space, self)->incarnation);
+  if (dsm_sync_count(call, &count) != DSM_OK) return;
+  for (uint32_t index = 0; index < count; index++) {
+    dsm_sync sync;
+    if (dsm_sync_at(call, index, &sync) == DSM_OK && sync.kind == DSM_SYNC_BARRIER)
+      dsm_sync_reap(call, &sync, self, incarnation, false);
+  }
+}
+
 /* A slot that is worth checking: that of a lock's holder, or else any. */
 static uint32_t choose_slot(const dsm_space *space, const dsm_sync *sync, uint32_t high) {
   dsm_sync_holder holder = {0};

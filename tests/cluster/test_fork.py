@@ -70,6 +70,51 @@ def test_children_of_multiprocessing_exit_cleanly(cluster, method):
     assert [failure.pid for failure in cluster.failures()] == [child.pid]
 
 
+@pytest.mark.parametrize("held", ["view", "array"])
+@pytest.mark.parametrize("inherited", [False, True])
+def test_a_child_that_exits_with_mapped_data_breaks_no_barrier(cluster, held, inherited):
+    cluster["large"] = bytes(100_000)
+    barrier, kept = cluster.barrier("all", 2), []
+
+    def hold():
+        kept.append(cluster.default.view("large") if held == "view" else cluster.array("a", 8))
+
+    def work():
+        if not inherited:
+            hold()
+        barrier.wait(60)
+
+    if inherited:
+        hold()
+    child = multiprocessing.get_context("fork").Process(target=work)
+    child.start()
+    barrier.wait(60)
+    child.join()
+    eventually(lambda: len(cluster.stats()["participants"]) == 4, "the child's slot is freed")
+    assert (child.exitcode, barrier.broken, cluster.failures()) == (0, False, [])
+
+
+def test_an_owner_that_exits_with_a_mapped_array_is_no_failure(name):
+    context, kept = multiprocessing.get_context("fork"), []
+    created = context.Event()
+
+    def own():
+        cluster = dsm.Cluster(nodes=1, name=name, stripes=64)
+        kept.extend([cluster, cluster.array("a", 8)])
+        created.set()
+        cluster.barrier("all", 2).wait(60)
+
+    owner = context.Process(target=own)
+    owner.start()
+    assert created.wait(60)
+    with dsm.attach(name) as cluster:
+        barrier = cluster.barrier("all", 2)
+        barrier.wait(60)
+        owner.join()
+        dsm.attach(name).close()  # retires the processes that have exited
+        assert (owner.exitcode, barrier.broken, cluster.failures()) == (0, False, [])
+
+
 def wait_and_pause(barrier):
     barrier.wait()
     signal.pause()
