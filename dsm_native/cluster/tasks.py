@@ -91,8 +91,8 @@ class Tasks(Data):
         """Create a `concurrent.futures.Executor` on the nodes. Several may be used at once.
 
         Args:
-            max_workers: The most nodes that run this executor's tasks. Defaults to all nodes. The
-                executor adds none.
+            max_workers: The most tasks that run at once, apart from those placed with `at`.
+                Defaults to the number of nodes. The executor adds no nodes.
             retries: How often a task runs again after its worker is lost. Use 0 for tasks that must
                 not repeat.
             task_timeout: Seconds after which a task's worker is killed and replaced. They count

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from typing import Any, ParamSpec, TypeVar
 
+from dsm_native._base.log import warn
 from dsm_native._base.validation import check_count
 from dsm_native._native.parsing import Count, Duration, deadline_of, parse_count
 from dsm_native.attached import reattach_scheduler
@@ -169,7 +170,7 @@ class ClusterExecutor(futures.Executor):
     def at(
         self, *, node: Count | None = None, near: Any = None, region: Region | None = None
     ) -> Placed:
-        """Return an object whose `submit` runs calls on one node.
+        """Return an object whose `submit` runs calls on one node, regardless of `max_workers`.
 
         Args:
             node: The id of the node.
@@ -183,7 +184,17 @@ class ClusterExecutor(futures.Executor):
             UsageError: If the node is not running, both `node` and `near` are given, or `near` is
                 given without `region`.
         """
-        return Placed(self, self._submitter.scheduler.place(node, near, region))
+        submitter = self._submitter
+        selected = submitter.scheduler.place(node, near, region)
+        if submitter.lane is not None and selected >= 0 and submitter.width < submitter.node_count:
+            warn(
+                "Tasks that are placed with at() do not count toward max_workers=%d, so more tasks "
+                "may run at once. Submit them without at() to apply the limit, or place them "
+                "through an executor without max_workers",
+                submitter.settings.max_workers,
+                once=Placed,
+            )
+        return Placed(self, selected)
 
 
 def submitter_of(executor: ClusterExecutor) -> Submitter:

@@ -78,9 +78,14 @@ class Submitter:
         self.scheduler = scheduler  # set last: other threads take it as the end of setup
 
     @property
+    def node_count(self) -> int:
+        """The number of nodes that accept tasks, at least 1."""
+        return max(1, len(self.scheduler.channels) - len(self.scheduler._backlog.gone))
+
+    @property
     def width(self) -> int:
         """The number of tasks that run at once."""
-        nodes = max(1, len(self.scheduler.channels) - len(self.scheduler._backlog.gone))
+        nodes = self.node_count
         return min(nodes, self.settings.max_workers or nodes)
 
     # ---- submitting ----------------------------------------------------------------------------

@@ -196,6 +196,23 @@ def test_limited_executor_takes_the_first_node_that_becomes_idle(shared, log, fi
             task.result()
 
 
+def test_placed_tasks_exceed_max_workers_with_one_warning(shared, log, caplog, monkeypatch):
+    monkeypatch.setattr("dsm_native._base.log._reported", {})
+    await_nodes(shared)
+    for limit in (None, shared.node_count):
+        shared.executor(limit).at(node=0)
+    assert "max_workers" not in caplog.text
+    with shared.executor(max_workers=1) as pool:
+        held = pool.at(node=0).submit(hold, log, "first")
+        try:
+            await_start(log, "first")
+            assert pool.at(node=1).submit(abs, -1).result(TIMEOUT_S) == 1
+        finally:
+            note(log, "release", "first")
+    assert held.result() == ("first", None)
+    assert caplog.text.count("do not count toward max_workers=1") == 1
+
+
 def test_buffered_map_batches_within_its_bound_and_accepts_futures(shared):
     numbers, pool = iter(range(sys.maxsize)), shared.executor()
     for taken, result in zip(range(5000), pool.map(abs, numbers, buffersize=300), strict=False):
