@@ -320,7 +320,9 @@ static bool has_slot(const dsm_cluster *cluster) {
 static void announce_close(dsm_cluster *cluster) {
   dsm_call call = dsm_call_make(&cluster->space, ATTACH_WAIT_MS);
   dsm_report_closed(&cluster->space);
-  if (dsm_load_relaxed_u64(&cluster->references) > 1) dsm_sync_leave_barriers(&call);
+  if (dsm_load_relaxed_u64(&cluster->references) == 1) return;
+  dsm_registry_resign(&cluster->space);
+  dsm_sync_leave_barriers(&call);
 }
 
 void dsm_cluster_leave(dsm_cluster *cluster) {

@@ -150,6 +150,12 @@ dsm_status dsm_registry_fill(dsm_space *space, uint32_t participant) {
   return fill(space, participant, DSM_PARTICIPANT_CLIENT, -1);
 }
 
+void dsm_registry_resign(const dsm_space *space) {
+  bool detached = dsm_load_acquire_u32(&dsm_space_control(space)->detached) == DSM_DETACHED;
+  if (space->participant == 0 && detached)
+    dsm_store_release_u32(&dsm_space_participant(space, 0)->kind, DSM_PARTICIPANT_CLIENT);
+}
+
 /* A node that exits while the cluster needs it has failed, even if its exit is orderly. */
 static bool exit_is_failure(dsm_call *call, const dsm_participant_shm *slot) {
   return dsm_load_relaxed_u32(&slot->kind) == DSM_PARTICIPANT_NODE &&

@@ -21,6 +21,8 @@ dsm_status dsm_registry_join(dsm_call *call, dsm_participant_kind kind, int node
                              uint32_t *participant);
 /* Writes this process's identity into a slot that was claimed before the fork. */
 dsm_status dsm_registry_fill(dsm_space *space, uint32_t participant);
+/* Turns the owner of a detached cluster into a client, so that a node becomes the coordinator. */
+void dsm_registry_resign(const dsm_space *space);
 /* Releases this process's pins and slot. */
 dsm_status dsm_registry_leave(dsm_call *call);
 

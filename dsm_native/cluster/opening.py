@@ -7,6 +7,7 @@ that race, it attaches again. The cluster has no owner and stops when the last p
 
 from __future__ import annotations
 
+import contextlib
 import time
 import warnings
 from collections.abc import Callable
@@ -137,10 +138,18 @@ class OpenedCluster(Cluster):
                 self._timer = CheckpointTimer(self, interval, path, self._claim_checkpoints)
 
     def _claim_checkpoints(self) -> bool:
-        """Return whether this process takes the checkpoints. It keeps the role until it exits."""
+        """Return whether this process takes the checkpoints. It has the role until it leaves."""
         if not self._holds_checkpoint_lock:
             self._holds_checkpoint_lock = self.lock(CHECKPOINT_LOCK).acquire(blocking=False)
         return self._holds_checkpoint_lock
+
+    def _detach(self, is_owner: bool) -> None:
+        try:
+            if self._holds_checkpoint_lock and not (self._handle.forked or self._handle.closed):
+                with contextlib.suppress(DSMError):  # a forked child does not hold it
+                    self.lock(CHECKPOINT_LOCK).release()  # a view would retain it after the close
+        finally:
+            super()._detach(is_owner)
 
     def _shut_down(self) -> None:
         self._open_count = 0

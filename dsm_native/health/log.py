@@ -1,7 +1,7 @@
 """Logs deaths, replacements and losses to the logger "dsm_native", once per cluster.
 
 Every process that created or opened the cluster subscribes to its events. Among those that have
-configured logging, the first with an event to log takes a lock. It writes the log until it exits,
+configured logging, the first with an event to log takes a lock. It writes the log until it leaves,
 and then another process takes over. No event is logged until the program configures a handler.
 Each of these processes reports an unlinked control segment, with or without a handler.
 """
@@ -79,10 +79,17 @@ class _LogSubscription(Subscription):
     Its thread also watches the name of the control segment.
     """
 
-    def __init__(self, handle: Handle, callback: Callable[[NodeEvent], object]) -> None:
+    def __init__(
+        self, handle: Handle, callback: Callable[[NodeEvent], object], finish: Callable[[], None]
+    ) -> None:
+        self._finish = finish
         self._name = handle.name
         self._control = os.fsencode(f"/{control_of(handle.name)}")
         super().__init__(handle, callback, None)
+
+    def _deliver(self) -> None:
+        super()._deliver()
+        self._finish()
 
     def _wait(self) -> bool:
         reader = self._reader
@@ -119,7 +126,7 @@ class EventLog:
         self._handle = weakref.ref(handle)  # the log must not keep the cluster open
         self._name = handle.name
         self._holds_lock = False
-        self.subscription = _LogSubscription(handle, self._log_event)
+        self.subscription = _LogSubscription(handle, self._log_event, self._hand_over)
 
     def _log_event(self, event: NodeEvent) -> None:
         if event.kind not in _MESSAGES:
@@ -128,6 +135,14 @@ class EventLog:
         logger = get_logger(level)
         if logger is not None and (self._holds_lock or self._take_over(event)):
             logger.log(level, "cluster %r: %s", self._name, text.format(event))
+
+    def _hand_over(self) -> None:
+        """Release the lock, which a view would retain after this process has closed the cluster."""
+        if self._holds_lock and (handle := self._handle()) is not None:
+            from dsm_native.sync.locks import Lock
+
+            with contextlib.suppress(DSMError):  # the cluster may have stopped
+                Lock(handle, _LOCK, False).release()
 
     def _take_over(self, event: NodeEvent) -> bool:
         from dsm_native.sync.locks import Lock
