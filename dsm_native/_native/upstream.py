@@ -40,7 +40,8 @@ SYMBOLS = {
     "atexit:_run_exitfuncs": "Pool does not fork.",
     "weakref:finalize._registry": "Pool does not fork.",
     "weakref:finalize._exitfunc": "Pool does not fork.",
-    "threading:_shutdown": "A forked worker runs its exit handlers before it joins its threads.",
+    "threading:_shutdown": "Children close clusters early, and caches save without thread pools.",
+    "threading:_SHUTTING_DOWN": "A child closes its clusters before it joins its threads.",
     "threading:_register_atexit": "Executors finish their tasks in an ordinary exit handler.",
     "threading:Thread()._target": "More threads count as the program's, and prevent a fork.",
     "threading:_DummyThread": "A native thread that has called Python prevents a fork.",
@@ -169,7 +170,43 @@ def has_import_started(module: str) -> bool:
 
 def call_before_threads_are_joined(callback: Callable[[], object]) -> None:
     """Register an exit handler that runs while the program's threads are still usable."""
-    find("threading:_register_atexit", atexit.register)(callback)
+    try:
+        find("threading:_register_atexit", atexit.register)(callback)
+    except RuntimeError:  # the caller has outlived the main thread
+        atexit.register(callback)
+
+
+def call_before_thread_pools_stop(callback: Callable[[], object]) -> None:
+    """Call `callback` first at exit, whenever `concurrent.futures` has registered its handlers."""
+    join = find("threading:_shutdown")
+
+    def call_and_join() -> None:
+        try:
+            callback()
+        finally:
+            join()
+
+    if join is not None:
+        vars(sys.modules["threading"])["_shutdown"] = call_and_join
+
+
+def call_after_threads_are_joined(callback: Callable[[], object]) -> None:
+    """In an exiting process, call `callback` once its threads are joined, which may be now."""
+    join = find("threading:_shutdown")
+    if join is None or find("threading:_SHUTTING_DOWN", True):
+        callback()
+        return
+    namespace, pid = vars(sys.modules["threading"]), os.getpid()
+
+    def join_and_call() -> None:
+        namespace["_shutdown"] = join
+        try:
+            join()
+        finally:
+            if os.getpid() == pid:
+                callback()
+
+    namespace["_shutdown"] = join_and_call
 
 
 def call_before_immediate_exit(callback: Callable[[], object]) -> None:

@@ -16,6 +16,7 @@ import math
 import os
 import time
 import warnings
+import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from dsm_native._base.deadline import SLICE_S
@@ -23,6 +24,7 @@ from dsm_native._base.per_process import HandleSlot
 from dsm_native._native.caches.cache import Entry
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Duration, optional_timeout
+from dsm_native._native.upstream import call_before_thread_pools_stop
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import FAILURES
 from dsm_native.cache.maintenance import PAUSE_S
@@ -30,6 +32,7 @@ from dsm_native.cache.settings import CacheSettings
 from dsm_native.cache.storage import NO_VALUE, Storage
 from dsm_native.cache.waiting import run_locked
 from dsm_native.exceptions import (
+    DSMError,
     KeyNotFoundError,
     LockTimeoutError,
     StoreFullError,
@@ -72,6 +75,7 @@ class WriteBackCache(Cache[Key, Value]):
         self._writes_back = True
         super().__init__(handle, name, settings, storage)
         self._backlog_limit_ms = int(min(1000 * (settings.flush_delay + LAG_MAX_S), 2e9))
+        _caches[id(self)] = self
         if handle.owner and not handle.detached:
             self._ensure_standby()
 
@@ -234,12 +238,13 @@ class WriteBackCache(Cache[Key, Value]):
                 standby.kill()
                 standby.wait()
 
-    def _save_last(self) -> None:
+    def _must_save_last(self) -> bool:
         """A child that has only inherited the cache leaves its parent's backing store alone."""
         inherited = self._idle and self._maintenance.pid != os.getpid()
-        if inherited or self._handle.closed or not self._dirty_count():
-            return
-        if unsaved := self.flush(FLUSH_S):
+        return not inherited and not self._handle.closed and bool(self._dirty_count())
+
+    def _save_last(self) -> None:
+        if self._must_save_last() and (unsaved := self.flush(FLUSH_S)):
             key, problem = next(iter(unsaved.items()))
             warnings.warn(
                 f"cache {self.name!r}: {len(unsaved)} values were not saved to its backing store, "
@@ -249,3 +254,17 @@ class WriteBackCache(Cache[Key, Value]):
                 RuntimeWarning,
                 stacklevel=2,
             )
+
+
+_caches: weakref.WeakValueDictionary[int, WriteBackCache[Any, Any]] = weakref.WeakValueDictionary()
+
+
+def _save_before_exit() -> None:
+    """Save while a backing store can still use threads. Closing retries and reports failures."""
+    for reference in _caches.valuerefs():
+        with contextlib.suppress(DSMError):
+            if (cache := reference()) is not None and cache._must_save_last():
+                cache.flush(FLUSH_S)
+
+
+call_before_thread_pools_stop(_save_before_exit)

@@ -1,0 +1,168 @@
+"""A process that exits or closes in order finishes its work, and passes its roles to others."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import signal
+import threading
+
+import pytest
+from processes import eventually, run, started
+
+import dsm_native as dsm
+from dsm_native.cli import main
+
+
+def wait_in_late_thread(barrier):
+    def wait():
+        threading.main_thread().join()
+        barrier.wait(60)
+
+    threading.Thread(target=wait).start()
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_a_child_closes_its_cluster_after_its_threads_have_finished(name, method):
+    with dsm.open(name, stripes=64) as cluster:
+        barrier = cluster.barrier("all", 2)
+        context = multiprocessing.get_context(method)
+        child = context.Process(target=wait_in_late_thread, args=(barrier,))
+        child.start()
+        eventually(lambda: barrier.n_waiting or not child.is_alive(), "the thread waits")
+        assert child.is_alive()
+        barrier.wait(60)
+        child.join()
+        eventually(lambda: len(cluster.stats()["participants"]) == 1, "the child's slot is freed")
+        assert (child.exitcode, barrier.broken, cluster.failures()) == (0, False, [])
+
+
+def count_slowly(region):
+    threading.Event().wait(0.02)
+    region.add("done", 1)
+
+
+def test_a_child_finishes_the_tasks_of_its_open_executor(cluster):
+    def submit():
+        executor = cluster.executor()
+        for _ in range(20):
+            executor.submit(count_slowly, cluster.default)
+
+    child = multiprocessing.get_context("fork").Process(target=submit)
+    child.start()
+    child.join()
+    assert (child.exitcode, cluster.default.get("done")) == (0, 20)
+
+
+LATE_IMPORTS = """
+import sys, threading
+import dsm_native as dsm
+def work():
+    threading.main_thread().join()
+    print(cluster.submit(abs, -1).result())
+    cluster.cache("a", save=print, write="back", flush_delay=1000)["saved"] = 2
+cluster = dsm.attach(sys.argv[1])
+threading.Thread(target=work).start()
+"""
+
+
+def test_a_thread_that_outlives_the_main_thread_can_use_tasks_and_caches(cluster):
+    done = run(LATE_IMPORTS, cluster.name)
+    assert (done.stdout, done.stderr) == ("1\nsaved 2\n", "")
+
+
+WRITE_BACK = """
+import asyncio, multiprocessing, sys
+import dsm_native as dsm
+async def save_in_thread(key, value):
+    await asyncio.to_thread(print, key, value)
+def write(cluster, name, save):
+    cache = cluster.cache(name, save=save, write="back", flush_delay=1000)
+    cache["saved"] = name
+    return cache
+cluster = dsm.open(sys.argv[1], stripes=64)
+"""
+WRITERS = {
+    "thread pool": "write(cluster, 'a', save_in_thread)",
+    "thread pool in a child": "fork = multiprocessing.get_context('fork')\n"
+    "child = fork.Process(target=write, args=(cluster, 'a', save_in_thread))\n"
+    "child.start(); child.join()",
+    "second attachment": "cache = write(dsm.attach(cluster), 'a', print)",
+}
+
+
+@pytest.mark.parametrize("writer", WRITERS)
+def test_the_exit_saves_a_write_back_cache(name, writer):
+    done = run(WRITE_BACK + WRITERS[writer], name)
+    assert done.stdout == "saved a\n", done.stderr
+
+
+POOL = """
+import sys, time
+import dsm_native as dsm
+def wait(_):
+    barrier.wait(60)
+if __name__ == "__main__":
+    cluster = dsm.open(sys.argv[1], stripes=64)
+    barrier = cluster.barrier("all", 1)
+    with dsm.Pool(1, start_method="fork") as pool:
+        pool.map(wait, [0])
+        pool.close()
+        pool.join()
+    while len(cluster.stats()["participants"]) > 1:
+        time.sleep(0.01)
+    print(barrier.broken, cluster.failures())
+"""
+
+
+def test_a_forked_pool_worker_closes_the_clusters_of_the_program(name):
+    done = run(POOL, name)
+    assert done.stdout == "False []\n", done.stderr
+
+
+def test_nodes_are_replaced_after_their_owner_has_closed_with_an_array(name):
+    with dsm.Cluster(nodes=2, name=name, stripes=64, detach=True) as owner:
+        array = owner.array("a", 8)
+    try:
+        with dsm.attach(name) as cluster:
+            os.kill(cluster.nodes[0].pid, signal.SIGKILL)
+            eventually(lambda: cluster.nodes[0].incarnation == 2, "the node is replaced")
+            assert [failure.member for failure in cluster.failures()] == ["node"]
+    finally:
+        main(["stop", name])
+    del array
+
+
+ATTACHED = """
+import sys
+import dsm_native as dsm
+cluster = dsm.attach(sys.argv[1])
+print(flush=True)
+input()
+"""
+
+
+def test_the_log_passes_on_from_a_process_that_has_closed_with_an_array(name, caplog):
+    arrays = []
+    with dsm.open(name, stripes=64):
+        keeper = dsm.attach(name)
+    with keeper:
+        for _ in range(2):
+            with dsm.open(name) as cluster, started(ATTACHED, name) as client:
+                arrays.append(cluster.array("a", 8))
+                client.stdout.readline()
+                client.kill()
+                eventually(lambda: f"(pid {client.pid}) died" in caplog.text, "the death is logged")
+
+
+def test_checkpoints_pass_on_from_a_process_that_has_closed_with_an_array(name, tmp_path):
+    arrays, schedule = [], {"checkpoint_path": tmp_path, "checkpoint_interval": 0.05}
+    with dsm.open(name, stripes=64):
+        keeper = dsm.attach(name)
+    with keeper:
+        for turn in range(2):
+            before = set(tmp_path.iterdir())
+            with dsm.open(name, **schedule) as cluster:
+                arrays.append(cluster.array("a", 8))
+                cluster["turn"] = turn
+                eventually(lambda old=before: set(tmp_path.iterdir()) - old, "a checkpoint starts")
