@@ -94,13 +94,14 @@ def test_a_child_that_exits_with_mapped_data_breaks_no_barrier(cluster, held, in
     assert (child.exitcode, barrier.broken, cluster.failures()) == (0, False, [])
 
 
-def test_an_owner_that_exits_with_a_mapped_array_is_no_failure(name):
+def test_an_owner_that_exits_with_a_view_is_no_failure(name):
     context, kept = multiprocessing.get_context("fork"), []
     created = context.Event()
 
     def own():
         cluster = dsm.Cluster(nodes=1, name=name, stripes=64)
-        kept.extend([cluster, cluster.array("a", 8)])
+        cluster["large"] = bytes(100_000)
+        kept.extend([cluster, cluster.default.view("large")])
         created.set()
         cluster.barrier("all", 2).wait(60)
 
@@ -109,9 +110,10 @@ def test_an_owner_that_exits_with_a_mapped_array_is_no_failure(name):
     assert created.wait(60)
     with dsm.attach(name) as cluster:
         barrier = cluster.barrier("all", 2)
+        assert cluster.stats()["participants"][0]["pins"]
         barrier.wait(60)
         owner.join()
-        dsm.attach(name).close()  # retires the processes that have exited
+        eventually(lambda: not cluster.stats()["participants"][0]["pins"], "the owner is retired")
         assert (owner.exitcode, barrier.broken, cluster.failures()) == (0, False, [])
 
 
