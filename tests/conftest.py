@@ -24,12 +24,20 @@ settings.register_profile(
     "loaded", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=not LONG
 )
 settings.load_profile("loaded")
+MARKERS = (
+    "long: a campaign that runs briefly by default, and at full length with DSM_LONG=1",
+    "needs(shm_mib, files): skipped with less /dev/shm or a lower limit on open files",
+    "sampled(count): each case takes seconds, so CI (DSM_SAMPLED=1) runs only that many",
+    "sweep: calls `clean` or `dsm ls`, or overloads the machine, so it must run alone",
+)
 
 
 def pytest_configure(config: pytest.Config) -> None:
     # Set here, because the tests of an installed wheel run without pyproject.toml.
     for rule in WARNING_RULES:
         config.addinivalue_line("filterwarnings", rule)
+    for marker in MARKERS:
+        config.addinivalue_line("markers", marker)
     os.environ["PYTHONWARNINGS"] = ",".join(WARNING_RULES)
     # A shell's background job ignores SIGINT, but the tests of Ctrl-C need the usual handler.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
