@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import weakref
+from collections.abc import Callable
 
 from dsm_native._native.hooks import resolve
 from dsm_native._native.values.script_names import published
@@ -49,6 +50,7 @@ _caller_cluster: str | None = (
     None  # on a node: the default cluster of the process that submitted the task
 )
 _applications: weakref.WeakSet[Any] = weakref.WeakSet()
+before_child_closes: list[Callable[[], None]] = []  # finish work at the exit of a child process
 PRIVATE = ".private"  # the name suffix of clusters that managers and pools create
 
 

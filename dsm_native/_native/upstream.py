@@ -40,8 +40,7 @@ SYMBOLS = {
     "atexit:_run_exitfuncs": "Pool does not fork.",
     "weakref:finalize._registry": "Pool does not fork.",
     "weakref:finalize._exitfunc": "Pool does not fork.",
-    "threading:_shutdown": "Children close clusters early, and caches save without thread pools.",
-    "threading:_SHUTTING_DOWN": "A child closes its clusters before it joins its threads.",
+    "threading:_shutdown": "Forked workers join threads last, and caches save without pools.",
     "threading:_register_atexit": "Executors finish their tasks in an ordinary exit handler.",
     "threading:Thread()._target": "More threads count as the program's, and prevent a fork.",
     "threading:_DummyThread": "A native thread that has called Python prevents a fork.",
@@ -188,25 +187,6 @@ def call_before_thread_pools_stop(callback: Callable[[], object]) -> None:
 
     if join is not None:
         vars(sys.modules["threading"])["_shutdown"] = call_and_join
-
-
-def call_after_threads_are_joined(callback: Callable[[], object]) -> None:
-    """In an exiting process, call `callback` once its threads are joined, which may be now."""
-    join = find("threading:_shutdown")
-    if join is None or find("threading:_SHUTTING_DOWN", True):
-        callback()
-        return
-    namespace, pid = vars(sys.modules["threading"]), os.getpid()
-
-    def join_and_call() -> None:
-        namespace["_shutdown"] = join
-        try:
-            join()
-        finally:
-            if os.getpid() == pid:
-                callback()
-
-    namespace["_shutdown"] = join_and_call
 
 
 def call_before_immediate_exit(callback: Callable[[], object]) -> None:

@@ -22,7 +22,6 @@ from dsm_native import attached
 from dsm_native._base import stale_segments
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import close_values
-from dsm_native._base.threads import guarded
 from dsm_native._base.validation import (
     SCRUB_BYTES_PER_S,
     STRIPES,
@@ -37,7 +36,6 @@ from dsm_native._base.validation import (
 from dsm_native._native.cluster.handle import VISITOR, Handle, close_all, end_with_interpreter
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
-from dsm_native._native.upstream import call_after_threads_are_joined
 from dsm_native._typing import TYPE_CHECKING, Any, Self, cast, defer_imports
 from dsm_native.checkpoints.schedule import end_if_last, read_schedule, save_if_scheduled
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
@@ -508,7 +506,6 @@ def visit(name: str) -> Cluster:
 
 
 def _close_all() -> None:
-    """Close all clusters of this exiting process."""
     end_with_interpreter()
     for cluster in cast(list[Cluster], attached.clusters()):
         if cluster._owner_pid == os.getpid() and not cluster._handle.closed:
@@ -520,17 +517,24 @@ def _close_all() -> None:
     close_all()
 
 
+def _finish_child() -> None:
+    """Older versions of Python run a child's finalizers before the exit handlers of executors."""
+    try:
+        for finish in attached.before_child_closes:
+            finish()
+    finally:
+        _close_all()
+
+
 def _close_with_child() -> None:
     """Close clusters when a forked child of `multiprocessing` exits, which skips `atexit`.
 
     The child would otherwise count as killed and break barriers. It runs only the finalizers that
-    were created after it started, so one is created now and another after each fork. Older
-    versions of Python run them before the child's threads and executors have finished.
+    were created after it started, so one is created now and another after each fork.
     """
     util = sys.modules.get("multiprocessing.util")
     if util is not None:
-        close = partial(call_after_threads_are_joined, partial(guarded, _close_all))
-        finalize = partial(util.Finalize, None, close, exitpriority=FINALIZER_PRIORITY)
+        finalize = partial(util.Finalize, None, _finish_child, exitpriority=FINALIZER_PRIORITY)
         finalize()
         util.register_after_fork(_close_all, lambda _: finalize())
 

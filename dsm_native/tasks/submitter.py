@@ -21,7 +21,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
 from dsm_native._native.tasks.mailbox import ITEM_PICKLE, plain
 from dsm_native._native.tasks.worker_channel import Function, Lane, MapResults, Outcome, Task
-from dsm_native.attached import reattach_scheduler
+from dsm_native.attached import before_child_closes, reattach_scheduler
 from dsm_native.exceptions import ClosedError, InitializerError, UsageError
 from dsm_native.health.detection import unpacked
 from dsm_native.shipping.pickling import tasks_are_submitted
@@ -259,3 +259,4 @@ def _finish_all() -> None:
 
 
 upstream.call_before_threads_are_joined(_finish_all)
+before_child_closes.append(_finish_all)

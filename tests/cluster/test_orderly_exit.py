@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import multiprocessing
 import os
 import signal
+import sys
 import threading
 
 import pytest
@@ -14,27 +16,21 @@ import dsm_native as dsm
 from dsm_native.cli import main
 
 
-def wait_in_late_thread(barrier):
-    def wait():
-        threading.main_thread().join()
-        barrier.wait(60)
+def consume_in_thread(queue):
+    def consume():
+        with contextlib.suppress(dsm.ClosedError):
+            queue.get()
 
-    threading.Thread(target=wait).start()
+    threading.Thread(target=consume).start()
 
 
-@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
-def test_a_child_closes_its_cluster_after_its_threads_have_finished(name, method):
-    with dsm.open(name, stripes=64) as cluster:
-        barrier = cluster.barrier("all", 2)
-        context = multiprocessing.get_context(method)
-        child = context.Process(target=wait_in_late_thread, args=(barrier,))
-        child.start()
-        eventually(lambda: barrier.n_waiting or not child.is_alive(), "the thread waits")
-        assert child.is_alive()
-        barrier.wait(60)
-        child.join()
-        eventually(lambda: len(cluster.stats()["participants"]) == 1, "the child's slot is freed")
-        assert (child.exitcode, barrier.broken, cluster.failures()) == (0, False, [])
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="newer versions join the threads first")
+def test_a_childs_exit_ends_a_thread_that_waits_in_the_cluster(cluster):
+    context = multiprocessing.get_context("fork")
+    child = context.Process(target=consume_in_thread, args=(cluster.queue("empty"),))
+    child.start()
+    child.join(60)
+    assert child.exitcode == 0
 
 
 def count_slowly(region):
