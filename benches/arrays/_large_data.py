@@ -239,14 +239,22 @@ SORTED_ROW = Row(sorted_keys, "`put_many` of a million new keys in sorted order"
 RAY_ROW = Row(first_put_and_ray, "First `put` of 512 MB", "Ray", None, 1)
 
 
-def measure_rows(rows: tuple[Row, ...], prefix: str, quick: bool) -> Findings:
-    """The first round is dropped, because a hypervisor may have to provide its memory first."""
+def measure_rows(
+    rows: tuple[Row, ...], prefix: str, quick: bool, prepare: Callable[[], object] | None = None
+) -> Findings:
+    """Call `prepare` before each round of either side. The first round is dropped."""
+
+    def run(side: Callable[[], float]) -> float:
+        if prepare and not quick:
+            prepare()
+        return side()
+
     found, data = Findings(), np.arange((QUICK_SIZE if quick else SIZE) // 8, dtype=float)
     for row in rows:
         name = row.name(prefix)
         try:
             with row.workload(data) as (run_ours, run_peer):
-                rounds = [(run_ours(), run_peer()) for _ in range(2 if quick else 1 + ROUNDS)]
+                rounds = [(run(run_ours), run(run_peer)) for _ in range(2 if quick else 1 + ROUNDS)]
         except PeerAbsentError as error:
             found.unmeasured[name] = str(error)
             continue

@@ -1,6 +1,8 @@
 """Large data in new memory, with huge pages if the kernel grants them."""
 
-from benches.arrays._large_data import RAY_ROW, ROWS, SORTED_ROW, measure_rows
+import numpy as np
+
+from benches.arrays._large_data import RAY_ROW, ROWS, SIZE, SORTED_ROW, measure_rows
 from benches.harness.comparisons import Comparison
 from benches.harness.rounds import Findings
 from benches.harness.targets import Target
@@ -16,5 +18,10 @@ COMPARISONS = tuple(
 )
 
 
+def touch_free_memory() -> None:
+    """Make a hypervisor back the kernel's free pages. `idle_memory.py` measures the other state."""
+    np.ones(4 * SIZE, "u1")
+
+
 def measure(quick: bool) -> Findings:
-    return measure_rows(ALL_ROWS, PREFIX, quick)
+    return measure_rows(ALL_ROWS, PREFIX, quick, touch_free_memory)

@@ -77,6 +77,12 @@ def format_headlines(result: dict, _: dict) -> str:
                 format_measurement(result, f"large_{row}") for row in ("share", "first_put")
             ),
         ),
+        (
+            "The same two in memory that the hypervisor has taken back during a pause",
+            " / ".join(
+                format_measurement(result, f"idle_memory_{row}") for row in ("share", "first_put")
+            ),
+        ),
     ]
     host = result["machine"]
     return (
