@@ -22,6 +22,12 @@ static dsm_follow one_lap(const dsm_group *group) {
       .limit = DSM_OPLOG_SLOTS * group->log_count, .due_ns = UINT64_MAX, .may_wait = true};
 }
 
+/* A backlog that finds no memory does not stop the pull of an eventual replica. The pull may free
+ * that memory, and tombstones are not collected until the replica has rejoined its logs. */
+static dsm_status allow_backlog(const dsm_group *group, dsm_status status) {
+  return status == DSM_STORE_FULL && group->level == DSM_LEVEL_EVENTUAL ? DSM_OK : status;
+}
+
 void dsm_reconcile_stop(dsm_reconcile_run *run) {
   dsm_difference_free(&run->difference);
   run->phase = DSM_RECONCILE_DONE;
@@ -119,7 +125,8 @@ static dsm_status end_pull(const dsm_group *group, dsm_reconcile_run *run) {
 static dsm_status prepare(dsm_call *call, const dsm_group *group, dsm_reconcile_run *run) {
   dsm_follow lap = one_lap(group);
   DSM_TRY(dsm_replica_lock(call, group, run->target));
-  dsm_status status = dsm_replica_apply_pending(call, group, run->target, &lap);
+  dsm_status status =
+      allow_backlog(group, dsm_replica_apply_pending(call, group, run->target, &lap));
   if (status == DSM_OK && run->recompute) dsm_digest_discard(&group->replicas[run->target]);
   dsm_replica_unlock(group, run->target);
   DSM_TRY(status);
@@ -148,7 +155,7 @@ static dsm_status compare(dsm_call *call, const dsm_group *group, dsm_reconcile_
   }
   dsm_follow lap = one_lap(group);
   lap.may_wait = false;
-  DSM_TRY(dsm_replica_follow(call, group, run->target, &lap));
+  DSM_TRY(allow_backlog(group, dsm_replica_follow(call, group, run->target, &lap)));
   DSM_TRY(dsm_replica_source_positions(call, group, run->source, &run->source_logs));
   if (!dsm_replica_is_usable(call->space, source)) return DSM_OK;
   if (group->level != DSM_LEVEL_EVENTUAL &&
@@ -177,7 +184,8 @@ static dsm_status apply_batch(dsm_call *call, const dsm_group *group, dsm_reconc
   dsm_follow lap = one_lap(group);
   lap.limit = 2 * BATCH_KEYS;
   DSM_TRY(dsm_replica_lock(call, group, run->target));
-  dsm_status status = dsm_replica_apply_pending(call, group, run->target, &lap);
+  dsm_status status =
+      allow_backlog(group, dsm_replica_apply_pending(call, group, run->target, &lap));
   if (status == DSM_OK) status = dsm_difference_apply(call, &run->difference, BATCH_KEYS);
   dsm_replica_unlock(group, run->target);
   return status;

@@ -242,6 +242,7 @@ typedef struct key_merge {
   dsm_merged merged;
   bool wanted; /* a target without an object should take it */
   bool changes;
+  bool frees; /* a tombstone replaces a longer value */
   bool may_grow, skipped;
 } key_merge;
 
@@ -265,6 +266,8 @@ static const dsm_value *decide_merge(void *context, const dsm_present *old) {
   self->skipped =
       self->changes && !self->may_grow && (!old || self->merged.value.length > old->length);
   self->changes &= !self->skipped;
+  self->frees = self->changes && old && self->merged.value.codec == DSM_CODEC_ABSENT &&
+                self->merged.value.length < old->length;
   return self->changes ? &self->merged.value : NULL;
 }
 
@@ -297,6 +300,20 @@ static bool admit(const dsm_space *space, const dsm_difference *self) {
   return true;
 }
 
+/* A delete that the target has missed may use the arenas' reserve, as a logged one does. */
+static dsm_status store_merged(dsm_call *call, key_merge *merge, const dsm_key *key) {
+  const dsm_difference *self = merge->difference;
+  merge->frees = false;
+  dsm_status status =
+      dsm_digest_put(call, self->group, self->target, key, decide_merge, merge, &merge->merged);
+  if (status != DSM_STORE_FULL || !merge->frees) return status;
+  call->uses_reserve = true;
+  status =
+      dsm_digest_put(call, self->group, self->target, key, decide_merge, merge, &merge->merged);
+  call->uses_reserve = false;
+  return status;
+}
+
 static dsm_status merge_key(dsm_call *call, dsm_difference *self, key_merge *merge, dsm_key *key) {
   const dsm_group *group = self->group;
   const dsm_replica *target = &group->replicas[self->target];
@@ -313,8 +330,7 @@ static dsm_status merge_key(dsm_call *call, dsm_difference *self, key_merge *mer
   merge->merged.outcome = DSM_OK;
   merge->may_grow =
       may_grow(call->space, self, key->length + merge->theirs.object.length + METADATA_BYTES);
-  dsm_status status =
-      dsm_digest_put(call, group, self->target, key, decide_merge, merge, &merge->merged);
+  dsm_status status = store_merged(call, merge, key);
   free(merge->merged.siblings);
   merge->merged.siblings = NULL;
   if (status == DSM_STORE_FULL || (status == DSM_OK && merge->skipped)) {

@@ -100,6 +100,22 @@ static bool has_passed(dsm_call *call, const dsm_group *group, const dsm_tombsto
   return complete || excused;
 }
 
+/* If the replica has no memory for its next record, it gives up the positions that another replica
+ * can supply again. Its repair replaces that backlog. The replica's lock is held. */
+static void drop_starved_backlog(dsm_call *call, const dsm_group *group, unsigned replica) {
+  dsm_follow lap = {.limit = DSM_OPLOG_SLOTS * group->log_count, .due_ns = UINT64_MAX};
+  dsm_digest_settle(&group->replicas[replica]);
+  if (!dsm_replica_is_usable(call->space, &group->replicas[replica]) ||
+      dsm_replica_apply_pending(call, group, replica, &lap) != DSM_STORE_FULL)
+    return;
+  for (unsigned log = 0; log < group->log_count; log++) {
+    uint64_t position;
+    if (dsm_replica_position(call, group, replica, log, &position) == DSM_OK &&
+        !dsm_replica_is_furthest(call, group, log, position))
+      dsm_replica_lose(call->space, group, replica, log);
+  }
+}
+
 /* Whether all replicas have passed the horizon. Sets *excused if one of them awaits a repair. */
 static bool all_have_passed(dsm_call *call, const dsm_group *group, const dsm_tombstones *self,
                             bool may_excuse, bool *excused) {
@@ -114,6 +130,7 @@ static bool all_have_passed(dsm_call *call, const dsm_group *group, const dsm_to
   for (; waiting; waiting &= waiting - 1) {
     unsigned replica = (unsigned)__builtin_ctz(waiting);
     if (dsm_sync_take(call, &group->replicas[replica].sync) != DSM_OK) return false;
+    if (count(group) >= DSM_OPLOG_SLOTS) drop_starved_backlog(call, group, replica);
     bool passed = has_passed(call, group, self, replica, true, &applied);
     dsm_lock_drop(&group->replicas[replica].sync.record->lock);
     if (!passed) return false;

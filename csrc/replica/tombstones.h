@@ -11,6 +11,8 @@
  *
  * A replica that awaits a repair normally stops the collection. When memory is short, the repair
  * may need the space of the tombstones. Only those for which that replica has a value then stay.
+ * A replica that has no memory for its next record may hold up as many tombstones as a log has
+ * slots. It then loses its position, as it does when the log is full (log_space.h).
  *
  * A deleted counter keeps its sums, on which later additions build, so it must leave all replicas
  * at once. One store, `forgotten`, does that while all replicas are locked and have applied

@@ -69,7 +69,7 @@ static dsm_status submit(replica_fixture *self, unsigned replica, uint64_t numbe
 
 static dsm_status put(replica_fixture *self, unsigned replica, uint64_t number, uint64_t seed,
                       uint64_t bytes, uint8_t flags, uint64_t argument, uint64_t *result) {
-  static uint8_t buffer[65536];
+  static uint8_t buffer[128u << 10];
   static dsm_part parts[1 + DSM_MERGE_PARTS];
   static dsm_op record;
   pattern_fill(buffer, bytes, seed);

@@ -57,6 +57,7 @@ AREAS = {
     "memory": ("c/test_sim_decay_crash", "cache/test_full_store.py"),
     "replicas": (
         "c/test_sim_replica",
+        "c/test_sim_replica_full",
         "c/test_sim_replica_crash",
         "regions/test_sequential_transactions.py",
         "regions/test_replicated.py",

@@ -41,6 +41,13 @@ BUGS = (
         "if (group) return true;",
     ),
     Bug(
+        "a replica without memory stops the collection of tombstones",
+        "replicas",
+        "replica/tombstones.c",
+        "if (count(group) >= DSM_OPLOG_SLOTS)",
+        "if (!group)",
+    ),
+    Bug(
         "the journal accepts a corrupt record",
         "consensus",
         "consensus/journal.c",
