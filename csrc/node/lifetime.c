@@ -6,6 +6,7 @@
 #include "registry.h"
 
 #define KEEPING 0u /* the file lock's number; lock 1 + n is for the starter of node n */
+#define SAVING (4u + DSM_NODES_MAX) /* the lock of a guard that saves (nodes/guard.py) */
 #define LINGER_SALT 0x4C494E47ull
 #define ENDS_SALT 0x454E4453ull
 
@@ -134,13 +135,13 @@ bool dsm_lifetime_needs_nodes(const dsm_cluster *cluster) {
          dsm_os_file_locked(&cluster->space.control, KEEPING);
 }
 
-/* The first caller starts the countdown. */
+/* The first caller starts the countdown. A guard that saves the cluster also ends it. */
 static bool due(const dsm_cluster *cluster) {
   const dsm_space *space = &cluster->space;
   uint64_t linger = dsm_lifetime_linger_ms(space), ends = ends_ms(space), now = now_ms();
   bool longer = linger > DSM_ABANDONED_MS;
   if (ends == 0) note_end(space, now + (longer ? linger : DSM_ABANDONED_MS));
-  return ends && now >= ends;
+  return ends && now >= ends && !dsm_os_file_locked(&space->control, SAVING);
 }
 
 bool dsm_lifetime_over(const dsm_cluster *cluster) {

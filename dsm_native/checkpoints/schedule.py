@@ -61,12 +61,16 @@ def end_if_last(handle: Handle) -> None:
     with contextlib.suppress(ClosedError, CorruptError):
         has_others = sum(entry["alive"] for entry in handle.participants()) > 1
         if has_others and read_schedule(handle) and handle.begin_leaving():
-            handle.retain()
-            handle.stop()
-            try:
-                save_after_stop(handle)
-            finally:
-                handle.unlink()
+            _end(handle)
+
+
+def _end(handle: Handle) -> None:
+    handle.retain()
+    handle.stop()
+    try:
+        save_after_stop(handle)
+    finally:
+        handle.unlink()
 
 
 def save_as_visitor(name: str) -> None:
@@ -76,3 +80,9 @@ def save_as_visitor(name: str) -> None:
         save_if_scheduled(handle)
     finally:
         handle.close()
+
+
+def end_as_visitor(name: str) -> None:
+    """End an expired cluster and save its last writes. The guard keeps clients out meanwhile."""
+    with contextlib.closing(Handle.attach(name, VISITOR)) as handle:
+        _end(handle)

@@ -6,8 +6,9 @@ process to open the cluster starts another guard, and starting any cluster remov
 
 If the cluster expires or has a stored schedule (checkpoints/schedule.py), one guard is *in charge*.
 It sleeps in the kernel until no process keeps the cluster alive (csrc/node/lifetime.h), waits for a
-new participant, and then saves and removes the cluster. A cluster that cannot be saved is not
-removed. Any other guard exits with the last process of its unit.
+new participant, and then saves and removes the cluster. With a schedule, neither the nodes nor a
+sweep end the cluster meanwhile, so it stays until a checkpoint has succeeded. Any other guard exits
+with the last process of its unit.
 
 SIGTERM means that the unit is stopping. The guard then forbids starts in the unit, waits for its
 clients, ends the workers that the signal has missed, saves the cluster and exits.
@@ -17,8 +18,8 @@ worker has dropped root and requests the cluster's files (csrc/mem/user.h), and 
 
 The arguments are the control segment's descriptor, the seconds to wait after kills, the seconds
 between checkpoints or 0, the segment's path, a command that runs Python code, and the code to
-complete such a request, to save the cluster and to remove it. The linger time is read from the
-segment, as it can change.
+complete such a request, to save the cluster, to end it with a last checkpoint and to remove it. The
+linger time is read from the segment, as it can change.
 """
 
 import _thread
@@ -34,13 +35,13 @@ else:
     sys.path.append(os.path.dirname(__file__))
     unit, user = __import__("unit"), __import__("user")
 
-KEEPING, IN_CHARGE = 0, 64  # file locks; see csrc/node/lifetime.c
+KEEPING, IN_CHARGE, SAVING = 0, 64, 67  # file locks; see csrc/node/lifetime.c
 LINGER_OFFSET, ENDS_OFFSET = 232, 240  # docs/segment-format.md
 SEALED_BITS = 44
 POLL_S = 0.25
 STOP_POLL_S = 0.05
 RETRY_S = 5.0
-FIRST_SAVE_S = 30.0  # after the last client; a sweep may remove the cluster after a minute
+FIRST_SAVE_S = 30.0  # after the last client
 NO_STARTS_S = 3.0  # after SIGTERM; a client that still waits for a call then gets its process
 NO_BACKGROUND_STARTS_S = 30.0
 STOP_S = 90.0  # systemd's timeout; clients that outlive it were not asked to stop
@@ -52,6 +53,11 @@ def _read_clock() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
+def _run_despite_stop(command: list[str]) -> bool:
+    pid = os.posix_spawn(command[0], command, os.environ, setsigmask=[signal.SIGTERM])
+    return os.waitpid(pid, 0)[1] == 0
+
+
 class Guard:
     """The guard of the cluster whose control segment is open as the given descriptor."""
 
@@ -61,6 +67,7 @@ class Guard:
         self.interval_s = 0.0
         self.path = self.cluster = ""
         self.save_command: list[str] = []
+        self.end_command: list[str] = []
         self.remove_command: list[str] = []
         self.unit = unit.find_unit()
         self.may_have_workers = True
@@ -75,11 +82,7 @@ class Guard:
 
     def save(self) -> bool:
         """Take a checkpoint if the cluster has a schedule. Return False if that fails."""
-        if not self.interval_s or self.gone():
-            return True
-        command = self.save_command
-        pid = os.posix_spawn(command[0], command, os.environ, setsigmask=[signal.SIGTERM])
-        return os.waitpid(pid, 0)[1] == 0
+        return not self.interval_s or self.gone() or _run_despite_stop(self.save_command)
 
     def has_clients(self) -> bool:
         """Whether a process keeps the cluster alive."""
@@ -214,15 +217,29 @@ class Guard:
             time.sleep(POLL_S * (1 + len(attached) // 8))
         return False
 
+    def end_saved(self) -> None:
+        """Save and end a deserted cluster, unless it is in use again or cannot be saved."""
+        if not self.save():
+            time.sleep(RETRY_S)
+        elif self.lock(KEEPING, fcntl.F_WRLCK):
+            # A brief visit can restart the linger time during the checkpoint.
+            lingers = self.seconds_at(LINGER_OFFSET)
+            if not (self.gone() or (lingers and time.monotonic() < self.seconds_at(ENDS_OFFSET))):
+                _run_despite_stop(self.end_command)
+            self.lock(KEEPING, fcntl.F_UNLCK)
+
     def watch(self) -> None:
         """Watch the cluster until it has ended."""
         remove = self.remove_command
+        if self.interval_s:
+            self.lock(SAVING, fcntl.F_RDLCK)
         while self.is_needed():
             unit.file_lock(self.descriptor, unit.F_OFD_SETLKW, fcntl.F_WRLCK)
             self.lock(KEEPING, fcntl.F_UNLCK)
-            if self.deserted():
-                if not self.save():
-                    return
+            is_deserted = self.deserted()
+            if is_deserted and self.interval_s:
+                self.end_saved()
+            elif is_deserted:
                 # A brief visit can restart the linger time before the command runs.
                 lingers = self.seconds_at(LINGER_OFFSET) and self.seconds_at(ENDS_OFFSET)
                 os.spawnv(os.P_WAIT, remove[0], [*remove, "expired"] if lingers else remove)
@@ -232,9 +249,9 @@ class Guard:
 if __name__ == "__main__":
     os.chdir("/")
     guard = Guard(int(sys.argv[1]), float(sys.argv[2]))
-    guard.path, *python, serve_code, save_code, remove_code = sys.argv[4:]
+    guard.path, *python, serve_code, save_code, end_code, remove_code = sys.argv[4:]
     guard.cluster = guard.path.rpartition("-")[2].replace("+", "-")
-    guard.remove_command = [*python, remove_code]
+    guard.end_command, guard.remove_command = [*python, end_code], [*python, remove_code]
     guard.interval_s, guard.save_command = float(sys.argv[3]), [*python, save_code]
     signal.signal(signal.SIGTERM, guard.terminate)
     if os.geteuid() == 0:

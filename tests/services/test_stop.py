@@ -7,7 +7,7 @@ import re
 import time
 
 import pytest
-from processes import await_exit, segments_of
+from processes import await_exit, await_removal, segments_of
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
@@ -104,7 +104,7 @@ await_stop()
         assert cluster["last"] == "words"
 
 
-@pytest.mark.parametrize("ending", ["dsm stop", "close"])
+@pytest.mark.parametrize("ending", ["dsm stop", "close", "linger"])
 def test_every_write_before_the_end_of_the_cluster_is_restored(name, tmp_path, ending):
     saving = {"checkpoint_path": tmp_path / "saved", "checkpoint_interval": 3600, "restore": True}
     acknowledged = tmp_path / "acknowledged"
@@ -115,7 +115,8 @@ def test_every_write_before_the_end_of_the_cluster_is_restored(name, tmp_path, e
                 dsm.current()["count"] = count
                 file.write(b".")
 
-    with dsm.open(name, nodes=1, stripes=16, **saving) as cluster:
+    linger = 0.5 if ending == "linger" else 0
+    with dsm.open(name, nodes=1, stripes=16, linger=linger, **saving) as cluster:
         with cluster.array("grid", (4,), "int64").writing() as grid:
             grid[:] = 7
         cluster.region("ordered", consistency="sequential")["key"] = 1
@@ -125,6 +126,8 @@ def test_every_write_before_the_end_of_the_cluster_is_restored(name, tmp_path, e
         if ending == "dsm stop":
             assert stop(name) == []
     await_exit(pid)
+    if linger:
+        await_removal(name)
     assert not segments_of(name)
     with dsm.open(name, **saving) as cluster, cluster.array("grid").reading() as grid:
         assert cluster["count"] >= acknowledged.stat().st_size > 0
