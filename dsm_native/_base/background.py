@@ -22,17 +22,17 @@ from dsm_native._native.waiting import process_alive, process_self
 from dsm_native._typing import Any
 from dsm_native.exceptions import DSMError
 
-REGION = OWN_REGIONS + "background failures"  # (pid, start time, step) -> first, last and error
+REGION = OWN_REGIONS + "background failures"  # (pid, start time, step) -> first, due and error
 PERSISTS_S = 2.0
 FAILURES_MIN = 3
-FORGOTTEN_S = 150.0  # after which a step that has not run again is no longer listed
+FORGOTTEN_S = 150.0  # after which a step that is due but has not run again is no longer listed
 
 
 class _Streak:
     """The consecutive failures of one step."""
 
     def __init__(self, now: float) -> None:
-        self.first = self.last = now
+        self.first = self.due = now
         self.count, self.error, self.is_reported = 0, "", False
 
 
@@ -57,22 +57,28 @@ def run_step(handle: Handle, step: str, function: Callable[..., object], *argume
         function(*arguments)
     except Exception as error:
         if not handle.closed:
-            _record_failure(handle, step, error)
+            record_failure(handle, step, error)
         return False
+    record_success(handle, step)
+    return True
+
+
+def record_success(handle: Handle, step: str) -> None:
+    """End the step's series of failures, if it has one."""
     streaks = _streaks.peek(handle)
     if streaks and (streak := streaks.pop(step, None)) and streak.is_reported:
         with contextlib.suppress(DSMError):
             _region.get(handle).delete((*process_self(), step))
-    return True
 
 
-def _record_failure(handle: Handle, step: str, error: Exception) -> None:
+def record_failure(handle: Handle, step: str, error: Exception, pause_s: float = 0.0) -> None:
+    """Count a failure of a step that runs again after `pause_s` seconds."""
     streaks, now = _streaks.get(handle), time.monotonic()
     streak = streaks.get(step)
-    if streak is None or now - streak.last > FORGOTTEN_S:
+    if streak is None or now - streak.due > FORGOTTEN_S:
         streak = streaks[step] = _Streak(now)
     streak.count += 1
-    streak.last, streak.error = now, f"{type(error).__name__}: {error}"
+    streak.due, streak.error = now + pause_s, f"{type(error).__name__}: {error}"
     if streak.count < FAILURES_MIN or now - streak.first < PERSISTS_S:
         return
     if not streak.is_reported:
@@ -84,7 +90,7 @@ def _record_failure(handle: Handle, step: str, error: Exception) -> None:
         for key in region:
             if not process_alive(*key[:2]):
                 region.delete(key)
-        region.put((*process_self(), step), (streak.first, now, streak.error))
+        region.put((*process_self(), step), (streak.first, streak.due, streak.error))
 
 
 def list_failures(handle: Handle) -> list[dict[str, Any]]:
@@ -96,9 +102,9 @@ def list_failures(handle: Handle) -> list[dict[str, Any]]:
                 found[key[0], key[2]] = entry
     for step, streak in (_streaks.peek(handle) or {}).copy().items():
         if streak.is_reported:
-            found[os.getpid(), step] = streak.first, streak.last, streak.error
+            found[os.getpid(), step] = streak.first, streak.due, streak.error
     return [
         {"step": step, "pid": pid, "error": error, "seconds": now - first}
-        for (pid, step), (first, last, error) in sorted(found.items())
-        if now - last <= FORGOTTEN_S
+        for (pid, step), (first, due, error) in sorted(found.items())
+        if now - due <= FORGOTTEN_S
     ]

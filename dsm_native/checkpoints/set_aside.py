@@ -40,6 +40,7 @@ FOLDER = "set-aside"
 _UNREADABLE = "unreadable"  # in place of the cluster of a manifest
 _SET = re.compile(rf"\d{{8,}}-(?:[0-9a-f]{{16}}|{_UNREADABLE})")
 _SOURCE = OWN_REGIONS + "restored from"  # a counter: 63 bits of the identity of a checkpoint's file
+_ADVICE = ". To start from the newest checkpoint, pass restore=True to open()"
 
 
 def record_source(handle: Handle, file: int) -> None:
@@ -64,10 +65,9 @@ def sweep_own(handle: Handle, path: str, newest: Manifest) -> None:
             target = _move(path, cluster, foreign[cluster])
             del foreign[cluster]
             warn(
-                "cluster %r was not restored from the checkpoints that it found in %s, so they "
-                "were moved to %s; to get their data back, run `dsm restore %s NAME`. To start "
-                "from the newest checkpoint, pass restore=True to open()",
-                handle.name, path, target, target,
+                "cluster %r found checkpoints in %s from which it was not restored, so they "
+                "were moved to %s; to get their data back, run `dsm restore %s NAME`%s",
+                handle.name, path, target, target, "" if _read_source(handle) else _ADVICE,
             )  # fmt: skip
             _prune(target.parent)
     finally:
@@ -99,10 +99,14 @@ def _find_foreign(handle: Handle, path: str, newest: Manifest) -> dict[str, set[
     return dict(reversed(foreign.items()))
 
 
-def _is_source(handle: Handle, manifest: Manifest) -> bool:
+def _read_source(handle: Handle) -> int | None:
     with contextlib.suppress(DSMError):  # a full store cannot create the counter
-        return Counter(handle, _SOURCE).get() == int(manifest.files[-1].file, 16) >> 1
-    return False
+        return Counter(handle, _SOURCE).get()
+    return None
+
+
+def _is_source(handle: Handle, manifest: Manifest) -> bool:
+    return _read_source(handle) == int(manifest.files[-1].file, 16) >> 1
 
 
 def _are_related(path: str, one: Manifest, other: Manifest) -> bool:

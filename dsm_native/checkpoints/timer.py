@@ -16,6 +16,7 @@ import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from dsm_native._base.background import record_failure, record_success
 from dsm_native._base.threads import Thread, unpatched
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
 
 FINAL_TIMEOUT_S = 60.0  # the wait for another checkpoint, if no later attempt follows
+_STEP = "take a periodic checkpoint"
 
 
 def save(handle: Handle, path: str, *, final: bool = False) -> None:
@@ -116,6 +118,8 @@ class CheckpointTimer:
             return
         except Exception as error:  # no failure stops the cluster or later checkpoints
             previous, self.latest_error = self.latest_error, error
+            if not final:
+                record_failure(self._cluster._handle, _STEP, error, self._interval)
             if final or type(error) is not type(previous):
                 warnings.warn(
                     f"checkpoint of cluster {self._cluster.name!r} to {self._path} failed: "
@@ -124,6 +128,7 @@ class CheckpointTimer:
                     stacklevel=2,
                 )
         else:
+            record_success(self._cluster._handle, _STEP)
             self.latest_error = None
             self.taken += 1
 

@@ -242,6 +242,21 @@ def test_checkpoints_are_taken_at_intervals_and_at_close(path):
         assert cluster["key"] == "at the end"
 
 
+@pytest.mark.filterwarnings("ignore:checkpoint of cluster")
+def test_periodic_checkpoint_is_listed_while_it_keeps_failing(tmp_path, monkeypatch):
+    monkeypatch.setattr("dsm_native._base.background.PERSISTS_S", 0)
+    blocked = tmp_path / "file"
+    blocked.touch()
+    with dsm.Cluster(1, stripes=16, checkpoint_interval=0.01, checkpoint_path=blocked) as cluster:
+
+        def list_steps():
+            return [failure["step"] for failure in cluster.stats()["background_failures"]]
+
+        eventually(lambda: list_steps() == ["take a periodic checkpoint"], "it is listed")
+        blocked.unlink()
+        eventually(lambda: not list_steps(), "a checkpoint succeeds")
+
+
 def test_failed_periodic_checkpoint_causes_a_warning(tmp_path):
     blocked = tmp_path / "file"
     blocked.write_text("not a directory")

@@ -12,7 +12,7 @@ import numpy as np
 import psutil
 import pytest
 from children import Child
-from processes import await_exit, await_removal, eventually, segments_of, stop
+from processes import await_exit, await_removal, eventually, run, segments_of, stop
 
 import dsm_native as dsm
 from dsm_native import cli
@@ -112,6 +112,7 @@ def test_corrupt_newest_checkpoint_is_reported_and_set_aside(start, path, caplog
     corrupt(path / "00000002.full")
     assert count_start(start) == 2
     assert "older checkpoint" in caplog.text
+    assert "pass restore=True" not in caplog.text
     assert list(path.glob("set-aside/*/00000002.full"))
 
 
@@ -163,6 +164,11 @@ def find_ready_guards(name):
     return list(filter(handles_sigterm, pids))
 
 
+def find_savers(name):
+    commands = (one.info["cmdline"] or [""] for one in psutil.process_iter(["cmdline"]))
+    return [words for words in commands if f"save_as_visitor({name!r})" in words[-1]]
+
+
 @pytest.mark.parametrize("linger", [0, None])
 def test_sigterm_for_all_processes_and_a_reboot_lose_no_write(name, start, linger):
     with Child(
@@ -177,6 +183,25 @@ def test_sigterm_for_all_processes_and_a_reboot_lose_no_write(name, start, linge
     for segment in segments_of(name):
         os.unlink(f"{FOLDER}/{segment}")
     assert count_start(start) == 2
+
+
+def test_expired_cluster_stays_until_it_is_saved(name, start, path):
+    source = f"""
+import dsm_native as dsm, pathlib, sys, warnings
+warnings.simplefilter("ignore", RuntimeWarning)
+cluster = dsm.open(sys.argv[1], nodes=1, stripes=16, linger=0.1, checkpoint_path={str(path)!r},
+                   checkpoint_interval=3600, restore=True)
+cluster["starts"] = 5
+pathlib.Path({str(path)!r}).touch()  # in place of the directory
+"""
+    assert run(source, name).returncode == 0
+    eventually(lambda: find_savers(name), "the guard tries to save")
+    eventually(lambda: not find_savers(name), "that attempt fails")
+    dsm.Cluster(nodes=1, stripes=16).close()  # it sweeps
+    assert segments_of(name)
+    path.unlink()
+    await_removal(name)
+    assert count_start(start) == 6
 
 
 def test_commands_restore_and_save(name, start, path, capsys):
