@@ -26,7 +26,12 @@ from dsm_native.residents.registry import NO_PROCESS, Resident
 from dsm_native.residents.storage import restore_headroom
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.namespaces import name_of
-from dsm_native.shipping.pickling import pickled, tasks_are_submitted
+from dsm_native.shipping.pickling import (
+    importing_modules_by_value,
+    is_importing_on_node,
+    pickled,
+    tasks_are_submitted,
+)
 from dsm_native.tasks.outcomes import failure_of
 
 Instance_co = TypeVar("Instance_co", covariant=True)
@@ -133,6 +138,8 @@ def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -
     if attached.own() is None:
         share_output(handle)
     if registry.is_in_use(handle):
+        if record := _find_for_import(handle, key, wanted):
+            return record
         _offer(handle, key, wanted, constructor)
     while True:
         is_in_use = registry.is_in_use(handle)
@@ -145,6 +152,7 @@ def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -
                 "its constructor; create it again"
             )
         if record is None:
+            tasks_are_submitted()
             create = partial(_create, handle, key, wanted)
             is_created = _define(handle, wanted, constructor, create)
         elif record.failure is not None and (is_created or record.id == awaited):
@@ -162,6 +170,12 @@ def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -
         else:
             awaited = record.id
             time.sleep(_READY_POLL_S)
+
+
+def _find_for_import(handle: Handle, key: str, wanted: Resident) -> Resident | None:
+    """A node that imports the creator's module neither starts the actor nor replaces its code."""
+    record = registry.read(handle, key)[0] if is_importing_on_node() else None
+    return record if record and record.title == wanted.title and record.failure is None else None
 
 
 def _create(handle: Handle, key: str, record: Resident, call: bytes) -> bool:
@@ -207,9 +221,9 @@ def _define(
     handle: Handle, record: Resident, constructor: Any, enter: Callable[[bytes], bool]
 ) -> bool:
     """Store a launch under the record's id, and keep it if `enter` accepts the pickled call."""
-    tasks_are_submitted()
     held: list[Any] = []
-    data = pickled(constructor, views=partial(refer, held))
+    with importing_modules_by_value():
+        data = pickled(constructor, views=partial(refer, held))
     renew(handle.name, True)
     launch = registry.describe_launch(handle.name, current_environment(), is_nested=True)
     is_created = False

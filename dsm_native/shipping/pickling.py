@@ -4,7 +4,7 @@ cloudpickle sends `__main__` (or `__mp_main__`) by value. It also does so for mo
 while they were imported, because a node that imported them would run those tasks again.
 The C pickler handles everything else.
 
-Safe from any thread. A module that is marked as unimportable stays so.
+Safe from any thread. A module that has run tasks stays marked as unimportable.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import operator
 import pickle
 import sys
 from collections import ChainMap
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from importlib.machinery import ModuleSpec, PathFinder
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType
 from typing import Any, NewType
@@ -141,9 +141,10 @@ def pickled(
             inheritance.advise(error)
             if _encoded_names:
                 error.add_note(
-                    f"{', '.join(sorted(_unimportable))} ran tasks while it was imported, so its "
-                    "definitions are pickled by value; to let nodes import it, move those calls "
-                    'under `if __name__ == "__main__":` or into a function'
+                    f"{', '.join(sorted(_unimportable))} ran tasks or created an actor while it "
+                    "was imported, so its definitions are pickled by value; to let nodes import "
+                    'them, move those calls under `if __name__ == "__main__":`, into a function or '
+                    "into another module"
                 )
             raise
         return file.getvalue()
@@ -484,6 +485,25 @@ def tasks_are_submitted() -> None:
             )
         if not is_pickled_by_value(module):
             _send_by_value(module)
+
+
+def is_importing_on_node() -> bool:
+    """Return whether this thread of a node or an actor is running the top level of a module."""
+    return _on_node and bool(being_imported())
+
+
+@contextlib.contextmanager
+def importing_modules_by_value() -> Iterator[None]:
+    """Pickle the modules now being imported by value, but only within the block."""
+    modules = [module for module in being_imported() if not is_pickled_by_value(module)]
+    try:
+        tasks_are_submitted()
+        yield
+    finally:
+        for module in _unimportable.intersection(modules):
+            _encoded_names.remove(module.encode())
+            cloudpickle.unregister_pickle_by_value(sys.modules[module])
+            _unimportable.remove(module)
 
 
 class _Finder:

@@ -205,6 +205,39 @@ print(cluster.actor(Process).pid().result(), cluster.actor(Process, name="a").pi
     await_removal(name)
 
 
+def test_module_that_finds_a_running_actor_is_still_imported_by_nodes(name, tmp_path):
+    (tmp_path / "shop.py").write_text(f"""
+import dataclasses, threading, dsm_native as dsm
+cluster, lock = dsm.open({name!r}), threading.Lock()
+
+@dataclasses.dataclass
+class Order:
+    count: int
+
+class Clerk:
+    def count(self):
+        return 3
+
+def store():
+    with lock:
+        cluster["order"] = Order(clerk.count().result())
+
+clerk = cluster.actor(Clerk, name="clerk")
+""")
+    user = """
+import os, shop
+shop.cluster.executor(detach=True).submit(shop.store).result()
+os.kill(shop.cluster.stats()["actors"][0]["pid"], 9)
+while shop.clerk.count().exception():  # the call that the kill has hit
+    pass
+print(shop.cluster["order"], shop.clerk.count().result())
+"""
+    with dsm.open(name, nodes=1):
+        assert run("import shop", cwd=tmp_path).returncode == 0
+        done = run(user, cwd=tmp_path)
+    assert done.stdout == "Order(count=3) 3\n", done.stderr
+
+
 @pytest.mark.parametrize(
     "arguments",
     [
