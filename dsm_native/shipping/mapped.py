@@ -1,4 +1,4 @@
-"""Pickles arrays, tensors and ctypes objects in shared or mapped memory by reference, unread.
+"""Pickles arrays, tensors and other views of shared or mapped memory by reference, unread.
 
 A reference names a range of a file by its device and inode, which anonymous shared memory has too.
 A forked worker finds the range among the mappings that it has inherited. It opens the file if the
@@ -114,11 +114,27 @@ def _is_record(value: Any) -> bool:
     return issubclass(type(value), kind) and value.base is not None
 
 
+def _find_view_extent(view: memoryview) -> tuple[Any, int, int] | None:
+    """Return None for a view that `_rebuild_view` could not recreate."""
+    try:
+        if type(view.obj) in (bytes, bytearray) or not view.nbytes:
+            return None
+        memory = view.cast("B")
+        memory.cast(view.format, view.shape or ()).release()  # type: ignore[call-overload]
+    except (TypeError, ValueError):  # it has gaps or another format, or is released
+        return None
+    import numpy
+
+    return view, numpy.frombuffer(memory, "u1").__array_interface__["data"][0], view.nbytes
+
+
 def _find_extent(value: Any) -> tuple[Any, int, int] | None:
     """Return the owner, lowest address and size of memory that the value has borrowed, or None."""
     array: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
     if _is_record(value):
         return _find_extent(value.base)
+    if type(value) is memoryview:
+        return _find_view_extent(value)
     if (storage := tensors.find_borrowed_storage(value)) is not None:
         return storage, storage.data_ptr(), storage.nbytes()
     if issubclass(type(value), array):
@@ -149,7 +165,7 @@ class MappedMemory:
         tables = _find_classes("pyarrow", *_ARROW_CLASSES)
         kinds = _find_classes("numpy", "ndarray", "void") + _find_classes("torch", "Tensor")
         kinds += tuple(one.__mro__[1] for one in _find_classes("ctypes", "Array"))
-        parts = list_within(value, kinds + tables)
+        parts = list_within(value, (memoryview, *kinds, *tables))
         buffers = _locate_arrow([one for one in parts if issubclass(type(one), tables)])
         is_shared = self._find_among(parts)
         if buffers:
@@ -191,7 +207,8 @@ class MappedMemory:
             and type(value) is sys.modules["torch"].Tensor
         ):
             return None
-        if is_array and not value.flags.writeable:
+        is_view = type(value) is memoryview
+        if value.readonly if is_view else is_array and not value.flags.writeable:
             if path.startswith(f"{FOLDER}/dsm-"):  # a view of a region is valid only in its process
                 return None
             span = span._replace(is_writable=False)
@@ -208,6 +225,8 @@ class MappedMemory:
             view = value.storage_offset(), tuple(value.shape), value.stride()
             details = value.dtype, view, value.requires_grad, vars(value)
             return _rebuild_tensor, (span, path, *details)
+        if is_view:
+            return _rebuild_view, (span, path, value.format, value.shape)
         if not is_array:
             return _rebuild_ctype, (span, path, *upstream.split_ctypes_array(type(value)))
         layout = value.shape, value.dtype, value.__array_interface__["data"][0] - extent[1]
@@ -288,6 +307,10 @@ def _rebuild_array(span: Span, path: str, kind: Any, layout: Any, state: dict[st
     if state:
         vars(array).update(state)
     return array
+
+
+def _rebuild_view(span: Span, path: str, item_format: Any, shape: tuple[int, ...]) -> Any:
+    return _map(span, path).cast(item_format, shape)
 
 
 def _rebuild_tensor(

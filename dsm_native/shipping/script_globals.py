@@ -39,7 +39,7 @@ from dsm_native._native.tasks.payload import checksum
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import inheritance, libraries, namespaces, script
 from dsm_native.shipping.mapped import MappedMemory
-from dsm_native.shipping.pickling import MAIN, WRAPPER_REDUCERS, Pickled, pickled
+from dsm_native.shipping.pickling import MAIN, WRAPPER_REDUCERS, Pickled, is_importable, pickled
 from dsm_native.shipping.sharing import is_mutable
 from dsm_native.shipping.tables import CONTAINERS, Tables
 from dsm_native.shipping.unchanged import Memo
@@ -200,6 +200,22 @@ class ByName:
         return _make_function, (make, arguments[0], None, *arguments[2:]), state, *rest
 
 
+class _OfGlobal(ByName):
+    """A pickler extension for one global. Its shared memory is pickled by reference."""
+
+    def __call__(self, value: Any, by_value: Any) -> Any:
+        reduction = super().__call__(value, by_value)
+        # The search for shared memory stops at classes, but this one brings its attributes.
+        if reduction is None and isinstance(value, type) and not is_importable(value):
+            self.search([*vars(value).values()])
+        return reduction
+
+    def search(self, value: Any) -> None:
+        """Prepare for the shared memory within a value that is about to be pickled."""
+        if self.mapped is None and self.known.mapped is not None:
+            self.mapped = self.known.mapped.find_reducer(value)
+
+
 class _WithoutGenerators(ByName):
     """A pickler extension for digests. It replaces each random generator by its class."""
 
@@ -332,16 +348,21 @@ def _data_attributes(kind: type) -> list[str]:
     """Return the attributes that the script may have set after it defined the class."""
     if issubclass(kind, enum.Enum):
         return []
+    ctypes = sys.modules.get("ctypes")
+    if ctypes and issubclass(kind, ctypes.Array.__base__):  # its layout, as in `_fields_`, is final
+        names = [name for name in vars(kind) if not (name.startswith("_") and name.endswith("_"))]
+    else:
+        names = [*vars(kind)]
     return [
         name
-        for name, value in vars(kind).items()
-        if not name.startswith(("__", "_abc_")) and not hasattr(type(value), "__get__")
+        for name in names
+        if not name.startswith(("__", "_abc_")) and not hasattr(type(vars(kind)[name]), "__get__")
     ]
 
 
 def _measure(key: Key, value: Any, known: Known) -> tuple[int, int, list[Any], Any]:
     """Return a global's digest, its size, its definitions, and a substitute if it needs one."""
-    extension = ByName(known)
+    extension = _OfGlobal(known)
     digest, parts, is_spawned = _digest(key, value, extension)
     size = 0 if is_spawned else sum(memoryview(part).nbytes for part in parts)
     if extension.mapped and not is_spawned:  # a worker's own object is valid without its file
@@ -362,11 +383,10 @@ def time_globals(functions: list[Any], extension: Any) -> Iterator[tuple[float, 
             yield time.thread_time() - start, f"{owner.__name__}.{name}" if owner else name
 
 
-def _digest(key: Key, value: Any, extension: ByName) -> tuple[int, list[Any], bool]:
+def _digest(key: Key, value: Any, extension: _OfGlobal) -> tuple[int, list[Any], bool]:
     """Return a checksum of the value's pickle, its parts, and whether it needs a spawn."""
     known = extension.known
-    if known.mapped is not None:
-        extension.mapped = known.mapped.find_reducer(value)
+    extension.search(value)
     with inheritance.spawning() as inherited:
         compared = parts = _pickle(value, extension, always=extension.mapped is not None)
         if known.has_own_generators(key) and _GENERATOR_MARK.search(parts[0]):
@@ -434,7 +454,7 @@ def find_own_digest(key: Key, known: Known) -> int | None:
 
 def _try_digest(key: Key, value: Any, known: Known) -> int | None:
     try:
-        return None if value is _ABSENT else _digest(key, value, ByName(known))[0]
+        return None if value is _ABSENT else _digest(key, value, _OfGlobal(known))[0]
     except Exception:
         return None
 

@@ -43,6 +43,35 @@ def test_shared_memory_stays_shared_within_a_global_that_changes(tmp_path):
     assert run(tmp_path, SHARED).stdout.split() == ["1", "1", "5", "1", "{32.0}"]
 
 
+BUFFERS = """
+import ctypes, mmap, numpy as np, dsm_native as dsm
+class Record(ctypes.Structure):
+    _fields_ = [("values", ctypes.c_int * 8)]
+def create_class():
+    class Config:
+        counts = np.frombuffer(mmap.mmap(-1, 8), int)
+    return Config
+def list_cells():
+    return bare, state["view"], Local.counts, state["instance"].counts, record.values
+def advance():
+    for cell in list_cells():
+        cell[0] += state["step"]
+    return state["fixed"].readonly, state["fixed"].shape, ctypes.sizeof(Record)
+bare, Local = memoryview(mmap.mmap(-1, 8)), create_class()
+record = Record.from_buffer(mmap.mmap(-1, 32))
+state = {"view": memoryview(mmap.mmap(-1, 64))[8:].cast("d"), "instance": create_class()()}
+state["fixed"] = bare.cast("H", (2, 2)).toreadonly()
+with dsm.Pool(1, start_method="fork") as pool:
+    for state["step"] in (1, 2, 4):
+        details = pool.apply(advance)
+print(*(int(cell[0]) for cell in list_cells()), *details)
+"""
+
+
+def test_shared_memory_stays_shared_in_memoryviews_local_classes_and_structures(tmp_path):
+    assert run(tmp_path, BUFFERS).stdout == "7 7 7 7 7 True (2, 2) 32\n"
+
+
 VIEWS = """
 import resource, numpy as np, dsm_native as dsm
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
