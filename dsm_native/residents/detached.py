@@ -21,12 +21,13 @@ from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from dsm_native import attached
 from dsm_native._base.background import run_step
+from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import check_count, check_flag
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
-from dsm_native._native.parsing import Count, Duration, deadline_of
+from dsm_native._native.parsing import Count, Duration, as_integer, deadline_of
 from dsm_native.arrays.shared_views import refuse
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
 from dsm_native.nodes.lifetimes import ensure_guard, ensure_nodes
@@ -49,6 +50,7 @@ from dsm_native.residents.shared_parts import Part
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import pickled, tasks_are_submitted
+from dsm_native.shipping.sharing import is_mutable
 from dsm_native.tasks.callbacks import Calls
 from dsm_native.tasks.inputs import Position, fill_inputs, take_futures
 from dsm_native.tasks.memory_limit import MemoryLimit
@@ -219,6 +221,18 @@ class _Watcher:
 _watcher_of = PerHandle(_Watcher).get
 
 
+def _warn_of_ignored_chunks(fn: Any, iterables: tuple[Iterable[Any], ...], chunksize: Any) -> None:
+    if (size := as_integer(chunksize)) and size > 1:
+        from dsm_native.tasks.chunk_input import has_sharing_chunk
+
+        if is_mutable(fn) or has_sharing_chunk(iterables, size):
+            warn(
+                "map() of a detached executor ignores chunksize, so each item gets its own copy of "
+                "the callable and of shared objects; to share them, submit a list as one task",
+                once="detached chunks",
+            )
+
+
 class DetachedExecutor(futures.Executor):
     """An executor whose tasks outlive their submitter. `Cluster.executor(detach=True)` creates it.
 
@@ -291,7 +305,7 @@ class DetachedExecutor(futures.Executor):
         fn: Callable[..., Result],
         *iterables: Iterable[Any],
         timeout: Duration | None = None,
-        chunksize: Count = 1,  # noqa: ARG002 - part of the standard signature
+        chunksize: Count = 1,
         buffersize: Count | None = None,
     ) -> Iterator[Result]:
         """Submit a task for each item, and return an iterator over the results, in order.
@@ -302,7 +316,7 @@ class DetachedExecutor(futures.Executor):
             fn: The function.
             iterables: One iterable per parameter of `fn`.
             timeout: Seconds from this call until the iterator raises TimeoutError.
-            chunksize: Has no effect.
+            chunksize: Has no effect. A warning is logged if chunks could give other results.
             buffersize: The most tasks that are submitted before their results are taken. By
                 default, the iterables are consumed at once.
 
@@ -314,6 +328,7 @@ class DetachedExecutor(futures.Executor):
         """
         size = None if buffersize is None else check_count("buffersize", buffersize, 1, 1 << 30)
         end = deadline_of(timeout)
+        _warn_of_ignored_chunks(fn, iterables, chunksize)
         calls = itertools.starmap(functools.partial(self.submit, fn), zip(*iterables, strict=False))
         waiting = deque(itertools.islice(calls, size))
 

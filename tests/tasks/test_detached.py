@@ -59,6 +59,15 @@ def test_a_buffered_map_reads_only_as_far_as_its_buffer(one):
         jobs.map(abs, [1], buffersize=0)
 
 
+def test_map_warns_only_if_its_ignored_chunks_would_matter(one, caplog, monkeypatch):
+    monkeypatch.setattr("dsm_native._base.log._reported", {})
+    jobs = one.executor(detach=True)
+    assert list(jobs.map(len, [[1], [2]], chunksize=2)) == [1, 1]
+    assert "ignores chunksize" not in caplog.text
+    assert list(jobs.map(list.pop, [[1, 2]] * 2, chunksize=2)) == [2, 2]
+    assert "ignores chunksize" in caplog.text
+
+
 def hold(label):
     cluster = dsm.current()
     cluster.default.add(f"{label} starts")
