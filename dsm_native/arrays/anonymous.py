@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
@@ -73,11 +74,16 @@ def share(array: Any) -> np.ndarray[Any, Any]:
         A plain, writable `numpy.ndarray`. It has Fortran order if `array` has.
 
     Raises:
-        UsageError: If the array holds Python objects.
+        UsageError: If the array holds Python objects or has a mask.
         MemoryError: If the array exceeds the available memory.
     """
     import numpy as np
 
+    if isinstance(array, getattr(sys.modules.get("numpy.ma"), "MaskedArray", ())):
+        raise UsageError(
+            "cannot share a masked array: the result is a plain ndarray, which has no mask; "
+            "share array.data and numpy.ma.getmaskarray(array), or array.filled()"
+        )
     source = np.asarray(array)
     shared = zeros(source.shape, source.dtype, "F" if source.flags.fnc else "C")
     shared[...] = source

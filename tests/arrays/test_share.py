@@ -61,6 +61,8 @@ def test_bad_arguments_raise():
             dsm.zeros(*arguments)
     with pytest.raises(dsm.UsageError, match="dtype object"):
         dsm.share([{}])
+    with pytest.raises(dsm.UsageError, match="masked array"):
+        dsm.share(np.ma.array([1, 2], mask=[True, False]))
     for size in os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), 1 << 80:
         with pytest.raises(MemoryError, match="available"):
             dsm.zeros(size, "u1")
