@@ -496,13 +496,15 @@ def is_importing_on_node() -> bool:
 def importing_modules_by_value() -> Iterator[None]:
     """Pickle the modules now being imported by value, but only within the block."""
     modules = [module for module in being_imported() if not is_pickled_by_value(module)]
+    registered = cloudpickle.list_registry_pickle_by_value()  # the program may have done that
     try:
         tasks_are_submitted()
         yield
     finally:
         for module in _unimportable.intersection(modules):
             _encoded_names.remove(module.encode())
-            cloudpickle.unregister_pickle_by_value(sys.modules[module])
+            if module not in registered:
+                cloudpickle.unregister_pickle_by_value(sys.modules[module])
             _unimportable.remove(module)
 
 

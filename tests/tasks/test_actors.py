@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 from concurrent import futures
 
 import numpy as np
@@ -236,6 +237,17 @@ print(shop.cluster["order"], shop.clerk.count().result())
         assert run("import shop", cwd=tmp_path).returncode == 0
         done = run(user, cwd=tmp_path)
     assert done.stdout == "Order(count=3) 3\n", done.stderr
+
+
+def test_finding_an_actor_leaves_a_module_registered_with_cloudpickle(one, journal, tmp_path):
+    (tmp_path / "shop.py").write_text(f"""
+import cloudpickle, journal, sys, dsm_native as dsm
+cloudpickle.register_pickle_by_value(sys.modules[__name__])
+dsm.attach({one.name!r}).actor(journal.Journal, name="journal")
+print(*cloudpickle.list_registry_pickle_by_value())
+""")
+    done = run(f"import sys; sys.path += {sys.path!r}; import shop", cwd=tmp_path)
+    assert done.stdout == "shop\n", done.stderr
 
 
 @pytest.mark.parametrize(
