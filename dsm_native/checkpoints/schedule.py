@@ -9,6 +9,7 @@ The process that ends a cluster saves it again after the stop, if others could s
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 
 from dsm_native._base.log import warn
@@ -82,7 +83,12 @@ def save_as_visitor(name: str) -> None:
         handle.close()
 
 
-def end_as_visitor(name: str) -> None:
-    """End an expired cluster and save its last writes. The guard keeps clients out meanwhile."""
+def end_as_visitor(name: str, inode: int) -> None:
+    """End an expired cluster and save its last writes. The guard keeps clients out meanwhile.
+
+    Args:
+        inode: That of its control segment. Another cluster may have taken the name since.
+    """
     with contextlib.closing(Handle.attach(name, VISITOR)) as handle:
-        _end(handle)
+        if os.fstat(handle.descriptor).st_ino == inode:
+            _end(handle)

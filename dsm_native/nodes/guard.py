@@ -170,8 +170,8 @@ class Guard:
         """Whether no process attaches in the last participant's timeout, or else our own."""
         began = time.monotonic()
         save_at = began + min(self.interval_s, FIRST_SAVE_S)
-        while not self.has_clients() and self.is_needed():
-            ends, linger = self.seconds_at(ENDS_OFFSET), self.seconds_at(LINGER_OFFSET)
+        while not self.has_clients() and self.is_in_charge():
+            linger, ends = self.read_lifetime()
             grace_s = max(linger, self.grace_s)
             if time.monotonic() >= (ends if ends and grace_s else began + grace_s):
                 return True
@@ -217,23 +217,32 @@ class Guard:
             time.sleep(POLL_S * (1 + len(attached) // 8))
         return False
 
+    def is_in_charge(self) -> bool:
+        """A guard without the schedule yields to one that has it, also in another unit."""
+        return self.is_needed() and bool(
+            self.interval_s or not unit.is_locked(self.descriptor, SAVING)
+        )
+
+    def read_lifetime(self) -> tuple[float, float]:
+        """Return the linger time and the end time, which a client's visit changes."""
+        return self.seconds_at(LINGER_OFFSET), self.seconds_at(ENDS_OFFSET)
+
     def end_saved(self) -> None:
         """Save and end a deserted cluster, unless it is in use again or cannot be saved."""
+        lifetime = self.read_lifetime()
         if not self.save():
+            # While this guard runs, the command removes only a cluster that has stopped already.
+            _run_despite_stop([*self.remove_command, "expired"])
             time.sleep(RETRY_S)
         elif self.lock(KEEPING, fcntl.F_WRLCK):
-            # A brief visit can restart the linger time during the checkpoint.
-            lingers = self.seconds_at(LINGER_OFFSET)
-            if not (self.gone() or (lingers and time.monotonic() < self.seconds_at(ENDS_OFFSET))):
-                _run_despite_stop(self.end_command)
+            if not self.gone() and self.read_lifetime() == lifetime:
+                _run_despite_stop([*self.end_command, str(os.fstat(self.descriptor).st_ino)])
             self.lock(KEEPING, fcntl.F_UNLCK)
 
     def watch(self) -> None:
         """Watch the cluster until it has ended."""
         remove = self.remove_command
-        if self.interval_s:
-            self.lock(SAVING, fcntl.F_RDLCK)
-        while self.is_needed():
+        while self.is_in_charge():
             unit.file_lock(self.descriptor, unit.F_OFD_SETLKW, fcntl.F_WRLCK)
             self.lock(KEEPING, fcntl.F_UNLCK)
             is_deserted = self.deserted()
@@ -241,7 +250,7 @@ class Guard:
                 self.end_saved()
             elif is_deserted:
                 # A brief visit can restart the linger time before the command runs.
-                lingers = self.seconds_at(LINGER_OFFSET) and self.seconds_at(ENDS_OFFSET)
+                lingers = all(self.read_lifetime())
                 os.spawnv(os.P_WAIT, remove[0], [*remove, "expired"] if lingers else remove)
             time.sleep(POLL_S)
 
@@ -253,6 +262,8 @@ if __name__ == "__main__":
     guard.cluster = guard.path.rpartition("-")[2].replace("+", "-")
     guard.end_command, guard.remove_command = [*python, end_code], [*python, remove_code]
     guard.interval_s, guard.save_command = float(sys.argv[3]), [*python, save_code]
+    if guard.interval_s:
+        guard.lock(SAVING, fcntl.F_RDLCK)
     signal.signal(signal.SIGTERM, guard.terminate)
     if os.geteuid() == 0:
         starting = _thread.allocate_lock()  # see `start_native` in _base/threads.py

@@ -142,7 +142,10 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S, *, starts: bool =
     if not is_needed or has_guard(handle, lock):
         return
     save = f"import dsm_native.checkpoints.schedule as s; s.save_as_visitor({handle.name!r})"
-    end = f"import dsm_native.checkpoints.schedule as s; s.end_as_visitor({handle.name!r})"
+    end = (
+        "import sys, dsm_native.checkpoints.schedule as s; "
+        f"s.end_as_visitor({handle.name!r}, int(sys.argv[1]))"
+    )
     remove = (
         "import sys; from dsm_native._native.cluster.members import clear; "
         f"clear({handle.name!r}, expired='expired' in sys.argv)"

@@ -18,6 +18,7 @@ import dsm_native as dsm
 from dsm_native import cli
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native.cluster.file_holders import has_running_holder
+from dsm_native.checkpoints.schedule import end_as_visitor
 from dsm_native.cluster.restore import Loader
 from dsm_native.cluster.settings import ClusterSettings
 
@@ -202,6 +203,12 @@ pathlib.Path({str(path)!r}).touch()  # in place of the directory
     path.unlink()
     await_removal(name)
     assert count_start(start) == 6
+
+
+def test_guard_ends_no_later_cluster_of_the_same_name(name, start):
+    with start() as cluster:
+        end_as_visitor(name, os.fstat(cluster._handle.descriptor).st_ino + 1)
+        assert cluster.default.add("starts") == 1
 
 
 def test_commands_restore_and_save(name, start, path, capsys):

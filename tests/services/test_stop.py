@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 import time
+from functools import partial
 
 import pytest
 from processes import await_exit, await_removal, segments_of
@@ -104,7 +105,7 @@ await_stop()
         assert cluster["last"] == "words"
 
 
-@pytest.mark.parametrize("ending", ["dsm stop", "close", "linger"])
+@pytest.mark.parametrize("ending", ["dsm stop", "close", "linger", "late schedule"])
 def test_every_write_before_the_end_of_the_cluster_is_restored(name, tmp_path, ending):
     saving = {"checkpoint_path": tmp_path / "saved", "checkpoint_interval": 3600, "restore": True}
     acknowledged = tmp_path / "acknowledged"
@@ -115,8 +116,9 @@ def test_every_write_before_the_end_of_the_cluster_is_restored(name, tmp_path, e
                 dsm.current()["count"] = count
                 file.write(b".")
 
-    linger = 0.5 if ending == "linger" else 0
-    with dsm.open(name, nodes=1, stripes=16, linger=linger, **saving) as cluster:
+    linger = 0.1 if ending in ("linger", "late schedule") else 0
+    start = partial(dsm.open, name, nodes=1, stripes=16, linger=linger)
+    with start(**{} if ending == "late schedule" else saving), start(**saving) as cluster:
         with cluster.array("grid", (4,), "int64").writing() as grid:
             grid[:] = 7
         cluster.region("ordered", consistency="sequential")["key"] = 1
