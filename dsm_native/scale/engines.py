@@ -86,6 +86,33 @@ def _run_counted(name: str, retries: int, run: Run, *arguments: Any) -> Any:
     return run(*arguments)
 
 
+def _relay_and_release(call: futures.Future[Any]) -> futures.Future[Any]:
+    """Return a future with the outcome of `call` that retains it only until it is done.
+
+    While its own future exists, Dask runs a finished call again if it loses the worker's result.
+    """
+    future, unfinished = futures.Future[Any](), [call]
+
+    def pass_cancellation(_: futures.Future[Any]) -> None:
+        for one in unfinished[:]:
+            one.cancel()
+
+    def relay(done: futures.Future[Any]) -> None:
+        unfinished.clear()
+        if done.cancelled():
+            future.cancel()
+        if not future.set_running_or_notify_cancel():
+            return
+        if (error := done.exception()) is None:
+            future.set_result(done.result())
+        else:
+            future.set_exception(error)
+
+    future.add_done_callback(pass_cancellation)
+    call.add_done_callback(relay)
+    return future
+
+
 class DaskEngine:
     """Runs calls through a `distributed.Client`."""
 
@@ -107,8 +134,10 @@ class DaskEngine:
     def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
         placement = {} if host is None else {"workers": [host], "allow_other_workers": True}
         name = f"dsm-{uuid.uuid4().hex}"
-        future: futures.Future[Any] = self._executor.submit(
-            _run_counted, name, retries, run, *arguments, key=name, **placement
+        future = _relay_and_release(
+            self._executor.submit(
+                _run_counted, name, retries, run, *arguments, key=name, **placement
+            )
         )
         self._names[future] = name
         return future
