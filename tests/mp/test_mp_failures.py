@@ -105,6 +105,15 @@ input()
         await_exit(first, second)
 
 
+def test_map_invents_no_results_for_items_that_only_len_counts():
+    class Overstated(list):
+        def __len__(self):
+            return 5
+
+    with FORK.Pool(1) as pool, pytest.raises(ValueError, match="fewer items"):
+        pool.map_async(abs, Overstated([1, 2]), 1).get(TIMEOUT_S)
+
+
 def test_failing_initializer_fails_the_calls_until_it_works(tmp_path, monkeypatch):
     monkeypatch.setattr("dsm_native.nodes.restart.Restarts.pause", 0)
     with FORK.Pool(2, os.stat, (tmp_path / "needed",)) as pool:

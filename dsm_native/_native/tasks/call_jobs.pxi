@@ -136,6 +136,14 @@ cdef class MapJob(CallJob):
             self._success, self._value = False, value
         return 0
 
+    cdef int complete(self) except -1:
+        if self._success and self._number_left > 0:  # the standard pool waits forever
+            self._success, self._value = False, ValueError(
+                "cannot complete the map: its iterable has fewer items than len() reports; "
+                "pass a list"
+            )
+        return CallJob.complete(self)
+
 
 cdef class StreamJob(Job):
     """Calls whose outcomes are read one by one, as from `multiprocessing.pool.IMapIterator`."""
