@@ -40,6 +40,9 @@ EXCLUDED = {
     "etcd/test_etcd.py::test_host_local_features_are_refused_with_an_explanation": (
         "it expects an error for a queue, which etcd now stores"
     ),
+    "managed/test_like_spawn.py::test_a_script_prints_the_same": (
+        "it expects no warning from a pool that declines to fork"
+    ),
     "managed/test_like_spawn.py::test_workers_follow_changes_of_globals": (
         "it expects a NameError for a global that a forked worker has"
     ),
