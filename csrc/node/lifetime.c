@@ -6,7 +6,9 @@
 #include "registry.h"
 
 #define KEEPING 0u /* the file lock's number; lock 1 + n is for the starter of node n */
-#define SAVING (4u + DSM_NODES_MAX) /* the lock of a guard that saves (nodes/guard.py) */
+/* Held by each guard that has a checkpoint schedule (nodes/guard.py). It follows the lock of the
+ * guard in charge and the two of ending.c. */
+#define SAVING (4u + DSM_NODES_MAX)
 #define LINGER_SALT 0x4C494E47ull
 #define ENDS_SALT 0x454E4453ull
 

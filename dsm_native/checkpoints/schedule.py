@@ -87,7 +87,8 @@ def end_as_visitor(name: str, inode: int) -> None:
     """End an expired cluster and save its last writes. The guard keeps clients out meanwhile.
 
     Args:
-        inode: That of its control segment. Another cluster may have taken the name since.
+        name: The cluster's name, which another cluster may have taken by now.
+        inode: The inode of the expired cluster's control segment.
     """
     with contextlib.closing(Handle.attach(name, VISITOR)) as handle:
         if os.fstat(handle.descriptor).st_ino == inode:

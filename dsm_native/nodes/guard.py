@@ -35,7 +35,7 @@ else:
     sys.path.append(os.path.dirname(__file__))
     unit, user = __import__("unit"), __import__("user")
 
-KEEPING, IN_CHARGE, SAVING = 0, 64, 67  # file locks; see csrc/node/lifetime.c
+KEEPING, IN_CHARGE, SAVING = 0, 64, 67  # file locks; see lifetime.c and ending.c in csrc/node
 LINGER_OFFSET, ENDS_OFFSET = 232, 240  # docs/segment-format.md
 SEALED_BITS = 44
 POLL_S = 0.25
@@ -54,6 +54,7 @@ def _read_clock() -> float:
 
 
 def _run_despite_stop(command: list[str]) -> bool:
+    """Run a command with SIGTERM blocked, and return whether it succeeded."""
     pid = os.posix_spawn(command[0], command, os.environ, setsigmask=[signal.SIGTERM])
     return os.waitpid(pid, 0)[1] == 0
 
@@ -170,7 +171,7 @@ class Guard:
         """Whether no process attaches in the last participant's timeout, or else our own."""
         began = time.monotonic()
         save_at = began + min(self.interval_s, FIRST_SAVE_S)
-        while not self.has_clients() and self.is_in_charge():
+        while not self.has_clients() and self.may_stay_in_charge():
             linger, ends = self.read_lifetime()
             grace_s = max(linger, self.grace_s)
             if time.monotonic() >= (ends if ends and grace_s else began + grace_s):
@@ -217,8 +218,8 @@ class Guard:
             time.sleep(POLL_S * (1 + len(attached) // 8))
         return False
 
-    def is_in_charge(self) -> bool:
-        """A guard without the schedule yields to one that has it, also in another unit."""
+    def may_stay_in_charge(self) -> bool:
+        """Whether this guard is needed, and no guard of another unit must save in its place."""
         return self.is_needed() and bool(
             self.interval_s or not unit.is_locked(self.descriptor, SAVING)
         )
@@ -227,11 +228,11 @@ class Guard:
         """Return the linger time and the end time, which a client's visit changes."""
         return self.seconds_at(LINGER_OFFSET), self.seconds_at(ENDS_OFFSET)
 
-    def end_saved(self) -> None:
+    def save_and_end(self) -> None:
         """Save and end a deserted cluster, unless it is in use again or cannot be saved."""
         lifetime = self.read_lifetime()
         if not self.save():
-            # While this guard runs, the command removes only a cluster that has stopped already.
+            # A stopped cluster can never be saved. SAVING protects a running one from this command.
             _run_despite_stop([*self.remove_command, "expired"])
             time.sleep(RETRY_S)
         elif self.lock(KEEPING, fcntl.F_WRLCK):
@@ -242,12 +243,12 @@ class Guard:
     def watch(self) -> None:
         """Watch the cluster until it has ended."""
         remove = self.remove_command
-        while self.is_in_charge():
+        while self.may_stay_in_charge():
             unit.file_lock(self.descriptor, unit.F_OFD_SETLKW, fcntl.F_WRLCK)
             self.lock(KEEPING, fcntl.F_UNLCK)
             is_deserted = self.deserted()
             if is_deserted and self.interval_s:
-                self.end_saved()
+                self.save_and_end()
             elif is_deserted:
                 # A brief visit can restart the linger time before the command runs.
                 lingers = all(self.read_lifetime())

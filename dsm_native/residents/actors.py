@@ -173,7 +173,10 @@ def _await_ready(handle: Handle, key: str, wanted: Resident, constructor: Any) -
 
 
 def _find_for_import(handle: Handle, key: str, wanted: Resident) -> Resident | None:
-    """A node that imports the creator's module neither starts the actor nor replaces its code."""
+    """Return the existing actor if a node is importing a module that opens it, or else None.
+
+    That import must neither start the actor nor replace its code.
+    """
     record = registry.read(handle, key)[0] if is_importing_on_node() else None
     return record if record and record.title == wanted.title and record.failure is None else None
 

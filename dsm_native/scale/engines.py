@@ -87,9 +87,9 @@ def _run_counted(name: str, retries: int, run: Run, *arguments: Any) -> Any:
 
 
 def _relay_and_release(call: futures.Future[Any]) -> futures.Future[Any]:
-    """Return a future with the outcome of `call` that retains it only until it is done.
+    """Return a future that gets the outcome of Dask's future `call`, and then drops `call`.
 
-    While its own future exists, Dask runs a finished call again if it loses the worker's result.
+    As long as `call` exists, Dask runs the finished task again if it loses the worker's result.
     """
     future, unfinished = futures.Future[Any](), [call]
 

@@ -208,7 +208,7 @@ class MappedMemory:
         ):
             return None
         is_view = type(value) is memoryview
-        if value.readonly if is_view else is_array and not value.flags.writeable:
+        if (is_view and value.readonly) or (is_array and not value.flags.writeable):
             if path.startswith(f"{FOLDER}/dsm-"):  # a view of a region is valid only in its process
                 return None
             span = span._replace(is_writable=False)

@@ -72,14 +72,18 @@ static void require_only_the_backlog(replica_fixture *feed) {
                     "exactly the keys that were not deleted exist");
 }
 
+static void log_backlog_after_tombstones(replica_fixture *feed) {
+  put_keys(feed, 0, 0, SHORT_KEYS, 16);
+  delete_keys(feed, 0, 0, SHORT_KEYS);
+  replica_follow(feed);
+  cut_off(feed, 0);
+  put_keys(feed, 0, BACKLOG_FIRST, BACKLOG_KEYS, BACKLOG_BYTES);
+}
+
 static void tombstones_before_its_backlog_are_collected(dsm_level level) {
   fixture owner = begin();
   replica_fixture feed = replica_open(&owner, level, 0);
-  put_keys(&feed, 0, 0, SHORT_KEYS, 16);
-  delete_keys(&feed, 0, 0, SHORT_KEYS);
-  replica_follow(&feed);
-  cut_off(&feed, 0);
-  put_keys(&feed, 0, BACKLOG_FIRST, BACKLOG_KEYS, BACKLOG_BYTES);
+  log_backlog_after_tombstones(&feed);
   starve(&feed);
   collect(&feed);
   require_only_the_backlog(&feed);
@@ -105,11 +109,7 @@ static void tombstones_after_its_backlog_are_collected(dsm_level level) {
 static void a_put_in_the_backlog_does_not_revive_a_deleted_key(void) {
   fixture owner = begin();
   replica_fixture feed = replica_open(&owner, DSM_LEVEL_EVENTUAL, 0);
-  put_keys(&feed, 0, 0, SHORT_KEYS, 16);
-  delete_keys(&feed, 0, 0, SHORT_KEYS);
-  replica_follow(&feed);
-  cut_off(&feed, 0);
-  put_keys(&feed, 0, BACKLOG_FIRST, BACKLOG_KEYS, BACKLOG_BYTES);
+  log_backlog_after_tombstones(&feed);
   put_keys(&feed, 0, SHORT_KEYS, 1, 16);
   CHECK_EQUAL(follow(&feed, 1), DSM_OK);
   delete_keys(&feed, 1, SHORT_KEYS, 1);
