@@ -11,6 +11,10 @@ from collections.abc import Iterator
 
 MIB = 1 << 20
 PROGRAM_BYTES = 64 * MIB  # allowed for what an attaching process maps besides the segments
+SPARE_BYTES = 2 * MIB  # enough for a worker above its limit to receive tasks and report errors
+BLOCK_BYTES = 1 << 16  # small enough for malloc to take it from the heap
+
+_heap_top: list[bytes] = []  # keeps malloc from returning the free blocks below it to the system
 
 
 def _get_limits() -> tuple[int, int]:
@@ -79,14 +83,21 @@ def _count_shared_bytes() -> int:
 def exempting_segments() -> Iterator[None]:
     """Add the mapped segments to a limit that the block sets, as far as the hard limit allows.
 
-    A worker's initializer sets such a limit for the worker's own memory.
+    A worker's initializer sets such a limit for the worker's own memory. The segments then put the
+    worker far above it, so that its heap cannot grow. It continues on blocks that were set aside.
     """
     import resource
 
     before = _get_limits()[0]
-    yield
+    spare = [bytes(BLOCK_BYTES) for _ in range(SPARE_BYTES // BLOCK_BYTES)]
+    top = max(spare, key=id)
+    try:
+        yield
+    finally:
+        del spare
     soft, hard = _get_limits()
     if soft >= 0 and soft != before:
+        _heap_top.append(top)
         soft += _count_shared_bytes()
         limits = (soft, resource.RLIM_INFINITY) if hard < 0 else (min(soft, hard), hard)
         resource.setrlimit(resource.RLIMIT_AS, limits)

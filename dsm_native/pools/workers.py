@@ -86,17 +86,14 @@ class Preparation:
 
     def __call__(self, /, *arguments: Any) -> None:
         self._logs.apply(is_fork=_inherited is not None)
-        with exempting_segments():
-            self._initialize(arguments)
-
-    def _initialize(self, arguments: tuple[Any, ...]) -> None:
         if _inherited is not None:
             if (initializer := _inherited[1]) is not None:
-                with script_globals.initializing(initializer):
+                with script_globals.initializing(initializer), exempting_segments():
                     initializer()
         elif self.function is not None:
             by_name = script.top_level is not None
-            with script_globals.initializing() if by_name else contextlib.nullcontext():
+            tracking = script_globals.initializing() if by_name else contextlib.nullcontext()
+            with tracking, exempting_segments():
                 self.function(*arguments)
 
 

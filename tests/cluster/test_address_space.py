@@ -91,6 +91,39 @@ with Pool(1, resource.setrlimit, (resource.RLIMIT_AS, (1 << 30, {hard}))) as poo
     assert found.stdout.split() == expected.split(), found.stderr
 
 
+@pytest.mark.skipif(FREE_THREADED, reason="the heap's reserve of 1 GiB would have to be filled")
+@pytest.mark.parametrize(
+    ("hard", "expected"), [("resource.RLIM_INFINITY", "1 20"), (1 << 30, "1 RLIMIT_DATA")]
+)
+def test_worker_answers_although_its_heap_was_full_when_the_limit_was_set(hard, expected):
+    source = f"""
+import resource
+from dsm_native.multiprocessing import Pool
+
+def limit_and_fill():
+    global blocks
+    blocks, index = [None] * 1_000_000, 0
+    sizes = [1 << 20, 1 << 16, 1 << 12, *range(1024, 1, -8)]
+    resource.setrlimit(resource.RLIMIT_AS, (1 << 30, {hard}))
+    for size in sizes:
+        try:
+            while True:
+                blocks[index] = bytes(size)
+                index += 1
+        except MemoryError:
+            pass
+
+with Pool(1, limit_and_fill) as pool:
+    print(pool.apply(abs, (-1,)))
+    try:
+        print(pool.apply(lambda: len(bytes(20 << 22)) >> 22))
+    except MemoryError as error:
+        print("RLIMIT_DATA" if "RLIMIT_DATA" in str(vars(error)) else "MemoryError")
+"""
+    found = run(source)
+    assert (found.stdout.split(), found.stderr) == (expected.split(), "")
+
+
 def test_larger_cluster_that_lingers_does_not_keep_a_limited_program_from_starting(name):
     with dsm.open(name, segment_bytes="8g", linger=3600) as cluster:
         cluster["kept"] = 1
