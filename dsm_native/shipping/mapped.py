@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native import upstream
-from dsm_native.arrays.memory_files import PATH_PREFIX
+from dsm_native.arrays.memory_files import PATH_PREFIX, find_file
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping import tensors
 from dsm_native.shipping.sharing import list_within
@@ -54,6 +54,15 @@ class Mapping(NamedTuple):
     address: int
     span: Span
     path: str
+
+
+class _Reduced(NamedTuple):
+    """Pickles as the given reduction."""
+
+    reduction: Any
+
+    def __reduce__(self) -> Any:
+        return self.reduction
 
 
 def _list_mappings(kind: bytes = _SHARED) -> list[Mapping]:
@@ -114,18 +123,18 @@ def _is_record(value: Any) -> bool:
     return issubclass(type(value), kind) and value.base is not None
 
 
-def _find_view_extent(view: memoryview) -> tuple[Any, int, int] | None:
-    """Return None for a view that `_rebuild_view` could not recreate."""
-    try:
-        if type(view.obj) in (bytes, bytearray) or not view.nbytes:
-            return None
-        memory = view.cast("B")
-        memory.cast(view.format, view.shape or ()).release()  # type: ignore[call-overload]
-    except (TypeError, ValueError):  # it has gaps or another format, or is released
-        return None
-    import numpy
+def _as_array(view: memoryview) -> tuple[Any, tuple[Any, ...]]:
+    """Return an array over borrowed memory or None, and any cast that restores the view from it."""
+    with contextlib.suppress(ValueError, NotImplementedError):  # released, or unknown to numpy
+        if type(view.obj) not in (bytes, bytearray) and view.nbytes:
+            import numpy
 
-    return view, numpy.frombuffer(memory, "u1").__array_interface__["data"][0], view.nbytes
+            layout: Any = view.format, view.shape
+            with contextlib.suppress(TypeError, ValueError):  # it has gaps or another format
+                view.cast("B").cast(*layout).release()
+                return numpy.frombuffer(view.cast("B"), "u1"), layout
+            return numpy.asarray(view), ()
+    return None, ()
 
 
 def _find_extent(value: Any) -> tuple[Any, int, int] | None:
@@ -134,7 +143,8 @@ def _find_extent(value: Any) -> tuple[Any, int, int] | None:
     if _is_record(value):
         return _find_extent(value.base)
     if type(value) is memoryview:
-        return _find_view_extent(value)
+        extent = _find_extent(_as_array(value)[0])
+        return extent and (value, *extent[1:])
     if (storage := tensors.find_borrowed_storage(value)) is not None:
         return storage, storage.data_ptr(), storage.nbytes()
     if issubclass(type(value), array):
@@ -178,7 +188,10 @@ class MappedMemory:
         if any(self._owners.get(id(owner)) is not owner for owner, _, _ in extents):
             self._mappings = _list_mappings()
             self._owners.update((id(owner), owner) for owner, _, _ in extents)
-        return any(_locate(self._mappings, start, size) for _, start, size in extents)
+        return any(
+            _locate(self._mappings, start, size) or (type(owner) is memoryview and find_file(start))
+            for owner, start, size in extents
+        )
 
     def _reduce_with_arrow(self, buffers: dict[tuple[int, int], Any], value: Any) -> Any:
         pyarrow = sys.modules["pyarrow"]
@@ -196,7 +209,16 @@ class MappedMemory:
             return None
         if _is_record(value):
             return operator.getitem, (sys.modules["numpy"].asarray(value), ())
-        span, path = _locate(self._mappings, *extent[1:]) or (None, "")
+        if type(value) is not memoryview:
+            return self._refer(value, *extent[1:])
+        array, layout = _as_array(value)
+        if find_file(extent[1]):
+            return _rebuild_view, (array, layout)
+        reference = self._refer(array, *extent[1:])
+        return reference and (_rebuild_view, (_Reduced(reference), layout))
+
+    def _refer(self, value: Any, start: int, size: int) -> Any:
+        span, path = _locate(self._mappings, start, size) or (None, "")
         is_array = hasattr(value, "strides") and hasattr(value, "__array_interface__")
         if span is None or not tensors.is_shared_on_purpose(path):
             return None
@@ -207,8 +229,7 @@ class MappedMemory:
             and type(value) is sys.modules["torch"].Tensor
         ):
             return None
-        is_view = type(value) is memoryview
-        if (is_view and value.readonly) or (is_array and not value.flags.writeable):
+        if is_array and not value.flags.writeable:
             if path.startswith(f"{FOLDER}/dsm-"):  # a view of a region is valid only in its process
                 return None
             span = span._replace(is_writable=False)
@@ -225,11 +246,9 @@ class MappedMemory:
             view = value.storage_offset(), tuple(value.shape), value.stride()
             details = value.dtype, view, value.requires_grad, vars(value)
             return _rebuild_tensor, (span, path, *details)
-        if is_view:
-            return _rebuild_view, (span, path, value.format, value.shape)
         if not is_array:
             return _rebuild_ctype, (span, path, *upstream.split_ctypes_array(type(value)))
-        layout = value.shape, value.dtype, value.__array_interface__["data"][0] - extent[1]
+        layout = value.shape, value.dtype, value.__array_interface__["data"][0] - start
         attributes = getattr(value, "__dict__", {})
         state = {name: one for name, one in attributes.items() if not isinstance(one, mmap.mmap)}
         return _rebuild_array, (span, path, type(value), (*layout, value.strides), state)
@@ -309,8 +328,8 @@ def _rebuild_array(span: Span, path: str, kind: Any, layout: Any, state: dict[st
     return array
 
 
-def _rebuild_view(span: Span, path: str, item_format: Any, shape: tuple[int, ...]) -> Any:
-    return _map(span, path).cast(item_format, shape)
+def _rebuild_view(array: Any, layout: tuple[Any, ...]) -> memoryview:
+    return memoryview(array).cast(*layout) if layout else memoryview(array)
 
 
 def _rebuild_tensor(

@@ -72,6 +72,27 @@ def test_shared_memory_stays_shared_in_memoryviews_local_classes_and_structures(
     assert run(tmp_path, BUFFERS).stdout == "7 7 7 7 7 True (2, 2) 32\n"
 
 
+LAYOUTS = """
+import mmap, multiprocessing, numpy as np, dsm_native as dsm
+def advance():
+    for view in state["views"]:
+        np.asarray(view)[-1] += state["step"]
+    return [(view.shape, view.strides, view.readonly) for view in (*state["views"], state["fixed"])]
+columns = np.ndarray((2, 3), "f8", mmap.mmap(-1, 48), order="F")
+owners = dsm.zeros(4), dsm.zeros((3, 4))[::-1, 1], multiprocessing.RawArray("d", 4), columns
+state = {"views": [*map(memoryview, owners), memoryview(mmap.mmap(-1, 8))[::3]]}
+state["fixed"] = state["views"][0].toreadonly()
+with dsm.Pool(1, start_method="fork") as pool:
+    for state["step"] in (1, 2, 4):
+        layouts = pool.apply(advance)
+print(*(int(np.asarray(view).max()) for view in state["views"]), layouts == advance())
+"""
+
+
+def test_memoryviews_of_every_owner_and_layout_stay_shared(tmp_path):
+    assert run(tmp_path, LAYOUTS).stdout == "7 7 7 7 7 True\n"
+
+
 VIEWS = """
 import resource, numpy as np, dsm_native as dsm
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
