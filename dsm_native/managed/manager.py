@@ -44,11 +44,13 @@ class Manager:
             and no other process uses it.
     """
 
+    _suffix = PRIVATE
+
     def __init__(self, cluster: Cluster | str | None = None) -> None:
         if isinstance(cluster, str):
             cluster = cast(Cluster, reattach(check_name(cluster)))
         self._given = cluster
-        self._cluster = cluster or open_cluster(f"manager{os.getpid()}.{_RUN}{PRIVATE}")
+        self._cluster = cluster or open_cluster(f"manager{os.getpid()}.{_RUN}{self._suffix}")
         self._region = managed_region(self._cluster._handle)
 
     # The method names are those of `multiprocessing`.

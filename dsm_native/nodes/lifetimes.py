@@ -37,6 +37,7 @@ from dsm_native.nodes.unit import GUARD, SAVING_GUARD, find_unit
 from dsm_native.nodes.unit import LINGER_MAX_S as LINGER_MAX_S
 
 POLL_S = 0.05  # between checks whether a process that is starting has exited
+CHILD_START_S = 3.0  # for a spawned child to attach, if its parent is killed while it starts
 THREADS_PER_NODE: HandleSlot[int | None] = HandleSlot()  # the value that this process was given
 TEMPLATE: HandleSlot[Any] = HandleSlot()  # the `Template` that forks the nodes
 RECOVERY_SOURCE: HandleSlot[str] = HandleSlot()  # the path of `recover_from`
@@ -141,6 +142,8 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S, *, starts: bool =
     lock = (SAVING_GUARD if schedule else GUARD) + find_unit()
     if not is_needed or has_guard(handle, lock):
         return
+    if handle.name.endswith(attached.OF_FAMILY):  # no restarted program can find it
+        grace_s = CHILD_START_S
     save = f"import dsm_native.checkpoints.schedule as s; s.save_as_visitor({handle.name!r})"
     end = (
         "import sys, dsm_native.checkpoints.schedule as s; "

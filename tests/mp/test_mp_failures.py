@@ -15,11 +15,12 @@ import numpy as np
 import pool_calls as calls
 import pytest
 from campaigns import choose_seed, length
-from processes import TIMEOUT_S, await_exit, eventually, run, started, stop
+from processes import TIMEOUT_S, await_exit, await_removal, eventually, run, started, stop
 from small_shm import run_in_small_shm
 
 import dsm_native as dsm
 from dsm_native import mp
+from dsm_native.nodes.lifetimes import ABANDONED_S
 
 FORK = mp.get_context("fork")
 METHODS = pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
@@ -103,6 +104,35 @@ input()
             assert "/dev/shm" not in mappings.read()
         parent.kill()
         await_exit(first, second)
+
+
+@pytest.mark.sweep
+@pytest.mark.sampled(1)
+@METHODS
+def test_manager_of_a_killed_parent_is_freed_after_its_last_child(method, tmp_path):
+    script = tmp_path / "program.py"
+    script.write_text(f"""
+import os, signal, dsm_native.mp as mp
+
+def outlive(shared, attached):
+    attached.set()
+    mp.parent_process().join()
+    print(shared["key"], flush=True)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+if __name__ == "__main__":
+    manager = mp.Manager()
+    print(manager._cluster.name, flush=True)
+    arguments = manager.dict(key="kept"), manager.Event()
+    mp.get_context({method!r}).Process(target=outlive, args=arguments).start()
+    arguments[1].wait()
+    os.kill(os.getpid(), signal.SIGKILL)
+""")
+    name, value = run(
+        f"import runpy; runpy.run_path({str(script)!r}, None, '__main__')"
+    ).stdout.split()
+    assert value == "kept"
+    await_removal(name, ABANDONED_S / 2)
 
 
 def test_map_invents_no_results_for_items_that_only_len_counts():
