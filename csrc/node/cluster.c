@@ -11,6 +11,7 @@
 #include "adoption.h"
 #include "takeover.h"
 #include "ending.h"
+#include "file_locks.h"
 #include "lifetime.h"
 #include "registry.h"
 #include "report.h"
@@ -97,7 +98,7 @@ static dsm_status follow_with_retries(dsm_call *call) {
 /* An incomplete control segment is still being created, or its creator was killed. */
 static dsm_status await_control(dsm_call *call, dsm_cluster *cluster, const char *name) {
   dsm_status status = check_control(call, cluster, name);
-  if (status == DSM_NO_CLUSTER && dsm_os_file_locked(&call->space->control, 0))
+  if (status == DSM_NO_CLUSTER && dsm_os_file_locked(&call->space->control, DSM_FILE_LOCK_KEEPING))
     return dsm_fail(call, DSM_RETRY, "the cluster is being created", -1, -1, 0, 0);
   return status;
 }
@@ -170,7 +171,7 @@ uint32_t dsm_cluster_fork_prepare(dsm_cluster *cluster) {
   space->pin_floor_of_child = 0;
   if (!dsm_cluster_forked(cluster)) dsm_user_claim(space); /* the file is opened again below */
   if (cluster->keeps && dsm_header_guard_detached(&cluster->guard, space))
-    cluster->successor = dsm_os_segment_hand_over(&space->control, 0);
+    cluster->successor = dsm_os_segment_hand_over(&space->control, DSM_FILE_LOCK_KEEPING);
   if (space->participant == DSM_NOBODY || dsm_pin_count(space, space->participant) == 0)
     return DSM_NOBODY;
   dsm_call call = dsm_call_make(space, ATTACH_WAIT_MS);
@@ -228,7 +229,7 @@ static dsm_status remove_incomplete(const dsm_space *space, const char *name) {
 static dsm_status clear(dsm_call *call, dsm_cluster *cluster, const char *name, bool abandoned,
                         dsm_clearing which) {
   const dsm_space *space = call->space;
-  bool exclusive = dsm_os_file_lock(&space->control, 0, DSM_OS_EXCLUSIVE);
+  bool exclusive = dsm_os_file_lock(&space->control, DSM_FILE_LOCK_KEEPING, DSM_OS_EXCLUSIVE);
   dsm_status status = check_control(call, cluster, name);
   if (status == DSM_NO_CLUSTER) return exclusive ? remove_incomplete(space, name) : DSM_RETRY;
   abandoned = abandoned && exclusive;

@@ -3,12 +3,9 @@
 
 #include "../base/crash.h"
 #include "../object/decay.h"
+#include "file_locks.h"
 #include "registry.h"
 
-#define KEEPING 0u /* the file lock's number; lock 1 + n is for the starter of node n */
-/* Held by each guard that has a checkpoint schedule (nodes/guard.py). It follows the lock of the
- * guard in charge and the two of ending.c. */
-#define SAVING (4u + DSM_NODES_MAX)
 #define LINGER_SALT 0x4C494E47ull
 #define ENDS_SALT 0x454E4453ull
 
@@ -39,8 +36,8 @@ void dsm_lifetime_init(const dsm_space *space, uint64_t ms) {
 
 dsm_status dsm_lifetime_enter(dsm_call *call, bool *alone) {
   const dsm_os_segment *control = &call->space->control;
-  *alone = dsm_os_file_lock(control, KEEPING, DSM_OS_EXCLUSIVE);
-  if (*alone || dsm_os_file_lock(control, KEEPING, DSM_OS_SHARED)) return DSM_OK;
+  *alone = dsm_os_file_lock(control, DSM_FILE_LOCK_KEEPING, DSM_OS_EXCLUSIVE);
+  if (*alone || dsm_os_file_lock(control, DSM_FILE_LOCK_KEEPING, DSM_OS_SHARED)) return DSM_OK;
   return dsm_fail(call, DSM_RETRY, "the cluster is being created or removed", -1, -1, 0, 0);
 }
 
@@ -53,7 +50,7 @@ void dsm_lifetime_begin(dsm_cluster *cluster, bool alone) {
   }
   dsm_fetch_add_relaxed_u64(&control->users, 1); /* the file lock orders it */
   if (ends_ms(space)) note_end(space, 0);
-  dsm_os_file_lock(&space->control, KEEPING, DSM_OS_SHARED);
+  dsm_os_file_lock(&space->control, DSM_FILE_LOCK_KEEPING, DSM_OS_SHARED);
   cluster->keeps = true;
 }
 
@@ -62,13 +59,6 @@ static void end(dsm_cluster *cluster) {
   dsm_cluster_stop(cluster);
   DSM_CRASH_POINT("lifetime.stopped");
   dsm_cluster_unlink_own(cluster);
-}
-
-/* If several processes leave at once, the last one to unlock gets the exclusive lock. */
-static bool last(const dsm_os_segment *control) {
-  if (dsm_os_file_lock(control, KEEPING, DSM_OS_EXCLUSIVE)) return true;
-  dsm_os_file_lock(control, KEEPING, DSM_OS_UNLOCKED);
-  return dsm_os_file_lock(control, KEEPING, DSM_OS_EXCLUSIVE);
 }
 
 static bool owner_ended(const dsm_cluster *cluster) {
@@ -109,7 +99,7 @@ void dsm_lifetime_leave(dsm_cluster *cluster) {
   if (owner_ended(cluster)) disown(space);
   uint64_t linger = dsm_lifetime_linger_ms(space);
   bool ends = dsm_header_guard_detached(&cluster->guard, space) && linger < DSM_LINGER_SERVED;
-  bool is_last = ends && dsm_cluster_running(cluster) && last(&space->control);
+  bool is_last = ends && dsm_cluster_running(cluster) && dsm_file_lock_as_last(&space->control);
   if (is_last) {
     uint64_t next_end = next_end_ms(space, linger);
     if (next_end <= now_ms())
@@ -117,13 +107,13 @@ void dsm_lifetime_leave(dsm_cluster *cluster) {
     else
       note_end(space, next_end);
   }
-  dsm_os_file_lock(&space->control, KEEPING, DSM_OS_UNLOCKED);
+  dsm_os_file_lock(&space->control, DSM_FILE_LOCK_KEEPING, DSM_OS_UNLOCKED);
   if (is_last && dsm_cluster_running(cluster) && !dsm_cluster_forked(cluster))
     dsm_decay_all(&cluster->space);
 }
 
 bool dsm_lifetime_hand_over(const dsm_cluster *cluster) {
-  bool has_successors = dsm_os_file_locked(&cluster->space.control, KEEPING);
+  bool has_successors = dsm_os_file_locked(&cluster->space.control, DSM_FILE_LOCK_KEEPING);
   if (has_successors) disown(&cluster->space);
   return has_successors;
 }
@@ -134,7 +124,7 @@ bool dsm_lifetime_orphaned(const dsm_cluster *cluster) {
 
 bool dsm_lifetime_needs_nodes(const dsm_cluster *cluster) {
   return dsm_lifetime_linger_ms(&cluster->space) >= DSM_LINGER_SERVED ||
-         dsm_os_file_locked(&cluster->space.control, KEEPING);
+         dsm_os_file_locked(&cluster->space.control, DSM_FILE_LOCK_KEEPING);
 }
 
 /* The first caller starts the countdown. A guard that saves the cluster also ends it. */
@@ -143,7 +133,7 @@ static bool due(const dsm_cluster *cluster) {
   uint64_t linger = dsm_lifetime_linger_ms(space), ends = ends_ms(space), now = now_ms();
   bool longer = linger > DSM_ABANDONED_MS;
   if (ends == 0) note_end(space, now + (longer ? linger : DSM_ABANDONED_MS));
-  return ends && now >= ends && !dsm_os_file_locked(&space->control, SAVING);
+  return ends && now >= ends && !dsm_os_file_locked(&space->control, DSM_FILE_LOCK_SAVING);
 }
 
 bool dsm_lifetime_over(const dsm_cluster *cluster) {

@@ -8,6 +8,7 @@
 #include "../base/crash.h"
 #include "../mem/nodes.h"
 #include "coordinator.h"
+#include "file_locks.h"
 #include "lifetime.h"
 #include "registry.h"
 #include "report.h"
@@ -189,8 +190,8 @@ dsm_status dsm_spawner_begin(dsm_call *call, dsm_cluster *cluster) {
   uint32_t former = dsm_load_acquire_u32(incarnation);
   if (!dsm_spawner_due(space)) return DSM_EXISTS;
   complete(self, texts, node, DSM_OS_LOCK_DESCRIPTOR);
-  dsm_status status = dsm_os_process_release(&space->control, 1 + node, incarnation, former,
-                                             self->command, self->environment);
+  dsm_status status = dsm_os_process_release(&space->control, DSM_FILE_LOCK_STARTING + node,
+                                             incarnation, former, self->command, self->environment);
   self->command[self->words] = NULL;
   return status;
 }

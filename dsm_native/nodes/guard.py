@@ -35,7 +35,7 @@ else:
     sys.path.append(os.path.dirname(__file__))
     unit, user = __import__("unit"), __import__("user")
 
-KEEPING, IN_CHARGE, SAVING = 0, 64, 67  # file locks; see lifetime.c and ending.c in csrc/node
+KEEPING, IN_CHARGE, SAVING = 0, 64, 67  # csrc/node/file_locks.h
 LINGER_OFFSET, ENDS_OFFSET = 232, 240  # docs/segment-format.md
 SEALED_BITS = 44
 POLL_S = 0.25

@@ -12,7 +12,7 @@ import fcntl
 import os
 import struct
 
-FIRST_BYTE = 1 << 48  # csrc/os/os_linux_file_lock.c; file lock 0 is that of keeping
+FIRST_BYTE = 1 << 48  # csrc/os/os_linux_file_lock.c; csrc/node/file_locks.h has the lowest
 F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38  # which not every Python's fcntl has
 UNITS = (1 << 28) - 57  # a prime
 # The first lock of each range. A range has one lock per unit.
