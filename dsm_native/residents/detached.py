@@ -38,7 +38,7 @@ from dsm_native.nodes.stopping import may_start
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import messages, registry
 from dsm_native.residents.finished import FinishedTasks, tag_of
-from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, ResidentFuture
+from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, WAIT_S, ResidentFuture
 from dsm_native.residents.keeper_records import (
     PROGRAM_DIGITS,
     ensure_keeper,
@@ -402,8 +402,9 @@ class DetachedExecutor(futures.Executor):
         remaining = [DetachedFuture[Any](handle, task_id) for task_id in list(self._ids.get())]
         for future in remaining if cancel_futures else ():
             future.cancel()
-        if wait:
-            futures.wait([future for future in remaining if not future.done()])
+        for future in remaining if wait else ():
+            while not future.done():
+                futures.wait([future], WAIT_S)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         """Call `shutdown`. After Ctrl-C in the block, do not wait for the tasks."""

@@ -18,6 +18,7 @@ Result = TypeVar("Result")
 # The kinds of outcomes. The data of a RESULT is a pickle and its buffers. That of a FAILURE comes
 # from `encode_failure`, and that of an ERROR is an exception of this process.
 RESULT, FAILURE, CANCELLED, ERROR = range(4)
+WAIT_S = 1.0  # without a timer, gevent would see nothing to wait for and raise LoopExit
 
 
 def encode_failure(error: BaseException) -> bytes:
@@ -77,8 +78,10 @@ class ResidentFuture(LazyFuture[Result]):
         if self._state == "PENDING":
             self._watch()
             with self._condition:
-                if not self._condition.wait_for(self._is_settled, time_left(deadline)):
-                    raise TimeoutError
+                while not self._is_settled():
+                    if (left := time_left(deadline)) == 0:
+                        raise TimeoutError
+                    self._condition.wait(left or WAIT_S)
 
     def _is_settled(self) -> bool:
         return self._state != "PENDING"
