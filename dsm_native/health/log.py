@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+import time
 import weakref
 
 from dsm_native._base.stale_segments import control_of
@@ -21,6 +22,7 @@ from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import DSMError
 from dsm_native.health.subscription import Subscription
 from dsm_native.health.unlinking import report_unlinked
+from dsm_native.nodes import unit
 
 if TYPE_CHECKING:
     import logging
@@ -49,6 +51,9 @@ _MESSAGES = {
     "array_lost": (ERROR, "{0.amount} arrays are lost: no replica is intact; see lost()"),
 }
 _RESTART = INFO, "node {0.node} (pid {0.pid}) exited for a requested restart"
+_STOP = INFO, "process {0.pid} exited while its unit was stopping"
+_DEATHS = ("dead", "client_dead", "owner_dead")
+_POLL_S = 0.01
 
 
 def get_logger(level: int) -> logging.Logger | None:
@@ -79,6 +84,8 @@ class _LogSubscription(Subscription):
     Its thread also watches the name of the control segment.
     """
 
+    _drains = True
+
     def __init__(
         self, handle: Handle, callback: Callable[[NodeEvent], object], finish: Callable[[], None]
     ) -> None:
@@ -86,6 +93,10 @@ class _LogSubscription(Subscription):
         self._name = handle.name
         self._control = os.fsencode(f"/{control_of(handle.name)}")
         super().__init__(handle, callback, None)
+
+    @property
+    def is_closing(self) -> bool:
+        return bool(self._reader.over)
 
     def _deliver(self) -> None:
         super()._deliver()
@@ -134,7 +145,25 @@ class EventLog:
         level, text = _RESTART if event.detected_by == "restart" else _MESSAGES[event.kind]
         logger = get_logger(level)
         if logger is not None and (self._holds_lock or self._take_over(event)):
+            if event.kind in _DEATHS and event.detected_by == "kernel" and self._await_stop(event):
+                level, text = _STOP
             logger.log(level, "cluster %r: %s", self._name, text.format(event))
+
+    def _await_stop(self, event: NodeEvent) -> bool:
+        """Return whether this unit stops. Its guard may respond later than the process died."""
+        own, deadline = unit.find_unit(), event.monotonic + unit.SIGNAL_SPREAD_S
+        while not self._is_locked(unit.NO_BACKGROUND_STARTS + own):
+            is_over = self.subscription.is_closing or time.monotonic() > deadline
+            if is_over or not self._is_locked(unit.GUARD + own):
+                return False
+            time.sleep(_POLL_S)
+        return True
+
+    def _is_locked(self, number: int) -> bool:
+        with contextlib.suppress(OSError, DSMError):  # the descriptor has been closed
+            if (handle := self._handle()) is not None:
+                return unit.is_locked(handle.descriptor, number)
+        return False
 
     def _hand_over(self) -> None:
         """Release the lock, which a view would retain after this process has closed the cluster."""

@@ -29,6 +29,8 @@ END_TIMEOUT_S = 5.0
 class Subscription:
     """Calls `callback(event)` until it is closed or the cluster stops. See `Cluster.subscribe`."""
 
+    _drains = False  # whether `close` first delivers the events that have been recorded
+
     def __init__(
         self, handle: Handle, callback: Callable[[NodeEvent], object], since: Count | None
     ) -> None:
@@ -59,7 +61,7 @@ class Subscription:
                 elif not self._wait():
                     break
             # Deliver the events that were recorded before the cluster stopped.
-            while not reader.over and (entry := reader.take()) is not None:
+            while (self._drains or not reader.over) and (entry := reader.take()) is not None:
                 self._call(entry, reader.next - 1)
         finally:
             reader.release()
