@@ -116,6 +116,7 @@ typedef struct dsm_control_shm {
   dsm_atomic_u64 snapshot;   /* 0, or the sealed number of the running checkpoint */
   dsm_atomic_u64 linger;     /* sealed: ms that an unused cluster stays (lifetime.h) */
   dsm_atomic_u64 ends;       /* sealed: scheduled end in ms since boot; 0 if none is known */
+  dsm_atomic_u64 schedule;   /* ms between the checkpoints of a stored schedule; 0 without one */
   /* The cache line that writers of replicated regions use (replica/). */
   _Alignas(64) dsm_atomic_u64 clock; /* the latest timestamp (clock.h) */
   dsm_atomic_u32 followers;          /* nonzero: a follower may be asleep (wake.h) */

@@ -15,9 +15,9 @@ enum {
   DSM_FILE_LOCK_IN_CHARGE = DSM_FILE_LOCK_STARTING + DSM_NODES_MAX, /* held by one guard */
   DSM_FILE_LOCK_RETAINING, /* held during the final checkpoint (ending.h) */
   DSM_FILE_LOCK_UNUSED,    /* never held, so it appears locked only if the query fails */
-  DSM_FILE_LOCK_SAVING,    /* shared by the guards that have a checkpoint schedule */
+  DSM_FILE_LOCK_GUARDED,   /* shared by all guards */
 };
-_Static_assert(DSM_FILE_LOCK_IN_CHARGE == 64 && DSM_FILE_LOCK_SAVING == 67, "update guard.py");
+_Static_assert(DSM_FILE_LOCK_IN_CHARGE == 64 && DSM_FILE_LOCK_GUARDED == 67, "update guard.py");
 
 /* For a process that leaves. If several do so at once, the last one to unlock gets the lock. */
 static inline bool dsm_file_lock_as_last(const dsm_os_segment *control) {

@@ -133,7 +133,9 @@ static bool due(const dsm_cluster *cluster) {
   uint64_t linger = dsm_lifetime_linger_ms(space), ends = ends_ms(space), now = now_ms();
   bool longer = linger > DSM_ABANDONED_MS;
   if (ends == 0) note_end(space, now + (longer ? linger : DSM_ABANDONED_MS));
-  return ends && now >= ends && !dsm_os_file_locked(&space->control, DSM_FILE_LOCK_SAVING);
+  if (ends == 0 || now < ends) return false;
+  return dsm_load_relaxed_u64(&dsm_space_control(space)->schedule) == 0 ||
+         !dsm_os_file_locked(&space->control, DSM_FILE_LOCK_GUARDED);
 }
 
 bool dsm_lifetime_over(const dsm_cluster *cluster) {

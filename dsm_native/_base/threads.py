@@ -14,6 +14,7 @@ import contextvars
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 
 from dsm_native._native import upstream
@@ -21,6 +22,7 @@ from dsm_native._typing import Any
 
 _START_TIMEOUT_S = 10.0  # a thread that has no memory for its first frame never reports
 _JOIN_SLICE_S = 0.05
+_HUB_POLL_S = 0.001
 
 # Background threads hold this lock while they import. A child that was forked in the middle of an
 # import would wait forever for the half-imported module.
@@ -62,6 +64,26 @@ def unpatched(module: str, name: str) -> Any:
     if green():
         return sys.modules["gevent.monkey"].get_original(module, name)
     return getattr(sys.modules[module], name)
+
+
+def is_in_hub() -> bool:
+    """Return whether gevent's hub is running the caller, as it does a signal handler.
+
+    Such a caller cannot wait through gevent.
+    """
+    hub = upstream.find_gevent_hub()
+    return hub is not None and sys.modules["greenlet"].getcurrent() is hub
+
+
+def sleep(seconds: float) -> None:
+    """Sleep as `time.sleep` does, but also in gevent's hub."""
+    (unpatched("time", "sleep") if is_in_hub() else time.sleep)(seconds)
+
+
+def join_unless_in_hub(thread: threading.Thread, timeout: float | None = None) -> None:
+    """Wait for a thread of `threading`. Under gevent it is a greenlet, which the hub suspends."""
+    if not is_in_hub():
+        thread.join(timeout)
 
 
 def start_native(target: Callable[..., object], *arguments: object) -> None:
@@ -165,6 +187,10 @@ class Thread(threading.Thread):
             return
         if self._native_pid is None:
             super().join(timeout)
+        elif is_in_hub():
+            deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+            while self.is_alive() and time.monotonic() < deadline:
+                sleep(_HUB_POLL_S)
         elif timeout is not None:
             self._finished.wait(timeout)
         else:  # without a timer, gevent would see nothing to wait for and raise LoopExit

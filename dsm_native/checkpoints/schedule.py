@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 
 from dsm_native._base.log import warn
+from dsm_native._base.threads import sleep
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native.checkpoints.final import complete
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, NoReplicasAvailableError
+from dsm_native.nodes.unit import write_interval
 
 _REGION = OWN_REGIONS + "schedule"
 IN_FLIGHT_S = 0.1  # for writes that started before a stop to take their locks
@@ -38,6 +40,7 @@ def store_schedule(handle: Handle, schedule: tuple[float, str]) -> None:
 
     if read_schedule(handle) != schedule:
         cached_region(handle, _REGION)["checkpoints"] = schedule
+    write_interval(handle.descriptor, schedule[0])
 
 
 def save_if_scheduled(handle: Handle) -> None:
@@ -50,7 +53,7 @@ def save_if_scheduled(handle: Handle) -> None:
 
 def save_after_stop(handle: Handle) -> None:
     """Save the last writes of a stopped cluster. `Handle.retain` must precede the stop."""
-    time.sleep(IN_FLIGHT_S)
+    sleep(IN_FLIGHT_S)
     try:
         save_if_scheduled(handle)
     except (DSMError, OSError) as error:
@@ -69,7 +72,7 @@ def _end(handle: Handle) -> None:
     handle.retain()
     handle.stop()
     try:
-        save_after_stop(handle)
+        complete(save_after_stop, handle)
     finally:
         handle.unlink()
 

@@ -16,10 +16,10 @@ clients, ends the workers that the signal has missed, saves the cluster and exit
 A guard that runs as root may be the last process that does. It therefore also responds when a
 worker has dropped root and requests the cluster's files (csrc/mem/user.h), and then drops root too.
 
-The arguments are the control segment's descriptor, the seconds to wait after kills, the seconds
-between checkpoints or 0, the segment's path, a command that runs Python code, and the code to
-complete such a request, to save the cluster, to end it with a last checkpoint and to remove it. The
-linger time is read from the segment, as it can change.
+The arguments are the control segment's descriptor, the seconds to wait after kills, the segment's
+path, a command that runs Python code, and the code to complete such a request, to save the cluster,
+to end it with a last checkpoint and to remove it. The linger time and the schedule's interval are
+read from the segment, as they can change.
 """
 
 import _thread
@@ -35,7 +35,7 @@ else:
     sys.path.append(os.path.dirname(__file__))
     unit, user = __import__("unit"), __import__("user")
 
-KEEPING, IN_CHARGE, SAVING = 0, 64, 67  # csrc/node/file_locks.h
+KEEPING, IN_CHARGE, GUARDED = 0, 64, 67  # csrc/node/file_locks.h
 LINGER_OFFSET, ENDS_OFFSET = 232, 240  # docs/segment-format.md
 SEALED_BITS = 44
 POLL_S = 0.25
@@ -53,10 +53,20 @@ def _read_clock() -> float:
     return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 
-def _run_despite_stop(command: list[str]) -> bool:
-    """Run a command with SIGTERM blocked, and return whether it succeeded."""
-    pid = os.posix_spawn(command[0], command, os.environ, setsigmask=[signal.SIGTERM])
-    return os.waitpid(pid, 0)[1] == 0
+def _run_despite_stop(command: list[str]) -> str:
+    """Run a command with SIGTERM blocked. Return its last line of errors if it fails, or ""."""
+    reading, writing = os.pipe()
+    with open(reading, errors="replace") as errors:
+        try:
+            output = [(os.POSIX_SPAWN_DUP2, writing, 2)]
+            pid = os.posix_spawn(
+                command[0], command, os.environ, file_actions=output, setsigmask=[signal.SIGTERM]
+            )
+        finally:
+            os.close(writing)
+        last = errors.read().strip().rpartition("\n")[2]
+    status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    return (last or f"exit status {status}") if status else ""
 
 
 class Guard:
@@ -65,13 +75,18 @@ class Guard:
     def __init__(self, descriptor: int, grace_s: float) -> None:
         self.descriptor = descriptor
         self.grace_s = grace_s
-        self.interval_s = 0.0
+        self.has_failed = False
         self.path = self.cluster = ""
         self.save_command: list[str] = []
         self.end_command: list[str] = []
         self.remove_command: list[str] = []
         self.unit = unit.find_unit()
         self.may_have_workers = True
+
+    @property
+    def interval_s(self) -> float:
+        """The seconds between checkpoints, or 0 without a schedule."""
+        return unit.read_interval(self.descriptor)
 
     def lock(self, number: int, kind: int) -> bool:
         """Set or release a file lock. Return False if another process has it."""
@@ -83,7 +98,14 @@ class Guard:
 
     def save(self) -> bool:
         """Take a checkpoint if the cluster has a schedule. Return False if that fails."""
-        return not self.interval_s or self.gone() or _run_despite_stop(self.save_command)
+        error = "" if not self.interval_s or self.gone() else _run_despite_stop(self.save_command)
+        if error and not self.has_failed and not self.gone():
+            import syslog  # the guard outlives the readers of its starter's output
+
+            syslog.openlog("dsm_native", syslog.LOG_PID)
+            syslog.syslog(syslog.LOG_ERR, f"cannot save cluster {self.cluster!r}: {error}")
+        self.has_failed = bool(error)
+        return not error
 
     def has_clients(self) -> bool:
         """Whether a process keeps the cluster alive."""
@@ -107,7 +129,7 @@ class Guard:
             is_saved = self.save()
             if not self.list_clients():
                 stays = self.seconds_at(LINGER_OFFSET) or self.has_clients()
-                if is_saved and not stays and self.is_needed():
+                if is_saved and not stays and not self.gone():
                     os.spawnv(os.P_WAIT, self.remove_command[0], self.remove_command)
                 sys.exit(not is_saved)
         self.forbid_starts(awaited=False, background=False)
@@ -119,7 +141,7 @@ class Guard:
 
     def count_stop(self) -> None:
         """Excuse the running detached tasks, unless they are those of another unit."""
-        if self.may_have_workers or not unit.is_locked(self.descriptor, unit.GUARD, 2 * unit.UNITS):
+        if self.may_have_workers or not unit.is_locked(self.descriptor, unit.GUARD, unit.UNITS):
             unit.count_stop(self.descriptor)
 
     def list_clients(self) -> list[float]:
@@ -171,7 +193,7 @@ class Guard:
         """Whether no process attaches in the last participant's timeout, or else our own."""
         began = time.monotonic()
         save_at = began + min(self.interval_s, FIRST_SAVE_S)
-        while not self.has_clients() and self.may_stay_in_charge():
+        while not self.has_clients() and not self.gone():
             linger, ends = self.read_lifetime()
             grace_s = max(linger, self.grace_s)
             if time.monotonic() >= (ends if ends and grace_s else began + grace_s):
@@ -194,16 +216,10 @@ class Guard:
         self.save()  # as root, this passes the checkpoints to the new user
         user.switch_user(self.descriptor)
 
-    def is_needed(self) -> bool:
-        """Whether the cluster runs, and has not got a schedule that only a later guard knows."""
-        return not self.gone() and bool(
-            self.interval_s or not unit.is_locked(self.descriptor, unit.SAVING_GUARD + self.unit)
-        )
-
     def await_charge(self) -> bool:
         """Wait until this guard is in charge. Return False if it should exit instead."""
-        own = (unit.SAVING_GUARD if self.interval_s else unit.GUARD) + self.unit
-        while self.is_needed():
+        own = unit.GUARD + self.unit
+        while not self.gone():
             expires = self.seconds_at(LINGER_OFFSET) <= unit.LINGER_MAX_S
             if (self.interval_s or expires) and self.lock(IN_CHARGE, fcntl.F_WRLCK):
                 self.may_have_workers = True
@@ -218,12 +234,6 @@ class Guard:
             time.sleep(POLL_S * (1 + len(attached) // 8))
         return False
 
-    def may_stay_in_charge(self) -> bool:
-        """Whether this guard is needed, and no guard of another unit must save in its place."""
-        return self.is_needed() and bool(
-            self.interval_s or not unit.is_locked(self.descriptor, SAVING)
-        )
-
     def read_lifetime(self) -> tuple[float, float]:
         """Return the linger time and the end time, which a client's visit changes."""
         return self.seconds_at(LINGER_OFFSET), self.seconds_at(ENDS_OFFSET)
@@ -232,7 +242,7 @@ class Guard:
         """Save and end a deserted cluster, unless it is in use again or cannot be saved."""
         lifetime = self.read_lifetime()
         if not self.save():
-            # A stopped cluster can never be saved. SAVING protects a running one from this command.
+            # A stopped cluster can never be saved. This command spares a running one.
             _run_despite_stop([*self.remove_command, "expired"])
             time.sleep(RETRY_S)
         elif self.lock(KEEPING, fcntl.F_WRLCK):
@@ -243,7 +253,7 @@ class Guard:
     def watch(self) -> None:
         """Watch the cluster until it has ended."""
         remove = self.remove_command
-        while self.may_stay_in_charge():
+        while not self.gone():
             unit.file_lock(self.descriptor, unit.F_OFD_SETLKW, fcntl.F_WRLCK)
             self.lock(KEEPING, fcntl.F_UNLCK)
             is_deserted = self.deserted()
@@ -259,17 +269,19 @@ class Guard:
 if __name__ == "__main__":
     os.chdir("/")
     guard = Guard(int(sys.argv[1]), float(sys.argv[2]))
-    guard.path, *python, serve_code, save_code, end_code, remove_code = sys.argv[4:]
+    guard.path, *python, serve_code, save_code, end_code, remove_code = sys.argv[3:]
     guard.cluster = guard.path.rpartition("-")[2].replace("+", "-")
     guard.end_command, guard.remove_command = [*python, end_code], [*python, remove_code]
-    guard.interval_s, guard.save_command = float(sys.argv[3]), [*python, save_code]
-    if guard.interval_s:
-        guard.lock(SAVING, fcntl.F_RDLCK)
+    guard.save_command = [*python, save_code]
+    guard.lock(GUARDED, fcntl.F_RDLCK)
     signal.signal(signal.SIGTERM, guard.terminate)
     if os.geteuid() == 0:
         starting = _thread.allocate_lock()  # see `start_native` in _base/threads.py
         starting.acquire()
+        # In that thread, the signal would not interrupt the main thread's wait for a lock.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         _thread.start_new_thread(guard.serve_user_change, ([*python, serve_code], starting))
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         starting.acquire(timeout=RETRY_S)
     if guard.await_charge():
         guard.watch()

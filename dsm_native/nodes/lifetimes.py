@@ -33,7 +33,7 @@ from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.launch import command, environment, interpreter
 from dsm_native.nodes.restart import Restarts, find_ready_pids
 from dsm_native.nodes.stopping import may_start
-from dsm_native.nodes.unit import GUARD, SAVING_GUARD, find_unit
+from dsm_native.nodes.unit import GUARD, find_unit
 from dsm_native.nodes.unit import LINGER_MAX_S as LINGER_MAX_S
 
 POLL_S = 0.05  # between checks whether a process that is starting has exited
@@ -137,9 +137,8 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S, *, starts: bool =
         grace_s: How long the guard waits for a new participant after all were killed.
         starts: Whether this process may start workers, so that a stop needs a guard in any case.
     """
-    schedule = read_schedule(handle)
-    is_needed = starts or schedule or sizes(handle)["linger"] / 1000 <= LINGER_MAX_S
-    lock = (SAVING_GUARD if schedule else GUARD) + find_unit()
+    is_needed = starts or read_schedule(handle) or sizes(handle)["linger"] / 1000 <= LINGER_MAX_S
+    lock = GUARD + find_unit()
     if not is_needed or has_guard(handle, lock):
         return
     if handle.name.endswith(attached.OF_FAMILY):  # no restarted program can find it
@@ -163,7 +162,6 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S, *, starts: bool =
         program,
         str(LOCK_DESCRIPTOR),
         str(grace_s),
-        str(schedule[0] if schedule else 0),
         f"{FOLDER}/{control_of(handle.name)}",
         interpreter(),
         "-P",

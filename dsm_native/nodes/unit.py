@@ -16,10 +16,11 @@ FIRST_BYTE = 1 << 48  # csrc/os/os_linux_file_lock.c; csrc/node/file_locks.h has
 F_OFD_GETLK, F_OFD_SETLK, F_OFD_SETLKW = 36, 37, 38  # which not every Python's fcntl has
 UNITS = (1 << 28) - 57  # a prime
 # The first lock of each range. A range has one lock per unit.
-GUARD, SAVING_GUARD, NO_STARTS, NO_BACKGROUND_STARTS = (UNITS * index for index in range(1, 5))
+GUARD, NO_STARTS, NO_BACKGROUND_STARTS = (UNITS * index for index in range(1, 4))
 LINGER_MAX_S = 1e9  # more than thirty years counts as forever
 SIGNAL_SPREAD_S = 0.25  # between a process's exit and the guard's response to the same stop
 SLOTS_USED_OFFSET, STOPS_OFFSET, SLOTS_OFFSET, SLOTS_MAX = 208, 212, 4096, 1289
+INTERVAL_OFFSET = 248
 _SLOT = struct.Struct("I4xI4xQ104x")  # the kind, the pid and the start time
 _PROGRAMS = (b"dsm_native.node", b"dsm_native.resident_main")
 
@@ -48,6 +49,17 @@ def find_unit(pid: int | str = "self") -> int:
     lines = _read_proc(pid, "cgroup").splitlines()
     groups = [line for line in lines if line.startswith(b"0::") or b":name=systemd:" in line]
     return int.from_bytes(b"".join(groups)) % UNITS
+
+
+def read_interval(descriptor: int) -> float:
+    """Return the seconds between the checkpoints of the stored schedule, or 0 if there is none."""
+    return int.from_bytes(os.pread(descriptor, 8, INTERVAL_OFFSET), "little") / 1000
+
+
+def write_interval(descriptor: int, seconds: float) -> None:
+    """Tell the guards of all units that the cluster has a stored schedule."""
+    milliseconds = max(1, int(min(seconds, LINGER_MAX_S) * 1000))
+    os.pwrite(descriptor, milliseconds.to_bytes(8, "little"), INTERVAL_OFFSET)
 
 
 def read_stops(descriptor: int) -> int:

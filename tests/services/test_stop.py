@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import itertools
+import os
 import re
+import signal
+import sys
+import syslog
 import time
 from functools import partial
+from pathlib import Path
 
 import pytest
-from processes import await_exit, await_removal, segments_of
+from processes import await_exit, await_removal, eventually, segments_of
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
+from dsm_native._native.cluster.members import LOCK_DESCRIPTOR
 from dsm_native.cli import main
 from dsm_native.cli.service import stop
+from dsm_native.nodes.guard import IN_CHARGE, Guard
+from dsm_native.nodes.unit import is_locked, read_stops
 from dsm_native.residents import registry
 from dsm_native.residents.detached import DetachedFuture
 
@@ -95,7 +103,7 @@ def create(client):
         os._exit(0)
     signal.signal(signal.SIGTERM, leave)
 
-dsm.open(name, stripes=16, linger=60)  # its guard knows no schedule
+dsm.open(name, stripes=16, linger=60)  # its guard starts without a schedule
 dsm.open(name, **{saving}).actor(create, (os.getpid(),), name="writer")
 await_stop()
 """
@@ -135,6 +143,95 @@ def test_every_write_before_the_end_of_the_cluster_is_restored(name, tmp_path, e
         assert cluster["count"] >= acknowledged.stat().st_size > 0
         assert grid.sum() == 28
         assert cluster.region("ordered")["key"] == 1
+
+
+def test_stop_logs_no_warning_although_the_guard_responds_last(unit, name):
+    source = """
+import logging
+logging.basicConfig(level="INFO")
+with dsm.open(name, nodes=1, stripes=16) as cluster:
+    cluster.actor(dict, name="model").clear().result()
+    cluster.submit(abs, 1).result()
+    unit.SIGNAL_SPREAD_S = 60  # however slow this machine is
+    await_stop()
+    signal.sigwait([signal.SIGUSR1])
+"""
+    blocking = "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])\n"
+    child = unit.start(
+        "-c", PRELUDE + "from dsm_native.nodes import unit\n" + blocking + source, name
+    )
+    unit.expect("ready")
+    [guard], workers = unit.find("guard.py"), unit.find("'dsm_native.node'")
+    await_handler(guard)
+    guard.suspend()
+    unit.send(signal.SIGTERM)
+    await_exit(*(worker.pid for worker in workers))
+    guard.resume()
+    eventually(lambda: unit.log.count("while its unit was stopping") >= 2, "both exits are logged")
+    child.send_signal(signal.SIGUSR1)
+    unit.await_end()
+    assert "WARNING" not in unit.log
+
+
+def await_handler(guard):
+    """Wait until the guard is in charge, and has therefore installed its handler."""
+    control = Path(f"/proc/{guard.pid}/fd/{LOCK_DESCRIPTOR}")
+    with control.open("rb") as file:
+        eventually(lambda: is_locked(file.fileno(), IN_CHARGE), "the guard is in charge")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only a guard that is root has a second thread")
+def test_guard_stops_whichever_of_its_threads_is_signaled(unit, name):
+    unit.start("-c", PRELUDE + "cluster = dsm.open(name, stripes=16)\nawait_stop()", name)
+    unit.expect("ready")
+    [guard] = unit.find("guard.py")
+    await_handler(guard)
+    with open(f"/proc/{guard.pid}/fd/{LOCK_DESCRIPTOR}", "rb") as control:
+        os.kill(guard.threads()[1].id, signal.SIGTERM)
+        eventually(lambda: read_stops(control.fileno()), "the stop begins")
+
+
+@pytest.mark.parametrize("ending", ["close", "SIGTERM"])
+def test_schedule_from_a_later_client_covers_the_writes_after_it_has_left(
+    unit, name, tmp_path, ending
+):
+    saving = {"checkpoint_path": str(tmp_path), "checkpoint_interval": 3600, "restore": True}
+    source = f"""
+import subprocess
+cluster = dsm.open(name, stripes=16)
+later = f"import dsm_native as dsm; dsm.open({{name!r}}, **" + {str(saving)!r} + ").close()"
+subprocess.run([sys.executable, "-c", later], check=True)
+cluster["last"] = "words"
+await_stop()
+{"cluster.close()" if ending == "close" else "os._exit(0)"}
+"""
+    child = unit.start("-c", PRELUDE + source, name)
+    unit.expect("ready")
+    [guard] = unit.find("guard.py")
+    await_handler(guard)
+    if ending == "close":
+        guard.kill()
+    unit.terminate()
+    unit.await_end()
+    assert (child.wait(), segments_of(name)) == (0, [])
+    with dsm.open(name, **saving) as cluster:
+        assert cluster["last"] == "words"
+
+
+def test_guard_reports_a_series_of_failed_checkpoints_to_syslog_once(name, monkeypatch):
+    lines = []
+    monkeypatch.setattr(syslog, "openlog", lambda *_: None)
+    monkeypatch.setattr(syslog, "syslog", lambda _level, text: lines.append(text))
+    with dsm.open(name, stripes=16, linger=0) as cluster:
+        guard = Guard(cluster._handle.descriptor, 1)
+        monkeypatch.setattr(Guard, "interval_s", 1)
+        guard.cluster, results = name, []
+        for code in ("raise OSError('disk full')", "exit(1)", "", "exit(3)"):
+            guard.save_command = [sys.executable, "-c", code]
+            results.append(guard.save())
+    assert results == [False, False, True, False]
+    start = f"cannot save cluster {name!r}: "
+    assert lines == [start + "OSError: disk full", start + "exit status 3"]
 
 
 def test_commands_on_a_stopped_unit_show_no_client_and_start_none(unit, name, capsys, monkeypatch):
