@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from processes import await_removal, run
 
+import dsm_native as dsm
+
 SCRIPT = """
 from gevent import monkey; monkey.patch_all()
 import concurrent.futures, os, signal, sys, time, gevent.event
@@ -32,6 +34,11 @@ with dsm.open(sys.argv[1], stripes=64) as cluster:
     cluster.submit(os.getpid).add_done_callback(lambda future: os.kill(future.result(), 9))
     eventually(lambda: called.is_set() and any(event.kind == "replaced" for event in events))
     assert cluster.map(abs, range(-9, 0)) == list(range(9, 0, -1))
+
+    assert cluster.actor(lambda: time.sleep, name="sleeper")(0.1).result() is None
+    with cluster.executor(detach=True) as jobs:
+        assert jobs.submit(time.sleep, 0.1).result() is None
+        jobs.submit(time.sleep, 0.1)
 
     cluster.cache("pages", store=store, write="back", flush_delay=0.01)["home"] = 1
     eventually(lambda: store == {"home": 1})
@@ -158,3 +165,49 @@ def test_every_wait_lets_other_greenlets_run(name):
     pytest.importorskip("gevent")
     done = run(WAITS, name)
     assert (done.stdout, done.stderr) == ("done\n", "")
+
+
+CLOSING = """
+from gevent import monkey; monkey.patch_all()
+import os, signal, sys, time, gevent, dsm_native as dsm
+name, path, opener, ending = sys.argv[1:]
+settings = dict(nodes=1, stripes=16, checkpoint_path=path, checkpoint_interval=3600)
+if opener == "open":
+    cluster = dsm.open(name, restore=True, **settings)
+else:
+    cluster = dsm.Cluster(name=name, recover_from=path, **settings)
+cluster.submit(abs, 1).add_done_callback(id)
+cluster.actor(dict, name="model").clear().result()
+cluster.dashboard()
+save = lambda *_: print("flushed", flush=True)
+cluster.cache("pages", save=save, write="back", flush_delay=3600)["key"] = 1
+cluster["last"] = 1
+
+def leave(*_):
+    cluster.close()
+    print("closed", flush=True)
+    os._exit(0)
+
+if ending == "signal":  # the handler runs in the hub
+    signal.signal(signal.SIGALRM, leave)
+    signal.setitimer(signal.ITIMER_REAL, 0.2)
+    time.sleep(60)
+elif ending == "twice":
+    gevent.joinall([gevent.spawn(cluster.close) for _ in range(2)], raise_error=True)
+else:
+    with gevent.Timeout(0, False):
+        cluster.close()
+leave()
+"""
+
+
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize("ending", ["signal", "twice", "timeout"])
+@pytest.mark.parametrize("opener", ["open", "Cluster"])
+def test_every_close_takes_the_final_checkpoint(name, tmp_path, opener, ending):
+    pytest.importorskip("gevent")
+    found = run(CLOSING, name, str(tmp_path), opener, ending)
+    assert (found.stdout.split(), found.stderr) == (["flushed", "closed"], "")
+    await_removal(name)
+    with dsm.SavedCheckpoint(tmp_path) as saved:
+        assert saved.find("default", "last").value == 1

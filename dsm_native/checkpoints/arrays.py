@@ -14,7 +14,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from dsm_native._base.threads import importing
+from dsm_native._base.threads import importing, sleep
 from dsm_native._native.arrays.array import ArrayMap
 from dsm_native._native.arrays.array_directory import array_names, find_array
 from dsm_native._native.checkpoints.checkpoint import Cut
@@ -181,7 +181,7 @@ class ArraysSaver:
                 if held or wait == timeout:
                     raise
                 hold = min(2 * hold, timeout / 10)  # the write blocks may be longer than the wait
-                time.sleep(HOLD_S / 4)
+                sleep(HOLD_S / 4)
             finally:
                 paused = time.perf_counter() - started if self._savers else 0.0
                 self.pause_seconds = max(self.pause_seconds, paused)

@@ -24,6 +24,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+from dsm_native._base.threads import sleep
 from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.checkpoints.frames import hash64
 from dsm_native._native.cluster.file_holders import describe_holders
@@ -179,7 +180,7 @@ def locked(path: str, deadline: float) -> Iterator[None]:
                         "retry later, or pass a longer timeout"
                         + describe_holders(os.path.join(path, "lock"))
                     ) from None
-            time.sleep(LOCK_POLL_S)
+            sleep(LOCK_POLL_S)
         yield
     finally:
         fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child shares the descriptor

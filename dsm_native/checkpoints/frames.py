@@ -8,13 +8,16 @@ with the file and the offset.
 
 from __future__ import annotations
 
+import _queue
 import bisect
 import json
 import queue
 import threading
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
+from dsm_native._base.threads import Thread, is_in_hub
 from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.checkpoints.frames import (
     FRAME_HEAD_BYTES,
@@ -52,15 +55,18 @@ class FrameWriter:
     def __init__(self, write: Callable[[Any], Any], threaded: bool) -> None:
         self.file: int = random_number()
         self._write = write
-        self._free: queue.SimpleQueue[FrameBuffer] = queue.SimpleQueue()
-        self._full: queue.SimpleQueue[FrameBuffer | None] = queue.SimpleQueue()
+        is_native = is_in_hub()  # elsewhere under gevent, a greenlet lets the others run
+        queue_class = _queue.SimpleQueue if is_native else queue.SimpleQueue
+        thread_class = Thread if is_native else partial(threading.Thread, daemon=True)
+        self._free: queue.SimpleQueue[FrameBuffer] = queue_class()
+        self._full: queue.SimpleQueue[FrameBuffer | None] = queue_class()
         self._error: BaseException | None = None
         self._thread: threading.Thread | None = None
         self._buffer = FrameBuffer(BUFFER_BYTES, self.file)
         if threaded:
             for _ in range(BUFFERS - 1):
                 self._free.put(FrameBuffer(BUFFER_BYTES, self.file))
-            self._thread = threading.Thread(target=self._run, name="dsm-checkpoint", daemon=True)
+            self._thread = thread_class(target=self._run, name="dsm-checkpoint")
             self._thread.start()
 
     def _run(self) -> None:

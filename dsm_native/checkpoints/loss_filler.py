@@ -12,6 +12,7 @@ import time
 import warnings
 from typing import Any
 
+from dsm_native._base.threads import join_unless_in_hub
 from dsm_native._native.cluster.check import counters, lost_stripes
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_unfilled
@@ -109,4 +110,4 @@ class LossFiller:
     def close(self) -> None:
         """Stop the thread after its current attempt."""
         self._closing.set()
-        self._thread.join()
+        join_unless_in_hub(self._thread)

@@ -88,6 +88,7 @@ class CheckpointTimer:
         self._is_active = is_active
         self._open = unpatched("_thread", "allocate_lock")()  # held until `close`
         self._open.acquire()
+        self._is_closed = False
         self.latest_error: BaseException | None = None
         self.taken = 0
         self._thread = Thread(self._run, name="dsm-checkpoints", ends=True)
@@ -133,7 +134,9 @@ class CheckpointTimer:
             self.taken += 1
 
     def close(self) -> None:
-        """Stop the thread and take the final checkpoint."""
-        self._open.release()
+        """Stop the thread and take the final checkpoint. An interrupted call may be repeated."""
+        if not self._is_closed:
+            self._is_closed = True
+            self._open.release()
         self._thread.join()
         self._take_checkpoint(final=True)

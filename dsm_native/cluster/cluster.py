@@ -21,7 +21,7 @@ from functools import partial
 from dsm_native import attached
 from dsm_native._base import stale_segments
 from dsm_native._base.log import warn
-from dsm_native._base.per_process import close_values
+from dsm_native._base.per_process import PerProcess, close_values
 from dsm_native._base.validation import (
     SCRUB_BYTES_PER_S,
     STRIPES,
@@ -37,6 +37,7 @@ from dsm_native._native.cluster.handle import VISITOR, Handle, close_all, end_wi
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, Self, cast, defer_imports
+from dsm_native.checkpoints.final import Turn, complete
 from dsm_native.checkpoints.schedule import end_if_last, read_schedule, save_if_scheduled
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
@@ -135,7 +136,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
 
     _timer: CheckpointTimer | None
     _filler: LossFiller | None = None
-    _has_schedule = False  # whether the cluster had a stored schedule when this handle attached
+    _has_schedule = False  # whether this process has seen a stored schedule
     _saves_without_owner = False  # whether a process that is not the owner takes checkpoints
 
     def __init__(
@@ -252,6 +253,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
 
     def _set_up(self, handle: Handle, lock_timeout: float) -> None:
         self._timer = None
+        self._turn = PerProcess(Turn)
         handle.lock_timeout = lock_timeout
         self._handle = handle
         self._owner_pid = os.getpid() if handle.owner else 0
@@ -354,36 +356,44 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         return self._handle.closed
 
     def _shut_down(self) -> None:
+        if self._turn.get().is_unreachable:  # the interrupted call closes the cluster
+            return
         is_owner = self._handle.owner and os.getpid() == self._owner_pid
+        with contextlib.ExitStack() as closing, self._turn.get():
+            closing.callback(self._leave, is_owner)  # even after an interrupt or a raised warning
+            self._finish_work(is_owner)
+
+    def _finish_work(self, is_owner: bool) -> None:
         timer, self._timer = self._timer, None
         dashboard, self._dashboard = self._dashboard, None
-        try:
-            with contextlib.ExitStack() as finishing:
-                is_used = not self._handle.forked  # most workers of a pool only inherit it
-                if is_used and timer is not None and (is_owner or self._saves_without_owner):
-                    finishing.callback(timer.close)  # it also saves what a cache fails to flush
-                elif is_used and not self._is_observer and self is not attached.own():
-                    finishing.callback(self._save_if_scheduled)
-                if dashboard is not None:
-                    dashboard.close()
-                self._end_caches()
-                if is_owner and not self._detached and self._has_detached_tasks():
-                    self._detached = self._handle.hand_over()
-                if self._filler is not None and is_owner:
-                    self._filler.close()
-        finally:  # close even after an interrupt, or a warning that is raised as an error
-            stops = is_owner and not self._detached
-            with self._ending_residents() if stops else contextlib.nullcontext():
-                self._detach(is_owner)
+        with contextlib.ExitStack() as finishing:
+            is_used = not self._handle.forked  # most workers of a pool only inherit it
+            if is_used and timer is not None and (is_owner or self._saves_without_owner):
+                finishing.callback(complete, timer.close)  # it saves what a cache fails to flush
+            elif is_used and not self._is_observer and self is not attached.own():
+                finishing.callback(complete, self._save_if_scheduled)
+            if dashboard is not None:
+                finishing.callback(dashboard.close)
+            self._end_caches()
+            if is_owner and not self._detached and self._has_detached_tasks():
+                self._detached = self._handle.hand_over()
+            if self._filler is not None and is_owner:
+                self._filler.close()
 
     def _save_if_scheduled(self) -> None:
         try:
+            self._has_schedule |= read_schedule(self._handle) is not None
             if self._has_schedule:
                 save_if_scheduled(self._handle)
         except ClosedError:
             pass
         except (DSMError, OSError) as error:
             warn("the final checkpoint of cluster %r failed: %s", self._handle.name, error)
+
+    def _leave(self, is_owner: bool) -> None:
+        stops = is_owner and not self._detached
+        with self._ending_residents() if stops else contextlib.nullcontext():
+            self._detach(is_owner)
 
     def _detach(self, is_owner: bool) -> None:
         handle, scheduler, supervisor = self._handle, self._scheduler, self._supervisor
@@ -404,10 +414,12 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         self._refusals.withdraw_if_fatal()
         try:
             close_values(handle)
-            if self._has_schedule and (scheduler is not None or has_residents(handle)):
-                end_if_last(handle)
+            with self._turn.get():
+                if self._has_schedule and (scheduler is not None or has_residents(handle)):
+                    end_if_last(handle)
         finally:
-            handle.close()
+            with self._turn.get():
+                handle.close()
 
     def close(self) -> None:
         """Detach from the cluster. In the owner, also stop the nodes and remove the segments.

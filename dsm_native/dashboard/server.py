@@ -34,6 +34,7 @@ import dsm_native._native.cluster.check
 import dsm_native.health.links
 import dsm_native.health.reports
 import dsm_native.regions.replicated  # noqa: F401
+from dsm_native._base.threads import join_unless_in_hub
 from dsm_native._base.validation import check_count
 from dsm_native._native.parsing import Count
 from dsm_native._typing import defer_imports
@@ -116,7 +117,7 @@ class Dashboard:
             self._server.closing = True
             with contextlib.suppress(OSError):  # wakes the thread, and needs no descriptor
                 self._server.socket.shutdown(socket.SHUT_RDWR)
-            self._thread.join(1)
+            join_unless_in_hub(self._thread, 1)
         self._server.server_close()
 
     def parts(self) -> dict[str, str]:

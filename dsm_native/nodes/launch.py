@@ -10,9 +10,9 @@ import os
 import sys
 from collections.abc import Mapping
 from functools import cache
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
-from dsm_native._base.threads import green, importing
+from dsm_native._base.threads import green, importing, sleep
 from dsm_native._base.validation import processors
 from dsm_native._native import upstream
 from dsm_native._typing import TYPE_CHECKING, Any
@@ -107,6 +107,7 @@ def _load_subprocess(beside_greenlets: bool) -> Any:
         return subprocess
     processes, system = (_copy(module) for module in (subprocess, os))
     processes.os = system  # also without gevent's patches
+    processes.time = SimpleNamespace(sleep=sleep)
     return processes
 
 

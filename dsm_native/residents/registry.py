@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._base.threads import Thread
+from dsm_native._base.threads import Thread, sleep
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import decide_restart
@@ -279,6 +279,6 @@ def await_exit(processes: list[Process]) -> None:
         while process_alive(*process) and time.monotonic() < began + _KILL_S:
             if time.monotonic() > began + EXIT_S:
                 kill(process)
-            time.sleep(_EXIT_POLL_S)
+            sleep(_EXIT_POLL_S)
     if processes:
         kill_strays()  # the process that started them may have exited

@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from dsm_native._base.threads import Thread, green, guarded
+from dsm_native._base.threads import Thread, green, guarded, join_unless_in_hub
 from dsm_native._native import upstream
 
 
@@ -46,7 +46,7 @@ class Calls:
         if thread is not None:
             self.calls.put(None)
             if thread is not threading.current_thread():
-                thread.join()
+                join_unless_in_hub(thread)
 
     def __del__(self, _is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if self._thread is not None and not _is_finalizing():

@@ -1,0 +1,61 @@
+"""Nothing but Ctrl-C keeps a closing cluster from its final checkpoint."""
+
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from processes import TIMEOUT_S, eventually, segments_of
+
+import dsm_native as dsm
+from dsm_native.checkpoints import timer
+
+
+@pytest.fixture(params=["Cluster", "open"])
+def saving(request, name, tmp_path):
+    """Yield a cluster with one write, and check that it has ended and saved that write."""
+    settings = {"nodes": 1, "stripes": 16, "checkpoint_path": tmp_path, "checkpoint_interval": 3600}
+    if request.param == "open":
+        settings["restore"] = True
+    with getattr(dsm, request.param)(name=name, **settings) as cluster:
+        cluster["last"] = 1
+        yield cluster
+        assert not segments_of(name)
+    with dsm.SavedCheckpoint(tmp_path) as saved:
+        assert saved.find("default", "last").value == 1
+
+
+def before_first_write(monkeypatch, action):
+    write, actions = timer.write_generation, [action]
+
+    def write_generation(*arguments):
+        if actions:
+            actions.pop()()
+        return write(*arguments)
+
+    monkeypatch.setattr(timer, "write_generation", write_generation)
+
+
+def test_second_close_waits_for_the_checkpoint_of_the_first(saving, monkeypatch):
+    second, closes = threading.Thread(target=saving.close), []
+
+    def is_waiting_or_done():
+        frame = sys._current_frames().get(second.ident)
+        return frame is None or frame.f_code.co_qualname == "Turn.__enter__"
+
+    def close_again():
+        second.start()
+        eventually(is_waiting_or_done, "the second close waits")
+        closes.append(saving._handle.closed)
+
+    before_first_write(monkeypatch, close_again)
+    with ThreadPoolExecutor(1) as first:
+        first.submit(saving.close).result(TIMEOUT_S)
+    second.join()
+    assert closes == [False]
+
+
+def test_signal_handler_that_closes_and_exits_during_the_checkpoint(saving, monkeypatch):
+    before_first_write(monkeypatch, lambda: (saving.close(), sys.exit(3)))
+    with pytest.raises(SystemExit, match="3"):
+        saving.close()
