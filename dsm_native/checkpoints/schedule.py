@@ -13,11 +13,11 @@ import os
 
 from dsm_native._base.log import warn
 from dsm_native._base.threads import sleep
+from dsm_native._base.unit import write_interval
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native.checkpoints.final import complete
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, NoReplicasAvailableError
-from dsm_native.nodes.unit import write_interval
 
 _REGION = OWN_REGIONS + "schedule"
 IN_FLIGHT_S = 0.1  # for writes that started before a stop to take their locks

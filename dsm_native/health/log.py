@@ -14,6 +14,7 @@ import sys
 import time
 import weakref
 
+from dsm_native._base import unit
 from dsm_native._base.stale_segments import control_of
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
@@ -22,7 +23,6 @@ from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import DSMError
 from dsm_native.health.subscription import Subscription
 from dsm_native.health.unlinking import report_unlinked
-from dsm_native.nodes import unit
 
 if TYPE_CHECKING:
     import logging

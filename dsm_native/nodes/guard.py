@@ -1,8 +1,8 @@
 """Conduct the stop of a unit, and remove an opened cluster after all participants were killed.
 
 This standalone program runs by path without the package and imports very little. Each unit
-(unit.py) that uses a cluster has one. The cluster does not depend on it. If it is killed, the next
-process to open the cluster starts another guard, and starting any cluster removes expired ones.
+(_base/unit.py) that uses a cluster has one. The cluster does not depend on it. If it is killed, the
+next process to open the cluster starts another, and starting any cluster removes expired ones.
 
 If the cluster expires or has a stored schedule (checkpoints/schedule.py), one guard is *in charge*.
 It sleeps in the kernel until no process keeps the cluster alive (csrc/node/lifetime.h), waits for a
@@ -30,9 +30,10 @@ import sys
 import time
 
 if __package__:
-    from dsm_native.nodes import unit, user
+    from dsm_native._base import unit
+    from dsm_native.nodes import user
 else:
-    sys.path.append(os.path.dirname(__file__))
+    sys.path += [os.path.dirname(__file__), os.path.join(os.path.dirname(__file__), "../_base")]
     unit, user = __import__("unit"), __import__("user")
 
 KEEPING, IN_CHARGE, GUARDED = 0, 64, 67  # csrc/node/file_locks.h

@@ -15,6 +15,8 @@ from collections.abc import Mapping
 from dsm_native import attached
 from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
 from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.unit import GUARD, find_unit
+from dsm_native._base.unit import LINGER_MAX_S as LINGER_MAX_S
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import (
     ABANDONED_S,
@@ -33,8 +35,6 @@ from dsm_native.exceptions import NodeLostError
 from dsm_native.nodes.launch import command, environment, interpreter
 from dsm_native.nodes.restart import Restarts, find_ready_pids
 from dsm_native.nodes.stopping import may_start
-from dsm_native.nodes.unit import GUARD, find_unit
-from dsm_native.nodes.unit import LINGER_MAX_S as LINGER_MAX_S
 
 POLL_S = 0.05  # between checks whether a process that is starting has exited
 CHILD_START_S = 3.0  # for a spawned child to attach, if its parent is killed while it starts

@@ -20,8 +20,8 @@ import struct
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread, guarded, importing, unpatched
+from dsm_native._base.unit import find_unit
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.nodes.unit import find_unit
 
 LOG = 0  # the stream for errors on the logger, beside the descriptors 1 and 2
 TIMEOUT_S = 1.0

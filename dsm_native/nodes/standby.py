@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import importing
+from dsm_native._base.unit import F_OFD_SETLKW, file_lock
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.nodes.launch import environment, interpreter, start_process
 from dsm_native.nodes.marks import write_mark
-from dsm_native.nodes.unit import F_OFD_SETLKW, file_lock
 
 if TYPE_CHECKING:
     import subprocess

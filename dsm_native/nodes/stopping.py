@@ -1,11 +1,11 @@
-"""Applies the stop of a unit (unit.py) and a change of user (user.py) in an attached process."""
+"""Applies the stop of a unit and a change of user (user.py) in an attached process."""
 
 from __future__ import annotations
 
 import os
 
+from dsm_native._base.unit import NO_BACKGROUND_STARTS, NO_STARTS, find_unit, is_locked
 from dsm_native._native.cluster.handle import VISITOR, Handle
-from dsm_native.nodes.unit import NO_BACKGROUND_STARTS, NO_STARTS, find_unit, is_locked
 from dsm_native.nodes.user import read_request, switch_user
 
 

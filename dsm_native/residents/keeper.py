@@ -27,6 +27,7 @@ from typing import Any
 
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.unit import SIGNAL_SPREAD_S
 from dsm_native._native.waiting import version_of
 from dsm_native.exceptions import (
     DSMError,
@@ -37,7 +38,6 @@ from dsm_native.exceptions import (
 )
 from dsm_native.nodes.preparation import take_over
 from dsm_native.nodes.stopping import drop_root
-from dsm_native.nodes.unit import SIGNAL_SPREAD_S
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import registry
 from dsm_native.residents.detached_run import OnNode, Runner, finish_and_log, load_call

@@ -36,12 +36,12 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from dsm_native._base.per_process import PerHandle
+from dsm_native._base.unit import read_stops
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self, version_of
 from dsm_native.exceptions import DSMError, KeyNotFoundError, StoreFullError
 from dsm_native.nodes.status import Process
-from dsm_native.nodes.unit import read_stops
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents.finished import SIGNALS, announce_outcome
 from dsm_native.residents.futures import CANCELLED, FAILURE, encode_failure

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread, sleep
+from dsm_native._base.unit import F_OFD_SETLKW, SIGNAL_SPREAD_S, file_lock
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import decide_restart
@@ -30,7 +31,6 @@ from dsm_native.nodes.restart import describe_exit
 from dsm_native.nodes.status import ExitWatch, Process, identify_process
 from dsm_native.nodes.stopping import may_start
 from dsm_native.nodes.strays import kill_strays
-from dsm_native.nodes.unit import F_OFD_SETLKW, SIGNAL_SPREAD_S, file_lock
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.residents.storage import swap, use_headroom
 from dsm_native.shipping import import_guard

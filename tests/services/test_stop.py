@@ -17,11 +17,11 @@ from processes import await_exit, await_removal, eventually, segments_of
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
+from dsm_native._base.unit import is_locked, read_stops
 from dsm_native._native.cluster.members import LOCK_DESCRIPTOR
 from dsm_native.cli import main
 from dsm_native.cli.service import stop
 from dsm_native.nodes.guard import IN_CHARGE, Guard
-from dsm_native.nodes.unit import is_locked, read_stops
 from dsm_native.residents import registry
 from dsm_native.residents.detached import DetachedFuture
 
@@ -158,7 +158,7 @@ with dsm.open(name, nodes=1, stripes=16) as cluster:
 """
     blocking = "signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])\n"
     child = unit.start(
-        "-c", PRELUDE + "from dsm_native.nodes import unit\n" + blocking + source, name
+        "-c", PRELUDE + "from dsm_native._base import unit\n" + blocking + source, name
     )
     unit.expect("ready")
     [guard], workers = unit.find("guard.py"), unit.find("'dsm_native.node'")

@@ -1,8 +1,8 @@
 """The processes of a cluster in one unit, and the file locks that announce that unit's stop.
 
 A *unit* is a control group, which a service manager stops by sending SIGTERM to all its processes.
-A process that starts after that signal would never get it. The unit's guard (guard.py) gets the
-signal too, and then holds locks that keep the unit's processes from starting others. The kernel
+A process that starts after that signal would never get it. The unit's guard (nodes/guard.py) gets
+the signal too, and then holds locks that keep the unit's processes from starting others. The kernel
 releases them with the guard, so no kill can leave a cluster in that state.
 
 The guard imports this file without the package. `descriptor` is that of the control segment.
