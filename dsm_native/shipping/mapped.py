@@ -11,6 +11,7 @@ import contextlib
 import mmap
 import operator
 import os
+import struct
 import sys
 import weakref
 from bisect import bisect_left
@@ -28,6 +29,8 @@ from dsm_native.shipping.sharing import list_within
 
 _MREMAP_MAYMOVE = 1
 _SHARED, _READ_ONLY = b"-s ", b" r--"  # within the permissions of a mapping
+_NUMBERS = frozenset("?cbBhHiIlLqQnNfdP")  # the formats that `memoryview.cast` accepts
+_NATIVE_ORDER = "@=<" if sys.byteorder == "little" else "@=>"
 _ARROW_CLASSES = ("Array", "Buffer", "ChunkedArray", "RecordBatch", "Table")
 
 
@@ -124,16 +127,21 @@ def _is_record(value: Any) -> bool:
 
 
 def _as_array(view: memoryview) -> tuple[Any, tuple[Any, ...]]:
-    """Return an array over borrowed memory or None, and any cast that restores the view from it."""
-    with contextlib.suppress(ValueError, NotImplementedError):  # released, or unknown to numpy
+    """Return an array over borrowed memory or None, and any cast that restores the view from it.
+
+    Python can index only the formats of plain numbers. A view of another format becomes bytes.
+    """
+    with contextlib.suppress(ValueError):  # it is released
         if type(view.obj) not in (bytes, bytearray) and view.nbytes:
             import numpy
 
-            layout: Any = view.format, view.shape
-            with contextlib.suppress(TypeError, ValueError):  # it has gaps or another format
-                view.cast("B").cast(*layout).release()
+            code = view.format.lstrip(_NATIVE_ORDER)
+            is_number = code in _NUMBERS and struct.calcsize(code) == view.itemsize
+            if view.c_contiguous:
+                layout = (code, view.shape) if is_number else ()
                 return numpy.frombuffer(view.cast("B"), "u1"), layout
-            return numpy.asarray(view), ()
+            if is_number:
+                return numpy.asarray(view).view("u1" if code == "c" else code), ()
     return None, ()
 
 

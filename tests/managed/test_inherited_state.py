@@ -93,6 +93,28 @@ def test_memoryviews_of_every_owner_and_layout_stay_shared(tmp_path):
     assert run(tmp_path, LAYOUTS).stdout == "7 7 7 7 7 True\n"
 
 
+FORMATS = """
+import ctypes, mmap, multiprocessing, dsm_native as dsm
+class Packed(ctypes.Structure):
+    _pack_, _layout_, _fields_ = 1, "ms", [("flag", ctypes.c_char), ("count", ctypes.c_int)]
+def read():
+    state["records"][0] = 7
+    return state["step"], state["text"][0], state["letters"][1], len(state["private"])
+records = multiprocessing.RawArray(Packed, 2)
+state = {"text": memoryview(multiprocessing.RawArray("c", b"abc")), "records": memoryview(records)}
+state |= {"letters": memoryview(mmap.mmap(-1, 8)).cast("c")[::2], "step": 0}
+state["private"] = memoryview((Packed * 4)())[1:]
+with dsm.Pool(1, start_method="fork") as pool:
+    state["step"] = 1
+    print(*pool.apply(read), records[0].flag)
+"""
+
+
+def test_memoryviews_of_characters_and_structures_arrive_and_can_be_indexed(tmp_path):
+    found = run(tmp_path, FORMATS)
+    assert (found.stdout, found.stderr) == ("1 b'a' 0 15 b'\\x07'\n", "")
+
+
 VIEWS = """
 import resource, numpy as np, dsm_native as dsm
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
