@@ -21,8 +21,8 @@ from dsm_native._native import upstream
 from dsm_native._typing import Any
 
 _START_TIMEOUT_S = 10.0  # a thread that has no memory for its first frame never reports
-_JOIN_SLICE_S = 0.05
-_HUB_POLL_S = 0.001
+_JOIN_SLICE_S = 0.02
+_FOREVER = float("inf")
 
 # Background threads hold this lock while they import. A child that was forked in the middle of an
 # import would wait forever for the half-imported module.
@@ -147,11 +147,12 @@ class Thread(threading.Thread):
         self.ends_with_cluster = ends  # interpreter shutdown may wait for it
         self._native_id = 0
         self._native_pid: int | None = None  # set if it runs as a native thread under gevent
+        self._has_finished = False
 
     def start(self) -> None:
         """Start the thread, bypassing gevent if it is active."""
         if green():
-            self._finished, self._native_pid = threading.Event(), os.getpid()
+            self._native_pid = os.getpid()
             start_native(self._run_native)
         else:
             start_in_new_context(super().start)
@@ -164,7 +165,7 @@ class Thread(threading.Thread):
         except BaseException:
             threading.excepthook(threading.ExceptHookArgs([*sys.exc_info(), self]))
         finally:
-            self._finished.set()
+            self._has_finished = True
 
     def run(self) -> None:
         """Record the thread's id and call the target."""
@@ -175,7 +176,7 @@ class Thread(threading.Thread):
         """Return whether the thread is running. This is False in a forked child."""
         if self._native_pid is None:
             return super().is_alive()
-        return self._native_pid == os.getpid() and not self._finished.is_set()
+        return self._native_pid == os.getpid() and not self._has_finished
 
     def is_current(self) -> bool:
         """Return whether the caller is this thread."""
@@ -187,12 +188,9 @@ class Thread(threading.Thread):
             return
         if self._native_pid is None:
             super().join(timeout)
-        elif is_in_hub():
-            deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-            while self.is_alive() and time.monotonic() < deadline:
-                sleep(_HUB_POLL_S)
-        elif timeout is not None:
-            self._finished.wait(timeout)
-        else:  # without a timer, gevent would see nothing to wait for and raise LoopExit
-            while not self._finished.wait(_JOIN_SLICE_S):
-                pass
+            return
+        # An event of gevent serves the greenlets of only one thread, and never its hub.
+        deadline, pause = time.monotonic() + (_FOREVER if timeout is None else timeout), 0.0005
+        while self.is_alive() and (left := deadline - time.monotonic()) > 0:
+            sleep(min(pause, left))
+            pause = min(2 * pause, _JOIN_SLICE_S)

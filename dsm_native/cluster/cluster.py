@@ -87,6 +87,9 @@ def _refuse_misplaced_name(**counts: object) -> None:
             )
 
 
+_closing: set[Cluster] = set()  # a daemon thread may be closing one when the interpreter exits
+
+
 class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
     """Start node processes and store replicated objects in shared memory.
 
@@ -359,19 +362,13 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         if self._turn.get().is_unreachable:  # the interrupted call closes the cluster
             return
         is_owner = self._handle.owner and os.getpid() == self._owner_pid
-        with contextlib.ExitStack() as closing, self._turn.get():
-            closing.callback(self._leave, is_owner)  # even after an interrupt or a raised warning
-            self._finish_work(is_owner)
-
-    def _finish_work(self, is_owner: bool) -> None:
-        timer, self._timer = self._timer, None
         dashboard, self._dashboard = self._dashboard, None
-        with contextlib.ExitStack() as finishing:
-            is_used = not self._handle.forked  # most workers of a pool only inherit it
-            if is_used and timer is not None and (is_owner or self._saves_without_owner):
-                finishing.callback(complete, timer.close)  # it saves what a cache fails to flush
-            elif is_used and not self._is_observer and self is not attached.own():
-                finishing.callback(complete, self._save_if_scheduled)
+        with contextlib.ExitStack() as finishing:  # also after an interrupt, or a raised warning
+            _closing.add(self)
+            finishing.callback(_closing.discard, self)
+            finishing.callback(self._leave, is_owner)
+            if not self._handle.forked:  # most workers of a pool only inherit it
+                finishing.callback(complete, self._save_last, is_owner)
             if dashboard is not None:
                 finishing.callback(dashboard.close)
             self._end_caches()
@@ -379,6 +376,16 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
                 self._detached = self._handle.hand_over()
             if self._filler is not None and is_owner:
                 self._filler.close()
+
+    def _save_last(self, is_owner: bool) -> None:
+        """Take the final checkpoint, which also has the values that a cache failed to flush."""
+        with self._turn.get():
+            timer = self._timer
+            if timer is not None and (is_owner or self._saves_without_owner):
+                timer.close()
+            elif not self._is_observer and self is not attached.own():
+                self._save_if_scheduled()
+            self._timer = None
 
     def _save_if_scheduled(self) -> None:
         try:
@@ -391,7 +398,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
             warn("the final checkpoint of cluster %r failed: %s", self._handle.name, error)
 
     def _leave(self, is_owner: bool) -> None:
-        stops = is_owner and not self._detached
+        self._timer, stops = None, is_owner and not self._detached
         with self._ending_residents() if stops else contextlib.nullcontext():
             self._detach(is_owner)
 
@@ -519,7 +526,7 @@ def visit(name: str) -> Cluster:
 
 def _close_all() -> None:
     end_with_interpreter()
-    for cluster in cast(list[Cluster], attached.clusters()):
+    for cluster in [*_closing.copy(), *cast(list[Cluster], attached.clusters())]:
         if cluster._owner_pid == os.getpid() and not cluster._handle.closed:
             cluster._end_caches()  # cache standbys must not inherit the cluster
             if not cluster._detached:

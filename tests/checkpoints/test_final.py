@@ -1,11 +1,12 @@
-"""Nothing but Ctrl-C keeps a closing cluster from its final checkpoint."""
+"""A closing cluster takes its final checkpoint despite interrupts and other calls of `close`."""
 
+import contextlib
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from processes import TIMEOUT_S, eventually, segments_of
+from processes import TIMEOUT_S, eventually, run, segments_of
 
 import dsm_native as dsm
 from dsm_native.checkpoints import timer
@@ -41,7 +42,7 @@ def test_second_close_waits_for_the_checkpoint_of_the_first(saving, monkeypatch)
 
     def is_waiting_or_done():
         frame = sys._current_frames().get(second.ident)
-        return frame is None or frame.f_code.co_qualname == "Turn.__enter__"
+        return frame is None or frame.f_back.f_code.co_qualname == "Turn.__enter__"
 
     def close_again():
         second.start()
@@ -59,3 +60,33 @@ def test_signal_handler_that_closes_and_exits_during_the_checkpoint(saving, monk
     before_first_write(monkeypatch, lambda: (saving.close(), sys.exit(3)))
     with pytest.raises(SystemExit, match="3"):
         saving.close()
+
+
+def test_backing_store_may_wait_for_another_thread_that_closes(saving):
+    def save(*_):
+        with ThreadPoolExecutor(1) as other:
+            other.submit(saving.close).result(TIMEOUT_S)
+
+    saving.cache("pages", save=save, write="back", flush_delay=3600)["key"] = 1
+    with contextlib.suppress(dsm.ClosedError):  # the flush cannot record its success
+        saving.close()
+
+
+DAEMON = """
+import atexit, sys, threading, dsm_native as dsm
+from dsm_native.checkpoints import timer
+cluster = dsm.open(sys.argv[1], stripes=16, checkpoint_path=sys.argv[2], checkpoint_interval=3600)
+cluster["last"] = 1
+write, began, exits = timer.write_generation, threading.Event(), threading.Event()
+timer.write_generation = lambda *arguments: (began.set(), exits.wait(), write(*arguments))[-1]
+threading.Thread(target=cluster.close, daemon=True).start()
+began.wait()
+atexit.register(exits.set)
+"""
+
+
+def test_exit_waits_for_the_checkpoint_of_a_daemon_thread(name, tmp_path):
+    found = run(DAEMON, name, str(tmp_path))
+    assert (found.returncode, found.stderr, segments_of(name)) == (0, "", [])
+    with dsm.SavedCheckpoint(tmp_path) as saved:
+        assert saved.find("default", "last").value == 1
