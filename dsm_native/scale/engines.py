@@ -86,31 +86,29 @@ def _run_counted(name: str, retries: int, run: Run, *arguments: Any) -> Any:
     return run(*arguments)
 
 
-def _relay_and_release(call: futures.Future[Any]) -> futures.Future[Any]:
-    """Return a future that gets the outcome of Dask's future `call`, and then drops `call`.
+async def _relay(call: Any, future: futures.Future[Any], unfinished: list[Any]) -> None:
+    """In the client's event loop, give `future` the outcome of Dask's future, and release that.
 
-    As long as `call` exists, Dask runs the finished task again if it loses the worker's result.
+    Until then, Dask runs a finished task again if it loses the worker's result. Dask's own executor
+    is not used, because it mistakes or drops an outcome if a connection is lost during the fetch.
     """
-    future, unfinished = futures.Future[Any](), [call]
+    outcome: Any
+    try:
+        outcome = await call
+    except BaseException as error:
+        outcome = error
+    unfinished.clear()
+    if isinstance(outcome, BaseException) and call.cancelled():
+        future.cancel()
+    call.release()
+    if future.set_running_or_notify_cancel():
+        _resolve(future, outcome)
 
-    def pass_cancellation(_: futures.Future[Any]) -> None:
-        for one in unfinished[:]:
-            one.cancel()
 
-    def relay(done: futures.Future[Any]) -> None:
-        unfinished.clear()
-        if done.cancelled():
-            future.cancel()
-        if not future.set_running_or_notify_cancel():
-            return
-        if (error := done.exception()) is None:
-            future.set_result(done.result())
-        else:
-            future.set_exception(error)
-
-    future.add_done_callback(pass_cancellation)
-    call.add_done_callback(relay)
-    return future
+def _cancel_unfinished(unfinished: list[Any], _future: futures.Future[Any]) -> None:
+    for call in unfinished[:]:
+        if not call.done():
+            call.cancel()
 
 
 class DaskEngine:
@@ -127,19 +125,19 @@ class DaskEngine:
         return DaskBoard(self.client.id, self.client)
 
     @cached_property
-    def _executor(self) -> Any:
+    def _counting_client(self) -> Any:
         self.client.run_on_scheduler(_install_start_counter)
-        return self.client.get_executor(pure=False)
+        return self.client
 
     def submit(self, host: Any, retries: int, run: Run, *arguments: Any) -> futures.Future[Any]:
         placement = {} if host is None else {"workers": [host], "allow_other_workers": True}
-        name = f"dsm-{uuid.uuid4().hex}"
-        future = _relay_and_release(
-            self._executor.submit(
-                _run_counted, name, retries, run, *arguments, key=name, **placement
-            )
+        name, future = f"dsm-{uuid.uuid4().hex}", futures.Future[Any]()
+        call = self._counting_client.submit(
+            _run_counted, name, retries, run, *arguments, key=name, pure=False, **placement
         )
-        self._names[future] = name
+        self._names[future], unfinished = name, [call]
+        future.add_done_callback(partial(_cancel_unfinished, unfinished))
+        self.client.loop.add_callback(_relay, call, future, unfinished)
         return future
 
     def withdraw(self, call: futures.Future[Any]) -> bool:

@@ -343,6 +343,8 @@ class HostsExecutor(futures.Executor):
                 "cannot select a host: pass either host=, or near= with an optional region="
             )
         hosts = self._engine.hosts()
+        if not hosts:
+            raise UsageError("cannot select a host: none has joined; start a worker first")
         if near is not None:
             key = encoded_key(near)
             host = region[near] if region is not None else max(

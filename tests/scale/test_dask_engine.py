@@ -1,9 +1,11 @@
-"""Dask retains nothing of a finished call, because it would repeat the call to recover that."""
+"""Each call on Dask gets its outcome, and Dask retains nothing that it would compute again."""
 
 from __future__ import annotations
 
-from processes import eventually
+import pytest
+from processes import TIMEOUT_S, eventually
 
+from dsm_native import UsageError
 from dsm_native.scale import HostsExecutor
 
 
@@ -16,3 +18,34 @@ def test_finished_calls_leave_the_scheduler_while_the_program_has_their_futures(
         unread = pool.map(abs, [-2, -3], chunksize=1)
     eventually(lambda: count_tasks() == 0, "the scheduler forgets the calls")
     assert (succeeded.result(), type(failed.exception()), list(unread)) == (1, ValueError, [2, 3])
+
+
+def test_result_arrives_although_its_worker_is_reported_lost_during_the_fetch(hosts, monkeypatch):
+    gather = hosts.client._gather
+
+    async def gather_and_lose(calls, **options):
+        results = await gather(calls, **options)
+        for call in calls:
+            hosts.client._handle_lost_data(call.key)
+        return results
+
+    monkeypatch.setattr(hosts.client, "_gather", gather_and_lose)
+    with HostsExecutor(hosts.client, linger=0, nodes=1) as pool:
+        assert pool.submit(abs, -1).result(TIMEOUT_S) == 1
+
+
+def test_call_fails_if_the_connection_is_lost_during_the_fetch(hosts, monkeypatch):
+    async def lose_connection(*_, **__):
+        raise ConnectionResetError
+
+    monkeypatch.setattr(hosts.client, "_gather", lose_connection)
+    pool = HostsExecutor(hosts.client, linger=0, nodes=1)
+    assert type(pool.submit(abs, -1).exception(TIMEOUT_S)) is ConnectionResetError
+    pool.shutdown()
+
+
+def test_selecting_a_host_before_any_has_joined_is_refused(hosts, monkeypatch):
+    with HostsExecutor(hosts.client, linger=0, nodes=1) as pool:
+        monkeypatch.setattr(pool._engine, "hosts", dict)
+        with pytest.raises(UsageError, match="none has joined"):
+            pool.at(near="key")
