@@ -13,7 +13,7 @@ from functools import partial
 
 import pytest
 from children import Child
-from processes import eventually
+from processes import await_exit, eventually
 from storages import counted
 
 import dsm_native as dsm
@@ -61,9 +61,10 @@ def test_next_caller_loads_immediately_after_the_loader_is_killed(shared, label)
             with Child(partial(next_one, key)) as other:
                 assert other.receive() == "asks"
                 assert other.is_silent(0.03)
-                killed = time.monotonic()
                 loader.kill()
-                return other.receive() - killed < 0.04
+                await_exit(loader.pid)  # which can take long on a busy machine
+                exited = time.monotonic()
+                return other.receive() - exited < 0.04
 
     eventually(at_once, "a round in which the next one does not wait")
 

@@ -14,7 +14,17 @@ import uuid
 
 import numpy as np
 import pytest
-from processes import await_removal, environment, eventually, node_pids, run, segments_of
+from processes import (
+    await_exit,
+    await_removal,
+    environment,
+    eventually,
+    node_pids,
+    run,
+    segments_of,
+    started,
+    stop,
+)
 
 import dsm_native as dsm
 from dsm_native import cli
@@ -37,16 +47,18 @@ def json_output(*arguments):
 
 def kill_whole_cluster(name):
     """Create a cluster and kill all its processes at once, so that none cleans up."""
-    run(f"""
-import dsm_native as dsm, os, signal
+    source = f"""
+import dsm_native as dsm
 cluster = dsm.Cluster(nodes=2, name={name!r}, stripes=64)
-pids = [node.pid for node in cluster.nodes]
-for pid in pids:
-    os.kill(pid, signal.SIGSTOP)
-for pid in pids + [os.getpid()]:
-    os.kill(pid, signal.SIGKILL)
-""")
-    eventually(lambda: not node_pids(name), "the killed are gone")
+print(*(node.pid for node in cluster.nodes), flush=True)
+input()
+"""
+    with started(source) as owner:
+        victims = [*map(int, owner.stdout.readline().split()), owner.pid]
+        stop(*reversed(victims))  # the owner too, or it would replace a node
+        for pid in victims:
+            os.kill(pid, signal.SIGKILL)
+        await_exit(*victims)
 
 
 def output_for_dead_cluster(name, command, expected):

@@ -192,7 +192,7 @@ sys.stdin.readline()
 def test_attach_removes_a_cluster_whose_processes_were_all_killed(name):
     source = f"""
 import dsm_native as dsm, os, signal
-cluster = dsm.Cluster({SMALL}, name={name!r})
+cluster = dsm.Cluster({SMALL}, name={name!r}, recovery="none")  # a replacement would survive
 pids = [node.pid for node in cluster.nodes]
 print(*pids)
 for number in (signal.SIGSTOP, signal.SIGKILL):
