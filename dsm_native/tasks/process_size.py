@@ -11,6 +11,7 @@ import mmap
 import os
 import resource
 import sys
+import time
 
 from dsm_native._native.tasks.payload import untouched_bytes
 
@@ -19,6 +20,9 @@ BLOCK_BYTES = 32 << 20  # the unit in which mimalloc divides its reserve
 _PIECE_BYTES = 1 << 20  # the unit in which the free part of a block is measured
 _HEADER_BYTES = 64  # at least that of a `bytes` object
 _IMPOSSIBLE_BYTES = 1 << 60
+_PURGE_PAUSES_S = (0.001, 0.004, 0.015, 0.08, 0.4)
+
+_free_blocks = 0  # at the previous measurement
 
 
 def read_sizes() -> tuple[int, int]:
@@ -41,9 +45,23 @@ def occupy_reserve(blocks: list[bytes]) -> int:
     if not HAS_RESERVE:
         return 0
     pieces: list[bytes] = []
-    _allocate_all(blocks, BLOCK_BYTES * 7 // 8)
+    _allocate_blocks(blocks)
     _allocate_all(pieces, _PIECE_BYTES - _HEADER_BYTES)
     return len(blocks) * BLOCK_BYTES + len(pieces) * _PIECE_BYTES
+
+
+def _allocate_blocks(blocks: list[bytes]) -> None:
+    """Occupy the free blocks. If most have vanished, wait briefly for them to return.
+
+    A thread that exits makes mimalloc purge the free blocks, which are unavailable meanwhile.
+    """
+    global _free_blocks
+    for pause in (*_PURGE_PAUSES_S, 0):
+        _allocate_all(blocks, BLOCK_BYTES * 7 // 8)
+        if len(blocks) >= _free_blocks // 2 - 1:
+            break
+        time.sleep(pause)
+    _free_blocks = len(blocks)
 
 
 def _allocate_all(objects: list[bytes], size: int) -> None:

@@ -220,6 +220,17 @@ def test_detached_task_has_the_limit_of_its_executor(cluster):
     assert isinstance(future.exception(WAIT_S), MemoryError)
 
 
+def test_measurement_waits_for_blocks_that_a_purge_hides(monkeypatch):
+    found = iter([28, 0, 0, 28])
+    monkeypatch.setattr(process_size, "_free_blocks", 0)
+    monkeypatch.setattr(
+        process_size, "_allocate_all", lambda blocks, _size: blocks.extend([b""] * next(found))
+    )
+    for blocks in ([], []):
+        process_size._allocate_blocks(blocks)
+        assert len(blocks) == 28
+
+
 def test_forked_pool_does_not_count_inherited_memory():
     inherited = mmap.mmap(-1, 500 * MIB, flags=mmap.MAP_PRIVATE)
     with inherited, dsm.Pool(1, start_method="fork", memory_limit="64M") as pool:
