@@ -52,7 +52,7 @@ _caller_cluster: str | None = (
 _applications: weakref.WeakSet[Any] = weakref.WeakSet()
 before_child_closes: list[Callable[[], None]] = []  # finish work at the exit of a child process
 PRIVATE = ".private"  # the name suffix of clusters that managers and pools create
-OF_FAMILY = ".mp" + PRIVATE  # the suffix for `mp.Manager`, which only a process's descendants use
+MP_PRIVATE = ".mp" + PRIVATE  # the name suffix of the cluster that `mp.Manager` creates
 
 
 def add(cluster: ClusterLike) -> None:

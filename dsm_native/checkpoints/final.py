@@ -5,13 +5,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from dsm_native._base.threads import is_in_hub, sleep, unpatched
+from dsm_native._base.threads import is_in_hub, sleep
 from dsm_native._typing import Any
 
 _POLL_S = 0.005
 
 
-def complete(save: Callable[..., object], *arguments: object) -> None:
+def retry_if_interrupted(save: Callable[..., object], *arguments: object) -> None:
     """Call `save` again if `sys.exit` or gevent interrupts it, and then pass the interrupt on."""
     try:
         save(*arguments)
@@ -22,26 +22,27 @@ def complete(save: Callable[..., object], *arguments: object) -> None:
         raise
 
 
-class Turn:
-    """The right to save a closing cluster. Its holder must not wait for a user's code."""
+class SaveLock:
+    """Lets one caller at a time save a closing cluster. The holder must not wait for user code.
+
+    One atomic `setdefault` both takes the lock and names its holder, so a signal handler never
+    finds one without the other. It also works between greenlets and native threads.
+    """
 
     def __init__(self) -> None:
-        self._lock = unpatched("_thread", "allocate_lock")()  # native threads also close clusters
-        self._holder = (0, 0)  # the native thread, and the thread or greenlet
+        self._state: dict[str, tuple[int, int]] = {}  # "holder": the result of `_identify_caller`
         self._was_awaited = False
 
     @property
-    def is_unreachable(self) -> bool:
+    def is_holder_suspended(self) -> bool:
         """Whether the caller is a signal handler that has suspended the holder."""
-        native, ident = self._holder
-        return native == threading.get_native_id() and (
-            ident == threading.get_ident() or is_in_hub()
-        )
+        holder, caller = self._state.get("holder", (0, 0)), _identify_caller()
+        return holder == caller or (holder[0] == caller[0] and is_in_hub())
 
     def __enter__(self) -> None:
-        while not self._lock.acquire(blocking=False):
+        caller = _identify_caller()
+        while self._state.setdefault("holder", caller) != caller:
             sleep(_POLL_S)
-        self._holder = threading.get_native_id(), threading.get_ident()
         # The interpreter's exit waits for the holder, so it must not freeze a daemon thread.
         thread: Any = threading.current_thread()
         self._was_awaited = getattr(thread, "ends_with_cluster", False)
@@ -49,5 +50,10 @@ class Turn:
 
     def __exit__(self, *exception: object) -> None:
         thread: Any = threading.current_thread()
-        thread.ends_with_cluster, self._holder = self._was_awaited, (0, 0)
-        self._lock.release()
+        thread.ends_with_cluster = self._was_awaited
+        self._state.clear()
+
+
+def _identify_caller() -> tuple[int, int]:
+    """Return the ids of the native thread and, under gevent, of the greenlet."""
+    return threading.get_native_id(), threading.get_ident()

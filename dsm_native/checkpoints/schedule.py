@@ -16,7 +16,7 @@ from dsm_native._base.threads import sleep
 from dsm_native._base.unit import write_interval
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import VISITOR, Handle
-from dsm_native.checkpoints.final import complete
+from dsm_native.checkpoints.final import retry_if_interrupted
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, NoReplicasAvailableError
 
 _REGION = OWN_REGIONS + "schedule"
@@ -72,7 +72,7 @@ def _end(handle: Handle) -> None:
     handle.retain()
     handle.stop()
     try:
-        complete(save_after_stop, handle)
+        retry_if_interrupted(save_after_stop, handle)
     finally:
         handle.unlink()
 

@@ -37,7 +37,7 @@ from dsm_native._native.cluster.handle import VISITOR, Handle, close_all, end_wi
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, node_table, set_pace
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, Self, cast, defer_imports
-from dsm_native.checkpoints.final import Turn, complete
+from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
 from dsm_native.checkpoints.schedule import end_if_last, read_schedule, save_if_scheduled
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
@@ -256,7 +256,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
 
     def _set_up(self, handle: Handle, lock_timeout: float) -> None:
         self._timer = None
-        self._turn = PerProcess(Turn)
+        self._save_lock = PerProcess(SaveLock)
         handle.lock_timeout = lock_timeout
         self._handle = handle
         self._owner_pid = os.getpid() if handle.owner else 0
@@ -359,7 +359,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         return self._handle.closed
 
     def _shut_down(self) -> None:
-        if self._turn.get().is_unreachable:  # the interrupted call closes the cluster
+        if self._save_lock.get().is_holder_suspended:  # the interrupted call closes the cluster
             return
         is_owner = self._handle.owner and os.getpid() == self._owner_pid
         dashboard, self._dashboard = self._dashboard, None
@@ -368,7 +368,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
             finishing.callback(_closing.discard, self)
             finishing.callback(self._leave, is_owner)
             if not self._handle.forked:  # most workers of a pool only inherit it
-                finishing.callback(complete, self._save_last, is_owner)
+                finishing.callback(retry_if_interrupted, self._save_last, is_owner)
             if dashboard is not None:
                 finishing.callback(dashboard.close)
             self._end_caches()
@@ -379,7 +379,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
 
     def _save_last(self, is_owner: bool) -> None:
         """Take the final checkpoint, which also has the values that a cache failed to flush."""
-        with self._turn.get():
+        with self._save_lock.get():
             timer = self._timer
             if timer is not None and (is_owner or self._saves_without_owner):
                 timer.close()
@@ -421,11 +421,11 @@ class Cluster(NamedObjects, Elastic, Tasks, Residents, Maintenance):
         self._refusals.withdraw_if_fatal()
         try:
             close_values(handle)
-            with self._turn.get():
+            with self._save_lock.get():
                 if self._has_schedule and (scheduler is not None or has_residents(handle)):
                     end_if_last(handle)
         finally:
-            with self._turn.get():
+            with self._save_lock.get():
                 handle.close()
 
     def close(self) -> None:

@@ -52,7 +52,6 @@ _MESSAGES = {
 }
 _RESTART = INFO, "node {0.node} (pid {0.pid}) exited for a requested restart"
 _STOP = INFO, "process {0.pid} exited while its unit was stopping"
-_DEATHS = ("dead", "client_dead", "owner_dead")
 _POLL_S = 0.01
 
 
@@ -140,17 +139,19 @@ class EventLog:
         self.subscription = _LogSubscription(handle, self._log_event, self._hand_over)
 
     def _log_event(self, event: NodeEvent) -> None:
+        from dsm_native.health.failures import DEATHS  # loaded by `_prepare_logging`
+
         if event.kind not in _MESSAGES:
             return
         level, text = _RESTART if event.detected_by == "restart" else _MESSAGES[event.kind]
         logger = get_logger(level)
         if logger is not None and (self._holds_lock or self._take_over(event)):
-            if event.kind in _DEATHS and event.detected_by == "kernel" and self._await_stop(event):
+            if event.kind in DEATHS and event.detected_by == "kernel" and self._await_stop(event):
                 level, text = _STOP
             logger.log(level, "cluster %r: %s", self._name, text.format(event))
 
     def _await_stop(self, event: NodeEvent) -> bool:
-        """Return whether this unit stops. Its guard may respond later than the process died."""
+        """Return whether this unit is stopping. Wait briefly for its guard to announce that."""
         own, deadline = unit.find_unit(), event.monotonic + unit.SIGNAL_SPREAD_S
         while not self._is_locked(unit.NO_BACKGROUND_STARTS + own):
             is_over = self.subscription.is_closing or time.monotonic() > deadline

@@ -7,14 +7,14 @@ from multiprocessing.context import BaseContext
 from multiprocessing.pool import Pool
 from typing import Any
 
-from dsm_native.attached import OF_FAMILY
+from dsm_native.attached import MP_PRIVATE
 from dsm_native.managed import manager
 
 
 class Manager(manager.Manager):
     """A `dsm_native.Manager` whose pools come from a context."""
 
-    _suffix = OF_FAMILY
+    _suffix = MP_PRIVATE
 
     def __init__(self, context: BaseContext) -> None:
         super().__init__()

@@ -141,7 +141,7 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S, *, starts: bool =
     lock = GUARD + find_unit()
     if not is_needed or has_guard(handle, lock):
         return
-    if handle.name.endswith(attached.OF_FAMILY):  # no restarted program can find it
+    if handle.name.endswith(attached.MP_PRIVATE):  # no restarted program can find it
         grace_s = CHILD_START_S
     save = f"import dsm_native.checkpoints.schedule as s; s.save_as_visitor({handle.name!r})"
     end = (

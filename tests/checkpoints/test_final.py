@@ -10,6 +10,7 @@ from processes import TIMEOUT_S, eventually, run, segments_of
 
 import dsm_native as dsm
 from dsm_native.checkpoints import timer
+from dsm_native.checkpoints.final import SaveLock
 
 
 @pytest.fixture(params=["Cluster", "open"])
@@ -42,7 +43,7 @@ def test_second_close_waits_for_the_checkpoint_of_the_first(saving, monkeypatch)
 
     def is_waiting_or_done():
         frame = sys._current_frames().get(second.ident)
-        return frame is None or frame.f_back.f_code.co_qualname == "Turn.__enter__"
+        return frame is None or frame.f_back.f_code.co_qualname == "SaveLock.__enter__"
 
     def close_again():
         second.start()
@@ -90,3 +91,15 @@ def test_exit_waits_for_the_checkpoint_of_a_daemon_thread(name, tmp_path):
     assert (found.returncode, found.stderr, segments_of(name)) == (0, "", [])
     with dsm.SavedCheckpoint(tmp_path) as saved:
         assert saved.find("default", "last").value == 1
+
+
+def test_holder_can_take_the_lock_again_after_an_interrupt():
+    def take_twice():
+        lock.__enter__()  # Ctrl-C just after this skips the release
+        with lock:
+            states.append(lock.is_holder_suspended)
+        states.append(lock.is_holder_suspended)
+
+    lock, states = SaveLock(), []
+    threading.Thread(target=take_twice, daemon=True).start()
+    eventually(lambda: states == [True, False], "the lock is taken again and released")
