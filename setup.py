@@ -2,37 +2,37 @@
 
 Object files stay under build/. One is compiled again only if its source or a header that the
 compiler listed for it has changed. DSM_CFLAGS adds compiler flags, which override the defaults.
-DSM_CYTHON_CACHE names a directory in which several builds share Cython's output.
 """
 
-import gc
 import os
 import runpy
-import shutil
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from glob import glob
 
-from Cython import __path__ as cython_path
-from Cython import __version__ as cython_version
-from Cython.Build import cythonize
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+from setuptools.command.sdist import sdist
 
 NATIVE = "dsm_native._native"
 SHARED = f"{NATIVE}._cyutility"  # Cython's utility code, shared by all bindings
 LIBRARY = f"{NATIVE}._library"
 BINDINGS = sorted(glob("dsm_native/_native/**/*.pyx", recursive=True))
 SHARED_SOURCE = SHARED.replace(".", "/") + ".c"
+GENERATED = [SHARED_SOURCE, *(f"{path[:-4]}.c" for path in BINDINGS)]
 CORE = sorted(glob("csrc/*/*.c"))
 # These modules let tests call the protocol cores. An installed package does not contain them.
 IN_PLACE = {"--inplace", "editable_wheel", "develop"} & {*sys.argv}
 FOR_TESTS = glob("tests/protocols/*.pyx") if IN_PLACE else []
 MACHINE = runpy.run_path("scripts/machine.py")
+TRANSLATOR = "scripts/translate.py"
+name_module = runpy.run_path(TRANSLATOR)["name_module"]
 PROCESSORS = MACHINE["count_compilers"]()
-FLAGS = ["-std=gnu11", "-g0", "-Wall", "-Wextra", "-Wno-unused-parameter", "-fvisibility=hidden"]
+FLAGS = ["-std=gnu11", "-g0", "-fvisibility=hidden"]
+# The analyses behind the warnings take time, and only developers read them.
+FLAGS += ["-Wall", "-Wextra", "-Wno-unused-parameter"] if IN_PLACE else ["-Wno-all"]
 FLAGS += ["-fno-lto"]  # or a Python built with -flto would compile everything on one CPU
-FLAGS += ["--param=ggc-min-heapsize=262144"]  # in KiB; gcc then rarely collects its garbage
 FLAGS += ["-fno-plt"]  # saves a jump in each call into Python
 USER_FLAGS = os.environ.get("DSM_CFLAGS", "").split()
 CORE_FLAGS = [*FLAGS, "-O3", "-fPIC"]
@@ -58,17 +58,32 @@ HOT = (
     "worker_endpoint.pyx",
 )
 # The steps of a read exceed gcc's inlining limit, and calling them costs a tenth of a get.
-HOT_FLAGS = [*BINDING_FLAGS, "-O3", "--param=max-inline-insns-single=1000"]
+GCC_HOT_FLAGS = ["--param=max-inline-insns-single=1000"]
+# These passes take a sixth of gcc's time on the bindings, and save no instructions in their calls.
+# Jump threading and range propagation are slow too, but a read needs a tenth more without them.
+SLOW_PASSES = ("schedule-insns2", "gcse", "tree-pta", "ipa-modref")
+GCC_BINDING_FLAGS = [f"-fno-{name}" for name in SLOW_PASSES]
+# These only set up or inspect a cluster. -Og takes two thirds of the time of -O1.
+RARE = ("/census.c", "/check.c", "/members.c", "/nodes.c", "/array_directory.c", "/sigterm.c")
 # The simulator spends its time in Python and in the core, and not in these bindings.
 COLD = ("dsm_native/_native/testing/", "tests/")
 
 
-def choose_flags(source: str) -> list[str]:
+def accepts_flags(compiler: list[str], flags: list[str]) -> bool:
+    command = [*compiler, *flags, "-fsyntax-only", "-x", "c", os.devnull]
+    return subprocess.run(command, capture_output=True).returncode == 0
+
+
+def choose_flags(source: str, is_gcc: bool) -> list[str]:
     if source in CORE:
         return CORE_FLAGS
     if source.startswith(COLD):
         return [*BINDING_FLAGS, "-O0", "-U_FORTIFY_SOURCE"]
-    return HOT_FLAGS if f"{source[:-2]}.pyx".endswith(HOT) else BINDING_FLAGS
+    if source.endswith(RARE):
+        return [*BINDING_FLAGS, "-Og", "-Wno-uninitialized"]
+    if f"{source[:-2]}.pyx".endswith(HOT):
+        return [*BINDING_FLAGS, "-O3", *GCC_HOT_FLAGS, *(GCC_BINDING_FLAGS if is_gcc else ())]
+    return [*BINDING_FLAGS, *(GCC_BINDING_FLAGS if is_gcc else ())]
 
 
 def current(target: str, notes: str) -> bool:
@@ -88,20 +103,41 @@ def is_newer(targets: list[str], sources: list[str]) -> bool:
     return min(map(os.path.getmtime, targets)) >= max(map(os.path.getmtime, sources))
 
 
+def translate_bindings() -> None:
+    """Run Cython, unless this is an unchanged source distribution, which has its output.
+
+    Only the commands that need the C files call this: pip runs setup.py three times, and Cython
+    takes seconds to find that nothing has changed.
+    """
+    sources = glob("dsm_native/_native/**/*.p[yx][xdi]", recursive=True)
+    if os.path.exists("PKG-INFO") and is_newer(GENERATED, sources):
+        return
+    if subprocess.call([sys.executable, TRANSLATOR, SHARED_SOURCE, *BINDINGS, *FOR_TESTS]):
+        sys.exit("cannot build dsm_native: Cython failed")
+
+
+class SourceDistribution(sdist):
+    def run(self) -> None:
+        translate_bindings()
+        super().run()
+
+
 class Build(build_ext):
     def finalize_options(self) -> None:
         super().finalize_options()
         self.build_temp = f"build/objects-{sys.implementation.cache_tag}"
 
     def build_extensions(self) -> None:
-        print(f"compiling the core and its bindings on {PROCESSORS} CPUs: about a minute")
-        # Huge pages for its heap save the compiler page faults.
-        os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
-        sources = CORE + [source for extension in self.extensions for source in extension.sources]
-        sources.sort(key=os.path.getsize, reverse=True)  # so that all CPUs finish together
+        print(f"compiling the core and its bindings on {PROCESSORS} CPUs: a minute or two")
+        self.is_gcc = accepts_flags(self.compiler.compiler_so, GCC_BINDING_FLAGS)
+        sources = [source for extension in self.extensions for source in extension.sources]
         with ThreadPoolExecutor(PROCESSORS) as pool:
+            translation = pool.submit(translate_bindings)  # which starts on one CPU
+            core_objects = pool.map(self.compile_source, CORE)
+            translation.result()
+            sources.sort(key=os.path.getsize, reverse=True)  # so that all CPUs finish together
             objects = dict(zip(sources, pool.map(self.compile_source, sources), strict=True))
-        core = self.archive_core([objects[source] for source in CORE])
+        core = self.archive_core(list(core_objects))
         for extension in self.extensions:
             self.compiler.link_shared_object(
                 [*(objects[source] for source in extension.sources), core],
@@ -112,7 +148,8 @@ class Build(build_ext):
     def compile_source(self, source: str) -> str:
         (target,) = self.compiler.object_filenames([source], output_dir=self.build_temp)
         if not current(target, f"{target}.d"):
-            flags = ["-Icsrc", *choose_flags(source), *USER_FLAGS, "-MMD", "-MF", f"{target}.d"]
+            flags = ["-Icsrc", *choose_flags(source, self.is_gcc), *USER_FLAGS]
+            flags += ["-MMD", "-MF", f"{target}.d"]
             self.compiler.compile([source], self.build_temp, extra_postargs=flags)
         return target
 
@@ -124,10 +161,6 @@ class Build(build_ext):
                 os.remove(library)  # drops the objects of deleted sources
             self.compiler.create_static_lib(objects, "dsm_core", self.build_temp)
         return library
-
-
-def name_module(path: str) -> str:
-    return path.partition(".")[0].replace("/", ".")
 
 
 def check_bindings() -> None:
@@ -151,56 +184,13 @@ def remove_orphans() -> None:
                         os.remove(path)
 
 
-def choose_cache_options() -> dict[str, object]:
-    """Return the options with which Cython uses DSM_CYTHON_CACHE.
-
-    A cache key includes the paths of Cython's own declarations, which differ between environments.
-    All builds therefore read them from one copy.
-    """
-    if not (folder := os.environ.get("DSM_CYTHON_CACHE")):
-        return {}
-    declarations = f"{folder}/includes-{cython_version}"
-    if not os.path.exists(declarations):
-        shutil.copytree(f"{cython_path[0]}/Includes", declarations)
-    return {"cache": f"{folder}/output", "include_path": [".", declarations]}
-
-
-def translate_bindings() -> None:
-    cythonize(
-        [
-            *(Extension(name_module(path), [path]) for path in BINDINGS + FOR_TESTS),
-            Extension(SHARED, [SHARED_SOURCE]),
-        ],
-        nthreads=PROCESSORS,
-        shared_utility_qualified_name=SHARED,
-        compiler_directives={
-            "language_level": 3,
-            "boundscheck": False,
-            "wraparound": False,
-            "binding": False,
-            "embedsignature": True,
-            "embedsignature.format": "clinic",
-            "emit_code_comments": False,
-            "freethreading_compatible": True,
-        },
-        **choose_cache_options(),
-    )
-
-
 def list_extensions() -> list[Extension]:
-    """Run Cython, unless this is an unchanged source distribution, which has its output."""
-    generated = [SHARED_SOURCE, *(f"{path[:-4]}.c" for path in BINDINGS)]
-    sources = glob("dsm_native/_native/**/*.p[yx][xdi]", recursive=True)
-    if not (os.path.exists("PKG-INFO") and is_newer(generated, sources)):
-        translate_bindings()
     for_tests = [Extension(name_module(path), [f"{path[:-4]}.c"]) for path in FOR_TESTS]
-    return [Extension(LIBRARY, generated), *for_tests]
+    return [Extension(LIBRARY, GENERATED), *for_tests]
 
 
-# From Python 3.14 on, Cython's worker processes import this file.
 if __name__ == "__main__":
-    gc.set_threshold(1_000_000)  # frequent collections cost Cython a tenth of its time
     MACHINE["check_requirements"]()
     check_bindings()
     remove_orphans()
-    setup(cmdclass={"build_ext": Build}, ext_modules=list_extensions())
+    setup(cmdclass={"build_ext": Build, "sdist": SourceDistribution}, ext_modules=list_extensions())

@@ -189,6 +189,6 @@ def test_checking_histories_needs_no_extension():
     assert not judges
 
 
-def test_importing_setup_builds_nothing():
+def test_importing_the_translator_builds_nothing():
     """From Python 3.14 on, the processes in which Cython works import it."""
-    assert "Build" in runpy.run_path(str(ROOT / "setup.py"), run_name="__mp_main__")
+    assert "translate" in runpy.run_path(str(ROOT / "scripts/translate.py"))
