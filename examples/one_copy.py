@@ -44,7 +44,7 @@ def run_job(label, module, prepare, table, kills):
 
 
 if __name__ == "__main__":
-    print(f"{WORKERS} workers add up the stock of {PRODUCTS:,} products.", flush=True)
+    print(f"{WORKERS} spawned workers add up the stock of {PRODUCTS:,} products.", flush=True)
     table = {f"product {n}": {"cents": n % 9973, "stock": [n % 7, n]} for n in range(PRODUCTS)}
     ours = run_job("dsm_native.mp, frozen", mp, freeze, table, kills=1)
     standard = run_job("multiprocessing", multiprocessing, lambda plain: plain, table, kills=0)

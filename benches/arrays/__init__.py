@@ -1,1 +1,1 @@
-"""Arrays and data frames."""
+"""Arrays, data frames and bulk loads."""

@@ -207,6 +207,7 @@ def _tiles(history: History) -> str:
     rate = history.rates[-1][1] if history.rates else 0.0
     unstarted = all(state_text(node) == "unstarted" for node in nodes)
     used, taken, limit = history.memory[-1][1], history.stats["shm_bytes"], history.memory_limit
+    limit_text = size(limit).replace(" ", "&nbsp;")
     tiles = [
         (
             f"{alive} of {len(nodes)}",
@@ -216,7 +217,7 @@ def _tiles(history: History) -> str:
         (f"{rate:,.0f}", "tasks per second", line(history.rates, history.now, "rate")),
         (f"{running:,} + {queued:,}", "tasks running + queued", ""),
         (size(used), "stored data", line(history.memory, history.now, "memory")),
-        (size(taken), f"shared memory, of a limit of {size(limit)}", _meter(taken, limit)),
+        (size(taken), f"shared memory, of a limit of {limit_text}", _meter(taken, limit)),
     ]
     for pid, (done, items) in history.maps.items():
         label = f"of {items:,} items mapped by pid {pid}"
