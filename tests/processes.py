@@ -36,6 +36,8 @@ WARNING_RULES = (
     "error::PendingDeprecationWarning",
     "ignore:This process:DeprecationWarning",
     "ignore:pkg_resources:DeprecationWarning",  # the agents of the oldest Ray import it
+    # Python 3.15 warns when it formats a traceback of `__mp_main__`, also in the standard pool.
+    "ignore:Module globals is missing a __spec__.loader:DeprecationWarning",
 )
 TIMEOUT_S = 20.0
 _serial = itertools.count(1)

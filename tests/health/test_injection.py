@@ -79,19 +79,21 @@ def test_a_client_may_inject(faulty):
 
 def test_bits_are_flipped_at_the_reported_positions(faulty):
     path = f"{stale_segments.FOLDER}/{stale_segments.segment_of(faulty.name, 0)}"
-    with open(path, "rb") as file:
-        before = file.read()
+
+    def read_segment():
+        with open(path, "rb") as file:  # without the header, whose hints change with time
+            return bytes(4096) + file.read()[4096:]
+
+    before = read_segment()
     damage = faulty.faults.corrupt(0, flips=5, seed=3)
-    with open(path, "rb") as file:
-        after = file.read()
+    after = read_segment()
     changed = np.flatnonzero(np.frombuffer(before, "u1") != np.frombuffer(after, "u1")).tolist()
     assert changed == sorted(set(damage.offsets))
     assert (damage.node, damage.area, damage.seed, damage.zeroed) == (0, "data", 3, False)
     assert all((before[at] ^ after[at]).bit_count() == 1 for at in changed)
     again = faulty.faults.corrupt(0, flips=5, seed=3)
     assert again.offsets == damage.offsets
-    with open(path, "rb") as file:
-        assert file.read() == before  # the same bits, flipped back
+    assert read_segment() == before  # the same bits, flipped back
     assert faulty.check().clean
 
 
