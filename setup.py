@@ -32,6 +32,7 @@ PROCESSORS = MACHINE["count_compilers"]()
 FLAGS = ["-std=gnu11", "-g0", "-fvisibility=hidden"]
 # The analyses behind the warnings take time, and only developers read them.
 FLAGS += ["-Wall", "-Wextra", "-Wno-unused-parameter"] if IN_PLACE else ["-Wno-all"]
+FLAGS += ["-Wformat"]  # without it, gcc rejects -Werror=format-security in CFLAGS
 FLAGS += ["-fno-lto"]  # or a Python built with -flto would compile everything on one CPU
 FLAGS += ["-fno-plt"]  # saves a jump in each call into Python
 USER_FLAGS = os.environ.get("DSM_CFLAGS", "").split()
@@ -60,10 +61,10 @@ HOT = (
 # The steps of a read exceed gcc's inlining limit, and calling them costs a tenth of a get.
 GCC_HOT_FLAGS = ["--param=max-inline-insns-single=1000"]
 # These passes take a sixth of gcc's time on the bindings, and save no instructions in their calls.
-# Jump threading and range propagation are slow too, but a read needs a tenth more without them.
+# Keep jump threading and range propagation: they save a tenth of the instructions of a read.
 SLOW_PASSES = ("schedule-insns2", "gcse", "tree-pta", "ipa-modref")
 GCC_BINDING_FLAGS = [f"-fno-{name}" for name in SLOW_PASSES]
-# These only set up or inspect a cluster. -Og takes two thirds of the time of -O1.
+# These bindings only set up or inspect a cluster. -Og takes two thirds of the time of -O1.
 RARE = ("/census.c", "/check.c", "/members.c", "/nodes.c", "/array_directory.c", "/sigterm.c")
 # The simulator spends its time in Python and in the core, and not in these bindings.
 COLD = ("dsm_native/_native/testing/", "tests/")
@@ -132,7 +133,7 @@ class Build(build_ext):
         self.is_gcc = accepts_flags(self.compiler.compiler_so, GCC_BINDING_FLAGS)
         sources = [source for extension in self.extensions for source in extension.sources]
         with ThreadPoolExecutor(PROCESSORS) as pool:
-            translation = pool.submit(translate_bindings)  # which starts on one CPU
+            translation = pool.submit(translate_bindings)  # its first seconds use only one CPU
             core_objects = pool.map(self.compile_source, CORE)
             translation.result()
             sources.sort(key=os.path.getsize, reverse=True)  # so that all CPUs finish together
