@@ -243,6 +243,19 @@ def opening_with(opener: Callable[[Any, int], int]) -> Iterator[None]:
                 vars(module)["open"] = original
 
 
+def list_pending_text(file: io.TextIOWrapper) -> list[str | bytes]:
+    """Return the text that a wrapper has not passed to its buffer. Its `tell` would flush that."""
+    import gc
+
+    parts = gc.get_referents(file)
+    if tuple in map(type, parts):  # the decoder's state, so any text is input
+        return []
+    settings = file.encoding, file.errors, "", "\n", "\r", "\r\n"
+    texts = [one for one in parts if type(one) is str and one not in settings]
+    encoded = [one for one in parts if type(one) is bytes and one]
+    return [*texts, *encoded, *(one for part in parts if type(part) is list for one in part)]
+
+
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _HEAP_BYTES_MAX = 1 << 28  # of freed memory at the top of the heap
 _HEAP_BLOCK_BYTES_MAX = 1 << 25  # the highest value to which glibc raises its own threshold

@@ -36,8 +36,7 @@ _ARCHIVES = {  # only `close` completes these; an earlier one may write into a l
 }
 _completing = threading.Lock()  # the cluster may stop during the node's removal
 _completed = threading.Event()
-_spared: set[int] = set()  # descriptors
-list_spared: Callable[[], set[int]] = set  # replaced on a worker that has run the script
+exemptions: list[Callable[[Any], bool]] = []  # each selects files that the exit must skip
 
 
 def _find_instances(kinds: set[int]) -> list[Any]:
@@ -62,7 +61,7 @@ def get_descriptor(file: Any) -> int:
 
 
 def _is_spared(file: Any) -> bool:
-    return bool(_spared) and get_descriptor(file) in _spared
+    return any(is_exempt(file) for is_exempt in exemptions)
 
 
 def _flush_files(files: list[Any]) -> None:
@@ -95,7 +94,7 @@ def _free_globals(names: Globals, is_deferred: bool) -> None:
                     gc.collect()
 
 
-def list_archive_types() -> tuple[type, ...]:
+def _list_archive_types() -> tuple[type, ...]:
     """Return the archive classes whose modules are imported."""
     loaded = (getattr(sys.modules.get(module), name, None) for module, name in _ARCHIVES.items())
     return tuple(filter(None, loaded))
@@ -103,12 +102,12 @@ def list_archive_types() -> tuple[type, ...]:
 
 def list_file_objects() -> list[Any]:
     """Return all buffered files and archives. This visits every object."""
-    return _find_instances(_BUFFERED | set(map(id, list_archive_types())))
+    return _find_instances(_BUFFERED | set(map(id, _list_archive_types())))
 
 
 def _flush_and_list_archives(unused: list[Globals]) -> list[Any]:
     """Flush all files. Then search those globals for archives, which is slow, if any is open."""
-    kinds, files = list_archive_types(), list_file_objects()
+    kinds, files = _list_archive_types(), list_file_objects()
     unfinished = [one for one in files if type(one) in kinds and _is_unfinished(one)]
     _flush_files(files)
     if all(map(_is_spared, unfinished)):
@@ -130,16 +129,17 @@ def _is_unfinished(archive: Any) -> bool:
 
 
 def is_writable(archive: Any) -> bool:
-    """Return whether an archive is open for writing to a descriptor."""
+    """Return whether a file or archive is open for writing to a descriptor."""
     return _is_unfinished(archive) and get_descriptor(archive) >= 0
 
 
 def _close_archives(archives: list[Any]) -> None:
-    if archives := [one for one in archives if not _is_spared(one)]:
-        kinds = list_archive_types()
+    if archives:
+        kinds = _list_archive_types()
         for archive in sorted(archives, key=lambda one: kinds.index(type(one))):
             with _logging_disk_errors():
-                archive.close()
+                if not _is_spared(archive):  # closing an earlier one may have written to it
+                    archive.close()
         _flush_files(_find_instances(_BUFFERED))
 
 
@@ -149,7 +149,6 @@ def complete_files() -> None:
     # Without the GIL, an object that another thread drops waits for its creator or a collection.
     is_deferred = is_removal and "t" in sys.abiflags
     with _completing:
-        _spared.update(list_spared())
         (unused, used), archives = _find_globals(), []
         if is_deferred:
             archives = _flush_and_list_archives(unused)
@@ -161,7 +160,7 @@ def complete_files() -> None:
             gc.collect()  # `os._exit` follows, so the interpreter will not do it
         _close_archives(archives + _flush_and_list_archives(unused))
         if is_removal:
-            kinds = set(map(id, list_archive_types()))
+            kinds = set(map(id, _list_archive_types()))
             if left := list(filter(is_writable, _find_instances(kinds) if kinds else ())):
                 _warn(os.getpid(), "was removed and runs no exit handlers")
                 _close_archives(left)
@@ -174,7 +173,7 @@ def close_own_files() -> None:
     """Close the files and log handlers that a forked worker has opened, the outer layers first."""
     import logging  # slow to import, but a pool has done so
 
-    kinds: Any = (io.IOBase.__base__, logging.Handler, *list_archive_types())
+    kinds: Any = (io.IOBase.__base__, logging.Handler, *_list_archive_types())
     opened = [one for one in gc.get_objects() if issubclass(type(one), kinds)]  # none is frozen
     layers: dict[type, int]
     layers = {io.TextIOWrapper: 1, io.BufferedWriter: 4, io.BufferedRandom: 4, io.FileIO: 5}

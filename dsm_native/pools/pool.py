@@ -17,6 +17,7 @@ from functools import partial
 from multiprocessing.context import BaseContext
 from typing import Any, cast
 
+from dsm_native._base.log import warn
 from dsm_native._base.validation import (
     NODES_MAX,
     WORKERS_MAX,
@@ -258,6 +259,14 @@ def _run_top_level(
     starts = [submitter.submit(start_worker, arguments, {}, node) for node in nodes]
     errors = [error for start in starts if (error := start.exception()) is not None]
     if not errors:
+        if paths := sorted({path for start in starts for path in start.result()}):
+            warn(
+                "each worker runs the script's top level, so its unflushed output may be "
+                "repeated, lost or corrupt (%s); open such files under the main guard or in an "
+                "initializer",
+                ", ".join(map(repr, paths)),
+                once="output of the top level",
+            )
         scheduler.payloads.extension = partial(WithGlobals, Known(guarded.names))
         return guarded
     if len(errors) < len(starts):

@@ -31,8 +31,12 @@ def inherit(owner: int, initializer: Callable[[], object] | None) -> None:
     _inherited, _started = (owner, initializer), False
 
 
-def start_worker(guarded: GuardedScript | None, measure_coverage: bool) -> None:
-    """Name this process, start coverage and run the script's top level. Each happens once."""
+def start_worker(guarded: GuardedScript | None, measure_coverage: bool) -> list[str]:
+    """Name this process, start coverage and run the script's top level. Each happens once.
+
+    Returns:
+        The paths of the files in which the top level has left unflushed output.
+    """
     global _started
     if not _started:
         _started = True
@@ -40,13 +44,17 @@ def start_worker(guarded: GuardedScript | None, measure_coverage: bool) -> None:
         if measure_coverage:
             _start_coverage()
     if guarded is not None and script.top_level is None:
-        from dsm_native.nodes import open_files, shared_files  # the pool's owner needs neither
+        from dsm_native.nodes import open_files  # the pool's owner needs neither module
+        from dsm_native.pools.top_level_files import TopLevelFiles
 
         guarded.run()
-        open_files.list_spared = shared_files.SharedFiles(guarded.output_files).list_spared
+        files = TopLevelFiles(guarded.output_files)
+        open_files.exemptions.append(files.is_spared)
         script_globals.serve(script_globals.Known(guarded.names))
         if guarded.reseeds:
             libraries.reseed_global_generators()
+        return files.list_unflushed()
+    return []
 
 
 def _set_identity(number: int) -> None:

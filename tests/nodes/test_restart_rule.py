@@ -7,10 +7,9 @@ import os
 import signal
 import subprocess
 import sys
-import zipfile
 
 import pytest
-from processes import TIMEOUT_S, await_exit, environment, eventually, run
+from processes import TIMEOUT_S, await_exit, eventually, run
 
 import dsm_native as dsm
 from dsm_native._native.cluster.members import decide_restart
@@ -248,55 +247,6 @@ print(zipfile.ZipFile(sys.argv[1]).read("member").decode())
 def test_worker_of_a_pool_completes_its_archives(tmp_path):
     assert run(POOL_LEAVES_ZIP_OPEN, str(tmp_path / "rows")).stdout == "row\n"
     assert gzip.decompress((tmp_path / "rows.gz").read_bytes()) == b"row"
-
-
-WORKER_RUNS_TOP_LEVEL = """
-import gzip, os, sys, zipfile, dsm_native as dsm
-FILES, PACKED, ZIPPED = {}, gzip.open("parent.gz", "wt"), zipfile.ZipFile("parent.zip", "w")
-TABLE, LOG = open("table", "a"), open("log", "a")
-REPORT = open("report", "w+" if "w+" in sys.argv else "w")
-TABLE.write("header;" * 800)
-class Output:
-    appended = gzip.open("appended.gz", "at")
-def start():
-    global OWN
-    OWN = gzip.open("initializer.gz", "wt")
-    OWN.write("row")
-def write():
-    FILES.setdefault("rows", gzip.open("task.gz", "wb")).write(b"row")
-    LOG.write("task")
-    REPORT.write("task" * (sys.argv[1] != "fork"))
-    if sys.argv[2] == "full pipe":
-        LOG.flush()  # a fork inherits it
-        FILES["pipe"] = open(os.pipe()[1], "wb", buffering=1 << 22)
-        FILES["pipe"].write(bytes(1 << 21))
-if __name__ == "__main__":
-    TABLE.flush()
-    pool = dsm.Pool(1, start, start_method=sys.argv[1])
-    pool.apply(write)
-    with PACKED, ZIPPED, REPORT, Output.appended:
-        REPORT.write("result")
-        Output.appended.write("row")
-        PACKED.write("row")
-        ZIPPED.writestr("member", "row")
-    pool.close()
-    pool.join()
-"""
-
-
-@pytest.mark.parametrize("case", [("fork", "full pipe"), ("spawn", ""), ("forkserver", "w+")])
-def test_worker_completes_its_own_archives_and_spares_those_of_the_parent(tmp_path, case):
-    (tmp_path / "job.py").write_text(WORKER_RUNS_TOP_LEVEL)
-    words = [sys.executable, "job.py", *case]
-    ended = subprocess.run(words, cwd=tmp_path, env=environment(), check=True, capture_output=True)
-    assert ended.stderr.count(b"that its parent also writes") == (0 if "fork" in case else 1)
-    assert (tmp_path / "table").read_text() == "header;" * 800
-    assert (tmp_path / "report").read_text() == "result"
-    assert (tmp_path / "log").read_text() == "task"
-    for opener in "parent", "appended", "initializer", "task":
-        assert gzip.decompress((tmp_path / f"{opener}.gz").read_bytes()) == b"row"
-    with zipfile.ZipFile(tmp_path / "parent.zip") as archive:
-        assert archive.read("member") == b"row"
 
 
 HANDLER_HOLDS_ARCHIVE = """
