@@ -244,16 +244,19 @@ def opening_with(opener: Callable[[Any, int], int]) -> Iterator[None]:
 
 
 def list_pending_text(file: io.TextIOWrapper) -> list[str | bytes]:
-    """Return the text that a wrapper has not passed to its buffer. Its `tell` would flush that."""
+    """Return the text that a wrapper has not passed to its buffer. Its `tell` would flush that.
+
+    The result also has the wrapper's `newline` argument, and the input that `next` has read ahead.
+    """
     import gc
 
     parts = gc.get_referents(file)
     if tuple in map(type, parts):  # the decoder's state, so any text is input
         return []
-    settings = file.encoding, file.errors, "", "\n", "\r", "\r\n"
-    texts = [one for one in parts if type(one) is str and one not in settings]
-    encoded = [one for one in parts if type(one) is bytes and one]
-    return [*texts, *encoded, *(one for part in parts if type(part) is list for one in part)]
+    parts.remove(file.encoding)
+    parts.remove(file.errors)
+    parts += [one for part in parts if type(part) is list for one in part]
+    return [one for one in parts if type(one) in (str, bytes)]
 
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3

@@ -14,6 +14,7 @@ import io
 import os
 import stat
 import sys
+import threading
 import weakref
 from typing import Any, NamedTuple
 
@@ -25,23 +26,41 @@ from dsm_native.nodes.open_files import get_descriptor, is_writable, list_file_o
 class _State(NamedTuple):
     """Changes with each write to one layer of a file. Reading it does not flush."""
 
-    unflushed: object  # false if the layer has nothing to write
+    has_output: bool
+    buffered: object
     position: int
 
 
 def _read_state(file: Any) -> _State:
-    unflushed: object = None
-    position = 0
+    buffered: Any = None
+    has_output, position = False, 0
     with contextlib.suppress(Exception):  # it is closed, or a pipe
         if type(file) is io.TextIOWrapper:
-            unflushed, file = upstream.list_pending_text(file), file.buffer
-        elif type(file) in (io.BufferedWriter, io.BufferedRandom):
-            unflushed = max(0, file.tell() - file.raw.tell())
+            buffered, file = upstream.list_pending_text(file), file.buffer
+            has_output = any(text.strip() for text in buffered)
+        elif _is_archive(file):
+            has_output, file = is_writable(file), getattr(file, "fp", file)
+        elif file.seekable():
+            has_output = bool(buffered := max(0, file.tell() - file.raw.tell()))
         else:
-            unflushed, file = is_writable(file), getattr(file, "fp", file)
+            has_output = bool(buffered := _peek_buffer(file))
         if _is_archive(file) or not _is_output(file):  # all processes move that position
             position = file.tell()
-    return _State(unflushed, position)
+    return _State(has_output, buffered, position)
+
+
+def _peek_buffer(file: Any) -> bytearray:
+    """Return the unflushed bytes. A buffer retains them if its raw stream's `write` gives None."""
+    offered, write, thread = bytearray(), file.raw.write, threading.get_native_id()
+    file.raw.write = lambda data: (
+        offered.extend(data) if threading.get_native_id() == thread else write(data)
+    )
+    try:
+        with contextlib.suppress(BlockingIOError):
+            file.flush()
+    finally:
+        del file.raw.write
+    return offered
 
 
 def _is_archive(file: Any) -> bool:
@@ -57,8 +76,17 @@ def _is_output(file: Any) -> bool:
     return False
 
 
-def _find_path(descriptor: int) -> str:
-    return os.path.realpath(f"/proc/self/fd/{descriptor}")
+def _find_path(file: Any) -> str:
+    path = os.readlink(f"/proc/self/fd/{get_descriptor(file)}")
+    return path if path.startswith("/") else "standard output or error"
+
+
+def _identify(file: Any) -> tuple[int, ...]:
+    """Return the descriptor, device and inode, which all layers of an open file have in common."""
+    with contextlib.suppress(OSError):
+        info = os.fstat(number := get_descriptor(file))
+        return number, info.st_dev, info.st_ino
+    return ()
 
 
 class TopLevelFiles:
@@ -70,48 +98,42 @@ class TopLevelFiles:
 
     def __init__(self, parent_files: set[tuple[int, int]]) -> None:
         self._states: weakref.WeakKeyDictionary[Any, _State] = weakref.WeakKeyDictionary()
-        self._unflushed: set[int] = set()  # descriptors
-        self._overwriting: set[int] = set()
+        self._overwriting: dict[tuple[int, ...], str] = {}  # their paths
+        self.unflushed_paths: list[str] = []
         files = [*filter(is_writable, list_file_objects())]
-        wrapped = [one.buffer for one in files if type(one) is io.TextIOWrapper]
         streams = sys.__stdout__, sys.__stderr__  # the interpreter flushes these in any case
         standard = [*streams, *(one.buffer for one in files if one in streams)]
         for file in files:
             with contextlib.suppress(OSError, ValueError):  # a thread has closed it
                 if file not in standard:
-                    self._record(file, parent_files, file in wrapped)
+                    self._record(file, parent_files)
 
-    def _record(self, file: Any, parent_files: set[tuple[int, int]], is_wrapped: bool) -> None:
+    def _record(self, file: Any, parent_files: set[tuple[int, int]]) -> None:
         info = os.fstat(number := get_descriptor(file))
-        is_output = _is_output(file)
+        is_output = _is_output(file) and _find_path(file) != os.devnull
         if not (is_output or (stat.S_ISREG(info.st_mode) and info.st_nlink)):
             return
         state = self._states[file] = _read_state(file)
-        is_unknown = state.unflushed is None and not is_wrapped  # bytes in front of a pipe
-        if state.unflushed or is_unknown:
-            self._unflushed.add(number)
+        if state.has_output:
+            self.unflushed_paths.append(_find_path(file))
         is_parents = (info.st_dev, info.st_ino) in parent_files
         appends = fcntl.fcntl(number, fcntl.F_GETFL) & os.O_APPEND
         if (is_parents or is_output) if _is_archive(file) else (is_parents and not appends):
-            self._overwriting.add(number)
-
-    def list_unflushed(self) -> list[str]:
-        """Return the paths of the files in which the top level has left output."""
-        return [*map(_find_path, self._unflushed)]
+            self._overwriting[_identify(file)] = _find_path(file)
 
     def is_spared(self, file: Any) -> bool:
         """Return whether the worker's exit must neither flush nor close the file."""
-        if (start := self._states.get(file)) is None:
-            return False
-        state, number = _read_state(file), get_descriptor(file)
-        if number not in self._overwriting:
-            return number in self._unflushed and state == start
-        if state.unflushed and state != start:
+        start = self._states.get(file)
+        if (path := self._overwriting.get(_identify(file))) is None:
+            return start is not None and _read_state(file) == start
+        state = _read_state(file)
+        only_writes = start is not None and type(file) is io.BufferedWriter  # a read moves others
+        if state != start and (state.has_output or only_writes):
             warn(
                 "worker %d has written to %r, a file that its parent also writes, so it may be "
                 "incomplete or corrupt; open it in one process only",
                 os.getpid(),
-                _find_path(number),
-                once=("file of the parent", number),
+                path,
+                once=("file of the parent", path),
             )
         return True

@@ -53,7 +53,7 @@ def start_worker(guarded: GuardedScript | None, measure_coverage: bool) -> list[
         script_globals.serve(script_globals.Known(guarded.names))
         if guarded.reseeds:
             libraries.reseed_global_generators()
-        return files.list_unflushed()
+        return files.unflushed_paths
     return []
 
 

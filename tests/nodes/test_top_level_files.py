@@ -131,3 +131,26 @@ INPUT.readline()
     assert not run_pool(tmp_path, top, "OUT.write(INPUT.readline())").stderr
     assert (tmp_path / "rows").read_text() == "row\n"
     assert (tmp_path / "log").read_text() == "start\n" * 2
+
+
+@pytest.mark.parametrize(
+    ("task", "content"),
+    [
+        ("global TEXT; TEXT = io.TextIOWrapper(OUT); TEXT.write('x')", "parent"),
+        ("OUT.write(b'x'); OUT.flush()", "xarent"),
+    ],
+)
+def test_write_to_a_file_of_the_parent_gets_a_warning(tmp_path, task, content):
+    ended = run_pool(tmp_path, "OUT = open('out', 'wb')", task, "OUT.write(b'parent'); OUT.flush()")
+    assert (tmp_path / "out").read_text() == content
+    assert ended.stderr.count(b"that its parent also writes") == 1
+
+
+def test_bytes_of_a_task_reach_a_piped_output(tmp_path):
+    ended = run_pool(tmp_path, "OUT = open(1, 'wb', closefd=False)", "OUT.write(b'row')")
+    assert (ended.stdout, ended.stderr) == (b"row", b"")
+
+
+def test_separator_is_written_once(tmp_path):
+    run_pool(tmp_path, "OUT = open('rows', 'a'); OUT.write('\\n')", before="OUT.flush()")
+    assert (tmp_path / "rows").read_text() == "\n"
