@@ -55,6 +55,8 @@ os.register_at_fork(
 
 def green() -> bool:
     """Return whether gevent has patched `threading`."""
+    if "gevent.monkey" not in sys.modules:
+        return False
     monkey = upstream.find_imported("gevent.monkey")
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 

@@ -73,7 +73,8 @@ class Capture:
         self._deliver, self._on_idle = deliver, on_idle
         self._delivering = unpatched("_thread", "RLock")()
         self._lifeline: list[int] = []  # the shell waits until it is closed
-        self._checked_at = self._searched_at = 0.0
+        self.checked_at = 0.0  # no subprocess had been started by then
+        self._searched_at = 0.0
         pairs = os.pipe(), os.pipe()
         self._ends = [reading for reading, _ in pairs]
         self._files = dict(enumerate(map(os.fstat, self._ends), 1))  # until `hand_over`
@@ -98,8 +99,8 @@ class Capture:
                         self._deliver(number, data)
                         self._start_successor()
                 self.pipes.confirm()
-        elif not self._lifeline and (now := time.monotonic()) - self._checked_at > SPAWN_S:
-            self._checked_at = now
+        elif not self._lifeline and (now := time.monotonic()) - self.checked_at > SPAWN_S:
+            self.checked_at = now
             if _has_started_process():
                 self._start_successor()
 

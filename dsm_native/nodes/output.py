@@ -20,6 +20,7 @@ import os
 import select
 import stat
 import sys
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -234,6 +235,12 @@ def forward(*handles: Handle) -> None:
         for number in (1, 2)
     ]
     _capture_descriptors()
+
+
+def mark_call_start() -> None:
+    """Note that no call has run since `flush`. A brief call then needs no search for children."""
+    for capture in _captures:
+        capture.checked_at = time.monotonic()
 
 
 def flush() -> None:

@@ -146,6 +146,7 @@ class ActorProcess:
             cls, args, kwargs = pickle.loads(constructors[record.constructor_key])
             self._publish_modules()  # the files may change during a slow constructor
             self._instance = cls(*args, **kwargs)
+            output.flush()
             self._publish_modules()
         except BaseException as error:
             registry.update_own(self._handle, self._key, failure=failure(error))
@@ -167,6 +168,7 @@ class ActorProcess:
                 call, buffers = self._parts.read_body(*pickle.loads(call))
                 self._parts.release(data[: CALL.size] + self._identity)
             if call and not is_cancelled:
+                output.mark_call_start()
                 method, args, kwargs = pickle.loads(call, buffers=buffers)
                 result = getattr(self._instance, method)(*args, **kwargs)
                 if type(result) is CoroutineType:

@@ -21,7 +21,6 @@ from dsm_native.tasks.payloads import LARGE_BYTES
 Body = tuple[Any, Any]  # a pickle and its out-of-band buffers
 
 SPIN_S = 100e-6  # longer than the other side takes to wake up and run a trivial call
-_POLL_GAP_S = 2e-6  # leaves the queue's lock to the sender
 _SKIPS_MAX = 256
 _ATOMS = frozenset({int, float, bool, str, bytes, type(None)})
 
@@ -61,21 +60,19 @@ class Spinner:
     """
 
     def __init__(self, queue: Queue[Any]) -> None:
-        self._counts = queue._counts
+        self._poll, queue._has_spinner = queue._poll_briefly, True
         self._skips = self._penalty = 0
 
     def spin(self) -> bool:
-        """Wait at most SPIN_S for an item. Return whether one was seen."""
+        """Wait about SPIN_S for an item. Return whether one was seen."""
         if self._skips > 0:
             self._skips -= 1
             return False
         clock = time.perf_counter
         end = clock() + SPIN_S
-        while not self._counts()[0]:
-            if (poll_at := clock() + _POLL_GAP_S) > end:
+        while not self._poll():
+            if clock() > end:
                 self._skips = self._penalty = min(_SKIPS_MAX, 2 * self._penalty + 1)
                 return False
-            while clock() < poll_at:
-                pass
         self._penalty //= 2
         return True

@@ -91,6 +91,7 @@ cdef class QueueCore(SyncCore):
     cdef dict open_items  # with acknowledgement: (process, taker()) -> unfinished items
     cdef readonly bint acknowledge
     cdef readonly uint64_t _cluster_id
+    cdef public bint _has_spinner  # its reader decides when to poll, so `get` sleeps at once
     cdef RegionCore large_items  # opened on first use
 
     def __init__(self, Handle handle, str name, uint64_t maxsize, bint acknowledge):
@@ -287,6 +288,8 @@ cdef class QueueCore(SyncCore):
         return 0
 
     cdef bint poll(self, Attempt *what) except -1:
+        if self._has_spinner:
+            return False
         return dsm_sync_queue_poll(self.handle.space, &self.sync) and self.try_once(what)
 
     cdef object get_item(self, dsm_sync_item *item, double limit):
@@ -413,6 +416,11 @@ cdef class QueueCore(SyncCore):
         what.action = -1
         self.perform(&what)
         return what.word, what.amount
+
+    def _poll_briefly(self):
+        """Spin for a few microseconds without the lock. Return whether an item was seen."""
+        core_ready(self)
+        return dsm_sync_queue_poll(self.handle.space, &self.sync)
 
     def _is_finished(self):
         """Return whether all items are done."""
