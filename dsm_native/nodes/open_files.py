@@ -100,9 +100,9 @@ def _list_archive_types() -> tuple[type, ...]:
     return tuple(filter(None, loaded))
 
 
-def list_file_objects() -> list[Any]:
-    """Return all buffered files and archives. This visits every object."""
-    return _find_instances(_BUFFERED | set(map(id, _list_archive_types())))
+def list_file_objects(*kinds: type) -> list[Any]:
+    """Return all buffered files, archives and instances of `kinds`. This visits every object."""
+    return _find_instances(_BUFFERED | set(map(id, kinds + _list_archive_types())))
 
 
 def _flush_and_list_archives(unused: list[Globals]) -> list[Any]:

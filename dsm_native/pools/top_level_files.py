@@ -40,9 +40,7 @@ def _read_state(file: Any) -> _State:
             has_output = any(text.strip() for text in buffered)
         elif _is_archive(file):
             has_output, file = is_writable(file), getattr(file, "fp", file)
-        elif file.seekable():
-            has_output = bool(buffered := max(0, file.tell() - file.raw.tell()))
-        else:
+        elif type(file) is not io.FileIO:
             has_output = bool(buffered := _peek_buffer(file))
         if _is_archive(file) or not _is_output(file):  # all processes move that position
             position = file.tell()
@@ -100,7 +98,7 @@ class TopLevelFiles:
         self._states: weakref.WeakKeyDictionary[Any, _State] = weakref.WeakKeyDictionary()
         self._overwriting: dict[tuple[int, ...], str] = {}  # their paths
         self.unflushed_paths: list[str] = []
-        files = [*filter(is_writable, list_file_objects())]
+        files = [*filter(is_writable, list_file_objects(io.FileIO))]
         streams = sys.__stdout__, sys.__stderr__  # the interpreter flushes these in any case
         standard = [*streams, *(one.buffer for one in files if one in streams)]
         for file in files:
@@ -116,7 +114,7 @@ class TopLevelFiles:
         state = self._states[file] = _read_state(file)
         if state.has_output:
             self.unflushed_paths.append(_find_path(file))
-        is_parents = (info.st_dev, info.st_ino) in parent_files
+        is_parents = number > 2 and (info.st_dev, info.st_ino) in parent_files
         appends = fcntl.fcntl(number, fcntl.F_GETFL) & os.O_APPEND
         if (is_parents or is_output) if _is_archive(file) else (is_parents and not appends):
             self._overwriting[_identify(file)] = _find_path(file)
@@ -127,8 +125,8 @@ class TopLevelFiles:
         if (path := self._overwriting.get(_identify(file))) is None:
             return start is not None and _read_state(file) == start
         state = _read_state(file)
-        only_writes = start is not None and type(file) is io.BufferedWriter  # a read moves others
-        if state != start and (state.has_output or only_writes):
+        may_have_read = start is None or _is_archive(file) or file.readable()
+        if state != start and (state.has_output or not may_have_read):
             warn(
                 "worker %d has written to %r, a file that its parent also writes, so it may be "
                 "incomplete or corrupt; open it in one process only",

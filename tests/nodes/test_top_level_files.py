@@ -134,14 +134,18 @@ INPUT.readline()
 
 
 @pytest.mark.parametrize(
-    ("task", "content"),
+    ("mode", "task", "content"),
     [
-        ("global TEXT; TEXT = io.TextIOWrapper(OUT); TEXT.write('x')", "parent"),
-        ("OUT.write(b'x'); OUT.flush()", "xarent"),
+        ("'wb'", "global TEXT; TEXT = io.TextIOWrapper(OUT); TEXT.write('x')", "parent"),
+        ("'wb', 0", "global TEXT; TEXT = io.TextIOWrapper(OUT); TEXT.write('x')", "parent"),
+        ("'wb'", "OUT.write(b'x'); OUT.flush()", "xarent"),
+        ("'w+b'", "OUT.read(1); OUT.write(b'x')", "parent"),
+        ("'w'", "print(file=OUT)", "parent"),
     ],
 )
-def test_write_to_a_file_of_the_parent_gets_a_warning(tmp_path, task, content):
-    ended = run_pool(tmp_path, "OUT = open('out', 'wb')", task, "OUT.write(b'parent'); OUT.flush()")
+def test_write_to_a_file_of_the_parent_gets_a_warning(tmp_path, mode, task, content):
+    before = "os.write(OUT.fileno(), b'parent')"
+    ended = run_pool(tmp_path, f"OUT = open('out', {mode})", task, before)
     assert (tmp_path / "out").read_text() == content
     assert ended.stderr.count(b"that its parent also writes") == 1
 
