@@ -63,7 +63,7 @@ def list_other_parts() -> Parts:
     for area in runpy.run_path("tests/mutations/areas.py")["AREAS"]:
         command = f"python tests/mutations/plant.py --area {area}"
         if area == "engine":
-            parts |= {f"mutations/{area}/{n}": f"{command} --shard {n} 3" for n in (1, 2, 3)}
+            parts |= {f"mutations/{area}/{n}": f"{command} --shard {n} 5" for n in range(1, 6)}
         else:
             parts[f"mutations/{area}"] = command
     for path in sorted(Path("tests").rglob("test_*.py")):
