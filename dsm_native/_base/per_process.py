@@ -18,6 +18,7 @@ import os
 import threading
 from collections.abc import Callable, Hashable
 
+from dsm_native._native.values.pickles import get_pid
 from dsm_native._typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ _tokens: dict[int, object] = {}
 
 
 def _get_token() -> object:
-    pid = os.getpid()
+    pid = get_pid()
     return _tokens.get(pid) or _tokens.setdefault(pid, object())
 
 

@@ -72,7 +72,7 @@ class Capture:
 
         self._deliver, self._on_idle = deliver, on_idle
         self._delivering = unpatched("_thread", "RLock")()
-        self._lifeline: list[int] = []  # the shell waits until it is closed
+        self.lifeline: list[int] = []  # the shell waits until it is closed
         self.checked_at = 0.0  # no subprocess had been started by then
         self._searched_at = 0.0
         pairs = os.pipe(), os.pipe()
@@ -99,7 +99,7 @@ class Capture:
                         self._deliver(number, data)
                         self._start_successor()
                 self.pipes.confirm()
-        elif not self._lifeline and (now := time.monotonic()) - self.checked_at > SPAWN_S:
+        elif not self.lifeline and (now := time.monotonic()) - self.checked_at > SPAWN_S:
             self.checked_at = now
             if _has_started_process():
                 self._start_successor()
@@ -114,7 +114,7 @@ class Capture:
 
     def finds_filter(self) -> bool:
         """Search for a subprocess that reads a pipe and writes to standard output."""
-        if not self._lifeline or time.monotonic() - self._searched_at < SPAWN_S:
+        if not self.lifeline or time.monotonic() - self._searched_at < SPAWN_S:
             return False
         children, self._searched_at = _list_main_thread_children(), time.monotonic()
         for pid in children:
@@ -142,11 +142,11 @@ class Capture:
                 return
 
     def _start_successor(self) -> None:
-        if self._lifeline:
+        if self.lifeline:
             return
         with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
             waiting, lifeline = os.pipe()
-            self._lifeline.append(lifeline)
+            self.lifeline.append(lifeline)
             opened.callback(os.close, waiting)
             actions = [(os.POSIX_SPAWN_DUP2, waiting, 0)]
             for number, end in enumerate(self._ends, 1):
@@ -175,6 +175,6 @@ class Capture:
 
     def close_in_child(self) -> None:
         """Close the descriptors that only the parent may hold."""
-        for descriptor in *self._ends, *self._lifeline:
+        for descriptor in *self._ends, *self.lifeline:
             with contextlib.suppress(OSError):
                 os.close(descriptor)

@@ -256,7 +256,7 @@ def flush() -> None:
             stream.flush()
         except Exception:  # a task has closed or detached it
             continue
-    if _captures:
+    if _captures and (_bypassed or _captures[0].lifeline):
         _warn_of_stray_output(_captures[0])
 
 

@@ -26,6 +26,7 @@ from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread, green
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_alive
 from dsm_native.arrays.shared_views import refer
 from dsm_native.exceptions import (
@@ -143,8 +144,10 @@ class Link:
             self._watch_process(Resident(*fields))
         future: ActorFuture[Any] = ActorFuture(self, method)
         values = (*args, *kwargs.values()) if kwargs else args
-        sources, args, kwargs = take_futures(args, kwargs)
-        body = messages.encode(self._handle, (method, args, kwargs), *values, views=future._refer)
+        sources: Sources = {}
+        if not (is_plain := messages.ATOMS.issuperset(map(type, values))):
+            sources, args, kwargs = take_futures(args, kwargs)
+        body = messages.encode(self._handle, (method, args, kwargs), is_plain, future._refer)
         with self._lock:
             if not sources and not self._held:
                 self._send(future, body)
@@ -203,7 +206,7 @@ class Link:
                     if len(inputs) < len(sources):
                         return
                     call = _CallWithInputs(body, inputs)
-                    body = messages.encode(self._handle, call, call)
+                    body = messages.encode(self._handle, call)
             except futures.CancelledError:
                 future._settle(CANCELLED)
             except BaseException as error:
@@ -352,7 +355,7 @@ class Caller:
         Thread(self._collect, name="dsm actor replies", ends=True).start()
 
     def _check_process(self) -> None:
-        if self.pid != os.getpid():
+        if self.pid != get_pid():
             raise ForkedError(
                 f"cannot wait for the actor's call in process {os.getpid()}: it was made before "
                 "the fork, and only the parent receives its result; call again in this process"
@@ -401,10 +404,11 @@ class Caller:
         """Deliver one reply. Return False if none arrives in time."""
         arrived = self._arrived
         if not arrived:
+            receipt = map(self._replies.get, (seconds > 0,), (max(0.0, seconds),))
             if seconds > 0:
                 self._spinner.spin()
             try:  # as above, an interrupt cannot lose the reply
-                arrived.extend(map(self._replies.get, (seconds > 0,), (max(0.0, seconds),)))
+                arrived.extend(receipt)
             except QueueEmptyError:
                 return False
         item = arrived[0]

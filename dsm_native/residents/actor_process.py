@@ -26,6 +26,7 @@ from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks import sigterm
+from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_self
 from dsm_native.exceptions import (
     ClosedError,
@@ -173,10 +174,11 @@ class ActorProcess:
                 result = getattr(self._instance, method)(*args, **kwargs)
                 if type(result) is CoroutineType:
                     result = self._run_coroutine(result)
-                kind, body = RESULT, messages.encode(self._handle, result, result)
+                is_plain = type(result) in messages.ATOMS
+                kind, body = RESULT, messages.encode(self._handle, result, is_plain)
         except BaseException as error:  # SystemExit is reported like any exception, as for a task
             kind, body = FAILURE, (encode_failure(error), ())
-        if os.getpid() != self._pid:  # a child that the method forked has returned from it
+        if get_pid() != self._pid:  # a child that the method forked has returned from it
             os._exit(0)
         output.flush()
         if len(sys.modules) != len(self._module_names):

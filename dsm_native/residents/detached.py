@@ -279,7 +279,7 @@ class DetachedExecutor(futures.Executor):
         handle = self._cluster._handle
         tasks_are_submitted()
         inputs, *arguments = _take_inputs(handle, args, kwargs)
-        body = messages.encode(handle, (fn, *arguments), fn, views=_refuse_shared)
+        body = messages.encode(handle, (fn, *arguments), views=_refuse_shared)
         digest, settings = self._encode_settings()
         retries, limit = self._settings["retries"], self._settings["memory_limit"]
         call = Call(name_of(fn), retries, limit, inputs, attached.own() is not None, digest)

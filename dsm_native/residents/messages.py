@@ -22,13 +22,15 @@ Body = tuple[Any, Any]  # a pickle and its out-of-band buffers
 
 SPIN_S = 100e-6  # longer than the other side takes to wake up and run a trivial call
 _SKIPS_MAX = 256
-_ATOMS = frozenset({int, float, bool, str, bytes, type(None)})
+ATOMS = frozenset({int, float, bool, str, bytes, type(None)})
 
 
-def encode(handle: Handle, value: Any, *parts: Any, views: Reducer | None = None) -> Body:
-    """Pickle a value. If its `parts` are all atoms, the plain pickler suffices."""
+def encode(
+    handle: Handle, value: Any, is_plain: bool = False, views: Reducer | None = None
+) -> Body:
+    """Pickle a value. `is_plain` says that its parts are all ATOMS, so `pickle` suffices."""
     sent = attach_clocks(handle, value)
-    if sent is value and _ATOMS.issuperset(map(type, parts)):
+    if sent is value and is_plain:
         return pickle.dumps(value, 5), ()
     buffers: list[pickle.PickleBuffer] = []
 

@@ -209,7 +209,7 @@ def test_parts_of_any_pickle_join_to_the_original(one):
     kinds = (rng.randbytes, bytearray, "é".__mul__, lambda size: [*range(size // 9)], np.arange)
     for _ in range(20):
         value = [rng.choice(kinds)(rng.choice((0, 9000, 65_536, 200_000))) for _ in range(4)]
-        body = messages.encode(one._handle, value, value)
+        body = messages.encode(one._handle, value)
         data, buffers = parts.read_body(parts.retain(1, split_body(body)), len(body[1]))
         parts.release(1)
         assert data == body[0]

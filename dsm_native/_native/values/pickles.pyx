@@ -185,6 +185,11 @@ cdef void note_fork() noexcept:
 pthread_atfork(NULL, NULL, note_fork)
 
 
+def get_pid():
+    """Return `os.getpid()` without a system call. It is also correct after a fork by C code."""
+    return own_pid
+
+
 cdef bint is_published(object name, PyObject *definition) except -1:
     cdef tuple entry = published.get(name)
     return entry is not None and <PyObject *>entry[1] == definition and <long>entry[0] == own_pid
