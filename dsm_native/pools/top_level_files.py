@@ -40,7 +40,9 @@ def _read_state(file: Any) -> _State:
             has_output = any(text.strip() for text in buffered)
         elif _is_archive(file):
             has_output, file = is_writable(file), getattr(file, "fp", file)
-        elif type(file) is not io.FileIO:
+        elif type(file) is io.BufferedRandom:  # even a refused flush would move its position
+            has_output = (buffered := file.tell() - file.raw.tell()) > 0
+        elif type(file) is io.BufferedWriter:
             has_output = bool(buffered := _peek_buffer(file))
         if _is_archive(file) or not _is_output(file):  # all processes move that position
             position = file.tell()
@@ -125,11 +127,10 @@ class TopLevelFiles:
         if (path := self._overwriting.get(_identify(file))) is None:
             return start is not None and _read_state(file) == start
         state = _read_state(file)
-        may_have_read = start is None or _is_archive(file) or file.readable()
-        if state != start and (state.has_output or not may_have_read):
+        if state.has_output if start is None else state != start:
             warn(
-                "worker %d has written to %r, a file that its parent also writes, so it may be "
-                "incomplete or corrupt; open it in one process only",
+                "worker %d has used %r, a file that its parent also writes, so it may be "
+                "incomplete or corrupt; open it for writing in one process only",
                 os.getpid(),
                 path,
                 once=("file of the parent", path),

@@ -125,7 +125,7 @@ def test_logs_and_inputs_get_no_warning(tmp_path):
     top = """
 logging.basicConfig(filename="log", format="%(message)s")
 logging.warning("start")
-INPUT, OUT = open("input", "r+"), open("rows", "a", newline="\\n")
+INPUT, OUT = open("input"), open("rows", "a", newline="\\n")
 INPUT.readline()
 """
     assert not run_pool(tmp_path, top, "OUT.write(INPUT.readline())").stderr
@@ -158,3 +158,10 @@ def test_bytes_of_a_task_reach_a_piped_output(tmp_path):
 def test_separator_is_written_once(tmp_path):
     run_pool(tmp_path, "OUT = open('rows', 'a'); OUT.write('\\n')", before="OUT.flush()")
     assert (tmp_path / "rows").read_text() == "\n"
+
+
+def test_inspection_does_not_move_a_file(tmp_path):
+    (tmp_path / "rows").write_text("0123456789")
+    top = "OUT = open('rows', 'r+b'); OUT.read(2)"
+    ended = run_pool(tmp_path, top, "OUT.write(b'W'); print(OUT.read1(3))", before="OUT.close()")
+    assert (ended.stdout, (tmp_path / "rows").read_text()) == (b"b'345'\n", "01W3456789")
