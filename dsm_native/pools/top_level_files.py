@@ -16,11 +16,15 @@ import stat
 import sys
 import threading
 import weakref
+from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
 from dsm_native._native import upstream
 from dsm_native.nodes.open_files import get_descriptor, is_writable, list_file_objects
+
+_END = 0, os.SEEK_END  # a buffer writes its output before it passes this seek on
 
 
 class _State(NamedTuple):
@@ -41,26 +45,34 @@ def _read_state(file: Any) -> _State:
         elif _is_archive(file):
             has_output, file = is_writable(file), getattr(file, "fp", file)
         elif type(file) is io.BufferedRandom:  # even a refused flush would move its position
-            has_output = (buffered := file.tell() - file.raw.tell()) > 0
+            calls = _intercept(file.raw, ("write", "seek"), partial(file.seek, *_END))
+            has_output, buffered = calls != [_END], (calls, file.raw.tell())
         elif type(file) is io.BufferedWriter:
-            has_output = bool(buffered := _peek_buffer(file))
+            has_output = bool(buffered := _intercept(file.raw, ("write",), file.flush))
         if _is_archive(file) or not _is_output(file):  # all processes move that position
             position = file.tell()
     return _State(has_output, buffered, position)
 
 
-def _peek_buffer(file: Any) -> bytearray:
-    """Return the unflushed bytes. A buffer retains them if its raw stream's `write` gives None."""
-    offered, write, thread = bytearray(), file.raw.write, threading.get_native_id()
-    file.raw.write = lambda data: (
-        offered.extend(data) if threading.get_native_id() == thread else write(data)
-    )
+def _intercept(raw: Any, methods: tuple[str, ...], action: Callable[[], object]) -> list[object]:
+    """Return what an action passes to a raw stream. It refuses, so its buffer stays unchanged."""
+    calls: list[object] = []
+    thread = threading.get_native_id()
+
+    def refuse(method: str, *arguments: Any) -> Any:
+        if threading.get_native_id() != thread:
+            return getattr(type(raw), method)(raw, *arguments)
+        calls.append(bytes(arguments[0]) if method == "write" else arguments)
+        raise BlockingIOError
+
+    vars(raw).update({method: partial(refuse, method) for method in methods})
     try:
         with contextlib.suppress(BlockingIOError):
-            file.flush()
+            action()
     finally:
-        del file.raw.write
-    return offered
+        for method in methods:
+            delattr(raw, method)
+    return calls
 
 
 def _is_archive(file: Any) -> bool:

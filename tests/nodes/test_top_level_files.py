@@ -165,3 +165,17 @@ def test_inspection_does_not_move_a_file(tmp_path):
     top = "OUT = open('rows', 'r+b'); OUT.read(2)"
     ended = run_pool(tmp_path, top, "OUT.write(b'W'); print(OUT.read1(3))", before="OUT.close()")
     assert (ended.stdout, (tmp_path / "rows").read_text()) == (b"b'345'\n", "01W3456789")
+
+
+def test_write_within_the_read_ahead_is_flushed(tmp_path):
+    (tmp_path / "rows").write_text("0000")
+    top = "OUT = open('rows', 'r+b'); OUT.read(2)"
+    assert not run_pool(tmp_path, top, "OUT.seek(0); OUT.write(b'11')", before="OUT.close()").stderr
+    assert (tmp_path / "rows").read_text() == "1100"
+
+
+@pytest.mark.parametrize(("task", "count"), [("print(1, file=OUT)", 1), ("pass", 0)])
+def test_write_to_a_copy_of_a_file_gets_a_warning(tmp_path, task, count):
+    before = "OUT = open('rows', 'w+'); OUT.write('head'); OUT.seek(2)"
+    ended = run_pool(tmp_path, "", f"print(OUT.read()); {task}", before)
+    assert (ended.stdout, ended.stderr.count(b"copy of the open file 'rows'")) == (b"ad\n", count)
