@@ -49,9 +49,9 @@ from dsm_native.shipping import (
     script,
     symbols,
     tensors,
+    text_files,
 )
 from dsm_native.shipping.import_guard import being_imported
-from dsm_native.shipping.text_files import reduce_text_file
 
 # Called with each object and with cloudpickle's reducer. Returns a reduction, or None to decline.
 Extension = Callable[[Any, Callable[[Any], Any]], Any]
@@ -303,7 +303,7 @@ class _DefinitionPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     dispatch_table = ChainMap(
         {**WRAPPER_REDUCERS, **deferred.REDUCERS, **symbols.REDUCERS, CodeType: _reduce_code},
-        {io.TextIOWrapper: reduce_text_file},
+        text_files.REDUCERS,
         cloudpickle.Pickler.dispatch_table,
     )
 

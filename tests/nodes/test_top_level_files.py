@@ -174,8 +174,9 @@ def test_write_within_the_read_ahead_is_flushed(tmp_path):
     assert (tmp_path / "rows").read_text() == "1100"
 
 
-@pytest.mark.parametrize(("task", "count"), [("print(1, file=OUT)", 1), ("pass", 0)])
-def test_write_to_a_copy_of_a_file_gets_a_warning(tmp_path, task, count):
-    before = "OUT = open('rows', 'w+'); OUT.write('head'); OUT.seek(2)"
-    ended = run_pool(tmp_path, "", f"print(OUT.read()); {task}", before)
+@pytest.mark.parametrize(("mode", "count"), [("r+", 1), ("r", 0)])
+def test_copy_of_a_writable_file_gets_a_warning(tmp_path, mode, count):
+    (tmp_path / "rows").write_text("head")
+    before = f"OUT = open('rows', {mode!r}); OUT.seek(2)"
+    ended = run_pool(tmp_path, "", "print(OUT.read())", before)
     assert (ended.stdout, ended.stderr.count(b"copy of the open file 'rows'")) == (b"ad\n", count)
