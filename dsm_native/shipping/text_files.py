@@ -15,10 +15,10 @@ from dsm_native._base.log import warn
 
 def _receive_copy(copy: io.StringIO) -> io.StringIO:
     warn(
-        "this process has received an in-memory copy of the open file %r, and writes to the copy "
-        "do not reach the file; open it read-only, or in the process that writes",
+        "this process has received an in-memory copy of the open file %r, and if it uses the copy, "
+        "writes do not reach the file; open it read-only, or in the process that writes",
         copy.name,
-        once="copy of a file",
+        once=("copy of a file", copy.name),
     )
     return copy
 

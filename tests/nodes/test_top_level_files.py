@@ -177,6 +177,6 @@ def test_write_within_the_read_ahead_is_flushed(tmp_path):
 @pytest.mark.parametrize(("mode", "count"), [("r+", 1), ("r", 0)])
 def test_copy_of_a_writable_file_gets_a_warning(tmp_path, mode, count):
     (tmp_path / "rows").write_text("head")
-    before = f"OUT = open('rows', {mode!r}); OUT.seek(2)"
-    ended = run_pool(tmp_path, "", "print(OUT.read())", before)
+    before = f"OUT = open('rows', {mode!r}); OUT.seek(2); FIRST = open('first', 'w+')"
+    ended = run_pool(tmp_path, "", "print(FIRST.read() + OUT.read())", before)
     assert (ended.stdout, ended.stderr.count(b"copy of the open file 'rows'")) == (b"ad\n", count)
