@@ -116,7 +116,8 @@ def test_rewrite_of_equal_length_is_flushed(tmp_path):
 
 @pytest.mark.parametrize(("mode", "row"), [("wt", "'row'"), ("wb", "b'row'")])
 def test_archive_of_one_worker_is_completed(tmp_path, mode, row):
-    run_pool(tmp_path, f"OUT = gzip.open(f'{{os.getpid()}}.gz', {mode!r})", f"OUT.write({row})")
+    top = f"OUT = gzip.open(f'{{os.getpid()}}.gz', {mode!r})"
+    run_pool(tmp_path, top, f"OUT.write({row})", after="OUT.close()")
     assert b"".join(gzip.decompress(path.read_bytes()) for path in tmp_path.glob("*.gz")) == b"row"
 
 
