@@ -169,6 +169,15 @@ def complete_files() -> None:
         _completed.set()
 
 
+def flush_attributes(owner: object) -> None:
+    """Flush the buffered files among an object's attributes, except pipes, which could block."""
+    with contextlib.suppress(Exception):  # it has no `__dict__`
+        for value in [*vars(owner).values()]:
+            with _logging_disk_errors():
+                if id(type(value)) in _BUFFERED and value.writable() and value.seekable():
+                    value.flush()
+
+
 def close_own_files() -> None:
     """Close the files and log handlers that a forked worker has opened, the outer layers first."""
     import logging  # slow to import, but a pool has done so

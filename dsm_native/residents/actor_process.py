@@ -9,6 +9,7 @@ so that the unit's clients can finish their requests.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import itertools
 import math
@@ -35,7 +36,7 @@ from dsm_native.exceptions import (
     LockTimeoutError,
     QueueEmptyError,
 )
-from dsm_native.nodes import output
+from dsm_native.nodes import open_files, output
 from dsm_native.nodes.preparation import take_over
 from dsm_native.nodes.stopping import drop_root, may_start
 from dsm_native.regions.hidden import cached_region
@@ -86,6 +87,7 @@ class ActorProcess:
             return
         self._launch_key = launch_key
         Thread(self._watch, name="dsm actor watch").start()
+        atexit.register(self._flush_files)  # it runs after the object's own handlers
         if not self._construct():
             return
         if sigterm.install(False):  # or the constructor has installed a handler
@@ -104,6 +106,11 @@ class ActorProcess:
             self._serve(*messages.split(item))
             del item
         self._instance = None
+
+    def _flush_files(self) -> None:
+        """The kill is near. It could cut off a finalizer, or the steps after a deeper search."""
+        if get_pid() == self._pid:
+            open_files.flush_attributes(self._instance)
 
     def _take_call(self, spinner: messages.Spinner) -> Any:
         """Return the next call with SIGTERM postponed, or raise QueueEmptyError."""
