@@ -126,6 +126,7 @@ def test_generated_searches_match_the_standard_manager(manager, standard, monkey
 @pytest.mark.parametrize("build", [tuple, list, Pair._make, lambda parts: dict(enumerate(parts))])
 def test_search_decodes_no_item_whose_start_differs(manager, build, padding):
     copy.copy(Counted())  # the first instance of a class is stored as a pickle, not as a record
+    manager.list([build([0, 0])])  # the same holds for a Pair
     items, before = manager.list(build([n, [Counted(), padding]]) for n in range(99)), Counted.loads
     assert (items.count(build([-1, 0])), None in items, Counted.loads) == (0, False, before)
     assert (items.index(build([70, Anything()])), Counted.loads) == (70, before + 1)
