@@ -365,6 +365,7 @@ class _Pickler(_DefinitionPickler):
         return rebuild, (function, token, serializer, {**settings, **key})
 
     def _reduce_by_value(self, value: Any) -> Any:
+        text_files.refuse_temporary_file(value)
         reduced = super().reducer_override(value)
         if reduced is not NotImplemented or type(value) is ModuleType:
             removed_modules.warn_if_removed(value, is_pickled_by_value)

@@ -29,4 +29,13 @@ def _reduce_text_file(file: io.TextIOWrapper) -> Any:
     return _receive_copy if is_risky else restore, arguments
 
 
+def refuse_temporary_file(value: Any) -> None:
+    """Raise TypeError for the part of a `NamedTemporaryFile` that deletes it when it is freed."""
+    if type(value).__name__ == "_TemporaryFileCloser":
+        raise TypeError(
+            "cannot pickle a NamedTemporaryFile, because its copy would delete the file; "
+            "pass its name"
+        )
+
+
 REDUCERS: dict[type, Any] = {io.TextIOWrapper: _reduce_text_file}

@@ -1,12 +1,16 @@
 """What the exit of a pool's worker does to the files that the script's top level has opened."""
 
 import gzip
+import os
 import subprocess
 import sys
+import tempfile
 import zipfile
 
 import pytest
 from processes import environment
+
+import dsm_native as dsm
 
 WARNING = b"may be repeated, lost or corrupt"
 
@@ -181,3 +185,10 @@ def test_copy_of_a_writable_file_gets_a_warning(tmp_path, mode, count):
     before = f"OUT = open('rows', {mode!r}); OUT.seek(2); FIRST = open('first', 'w+')"
     ended = run_pool(tmp_path, "", "print(FIRST.read() + OUT.read())", before)
     assert (ended.stdout, ended.stderr.count(b"copy of the open file 'rows'")) == (b"ad\n", count)
+
+
+def test_named_temporary_file_is_refused_and_not_deleted():
+    with tempfile.NamedTemporaryFile("w+") as file, dsm.Pool(1) as pool:
+        with pytest.raises(TypeError, match="pass its name"):
+            pool.apply(str, (file,))
+        assert os.path.exists(file.name)
