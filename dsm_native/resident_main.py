@@ -44,11 +44,8 @@ def _run_actor(name: str, key: str, actor_id: str, launch: str) -> None:
     set_current(cluster)  # `open` and `attach` return it, so they do not keep the cluster alive
     drop_root(cluster._handle)
     subprocesses.bind_subprocesses()
-    try:
-        if may_start(cluster._handle, is_awaited=True):
-            ActorProcess(cluster._handle, key, actor_id).run(launch)
-    finally:
-        subprocesses.grant_grace_period()
+    if may_start(cluster._handle, is_awaited=True):
+        ActorProcess(cluster._handle, key, actor_id).run(launch)
 
 
 def main(name: str, key: str, resident_id: str, directory: str, more: str = "") -> None:

@@ -30,6 +30,7 @@ from dsm_native.checkpoints.schedule import (
 )
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.opening import open as join
+from dsm_native.cluster.residents import awaiting_residents
 from dsm_native.cluster.settings import keep_until_stopped
 from dsm_native.exceptions import (
     ClosedError,
@@ -138,14 +139,15 @@ def stop(name: str, checkpoint: bool = True) -> list[int]:
     alive = [one for one in handle.participants() if one["alive"]]
     nodes = [one["pid"] for one in alive if one["kind"] == "node"]
     STOPPED_PIDS.set(handle, {one["pid"] for one in alive})
-    handle.stop()
-    deadline = time.monotonic() + END_TIMEOUT_S
-    while (left := [pid for pid in nodes if _runs(pid)]) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    if is_saved:
-        save_after_stop(handle)
-    handle.unlink()
-    handle.close()
+    with awaiting_residents(handle, stops=True):
+        handle.stop()
+        deadline = time.monotonic() + END_TIMEOUT_S
+        while (left := [pid for pid in nodes if _runs(pid)]) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+        if is_saved:
+            save_after_stop(handle)
+        handle.unlink()
+        handle.close()
     return left
 
 

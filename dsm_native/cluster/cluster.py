@@ -41,6 +41,7 @@ from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
 from dsm_native.cluster.refusals import Refusals
+from dsm_native.cluster.residents import awaiting_residents
 from dsm_native.cluster.saving import Saving
 from dsm_native.cluster.settings import ClusterSettings, default_node_count
 from dsm_native.cluster.tasks import Tasks
@@ -374,7 +375,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
 
     def _leave(self, is_owner: bool) -> None:
         self._timer, stops = None, is_owner and not self._detached
-        with self._ending_residents() if stops else contextlib.nullcontext():
+        may_end = stops or not (self._is_observer or attached.own() is self)
+        with awaiting_residents(self._handle, stops) if may_end else contextlib.nullcontext():
             self._detach(is_owner)
 
     def _detach(self, is_owner: bool) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 
@@ -44,6 +46,28 @@ def resume_residents(handle: Handle) -> None:
             from dsm_native.residents.upkeep import hand_over
 
             hand_over(handle)
+
+
+@contextlib.contextmanager
+def awaiting_residents(handle: Handle, stops: bool) -> Iterator[None]:
+    """After a block that `stops` the cluster, wait for its residents to exit.
+
+    Otherwise the block leaves the cluster. If that has ended it, wait for the actors.
+    """
+    if not has_residents(handle) or sys.is_finalizing():
+        yield
+        return
+    from dsm_native._base.stale_segments import FOLDER, control_of
+    from dsm_native.residents import exits, registry
+
+    processes = []
+    with contextlib.suppress(DSMError):  # they also exit by themselves
+        for key, record in registry.read_all(handle).items():
+            if stops or not key.startswith(registry.KEEPER):
+                processes.append(record.process)
+    yield
+    if stops or not os.path.exists(f"{FOLDER}/{control_of(handle.name)}"):
+        exits.await_exit(processes)
 
 
 class Caretaker:
@@ -177,20 +201,6 @@ class Residents(ClusterState):
         from dsm_native.residents.upkeep import describe
 
         return describe(self._handle) | failures
-
-    @contextlib.contextmanager
-    def _ending_residents(self) -> Iterator[None]:
-        """Wait for the residents to exit after the block, which stops the cluster."""
-        if not has_residents(self._handle):
-            yield
-            return
-        from dsm_native.residents import registry
-
-        processes = []
-        with contextlib.suppress(DSMError):  # they also exit by themselves
-            processes = [record.process for record in registry.read_all(self._handle).values()]
-        yield
-        registry.await_exit(processes)
 
     def _has_detached_tasks(self) -> bool:
         """Return whether detached tasks are unfinished. Their keepers are alive afterwards."""

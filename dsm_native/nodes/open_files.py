@@ -64,14 +64,15 @@ def _is_spared(file: Any) -> bool:
     return any(is_exempt(file) for is_exempt in exemptions)
 
 
-def _flush_files(files: list[Any]) -> None:
+def flush_files(files: list[Any]) -> None:
+    """Flush the buffered files among the objects."""
     for file in files:
         with _logging_disk_errors():
             if id(type(file)) in _BUFFERED and file.writable() and not _is_spared(file):
                 file.flush()
 
 
-def _find_globals() -> tuple[list[Globals], list[Globals]]:
+def find_globals() -> tuple[list[Globals], list[Globals]]:
     """Return the script's globals, unless a fork inherited them: unused, and in a thread."""
     stacks = map(traceback.walk_stack, sys._current_frames().values())
     used = {id(frame.f_globals) for stack in stacks for frame, _ in stack}
@@ -94,7 +95,7 @@ def _free_globals(names: Globals, is_deferred: bool) -> None:
                     gc.collect()
 
 
-def _list_archive_types() -> tuple[type, ...]:
+def list_archive_types() -> tuple[type, ...]:
     """Return the archive classes whose modules are imported."""
     loaded = (getattr(sys.modules.get(module), name, None) for module, name in _ARCHIVES.items())
     return tuple(filter(None, loaded))
@@ -102,22 +103,22 @@ def _list_archive_types() -> tuple[type, ...]:
 
 def list_file_objects(*kinds: type) -> list[Any]:
     """Return all buffered files, archives and instances of `kinds`. This visits every object."""
-    return _find_instances(_BUFFERED | set(map(id, kinds + _list_archive_types())))
+    return _find_instances(_BUFFERED | set(map(id, kinds + list_archive_types())))
 
 
 def _flush_and_list_archives(unused: list[Globals]) -> list[Any]:
     """Flush all files. Then search those globals for archives, which is slow, if any is open."""
-    kinds, files = _list_archive_types(), list_file_objects()
+    kinds, files = list_archive_types(), list_file_objects()
     unfinished = [one for one in files if type(one) in kinds and _is_unfinished(one)]
-    _flush_files(files)
+    flush_files(files)
     if all(map(_is_spared, unfinished)):
         return []
-    from dsm_native.shipping.sharing import list_within  # most nodes never need it
+    from dsm_native.shipping.sharing import list_within_at_exit  # most nodes never need it
 
     values = [
         one for names in unused for name, one in names.copy().items() if name != "__builtins__"
     ]
-    return [one for one in list_within(values, kinds) if type(one) in kinds]
+    return [one for one in list_within_at_exit(values, kinds) if type(one) in kinds]
 
 
 def _is_unfinished(archive: Any) -> bool:
@@ -133,14 +134,15 @@ def is_writable(archive: Any) -> bool:
     return _is_unfinished(archive) and get_descriptor(archive) >= 0
 
 
-def _close_archives(archives: list[Any]) -> None:
+def close_archives(archives: list[Any]) -> None:
+    """Close the archives, the outer ones first, and flush the files below them."""
     if archives:
-        kinds = _list_archive_types()
+        kinds = list_archive_types()
         for archive in sorted(archives, key=lambda one: kinds.index(type(one))):
             with _logging_disk_errors():
                 if not _is_spared(archive):  # closing an earlier one may have written to it
                     archive.close()
-        _flush_files(_find_instances(_BUFFERED))
+        flush_files(_find_instances(_BUFFERED))
 
 
 def complete_files() -> None:
@@ -149,40 +151,31 @@ def complete_files() -> None:
     # Without the GIL, an object that another thread drops waits for its creator or a collection.
     is_deferred = is_removal and "t" in sys.abiflags
     with _completing:
-        (unused, used), archives = _find_globals(), []
+        (unused, used), archives = find_globals(), []
         if is_deferred:
             archives = _flush_and_list_archives(unused)
         elif any(SENT in names for names in unused):  # their finalizers may use up the time
-            _flush_files(_find_instances(_BUFFERED))
+            flush_files(_find_instances(_BUFFERED))
         for names in unused:
             _free_globals(names, is_deferred)
         if is_removal:
             gc.collect()  # `os._exit` follows, so the interpreter will not do it
-        _close_archives(archives + _flush_and_list_archives(unused))
+        close_archives(archives + _flush_and_list_archives(unused))
         if is_removal:
-            kinds = set(map(id, _list_archive_types()))
+            kinds = set(map(id, list_archive_types()))
             if left := list(filter(is_writable, _find_instances(kinds) if kinds else ())):
                 _warn(os.getpid(), "was removed and runs no exit handlers")
-                _close_archives(left)
+                close_archives(left)
         elif used and any(map(is_writable, _flush_and_list_archives(used))):
             _warn(os.getpid(), "exits while a thread that a task has started is still running")
         _completed.set()
-
-
-def flush_attributes(owner: object) -> None:
-    """Flush the buffered files among an object's attributes, except pipes, which could block."""
-    with contextlib.suppress(Exception):  # it has no `__dict__`
-        for value in [*vars(owner).values()]:
-            with _logging_disk_errors():
-                if id(type(value)) in _BUFFERED and value.writable() and value.seekable():
-                    value.flush()
 
 
 def close_own_files() -> None:
     """Close the files and log handlers that a forked worker has opened, the outer layers first."""
     import logging  # slow to import, but a pool has done so
 
-    kinds: Any = (io.IOBase.__base__, logging.Handler, *_list_archive_types())
+    kinds: Any = (io.IOBase.__base__, logging.Handler, *list_archive_types())
     opened = [one for one in gc.get_objects() if issubclass(type(one), kinds)]  # none is frozen
     layers: dict[type, int]
     layers = {io.TextIOWrapper: 1, io.BufferedWriter: 4, io.BufferedRandom: 4, io.FileIO: 5}
@@ -195,7 +188,7 @@ def close_own_files() -> None:
         return layers.get(type(one), other)
 
     buffers = [one for one in opened if type(one) is io.BufferedWriter]
-    _flush_files([one for one in buffers if isinstance(one.raw, io.BufferedIOBase)])  # on archives
+    flush_files([one for one in buffers if isinstance(one.raw, io.BufferedIOBase)])  # on archives
     for one in sorted(opened, key=find_layer):
         with _logging_disk_errors():
             if isinstance(one, zip_file):
@@ -214,18 +207,24 @@ def _list_written_paths(pid: int) -> list[str]:
     paths = {path for _, path, _ in files if os.path.isfile(path)}
     streams = output.list_descriptors() if pid == os.getpid() else [1, 2]
     paths -= {path for number, path, _ in files if number in streams}
+    paths -= {os.path.realpath(f"/proc/self/fd/{number}") for number in (1, 2)}  # if borrowed
     return sorted(path for path in paths if not path.startswith("/dev/shm/dsm-"))
 
 
-def _warn(pid: int, cause: str) -> None:
+def describe_written_files(pid: int) -> str:
+    """Return the paths that a process writes to as an addition to a warning, or ""."""
     paths = list(map(repr, _list_written_paths(pid)))
     if len(paths) > NAMED_FILES_MAX:
         paths[NAMED_FILES_MAX:] = [f"and {len(paths) - NAMED_FILES_MAX} more"]
+    return f" ({', '.join(paths)})" if paths else ""
+
+
+def _warn(pid: int, cause: str) -> None:
     warn(
         "worker %d %s, so files that its tasks left open may be incomplete%s; close them in a task",
         pid,
         cause,
-        f" ({', '.join(paths)})" if paths else "",
+        describe_written_files(pid),
         once=("incomplete files", pid),
     )
 

@@ -54,13 +54,11 @@ def serve_streams(description: str) -> None:
     """Adopt the result of a submitter's `describe_streams`."""
     _streams[1], _, _streams[2] = description.partition(",")
     _capture_descriptors()
-    if _captures:
-        _borrow_ahead(served().process, description)
 
 
 @functools.lru_cache(maxsize=1024)
-def _borrow_ahead(pid: int, _description: str) -> None:
-    """Borrow a new submitter's files now, because it cannot lend them after Ctrl-Z."""
+def _borrow_ahead(pid: int, *_identities: str) -> None:
+    """Borrow a new submitter's files now. It cannot lend them after Ctrl-Z or `close`."""
     for number in (1, 2):
         with contextlib.suppress(OSError):
             if stat.S_ISREG((info := os.stat(f"/proc/{pid}/fd/{number}")).st_mode):
@@ -95,6 +93,7 @@ def _capture_descriptors() -> None:
             atexit.register(close)
     for capture in _captures:
         capture.pipes.send_last_words_to(served().process)
+        _borrow_ahead(served().process, _streams[1], _streams[2])
 
 
 def _list_clients(handle: Handle) -> Iterator[int]:

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import gc
 import itertools
+import logging
 import math
 import os
 import pickle
@@ -23,8 +25,10 @@ from typing import Any
 from dsm_native._base import unit
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread
+from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks import sigterm
 from dsm_native._native.values.pickles import get_pid
@@ -36,14 +40,16 @@ from dsm_native.exceptions import (
     LockTimeoutError,
     QueueEmptyError,
 )
-from dsm_native.nodes import open_files, output
+from dsm_native.nodes import output, subprocesses
 from dsm_native.nodes.preparation import take_over
 from dsm_native.nodes.stopping import drop_root, may_start
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import (
     actor_code,
+    actor_files,
     actor_records,
     actor_updates,
+    exits,
     messages,
     registry,
     upkeep,
@@ -77,6 +83,7 @@ class ActorProcess:
         self._instance: Any = None
         self._loop: Any = None  # runs the methods that are coroutine functions
         self._is_stopped = False
+        self._is_busy = True  # false in the steps of an exit that get `exits.EXIT_S`
         self._exit_at = math.inf  # set when a stopping unit has no client left
         self._module_names: set[str] = set()
         self._modules: actor_code.Modules = {}
@@ -87,7 +94,13 @@ class ActorProcess:
             return
         self._launch_key = launch_key
         Thread(self._watch, name="dsm actor watch").start()
-        atexit.register(self._flush_files)  # it runs after the object's own handlers
+        try:
+            with contextlib.suppress(ClosedError):
+                self._serve_calls()
+        finally:
+            self._exit()
+
+    def _serve_calls(self) -> None:
         if not self._construct():
             return
         if sigterm.install(False):  # or the constructor has installed a handler
@@ -105,12 +118,24 @@ class ActorProcess:
                 continue
             self._serve(*messages.split(item))
             del item
-        self._instance = None
 
-    def _flush_files(self) -> None:
-        """The kill is near. It could cut off a finalizer, or the steps after a deeper search."""
-        if get_pid() == self._pid:
-            open_files.flush_attributes(self._instance)
+    def _exit(self) -> None:
+        """Take the first steps of the interpreter's exit, and then complete the open files."""
+        if get_pid() != self._pid:  # a child that the constructor has forked
+            return
+        self._is_busy = False
+        exits.announce_exit()
+        gc.disable()  # a collection could close a descriptor before its buffer
+        if not self._handle.closed:  # see actor_files.py
+            self._instance = None
+        subprocesses.grant_grace_period()
+        if upstream.can_reset_exit_handlers():
+            self._is_busy = True  # until the threads are joined
+            atexit.register(setattr, self, "_is_busy", False)
+            upstream.run_exit_handlers()
+            logging.getLogger("dsm_native").propagate = False  # the log files are closed
+            actor_files.complete_files(self._instance)
+        gc.enable()
 
     def _take_call(self, spinner: messages.Spinner) -> Any:
         """Return the next call with SIGTERM postponed, or raise QueueEmptyError."""
@@ -256,11 +281,27 @@ class ActorProcess:
                 run_step(self._handle, "forget the dead callers", self._forget_dead_callers)
                 upkeep.run(self._handle)
             time.sleep(WATCH_INTERVAL_S)
-        time.sleep(registry.EXIT_S)
-        with contextlib.suppress(Exception):
-            sys.stdout.flush()
+        self._limit_exit()
+
+    def _limit_exit(self) -> None:
+        """Kill this process when its time is up, shortly after a waiting client would."""
+        began = idle_at = now = time.monotonic()
+        while now < min(began + exits.EXIT_S, idle_at + exits.BUSY_S) + WATCH_INTERVAL_S:
+            time.sleep(exits.POLL_S)
+            now = time.monotonic()
+            idle_at = idle_at if self._is_busy else now
+        with contextlib.suppress(RuntimeError):  # no thread can start
+            reporter = Thread(self._report_kill)  # the call may hold the lock of a log or stream
+            reporter.start()
+            reporter.join(exits.BUSY_S)
         output.close()
         end_at_once()
+
+    def _report_kill(self) -> None:
+        if text := exits.describe_kill(self._pid, is_exiting=not self._is_busy):
+            warn("%s", text)
+        with contextlib.suppress(Exception):
+            sys.stdout.flush()
 
     def _forget_dead_callers(self) -> None:
         for caller in list(self._replies):

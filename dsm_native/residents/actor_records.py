@@ -28,7 +28,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.regions.hidden import cached_region
-from dsm_native.residents import registry
+from dsm_native.residents import exits, registry
 from dsm_native.residents.registry import KEEPER, LAUNCHES, NO_PROCESS, Resident
 from dsm_native.residents.shared_parts import SharedParts
 from dsm_native.residents.storage import discard
@@ -151,7 +151,7 @@ def remove(handle: Handle, key: str, actor_id: str) -> None:
     delete_data(handle, actor_id)
     delete_definitions(handle, record.data_keys)
     if record.process != process_self():
-        registry.await_exit([record.process])
+        exits.await_exit([record.process])
 
 
 def list_large_calls(parts: SharedParts) -> list[bytes]:

@@ -21,7 +21,7 @@ from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import DSMError
 from dsm_native.nodes.status import Process, identify_process
 from dsm_native.regions.hidden import cached_region, versioned
-from dsm_native.residents import actor_code, registry
+from dsm_native.residents import actor_code, exits
 from dsm_native.residents.actor_records import IDENTITY, NAMED, PROGRESS, has_creator
 from dsm_native.residents.registry import LAUNCHES, Resident
 from dsm_native.residents.storage import swap
@@ -88,7 +88,7 @@ def stop_if_outdated(
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.kill(pid, signal.SIGTERM)
             warn("actor %r restarts and loses its state, because %s has changed", name, change)
-            registry.await_exit([record.process], EXIT_S)
+            exits.await_exit([record.process], EXIT_S)
         if not process_alive(*record.process):
             return True
     warn(

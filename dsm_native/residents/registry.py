@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._base.threads import Thread, sleep
+from dsm_native._base.threads import Thread
 from dsm_native._base.unit import F_OFD_SETLKW, SIGNAL_SPREAD_S, file_lock
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
@@ -40,9 +40,6 @@ LAUNCHES = OWN_REGIONS + "launches"  # Resident.launch_key -> the pickle of a La
 PROGRAM = "dsm_native.resident_main"
 KEEPER = "keeper:"  # the start of a keeper's key
 EXITS_RETAINED = 8
-EXIT_S = 0.5  # for a resident to exit by itself before it is killed
-_KILL_S = 5.0  # for the kernel to end a killed process
-_EXIT_POLL_S = 0.005
 
 NO_PROCESS: Process = (0, 0)
 
@@ -275,15 +272,3 @@ def kill(process: Process) -> None:
     if process_alive(*process):
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(process[0], signal.SIGKILL)
-
-
-def await_exit(processes: list[Process], grace_s: float = EXIT_S) -> None:
-    """Wait for residents that are no longer wanted, and kill those that do not exit promptly."""
-    began = time.monotonic()
-    for process in processes:
-        while process_alive(*process) and time.monotonic() < began + _KILL_S:
-            if time.monotonic() > began + grace_s:
-                kill(process)
-            sleep(_EXIT_POLL_S)
-    if processes:
-        kill_strays()  # the process that started them may have exited

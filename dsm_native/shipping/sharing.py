@@ -138,3 +138,10 @@ share_mutable_object: Callable[[list[Any]], bool] = partial(have_in_common, _rul
 def list_within(value: Any, kind: type | tuple[type, ...]) -> list[Any]:
     """Return the instances of classes within a value."""
     return find_within(_rule_for, value, kind)
+
+
+def list_within_at_exit(value: Any, kinds: tuple[type, ...]) -> list[Any]:
+    """As `list_within`, but retain no class, which would prevent the finalizers of its module."""
+    found = list_within(value, kinds)
+    _rule_for_hashable.cache_clear()
+    return found

@@ -266,26 +266,3 @@ def test_invalid_arguments_start_nothing(one, journal, arguments):
     with pytest.raises(dsm.UsageError):
         one.actor(**arguments)
     assert [actor["name"] for actor in one.stats()["actors"]] == ["journal"]
-
-
-LEAVES_FILE_OPEN = """
-import sys, dsm_native as dsm
-from dsm_native.residents import registry
-registry.await_exit.__defaults__ = (30,)  # a loaded machine may need more than the usual time
-class Writer:
-    def write(self, path):
-        registry.EXIT_S = 30
-        self.file = open(path, "w")
-        self.file.write("row")
-with dsm.Cluster(1) as cluster:
-    writer = cluster.actor(Writer)
-    writer.write(sys.argv[1]).result()
-    if sys.argv[2] == "stop_actor":
-        cluster.stop_actor(writer)
-print(open(sys.argv[1]).read())
-"""
-
-
-@pytest.mark.parametrize("ending", ["close", "stop_actor"])
-def test_idle_actor_flushes_its_files_when_it_ends(tmp_path, ending):
-    assert run(LEAVES_FILE_OPEN, str(tmp_path / "rows"), ending).stdout == "row\n"

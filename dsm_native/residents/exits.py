@@ -1,0 +1,79 @@
+"""Waits for residents to exit, and kills those that are late.
+
+An actor that has left its last call changes its process name. It then has more time. Others can
+read the name after the cluster has ended, and while native code holds the actor's GIL.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+
+from dsm_native._base.log import warn
+from dsm_native._base.threads import importing, sleep
+from dsm_native._lifetime.proc import Stat
+from dsm_native._native.waiting import process_alive
+from dsm_native.nodes.status import Process
+from dsm_native.nodes.strays import kill_strays
+from dsm_native.residents import registry
+
+BUSY_S = 0.5  # for a running call or thread
+EXIT_S = 4.0  # for finalizers, exit handlers and open files, as in a node
+POLL_S = 0.005
+_KILL_S = 5.0  # for the kernel to end a killed process
+_EXITING = "dsm actor exit"
+
+
+def announce_exit() -> None:
+    """Show other processes that this actor needs the time of an orderly exit."""
+    with contextlib.suppress(OSError), open("/proc/self/comm", "w") as name:
+        name.write(_EXITING)
+
+
+def _is_exiting(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        return Stat(pid).name == _EXITING
+    return False
+
+
+def describe_kill(pid: int, is_exiting: bool) -> str:
+    """Return the warning for the kill of an actor, or "" if it is busy and writes no file."""
+    with importing:  # most clients never need it
+        from dsm_native.nodes.open_files import describe_written_files
+    files = describe_written_files(pid)
+    if not (files or is_exiting):
+        return ""
+    cause = "ran out of time while it exited" if is_exiting else "still runs a call or a thread"
+    return (
+        f"actor {pid} {cause} and is killed, so its files may be incomplete{files}; "
+        "finish its work in a method, and wait for that call"
+    )
+
+
+def _kill(process: Process, is_exiting: bool) -> str:
+    try:
+        return describe_kill(process[0], is_exiting)
+    except ImportError:  # the interpreter is exiting
+        return ""
+    finally:
+        registry.kill(process)
+
+
+def await_exit(processes: list[Process], busy_s: float | None = None) -> None:
+    """Wait for residents that are no longer wanted. `busy_s` replaces BUSY_S."""
+    began, warnings = time.monotonic(), dict[Process, str]()
+    while alive := [one for one in processes if one[0] != os.getpid() and process_alive(*one)]:
+        waited = time.monotonic() - began
+        for process in alive:
+            if process not in warnings and waited > (busy_s or BUSY_S):
+                is_exiting = _is_exiting(process[0])
+                if not is_exiting or waited > EXIT_S:
+                    warnings[process] = _kill(process, is_exiting)
+        if waited > EXIT_S + _KILL_S:
+            break
+        sleep(POLL_S)
+    if processes:
+        kill_strays()  # the process that started them may have exited
+    for text in filter(None, warnings.values()):
+        warn("%s", text)

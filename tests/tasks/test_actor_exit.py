@@ -1,0 +1,124 @@
+"""An ending actor completes the files that it has left open, or a warning names them."""
+
+import pytest
+from processes import run
+
+PROGRAM = """
+import atexit, gzip, logging.handlers, re, sys, threading, time, zipfile
+import dsm_native as dsm
+from dsm_native.residents import exits
+
+def set_limits():
+    exits.BUSY_S, exits.EXIT_S = {limits}
+
+class Footer:
+    def __init__(self, file):
+        self.file = file
+    def __del__(self):
+        self.file.write("end")
+
+class Writer:
+    def start(self):
+        set_limits()
+        {start}
+    def hold_gil(self):
+        dsm.current()["is busy"] = True
+        re.match("(a+)+b", "a" * 99)
+
+set_limits()
+with {cluster} as cluster:
+    writer = cluster.actor(Writer)
+    writer.start().result()
+    {end}
+print({read})
+"""
+ENDINGS = {
+    "owner": {},
+    "stop_actor": {"end": "cluster.stop_actor(writer)"},
+    "last client": {"cluster": "dsm.open(sys.argv[1])"},
+}
+GZIP = "self.file = gzip.open('rows', 'wt'); self.file.write('row')"
+
+
+@pytest.fixture
+def run_writer(tmp_path, name):
+    def run_program(start, **parts):
+        defaults = {"cluster": "dsm.Cluster(1)", "end": "", "limits": (30, 30)}
+        defaults["read"] = "gzip.open('rows', 'rt').read()"
+        done = run(PROGRAM.format(start=start, **defaults | parts), name, cwd=tmp_path)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.strip(), done.stderr
+
+    return run_program
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_nested_files_and_archives_in_a_cycle_are_completed(run_writer, ending):
+    start = f"""{GZIP}; self.cycle = self
+        self.files = [open('plain', 'w')]; self.files[0].write('plain')
+        Writer.zip = zipfile.ZipFile('zip', 'w'); Writer.zip.writestr('a', 'zip')"""
+    read = "gzip.open('rows').read(), open('plain').read(), zipfile.ZipFile('zip').read('a')"
+    assert run_writer(start, read=read, **ENDINGS[ending]) == ("b'row' plain b'zip'", "")
+
+
+def test_exit_handlers_and_logs_write_before_an_archive_is_closed(run_writer):
+    start = f"""{GZIP}; atexit.register(self.file.write, ' handler')
+        handler = logging.handlers.MemoryHandler(9, target=logging.StreamHandler(self.file))
+        logging.root.addHandler(handler); logging.warning(' log')"""
+    assert run_writer(start) == ("row handler log", "")
+
+
+def test_idle_actor_has_more_time_than_a_busy_one(run_writer):
+    start = f"{GZIP}; atexit.register(time.sleep, 2.5)"
+    assert run_writer(start, limits=(2, 30)) == ("row", "")
+
+
+def test_stop_actor_runs_a_finalizer_in_a_cycle_before_its_file_closes(run_writer):
+    start = f"{GZIP}; self.footer, self.cycle = Footer(self.file), self"
+    assert run_writer(start, **ENDINGS["stop_actor"]) == ("rowend", "")
+
+
+def test_archive_stays_open_for_the_finalizer_of_a_module(run_writer, tmp_path):
+    (tmp_path / "report.py").write_text("""
+class Footer:
+    def __del__(self):
+        file.write("end")
+        file.close()
+footer = Footer()
+""")
+    assert run_writer(f"{GZIP}; import report; report.file = self.file")[0] == "rowend"
+
+
+def test_finalizer_that_does_not_run_gets_a_warning(run_writer):
+    start = "self.parts = [Footer(open('rows', 'w'))]; self.parts[0].file.write('row')"
+    text, log = run_writer(start, read="open('rows').read()")
+    assert text == "row"
+    assert "has not finalized its Footer" in log
+    assert "/rows')" in log
+
+
+def test_later_output_does_not_overwrite_a_warning_in_a_file(tmp_path):
+    parts = {"cluster": "dsm.Cluster(1)", "end": "", "limits": (30, 30)}
+    parts |= {"start": "Writer.__del__ = lambda _: None", "read": "'later', file=sys.stderr"}
+    redirect = "import os; os.dup2(os.open('log', os.O_WRONLY | os.O_CREAT), 2)"
+    run(redirect + PROGRAM.format(**parts), cwd=tmp_path)
+    assert [line[:5] for line in (tmp_path / "log").read_text().splitlines()] == ["actor", "later"]
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "limits", "cause"),
+    [
+        ("atexit.register(time.sleep, 999)", "", (2, 2), "ran out of time"),
+        ("threading.Timer(999, int).start()", "", (0.5, 999), "still runs"),
+        (
+            "",
+            "writer.hold_gil()\n    while 'is busy' not in cluster: pass",
+            (0.5, 999),
+            "still runs",
+        ),
+    ],
+)
+def test_kill_of_a_late_actor_names_its_files(run_writer, start, end, limits, cause):
+    _, log = run_writer(f"{GZIP}; {start}", end=end, limits=limits, read="")
+    assert cause in log
+    assert "/rows')" in log
