@@ -124,7 +124,7 @@ class ActorProcess:
         if get_pid() != self._pid:  # a child that the constructor has forked
             return
         self._is_busy = False
-        exits.announce_exit()
+        exits.announce(exits.EXITING)
         gc.disable()  # a collection could close a descriptor before its buffer
         if not self._handle.closed:  # see actor_files.py
             self._instance = None
@@ -134,7 +134,8 @@ class ActorProcess:
             atexit.register(setattr, self, "_is_busy", False)
             upstream.run_exit_handlers()
             logging.getLogger("dsm_native").propagate = False  # the log files are closed
-            actor_files.complete_files(self._instance)
+            if actor_files.complete_files(self._instance):
+                exits.announce(exits.FINISHED)
         gc.enable()
 
     def _take_call(self, spinner: messages.Spinner) -> Any:

@@ -22,19 +22,20 @@ BUSY_S = 0.5  # for a running call or thread
 EXIT_S = 4.0  # for finalizers, exit handlers and open files, as in a node
 POLL_S = 0.005
 _KILL_S = 5.0  # for the kernel to end a killed process
-_EXITING = "dsm actor exit"
+EXITING = "dsm actor exit"
+FINISHED = "dsm actor done"  # it only frees its memory, which a kill does faster
 
 
-def announce_exit() -> None:
-    """Show other processes that this actor needs the time of an orderly exit."""
+def announce(state: str) -> None:
+    """Show other processes that this actor is EXITING or has FINISHED."""
     with contextlib.suppress(OSError), open("/proc/self/comm", "w") as name:
-        name.write(_EXITING)
+        name.write(state)
 
 
-def _is_exiting(pid: int) -> bool:
+def _read_state(pid: int) -> str:
     with contextlib.suppress(OSError):
-        return Stat(pid).name == _EXITING
-    return False
+        return Stat(pid).name
+    return ""
 
 
 def describe_kill(pid: int, is_exiting: bool) -> str:
@@ -51,9 +52,9 @@ def describe_kill(pid: int, is_exiting: bool) -> str:
     )
 
 
-def _kill(process: Process, is_exiting: bool) -> str:
+def _kill(process: Process, state: str) -> str:
     try:
-        return describe_kill(process[0], is_exiting)
+        return "" if state == FINISHED else describe_kill(process[0], state == EXITING)
     except ImportError:  # the interpreter is exiting
         return ""
     finally:
@@ -63,13 +64,14 @@ def _kill(process: Process, is_exiting: bool) -> str:
 def await_exit(processes: list[Process], busy_s: float | None = None) -> None:
     """Wait for residents that are no longer wanted. `busy_s` replaces BUSY_S."""
     began, warnings = time.monotonic(), dict[Process, str]()
+    limits = dict.fromkeys(processes, busy_s or BUSY_S)
     while alive := [one for one in processes if one[0] != os.getpid() and process_alive(*one)]:
         waited = time.monotonic() - began
         for process in alive:
-            if process not in warnings and waited > (busy_s or BUSY_S):
-                is_exiting = _is_exiting(process[0])
-                if not is_exiting or waited > EXIT_S:
-                    warnings[process] = _kill(process, is_exiting)
+            if (state := _read_state(process[0])) == EXITING:
+                limits[process] = min(waited + BUSY_S, EXIT_S)
+            if waited > limits[process] and process not in warnings:
+                warnings[process] = _kill(process, state)
         if waited > EXIT_S + _KILL_S:
             break
         sleep(POLL_S)

@@ -78,14 +78,15 @@ def test_stop_actor_runs_a_finalizer_in_a_cycle_before_its_file_closes(run_write
     assert run_writer(start, **ENDINGS["stop_actor"]) == ("rowend", "")
 
 
-def test_archive_stays_open_for_the_finalizer_of_a_module(run_writer, tmp_path):
-    (tmp_path / "report.py").write_text("""
-class Footer:
-    def __del__(self):
-        file.write("end")
-        file.close()
-footer = Footer()
-""")
+@pytest.mark.parametrize(
+    "source",
+    [
+        "class Footer:\n def __del__(self): file.write('end'); file.close()\nfooter = Footer()",
+        "def sink():\n try: yield\n finally: file.write('end'); file.close()\nnext(one := sink())",
+    ],
+)
+def test_archive_stays_open_for_the_finalizer_of_a_module(run_writer, tmp_path, source):
+    (tmp_path / "report.py").write_text(source)
     assert run_writer(f"{GZIP}; import report; report.file = self.file")[0] == "rowend"
 
 
@@ -95,6 +96,19 @@ def test_finalizer_that_does_not_run_gets_a_warning(run_writer):
     assert text == "row"
     assert "has not finalized its Footer" in log
     assert "/rows')" in log
+
+
+def test_stream_of_compiled_code_gets_a_warning(run_writer):
+    _, log = run_writer("import ctypes; ctypes.CDLL(None).fopen(b'rows', b'w')", read="")
+    assert "native writer" in log
+    assert "/rows')" in log
+
+
+def test_database_and_unrelated_finalizers_get_no_warning(run_writer):
+    start = """import asyncio, sqlite3, subprocess
+        self.db, self.log = sqlite3.connect('db'), open('log', 'w')
+        self.loop, self.child = asyncio.new_event_loop(), subprocess.Popen('true')"""
+    assert run_writer(start, read="") == ("", "")
 
 
 def test_later_output_does_not_overwrite_a_warning_in_a_file(tmp_path):
