@@ -25,7 +25,8 @@ from dsm_native.shipping.namespaces import ORIGIN, SENT, Globals
 
 LIMIT_S = 30  # a pipe that no process reads must not prevent the node's replacement
 NAMED_FILES_MAX = 10  # in a warning
-_BUFFERED = {id(kind) for kind in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)}
+BUFFERED_TYPES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+_BUFFERED = set(map(id, BUFFERED_TYPES))
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 _ARCHIVES = {  # only `close` completes these; an earlier one may write into a later one
     "zipfile": "ZipFile",
@@ -37,6 +38,18 @@ _ARCHIVES = {  # only `close` completes these; an earlier one may write into a l
 _completing = threading.Lock()  # the cluster may stop during the node's removal
 _completed = threading.Event()
 exemptions: list[Callable[[Any], bool]] = []  # each selects files that the exit must skip
+
+
+def list_subclasses(*bases: type) -> list[type]:
+    """Return the direct and indirect subclasses."""
+    kind: type
+    waiting, found = [*bases], dict[int, type]()  # by id, because a class may be unhashable
+    while waiting:
+        for kind in type.__subclasses__(waiting.pop()):
+            if id(kind) not in found:
+                found[id(kind)] = kind
+                waiting.append(kind)
+    return [*found.values()]
 
 
 def _find_instances(kinds: set[int]) -> list[Any]:
@@ -68,7 +81,7 @@ def flush_files(files: list[Any]) -> None:
     """Flush the buffered files among the objects."""
     for file in files:
         with _logging_disk_errors():
-            if id(type(file)) in _BUFFERED and file.writable() and not _is_spared(file):
+            if issubclass(type(file), BUFFERED_TYPES) and file.writable() and not _is_spared(file):
                 file.flush()
 
 
@@ -138,6 +151,12 @@ def close_archives(archives: list[Any]) -> None:
     """Close the archives, the outer ones first, and flush the files below them."""
     if archives:
         kinds = list_archive_types()
+        if derived := set(map(id, list_subclasses(*BUFFERED_TYPES))):  # as in fsspec
+            below = {get_descriptor(one) for one in archives if not _is_spared(one)}
+            for file in _find_instances(derived):
+                with _logging_disk_errors():
+                    if get_descriptor(file) in below:
+                        file.flush()
         for archive in sorted(archives, key=lambda one: kinds.index(type(one))):
             with _logging_disk_errors():
                 if not _is_spared(archive):  # closing an earlier one may have written to it

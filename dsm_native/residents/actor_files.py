@@ -6,6 +6,7 @@ truncate its file and then get `ClosedError`. The interpreter therefore closes n
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import gc
 import io
@@ -13,15 +14,17 @@ import os
 import sys
 import threading
 import traceback
+from collections import Counter
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native.nodes import open_files, output
-from dsm_native.nodes.grace import WRITES, list_files
+from dsm_native.nodes.grace import READS, WRITES, list_files
 from dsm_native.shipping.sharing import list_within_at_exit
 
 _FRAMES = {GeneratorType: "gi_frame", CoroutineType: "cr_frame", AsyncGeneratorType: "ag_frame"}
+_REFERRERS_MAX = 32  # `gc.get_referrers` compares each reference with each argument
 _IGNORED_PACKAGES = ("asyncio", "dsm_native", "tempfile")  # their finalizers write no user's data
 
 
@@ -35,15 +38,10 @@ def _find_finalizer(kind: type) -> FunctionType | None:
 
 def _list_classes_with_finalizers() -> list[type]:
     """Omit the standard streams and archives, which need only to be closed."""
-    waiting, kinds = [object], dict[int, type]()  # by id, because a class may be unhashable
-    while waiting:
-        if id(kind := waiting.pop()) not in kinds:
-            kinds[id(kind)] = kind
-            waiting += type.__subclasses__(kind)
     layers = (io.IOBase, *open_files.list_archive_types())
     return [
         kind
-        for kind in filter(_find_finalizer, kinds.values())
+        for kind in filter(_find_finalizer, open_files.list_subclasses(object))
         if not (_is_standard(kind.__module__) and issubclass(kind, layers))
     ]
 
@@ -75,16 +73,37 @@ def _select_writers(owners: list[Any]) -> list[Any]:
             writers.append(owner)
     for group in by_class.values():
         files = list_within_at_exit(group, (io.FileIO,))
-        if any(open_files.is_writable(one) and _is_on_disk(one) for one in files):
+        if any(map(_is_written_to_disk, files)):
             writers += group
     return writers
 
 
-def _has_native_writer(files: list[Any]) -> bool:
-    """Return whether compiled code has a write-only file open. A database also reads its file."""
+def _has_native_descriptor(files: list[Any]) -> bool:
+    """Return whether compiled code writes a file that is neither a database nor a lock."""
     known = {*map(open_files.get_descriptor, files), *output.list_descriptors()}
-    written = list_files(os.getpid(), WRITES)
-    return any(number not in known and os.path.isfile(path) for number, path, _ in written)
+    databases = {path for _, path, _ in list_files(os.getpid(), READS | WRITES)}
+    for number, path, _ in list_files(os.getpid(), WRITES):
+        if number not in known and path not in databases and os.path.isfile(path):
+            with contextlib.suppress(OSError), open(f"/proc/self/fdinfo/{number}", "rb") as entry:
+                if b"\nlock:" not in entry.read():
+                    return True
+    return False
+
+
+def _select_held_natively(files: list[Any]) -> list[Any]:
+    """Return the files that compiled code or a thread refers to. It may have more to write.
+
+    Such a file has more references than the collector finds in Python's objects.
+    """
+    if not files:
+        return []
+    probes: list[Any] = [*files, []]  # the last one shows the references of this function
+    holders = gc.get_referrers(*probes) if len(probes) < _REFERRERS_MAX else gc.get_objects()
+    wanted = set(map(id, probes))
+    visible = Counter(filter(wanted.__contains__, map(id, gc.get_referents(*holders))))
+    del holders  # it includes files
+    *hidden, own = [sys.getrefcount(one) - visible[id(one)] for one in probes]
+    return [one for one, count in zip(files, hidden, strict=True) if count > own]
 
 
 def _list_retained(instance: object) -> list[Any]:
@@ -97,8 +116,8 @@ def _list_retained(instance: object) -> list[Any]:
     return [instance, *map(vars, kinds), modules, stacks, open_files.find_globals()]
 
 
-def _is_on_disk(file: Any) -> bool:
-    return os.path.isfile(open_files.get_descriptor(file))
+def _is_written_to_disk(file: Any) -> bool:
+    return open_files.is_writable(file) and os.path.isfile(open_files.get_descriptor(file))
 
 
 def complete_files(instance: object) -> bool:
@@ -114,14 +133,19 @@ def complete_files(instance: object) -> bool:
     if instance is None:
         _collect_cycles()
     classes = {id(kind): kind for kind in (*_list_classes_with_finalizers(), *_FRAMES)}
-    found = open_files.list_file_objects(io.FileIO, *classes.values())
+    derived = open_files.list_subclasses(*open_files.BUFFERED_TYPES)
+    found = open_files.list_file_objects(io.FileIO, *derived, *classes.values())
     files = [one for one in found if id(type(one)) not in classes]
-    open_files.flush_files([*filter(_is_on_disk, files)])
+    written = [*filter(_is_written_to_disk, files)]
+    open_files.flush_files(written)
+    held = _select_held_natively(written)
     owners = [one for one in found if id(type(one)) in classes and _find_scope(one)]
     kinds = open_files.list_archive_types()
     archives = [one for one in files if type(one) in kinds and open_files.is_writable(one)]
     if archives:
-        needed = set(map(id, list_within_at_exit([owners, [*map(_find_scope, owners)]], kinds)))
+        needed = set(
+            map(id, list_within_at_exit([held, owners, [*map(_find_scope, owners)]], kinds))
+        )
         open_files.close_archives([one for one in archives if id(one) not in needed])
     open_files.flush_files(files)  # pipes come last, because they can block
 
@@ -133,8 +157,8 @@ def complete_files(instance: object) -> bool:
         retained = set(map(id, list_within_at_exit(_list_retained(instance), kinds)))
         left = [one for one in writers if id(one) in retained]
     names = {type(one).__name__ for one in left}
-    if paths and _has_native_writer(files):
-        names.add("native writer")
+    if paths and (held or _has_native_descriptor(files)):
+        names.add("native writer or thread")
     if names:
         warn(
             "actor %d exits and has not finalized its %s, so its files may be incomplete%s; close "

@@ -98,14 +98,31 @@ def test_finalizer_that_does_not_run_gets_a_warning(run_writer):
     assert "/rows')" in log
 
 
-def test_stream_of_compiled_code_gets_a_warning(run_writer):
-    _, log = run_writer("import ctypes; ctypes.CDLL(None).fopen(b'rows', b'w')", read="")
+def test_subclass_of_a_text_file_is_flushed_before_its_archive_closes(run_writer):
+    start = """import io
+        class Text(io.TextIOWrapper): pass
+        self.file = Text(gzip.open('rows', 'wb')); self.file.write('row')"""
+    assert run_writer(start) == ("row", "")
+
+
+def test_many_archives_are_completed(run_writer):
+    start = f"{GZIP}; self.more = [gzip.open(str(number), 'wt') for number in range(100)]"
+    assert run_writer(start) == ("row", "")
+
+
+@pytest.mark.parametrize(
+    "call",
+    ["CDLL(None).fopen(b'rows', b'w')", "pythonapi.Py_IncRef(ctypes.py_object(open('rows', 'w')))"],
+)
+def test_stream_of_compiled_code_gets_a_warning(run_writer, call):
+    _, log = run_writer(f"import ctypes; ctypes.{call}", read="")
     assert "native writer" in log
     assert "/rows')" in log
 
 
 def test_database_and_unrelated_finalizers_get_no_warning(run_writer):
-    start = """import asyncio, sqlite3, subprocess
+    start = """import asyncio, fcntl, os, sqlite3, subprocess
+        fcntl.flock(os.open('lock', os.O_WRONLY | os.O_CREAT), fcntl.LOCK_EX)
         self.db, self.log = sqlite3.connect('db'), open('log', 'w')
         self.loop, self.child = asyncio.new_event_loop(), subprocess.Popen('true')"""
     assert run_writer(start, read="") == ("", "")
