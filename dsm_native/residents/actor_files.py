@@ -117,7 +117,18 @@ def _list_retained(instance: object) -> list[Any]:
 
 
 def _is_written_to_disk(file: Any) -> bool:
+    if type(file).__name__.endswith("TemporaryFileWrapper"):
+        file = vars(file).get("file")
     return open_files.is_writable(file) and os.path.isfile(open_files.get_descriptor(file))
+
+
+def _close_unneeded(archives: list[Any], users: list[Any], files: list[Any]) -> None:
+    """Close the archives that are not within `users`. Pipes come last, because they can block."""
+    needed = set(map(id, list_within_at_exit(users, open_files.list_archive_types())))
+    unneeded = [one for one in archives if id(one) not in needed]
+    open_files.close_archives([*filter(_is_written_to_disk, unneeded)])
+    open_files.flush_files(files)
+    open_files.close_archives([*filter(open_files.is_writable, unneeded)])
 
 
 def complete_files(instance: object) -> bool:
@@ -134,20 +145,18 @@ def complete_files(instance: object) -> bool:
         _collect_cycles()
     classes = {id(kind): kind for kind in (*_list_classes_with_finalizers(), *_FRAMES)}
     derived = open_files.list_subclasses(*open_files.BUFFERED_TYPES)
-    found = open_files.list_file_objects(io.FileIO, *derived, *classes.values())
+    wrapper = getattr(sys.modules.get("tempfile"), "_TemporaryFileWrapper", io.FileIO)
+    found = open_files.list_file_objects(io.FileIO, wrapper, *derived, *classes.values())
     files = [one for one in found if id(type(one)) not in classes]
-    written = [*filter(_is_written_to_disk, files)]
-    open_files.flush_files(written)
-    held = _select_held_natively(written)
     owners = [one for one in found if id(type(one)) in classes and _find_scope(one)]
+    open_files.flush_files([*filter(_is_written_to_disk, files)])
     kinds = open_files.list_archive_types()
     archives = [one for one in files if type(one) in kinds and open_files.is_writable(one)]
+    streams = [one for one in found if issubclass(type(one), (io.IOBase, wrapper))]
+    held = _select_held_natively([*filter(_is_written_to_disk, streams), *archives])
     if archives:
-        needed = set(
-            map(id, list_within_at_exit([held, owners, [*map(_find_scope, owners)]], kinds))
-        )
-        open_files.close_archives([one for one in archives if id(one) not in needed])
-    open_files.flush_files(files)  # pipes come last, because they can block
+        _close_unneeded(archives, [held, owners, [*map(_find_scope, owners)]], files)
+    open_files.flush_files(files)
 
     paths, writers = open_files.describe_written_files(os.getpid()), _select_writers(owners)
     left = [one for one in owners if one is instance]
@@ -167,7 +176,7 @@ def complete_files(instance: object) -> bool:
             ", ".join(sorted(names)),
             paths,
         )
-    return not (names or writers)
+    return not (names or writers or paths)  # HDF5 completes its files in an exit handler of C
 
 
 def _collect_cycles() -> None:

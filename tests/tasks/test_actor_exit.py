@@ -4,7 +4,7 @@ import pytest
 from processes import run
 
 PROGRAM = """
-import atexit, gzip, logging.handlers, re, sys, threading, time, zipfile
+import atexit, gzip, logging.handlers, os, re, sys, threading, time, zipfile
 import dsm_native as dsm
 from dsm_native.residents import exits
 
@@ -103,6 +103,21 @@ def test_subclass_of_a_text_file_is_flushed_before_its_archive_closes(run_writer
         class Text(io.TextIOWrapper): pass
         self.file = Text(gzip.open('rows', 'wb')); self.file.write('row')"""
     assert run_writer(start) == ("row", "")
+
+
+def test_text_reaches_an_archive_on_a_pipe(run_writer):
+    start = "self.file = gzip.open('pipe', 'wt'); self.file.write('row')"
+    reader = "open(os.mkfifo('pipe') or os.open('pipe', os.O_NONBLOCK), 'rb') as pipe"
+    parts = {"cluster": f"{reader}, dsm.Cluster(1)", "read": "text"}
+    end = "cluster.close(); text = gzip.decompress(pipe.read())"
+    assert run_writer(start, end=end, **parts) == ("b'row'", "")
+
+
+def test_actor_with_an_open_file_has_time_for_the_exit_handlers_of_c(run_writer):
+    start = """import ctypes; libc = ctypes.CDLL(None); libc.fopen.restype = ctypes.c_void_p
+        libc.fputs(b'row', ctypes.c_void_p(libc.fopen(b'rows', b'w+')))
+        libc['__cxa_atexit'](libc.sleep, 3, None)"""
+    assert run_writer(start, limits=(2, 30), read="open('rows').read()") == ("row", "")
 
 
 def test_many_archives_are_completed(run_writer):
