@@ -122,7 +122,7 @@ def list_file_objects(*kinds: type) -> list[Any]:
 def _flush_and_list_archives(unused: list[Globals]) -> list[Any]:
     """Flush all files. Then search those globals for archives, which is slow, if any is open."""
     kinds, files = list_archive_types(), list_file_objects()
-    unfinished = [one for one in files if type(one) in kinds and _is_unfinished(one)]
+    unfinished = [one for one in files if type(one) in kinds and is_unfinished(one)]
     flush_files(files)
     if all(map(_is_spared, unfinished)):
         return []
@@ -134,7 +134,8 @@ def _flush_and_list_archives(unused: list[Globals]) -> list[Any]:
     return [one for one in list_within_at_exit(values, kinds) if type(one) in kinds]
 
 
-def _is_unfinished(archive: Any) -> bool:
+def is_unfinished(archive: Any) -> bool:
+    """Return whether a file or archive is open for writing."""
     with contextlib.suppress(Exception):  # its constructor has failed
         if isinstance(archive, io.IOBase):
             return not archive.closed and archive.writable()
@@ -144,7 +145,7 @@ def _is_unfinished(archive: Any) -> bool:
 
 def is_writable(archive: Any) -> bool:
     """Return whether a file or archive is open for writing to a descriptor."""
-    return _is_unfinished(archive) and get_descriptor(archive) >= 0
+    return is_unfinished(archive) and get_descriptor(archive) >= 0
 
 
 def close_archives(archives: list[Any]) -> None:

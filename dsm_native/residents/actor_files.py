@@ -1,7 +1,8 @@
 """Completes the files that an actor has left open, or warns. This runs after all exit handlers.
 
-The end of a cluster does not free the actor's object: a `__del__` that saves shared data would
-truncate its file and then get `ClosedError`. The interpreter therefore closes none of its files.
+Freeing the actor's object completes the writers of libraries. After the cluster has stopped, the
+program's own finalizers are spared: one that saves shared data would truncate its file and then get
+`ClosedError`. They, classes and threads can retain files, which the interpreter then never closes.
 """
 
 from __future__ import annotations
@@ -61,16 +62,42 @@ def _find_scope(value: Any) -> dict[str, Any]:
     return {} if str(scope.get("__name__")).partition(".")[0] in _IGNORED_PACKAGES else scope
 
 
+def _is_program_code(scope: dict[str, Any]) -> bool:
+    is_library = _is_standard(scope.get("__name__")) or "-packages/" in str(scope.get("__file__"))
+    return bool(scope) and not is_library
+
+
+def _select_within(roots: Any, objects: list[Any]) -> list[Any]:
+    kinds = tuple({id(type(one)): type(one) for one in objects}.values())
+    within = set(map(id, list_within_at_exit(roots, kinds) if objects else ()))
+    return [one for one in objects if id(one) in within]
+
+
+def list_spared(instance: object) -> list[Any]:
+    """Return the parts of an object that must outlive it, because the cluster has stopped."""
+    if _find_finalizer(type(instance)):
+        return [instance]
+    gc.unfreeze()
+    classes = {id(kind): kind for kind in (*_list_classes_with_finalizers(), *_FRAMES)}
+    found = open_files.list_file_objects(*classes.values())
+    open_files.flush_files([*filter(_is_written_to_disk, found)])  # freeing may use up the time
+    owners = [one for one in found if id(type(one)) in classes]
+    return _select_within(instance, [one for one in owners if _is_program_code(_find_scope(one))])
+
+
+def _is_open_stream(value: Any) -> bool:
+    return issubclass(type(value), io.IOBase) and open_files.is_unfinished(value)
+
+
 def _select_writers(owners: list[Any]) -> list[Any]:
     """Return the objects whose finalizer is the program's own, or whose class holds a file."""
     writers, by_class = [], dict[int, list[Any]]()  # one search for each object would be quadratic
     for owner in owners:
         scope = _find_scope(owner)
-        module, path = scope.get("__name__"), str(scope.get("__file__"))
-        if module != "shelve" and (_is_standard(module) or "-packages/" in path):
-            by_class.setdefault(id(type(owner)), []).append(owner)
-        else:
+        if _is_program_code(scope) or scope.get("__name__") == "shelve" or _is_open_stream(owner):
             writers.append(owner)
+        else:
+            by_class.setdefault(id(type(owner)), []).append(owner)
     for group in by_class.values():
         files = list_within_at_exit(group, (io.FileIO,))
         if any(map(_is_written_to_disk, files)):
@@ -106,19 +133,21 @@ def _select_held_natively(files: list[Any]) -> list[Any]:
     return [one for one, count in zip(files, hidden, strict=True) if count > own]
 
 
-def _list_retained(instance: object) -> list[Any]:
+def _list_retained(cls: type) -> list[Any]:
     """Return the objects and namespaces that the interpreter may never free."""
-    kinds = type(instance).__mro__
+    kinds = cls.__mro__
     modules = [getattr(sys.modules.get(kind.__module__), "__dict__", None) for kind in kinds]
     frames = sys._current_frames()
     frames.pop(threading.get_ident(), None)
     stacks = [dict(one.f_locals) for top in frames.values() for one, _ in traceback.walk_stack(top)]
-    return [instance, *map(vars, kinds), modules, stacks, open_files.find_globals()]
+    return [*map(vars, kinds), modules, stacks, open_files.find_globals()]
 
 
 def _is_written_to_disk(file: Any) -> bool:
     if type(file).__name__.endswith("TemporaryFileWrapper"):
         file = vars(file).get("file")
+    if not issubclass(type(file), (io.IOBase, *open_files.list_archive_types())):
+        return False
     return open_files.is_writable(file) and os.path.isfile(open_files.get_descriptor(file))
 
 
@@ -128,21 +157,21 @@ def _close_unneeded(archives: list[Any], users: list[Any], files: list[Any]) -> 
     unneeded = [one for one in archives if id(one) not in needed]
     open_files.close_archives([*filter(_is_written_to_disk, unneeded)])
     open_files.flush_files(files)
-    open_files.close_archives([*filter(open_files.is_writable, unneeded)])
+    open_files.close_archives([*filter(open_files.is_unfinished, unneeded)])
 
 
-def complete_files(instance: object) -> bool:
+def complete_files(cls: type, spared: list[Any]) -> bool:
     """Flush all files, and close the archives that no finalizer can still write to.
 
     Args:
-        instance: The actor's object, or None if it has been released.
+        cls: The class of the actor's object, which has been released.
+        spared: The result of `list_spared`.
 
     Returns:
         Whether the rest of the interpreter's exit has nothing left to write.
     """
     gc.unfreeze()
-    if instance is None:
-        _collect_cycles()
+    _collect_cycles()
     classes = {id(kind): kind for kind in (*_list_classes_with_finalizers(), *_FRAMES)}
     derived = open_files.list_subclasses(*open_files.BUFFERED_TYPES)
     wrapper = getattr(sys.modules.get("tempfile"), "_TemporaryFileWrapper", io.FileIO)
@@ -151,7 +180,7 @@ def complete_files(instance: object) -> bool:
     owners = [one for one in found if id(type(one)) in classes and _find_scope(one)]
     open_files.flush_files([*filter(_is_written_to_disk, files)])
     kinds = open_files.list_archive_types()
-    archives = [one for one in files if type(one) in kinds and open_files.is_writable(one)]
+    archives = [one for one in files if type(one) in kinds and open_files.is_unfinished(one)]
     streams = [one for one in found if issubclass(type(one), (io.IOBase, wrapper))]
     held = _select_held_natively([*filter(_is_written_to_disk, streams), *archives])
     if archives:
@@ -159,12 +188,10 @@ def complete_files(instance: object) -> bool:
     open_files.flush_files(files)
 
     paths, writers = open_files.describe_written_files(os.getpid()), _select_writers(owners)
-    left = [one for one in owners if one is instance]
-    left += filter(open_files.is_writable, archives)
-    if paths and writers and not left:
-        kinds = tuple({id(type(one)): type(one) for one in writers}.values())
-        retained = set(map(id, list_within_at_exit(_list_retained(instance), kinds)))
-        left = [one for one in writers if id(one) in retained]
+    left = [one for one in spared if _find_finalizer(type(one))]
+    left += filter(open_files.is_unfinished, archives)
+    if not left and (suspects := writers if paths else [*filter(_is_open_stream, writers)]):
+        left = _select_within([spared, _list_retained(cls)], suspects)
     names = {type(one).__name__ for one in left}
     if paths and (held or _has_native_descriptor(files)):
         names.add("native writer or thread")

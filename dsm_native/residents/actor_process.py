@@ -81,6 +81,7 @@ class ActorProcess:
         self._parts = SharedParts(handle)
         self._is_cleanup_due = True  # the watching thread asks the main thread for it
         self._instance: Any = None
+        self._spared: list[Any] = []  # never freed, because the watching thread refers to it
         self._loop: Any = None  # runs the methods that are coroutine functions
         self._is_stopped = False
         self._is_busy = True  # false in the steps of an exit that get `exits.EXIT_S`
@@ -126,6 +127,7 @@ class ActorProcess:
         self._is_busy = False
         exits.announce(exits.EXITING)
         gc.disable()  # a collection could close a descriptor before its buffer
+        cls = type(self._instance)
         if not self._handle.closed:  # see actor_files.py
             self._instance = None
         subprocesses.grant_grace_period()
@@ -134,7 +136,10 @@ class ActorProcess:
             atexit.register(setattr, self, "_is_busy", False)
             upstream.run_exit_handlers()
             logging.getLogger("dsm_native").propagate = False  # the log files are closed
-            if actor_files.complete_files(self._instance):
+            if self._instance is not None:
+                self._spared = actor_files.list_spared(self._instance)
+                self._instance = None
+            if actor_files.complete_files(cls, self._spared):
                 exits.announce(exits.FINISHED)
         gc.enable()
 

@@ -37,7 +37,7 @@ ENDINGS = {
     "stop_actor": {"end": "cluster.stop_actor(writer)"},
     "last client": {"cluster": "dsm.open(sys.argv[1])"},
 }
-GZIP = "self.file = gzip.open('rows', 'wt'); self.file.write('row')"
+GZIP = "Writer.file = gzip.open('rows', 'wt'); self.file.write('row')"
 
 
 @pytest.fixture
@@ -101,12 +101,12 @@ def test_finalizer_that_does_not_run_gets_a_warning(run_writer):
 def test_subclass_of_a_text_file_is_flushed_before_its_archive_closes(run_writer):
     start = """import io
         class Text(io.TextIOWrapper): pass
-        self.file = Text(gzip.open('rows', 'wb')); self.file.write('row')"""
+        Writer.file = Text(gzip.open('rows', 'wb')); self.file.write('row')"""
     assert run_writer(start) == ("row", "")
 
 
 def test_text_reaches_an_archive_on_a_pipe(run_writer):
-    start = "self.file = gzip.open('pipe', 'wt'); self.file.write('row')"
+    start = "Writer.file = gzip.open('pipe', 'wt'); self.file.write('row')"
     reader = "open(os.mkfifo('pipe') or os.open('pipe', os.O_NONBLOCK), 'rb') as pipe"
     parts = {"cluster": f"{reader}, dsm.Cluster(1)", "read": "text"}
     end = "cluster.close(); text = gzip.decompress(pipe.read())"
@@ -120,8 +120,18 @@ def test_actor_with_an_open_file_has_time_for_the_exit_handlers_of_c(run_writer)
     assert run_writer(start, limits=(2, 30), read="open('rows').read()") == ("row", "")
 
 
+def test_end_of_the_cluster_runs_only_the_finalizers_of_libraries(run_writer):
+    start = """import shelve
+        self.shelf = shelve.open('shelf', writeback=True)
+        self.shelf['rows'] = []; self.shelf['rows'].append(1)
+        self.footer = Footer(sys.stdout)"""
+    text, log = run_writer(start, read="__import__('shelve').open('shelf')['rows']")
+    assert text == "[1]"
+    assert "has not finalized its Footer," in log
+
+
 def test_many_archives_are_completed(run_writer):
-    start = f"{GZIP}; self.more = [gzip.open(str(number), 'wt') for number in range(100)]"
+    start = f"{GZIP}; Writer.more = [gzip.open(str(number), 'wt') for number in range(100)]"
     assert run_writer(start) == ("row", "")
 
 
@@ -138,8 +148,8 @@ def test_stream_of_compiled_code_gets_a_warning(run_writer, call):
 def test_database_and_unrelated_finalizers_get_no_warning(run_writer):
     start = """import asyncio, fcntl, os, sqlite3, subprocess
         fcntl.flock(os.open('lock', os.O_WRONLY | os.O_CREAT), fcntl.LOCK_EX)
-        self.db, self.log = sqlite3.connect('db'), open('log', 'w')
-        self.loop, self.child = asyncio.new_event_loop(), subprocess.Popen('true')"""
+        Writer.db, Writer.log = sqlite3.connect('db'), open('log', 'w')
+        Writer.loop, Writer.child = asyncio.new_event_loop(), subprocess.Popen('true')"""
     assert run_writer(start, read="") == ("", "")
 
 
