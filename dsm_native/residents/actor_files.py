@@ -8,7 +8,6 @@ program's own finalizers are spared: one that saves shared data would truncate i
 from __future__ import annotations
 
 import contextlib
-import dis
 import gc
 import io
 import os
@@ -16,73 +15,36 @@ import sys
 import threading
 import traceback
 from collections import Counter
-from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native.nodes import open_files, output
 from dsm_native.nodes.grace import READS, WRITES, list_files
+from dsm_native.residents.finalizers import (
+    find_classes,
+    find_finalizer,
+    find_scope,
+    group_owners,
+    is_program_code,
+    may_use_cluster,
+    select_within,
+)
 from dsm_native.shipping.sharing import list_within_at_exit
 
-_FRAMES = {GeneratorType: "gi_frame", CoroutineType: "cr_frame", AsyncGeneratorType: "ag_frame"}
 _REFERRERS_MAX = 32  # `gc.get_referrers` compares each reference with each argument
-_IGNORED_PACKAGES = ("asyncio", "dsm_native", "tempfile")  # their finalizers write no user's data
-
-
-def _find_finalizer(kind: type) -> FunctionType | None:
-    """Return the Python function that runs when an instance is freed."""
-    bases = type.__getattribute__(kind, "__mro__")  # a metaclass may warn or raise
-    names = ("__del__", "close") if id(io.IOBase) in map(id, bases) else ("__del__",)
-    found = (type.__getattribute__(one, "__dict__").get(name) for name in names for one in bases)
-    return next((one for one in found if type(one) is FunctionType), None)
-
-
-def _list_classes_with_finalizers() -> list[type]:
-    """Omit the standard streams and archives, which need only to be closed."""
-    layers = (io.IOBase, *open_files.list_archive_types())
-    return [
-        kind
-        for kind in filter(_find_finalizer, open_files.list_subclasses(object))
-        if not (_is_standard(kind.__module__) and issubclass(kind, layers))
-    ]
-
-
-def _is_standard(module: object) -> bool:
-    return str(module).partition(".")[0] in sys.stdlib_module_names
-
-
-def _find_scope(value: Any) -> dict[str, Any]:
-    """Return the globals of the code that runs when an object is freed, or an empty dict."""
-    if finalizer := _find_finalizer(type(value)):
-        scope = finalizer.__globals__
-    else:  # a suspended generator runs its `finally` blocks
-        frame = getattr(value, _FRAMES[type(value)])
-        has_handler = frame and dis.opmap["PUSH_EXC_INFO"] in frame.f_code.co_code[::2]
-        scope = frame.f_globals if has_handler else {}
-    return {} if str(scope.get("__name__")).partition(".")[0] in _IGNORED_PACKAGES else scope
-
-
-def _is_program_code(scope: dict[str, Any]) -> bool:
-    is_library = _is_standard(scope.get("__name__")) or "-packages/" in str(scope.get("__file__"))
-    return bool(scope) and not is_library
-
-
-def _select_within(roots: Any, objects: list[Any]) -> list[Any]:
-    kinds = tuple({id(type(one)): type(one) for one in objects}.values())
-    within = set(map(id, list_within_at_exit(roots, kinds) if objects else ()))
-    return [one for one in objects if id(one) in within]
 
 
 def list_spared(instance: object) -> list[Any]:
     """Return the parts of an object that must outlive it, because the cluster has stopped."""
-    if _find_finalizer(type(instance)):
+    if find_finalizer(type(instance)):
         return [instance]
     gc.unfreeze()
-    classes = {id(kind): kind for kind in (*_list_classes_with_finalizers(), *_FRAMES)}
+    classes = find_classes()
     found = open_files.list_file_objects(*classes.values())
     open_files.flush_files([*filter(_is_written_to_disk, found)])  # freeing may use up the time
-    owners = [one for one in found if id(type(one)) in classes]
-    return _select_within(instance, [one for one in owners if _is_program_code(_find_scope(one))])
+    groups = group_owners([one for one in found if id(type(one)) in classes])
+    risky = [one for group in groups if may_use_cluster(group, type(instance)) for one in group]
+    return select_within(instance, risky)
 
 
 def _is_open_stream(value: Any) -> bool:
@@ -91,17 +53,15 @@ def _is_open_stream(value: Any) -> bool:
 
 def _select_writers(owners: list[Any]) -> list[Any]:
     """Return the objects whose finalizer is the program's own, or whose class holds a file."""
-    writers, by_class = [], dict[int, list[Any]]()  # one search for each object would be quadratic
-    for owner in owners:
-        scope = _find_scope(owner)
-        if _is_program_code(scope) or scope.get("__name__") == "shelve" or _is_open_stream(owner):
-            writers.append(owner)
-        else:
-            by_class.setdefault(id(type(owner)), []).append(owner)
-    for group in by_class.values():
-        files = list_within_at_exit(group, (io.FileIO,))
-        if any(map(_is_written_to_disk, files)):
-            writers += group
+    writers = []
+    for group in group_owners(owners):
+        scope = find_scope(group[0])
+        may_write = (
+            is_program_code(scope)
+            or scope.get("__name__") == "shelve"
+            or any(map(_is_written_to_disk, list_within_at_exit(group, (io.FileIO,))))
+        )
+        writers += [one for one in group if may_write or _is_open_stream(one)]
     return writers
 
 
@@ -172,26 +132,26 @@ def complete_files(cls: type, spared: list[Any]) -> bool:
     """
     gc.unfreeze()
     _collect_cycles()
-    classes = {id(kind): kind for kind in (*_list_classes_with_finalizers(), *_FRAMES)}
+    classes = find_classes()
     derived = open_files.list_subclasses(*open_files.BUFFERED_TYPES)
     wrapper = getattr(sys.modules.get("tempfile"), "_TemporaryFileWrapper", io.FileIO)
     found = open_files.list_file_objects(io.FileIO, wrapper, *derived, *classes.values())
     files = [one for one in found if id(type(one)) not in classes]
-    owners = [one for one in found if id(type(one)) in classes and _find_scope(one)]
+    owners = [one for one in found if id(type(one)) in classes and find_scope(one)]
     open_files.flush_files([*filter(_is_written_to_disk, files)])
     kinds = open_files.list_archive_types()
     archives = [one for one in files if type(one) in kinds and open_files.is_unfinished(one)]
     streams = [one for one in found if issubclass(type(one), (io.IOBase, wrapper))]
     held = _select_held_natively([*filter(_is_written_to_disk, streams), *archives])
     if archives:
-        _close_unneeded(archives, [held, owners, [*map(_find_scope, owners)]], files)
+        _close_unneeded(archives, [held, owners, [*map(find_scope, owners)]], files)
     open_files.flush_files(files)
 
     paths, writers = open_files.describe_written_files(os.getpid()), _select_writers(owners)
-    left = [one for one in spared if _find_finalizer(type(one))]
+    left = [one for one in spared if find_finalizer(type(one))]
     left += filter(open_files.is_unfinished, archives)
     if not left and (suspects := writers if paths else [*filter(_is_open_stream, writers)]):
-        left = _select_within([spared, _list_retained(cls)], suspects)
+        left = select_within([spared, _list_retained(cls)], suspects)
     names = {type(one).__name__ for one in left}
     if paths and (held or _has_native_descriptor(files)):
         names.add("native writer or thread")
@@ -208,6 +168,6 @@ def complete_files(cls: type, spared: list[Any]) -> bool:
 
 def _collect_cycles() -> None:
     """Keep files out of the collection, which could close a descriptor before its buffer."""
-    files = open_files.list_file_objects()
+    files = open_files.list_file_objects(*open_files.list_subclasses(*open_files.BUFFERED_TYPES))
     gc.collect()
     del files

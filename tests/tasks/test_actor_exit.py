@@ -87,7 +87,8 @@ def test_stop_actor_runs_a_finalizer_in_a_cycle_before_its_file_closes(run_write
 )
 def test_archive_stays_open_for_the_finalizer_of_a_module(run_writer, tmp_path, source):
     (tmp_path / "report.py").write_text(source)
-    assert run_writer(f"{GZIP}; import report; report.file = self.file")[0] == "rowend"
+    # The second reference keeps the file out of the collection that finalizes the module.
+    assert run_writer(f"{GZIP}; import report; report.file = exits.file = self.file")[0] == "rowend"
 
 
 def test_finalizer_that_does_not_run_gets_a_warning(run_writer):
@@ -98,10 +99,11 @@ def test_finalizer_that_does_not_run_gets_a_warning(run_writer):
     assert "/rows')" in log
 
 
-def test_subclass_of_a_text_file_is_flushed_before_its_archive_closes(run_writer):
-    start = """import io
+@pytest.mark.parametrize("holder", ["Writer", "self"])
+def test_subclass_of_a_text_file_is_flushed_before_its_archive_closes(run_writer, holder):
+    start = f"""import io
         class Text(io.TextIOWrapper): pass
-        Writer.file = Text(gzip.open('rows', 'wb')); self.file.write('row')"""
+        {holder}.file = Text(gzip.open('rows', 'wb')); self.cycle = self; self.file.write('row')"""
     assert run_writer(start) == ("row", "")
 
 
@@ -128,6 +130,18 @@ def test_end_of_the_cluster_runs_only_the_finalizers_of_libraries(run_writer):
     text, log = run_writer(start, read="__import__('shelve').open('shelf')['rows']")
     assert text == "[1]"
     assert "has not finalized its Footer," in log
+
+
+def test_installed_finalizer_that_has_a_handle_does_not_truncate_its_file(run_writer, tmp_path):
+    (tmp_path / "rows").write_text("saved")
+    (tmp_path / "site-packages").mkdir()
+    source = "class Saver:\n def __del__(self): open('rows', 'w').write(self.region['a'])"
+    (tmp_path / "site-packages/saving.py").write_text(source)
+    start = """sys.path.append('site-packages'); import saving
+        self.saver = saving.Saver(); self.saver.region = dsm.current().region('r')"""
+    text, log = run_writer(start, read="open('rows').read()")
+    assert text == "saved"
+    assert "has not finalized its Saver" in log
 
 
 def test_many_archives_are_completed(run_writer):

@@ -1,0 +1,90 @@
+"""Finds the Python code that runs when objects are freed. Such an object is an *owner*."""
+
+from __future__ import annotations
+
+import dis
+import io
+import sys
+from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, ModuleType
+from typing import Any
+
+from dsm_native.nodes import open_files
+from dsm_native.shipping.sharing import list_within_at_exit
+
+_FRAMES = {GeneratorType: "gi_frame", CoroutineType: "cr_frame", AsyncGeneratorType: "ag_frame"}
+_IGNORED_PACKAGES = ("asyncio", "dsm_native", "tempfile")  # their finalizers write no user's data
+
+
+def find_finalizer(kind: type) -> FunctionType | None:
+    """Return the Python function that runs when an instance is freed."""
+    bases = type.__getattribute__(kind, "__mro__")  # a metaclass may warn or raise
+    names = ("__del__", "close") if id(io.IOBase) in map(id, bases) else ("__del__",)
+    found = (type.__getattribute__(one, "__dict__").get(name) for name in names for one in bases)
+    return next((one for one in found if type(one) is FunctionType), None)
+
+
+def find_classes() -> dict[int, type]:
+    """Return the classes of owners by id. Standard streams and archives need only to be closed."""
+    layers = (io.IOBase, *open_files.list_archive_types())
+    return {id(kind): kind for kind in _FRAMES} | {
+        id(kind): kind
+        for kind in filter(find_finalizer, open_files.list_subclasses(object))
+        if not (_is_standard(kind.__module__) and issubclass(kind, layers))
+    }
+
+
+def _get_package(module: object) -> str:
+    return str(module).partition(".")[0]
+
+
+def _is_standard(module: object) -> bool:
+    return _get_package(module) in sys.stdlib_module_names
+
+
+def find_scope(value: Any) -> dict[str, Any]:
+    """Return the globals of the code that runs when an object is freed, or an empty dict."""
+    if finalizer := find_finalizer(type(value)):
+        scope = finalizer.__globals__
+    else:  # a suspended generator runs its `finally` blocks
+        frame = getattr(value, _FRAMES[type(value)])
+        has_handler = frame and dis.opmap["PUSH_EXC_INFO"] in frame.f_code.co_code[::2]
+        scope = frame.f_globals if has_handler else {}
+    return {} if _get_package(scope.get("__name__")) in _IGNORED_PACKAGES else scope
+
+
+def is_program_code(scope: dict[str, Any]) -> bool:
+    """Return whether these globals belong to neither Python nor an installed package."""
+    is_library = _is_standard(scope.get("__name__")) or "-packages/" in str(scope.get("__file__"))
+    return bool(scope) and not is_library
+
+
+def select_within(roots: Any, objects: list[Any]) -> list[Any]:
+    """Return the objects that the roots refer to, directly or not."""
+    kinds = tuple({id(type(one)): type(one) for one in objects}.values())
+    within = set(map(id, list_within_at_exit(roots, kinds) if objects else ()))
+    return [one for one in objects if id(one) in within]
+
+
+def group_owners(objects: list[Any]) -> list[list[Any]]:
+    """Group objects by class and scope, because a search within each would take quadratic time."""
+    groups = dict[tuple[int, int], list[Any]]()
+    for one in objects:
+        if scope := find_scope(one):
+            groups.setdefault((id(type(one)), id(scope)), []).append(one)
+    return [*groups.values()]
+
+
+def may_use_cluster(group: list[Any], actor_class: type) -> bool:
+    """Return whether a group belongs to the program, which may be installed, or has a handle."""
+    module = getattr(sys.modules.get(type(group[0]).__module__), "__dict__", {"__name__": ""})
+    scopes = find_scope(group[0]), module
+    packages = {_get_package(scope.get("__name__")) for scope in scopes} - sys.stdlib_module_names
+    if packages & {"__main__", _get_package(actor_class.__module__)} or any(
+        map(is_program_code, scopes)
+    ):
+        return True
+    values = [one for scope in scopes for one in scope.copy().values()]
+    names = {getattr(one, "__name__", "") for one in values if type(one) is ModuleType}
+    names |= {one.__module__ for one in values if type(one) is FunctionType}
+    names |= {str(type(one).__module__) for one in values + list_within_at_exit(group, (object,))}
+    return "dsm_native" in map(_get_package, names)
