@@ -26,6 +26,7 @@ from dsm_native.residents.finalizers import (
     find_scope,
     group_owners,
     is_program_code,
+    list_namespaces,
     may_use_cluster,
     select_within,
 )
@@ -144,7 +145,7 @@ def complete_files(cls: type, spared: list[Any]) -> bool:
     streams = [one for one in found if issubclass(type(one), (io.IOBase, wrapper))]
     held = _select_held_natively([*filter(_is_written_to_disk, streams), *archives])
     if archives:
-        _close_unneeded(archives, [held, owners, [*map(find_scope, owners)]], files)
+        _close_unneeded(archives, [held, owners, list_namespaces(owners)], files)
     open_files.flush_files(files)
 
     paths, writers = open_files.describe_written_files(os.getpid()), _select_writers(owners)

@@ -74,6 +74,13 @@ def group_owners(objects: list[Any]) -> list[list[Any]]:
     return [*groups.values()]
 
 
+def list_namespaces(owners: list[Any]) -> list[dict[str, Any]]:
+    """Return the globals of the finalizers, and of the program's modules that those import."""
+    scopes = [find_scope(group[0]) for group in group_owners(owners)]
+    modules = [one for scope in scopes for one in scope.copy().values() if type(one) is ModuleType]
+    return [*scopes, *filter(is_program_code, map(vars, modules))]
+
+
 def may_use_cluster(group: list[Any], actor_class: type) -> bool:
     """Return whether a group belongs to the program, which may be installed, or has a handle."""
     module = getattr(sys.modules.get(type(group[0]).__module__), "__dict__", {"__name__": ""})
