@@ -1,7 +1,7 @@
 """Completes the files that an actor has left open, or warns. This runs after all exit handlers.
 
-Freeing the actor's object completes the writers of libraries. After the cluster has stopped, the
-program's own finalizers are spared: one that saves shared data would truncate its file and then get
+Freeing the actor's object completes the writers of libraries. After the cluster has stopped,
+other finalizers are spared: one that saves shared data would truncate its file and then get
 `ClosedError`. They, classes and threads can retain files, which the interpreter then never closes.
 """
 
@@ -26,6 +26,7 @@ from dsm_native.residents.finalizers import (
     find_scope,
     group_owners,
     is_program_code,
+    is_standard_or_writer,
     list_namespaces,
     may_use_cluster,
     select_within,
@@ -43,9 +44,13 @@ def list_spared(instance: object) -> list[Any]:
     classes = find_classes()
     found = open_files.list_file_objects(*classes.values())
     open_files.flush_files([*filter(_is_written_to_disk, found)])  # freeing may use up the time
-    groups = group_owners([one for one in found if id(type(one)) in classes])
-    risky = [one for group in groups if may_use_cluster(group, type(instance)) for one in group]
-    return select_within(instance, risky)
+    owners = [one for one in found if id(type(one)) in classes and find_scope(one)]
+    return [
+        one
+        for group in group_owners(select_within(instance, owners))
+        if not is_standard_or_writer(group) or may_use_cluster(group, type(instance))
+        for one in group
+    ]
 
 
 def _is_open_stream(value: Any) -> bool:
@@ -149,7 +154,8 @@ def complete_files(cls: type, spared: list[Any]) -> bool:
     open_files.flush_files(files)
 
     paths, writers = open_files.describe_written_files(os.getpid()), _select_writers(owners)
-    left = [one for one in spared if find_finalizer(type(one))]
+    groups = group_owners([one for one in spared if find_finalizer(type(one))])
+    left = [one[0] for one in groups if paths or type(one[0]) is cls or may_use_cluster(one, cls)]
     left += filter(open_files.is_unfinished, archives)
     if not left and (suspects := writers if paths else [*filter(_is_open_stream, writers)]):
         left = select_within([spared, _list_retained(cls)], suspects)

@@ -8,7 +8,7 @@ import sys
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, ModuleType
 from typing import Any
 
-from dsm_native.nodes import open_files
+from dsm_native.nodes import open_files, output
 from dsm_native.shipping.sharing import list_within_at_exit
 
 _FRAMES = {GeneratorType: "gi_frame", CoroutineType: "cr_frame", AsyncGeneratorType: "ag_frame"}
@@ -74,24 +74,46 @@ def group_owners(objects: list[Any]) -> list[list[Any]]:
     return [*groups.values()]
 
 
+def _list_module_globals() -> list[dict[str, Any]]:
+    scopes = [vars(one) for one in sys.modules.copy().values() if type(one) is ModuleType]
+    return [one for one in scopes if _get_package(one.get("__name__")) != "dsm_native"]
+
+
+def _list_package_globals(scopes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the globals of all modules in the same packages, apart from Python's own."""
+    packages = {_get_package(one.get("__name__")) for one in scopes} - sys.stdlib_module_names
+    return [one for one in _list_module_globals() if _get_package(one.get("__name__")) in packages]
+
+
 def list_namespaces(owners: list[Any]) -> list[dict[str, Any]]:
-    """Return the globals of the finalizers, and of the program's modules that those import."""
+    """Return the globals of the finalizers' packages. The program counts as one package."""
     scopes = [find_scope(group[0]) for group in group_owners(owners)]
-    modules = [one for scope in scopes for one in scope.copy().values() if type(one) is ModuleType]
-    return [*scopes, *filter(is_program_code, map(vars, modules))]
+    scopes += _list_package_globals(scopes)
+    if any(map(is_program_code, scopes)):
+        scopes += filter(is_program_code, _list_module_globals())
+    return scopes
 
 
 def may_use_cluster(group: list[Any], actor_class: type) -> bool:
     """Return whether a group belongs to the program, which may be installed, or has a handle."""
     module = getattr(sys.modules.get(type(group[0]).__module__), "__dict__", {"__name__": ""})
-    scopes = find_scope(group[0]), module
+    scopes = [find_scope(group[0]), module]
     packages = {_get_package(scope.get("__name__")) for scope in scopes} - sys.stdlib_module_names
     if packages & {"__main__", _get_package(actor_class.__module__)} or any(
         map(is_program_code, scopes)
     ):
         return True
+    scopes += [*_list_package_globals(scopes), *(dict(vars(one)) for one in type(group[0]).__mro__)]
     values = [one for scope in scopes for one in scope.copy().values()]
     names = {getattr(one, "__name__", "") for one in values if type(one) is ModuleType}
     names |= {one.__module__ for one in values if type(one) is FunctionType}
     names |= {str(type(one).__module__) for one in values + list_within_at_exit(group, (object,))}
-    return "dsm_native" in map(_get_package, names)
+    return "dsm_native" in map(_get_package, names - {output.__name__})  # not `sys.stderr`
+
+
+def is_standard_or_writer(group: list[Any]) -> bool:
+    """Return whether a group's finalizer is part of Python, or has an open stream to complete."""
+    if _is_standard(find_scope(group[0]).get("__name__")):
+        return True
+    streams = filter(open_files.is_unfinished, list_within_at_exit(group, (io.IOBase,)))
+    return any(open_files.get_descriptor(one) not in (1, 2) for one in streams)

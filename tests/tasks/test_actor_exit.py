@@ -144,6 +144,14 @@ def test_installed_finalizer_that_has_a_handle_does_not_truncate_its_file(run_wr
     assert "has not finalized its Saver" in log
 
 
+def test_installed_finalizer_without_a_file_is_skipped(run_writer, tmp_path):
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/bars.py").write_text("class Bar:\n def __del__(self): print('ran')")
+    start = """sys.path.append('site-packages'); import bars
+        self.bar = bars.Bar(); self.bar.stream = sys.stderr"""
+    assert run_writer(start, read="") == ("", "")
+
+
 def test_many_archives_are_completed(run_writer):
     start = f"{GZIP}; Writer.more = [gzip.open(str(number), 'wt') for number in range(100)]"
     assert run_writer(start) == ("row", "")
