@@ -136,8 +136,7 @@ def complete_files(cls: type, spared: list[Any]) -> bool:
     Returns:
         Whether the rest of the interpreter's exit has nothing left to write.
     """
-    gc.unfreeze()
-    _collect_cycles()
+    collect_cycles()
     classes = find_classes()
     derived = open_files.list_subclasses(*open_files.BUFFERED_TYPES)
     wrapper = getattr(sys.modules.get("tempfile"), "_TemporaryFileWrapper", io.FileIO)
@@ -173,8 +172,9 @@ def complete_files(cls: type, spared: list[Any]) -> bool:
     return not (names or writers or paths)  # HDF5 completes its files in an exit handler of C
 
 
-def _collect_cycles() -> None:
+def collect_cycles() -> None:
     """Keep files out of the collection, which could close a descriptor before its buffer."""
+    gc.unfreeze()
     files = open_files.list_file_objects(*open_files.list_subclasses(*open_files.BUFFERED_TYPES))
     gc.collect()
     del files

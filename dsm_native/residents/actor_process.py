@@ -130,6 +130,7 @@ class ActorProcess:
         cls = type(self._instance)
         if not self._handle.closed:  # see actor_files.py
             self._instance = None
+            actor_files.collect_cycles()  # before an exit handler closes the cluster
         subprocesses.grant_grace_period()
         if upstream.can_reset_exit_handlers():
             self._is_busy = True  # until the threads are joined

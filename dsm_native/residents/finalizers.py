@@ -94,21 +94,29 @@ def list_namespaces(owners: list[Any]) -> list[dict[str, Any]]:
     return scopes
 
 
+def _find_origins(values: list[Any]) -> set[str]:
+    """Return the names of the modules that define the values, or else their classes."""
+    kinds = {id(type(one)): type(one) for one in values}.values()
+    named = [one for one in values if issubclass(type(one), (FunctionType, type))]
+    modules = {str(vars(one).get("__name__")) for one in values if type(one) is ModuleType}
+    return modules | {str(getattr(one, "__module__", "")) for one in (*kinds, *named)}
+
+
 def may_use_cluster(group: list[Any], actor_class: type) -> bool:
-    """Return whether a group belongs to the program, which may be installed, or has a handle."""
-    module = getattr(sys.modules.get(type(group[0]).__module__), "__dict__", {"__name__": ""})
-    scopes = [find_scope(group[0]), module]
-    packages = {_get_package(scope.get("__name__")) for scope in scopes} - sys.stdlib_module_names
-    if packages & {"__main__", _get_package(actor_class.__module__)} or any(
-        map(is_program_code, scopes)
-    ):
+    """Return whether a group has a handle or code of the program, which may be installed."""
+    scope, parts = find_scope(group[0]), list_within_at_exit(group, (object,))
+    origins = _find_origins(parts) - {output.__name__}  # that of `sys.stderr`
+    origins.add(str(scope.get("__name__")))
+    own = {"__main__", _get_package(actor_class.__module__)} - sys.stdlib_module_names
+    modules = [one for one in _list_module_globals() if one.get("__name__") in origins]
+    if ({"dsm_native"} | own) & set(map(_get_package, origins)) or is_program_code(scope):
         return True
-    scopes += [*_list_package_globals(scopes), *(dict(vars(one)) for one in type(group[0]).__mro__)]
-    values = [one for scope in scopes for one in scope.copy().values()]
-    names = {getattr(one, "__name__", "") for one in values if type(one) is ModuleType}
-    names |= {one.__module__ for one in values if type(one) is FunctionType}
-    names |= {str(type(one).__module__) for one in values + list_within_at_exit(group, (object,))}
-    return "dsm_native" in map(_get_package, names - {output.__name__})  # not `sys.stderr`
+    if any("__file__" in one and is_program_code(one) for one in modules):
+        return True
+    scopes = _list_package_globals([scope, {"__name__": type(group[0]).__module__}])
+    scopes += (dict(vars(one)) for one in type(group[0]).__mro__)
+    imported = _find_origins([one for names in scopes for one in names.copy().values()])
+    return "dsm_native" in map(_get_package, imported - {output.__name__})
 
 
 def is_standard_or_writer(group: list[Any]) -> bool:
@@ -116,4 +124,5 @@ def is_standard_or_writer(group: list[Any]) -> bool:
     if _is_standard(find_scope(group[0]).get("__name__")):
         return True
     streams = filter(open_files.is_unfinished, list_within_at_exit(group, (io.IOBase,)))
-    return any(open_files.get_descriptor(one) not in (1, 2) for one in streams)
+    files = [one for one in streams if not isinstance(one, io.StringIO | io.BytesIO)]
+    return any(open_files.get_descriptor(one) not in (1, 2) for one in files)

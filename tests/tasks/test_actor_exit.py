@@ -132,13 +132,16 @@ def test_end_of_the_cluster_runs_only_the_finalizers_of_libraries(run_writer):
     assert "has not finalized its Footer," in log
 
 
-def test_installed_finalizer_that_has_a_handle_does_not_truncate_its_file(run_writer, tmp_path):
+@pytest.mark.parametrize(
+    "read", ["dsm.current().region('r').get", "lambda key: dsm.current()[key]"]
+)
+def test_installed_finalizer_that_uses_the_cluster_is_skipped(run_writer, tmp_path, read):
     (tmp_path / "rows").write_text("saved")
     (tmp_path / "site-packages").mkdir()
-    source = "class Saver:\n def __del__(self): open('rows', 'w').write(self.region['a'])"
+    source = "class Saver:\n def __del__(self): open('rows', 'w').write(self.read('a'))"
     (tmp_path / "site-packages/saving.py").write_text(source)
-    start = """sys.path.append('site-packages'); import saving
-        self.saver = saving.Saver(); self.saver.region = dsm.current().region('r')"""
+    start = f"""sys.path.append('site-packages'); import saving
+        self.saver = saving.Saver(); self.saver.log = open('log', 'w'); self.saver.read = {read}"""
     text, log = run_writer(start, read="open('rows').read()")
     assert text == "saved"
     assert "has not finalized its Saver" in log
@@ -150,6 +153,12 @@ def test_installed_finalizer_without_a_file_is_skipped(run_writer, tmp_path):
     start = """sys.path.append('site-packages'); import bars
         self.bar = bars.Bar(); self.bar.stream = sys.stderr"""
     assert run_writer(start, read="") == ("", "")
+
+
+def test_finalizer_in_a_cycle_can_use_the_cluster_at_stop_actor(run_writer):
+    start = "self.cycle = self; Writer.__del__ = lambda _: print(dsm.current()['a'])"
+    end = "cluster['a'] = 'shared'; cluster.stop_actor(writer)"
+    assert run_writer(start, end=end, read="") == ("shared", "")
 
 
 def test_many_archives_are_completed(run_writer):
