@@ -95,6 +95,7 @@ class ActorProcess:
             return
         self._launch_key = launch_key
         Thread(self._watch, name="dsm actor watch").start()
+        atexit.register(self._collect_object)
         try:
             with contextlib.suppress(ClosedError):
                 self._serve_calls()
@@ -130,7 +131,6 @@ class ActorProcess:
         cls = type(self._instance)
         if not self._handle.closed:  # see actor_files.py
             self._instance = None
-            actor_files.collect_cycles()  # before an exit handler closes the cluster
         subprocesses.grant_grace_period()
         if upstream.can_reset_exit_handlers():
             self._is_busy = True  # until the threads are joined
@@ -143,6 +143,11 @@ class ActorProcess:
             if actor_files.complete_files(cls, self._spared):
                 exits.announce(exits.FINISHED)
         gc.enable()
+
+    def _collect_object(self) -> None:
+        """Run after the program's exit handlers, and before the one that closes the cluster."""
+        if self._instance is None and get_pid() == self._pid:
+            actor_files.collect_cycles()
 
     def _take_call(self, spinner: messages.Spinner) -> Any:
         """Return the next call with SIGTERM postponed, or raise QueueEmptyError."""

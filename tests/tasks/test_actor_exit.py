@@ -161,6 +161,12 @@ def test_finalizer_in_a_cycle_can_use_the_cluster_at_stop_actor(run_writer):
     assert run_writer(start, end=end, read="") == ("shared", "")
 
 
+def test_object_in_a_cycle_outlives_the_exit_handlers(run_writer):
+    start = """import weakref; self.cycle, self.text, proxy = self, 'alive', weakref.proxy(self)
+        atexit.register(lambda: print(proxy.text))"""
+    assert run_writer(start, read="", **ENDINGS["stop_actor"]) == ("alive", "")
+
+
 def test_many_archives_are_completed(run_writer):
     start = f"{GZIP}; Writer.more = [gzip.open(str(number), 'wt') for number in range(100)]"
     assert run_writer(start) == ("row", "")
