@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import gc
 import io
-import logging
 import os
 import sys
 import threading
@@ -173,19 +172,9 @@ def complete_files(cls: type, spared: list[Any]) -> bool:
     return not (names or writers or paths)  # HDF5 completes its files in an exit handler of C
 
 
-def _flush_logs(objects: list[Any]) -> None:
-    for one in objects:
-        if isinstance(one, logging.Handler):
-            with contextlib.suppress(Exception):  # it is closed
-                one.flush()
-
-
 def collect_cycles() -> None:
     """Keep files out of the collection, which could close a descriptor before its buffer."""
     gc.unfreeze()
-    kinds = open_files.list_subclasses(logging.Handler, *open_files.BUFFERED_TYPES)
-    files = open_files.list_file_objects(*kinds)
-    _flush_logs(files)  # `logging.shutdown` misses a collected handler
-    files = [one for one in files if not isinstance(one, logging.Handler)]
+    files = open_files.list_file_objects(*open_files.list_subclasses(*open_files.BUFFERED_TYPES))
     gc.collect()
     del files

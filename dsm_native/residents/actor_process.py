@@ -96,6 +96,8 @@ class ActorProcess:
         self._launch_key = launch_key
         Thread(self._watch, name="dsm actor watch").start()
         atexit.register(self._collect_object)
+        atexit.unregister(logging.shutdown)  # it must run first, or it misses collected handlers
+        atexit.register(logging.shutdown)
         try:
             with contextlib.suppress(ClosedError):
                 self._serve_calls()
@@ -136,7 +138,6 @@ class ActorProcess:
             self._is_busy = True  # until the threads are joined
             atexit.register(setattr, self, "_is_busy", False)
             upstream.run_exit_handlers()
-            logging.getLogger("dsm_native").propagate = False  # the log files are closed
             if self._instance is not None:
                 self._spared = actor_files.list_spared(self._instance)
                 self._instance = None
@@ -146,6 +147,7 @@ class ActorProcess:
 
     def _collect_object(self) -> None:
         """Run after the program's exit handlers, and before the one that closes the cluster."""
+        logging.getLogger("dsm_native").propagate = False  # the log files are closed
         if self._instance is None and get_pid() == self._pid:
             actor_files.collect_cycles()
 

@@ -167,6 +167,14 @@ def test_object_in_a_cycle_outlives_the_exit_handlers(run_writer):
     assert run_writer(start, read="", **ENDINGS["stop_actor"]) == ("alive", "")
 
 
+@pytest.mark.parametrize("ending", ["owner", "stop_actor"])
+def test_log_handler_is_flushed_and_closed_once(run_writer, ending):
+    start = """class Report(logging.Handler):
+            flush, close = lambda _: print('flush'), lambda _: print('close')
+        self.cycle, self.handler = self, Report()"""
+    assert run_writer(start, read="", **ENDINGS[ending]) == ("flush\nclose", "")
+
+
 def test_many_archives_are_completed(run_writer):
     start = f"{GZIP}; Writer.more = [gzip.open(str(number), 'wt') for number in range(100)]"
     assert run_writer(start) == ("row", "")
