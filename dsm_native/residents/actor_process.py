@@ -19,6 +19,7 @@ import os
 import pickle
 import sys
 import time
+from collections.abc import Callable
 from types import CoroutineType
 from typing import Any
 
@@ -27,7 +28,7 @@ from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._base.threads import Thread
+from dsm_native._base.threads import Thread, guarded
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks import sigterm
@@ -89,20 +90,17 @@ class ActorProcess:
         self._module_names: set[str] = set()
         self._modules: actor_code.Modules = {}
 
-    def run(self, launch_key: str) -> None:
+    def run(self, launch_key: str, close_clusters: Callable[[], None]) -> None:
         """Construct the object and serve its calls, unless the record has another launch by now."""
         if not registry.claim(self._handle, self._key, launch_key):
             return
         self._launch_key = launch_key
         Thread(self._watch, name="dsm actor watch").start()
-        atexit.register(self._collect_object)
-        atexit.unregister(logging.shutdown)  # it must run first, or it misses collected handlers
-        atexit.register(logging.shutdown)
         try:
             with contextlib.suppress(ClosedError):
                 self._serve_calls()
         finally:
-            self._exit()
+            self._exit(close_clusters)
 
     def _serve_calls(self) -> None:
         if not self._construct():
@@ -123,7 +121,7 @@ class ActorProcess:
             self._serve(*messages.split(item))
             del item
 
-    def _exit(self) -> None:
+    def _exit(self, close_clusters: Callable[[], None]) -> None:
         """Take the first steps of the interpreter's exit, and then complete the open files."""
         if get_pid() != self._pid:  # a child that the constructor has forked
             return
@@ -137,19 +135,18 @@ class ActorProcess:
         if upstream.can_reset_exit_handlers():
             self._is_busy = True  # until the threads are joined
             atexit.register(setattr, self, "_is_busy", False)
+            atexit.unregister(close_clusters)  # a finalizer in a cycle may need the cluster
             upstream.run_exit_handlers()
+            logging.getLogger("dsm_native").propagate = False  # the log files are closed
+            if self._instance is None:
+                actor_files.collect_cycles()
+            guarded(close_clusters, what="an exit handler")
             if self._instance is not None:
                 self._spared = actor_files.list_spared(self._instance)
                 self._instance = None
             if actor_files.complete_files(cls, self._spared):
                 exits.announce(exits.FINISHED)
         gc.enable()
-
-    def _collect_object(self) -> None:
-        """Run after the program's exit handlers, and before the one that closes the cluster."""
-        logging.getLogger("dsm_native").propagate = False  # the log files are closed
-        if self._instance is None and get_pid() == self._pid:
-            actor_files.collect_cycles()
 
     def _take_call(self, spinner: messages.Spinner) -> Any:
         """Return the next call with SIGTERM postponed, or raise QueueEmptyError."""
