@@ -521,7 +521,8 @@ def _finish_child() -> None:
         for finish in attached.before_child_closes:
             finish()
     finally:
-        _close_all()
+        if os.getpid() not in attached.closing_last:
+            _close_all()
 
 
 def _close_with_child() -> None:

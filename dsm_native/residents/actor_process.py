@@ -34,6 +34,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks import sigterm
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_self
+from dsm_native.attached import closing_last
 from dsm_native.exceptions import (
     ClosedError,
     CorruptError,
@@ -136,6 +137,7 @@ class ActorProcess:
             self._is_busy = True  # until the threads are joined
             atexit.register(setattr, self, "_is_busy", False)
             atexit.unregister(close_clusters)  # a finalizer in a cycle may need the cluster
+            closing_last.add(self._pid)
             upstream.run_exit_handlers()
             logging.getLogger("dsm_native").propagate = False  # the log files are closed
             if self._instance is None:

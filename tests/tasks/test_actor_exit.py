@@ -155,10 +155,13 @@ def test_installed_finalizer_without_a_file_is_skipped(run_writer, tmp_path):
     assert run_writer(start, read="") == ("", "")
 
 
-def test_finalizer_in_a_cycle_can_use_the_cluster_at_stop_actor(run_writer):
+@pytest.mark.parametrize("site", ["", "import multiprocessing.util"])
+def test_finalizer_in_a_cycle_can_use_the_cluster_at_stop_actor(run_writer, tmp_path, site):
+    (tmp_path / "sitecustomize.py").write_text(site)
+    cluster = "sys.path.insert(0, os.getcwd()) or dsm.Cluster(1)"
     start = "self.cycle = self; Writer.__del__ = lambda _: print(dsm.current()['a'])"
     end = "cluster['a'] = 'shared'; cluster.stop_actor(writer)"
-    assert run_writer(start, end=end, read="") == ("shared", "")
+    assert run_writer(start, cluster=cluster, end=end, read="") == ("shared", "")
 
 
 def test_object_in_a_cycle_outlives_the_exit_handlers(run_writer):
