@@ -19,6 +19,7 @@ import warnings
 import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
+from dsm_native import attached
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._native.caches.cache import Entry
@@ -27,6 +28,7 @@ from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.upstream import call_before_thread_pools_stop
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import FAILURES
+from dsm_native.cache.draining import FLUSH_S, serve_request
 from dsm_native.cache.maintenance import PAUSE_S
 from dsm_native.cache.settings import CacheSettings
 from dsm_native.cache.storage import NO_VALUE, Storage
@@ -52,7 +54,6 @@ BATCH = 200
 # Writers help to save if more entries than this are dirty and the oldest is overdue by LAG_MAX_S.
 BACKLOG_MAX = 10_000
 LAG_MAX_S = 5.0
-FLUSH_S = 10.0  # when the cluster is closed
 _standbys: HandleSlot[Popen[bytes]] = HandleSlot()  # by the cache's name
 
 
@@ -110,6 +111,13 @@ class WriteBackCache(Cache[Key, Value]):
         unsaved = self._keys_of(self._dirty_tickets())
         return {key: self._failure(key, self._entry(key)).error for key in unsaved}
 
+    def _flush_in_background(self, timeout: float) -> None:
+        def save() -> None:
+            with self._maintenance.guard:
+                self._save(self._dirty_tickets(), time.monotonic() + timeout)
+
+        run_locked(self._saving, timeout, save)
+
     def _save_due(self) -> None:
         def save() -> None:
             tickets = self._dirty_tickets(self._settings.flush_delay)
@@ -117,6 +125,7 @@ class WriteBackCache(Cache[Key, Value]):
                 with self._maintenance.guard:
                     self._save(tickets[first : first + BATCH])
 
+        serve_request(self._handle, self.name, self._flush_in_background)
         if self._dirty_tickets(self._settings.flush_delay, 1):
             run_locked(self._saving, 0, save)
 
@@ -267,4 +276,10 @@ def _save_before_exit() -> None:
                 cache.flush(FLUSH_S)
 
 
+def _save_if_closing_last() -> None:
+    if os.getpid() in attached.closing_last:  # the logs of a backing store are still open
+        _save_before_exit()
+
+
 call_before_thread_pools_stop(_save_before_exit)
+attached.before_child_closes.append(_save_if_closing_last)

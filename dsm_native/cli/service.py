@@ -130,6 +130,12 @@ def stop(name: str, checkpoint: bool = True) -> list[int]:
         if clear(name, used=True):
             return []
         raise
+    with contextlib.suppress(DSMError):
+        from dsm_native.cache import draining
+
+        if checkpoint:
+            draining.await_saves(handle)
+        draining.warn_if_unsaved(handle)
     state = rules.UNSAVED if has_schedule(handle) else rules.SAVED
     is_saved = rules.decide(rules.STOP if checkpoint else rules.DISCARD, state) == rules.SAVE
     if is_saved:

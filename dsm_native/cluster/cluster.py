@@ -372,6 +372,8 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
                 self._detached = self._handle.hand_over()
             if self._filler is not None and is_owner:
                 self._filler.close()
+            if not self._handle.forked:
+                self._drain_caches(stops=is_owner and not self._detached)
 
     def _leave(self, is_owner: bool) -> None:
         self._timer, stops = None, is_owner and not self._detached

@@ -320,7 +320,9 @@ class Data(ClusterState):
 
     def _end_caches(self) -> None:
         while self._caches:
-            self._caches.popitem()[1]._close()
+            cache = self._caches.popitem()[1]
+            self._closed_caches += (cache.name,)
+            cache._close()
 
     def array(
         self,

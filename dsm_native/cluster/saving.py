@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
-from dsm_native._base.validation import NODES_MAX, OWN_REGIONS
+from dsm_native._base.validation import NODES_MAX, OWN_REGIONS, SAVED_REGIONS
 from dsm_native._lifetime import header, rules
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
@@ -130,6 +130,25 @@ class Saving(Residents):
                 "its unsaved writes end with its owner" if is_lost
                 else rules.describe_rescue(handle.name),
             )  # fmt: skip
+
+    def _drain_caches(self, stops: bool) -> None:
+        """If the cluster may end now, wait for the write-back values of other processes."""
+        handle = self._handle
+        if handle.closed or self._is_observer or cast("Any", self) is attached.own():
+            return
+        with contextlib.suppress(DSMError, ImportError):  # a corrupt cluster must still close
+            if not stops and header.has_owner(handle.descriptor):
+                return
+            if any(one.startswith(SAVED_REGIONS + "marks:") for one in handle.region_names()):
+                from dsm_native.cache import draining
+
+                is_last = stops or not schedule.has_other_clients(handle)
+                # Clients that leave at the same time cannot know which one is the last.
+                has_work = self._scheduler is not None or has_residents(handle)
+                if (is_last or has_work) and schedule.has_other_processes(handle):
+                    draining.await_saves(handle, self._closed_caches)
+                if stops or not schedule.has_other_clients(handle):
+                    draining.warn_if_unsaved(handle, self._closed_caches)
 
     def _save_last(self, is_owner: bool) -> None:
         """Take the final checkpoint, which also has the values that a cache failed to flush."""

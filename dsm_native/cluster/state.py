@@ -30,6 +30,7 @@ class ClusterState:
     _is_exiting: bool  # the exit of the process closes the cluster, not a call of `close`
     _regions: dict[str, Region]
     _caches: dict[str, Cache]
+    _closed_caches: tuple[str, ...] = ()  # closing has saved these, or warned
     _region_ttls: dict[tuple[int, str], float]  # the `ttl` that was passed, by pid and region
     _refusals: Refusals
     _subscriptions: WeakSet[Subscription]

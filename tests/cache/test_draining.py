@@ -1,0 +1,35 @@
+"""The end of a cluster saves the write-back values of its tasks and actors, or warns."""
+
+import pytest
+from processes import run
+
+PROGRAM = """
+import pathlib, sys, dsm_native as dsm
+from dsm_native.cache import draining
+from dsm_native.cli.service import stop
+draining.ANSWER_S = 30  # for an overloaded machine
+class Writer:
+    def put(self, path):
+        save = lambda key, value: pathlib.Path(key).write_text(value)
+        cache = dsm.current().cache("c", load=str, save=save, write="back", flush_delay=999)
+        cache[path] = "row"
+name, path = sys.argv[1:]
+with {} as cluster:
+    {}.result()
+    {}
+"""
+TASK, ACTOR = "cluster.submit(Writer().put, path)", "cluster.actor(Writer).put(path)"
+OWNED, OPENED = "dsm.Cluster(1)", "dsm.open(name, nodes=1)"
+
+
+@pytest.mark.parametrize("call", [TASK, ACTOR])
+@pytest.mark.parametrize(("cluster", "end"), [(OWNED, ""), (OPENED, ""), (OPENED, "stop(name)")])
+def test_value_is_saved(name, tmp_path, cluster, call, end):
+    done = run(PROGRAM.format(cluster, call, end), name, str(tmp_path / "rows"))
+    assert (done.stderr, (tmp_path / "rows").read_text()) == ("", "row")
+
+
+@pytest.mark.parametrize(("cluster", "call"), [(OWNED, TASK), (OPENED, ACTOR)])
+def test_refused_value_gets_a_warning(name, tmp_path, cluster, call):
+    done = run(PROGRAM.format(cluster, call, ""), name, str(tmp_path / "missing/rows"))
+    assert "cache 'c': 1 values were not saved" in done.stderr
