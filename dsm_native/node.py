@@ -504,6 +504,14 @@ def _let_go_of_output(tasks: TaskRunner) -> None:
     _forward_output(tasks)
 
 
+def _save_and_complete_files() -> None:
+    for cache in _write_back_caches():  # no other process may know the backing store
+        with contextlib.suppress(DSMError):
+            if cache._must_save_last():
+                _run_in_time(functools.partial(cache.flush, EXIT_S), EXIT_S)
+    complete_files()
+
+
 def _leave_if_removed(handle: Handle, tasks: TaskRunner) -> None:
     """Exit if this node was removed. No unsaved state is lost."""
     try:
@@ -511,7 +519,7 @@ def _leave_if_removed(handle: Handle, tasks: TaskRunner) -> None:
     except ClosedError:
         return
     if removed:
-        _run_in_time(complete_files, FILES_TIMEOUT_S)
+        _run_in_time(_save_and_complete_files, FILES_TIMEOUT_S)
         _run_in_time(tasks.close_deputies, EXIT_S)
         _warn_in_time(tasks)
         _flush_in_time()

@@ -11,15 +11,17 @@ import contextlib
 import time
 from collections.abc import Callable, Container
 
+from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._base.threads import sleep
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._lifetime.header import has_owner
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.cache.contents import FAILURES, Entries, cache_names, lookup
 from dsm_native.exceptions import DSMError
 from dsm_native.regions.hidden import cached_region
 
-REQUESTS = OWN_REGIONS + "flushes"  # the name of a cache -> ASKED or TAKEN
+REQUESTS = OWN_REGIONS + "flushes"  # the name of a cache -> ASKED or TAKEN; see `note_opening`
 ASKED, TAKEN = 1, 2
 ANSWER_S = 3.0  # each user of a cache checks at least once a second
 FLUSH_S = 10.0  # when the cluster is closed
@@ -35,6 +37,20 @@ def serve_request(handle: Handle, name: str, flush: Callable[[float], object]) -
             flush(FLUSH_S)
             if requests.get(name) == TAKEN:
                 del requests[name]
+
+
+def note_opening(handle: Handle, name: str) -> None:
+    """Warn once if a task or actor opens a cache before the owner, which starts the standby."""
+    own = attached.own()
+    with contextlib.suppress(DSMError):  # another process was first, or the store is full
+        if (handle.owner or (own and own._handle is handle)) and has_owner(handle.descriptor):
+            cached_region(handle, REQUESTS).put((name, "opened"), True, if_version=0)
+            if not handle.owner:
+                warn(
+                    "cache %r: if the cluster's owner is killed, no process saves the values that "
+                    "are not written back yet; open the cache in the owner first",
+                    name,
+                )
 
 
 def _list_dirty(handle: Handle, skipped: Container[str]) -> list[Entries]:

@@ -28,7 +28,7 @@ from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.upstream import call_before_thread_pools_stop
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import FAILURES
-from dsm_native.cache.draining import FLUSH_S, serve_request
+from dsm_native.cache.draining import FLUSH_S, note_opening, serve_request
 from dsm_native.cache.maintenance import PAUSE_S
 from dsm_native.cache.settings import CacheSettings
 from dsm_native.cache.storage import NO_VALUE, Storage
@@ -77,6 +77,7 @@ class WriteBackCache(Cache[Key, Value]):
         super().__init__(handle, name, settings, storage)
         self._backlog_limit_ms = int(min(1000 * (settings.flush_delay + LAG_MAX_S), 2e9))
         _caches[id(self)] = self
+        note_opening(handle, name)
         if handle.owner and not handle.detached:
             self._ensure_standby()
 

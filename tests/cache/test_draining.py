@@ -26,7 +26,15 @@ OWNED, OPENED = "dsm.Cluster(1)", "dsm.open(name, nodes=1)"
 @pytest.mark.parametrize(("cluster", "end"), [(OWNED, ""), (OPENED, ""), (OPENED, "stop(name)")])
 def test_value_is_saved(name, tmp_path, cluster, call, end):
     done = run(PROGRAM.format(cluster, call, end), name, str(tmp_path / "rows"))
-    assert (done.stderr, (tmp_path / "rows").read_text()) == ("", "row")
+    assert (tmp_path / "rows").read_text() == "row"
+    assert done.stderr.count("\n") == done.stderr.count("owner is killed") == (cluster == OWNED)
+
+
+def test_removed_node_saves_its_values(name, tmp_path):
+    end = "cluster.add_node(); cluster.remove_node(0)"
+    done = run(PROGRAM.format(OWNED, TASK, end), name, str(tmp_path / "rows"))
+    assert "not saved" not in done.stderr
+    assert (tmp_path / "rows").read_text() == "row"
 
 
 @pytest.mark.parametrize(("cluster", "call"), [(OWNED, TASK), (OPENED, ACTOR)])
