@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread, importing
-from dsm_native._base.validation import FILES_TIMEOUT_S
+from dsm_native._base.validation import CACHES_TIMEOUT_S, FILES_TIMEOUT_S
 from dsm_native._native import open_items
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import Reader, report_restart, watching
@@ -504,22 +504,35 @@ def _let_go_of_output(tasks: TaskRunner) -> None:
     _forward_output(tasks)
 
 
-def _save_and_complete_files() -> None:
-    for cache in _write_back_caches():  # no other process may know the backing store
-        with contextlib.suppress(DSMError):
-            if cache._must_save_last():
-                _run_in_time(functools.partial(cache.flush, EXIT_S), EXIT_S)
-    complete_files()
+def _save_caches_in_time() -> None:
+    """Flush the write-back caches, or warn. No other process may know their backing stores."""
+    left = {cache.name: cache for cache in _write_back_caches()}
+
+    def save() -> None:
+        for name, cache in left.copy().items():
+            with contextlib.suppress(DSMError):
+                if not cache._must_save_last() or not cache.flush(CACHES_TIMEOUT_S):
+                    del left[name]
+
+    if left:
+        _run_in_time(save, CACHES_TIMEOUT_S)
+    for name in left.copy():
+        warn(
+            "cache %r may have unsaved values after a node's removal; they stay in the cluster "
+            "until another process that uses the cache saves them",
+            name,
+        )
 
 
 def _leave_if_removed(handle: Handle, tasks: TaskRunner) -> None:
-    """Exit if this node was removed. No unsaved state is lost."""
+    """Exit if this node was removed."""
     try:
         removed = node_state(handle, tasks.endpoint.node) in ("leaving", "")
     except ClosedError:
         return
     if removed:
-        _run_in_time(_save_and_complete_files, FILES_TIMEOUT_S)
+        _save_caches_in_time()
+        _run_in_time(complete_files, FILES_TIMEOUT_S)
         _run_in_time(tasks.close_deputies, EXIT_S)
         _warn_in_time(tasks)
         _flush_in_time()

@@ -21,7 +21,7 @@ from dsm_native.cache.contents import FAILURES, Entries, cache_names, lookup
 from dsm_native.exceptions import DSMError
 from dsm_native.regions.hidden import cached_region
 
-REQUESTS = OWN_REGIONS + "flushes"  # the name of a cache -> ASKED or TAKEN; see `note_opening`
+REQUESTS = OWN_REGIONS + "draining"  # the name of a cache -> ASKED or TAKEN; see `note_opening`
 ASKED, TAKEN = 1, 2
 ANSWER_S = 3.0  # each user of a cache checks at least once a second
 FLUSH_S = 10.0  # when the cluster is closed

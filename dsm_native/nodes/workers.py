@@ -17,7 +17,7 @@ import threading
 import time
 
 from dsm_native._base.threads import importing
-from dsm_native._base.validation import FILES_TIMEOUT_S, START_TIMEOUT_S
+from dsm_native._base.validation import CACHES_TIMEOUT_S, FILES_TIMEOUT_S, START_TIMEOUT_S
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.nodes.launch import command, load_subprocess, start_process
 from dsm_native.nodes.lifetimes import TEMPLATE, environment_of
@@ -25,7 +25,7 @@ from dsm_native.nodes.restart import Restarts, describe_exit
 from dsm_native.nodes.strays import kill_strays
 
 END_TIMEOUT_S = 5.0
-REMOVAL_TIMEOUT_S = FILES_TIMEOUT_S + END_TIMEOUT_S
+REMOVAL_TIMEOUT_S = CACHES_TIMEOUT_S + FILES_TIMEOUT_S + END_TIMEOUT_S
 
 
 class Worker:
