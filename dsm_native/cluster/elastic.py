@@ -119,7 +119,8 @@ class Elastic(Tasks):
 
         Args:
             node: The node's id.
-            timeout: Seconds to wait.
+            timeout: Seconds to wait for its objects and tasks. Saving its write-back caches and
+                open files can take 25 seconds more.
 
         Raises:
             UsageError: If there is no such node, or fewer than `replication_factor` would be left.
@@ -135,9 +136,13 @@ class Elastic(Tasks):
             entry = node_table(handle).get(node)
             return entry is None or entry[2] != build
 
-        if not _wait(gone, timeout):
+        if not _wait(gone, timeout) and _is_exiting(handle, node):
+            from dsm_native.nodes.workers import REMOVAL_TIMEOUT_S
+
+            _wait(gone, REMOVAL_TIMEOUT_S)
+        if not gone():
             state = node_state(handle, node)
-            busy = "its tasks are still running, or it is completing their files"
+            busy = "its tasks are still running, or it is saving their caches and files"
             why = self.rebalancing.reason if state == "draining" else busy
             raise WaitTimeoutError(
                 f"node {node} of cluster {handle.name!r} is {state} after {timeout:g} s: "
@@ -325,6 +330,17 @@ def _reason(state: dict[str, Any]) -> str:
         stopped = ", which is stopped" if code in "Tt" else ""
         text += f", held by pid {pid} (state {code}){stopped}"
     return text
+
+
+def _is_exiting(handle: Handle, node: int) -> bool:
+    """Return whether a removed node has no objects and tasks left."""
+    from dsm_native._native.tasks.mailbox import Mailbox
+
+    with contextlib.suppress(UsageError):  # it is gone
+        _, _, queued, begun = Mailbox(handle, node).counts()
+        is_empty = node_state(handle, node) == "leaving" and not queued + begun
+        return is_empty and not _absent_coordinator(handle)
+    return False
 
 
 def _absent_coordinator(handle: Handle) -> str:

@@ -41,3 +41,10 @@ def test_removed_node_saves_its_values(name, tmp_path):
 def test_refused_value_gets_a_warning(name, tmp_path, cluster, call):
     done = run(PROGRAM.format(cluster, call, ""), name, str(tmp_path / "missing/rows"))
     assert "cache 'c': 1 values were not saved" in done.stderr
+
+
+def test_slow_save_does_not_count_toward_the_removal_timeout(name, tmp_path):
+    source = PROGRAM.format(OWNED, TASK, "cluster.add_node(); cluster.remove_node(0, timeout=4)")
+    source = "import time" + source.replace("value: ", "value: time.sleep(5) or ")
+    done = run(source, name, str(tmp_path / "rows"))
+    assert (done.returncode, (tmp_path / "rows").read_text()) == (0, "row"), done.stderr
