@@ -181,6 +181,9 @@ def run(seed, seconds):
         with dsm.restore(directory) as cluster:
             assert dict(cluster.region("plain")) == calls.models["plain"]
             assert dict(cluster.region("logins")) == calls.models["logins"]
+            saved = {}
+            assert not cluster.cache("dirty", store=saved, write="back").flush()
+            assert saved == calls.models["dirty"]
     print(f"{rounds} rounds, {len(outcomes)} kills")
 
 
