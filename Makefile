@@ -126,7 +126,11 @@ test-wheel-%:
 
 # CI installs first, so that no install runs beside a test.
 ## Python tests: tools: Install everything that the checks of CI need
-tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench $(VENV)/torch build/others
+tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench $(VENV)/torch $(VENV)/integration build/others
+
+$(VENV)/integration: $(VENV)/test
+	$(BIN)/python -m pip install -q --group integration
+	@touch $@
 
 # The tests of tensors are skipped unless PyTorch imports. Its CPU build is enough.
 $(VENV)/torch: $(VENV)/test
