@@ -272,11 +272,12 @@ mutations: build $(VENV)/test
 release-fixtures: build $(VENV)/test
 	$(BIN)/python tests/released/add_release.py $(RELEASE)
 
-## Packages: release: Check the results of test-long, then build and test the sdist and wheels in dist/
-release: $(BIN)/python
+## Packages: release: Check the results of test-long and bench, then build and test the packages in dist/
+release: build
 	@changes=$$(git status --porcelain) && test -z "$$changes" || \
 	  { echo "cannot release: commit or revert the changes first"; exit 1; }
 	$(CAMPAIGN) --check
+	$(BIN)/python -m benches.tools.check_release
 	$(MAKE) test-pythons
 	.ci/packages test-git
 	rm -rf dist && mkdir dist && cp build/packages/*.tar.gz build/packages/wheels-*/*.whl dist

@@ -160,7 +160,8 @@ def format_stores(result: dict, _: dict) -> str:
         label = f"**{name}**" if name == OURS else name
         lines.append((label, *percentiles, latency.get("note") or "–"))
     lines += [(name, "–", "–", f"not measured: {reason}") for name, reason in absent.items()]
-    return format_table(("Store", "get p50 / p99", "put p50 / p99", "Configuration"), lines)
+    heading = ("Store", "get p50 / p99", "put p50 / p99", "Configuration")
+    return format_table(heading, lines) if lines else "Not measured.\n"
 
 
 def format_time(seconds: float) -> str:
@@ -220,7 +221,7 @@ def format_part(name: str, result: dict, _: dict) -> str:
     """Return the results of one part."""
     rows = result["parts"].get(name, {}).get("rows", ())
     lines = [(row["what"], format_measurement(result, row["name"])) for row in rows]
-    return format_table(("Measurement", "Result"), lines)
+    return format_table(("Measurement", "Result"), lines) if lines else "Not measured.\n"
 
 
 def format_hit_ratios(result: dict, _: dict) -> str:
