@@ -24,7 +24,6 @@ import os
 import pickle
 import re
 import struct
-import time
 import zlib
 from collections.abc import Mapping
 from typing import Any
@@ -35,6 +34,7 @@ from channels.layers import BaseChannelLayer
 from dsm_native._base.awaiting import give_way
 from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_name, check_seconds
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import set_retained

@@ -24,7 +24,6 @@ import signal
 import stat
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -33,6 +32,7 @@ from dsm_native._base.log import warn
 from dsm_native._base.threads import Thread, importing
 from dsm_native._base.validation import CACHES_TIMEOUT_S, FILES_TIMEOUT_S
 from dsm_native._native import open_items
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import Reader, report_restart, watching
 from dsm_native._native.cluster.nodes import node_state

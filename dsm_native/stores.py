@@ -10,12 +10,12 @@ import os
 import pickle
 import re
 import sqlite3
-import time
 import weakref
 from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
 from typing import Any
 
 from dsm_native._base.validation import check_lock_timeout
+from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.reload import key_of
 from dsm_native._native.parsing import AnyPath, Duration, as_text, parse_path
 from dsm_native._native.regions.mapping_arguments import iterate_pairs

@@ -6,9 +6,9 @@ They build on the waits of _native/primitives/event_loops.py.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Hashable
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.primitives.event_loops import RUN_S, TaskWait, running
 from dsm_native._native.primitives.listener import KeyWatch, Watch
 from dsm_native._native.waiting import wait_version

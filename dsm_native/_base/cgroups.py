@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 
 MEMBERSHIP = "/proc/self/cgroup"

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-import time
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 
 # The longest uninterrupted sleep. It bounds the delay after a missed wakeup or signal.

@@ -10,13 +10,14 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 
 import psutil
 
 from dsm_native._base import stale_segments
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._lifetime import header
+from dsm_native._native import steady_time as time
 
 POLL_S = 0.02
 

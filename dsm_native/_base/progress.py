@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable
+
+from dsm_native._native import steady_time as time
 
 WIDTH = 30
 INTERVAL_S = 0.1

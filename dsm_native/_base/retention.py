@@ -10,12 +10,12 @@ from __future__ import annotations
 import contextlib
 import signal
 import threading
-import time
 from collections.abc import Callable, Hashable
 from typing import Any
 
 from dsm_native._base.per_process import PerProcess, declare_lock
 from dsm_native._base.threads import green, start_native
+from dsm_native._native import steady_time as time
 
 POLL_S, POLL_S_MAX = 0.5, 30.0
 _PAUSE_FACTOR = 20  # polls are at least this many times their duration apart

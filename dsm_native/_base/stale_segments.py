@@ -17,12 +17,13 @@ import contextlib
 import errno
 import os
 import re
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterable, Iterator
 
 from dsm_native._base.log import warn
 from dsm_native._base.unit import is_locked
 from dsm_native._lifetime import header, rules
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import find_user
 from dsm_native._native.cluster.members import (
     LAYOUT_VERSION,

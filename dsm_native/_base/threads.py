@@ -14,9 +14,9 @@ import contextvars
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable
 
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._typing import Any
 
@@ -79,7 +79,7 @@ def is_in_hub() -> bool:
 
 def sleep(seconds: float) -> None:
     """Sleep as `time.sleep` does, but also in gevent's hub."""
-    (unpatched("time", "sleep") if is_in_hub() else time.sleep)(seconds)
+    (time.sleep_thread if is_in_hub() else time.sleep)(seconds)
 
 
 def join_unless_in_hub(thread: threading.Thread, timeout: float | None = None) -> None:

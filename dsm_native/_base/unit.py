@@ -11,6 +11,7 @@ The guard imports this file without the package. `descriptor` is that of the con
 import fcntl
 import os
 import struct
+from _io import open  # noqa: A004 - tests replace the built-in name
 
 if __package__:
     from dsm_native._lifetime import header, proc

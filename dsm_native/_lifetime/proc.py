@@ -2,6 +2,7 @@
 
 import errno
 import os
+from _io import open  # noqa: A004 - tests replace the built-in name
 
 
 class Stat:

@@ -21,6 +21,7 @@ Modules that the packages share:
     waiting             timeouts, waits for keys and process liveness
     huge_pages          mappings of shared memory outside a cluster
     parsing             conversion of arguments to plain values
+    steady_time         clocks and sleeps that a test cannot replace
     hooks               the calls from these modules to higher layers
     upstream            patches and private names of other packages
     containers          reducers for tensors and data frames; stored pickles name this module

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 
 MIB = 1 << 20

@@ -14,9 +14,9 @@ import operator
 import os
 import re
 import sys
-import time
 from collections.abc import Collection
 
+from dsm_native._native import steady_time as time
 from dsm_native._typing import TYPE_CHECKING, Any, SupportsIndex, TypeAlias
 from dsm_native.exceptions import ArgumentTypeError, UsageError
 

@@ -19,7 +19,6 @@ import errno
 import itertools
 import os
 import sys
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -27,6 +26,7 @@ from typing import Any
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.standard_streams import move_above_streams
+from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import (
     ExtentFinalizer,
     OwnedDescriptor,

@@ -18,7 +18,6 @@ import dis
 import os
 import sys
 import threading
-import time
 import weakref
 from functools import cache, lru_cache, partial
 from multiprocessing import util
@@ -27,6 +26,7 @@ from types import CodeType, FrameType, FunctionType, MethodType
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.retention import hidden_ids, poll_hidden
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import checksum
 from dsm_native._typing import Any

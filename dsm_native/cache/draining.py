@@ -8,7 +8,6 @@ request that a kill leaves behind causes at most one early flush.
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Container
 
 from dsm_native import attached
@@ -16,6 +15,7 @@ from dsm_native._base.log import warn
 from dsm_native._base.threads import sleep
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._lifetime.header import has_owner
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.cache.contents import FAILURES, Entries, cache_names, lookup
 from dsm_native.exceptions import DSMError

@@ -12,12 +12,12 @@ import contextlib
 import itertools
 import os
 import threading
-import time
 import weakref
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import start_in_new_context
+from dsm_native._native import steady_time as time
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.cache.reads import publish_reads
 from dsm_native.exceptions import DSMError

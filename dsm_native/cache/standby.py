@@ -14,6 +14,7 @@ from __future__ import annotations
 import os
 import select
 import sys
+from _io import open  # noqa: A004 - tests replace the built-in name
 
 POLL_MS = 100  # without a pidfd, or while the cluster can pass to another user
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import time
 import warnings
 import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
@@ -22,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 from dsm_native import attached
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.per_process import HandleSlot
+from dsm_native._native import steady_time as time
 from dsm_native._native.caches.cache import Entry
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Duration, optional_timeout

@@ -9,9 +9,9 @@ cache cannot take the new value.
 from __future__ import annotations
 
 import contextlib
-import time
 from typing import Any
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count
 from dsm_native.cache.cache import Cache

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import select
 import sys
-import time
 from pathlib import Path
 
+from dsm_native._native import steady_time as time
 from dsm_native.chaos.load import Client
 from dsm_native.cluster import attach
 from dsm_native.exceptions import ClusterNotFoundError

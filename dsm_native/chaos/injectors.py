@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import math
 import random
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from dsm_native._native import steady_time as time
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import NodeLostError, UsageError
 from dsm_native.health.reports import NodeInfo

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import contextlib
 import random
-import time
 from pathlib import Path
 from typing import Any
 
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import (
     KeyNotFoundError,

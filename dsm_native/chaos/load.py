@@ -14,7 +14,6 @@ import contextlib
 import json
 import os
 import random
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native.chaos.keys import SIZES, SIZES_LARGE, KeySession, TornError
 from dsm_native.chaos.levels import LEVELS, LevelSession, open_level, own_region
 from dsm_native.cluster import Cluster, attach

@@ -12,10 +12,10 @@ import random
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable
 from pathlib import Path
 
+from dsm_native._native import steady_time as time
 from dsm_native.chaos import keys, levels, load
 from dsm_native.chaos.injectors import INJURIES, Victim
 from dsm_native.chaos.plan import QUIET_S, Plan, check_promise
@@ -248,7 +248,7 @@ class _Trial:
 
     def _last_words(self, history: list[Operation]) -> list[tuple[object, ...]]:
         """Read every key at the end of the run."""
-        now = time.clock_gettime_ns(time.CLOCK_MONOTONIC)
+        now = time.monotonic_ns()
         region = self.cluster.region(load.REGION)
         words: list[tuple[object, ...]] = []
         for serial, key in enumerate(sorted({operation.key for operation in history})):

@@ -8,13 +8,13 @@ segment number equal those in the previous checkpoint.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import importing, sleep
+from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.array import ArrayMap
 from dsm_native._native.arrays.array_directory import array_names, find_array
 from dsm_native._native.checkpoints.checkpoint import Cut

@@ -7,6 +7,7 @@ manifests. Open files can be read to the end. A missing file of an existing mani
 from __future__ import annotations
 
 import os
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import IO, Any

@@ -11,7 +11,6 @@ Synchronization primitives and internal regions are omitted, except for caches. 
 from __future__ import annotations
 
 import io
-import time
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -22,6 +21,7 @@ from typing import Any
 from dsm_native._base.aliases.names import public
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut, History, is_evictable
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import get_virtual_nodes, node_table

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from _io import open  # noqa: A004 - tests replace the built-in name
 
 from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.cluster.handle import Handle

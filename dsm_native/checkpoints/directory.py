@@ -22,13 +22,14 @@ import json
 import os
 import re
 import stat
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import sleep
+from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut, History
 from dsm_native._native.checkpoints.frames import hash64
 from dsm_native._native.cluster.file_holders import describe_holders

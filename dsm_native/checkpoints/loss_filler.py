@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 import warnings
 from typing import Any
 
 from dsm_native._base.threads import join_unless_in_hub
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.check import counters, lost_stripes
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_unfilled

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import Any
 
 from dsm_native._base.log import warn

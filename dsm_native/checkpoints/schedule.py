@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import time
 
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import HandleSlot
@@ -21,6 +20,7 @@ from dsm_native._base.threads import sleep
 from dsm_native._base.unit import F_OFD_SETLK, F_OFD_SETLKW, SCHEDULING, file_lock, is_locked
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._lifetime import header
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._typing import Any
 from dsm_native.checkpoints.final import retry_if_interrupted

@@ -14,13 +14,13 @@ import contextlib
 import os
 import re
 import shutil
-import time
 from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path
 
 from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.checkpoint import CheckpointReport

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dsm_native._base.background import record_failure, record_success
 from dsm_native._base.threads import Thread, unpatched
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.directory import (
     is_current,

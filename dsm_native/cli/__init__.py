@@ -11,12 +11,13 @@ import argparse
 import io
 import os
 import sys
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 from dsm_native._base.printable import escape_controls
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import parse_path
 from dsm_native.cli import checkpoints, completion, inspection, objects, removal
 from dsm_native.cli.output import emit, emit_error

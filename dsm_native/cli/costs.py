@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import statistics
-import time
 from collections.abc import Iterator
 from typing import Any
 
+from dsm_native._native import steady_time as time
 from dsm_native.cluster import Cluster
 
 

@@ -12,7 +12,6 @@ import os
 import shutil
 import signal
 import sys
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,6 +19,7 @@ import numpy as np
 
 from dsm_native._base import stale_segments
 from dsm_native._base.validation import NODES_MAX, check_count, processors
+from dsm_native._native import steady_time as time
 from dsm_native.cli.output import emit
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.cluster import current

@@ -10,13 +10,13 @@ import argparse
 import os
 import re
 import sysconfig
-import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from dsm_native._base import stale_segments
+from dsm_native._native import steady_time as time
 from dsm_native.attached import current
 from dsm_native.cli.output import emit
 from dsm_native.cluster import Cluster

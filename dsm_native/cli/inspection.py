@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 import os
-import time
 from collections.abc import Iterator
 from typing import Any
 
 from dsm_native._base import other_releases, stale_segments
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import parse_path
 from dsm_native.cli.output import emit
 from dsm_native.cli.top import inventory_lines

@@ -10,7 +10,6 @@ import contextlib
 import os
 import signal
 import socket
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -20,6 +19,7 @@ from dsm_native._base import other_releases
 from dsm_native._base.stale_segments import report_discarded
 from dsm_native._base.validation import START_TIMEOUT_S, check_name
 from dsm_native._lifetime import rules
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.cluster.members import clear
 from dsm_native.checkpoints.schedule import (

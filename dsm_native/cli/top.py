@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 import sys
-import time
 from typing import Any
 
 from dsm_native._base.printable import escape_line
 from dsm_native._base.validation import check_seconds
+from dsm_native._native import steady_time as time
 from dsm_native.cli.output import emit
 from dsm_native.cluster import Cluster
 from dsm_native.exceptions import UsageError

@@ -16,7 +16,6 @@ import logging
 import math
 import os
 import re
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -25,6 +24,7 @@ from typing import Any, NamedTuple
 from dsm_native._base import stale_segments
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS, check_flag, check_name, redact
+from dsm_native._native import steady_time as time
 from dsm_native._native.caches.cache import PRESENT
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import LAYOUT_VERSION, sizes

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import time
 from collections.abc import Callable, Iterable, Iterator
 
 from dsm_native import attached
@@ -23,6 +22,7 @@ from dsm_native._base.validation import (
     check_seconds,
     check_size,
 )
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_kill, signal_node, watching
 from dsm_native._native.cluster.nodes import (

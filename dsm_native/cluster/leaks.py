@@ -10,11 +10,12 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 
 import psutil
 
 from dsm_native._base import stale_segments
+from dsm_native._native import steady_time as time
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError
 

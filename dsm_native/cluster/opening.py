@@ -8,7 +8,6 @@ that race, it attaches again. The cluster has no owner and stops when the last p
 from __future__ import annotations
 
 import contextlib
-import time
 import warnings
 from collections.abc import Callable
 from functools import partial
@@ -25,6 +24,7 @@ from dsm_native._base.validation import (
     check_name,
     cluster_name_of,
 )
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports, overload

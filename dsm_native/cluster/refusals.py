@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from types import FrameType
 
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.cluster import members
 from dsm_native._native.cluster.handle import Handle

@@ -6,11 +6,11 @@ import contextlib
 import math
 import os
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping
 
 from dsm_native._base.threads import Thread, importing
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload

@@ -8,13 +8,13 @@ complete, and a failed restore leaves nothing behind.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 from dsm_native._base.aliases.names import public, with_aliases
 from dsm_native._base.log import warn
+from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.frames import record_at
 from dsm_native._native.checkpoints.reload import Reloader
 from dsm_native._native.cluster.handle import Handle

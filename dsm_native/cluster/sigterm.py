@@ -17,13 +17,13 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import Thread, guarded, unpatched
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster import members
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.scope import saves_everything
@@ -102,7 +102,7 @@ def _set_visible_handler(number: int, handler: Any) -> Any:
 def _pause_until(is_done: Callable[[], object], seconds: float) -> None:
     deadline = time.monotonic() + seconds
     while not is_done() and time.monotonic() < deadline:
-        unpatched("time", "sleep")(0.002)
+        time.sleep_thread(0.002)
 
 
 def _suspend_main_thread(*_: object) -> None:

@@ -7,11 +7,11 @@ only as time spent.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.members import available_bytes
 from dsm_native._native.tasks.mailbox import Mailbox, progress
 from dsm_native.cache.base import MAINTENANCE

@@ -7,12 +7,12 @@ inline, so the page loads nothing else.
 from __future__ import annotations
 
 import re
-import time
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
 from dsm_native._base.printable import escape_markup
+from dsm_native._native import steady_time as time
 from dsm_native.dashboard.history import History
 from dsm_native.dashboard.stream import Stream, line, outages_of
 from dsm_native.health.metrics import LOCK_NAME_MAX

@@ -21,7 +21,6 @@ import re
 import secrets
 import socket
 import threading
-import time
 import weakref
 from collections.abc import Callable
 from http import HTTPStatus
@@ -36,6 +35,7 @@ import dsm_native.health.reports
 import dsm_native.regions.replicated  # noqa: F401
 from dsm_native._base.threads import join_unless_in_hub
 from dsm_native._base.validation import check_count
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._typing import defer_imports

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections.abc import Iterator
 
 from dsm_native._base.entropy import chance
+from dsm_native._native import steady_time as time
 from dsm_native.etcd.gateway import REQUEST_S
 
 PAUSE_MAX_S = 0.5

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import time
 from collections.abc import Iterable
 from email.utils import mktime_tz, parsedate_tz
 from hashlib import blake2b
@@ -23,6 +22,7 @@ from typing import Any
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import check_seconds
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration
 from dsm_native.etcd.access import AccessDeniedError
 from dsm_native.etcd.gateway import Gateway, GoneError, seconds_left

@@ -22,7 +22,6 @@ import logging
 import math
 import os
 import threading
-import time
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
@@ -30,6 +29,7 @@ from typing import TYPE_CHECKING, Any
 import dsm_native.sync.locks  # noqa: F401 - a fork must not find the thread importing it
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import OWN_REGIONS, START_TIMEOUT_S
+from dsm_native._native import steady_time as time
 from dsm_native._native.regions.mirror import CONSISTENT, LOADING, PARTIAL, MirrorWriter, Watermark
 from dsm_native._typing import defer_imports
 from dsm_native.etcd.access import AccessDeniedError

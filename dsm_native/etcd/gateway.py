@@ -18,13 +18,13 @@ import select
 import socket
 import ssl
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn, cast
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_lock_timeout
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration
 from dsm_native.etcd.access import Access, AccessDeniedError, WatchSocket
 from dsm_native.etcd.wire import encode_post, read_reply

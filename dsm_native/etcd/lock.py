@@ -11,10 +11,10 @@ import math
 import os
 import socket
 import threading
-import time
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.log import warn
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, parse_seconds
 from dsm_native._native.tasks.completion import Taken
 from dsm_native._typing import defer_imports

@@ -15,10 +15,10 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import time
 from dataclasses import dataclass
 from typing import Any
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration
 from dsm_native.etcd.access import AccessDeniedError
 from dsm_native.etcd.gateway import (

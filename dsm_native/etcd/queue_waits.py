@@ -14,13 +14,13 @@ import contextlib
 import copy
 import encodings.idna  # noqa: F401 - a fork must not find the thread importing it
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import TypeVar
 
 from dsm_native._base.entropy import chance
+from dsm_native._native import steady_time as time
 from dsm_native.etcd.gateway import PAUSE_S, REQUEST_S, LostError, Watch, seconds_left
 from dsm_native.etcd.queue_store import QueueState, QueueStore
 from dsm_native.exceptions import DSMError, UnreachableError

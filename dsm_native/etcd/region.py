@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from dsm_native._base.validation import check_level, check_lock_timeout, redact
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.regions.mapping_arguments import ONE, choose_amount
 from dsm_native._native.regions.pending_writes import complete_pending, watch_reads

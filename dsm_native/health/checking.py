@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.check import check_segments
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.primitives.sync import check_named

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

@@ -11,13 +11,13 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import time
 import weakref
 
 from dsm_native._base import unit
 from dsm_native._base.stale_segments import control_of
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import DSMError

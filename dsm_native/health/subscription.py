@@ -8,10 +8,10 @@ to the process that created it. A forked child must subscribe again.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
 
 from dsm_native._base.threads import Thread, guarded
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import Reader
 from dsm_native._native.parsing import Count, parse_count

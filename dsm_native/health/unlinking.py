@@ -14,7 +14,8 @@ import weakref
 
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._base.threads import importing, start_native, unpatched
+from dsm_native._base.threads import importing, start_native
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import ON_REJOIN, Handle
 from dsm_native._native.cluster.members import release_idle_memory
 from dsm_native.exceptions import DSMError
@@ -88,7 +89,7 @@ def _poll(pid: int, claim: object) -> None:
                 if not _check(reference()):
                     watched.remove(reference)
         if watched:
-            unpatched("time", "sleep")(POLL_S)
+            time.sleep_thread(POLL_S)
             continue
         del _pollers[pid]
         if not watched:  # a later `watch` starts its own thread

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import signal
 import sys
-import time
 from contextlib import suppress
 
 from dsm_native import exceptions
 from dsm_native._base.exit_status import describe_exit
 from dsm_native._base.log import warn
 from dsm_native._base.standard_streams import dropping_unwritable_output
+from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.call_queue import WorkerGauge
 from dsm_native.mp.stacks import describe_activity, describe_items, format_stack
 from dsm_native.mp.worker import Program

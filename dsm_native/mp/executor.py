@@ -9,7 +9,6 @@ import os
 import signal
 import sys
 import threading
-import time
 import traceback
 import weakref
 from collections import deque
@@ -23,6 +22,7 @@ from multiprocessing.context import BaseContext
 
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.tasks.call_queue import CALL, EACH, FutureJob, Pacer
 from dsm_native._native.weak_set import WeakSet

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
-
 from dsm_native._lifetime.proc import Stat
+from dsm_native._native import steady_time as time
 
 STEP_SECONDS_MAX = 0.6  # after a longer gap between readings, the reader itself was paused
 

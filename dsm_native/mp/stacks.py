@@ -8,9 +8,9 @@ from __future__ import annotations
 import linecache
 import os
 import re
-import time
 
 from dsm_native._base.threads import sleep
+from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.call_queue import OwnerEnd, WorkerGauge
 
 ANSWER_SECONDS = 2.0  # for a worker to report its stack

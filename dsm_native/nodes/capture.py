@@ -16,10 +16,11 @@ import resource
 import select
 import stat
 import sys
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable
 
 from dsm_native._base.threads import Thread, unpatched
+from dsm_native._native import steady_time as time
 
 SHELL_NAME = "dsm-output"  # by which PID 1 reaps it in a sandbox without marks (orphans.py)
 IDLE_MS = 1000

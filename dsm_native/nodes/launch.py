@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Mapping
 from functools import cache
 from types import ModuleType, SimpleNamespace

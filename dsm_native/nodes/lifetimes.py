@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections.abc import Mapping
 
 from dsm_native import attached
@@ -18,6 +17,7 @@ from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.unit import GUARD, find_unit
 from dsm_native._lifetime.header import LINGER_MAX_S as LINGER_MAX_S
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import (
     ABANDONED_S,

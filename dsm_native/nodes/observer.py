@@ -7,9 +7,9 @@ owner replaces nodes. In an ownerless cluster, a node does (csrc/node/spawner.h)
 from __future__ import annotations
 
 import contextlib
-import time
 
 from dsm_native._base.validation import START_TIMEOUT_S
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_kill, signal_node, watching
 from dsm_native._native.cluster.nodes import node_table

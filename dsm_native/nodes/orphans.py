@@ -11,9 +11,10 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 
 from dsm_native._base.threads import start_native, unpatched
+from dsm_native._native import steady_time as time
 from dsm_native.nodes.capture import SHELL_NAME
 from dsm_native.nodes.launch import interpreter
 from dsm_native.nodes.marks import has_marks, read_mark
@@ -40,7 +41,7 @@ def _reap_forever() -> None:
     found_at: dict[int, float] = {}
     foreign: set[int] = set()  # a program can collect thousands, so each is examined once
     while True:
-        unpatched("time", "sleep")(POLL_S)
+        time.sleep_thread(POLL_S)
         now, pids = time.monotonic(), _list_candidates()
         foreign &= pids
         zombies = [pid for pid in pids - foreign if _has_zombie(os.P_PID, pid)]

@@ -20,12 +20,13 @@ import os
 import select
 import stat
 import sys
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 from typing import Any
 
 from dsm_native import attached
 from dsm_native._base.log import warn
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.exceptions import DSMError
 from dsm_native.nodes import relay

@@ -14,11 +14,11 @@ import contextlib
 import os
 import pickle
 import sys
-import time
 import warnings
 from typing import Any, NamedTuple
 
 from dsm_native import attached
+from dsm_native._native import steady_time as time
 from dsm_native.nodes import output
 from dsm_native.nodes.launch import (
     PACKAGE_PARENT,

@@ -26,6 +26,7 @@ from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread, guarded, importing, unpatched
 from dsm_native._base.unit import find_unit
 from dsm_native._lifetime.proc import Stat, read_start
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks.lending import accept_message, copy_descriptor
 
@@ -102,7 +103,7 @@ def _connect(cluster: str, pid: int, may_wait: bool = False) -> Iterator[_socket
             except BlockingIOError:  # the backlog is full
                 if not may_wait or read_start(pid) is None:
                     raise
-                unpatched("time", "sleep")(RETRY_S)
+                time.sleep_thread(RETRY_S)
         if _read_peer(connection)[0] != pid:
             raise ConnectionRefusedError
         yield connection
@@ -147,7 +148,7 @@ def _bind(listener: _socket.socket, address: str) -> None:
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 raise
-        unpatched("time", "sleep")(RETRY_S)
+        time.sleep_thread(RETRY_S)
     return listener.bind(address)
 
 
@@ -183,7 +184,7 @@ class _Relay:
                 except OSError as error:
                     if error.errno in (errno.EINVAL, errno.EBADF, errno.ENOTSOCK):  # it was closed
                         return
-                    unpatched("time", "sleep")(TIMEOUT_S)  # no descriptor is free
+                    time.sleep_thread(TIMEOUT_S)  # no descriptor is free
                     continue
                 connection = _socket.socket(fileno=descriptor)
                 with contextlib.suppress(OSError, ValueError), contextlib.closing(connection):

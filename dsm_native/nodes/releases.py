@@ -17,12 +17,13 @@ import contextlib
 import os
 import pickle
 import sys
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Any
 
 from dsm_native._base.stale_segments import FOLDER, control_of, segment_of
+from dsm_native._native import steady_time as time
 from dsm_native.nodes.launch import NUMBA, THREADS, find_installation, python_path
 from dsm_native.nodes.lifetimes import RECOVER_FROM
 from dsm_native.nodes.preparation import NodeEnvironment

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
-
 from dsm_native._base.exit_status import describe_exit as describe_exit
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import decide_restart
 

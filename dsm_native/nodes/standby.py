@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import TYPE_CHECKING
 
 from dsm_native._base.stale_segments import FOLDER, control_of

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 
 from dsm_native._lifetime.proc import Stat

@@ -14,10 +14,10 @@ import os
 import signal
 import subprocess
 import threading
-import time
 
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import CACHES_TIMEOUT_S, FILES_TIMEOUT_S, START_TIMEOUT_S
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.nodes.launch import command, load_subprocess, start_process
 from dsm_native.nodes.lifetimes import TEMPLATE, environment_of

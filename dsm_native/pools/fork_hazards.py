@@ -17,7 +17,7 @@ import socket
 import stat
 import sys
 import threading
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterable, Iterator
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
@@ -25,6 +25,7 @@ from typing import Any
 from dsm_native._base.retention import hidden_ids
 from dsm_native._base.threads import Thread
 from dsm_native._lifetime.proc import Stat
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native.nodes.orphans import reaper_ids
 from dsm_native.shipping import libraries

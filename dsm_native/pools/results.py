@@ -9,12 +9,12 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from typing import Any
 
 from dsm_native._base.deadline import SLICE_S, time_left
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.tasks.worker_channel import ALL, MISSING, Outcome, Supply
 from dsm_native.exceptions import ClosedError

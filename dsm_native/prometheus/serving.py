@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
@@ -17,6 +16,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
 from dsm_native._base.validation import SAVED_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, optional_timeout, parse_count, parse_seconds
 from dsm_native._native.regions.pending_writes import watch_reads

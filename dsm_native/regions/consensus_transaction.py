@@ -11,12 +11,12 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
 from dsm_native._base.entropy import chance
 from dsm_native._base.validation import OWN_REGIONS, check_lock_timeout
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Duration
 from dsm_native._native.regions.region import RegionCore

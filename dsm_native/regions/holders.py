@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import select
+from _io import open  # noqa: A004 - tests replace the built-in name
 
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.threads import Thread

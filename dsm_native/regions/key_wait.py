@@ -7,12 +7,12 @@ same checks and errors, but compare timestamps (timestamp_wait.py).
 
 from __future__ import annotations
 
-import time
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.awaiting import wait_version_async
 from dsm_native._base.deadline import deadline_after
 from dsm_native._base.validation import check_lock_timeout
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, optional_timeout, parse_count
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import KeyNotFoundError, UsageError, WaitTimeoutError

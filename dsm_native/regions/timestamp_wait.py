@@ -7,11 +7,11 @@ version of such a put only triggers a check. The result depends on the timestamp
 from __future__ import annotations
 
 import math
-import time
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.deadline import SLICE_S, deadline_after
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._native.primitives.event_loops import TaskWait
 from dsm_native._native.primitives.listener import KeyWatch

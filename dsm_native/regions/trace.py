@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import struct
-import time
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -12,6 +11,7 @@ from dsm_native._base.aliases.names import public
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.printable import escape_markup
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.primitives.queue import QueueCore
 from dsm_native._native.replication.replica_reader import ReplicaReader

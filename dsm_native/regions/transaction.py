@@ -6,10 +6,10 @@ that were read, and then applies all writes or none. See docs/reference/regions.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Mapping
 
 from dsm_native._base.deadline import deadline_after, time_left
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, parse_count
 from dsm_native._native.regions.mapping_arguments import ONE, choose_amount, iterate_pairs
 from dsm_native._native.regions.transaction import TransactionView

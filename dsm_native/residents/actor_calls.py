@@ -16,7 +16,6 @@ import _thread
 import contextlib
 import os
 import pickle
-import time
 from collections import deque
 from concurrent import futures
 from typing import Any, NoReturn, TypeVar
@@ -25,6 +24,7 @@ from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread, green
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_alive

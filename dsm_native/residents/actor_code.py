@@ -11,6 +11,7 @@ import contextlib
 import os
 import sys
 import zlib
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterable
 from importlib.machinery import ModuleSpec, PathFinder
 from types import CodeType, FunctionType, ModuleType

@@ -14,6 +14,7 @@ import os
 import sys
 import threading
 import traceback
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections import Counter
 from typing import Any
 

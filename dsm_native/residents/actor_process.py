@@ -18,7 +18,6 @@ import math
 import os
 import pickle
 import sys
-import time
 from collections.abc import Callable
 from types import CoroutineType
 from typing import Any
@@ -29,6 +28,7 @@ from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._base.threads import Thread, guarded
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks import sigterm

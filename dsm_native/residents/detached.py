@@ -12,7 +12,6 @@ import hashlib
 import itertools
 import os
 import pickle
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
@@ -25,6 +24,7 @@ from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import check_count, check_flag
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
 from dsm_native._native.parsing import Count, Duration, as_integer, deadline_of

@@ -8,9 +8,9 @@ tasks, and does so now and then in any case.
 from __future__ import annotations
 
 import contextlib
-import time
 
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import wait_version
 from dsm_native.exceptions import DSMError

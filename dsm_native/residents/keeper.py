@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import contextlib
 import pickle
-import time
 from collections import deque
 from concurrent import futures
 from functools import partial
@@ -28,6 +27,7 @@ from typing import Any
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.unit import SIGNAL_SPREAD_S
+from dsm_native._native import steady_time as time
 from dsm_native._native.waiting import version_of
 from dsm_native.exceptions import (
     DSMError,

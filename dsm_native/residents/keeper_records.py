@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import time
 from functools import partial
 from typing import Any
 
 from dsm_native._base.background import run_step
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.waiting import process_alive, process_state
 from dsm_native.exceptions import DSMError, StoreFullError, WorkerLostError
 from dsm_native.regions.hidden import cached_region

@@ -31,7 +31,6 @@ import contextlib
 import os
 import pickle
 import struct
-import time
 from collections.abc import Iterable, Iterator
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -39,6 +38,7 @@ from typing import Any, NamedTuple
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.unit import read_stops
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import process_alive, process_self, version_of
 from dsm_native.exceptions import CorruptError, DSMError, KeyNotFoundError, StoreFullError

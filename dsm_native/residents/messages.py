@@ -8,9 +8,9 @@ pickle lists the shared parts of a call (shared_parts.py).
 from __future__ import annotations
 
 import pickle
-import time
 from typing import Any
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.arrays.shared_views import Reducer
 from dsm_native.regions.sessions import attach_clocks

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import heapq
-import time
 from typing import Any
 
 from dsm_native._base.background import run_step
 from dsm_native._base.per_process import HandleSlot
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.primitives.sync import named_objects
 from dsm_native._native.waiting import process_alive

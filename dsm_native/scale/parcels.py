@@ -16,7 +16,6 @@ import atexit
 import contextlib
 import fcntl
 import os
-import time
 import weakref
 from functools import partial
 from typing import Any, NoReturn
@@ -25,6 +24,7 @@ from dsm_native import attached
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._base.threads import Thread
+from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.files import OwnedDescriptor, read_available_bytes
 from dsm_native._native.huge_pages import SharedMapping
 from dsm_native.arrays.memory_files import create_memfd

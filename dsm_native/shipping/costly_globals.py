@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 from dsm_native._base.log import warn
+from dsm_native._native import steady_time as time
 
 CALLS_MIN = 10
 SPENT_S_MIN = 0.5

@@ -14,6 +14,7 @@ import os
 import struct
 import sys
 import weakref
+from _io import open  # noqa: A004 - tests replace the built-in name
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -27,13 +27,13 @@ import operator
 import pickle
 import re
 import sys
-import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property, partial, partialmethod, singledispatchmethod
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import checksum
 from dsm_native.exceptions import UsageError

@@ -12,6 +12,7 @@ import functools
 import os
 import re
 import sys
+from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import Any
 
 from dsm_native._native import upstream

@@ -6,11 +6,11 @@ A party that dies breaks the barrier, so that no process waits for it.
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Duration, deadline_of, optional_timeout
 from dsm_native._native.primitives.rendezvous import BarrierCore

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import time
 import weakref
 from collections.abc import Callable
 from typing import Any
@@ -18,6 +17,7 @@ from dsm_native._base.deadline import time_left
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import Thread
 from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name, check_seconds
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.primitives.channel import HISTORY, SWEEP_S, ChannelCore, sweep

@@ -17,10 +17,10 @@ import contextlib
 import io
 import pickle
 import struct
-import time
 from typing import Any
 
 from dsm_native._base.awaiting import wait_version_async
+from dsm_native._native import steady_time as time
 from dsm_native.exceptions import DSMError, VersionConflictError
 from dsm_native.regions.hidden import cached_region, versioned
 from dsm_native.sync.channels import REGION, Channel

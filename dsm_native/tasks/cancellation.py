@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import contextlib
 import math
-import time
 from collections import deque
 from typing import Any
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import signal_node
 from dsm_native._native.tasks.worker_channel import MapResults, Task, WorkerChannel

@@ -11,13 +11,13 @@ first value for an input wins, and a task leaves `Dependent.unsent` in a single 
 from __future__ import annotations
 
 import contextlib
-import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from functools import partial
 from typing import Any
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.completion import complete_task
 from dsm_native._native.tasks.mailbox import ENDED, PICKLE, PLAIN, RESULT, plain
 from dsm_native._native.tasks.task_lock import guarded

@@ -24,7 +24,6 @@ import signal
 import socket
 import sys
 import threading
-import time
 import traceback
 import warnings
 from collections import deque
@@ -32,6 +31,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from dsm_native._base.threads import Thread
+from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.mailbox import LOST, PICKLE
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native._native.weak_set import WeakSet

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import functools
 import gc
-import time
 import weakref
 from collections.abc import Callable
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.tasks.process_size import HAS_RESERVE, read_sizes
 

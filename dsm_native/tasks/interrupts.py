@@ -11,10 +11,10 @@ import contextlib
 import os
 import signal
 import threading
-import time
 from types import FrameType
 
 from dsm_native._base.threads import Thread
+from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native._native.upstream import is_import_frame
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import itertools
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
@@ -17,6 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.log import warn
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, optional_timeout
 from dsm_native._native.tasks.worker_channel import (
     ALL,

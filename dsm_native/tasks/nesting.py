@@ -21,7 +21,6 @@ import contextlib
 import os
 import signal
 import threading
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -29,6 +28,7 @@ from typing import Any
 from dsm_native import attached
 from dsm_native._base.threads import Thread
 from dsm_native._lifetime.proc import Stat
+from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.task_lock import guard_class
 from dsm_native._native.tasks.worker_channel import Task
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint

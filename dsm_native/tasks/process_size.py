@@ -11,8 +11,8 @@ import mmap
 import os
 import resource
 import sys
-import time
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.payload import untouched_bytes
 
 HAS_RESERVE = "t" in sys.abiflags

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -26,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.threads import green
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks.completion import call_holding
 from dsm_native._native.tasks.worker_channel import Wakeup

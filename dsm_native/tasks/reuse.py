@@ -14,11 +14,12 @@ import mmap
 import os
 import sys
 import threading
-import time
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections import deque
 from typing import Any
 
 from dsm_native._base.threads import Thread
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import address
 from dsm_native._native.values.view import private

@@ -43,7 +43,6 @@ from __future__ import annotations
 import contextlib
 import marshal
 import os
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -51,6 +50,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.threads import Thread
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count
 from dsm_native._native.tasks.completion import complete_task

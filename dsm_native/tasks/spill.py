@@ -21,6 +21,7 @@ import os
 import struct
 import sys
 import weakref
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable
 from typing import Any
 

@@ -17,13 +17,13 @@ import copy
 import functools
 import math
 import os
-import time
 from collections.abc import Callable
 from itertools import filterfalse
 from typing import Any
 
 from dsm_native._base import cgroups
 from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks.mailbox import ARRAY, PICKLE, SEEN, SPLIT_PICKLE
 from dsm_native._native.tasks.payload import (

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks.task_lock import guarded
 from dsm_native._native.tasks.worker_channel import MapResults, Task, WorkerChannel

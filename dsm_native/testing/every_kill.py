@@ -15,6 +15,7 @@ import signal
 import sys
 import traceback
 import warnings
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable
 from typing import Any
 

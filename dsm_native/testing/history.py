@@ -20,6 +20,7 @@ import codecs
 import json
 import os
 import re
+from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 

@@ -16,12 +16,12 @@ from __future__ import annotations
 
 import json
 import os
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import AnyPath, as_text, parse_path
 from dsm_native.testing.history import (
     KINDS,

@@ -183,7 +183,8 @@ def test_checking_histories_needs_no_extension():
     judges = {"history", "linearizability", "recorder", "register", "shrink", "verdict"}
     for path in python():
         if "/testing/" in relative(path) and path.stem in judges:
-            source = text(path).replace("dsm_native._native.parsing", "")  # it is plain Python
+            plain_python = r"dsm_native\._native(\.parsing| import steady_time)"
+            source = re.sub(plain_python, "", text(path))
             assert "dsm_native._native" not in source, relative(path)
             judges.remove(path.stem)
     assert not judges

@@ -18,8 +18,7 @@ from dsm_native._native.faults cimport fault_error, lost_error, raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport TimedCall
 
-from time import sleep
-
+from dsm_native._native.steady_time import sleep
 from dsm_native.exceptions import (
     CorruptError, LockTimeoutError, NoReplicasAvailableError, StoreFullError, UsageError,
 )

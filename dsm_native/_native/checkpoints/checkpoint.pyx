@@ -12,8 +12,7 @@ from dsm_native._native.waiting cimport Call, TimedCall
 from libc.stdlib cimport calloc, free
 from libcpp cimport bool as cbool
 
-import time
-
+from dsm_native._native import steady_time as time
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
 
 include "image.pxi"

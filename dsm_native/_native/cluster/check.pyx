@@ -14,7 +14,7 @@ from dsm_native._native.faults cimport fault_error, fault_text, lost_error, rais
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport Call, TimedCall
 
-from time import sleep
+from dsm_native._native.steady_time import sleep
 
 
 cdef extern from "stripe/losses.h" nogil:

@@ -26,8 +26,8 @@ from libc.stdlib cimport atexit
 from libc.string cimport memset
 import os
 import threading
-import time
 
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.fork_holds import ForkHolds
 from dsm_native._native.upstream import call_before_immediate_exit
 from dsm_native._native.weak_set import WeakSet

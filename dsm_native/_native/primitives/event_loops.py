@@ -18,13 +18,13 @@ import math
 import os
 import sys
 import threading
-import time
 import weakref
 from collections import OrderedDict
 from collections.abc import Hashable
 from contextvars import Context
 from importlib import import_module
 
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.primitives.listener import Listener, Watch

@@ -25,7 +25,6 @@ import multiprocessing
 import os
 import sys
 import threading
-import time
 from collections import deque
 from functools import partial
 from itertools import islice
@@ -33,6 +32,7 @@ from multiprocessing.pool import mapstar, starmapstar
 from types import BuiltinFunctionType, FunctionType, MethodType
 from weakref import getweakrefcount
 
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.tasks.spool import open_memory_file
 from dsm_native.exceptions import CorruptError

@@ -40,12 +40,12 @@ from dsm_native._native.tasks.task_lock cimport Hold, lock_tasks, unlock_tasks
 
 import os
 import pickle
-import time
 from collections import deque
 from functools import partial
 from signal import SIGKILL
 from types import FunctionType
 
+from dsm_native._native import steady_time as time
 from dsm_native._native import open_items
 from dsm_native._native.tasks.item_pickles import Unsent
 from dsm_native._native.tasks.payload import load_array

@@ -13,7 +13,6 @@ import contextlib
 import functools
 import math
 import os
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Self, TypeVar
@@ -22,6 +21,7 @@ from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.stale_segments import FOLDER
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.members import sizes
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_value

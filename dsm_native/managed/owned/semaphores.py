@@ -8,7 +8,6 @@ not acquired, the semaphore counts events and not holders, and the holdings are 
 
 from __future__ import annotations
 
-import time
 from contextlib import suppress
 from multiprocessing import managers, util
 from typing import Any
@@ -16,6 +15,7 @@ from typing import Any
 from dsm_native._base.deadline import time_left
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import check_count
+from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.primitives.lock import PERMITS_MAX
 from dsm_native._native.waiting import process_alive, process_self, wait_version

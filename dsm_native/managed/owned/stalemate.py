@@ -11,9 +11,9 @@ from __future__ import annotations
 import multiprocessing
 import os
 import threading
-import time
 
 from dsm_native._lifetime.proc import read_start
+from dsm_native._native import steady_time as time
 from dsm_native._native.waiting import process_alive
 from dsm_native.regions.region import DirectRegion
 
