@@ -1,42 +1,60 @@
 """Runs the long tests part by part, and records the commit and the result of each.
 
-A pass holds until the C core or the part's command changes, so a rerun continues where the last run
-stopped. The record is replaced atomically after each part. An interrupted part leaves no result.
-Run this from the root of the checkout.
+A pass holds until the next release is recorded or the part's command changes. The pass of a strict
+part also ends when one of its inputs changes. A rerun skips the parts whose pass holds, so it
+continues where the last run stopped. The record is replaced atomically after each part. An
+interrupted part leaves no result. Run this from the root of the checkout.
 """
 
 from __future__ import annotations
 
 import argparse
+import datetime
 import fcntl
+import functools
 import hashlib
 import json
 import os
+import re
 import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
-from campaign_parts import Parts, list_parts
+from campaign_parts import Part, Parts, list_parts
 
 RECORD = Path("tests/long_results.jsonl")
 PART_SECONDS_MAX = 600
+# Build products, caches, editors' files and the record itself are no inputs.
+NO_INPUT = re.compile(
+    r"/(\.|__pycache__/)|(\.o|\.so|~)$|^(dsm_native|tests/protocols)/.*\.c$|^tests/long_results\."
+)
+
+Result = dict[str, Any]
 
 
-def hash_core() -> str:
+@functools.cache
+def hash_inputs(inputs: tuple[str, ...]) -> str:
+    """Hash the names and contents of these files, and of the source files in these directories."""
     digest = hashlib.sha256()
-    for path in sorted(Path("csrc").glob("*/*.[ch]")):
-        digest.update(bytes(path) + path.read_bytes())
+    for path in sorted(path for top in map(Path, inputs) for path in (top, *top.rglob("*"))):
+        if path.is_file() and not NO_INPUT.search(str(path)):
+            digest.update(bytes(path) + hashlib.sha256(path.read_bytes()).digest())
     return digest.hexdigest()[:12]
 
 
-def read_results() -> dict[str, dict[str, Any]]:
+def count_releases() -> int:
+    """Count the recorded releases. Unlike a commit's ancestry, this number survives a rebase."""
+    return len(list(Path("tests/released").glob("*/surface.txt")))
+
+
+def read_results() -> dict[str, Result]:
     lines = RECORD.read_text().splitlines() if RECORD.exists() else []
     return {result["part"]: result for result in map(json.loads, lines)}
 
 
-def record_result(result: dict[str, Any]) -> None:
+def record_result(result: Result) -> None:
     with open(__file__) as lock:  # two runs may share the parts between them
         fcntl.flock(lock, fcntl.LOCK_EX)
         results = read_results() | {result["part"]: result}
@@ -45,38 +63,64 @@ def record_result(result: dict[str, Any]) -> None:
         draft.replace(RECORD)
 
 
-def describe_state(result: dict[str, Any] | None, core: str, command: str) -> str:
+def list_changes(result: Result, part: Part) -> dict[str, bool]:
+    """Return each change since a result was recorded, and whether it outdates the result."""
+    changes = {}
+    if result["releases"] != count_releases():
+        changes["before the last release"] = True
+    if result["command"] != part.command:
+        changes["command changed"] = True
+    if result["inputs"] != hash_inputs(part.inputs):
+        changes["inputs changed"] = part.strict
+    return changes
+
+
+def describe_state(result: Result | None, part: Part) -> str:
     if result is None:
         return "not run"
-    if (result["core"], result.get("command")) != (core, command):
+    if any(list_changes(result, part).values()):
         return "outdated"
     return "passed" if result["passed"] else "FAILED"
 
 
-def run_part(name: str, command: str, core: str) -> None:
-    print(f"== {name}: {command}", flush=True)
-    commit = subprocess.getoutput("git rev-parse --short HEAD 2>/dev/null")
+def describe_result(result: Result, part: Part) -> str:
+    days = (datetime.date.today() - datetime.date.fromisoformat(result["date"])).days
+    notes = [f"{days} day{'s' * (days != 1)} old", *list_changes(result, part)]
+    if result["s"] > PART_SECONDS_MAX:
+        notes.append("too long: split this part")
+    return f"{result['commit']} {result['s']:5} s  {', '.join(notes)}"
+
+
+def run_part(name: str, part: Part) -> None:
+    print(f"== {name}: {part.command}", flush=True)
+    tested = {
+        "commit": subprocess.getoutput("git rev-parse --short HEAD 2>/dev/null"),
+        "date": datetime.date.today().isoformat(),
+        "releases": count_releases(),
+        "inputs": hash_inputs(part.inputs),
+    }
     variables = os.environ | {"PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
     variables["DSM_MUST_STEP"] = "1"  # a machine that cannot single-step must not record a pass
-    variables.pop("DSM_SAMPLED", None)
+    for selection in ("DSM_SAMPLED", "DSM_SHARD"):
+        variables.pop(selection, None)
     start = time.monotonic()
-    passed = subprocess.run(command, shell=True, env=variables).returncode == 0
+    passed = subprocess.run(part.command, shell=True, env=variables).returncode == 0
     seconds = round(time.monotonic() - start)
-    result = {"part": name, "passed": passed, "commit": commit, "core": core, "s": seconds}
-    record_result(result | {"command": command})
+    record_result({"part": name, "passed": passed, **tested, "s": seconds, "command": part.command})
 
 
-def report(parts: Parts, core: str) -> bool:
-    """Print the state of each part, and return whether all have passed."""
-    results, passes = read_results(), 0
-    for name, command in parts.items():
-        state, details = describe_state(results.get(name), core, command), ""
-        if result := results.get(name):
-            details = f"{result['commit']} {result['s']:5} s"
-            details += " (too long: split this part)" * (result["s"] > PART_SECONDS_MAX)
-        print(f"{state:9}{name:48}{details}".rstrip())
-        passes += state == "passed"
-    print(f"{passes} of {len(parts)} parts have passed since the last change to csrc/")
+def report(parts: Parts) -> bool:
+    """Print the state of each part, and return whether all have a pass that holds."""
+    hash_inputs.cache_clear()
+    results, passes, older = read_results(), 0, 0
+    for name, part in parts.items():
+        result = results.get(name)
+        state = describe_state(result, part)
+        print(f"{state:9}{name:48}{describe_result(result, part) if result else ''}".rstrip())
+        if result and state == "passed":
+            passes += 1
+            older += bool(list_changes(result, part))
+    print(f"{passes} of {len(parts)} parts have passed, {older} of them with older inputs")
     return passes == len(parts)
 
 
@@ -90,11 +134,11 @@ def main(arguments: list[str], parts: Parts) -> int:
     for group in options.names:
         members = {name: parts[name] for name in parts if f"{name}/".startswith(f"{group}/")}
         chosen |= members or parser.error(f"no part is named {group}; --check lists them")
-    core = hash_core()
-    for name, command in () if options.check else chosen.items():
-        if options.again or describe_state(read_results().get(name), core, command) != "passed":
-            run_part(name, command, core)
-    return 0 if report(chosen, core) else 1
+    for name, part in () if options.check else chosen.items():
+        hash_inputs.cache_clear()  # a run takes hours, during which the files may change
+        if options.again or describe_state(read_results().get(name), part) != "passed":
+            run_part(name, part)
+    return 0 if report(chosen) else 1
 
 
 if __name__ == "__main__":

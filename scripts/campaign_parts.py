@@ -1,4 +1,4 @@
-"""The parts of `make crash` and `make test-long`, as shell commands by name.
+"""The parts of `make crash` and `make test-long`, each with its command and inputs.
 
 Each part takes less than ten minutes on two cores. Split one that outgrows that.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 import runpy
 from pathlib import Path
+from typing import NamedTuple
 
 PYTEST = "python -m pytest -q -rsfE --timeout 900"
 PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.14t", "3.15")
@@ -15,69 +16,106 @@ PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.14t", "3.15")
 LONG_SHARDS = {"test_full_store": 4, "test_mp_meaning": 4, "test_upgrade_steps": 3}
 LONG_SHARDS |= {"test_benches": 3}
 
-Parts = dict[str, str]
+C_TESTS = ("csrc", "tests/c")
+KILL_TESTS = ("csrc", "tests/kill", "setup.py")  # they link the library that setup.py compiles
+PACKAGE = ("csrc", "dsm_native", "dsm_native_pytest.py", "pyproject.toml", "setup.py")
+PYTHON_TESTS = (*PACKAGE, "scripts/bindings_prelude.h", "scripts/translate.py", "tests")
 
 
-def split_tests(name: str, command: str, count: int) -> Parts:
-    """Divide the pytest cases of a command into `count` parts (tests/shards.py)."""
+class Part(NamedTuple):
+    command: str
+    inputs: tuple[str, ...] = PYTHON_TESTS  # the files and directories that decide the result
+    strict: bool = False  # whether a release needs a pass with exactly the current inputs
+
+
+Parts = dict[str, Part]
+
+
+def split_tests(name: str, part: Part, count: int) -> Parts:
+    """Divide the pytest cases of a part into `count` parts (tests/shards.py)."""
     if count == 1:
-        return {name: command}
-    return {f"{name}/{n}": f"DSM_SHARD={n}/{count} {command}" for n in range(1, count + 1)}
-
-
-def list_crash_parts() -> Parts:
-    parts = {
-        f"points/{path.stem.removeprefix('test_')}": f"make -C tests/c crash ONLY={path.stem}"
-        for path in sorted(Path("tests/c").glob("test_*crash*.c"))
+        return {name: part}
+    return {
+        f"{name}/{n}": part._replace(command=f"DSM_SHARD={n}/{count} {part.command}")
+        for n in range(1, count + 1)
     }
+
+
+def list_c_crash_parts() -> Parts:
+    parts = {}
+    for path in sorted(Path("tests/c").glob("test_*crash*.c")):
+        command = f"make -C tests/c crash ONLY={path.stem}"
+        parts[f"points/{path.stem.removeprefix('test_')}"] = Part(command, C_TESTS, strict=True)
     scenarios = re.findall(r'^ +\{"(.+?)",', Path("tests/kill/world.c").read_text(), re.M)
-    for name in [*scenarios, "random instants"]:
-        parts["step/" + re.sub(r"\W+", "-", name)] = f"make kill-step ARGS='--only \"{name}\"'"
-    parts["step/cache"] = "make kill-step_cache"
+    commands = {
+        "step/" + re.sub(r"\W+", "-", name): f"make kill-step ARGS='--only \"{name}\"'"
+        for name in [*scenarios, "random instants"]
+    }
+    commands["step/cache"] = "make kill-step_cache"
     for number in range(1, 5):
-        parts[f"corruption/{number}"] = "make kill-corruption ARGS='--count 25000'"
+        commands[f"corruption/{number}"] = "make kill-corruption ARGS='--count 25000'"
+    return parts | {name: Part(line, KILL_TESTS, strict=True) for name, line in commands.items()}
+
+
+def list_python_crash_parts() -> Parts:
     kills = f"DSM_KILL_SEED=$$ DSM_KILL_SECONDS=60 {PYTEST}"
-    parts["kills/regions"] = f"{kills} tests/regions/test_kills.py"
-    parts["kills/executor"] = f"{kills} tests/tasks/test_executor_kills.py"
-    parts["control-segment"] = "PYTHONPATH=tests python tests/nodes/control_damage.py"
+    parts = {
+        "kills/regions": Part(f"{kills} tests/regions/test_kills.py"),
+        "kills/executor": Part(f"{kills} tests/tasks/test_executor_kills.py"),
+        "control-segment": Part("PYTHONPATH=tests python tests/nodes/control_damage.py"),
+    }
     chaos = f"DSM_CHAOS_SEED=$$ DSM_CHAOS_SECONDS=2800 DSM_CHAOS_ROUNDS=170 {PYTEST}"
-    return parts | split_tests("chaos", f"{chaos} tests/cli/test_chaos.py -k every_promise", 7)
+    chaos += " tests/cli/test_chaos.py -k every_promise"
+    return parts | split_tests("chaos", Part(chaos), 7)
 
 
-def list_other_parts() -> Parts:
-    targets = "test test-releases ctest kill tsan memcheck sim fuzz others test-lowest"
-    parts = {target: f"make {target}" for target in targets.split()}
-    for level in ("sequential", "causal", "eventual"):
-        parts[f"levels/{level}"] = f"make levels LEVELS={level}"
-    parts |= split_tests("test-rest", "make test-rest", 8)
-    parts |= split_tests("test-old", "make test-old", 3)
+def list_c_parts() -> Parts:
+    parts = {target: Part(f"make {target}", C_TESTS) for target in ("ctest", "tsan")}
+    parts["kill"] = Part("make kill", KILL_TESTS, strict=True)
     programs = sorted(path.stem for path in Path("tests/c").glob("test_*.c"))
     for start in range(4):
-        parts[f"asan/{start + 1}"] = f"make asan ONLY='{' '.join(programs[start::4])}'"
+        command = f"make asan ONLY='{' '.join(programs[start::4])}'"
+        parts[f"asan/{start + 1}"] = Part(command, C_TESTS)
     simulated = [name for name in programs if name.startswith("test_sim_")]
     others = [name for name in programs if name not in simulated]
-    for target, names, count in (("simulated", simulated, 5), ("system", others, 4)):
+    for target, names, count, inputs in (
+        ("simulated", simulated, 5, (*C_TESTS, "tests/arm")),
+        ("system", others, 4, PYTHON_TESTS),  # it also runs the package
+    ):
         for start in range(count):
             command = f"make -C tests/arm -j2 {target} ARM_TESTS='{' '.join(names[start::count])}'"
-            parts[f"arm/{target}/{start + 1}"] = command
+            parts[f"arm/{target}/{start + 1}"] = Part(command, inputs)
+    return parts
+
+
+def list_python_parts() -> Parts:
+    parts = {"test": Part("make test", strict=True)}
+    parts |= split_tests("test-rest", Part("make test-rest", strict=True), 8)
+    for target in ("test-releases", "memcheck", "sim", "fuzz", "others", "test-lowest"):
+        parts[target] = Part(f"make {target}")
+    for level in ("sequential", "causal", "eventual"):
+        parts[f"levels/{level}"] = Part(f"make levels LEVELS={level}")
+    parts |= split_tests("test-old", Part("make test-old"), 3)
     for area in runpy.run_path("tests/mutations/areas.py")["AREAS"]:
         command = f"python tests/mutations/plant.py --area {area}"
         if area == "engine":
-            parts |= {f"mutations/{area}/{n}": f"{command} --shard {n} 5" for n in range(1, 6)}
+            for n in range(1, 6):
+                parts[f"mutations/{area}/{n}"] = Part(f"{command} --shard {n} 5")
         else:
-            parts[f"mutations/{area}"] = command
+            parts[f"mutations/{area}"] = Part(command)
     for path in sorted(Path("tests").rglob("test_*.py")):
         if "mark.long" in path.read_text():
-            command = f"DSM_LONG=1 {PYTEST} -m long {path}"
+            part = Part(f"DSM_LONG=1 {PYTEST} -m long {path}")
             name = f"campaigns/{path.stem.removeprefix('test_')}"
-            parts |= split_tests(name, command, LONG_SHARDS.get(path.stem, 1))
+            parts |= split_tests(name, part, LONG_SHARDS.get(path.stem, 1))
     for version in PYTHONS:
-        parts[f"wheel/{version}"] = f"make -j1 wheel test-wheel PYTHONS={version}"
+        parts[f"wheel/{version}"] = Part(f"make -j1 wheel test-wheel PYTHONS={version}")
     for version in ("3.15", "3.14t"):
-        parts |= split_tests(f"newest/{version}", f".ci/packages suite {version}", 10)
+        parts |= split_tests(f"newest/{version}", Part(f".ci/packages suite {version}"), 10)
     return parts
 
 
 def list_parts() -> Parts:
-    crash = {f"crash/{name}": command for name, command in list_crash_parts().items()}
-    return crash | list_other_parts()
+    crash = list_c_crash_parts() | list_python_crash_parts()
+    parts = {f"crash/{name}": part for name, part in crash.items()}
+    return parts | list_c_parts() | list_python_parts()

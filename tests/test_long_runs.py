@@ -1,31 +1,47 @@
-"""`make test-long` resumes where it stopped, and `make release` accepts only current passes."""
+"""`make test-long` resumes where it stopped, and `make release` accepts only passes that hold."""
 
 from __future__ import annotations
 
-import importlib
+import datetime
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from processes import TESTS, environment
+from processes import ROOT, environment
 
-PARTS = {"crash/a": "echo a >>log", "crash/b": "echo b >>log; test -e fixed", "c": "echo c >>log"}
+sys.path.append(str(ROOT / "scripts"))
+import campaign  # noqa: E402
+from campaign_parts import C_TESTS, Part, list_parts  # noqa: E402
+
+PARTS = {
+    "crash/a": Part("echo a >>log", C_TESTS, strict=True),
+    "crash/b": Part("echo b >>log; test -e fixed"),
+    "c": Part("echo c >>log", strict=True),
+}
+
+
+def write(path):
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_text("changed")
 
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(TESTS.parent / "scripts")
     monkeypatch.chdir(tmp_path)
-    Path("csrc/base").mkdir(parents=True)
     Path("tests").mkdir()
 
     def run_campaign(*arguments):
         Path("log").write_text("")
-        status = importlib.import_module("campaign").main(list(arguments), PARTS)
-        return status, Path("log").read_text().split()
+        return campaign.main(list(arguments), PARTS), Path("log").read_text().split()
 
     return run_campaign
+
+
+@pytest.fixture
+def all_passed(run):
+    Path("fixed").touch()
+    assert run() == (0, ["a", "b", "c"])
 
 
 def test_a_rerun_repeats_only_the_parts_without_a_pass(run):
@@ -37,16 +53,66 @@ def test_a_rerun_repeats_only_the_parts_without_a_pass(run):
     assert run("c", "--again") == (0, ["c"])
 
 
-def test_a_change_to_the_core_outdates_a_pass(run):
-    assert run("c") == (0, ["c"])
-    Path("csrc/base/word.h").write_text("changed")
-    assert run("c", "--check") == (1, [])
-    assert run("c") == (0, ["c"])
+@pytest.mark.parametrize(
+    ("path", "outdated"),
+    [
+        ("csrc/base/word.h", ["a", "c"]),
+        ("tests/c/test_crash.c", ["a", "c"]),
+        ("dsm_native/__init__.py", ["c"]),
+        ("dsm_native/_native/regions/region.pyx", ["c"]),
+        ("tests/regions/test_region.py", ["c"]),
+        ("setup.py", ["c"]),
+        ("tests/released/1.0/surface.txt", ["a", "b", "c"]),
+        ("docs/index.md", []),
+        ("dsm_native/_native/regions/region.c", []),
+        ("dsm_native/_native/_library.so", []),
+        ("tests/__pycache__/units.pyc", []),
+    ],
+)
+def test_a_changed_file_outdates_only_the_passes_that_need_it(path, outdated, run, all_passed):
+    write(path)
+    assert run("--check") == (int(bool(outdated)), [])
+    assert run() == (0, outdated)
+
+
+def test_a_pass_with_older_inputs_is_listed_with_its_age(run, all_passed, capsys):
+    result = campaign.read_results()["crash/b"]
+    campaign.record_result(result | {"date": "2020-01-01"})
+    write("dsm_native/__init__.py")
+    capsys.readouterr()
+    assert run("crash", "--check") == (0, [])
+    _, line, total = capsys.readouterr().out.splitlines()
+    days, _, notes = line.partition(" s  ")[2].partition(" ")
+    assert (datetime.date.today() - datetime.date(2020, 1, 1)).days - int(days) in (0, 1)
+    assert notes == "days old, inputs changed"
+    assert total == "2 of 2 parts have passed, 1 of them with older inputs"
+
+
+def test_a_failure_stays_after_its_inputs_change(run):
+    assert run("crash/b") == (1, ["b"])
+    write("dsm_native/__init__.py")
+    assert run("crash/b", "--check") == (1, [])
+
+
+def test_inputs_that_change_during_a_part_outdate_its_pass(run, monkeypatch):
+    monkeypatch.setitem(PARTS, "c", Part("echo c >>log; echo >>setup.py", strict=True))
+    assert run("c") == (1, ["c"])
+
+
+def test_the_python_suite_and_the_c_crash_tests_are_strict(monkeypatch):
+    monkeypatch.chdir(ROOT)
+    parts = list_parts()
+    assert all(Path(path).exists() for part in parts.values() for path in part.inputs)
+    suite = [part for name, part in parts.items() if name.split("/")[0] in ("test", "test-rest")]
+    assert {(part.strict, "dsm_native" in part.inputs) for part in suite} == {(True, True)}
+    crashes = [parts[name] for name in parts if name.startswith(("crash/points", "crash/step"))]
+    assert {(part.strict, "dsm_native" in part.inputs) for part in crashes} == {(True, False)}
+    assert all("csrc" in part.inputs for part in parts.values())
 
 
 def test_a_changed_command_outdates_a_pass(run, monkeypatch):
     assert run("c") == (0, ["c"])
-    monkeypatch.setitem(PARTS, "c", "echo d >>log")
+    monkeypatch.setitem(PARTS, "c", Part("echo d >>log"))
     assert run("c", "--check") == (1, [])
     assert run("c") == (0, ["d"])
 
