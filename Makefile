@@ -8,13 +8,15 @@ WORKERS ?= $(shell $(PYTHON) scripts/machine.py test-workers)
 SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* dsm_native/_native/*/*.p[yx][xdi] \
 	tests/protocols/*.pyx) setup.py scripts/translate.py scripts/bindings_prelude.h
 PYTEST = $(BIN)/python -m pytest -q -rsfE -n $(WORKERS) --dist worksteal -m "not sweep"
+# These tests must run alone.
+SWEEP = $(BIN)/python -m pytest -q -rsfE -m sweep $$(grep -rl --include="test_*.py" mark.sweep tests)
 # The kill tests single-step the library of the package itself.
 CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.implementation.cache_tag)')/libdsm_core.a
 KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
 
-.PHONY: help build demo test test-container test-unconfined test-rest test-releases test-old test-lowest test-newest test-all test-long \
+.PHONY: help build demo check test test-container test-unconfined test-rest test-releases test-old test-lowest test-newest test-all test-long \
 	test-campaigns test-pythons arm others bench microbench wheel test-wheel \
-	wheels tools docs lint types ctest asan brief-sim brief-linux tsan \
+	wheels tools docs lint types ctest asan brief-programs brief-sim brief-linux tsan \
 	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release release-fixtures clean
 
 # Prints the lines of the form "## Group: target: description".
@@ -66,6 +68,11 @@ test: build $(VENV)/test
 	$(if $(filter-out 1/%,$(DSM_SHARD)),,$(KILL) put)
 	$(PYTEST) $(CORE_TESTS)
 
+## Everyday: check: Run lint, types and every Python test file, without root
+check: build lint types
+	export DSM_SAMPLED=1; \
+	  $(PYTEST) --deselect tests/style/test_stubs.py; status=$$?; $(SWEEP) && exit $$status
+
 ## Python tests: test-container: Run demo and test with the limits of a small container (needs root)
 test-container: build $(VENV)/test
 	.ci/container make demo test
@@ -77,8 +84,7 @@ test-unconfined: build $(VENV)/test
 
 ## Python tests: test-rest: Run all other Python tests
 test-rest: build $(VENV)/test
-	$(PYTEST) $(addprefix --ignore=,$(CORE_TESTS))
-	$(BIN)/python -m pytest -q -m sweep $$(grep -rl --include="test_*.py" mark.sweep tests)
+	$(PYTEST) $(addprefix --ignore=,$(CORE_TESTS)); status=$$?; $(SWEEP) && exit $$status
 
 ## Python tests: test-releases: Run the examples and doc pages of every release against this checkout
 test-releases: build $(VENV)/test
@@ -128,8 +134,11 @@ test-wheel-%:
 ## Python tests: tools: Install everything that the checks of CI need
 tools: $(VENV)/lint $(VENV)/docs $(VENV)/microbench $(VENV)/torch $(VENV)/integration build/others
 
+# The tests of real servers are skipped unless these work. uWSGI is compiled from its source.
 $(VENV)/integration: $(VENV)/test
 	$(BIN)/python -m pip install -q --group integration
+	$(BIN)/python -c 'import celery, networkx, rq, sklearn'
+	$(BIN)/uwsgi --version >/dev/null
 	@touch $@
 
 # The tests of tensors are skipped unless PyTorch imports. Its CPU build is enough.
@@ -203,10 +212,11 @@ types: $(VENV)/lint
 
 ## C core: ctest: Run the C tests on the real and a simulated kernel
 ## C core: asan: Run the C tests under AddressSanitizer and UBSan
+## C core: brief-programs: Compile the programs of brief-sim, brief-linux and tsan
 ## C core: brief-sim: Run a shorter asan on the simulated kernel
 ## C core: brief-linux: Run a shorter asan on the real kernel
 ## C core: tsan: Run the threaded C tests under ThreadSanitizer
-ctest asan brief-sim brief-linux tsan:
+ctest asan brief-programs brief-sim brief-linux tsan:
 	$(MAKE) -C tests/c -j$(PROCESSORS) $@
 
 ## C core: kill-programs: Compile the programs of kill and crash without running them

@@ -1,0 +1,46 @@
+# Runs each job of .ci/run on a machine of its own. The checks themselves are defined there.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    name: ${{ matrix.job }} ${{ matrix.shard }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    container:
+      image: buildpack-deps:bookworm-scm # Debian 12 with git
+      # The tests mount file systems, trace processes and leave orphans for PID 1 to reap.
+      options: --privileged --init --shm-size=8g
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {job: static}
+          - {job: python, shard: 1/3}
+          - {job: python, shard: 2/3}
+          - {job: python, shard: 3/3}
+          - {job: compatibility}
+          - {job: packages}
+          - {job: core}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # the programs of the releases are read from the history
+      - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - if: matrix.job == 'packages'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: bash .ci/run ${{ matrix.job }}
+        env:
+          DSM_SHARD: ${{ matrix.shard }}
+          # Set this repository variable to an index that has the CPU build of PyTorch.
+          PIP_EXTRA_INDEX_URL: ${{ vars.PIP_EXTRA_INDEX_URL }}

@@ -1,0 +1,117 @@
+"""`.ci/run` runs the chosen jobs and reports every failure. Stubs replace all of its commands."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+
+import pytest
+from processes import ROOT
+
+JOBS = ["static", "python", "compatibility", "packages", "core"]
+# A stub logs its call, and fails if the call matches $FAIL. `find` and `pgrep` report $LEFT.
+STUB = """#!/bin/bash
+call="${0##*/} $*"
+echo "${DSM_SHARD:--} $call" >>"$LOG"
+[[ $call != clang* ]] || read -r _ # its source, or the writer would get SIGPIPE
+[[ ${0##*/} != "$LEFT" ]] || { echo "a leftover"; exit 0; }
+[[ $call != pgrep* && ! $call =~ $FAIL ]]
+"""
+PROGRAMS = (
+    "aarch64-linux-gnu-gcc apt-get chromium clang container etcd find gcc git make pgrep promtool "
+    "python python-config redis-server rsync sleep systemd-analyze valgrind"
+)
+
+
+@pytest.fixture
+def run_ci(tmp_path):
+    """Return a function that gives the exit status, each job's result and the logged calls."""
+    folder, log = tmp_path / ".ci", tmp_path / "log"
+    folder.mkdir()
+    shutil.copy(ROOT / ".ci/run", folder)
+    (folder / "stub").write_text(STUB)
+    (folder / "stub").chmod(0o755)
+    for program in PROGRAMS.split():
+        (folder / program).symlink_to("stub")
+
+    def run(*jobs, **variables):
+        log.write_text("")
+        settings = {"PATH": f"{folder}:/usr/bin:/bin", "PYTHON": folder / "python", "LOG": log}
+        ran = subprocess.run(
+            ["bash", folder / "run", *jobs], capture_output=True, text=True,
+            env=settings | {"FAIL": "^$", "LEFT": ""} | variables,
+        )  # fmt: skip
+        results = dict(re.findall(r"^(\w+) +\d+ min \d\d s  (.*)$", ran.stdout, re.M))
+        return ran.returncode, results, log.read_text().splitlines()
+
+    return run
+
+
+def list_failed(results):
+    return [job for job, result in results.items() if result != "passed"]
+
+
+def test_all_jobs_run_by_default_and_name_existing_targets(run_ci):
+    status, results, calls = run_ci()
+    assert (status, list(results), list_failed(results)) == (0, ["setup", *JOBS, "leftovers"], [])
+    arguments = " ".join(call.partition(" make ")[2].partition("=")[0] for call in calls)
+    used = {word for word in arguments.split() if re.fullmatch(r"[a-z][a-z-]*", word)}
+    listed = re.findall(r"^## .*?: (.*?):", (ROOT / "Makefile").read_text(), re.M)
+    assert {"tools", "test", "test-rest", "tsan"} <= used <= set(listed)
+
+
+@pytest.mark.parametrize(
+    ("command", "job"),
+    [
+        ("make lint", "static"),
+        ("^container", "python"),
+        ("test-rest", "python"),
+        ("make others", "compatibility"),
+        ("test-wheel", "packages"),
+        ("tsan", "core"),
+    ],
+)
+def test_a_failed_step_fails_its_job_and_all_other_steps_run(command, job, run_ci):
+    status, results, calls = run_ci(FAIL=command)
+    assert (status, list_failed(results)) == (1, [job])
+    assert sorted(calls) == sorted(run_ci()[2])
+
+
+@pytest.mark.parametrize("command", ["make build", "ensurepip|apt-get install"])
+def test_a_failed_setup_stops_the_run(command, run_ci):
+    status, results, _ = run_ci(FAIL=command)
+    assert (status, list(results), list_failed(results)) == (1, ["setup"], ["setup"])
+
+
+def test_missing_packages_are_installed(run_ci):
+    status, _, calls = run_ci("python", FAIL="ensurepip|test_queue")
+    installed = {word for call in calls if "apt-get install" in call for word in call.split()}
+    assert status == 0
+    assert {"gcc", "python3.11-dev", "redis-server"} <= installed
+
+
+@pytest.mark.parametrize("finder", ["find", "pgrep"])
+def test_a_leftover_segment_or_process_fails_the_run(finder, run_ci):
+    status, results, _ = run_ci("static", LEFT=finder)
+    assert (status, list(results)) == (1, ["setup", "static", "leftovers"])
+    assert list_failed(results) == ["leftovers"]
+
+
+def test_only_the_python_tests_are_sharded(run_ci):
+    _, _, calls = run_ci(DSM_SHARD="2/4")
+    sharded = {call.split()[-1] for call in calls if call.startswith("2/4 ")}
+    assert sharded == {"test", "test-rest", "test-unconfined"}
+
+
+@pytest.mark.parametrize(("job", "shard"), [("pyton", "1/1"), ("python", "3/2"), ("python", "0/2")])
+def test_an_unknown_job_or_shard_is_refused_before_any_work(job, shard, run_ci):
+    assert run_ci(job, DSM_SHARD=shard) == (2, {}, [])
+
+
+def test_the_workflow_runs_every_job_and_shard():
+    workflow = (ROOT / ".github/workflows/ci.yml").read_text()
+    entries = re.findall(r"\{job: (\w+)(?:, shard: (\d+)/(\d+))?\}", workflow)
+    assert {job for job, _, _ in entries} == set(JOBS)
+    shards = [(int(number), int(count)) for job, number, count in entries if job == "python"]
+    assert shards == [(number + 1, len(shards)) for number in range(len(shards))]
