@@ -32,6 +32,8 @@ CHANGED_OUTPUT = {
 # These count the nodes that are dead at their end. A killed node is replaced, so the count
 # depends on how soon that happens.
 COUNT_DEAD_NODES = ("7b70fde:examples/bank.py", "7b70fde:examples/heat.py")
+# This one kills a worker, and its release logs the retry.
+LOGGED = {"9cbdc7d1:examples/one_copy.py": r"dsm_native\.mp: worker \d+ died .*SIGKILL.*\n"}
 # Some pages exit without waiting for a task. The task ends as it always did, and that is logged.
 UNFINISHED_TASKS = re.compile(r"^cluster .*: \d+ unfinished tasks end with their .*\n", re.M)
 STARTS_SERVERS = re.compile(r"^\s*(from|import) (dask|distributed|ray)\b", re.M)
@@ -134,7 +136,7 @@ def test_released_example_prints_its_results(release, path, proofs, tmp_path):
         pytest.skip("etcd is not installed (Debian: apt install etcd-server)")
     history.extract(release, tmp_path, "examples")
     result = run_python(tmp_path, tmp_path / path)
-    assert result.stderr == ""
+    assert re.fullmatch(LOGGED.get(f"{release}:{path}", ""), result.stderr), result.stderr
     for proof in proofs:
         assert any(re.fullmatch(proof, line) for line in result.stdout.splitlines()), result.stdout
 
@@ -160,5 +162,5 @@ def test_commands_of_a_released_page_succeed(commands, name, tmp_path):
 
 
 def test_every_exclusion_names_a_released_file():
-    for label in (*EXCLUDED, *CHANGED_OUTPUT):
+    for label in (*EXCLUDED, *CHANGED_OUTPUT, *LOGGED):
         assert history.read(*label.split(":"))
