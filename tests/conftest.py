@@ -135,6 +135,13 @@ def cluster(name: str) -> Iterator[dsm.Cluster]:
         yield opened
 
 
+@pytest.fixture
+def nodeless(name: str) -> Iterator[dsm.Cluster]:
+    """A cluster for one test that only stores data. It starts no node, so it costs a third."""
+    with dsm.open(name, replication_factor=2, stripes=64) as opened:
+        yield opened
+
+
 @pytest.fixture(scope="module")
 def shared() -> Iterator[dsm.Cluster]:
     """One cluster for the tests of a module that only use regions of their own."""

@@ -70,10 +70,12 @@ def segments_of(name: str) -> list[str]:
 def node_pids(name: str) -> list[int]:
     """Return the node pids of all clusters whose names start with `name`, without zombies."""
     found = []
-    for process in psutil.process_iter(["cmdline", "status"]):
-        line = process.info["cmdline"] or []
-        if "dsm_native.node" in line and process.info["status"] != psutil.STATUS_ZOMBIE:
-            found += [process.pid for word in line if word.startswith(name)][:1]
+    for pid in psutil.pids():  # most tests call this, and `process_iter` is several times slower
+        with suppress(OSError, psutil.Error), open(f"/proc/{pid}/cmdline", "rb", 0) as file:
+            if b"dsm_native.node" in file.read():  # a zombie's command line is empty
+                line = psutil.Process(pid).cmdline()
+                if "dsm_native.node" in line and any(word.startswith(name) for word in line):
+                    found.append(pid)
     return found
 
 

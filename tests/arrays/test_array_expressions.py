@@ -72,13 +72,13 @@ def evaluate(statement, **names):
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("order", "CF")
 @pytest.mark.parametrize("shape", [(), (1,), (5,), (4, 4), (3, 5), (3, 4, 5), (0, 3)])
-def test_generated_expressions_match_numpy(cluster, monkeypatch, shape, order):
+def test_generated_expressions_match_numpy(nodeless, monkeypatch, shape, order):
     monkeypatch.setattr(array_module, "GAP_BYTES_MAX", 0)
     monkeypatch.setattr(indexing, "RUN_COST_BYTES", 0)
     seed = choose_seed()
     expressions, numbers, successes = Expressions(seed), np.random.default_rng(seed), 0
     for dtype in "i8", "f4", "?":
-        a, b = (cluster.array(name + dtype, shape, dtype, order=order) for name in "ab")
+        a, b = (nodeless.array(name + dtype, shape, dtype, order=order) for name in "ab")
         for _ in range(400):
             start, other, n = (np.array(numbers.integers(0, 3, shape), dtype) for _ in range(3))
             a[...], b[...], twin, statement = start, other, start.copy(), expressions["statement"]
@@ -94,8 +94,8 @@ def test_generated_expressions_match_numpy(cluster, monkeypatch, shape, order):
     assert successes > 200
 
 
-def test_mask_of_a_comparison_selects_elements(cluster):
-    grid, longer = cluster.array("grid", 4, "i8"), cluster.array("longer", 5, "i8")
+def test_mask_of_a_comparison_selects_elements(nodeless):
+    grid, longer = nodeless.array("grid", 4, "i8"), nodeless.array("longer", 5, "i8")
     grid[:] = [0, 5, -1, 0]
     grid[grid != 0] = 1
     grid += np.arange(4)
@@ -104,15 +104,15 @@ def test_mask_of_a_comparison_selects_elements(cluster):
     assert grid.snapshot().tolist() == [0, 2, 3, 3]
 
 
-def test_assigning_a_named_array_to_one_flag_raises(cluster):
-    flags = cluster.array("flags", 3, bool)
+def test_assigning_a_named_array_to_one_flag_raises(nodeless):
+    flags = nodeless.array("flags", 3, bool)
     with pytest.raises(ValueError, match=r"sequence|ambiguous"):
-        flags[0] = cluster.array("other", 3, bool)
+        flags[0] = nodeless.array("other", 3, bool)
     assert not flags[0]
 
 
-def test_containers_find_a_handle_by_identity(cluster, caplog):
-    arrays = [cluster.array(f"a{number}", size) for number, size in enumerate([1, 1, 3, 3, 4, 4])]
+def test_containers_find_a_handle_by_identity(nodeless, caplog):
+    arrays = [nodeless.array(f"a{number}", size) for number, size in enumerate([1, 1, 3, 3, 4, 4])]
     arrays[-2].delete()
     numbers = weakref.WeakKeyDictionary({array: number for number, array in enumerate(arrays)})
     for number, array in enumerate(arrays):
@@ -121,9 +121,9 @@ def test_containers_find_a_handle_by_identity(cluster, caplog):
     assert not caplog.messages
 
 
-def test_search_for_a_large_handle_copies_no_elements(cluster):
+def test_search_for_a_large_handle_copies_no_elements(nodeless):
     shapes = [(3000, 1), 3000, (100, 3000), (100, 3000)]  # the first two broadcast to a square
-    arrays = [cluster.array(f"a{number}", shape) for number, shape in enumerate(shapes)]
+    arrays = [nodeless.array(f"a{number}", shape) for number, shape in enumerate(shapes)]
     assert arrays[0] != arrays[2]
     tracemalloc.start()
     places, peak = [*map(arrays.index, arrays)], tracemalloc.get_traced_memory()[1]
@@ -133,9 +133,9 @@ def test_search_for_a_large_handle_copies_no_elements(cluster):
 
 
 @pytest.mark.parametrize("size", [1, 3, 70_000])
-def test_comparison_with_a_handle_or_none_has_only_a_truth_value(cluster, caplog, size):
-    a = cluster.array("a", size)
-    for b in cluster.array("b", size), None, object(), {}, float:
+def test_comparison_with_a_handle_or_none_has_only_a_truth_value(nodeless, caplog, size):
+    a = nodeless.array("a", size)
+    for b in nodeless.array("b", size), None, object(), {}, float:
         assert (a == a, a == b, b != a, a == mock.ANY) == (True, False, True, True)
         assert sum(item == a for item in (a, b, a)) == 2
         assert sorted([a, b], key=lambda item: item == a) == [b, a]
@@ -155,16 +155,18 @@ def test_comparison_with_a_handle_or_none_has_only_a_truth_value(cluster, caplog
 
 
 @pytest.mark.parametrize("statement", ["bool(a == 0)", "bool(flag)", "a.flat = 1"])
-def test_meaning_of_a_handle_that_differs_from_numpy_warns(cluster, caplog, monkeypatch, statement):
+def test_meaning_of_a_handle_that_differs_from_numpy_warns(
+    nodeless, caplog, monkeypatch, statement
+):
     monkeypatch.setattr(log, "_reported", {})
-    exec(statement, {"a": cluster.array("a", 3), "flag": cluster.array("flag", 1)})
+    exec(statement, {"a": nodeless.array("a", 3), "flag": nodeless.array("flag", 1)})
     assert len(caplog.messages) == 1
 
 
 @pytest.mark.parametrize("written", [np.s_[:0], np.s_[3:5, 8:], np.s_[100:900, 6:]])
-def test_column_is_read_without_its_rows_and_without_open_writes(cluster, written):
+def test_column_is_read_without_its_rows_and_without_open_writes(nodeless, written):
     values = np.arange(1000 * 300.0).reshape(1000, 300)
-    grid = cluster.array("grid", values.shape)
+    grid = nodeless.array("grid", values.shape)
     grid[...] = values
     with grid.writing(written) as block:
         block.fill(-1)
@@ -177,8 +179,8 @@ def test_column_is_read_without_its_rows_and_without_open_writes(cluster, writte
 
 
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
-def test_copy_of_a_handle_shares_the_elements_and_warns_once(cluster, caplog, duplicate):
-    grid = cluster.array("grid", (4,), "f8")
+def test_copy_of_a_handle_shares_the_elements_and_warns_once(nodeless, caplog, duplicate):
+    grid = nodeless.array("grid", (4,), "f8")
     duplicate(duplicate(grid))[0] = 1
     assert grid[0] == 1
     assert caplog.text.count("snapshot() copies") == 1

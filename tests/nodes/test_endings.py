@@ -86,14 +86,15 @@ def test_thread_may_close_a_cluster_that_others_are_using(name):
         cluster = dsm.Cluster(nodes=2, name=name, stripes=64)
         region = cluster.region("r")
         region["large"] = bytes(300_000)
-        ends = []
+        ends, working = [], set()
 
-        def work(region=region, ends=ends):
+        def work(region=region, ends=ends, working=working):
             try:
                 while True:
                     region.get_many(["large"] * 3)
                     region["large"] = bytes(300_000)
                     len(region), list(region), region.view("large")
+                    working.add(threading.get_ident())
             except dsm.ClosedError:
                 ends.append("closed")
             except BaseException as error:
@@ -102,7 +103,7 @@ def test_thread_may_close_a_cluster_that_others_are_using(name):
         pool = [threading.Thread(target=work) for _ in range(4)]
         for thread in pool:
             thread.start()
-        time.sleep(0.1)
+        eventually(lambda done=working, ends=ends: len(done) == 4 or ends, "all threads work")
         cluster.close()
         for thread in pool:
             thread.join()

@@ -81,7 +81,8 @@ def test_lost_segment_is_replaced_while_clients_continue(how, copies):
         for node in (1, 2):
             lose(cluster, node, how)
             await_rebuilds(cluster, [node])
-        time.sleep(0.2)
+        rounds = load.rounds
+        eventually(lambda: load.rounds > rounds + 10 or load.errors, "the new segments are used")
         load.end()
         assert is_intact(cluster)
         with dsm.attach(cluster.name) as other:  # which opens the new segments by their names

@@ -144,6 +144,7 @@ def test_archives_in_globals_are_complete_after_their_finalizers(tmp_path, endin
 
 FINALIZER_IN_A_LIST = """
 import contextlib, gzip, os, sys, threading, time, dsm_native as dsm
+from node_limits import shorten_limits
 from processes import eventually
 class Writer:
     def __init__(self):
@@ -161,6 +162,8 @@ def start():
     global WRITERS, PLAIN
     PLAIN, WRITERS = open(f"{sys.argv[1]}.txt", "w"), [Writer()]
     PLAIN.write("row")
+    if sys.argv[2] == "hangs":
+        shorten_limits(FILES_TIMEOUT_S=3)
 with dsm.Cluster(2, replication_factor=1, detection="relaxed") as cluster:
     pool = cluster.executor(initializer=start)
     pool.at(node=1).submit(int).result()
@@ -183,10 +186,14 @@ def test_a_removed_node_warns_if_it_cannot_complete_its_files(tmp_path):
 
 SLOW_EXIT = """
 import atexit, ctypes, gzip, os, resource, sys, threading, time, dsm_native as dsm
+from dsm_native.nodes import supervisor
+from node_limits import shorten_limits
 def start(path, delay):
     global PACKED
     if os.path.exists(path):  # this is the replacement
         return
+    if delay in ("handler", "thread"):
+        shorten_limits(EXIT_S=0.5)
     PACKED = gzip.open(path, "wt")
     PACKED.write("row")
     if delay == "no space":
@@ -207,6 +214,8 @@ with dsm.Cluster(1, detection=sys.argv[3]) as cluster:
     pool = cluster.executor(initializer=start, initargs=sys.argv[1:3], max_tasks_per_child=limit)
     pool.submit(int).result()
     pool.submit(int).result()
+    if sys.argv[2] == "held GIL":  # only the owner can end this node
+        supervisor.END_TIMEOUT_S = 2
 """
 
 
@@ -224,7 +233,7 @@ def test_warning_names_the_files_that_a_node_cannot_complete(tmp_path, delay):
 
 def test_node_that_does_not_exit_is_replaced_with_a_warning(tmp_path):
     path = str(tmp_path / "rows")
-    program = SLOW_EXIT.replace("sys.argv[3]", "dsm.Detection(timeout_ms=8000)")
+    program = SLOW_EXIT.replace("sys.argv[3]", "dsm.Detection(timeout_ms=4500)")
     assert path in run(program, path, "thread", "replacement").stderr
 
 

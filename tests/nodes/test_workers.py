@@ -283,19 +283,19 @@ with dsm.Cluster(nodes=2, name={name!r}, stripes=64) as cluster:
     assert (result.stdout, result.stderr) == ("interrupted\n[1, 2, 3]\n", "")
 
 
-def test_close_does_not_wait_for_a_task_that_runs_on(name):
+def test_close_does_not_wait_for_a_task_that_runs_on(name, tmp_path):
     cluster = dsm.Cluster(nodes=2, name=name, stripes=64)
-    errors = []
+    errors, marker = [], tmp_path / "running"
 
     def ask():
         try:
-            cluster.map(time.sleep, [60])
+            cluster.map(lambda seconds: (marker.touch(), time.sleep(seconds)), [60])
         except dsm.DSMError as error:
             errors.append(error)
 
     thread = threading.Thread(target=ask)
     thread.start()
-    time.sleep(0.3)
+    eventually(marker.exists, "the task runs")
     start = time.monotonic()
     cluster.close()
     assert time.monotonic() - start < 30

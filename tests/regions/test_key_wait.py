@@ -10,6 +10,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import psutil
 import pytest
 from processes import (
     REPEAT_DROPPED_INTERRUPTS,
@@ -150,13 +151,13 @@ for line in sys.stdin:
 """
 
 
-def test_another_process_wakes(cluster):
-    version = cluster.default.put("a", 0)
-    with started(WRITER, cluster.name) as writer:
+def test_another_process_wakes(nodeless):
+    version = nodeless.default.put("a", 0)
+    with started(WRITER, nodeless.name) as writer:
         for number in (1, 2, 3):
             writer.stdin.write(f"{number}\n")
             writer.stdin.flush()
-            value, version = cluster.default.wait("a", newer_than=version, timeout=20)
+            value, version = nodeless.default.wait("a", newer_than=version, timeout=20)
             assert value == number
 
 
@@ -174,9 +175,9 @@ print(sleeps)
 """
 
 
-def test_idle_wait_wakes_once_per_time_slice(cluster):
+def test_idle_wait_wakes_once_per_time_slice(nodeless):
     """A second has 20 slices. A wait that spins never sleeps."""
-    with started(COUNTED_SLEEPS, cluster.name) as waiter:
+    with started(COUNTED_SLEEPS, nodeless.name) as waiter:
         assert 0 < int(waiter.stdout.readline()) <= 30
 
 
@@ -199,10 +200,10 @@ except KeyboardInterrupt:
 """
 
 
-def test_control_c_ends_a_wait(cluster):
-    with started(REPEAT_DROPPED_INTERRUPTS + WAITING, cluster.name) as waiter:
+def test_control_c_ends_a_wait(nodeless):
+    with started(REPEAT_DROPPED_INTERRUPTS + WAITING, nodeless.name) as waiter:
         expect_line(waiter, "waiting")
-        time.sleep(0.05)
+        eventually(lambda: psutil.Process(waiter.pid).status() == "sleeping", "it waits")
         waiter.send_signal(signal.SIGINT)
         expect_line(waiter, "interrupted")
 

@@ -108,12 +108,12 @@ def test_invalid_position_or_ttl_is_refused(shared, settings):
         shared.channel("never written", **settings)
 
 
-def test_only_the_history_is_stored(cluster):
-    news = cluster.channel("news", history=10)
+def test_only_the_history_is_stored(nodeless):
+    news = nodeless.channel("news", history=10)
     for number in range(1000):
         news.put(bytes(number))
-    assert stored_messages(cluster) == 10
-    assert not cluster.check().problems
+    assert stored_messages(nodeless) == 10
+    assert not nodeless.check().problems
 
 
 def test_delete_frees_the_messages_and_the_name(cluster):
@@ -152,8 +152,8 @@ def test_channel_expires_only_after_its_last_handle_is_gone(cluster):
     assert drain(cluster.channel("lasting", after=0)) == ["message"]
 
 
-def test_channels_expire_in_a_cluster_without_nodes(cluster):
-    with dsm.open(f"{cluster.name}.opened") as opened:
+def test_channels_expire_in_a_cluster_without_nodes(name):
+    with dsm.open(name) as opened:
         for number in range(100):
             opened.channel(f"run:{number}", ttl=0.2).put(number)
         eventually(lambda: stored_messages(opened) == 0, "the memory is freed")

@@ -12,24 +12,24 @@ from processes import eventually, run
 import dsm_native as dsm
 
 
-def test_unused_names_are_reclaimed(cluster):
+def test_unused_names_are_reclaimed(nodeless):
     indices, count = set(), 3000
     for number in range(count):
-        answer = cluster.queue(f"answer {number}", 1)
+        answer = nodeless.queue(f"answer {number}", 1)
         answer.put(number)
         assert answer.get() == number
-        with cluster.lock(f"lock {number}"), cluster.condition(f"condition {number}"):
+        with nodeless.lock(f"lock {number}"), nodeless.condition(f"condition {number}"):
             indices.add(answer._index)
     assert len(indices) < 20
 
 
 @pytest.mark.parametrize("deletes", [False, True])
-def test_unused_names_are_reclaimed_among_lasting_ones(cluster, deletes):
+def test_unused_names_are_reclaimed_among_lasting_ones(nodeless, deletes):
     for number in range(1000):
-        cluster.counter(f"counter {number}").add()
+        nodeless.counter(f"counter {number}").add()
     indices, recent = set(), collections.deque(maxlen=3)
     for number in range(20_000):
-        recent.append(cluster.lock(f"user {number}"))
+        recent.append(nodeless.lock(f"user {number}"))
         indices.add(recent[-1]._index)
         if deletes and number % 2:
             recent[-1].delete()

@@ -123,15 +123,16 @@ def test_a_cancelled_task_takes_nothing(corner):
 
 def test_a_task_that_is_cancelled_again_and_again_leaves_the_locks_of_others_alone(corner):
     lock = corner.lock("c")
-    condition = corner.condition("c", lock)
+    condition, entered = corner.condition("c", lock), asyncio.Event()
 
     async def wait():
         async with condition:
+            entered.set()
             await condition.wait_async()
 
     async def work():
         waiting = asyncio.create_task(wait())
-        await asyncio.sleep(0.1)
+        await entered.wait()
         await lock.acquire_async()
         for _ in range(3):
             waiting.cancel()

@@ -111,36 +111,36 @@ def test_unpickled_objects_attach_to_their_cluster(corner):
     assert corner.map(lambda counter: counter.add(), [made[6]]) == [7]
 
 
-def test_settings_that_differ_are_an_error(cluster):
+def test_settings_that_differ_are_an_error(nodeless):
     used = [
-        cluster.lock("x"), cluster.semaphore("x", 2), cluster.barrier("x", 2),
-        cluster.queue("x", 10), cluster.atomic("x", "int32", 4),
+        nodeless.lock("x"), nodeless.semaphore("x", 2), nodeless.barrier("x", 2),
+        nodeless.queue("x", 10), nodeless.atomic("x", "int32", 4),
     ]  # fmt: skip
     for wrong in (
-        lambda: cluster.lock("x", reentrant=True),
-        lambda: cluster.semaphore("x", 2, bounded=True),
-        lambda: cluster.barrier("x", 3),
-        lambda: cluster.queue("x", 10, acknowledge=True),
-        lambda: cluster.atomic("x", "int64", 4),
-        lambda: cluster.atomic("x", "int32", (2, 2)),
-        lambda: cluster.condition("x"),
-        lambda: cluster.lock(""),
-        lambda: cluster.lock("y" * 256),
-        lambda: cluster.barrier("y", 0),
-        lambda: cluster.queue("y", "0"),
-        lambda: cluster.semaphore("y", -1),
-        lambda: cluster.atomic("y", "float16"),
+        lambda: nodeless.lock("x", reentrant=True),
+        lambda: nodeless.semaphore("x", 2, bounded=True),
+        lambda: nodeless.barrier("x", 3),
+        lambda: nodeless.queue("x", 10, acknowledge=True),
+        lambda: nodeless.atomic("x", "int64", 4),
+        lambda: nodeless.atomic("x", "int32", (2, 2)),
+        lambda: nodeless.condition("x"),
+        lambda: nodeless.lock(""),
+        lambda: nodeless.lock("y" * 256),
+        lambda: nodeless.barrier("y", 0),
+        lambda: nodeless.queue("y", "0"),
+        lambda: nodeless.semaphore("y", -1),
+        lambda: nodeless.atomic("y", "float16"),
     ):
         with pytest.raises(dsm.UsageError):
             wrong()
     assert len({each.name for each in used}) == 1
 
 
-def test_settings_that_are_left_out_are_those_of_the_existing_object(cluster):
-    _used = cluster.lock("r", reentrant=True), cluster.queue("q", 7, acknowledge=True)
-    cluster.semaphore("s", 3, bounded=True)
-    cluster.atomic("a", "uint32", (2, 3))
-    with dsm.attach(cluster.name) as other:
+def test_settings_that_are_left_out_are_those_of_the_existing_object(nodeless):
+    _used = nodeless.lock("r", reentrant=True), nodeless.queue("q", 7, acknowledge=True)
+    nodeless.semaphore("s", 3, bounded=True)
+    nodeless.atomic("a", "uint32", (2, 3))
+    with dsm.attach(nodeless.name) as other:
         assert other.lock("r").reentrant
         assert other.semaphore("s").value == 3
         assert (other.queue("q").maxsize, other.queue("q").acknowledge) == (7, True)
@@ -186,10 +186,10 @@ def test_child_holds_no_lock_of_its_parent(corner):
     assert queue.join(0)
 
 
-def test_close_between_the_steps_of_a_wait_raises(cluster):
+def test_close_between_the_steps_of_a_wait_raises(nodeless):
     # The second steps of Barrier.wait, Queue.join and Condition.wait, as if another thread had
     # closed the cluster just before: its segments are not mapped any more.
-    with dsm.attach(cluster.name) as other:
+    with dsm.attach(nodeless.name) as other:
         barrier, queue, condition = other.barrier("b", 2), other.queue("q"), other.condition("c")
     for step in (
         lambda: barrier._await_generation(0, None),
