@@ -1,8 +1,9 @@
-"""The only parser of /proc/PID/stat."""
+"""Reads /proc, also while a test has replaced `open` or `os.listdir`."""
 
 import errno
 import os
 from _io import open  # noqa: A004 - tests replace the built-in name
+from posix import listdir
 
 
 class Stat:
@@ -38,3 +39,8 @@ def read_start(pid: int) -> int | None:
     except OSError:
         return None
     return stat.start_time if stat.state not in "ZX" or stat.threads > 1 else None
+
+
+def list_numbers(entry: str = "") -> list[int]:
+    """Return the pids in /proc, or the ids in a folder below it such as "self/fd"."""
+    return [int(name) for name in listdir(f"/proc/{entry}") if name.isdecimal()]

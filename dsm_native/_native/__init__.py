@@ -15,6 +15,7 @@ Packages:
 
 Modules that the packages share:
     loader              imports every binding from the one shared object
+    retained            the import finder, which also restores modules that a test has removed
     core.pxd            declarations from the C headers
     free_threading.pxd  what replaces the GIL in a free-threaded build
     faults              conversion of core statuses to exceptions, with address_space.py
@@ -29,6 +30,6 @@ Modules that the packages share:
 
 import sys
 
-from dsm_native._native.loader import BindingFinder
+from dsm_native._native.retained import PackageFinder
 
-sys.meta_path.append(BindingFinder)
+sys.meta_path.insert(0, PackageFinder)

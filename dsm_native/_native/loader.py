@@ -6,7 +6,7 @@ table below with the sources, and therefore this file imports nothing from the p
 """
 
 import os
-from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec
+from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec, PathFinder
 
 _BINDINGS = {
     "": "_cyutility _library faults huge_pages waiting",
@@ -32,13 +32,10 @@ _PATHS = [f"{os.path.dirname(__file__)}/_library{suffix}" for suffix in EXTENSIO
 LIBRARY = next(filter(os.path.exists, _PATHS), _PATHS[0])
 
 
-class BindingFinder:
-    """An import finder. It runs after the standard ones, so a fuzzer can replace single modules."""
-
-    @staticmethod
-    def find_spec(name: str, path: object, target: object = None) -> ModuleSpec | None:
-        if name not in MODULES:
-            return None
-        spec = ModuleSpec(name, ExtensionFileLoader(name, LIBRARY), origin=LIBRARY)
-        spec.has_location = True
-        return spec
+def find_binding(name: str, path: list[str] | None) -> ModuleSpec | None:
+    """Return the spec of a binding. A file of that name wins, so a fuzzer can replace a module."""
+    if name not in MODULES or PathFinder.find_spec(name, path):
+        return None
+    spec = ModuleSpec(name, ExtensionFileLoader(name, LIBRARY), origin=LIBRARY)
+    spec.has_location = True
+    return spec

@@ -15,6 +15,7 @@ from types import ModuleType, SimpleNamespace
 
 from dsm_native._base.threads import green, importing, sleep
 from dsm_native._base.validation import processors
+from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.shipping import import_guard
@@ -96,7 +97,10 @@ def start_process(
 
 
 def load_subprocess() -> Any:
-    """Return a `subprocess` module for any thread. gevent's works only in its hub's thread."""
+    """Return a private `subprocess` module, which neither a test nor gevent has patched.
+
+    gevent's version works only in its hub's thread.
+    """
     return _load_subprocess(green())
 
 
@@ -105,16 +109,16 @@ def _load_subprocess(beside_greenlets: bool) -> Any:
     with importing:  # a node starts without it
         import subprocess
 
-    if not beside_greenlets:
-        return subprocess
-    processes, system = (_copy(module) for module in (subprocess, os))
-    processes.os = system  # also without gevent's patches
-    processes.time = SimpleNamespace(sleep=sleep)
+        processes = _copy(subprocess)
+        if beside_greenlets:
+            processes.os = _copy(os)
+    processes.time, processes._time = SimpleNamespace(sleep=sleep), time.monotonic
+    processes.TimeoutExpired = subprocess.TimeoutExpired
     return processes
 
 
 def _copy(module: ModuleType) -> Any:
-    from importlib.util import module_from_spec  # only needed under gevent
+    from importlib.util import module_from_spec
 
     spec: Any = module.__spec__
     copy = module_from_spec(spec)

@@ -24,7 +24,7 @@ from typing import Any
 
 from dsm_native._base.retention import hidden_ids
 from dsm_native._base.threads import Thread
-from dsm_native._lifetime.proc import Stat
+from dsm_native._lifetime.proc import Stat, list_numbers
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native.nodes.orphans import reaper_ids
@@ -78,10 +78,10 @@ def find_native_thread() -> str:
 
 def _list_native_threads() -> list[tuple[str, str]]:
     """Return the name and state of each thread that is not known to be harmless."""
-    ids, found = os.listdir("/proc/self/task"), []
+    ids, found = list_numbers("self/task"), []
     known = {one.native_id for one in threading.enumerate() if not upstream.is_foreign_thread(one)}
     known |= hidden_ids.get()
-    for thread in {*map(int, ids)} - known - reaper_ids - {threading.get_native_id()}:
+    for thread in {*ids} - known - reaper_ids - {threading.get_native_id()}:
         with contextlib.suppress(OSError):
             status = Stat(f"self/task/{thread}")
             if status.name not in _NATIVE_THREADS and not status.flags & _PF_EXITING:
@@ -95,7 +95,7 @@ def _list_native_threads() -> list[tuple[str, str]]:
 def find_connection() -> str:
     """Find a socket, an event loop, an SQLite file, or a pipe whose reader awaits its closing."""
     inputs = _list_inputs_of_children()
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
+    for descriptor in list_numbers("self/fd"):
         with contextlib.suppress(OSError):  # it has been closed, or is not readable
             info = os.fstat(descriptor)
             if descriptor <= 2:

@@ -28,6 +28,7 @@ from weakref import WeakKeyDictionary
 import cloudpickle  # type: ignore[import-untyped]
 
 from dsm_native._native import containers, upstream
+from dsm_native._native.retained import restore_modules
 from dsm_native._native.values.pickles import (
     OverridablePickler,
     array_reducers,
@@ -298,6 +299,13 @@ WRAPPER_REDUCERS: dict[type, Callable[[Any], Any]] = {
 }
 
 
+def _has_lost_module(definition: Any) -> bool:
+    """Return whether a test has removed the module of one of our own functions or classes."""
+    name = getattr(definition, "__module__", None)
+    is_ours = type(name) is str and name.startswith(("dsm_native.", "cloudpickle."))
+    return is_ours and name not in sys.modules
+
+
 class _DefinitionPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """cloudpickle's pickler, plus reducers for more kinds of definitions."""
 
@@ -308,6 +316,8 @@ class _DefinitionPickler(cloudpickle.Pickler):  # type: ignore[misc]
     )
 
     def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, type | FunctionType) and _has_lost_module(value):
+            restore_modules()
         if type(value) in symbols.KINDS:
             return symbols.reduce_symbol(value, is_pickled_by_value)
         return deferred.reduce_with_annotations(super().reducer_override, value)

@@ -23,6 +23,7 @@ from types import FrameType, ModuleType
 from typing import Any, NamedTuple
 
 from dsm_native import attached
+from dsm_native._lifetime.proc import list_numbers
 from dsm_native._native import upstream
 from dsm_native.regions.region import Region
 from dsm_native.shipping import definitions, script
@@ -72,7 +73,7 @@ class GuardedScript:
 def _find_output_files() -> _Files:
     """Return the files that this process has open for writing, except streams and segments."""
     files: _Files = set()
-    for descriptor in map(int, os.listdir("/proc/self/fd")):
+    for descriptor in list_numbers("self/fd"):
         with contextlib.suppress(OSError):  # it has been closed
             info = os.fstat(descriptor)
             if (

@@ -38,15 +38,21 @@ _PLAIN: dict[type, Callable[[Any], Any]] = {
 }
 
 
+def _find_original(kind: type[Any]) -> Any:
+    """Return a class of `datetime`, given that class or the subclass that freezegun puts there."""
+    return next(base for base in kind.__mro__ if base.__module__ == "datetime")
+
+
 @cache
 def _formatters() -> dict[type, Callable[[Any], str]]:
     """Map key types to their text. Built on first use, because the imports are slow."""
     import datetime
     import uuid
 
+    day, moment = _find_original(datetime.date), _find_original(datetime.datetime)
     return {
-        datetime.date: datetime.date.isoformat,
-        datetime.datetime: lambda at: _in_utc(at).replace(fold=0).isoformat(),
+        day: day.isoformat,
+        moment: lambda at: _in_utc(at).replace(fold=0).isoformat(),
         datetime.timedelta: lambda span: f"{span.days} {span.seconds} {span.microseconds}",
         uuid.UUID: str,
     }
@@ -57,9 +63,10 @@ def _parsers() -> dict[str, Callable[[str], Any]]:
     import datetime
     import uuid
 
+    day, moment = _find_original(datetime.date), _find_original(datetime.datetime)
     return {
-        "date": datetime.date.fromisoformat,
-        "datetime": datetime.datetime.fromisoformat,
+        "date": day.fromisoformat,
+        "datetime": moment.fromisoformat,
         "timedelta": lambda text: datetime.timedelta(*map(int, text.split())),
         "UUID": uuid.UUID,
         "datetime64": lambda text: import_module("numpy").datetime64(int(text), "ns"),
