@@ -38,6 +38,7 @@ from dsm_native._native.tasks.worker_endpoint import BatchRun
 from dsm_native.arrays.shared_views import refer
 from dsm_native.attached import only, own, reattach
 from dsm_native.cluster.cluster import Cluster
+from dsm_native.cluster.spare_nodes import spare_nodes
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.launch import THREADS
 from dsm_native.shipping.namespaces import name_of
@@ -300,7 +301,9 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         nodes = self.cluster.node_count
         if n_jobs is None:
             return 1
-        limit = NODES_MAX if isinstance(self.cluster, Cluster) else nodes  # hosts are not added
+        limit = nodes  # hosts are not added
+        if isinstance(self.cluster, Cluster):
+            limit, nodes = NODES_MAX, nodes - len(spare_nodes.get(self.cluster._handle).find())
         return min(n_jobs, limit) if n_jobs > 0 else max(nodes + 1 + n_jobs, 1)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **settings: Any) -> int:
@@ -355,7 +358,7 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return future.result()
 
     def terminate(self) -> None:
-        """Finish a `Parallel` call. Nodes that existed before it keep running."""
+        """Finish a `Parallel` call. Added nodes stay for a while, for the next call."""
         if self._executor is not None:
             self._executor.shutdown(wait=False)
             self._executor = self._throttle = None

@@ -1,8 +1,8 @@
 """The methods of `Cluster` that add and remove nodes, and the rebalance that follows.
 
 Each request is written to shared memory, and the coordinator carries it out. The coordinator is the
-owner, or else the live node with the lowest id. These methods then only wait, so the caller may
-exit or be killed without affecting the change.
+owner, or else the live node with the lowest id. These methods start the nodes if there is neither.
+They then only wait, so the caller may exit or be killed without affecting the change.
 """
 
 from __future__ import annotations
@@ -40,9 +40,15 @@ from dsm_native._native.cluster.nodes import (
 from dsm_native._native.parsing import Count, Duration, Size, as_real
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.tasks import Tasks
-from dsm_native.exceptions import ClosedError, NodeLostError, UsageError, WaitTimeoutError
+from dsm_native.exceptions import NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.nodes.launch import require_interpreter
-from dsm_native.nodes.lifetimes import ensure_nodes, environment_of, leave_soon, record_environment
+from dsm_native.nodes.lifetimes import (
+    ensure_nodes,
+    environment_of,
+    leave_soon,
+    record_environment,
+    request_nodes,
+)
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.ring import HashRing
@@ -52,7 +58,6 @@ else:
 
 POLL_S = 0.005
 IDLE_REPLY_S = 0.5  # the time that an idle node gets to answer
-REMOVAL_WAIT_S = 2.0  # for temporary nodes, whose removal then continues in the background
 PACE_MAX = 1 << 50
 NO_STRIPE = (1 << 32) - 1
 
@@ -103,12 +108,15 @@ class Elastic(Tasks):
         """
         handle = self._handle
         node = add_node(handle, _thousandths(weight))
-        if not _wait(lambda: node in _serving_pids(handle), START_TIMEOUT_S):
+        try:
+            if not self._wait_on_nodes(lambda: node in _serving_pids(handle), START_TIMEOUT_S):
+                raise NodeLostError(
+                    f"node {node} of cluster {handle.name!r} was not ready within "
+                    f"{START_TIMEOUT_S:g} s{_absent_coordinator(handle)}; it is being removed"
+                )
+        except NodeLostError:
             drain_node(handle, node)
-            raise NodeLostError(
-                f"node {node} of cluster {handle.name!r} was not ready within "
-                f"{START_TIMEOUT_S:g} s{_absent_coordinator(handle)}; it is being removed"
-            )
+            raise
         return node
 
     def remove_node(self, node: Count, *, timeout: Duration = 60.0) -> None:
@@ -136,7 +144,7 @@ class Elastic(Tasks):
             entry = node_table(handle).get(node)
             return entry is None or entry[2] != build
 
-        if not _wait(gone, timeout) and _is_exiting(handle, node):
+        if not self._wait_on_nodes(gone, timeout) and _is_exiting(handle, node):
             from dsm_native.nodes.workers import REMOVAL_TIMEOUT_S
 
             _wait(gone, REMOVAL_TIMEOUT_S)
@@ -153,19 +161,23 @@ class Elastic(Tasks):
 
     @contextlib.contextmanager
     def _at_least(self, count: int) -> Iterator[None]:
-        """Provide `count` nodes within the block. Added nodes get almost no objects."""
-        handle, added = self._handle, set()
-        try:
-            for _ in range(count - sum(entry[0] == "up" for entry in node_table(handle).values())):
-                added.add(add_node(handle, 1))
-            _wait(lambda: not added or added <= _serving_pids(handle).keys(), START_TIMEOUT_S)
+        """Provide `count` nodes within the block. See spare_nodes.py."""
+        from dsm_native.cluster.spare_nodes import spare_nodes
+
+        handle = self._handle
+        with spare_nodes.get(handle).provide(count) as added:
+            self._wait_on_nodes(lambda: added <= _serving_pids(handle).keys(), START_TIMEOUT_S)
             yield
-        finally:
-            with contextlib.suppress(ClosedError):
-                for node in added:
-                    with contextlib.suppress(UsageError):  # another process has removed nodes
-                        drain_node(handle, node)
-                _wait(lambda: added.isdisjoint(node_table(handle)), REMOVAL_WAIT_S)
+
+    def _wait_on_nodes(self, done: Callable[[], bool], timeout: float | None) -> bool:
+        """Wait for a coordinator's work. An opened cluster has none until its nodes are started."""
+
+        def check() -> bool:
+            if not (is_done := done()) and not self._is_observer:
+                ensure_nodes(self._handle)
+            return is_done
+
+        return _wait(check, timeout)
 
     def restart_nodes(self, *, timeout: Duration | None = None) -> None:
         """Replace the process of every node, so that edited modules are imported again.
@@ -248,6 +260,8 @@ class Elastic(Tasks):
         """
         node = check_count("node", node, 0, 62)
         weigh_node(self._handle, node, _thousandths(weight))
+        with contextlib.suppress(NodeLostError):  # `rebalance` reports that
+            request_nodes(self._handle)
 
     def rebalance(
         self,
@@ -308,7 +322,7 @@ class Elastic(Tasks):
             left = now.stripes_left
             return now.done
 
-        if not _wait(done, timeout):
+        if not self._wait_on_nodes(done, timeout):
             now = self.rebalancing
             raise WaitTimeoutError(
                 f"cluster {self._handle.name!r} is not balanced after {timeout:g} s: "

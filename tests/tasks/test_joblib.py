@@ -130,7 +130,8 @@ def test_numeric_libraries_use_as_many_threads_as_joblib_says(configured, monkey
     assert told == str(max(joblib.cpu_count() // 2, 1))  # the jobs share the CPUs
 
 
-def test_more_jobs_than_nodes_run_at_once(cluster):
+def test_more_jobs_than_nodes_run_at_once(cluster, monkeypatch):
+    monkeypatch.setattr("dsm_native.cluster.spare_nodes.IDLE_S", 0)
     together = cluster.barrier("together", 5, timeout=90)
 
     def work():
@@ -144,6 +145,26 @@ def test_more_jobs_than_nodes_run_at_once(cluster):
             Parallel(n_jobs=4)(delayed(divmod)(1, 0) for _ in range(5))
     eventually(lambda: len(cluster.nodes) == 3, "they leave after an error too")
     assert len({pids[-1] for pids in found}) == 5
+
+
+def test_added_nodes_serve_later_calls_until_the_cluster_is_closed(name, monkeypatch):
+    monkeypatch.setattr("dsm_native.cluster.spare_nodes.IDLE_S", 3600)
+    monkeypatch.setattr("dsm_native.cluster.settings.default_node_count", lambda: 2)
+    with dsm.open(name, stripes=16) as cluster:  # it has no process yet
+        together = cluster.barrier("together", 3, timeout=90)
+
+        def meet():
+            together.wait()
+            return os.getpid()
+
+        with dsm.attach(name) as other, joblib.parallel_config("dsm_native", cluster=other):
+            first, second = (
+                set(Parallel(n_jobs=3, batch_size=1)(delayed(meet)() for _ in range(3)))
+                for _ in range(2)
+            )
+            assert (first, len(first), cluster.node_count) == (second, 3, 3)
+            assert joblib.effective_n_jobs(-1) == 2
+        assert cluster.node_count == 2
 
 
 def test_max_nbytes_selects_the_arguments_that_are_memmaps(configured, tmp_path):
