@@ -324,8 +324,8 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         if not self._is_ordered:
             raise UsageError(
                 f"{operation} needs a total order of changes, which region {self.name!r} at level "
-                f"{self.consistency!r} does not have; use a strong or a sequential region, or "
-                "region.lock(key)"
+                f"{self.consistency!r} does not have; use a strong or a sequential region"
+                + (", or region.lock(key)" if self.consistency == "causal" else "")
             )
 
     def _is_stronger(self, level: str | None) -> bool:

@@ -19,12 +19,14 @@ from _blake2 import blake2b  # importing hashlib would load OpenSSL into every n
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from dsm_native._base.aliases.names import pickled_as
+from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS, check_node
 from dsm_native._native.cluster.handle import Handle, handles
 from dsm_native._native.cluster.members import sizes
 from dsm_native._native.parsing import Count, Duration, Size
 from dsm_native._native.primitives.sync import BINARY_SEMAPHORE, on_handover
 from dsm_native._native.regions.reader import LEVELS
+from dsm_native._native.replication import locked_updates
 from dsm_native._native.replication.groups import any_stamps, open_group
 from dsm_native._native.replication.replica import ReplicaCore
 from dsm_native._native.replication.vector_clock import merge_stamps
@@ -338,6 +340,7 @@ def attach_clocks(handle: Handle, value: Any) -> Any:
 
 def publish_clocks(handle: Handle, *key: Any) -> None:
     """Record the clocks of this process before it releases the lock or event that `key` names."""
+    locked_updates.note_release(handle, key)
     seen: SessionClocks | None = handle.kept.get(SEEN)
     own_stamps = seen.stamps(eventual=False) if seen and seen.needs_handover(handle) else None
     is_binary = key[0] == BINARY_SEMAPHORE
@@ -427,6 +430,20 @@ def merge_clocks(handle: Handle, died: bool, *key: Any) -> None:
             raise
     if is_marked != (key[0] == BINARY_SEMAPHORE):
         _mark_unreleased(handle, key, not is_marked)
+    if key[0] == "key" or key[0] in ("lock", BINARY_SEMAPHORE) and key[1][:1] != "\0":
+        locked_updates.note_acquire(handle, key, _warn_of_locked_update)
+
+
+def _warn_of_locked_update(region: ReplicatedRegion) -> None:
+    merges = getattr(region, "conflict", "first_write_wins") != "first_write_wins"
+    if not merges and len(region.members) > 1:
+        warn(
+            "region %r is eventual, so a read under a lock may miss the writes of the previous "
+            "holder, and the put that follows then loses them; use a causal or strong region, or "
+            'read with get(key, consistency="strong")',
+            region.name,
+            once=("locked update", region._handle.name, region.name),
+        )
 
 
 on_handover(publish_clocks, merge_clocks, attach_clocks)

@@ -36,6 +36,7 @@ from operator import methodcaller
 
 from dsm_native._native.regions.mapping_arguments import ONE, choose_amount, iterate_pairs
 from dsm_native._native.parsing import as_integer
+from dsm_native._native.replication import locked_updates
 from dsm_native.exceptions import (
     ClosedError, DSMError, OutcomeUnknownError, ReplicaBehindError, StoreFullError,
     UnreachableError, UsageError, ValueTypeError,
@@ -54,6 +55,8 @@ cdef extern from "replica/follow.h" nogil:
 cdef enum:
     PAUSE_US = 200
     REPAIR_NS = 2000000000  # how long a write waits for a segment that is being replaced
+
+cdef dict held_locks = locked_updates.held
 
 
 cdef inline void describe(dsm_op *record, uint8_t operation, dsm_part *parts, uint32_t count,
@@ -234,6 +237,9 @@ cdef class ReplicaCore(ReplicaReader):
                                              &self.group.replicas[self.replica])):
             self._await_required(timeout)
         if consistency is None or level_of(consistency) >= self.group.level or self.group.protocol:
+            if (held_locks and self.group.level == DSM_LEVEL_EVENTUAL
+                    and record.operation == DSM_OP_PUT):
+                locked_updates.note_put(self)
             return self.submit(record, key, timeout)
         if self.group.level != DSM_LEVEL_SEQUENTIAL:
             self.catch_up(timeout)

@@ -31,6 +31,7 @@ from contextvars import ContextVar
 
 from dsm_native._native.regions import pending_writes
 from dsm_native._native.regions.reader import LEVELS
+from dsm_native._native.replication import locked_updates
 from dsm_native._native.replication.vector_clock import from_stamps
 from dsm_native.exceptions import ReplicaBehindError, UnreachableError, UsageError
 
@@ -43,6 +44,9 @@ cdef extern from "replica/apply.h" nogil:
                              const uint64_t *stamps) noexcept
     void dsm_vector_clock_merge(uint64_t *out, const uint64_t *clock, const uint64_t *other,
                                 size_t count) noexcept
+
+cdef extern from "replica/follow.h" nogil:
+    enum: DSM_LEVEL_EVENTUAL
 
 cdef extern from "replica/request.h" nogil:
     dsm_status dsm_requests_withdraw_abandoned(dsm_call *call, const dsm_group *group) noexcept
@@ -60,6 +64,7 @@ cdef enum:
 # that `wait` notices this, each thread or task records the values that it read last.
 shown = ContextVar("shown", default={})
 cdef dict pending = pending_writes.pending
+cdef dict held_locks = locked_updates.held
 
 
 cpdef note_shown(RegionReader copy, key, version, parts):
@@ -91,6 +96,8 @@ cdef inline int ready_to_read(ReplicaReader self, object consistency) except -1:
             self.catch_up()
     elif level_of(consistency) < self.group.level:
         self.catch_up()
+    if held_locks and self.group.level == DSM_LEVEL_EVENTUAL:
+        locked_updates.note_read(self)
     return 0
 
 
@@ -350,6 +357,8 @@ cdef class ReplicaReader(RegionReader):
         raise_for(dsm_ends(&call, &self.group, self.replica, stamps, &behind), &call, self.name)
         if behind:
             self.reach(self.replica, stamps, timeout, self.name, "Nothing was read or changed")
+        if held_locks and self.group.level == DSM_LEVEL_EVENTUAL:
+            locked_updates.note_catch_up(self)
 
     cdef uint64_t ask(self, double limit) except? 0:
         # Finds the timestamp that a linearizable read must see, as confirmed by a majority. Without
