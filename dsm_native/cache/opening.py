@@ -49,7 +49,7 @@ def open_cache(handle: Handle, name: str, settings: CacheSettings) -> Cache[Any,
     """Open or create the cache of that name. See `Cluster.cache`."""
     name = check_cache_name(name)
     settings = settings.validated()
-    storage = Storage(settings.store, settings._asdict())
+    storage = Storage(settings.store, settings._asdict(), name)
     write = check_write_strategy(handle, name, settings, storage)
     _create_regions(handle, name, settings.replication_factor, write == "back")
     if (storage.loads or storage.saves) and not lookup(handle, BACKED, name):

@@ -8,36 +8,55 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import os
+from collections import ChainMap, OrderedDict, UserDict
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from dsm_native._base.log import warn
 from dsm_native._native.regions.reader import missing
 from dsm_native.exceptions import UsageError
 
 NO_VALUE: Any = missing()  # loaded for a missing key, and saved to delete a key
 FUNCTIONS = ("load", "save", "delete", "load_many", "save_many", "delete_many")
+# A subclass that overrides this method may write elsewhere.
+_PRIVATE_SETTERS = [kind.__setitem__ for kind in (dict, OrderedDict, UserDict, ChainMap)]
 
 
 class Storage:
     """One interface to a mapping (`store`) or to the FUNCTIONS given."""
 
-    def __init__(self, store: Any, functions: Mapping[str, Any]) -> None:
-        given = {name: functions[name] for name in FUNCTIONS if functions[name] is not None}
-        for name, function in given.items():
+    def __init__(self, store: Any, functions: Mapping[str, Any], name: str = "") -> None:
+        given = {role: functions[role] for role in FUNCTIONS if functions[role] is not None}
+        for role, function in given.items():
             if store is not None or not callable(function):
                 raise UsageError(
-                    f"{name} must be a function, not {function!r}, and cannot be used with store="
+                    f"{role} must be a function, not {function!r}, and cannot be used with store="
                 )
         self._given = given = given if store is None else _functions_of(store)
         self.loads_many = "load_many" in given
         self.loads = "load" in given or self.loads_many
         self.saves = "save" in given or "save_many" in given
         self.deletes = "delete" in given or "delete_many" in given
+        owner = getattr(given.get("save"), "__self__", None)
+        self._is_private = getattr(type(owner), "__setitem__", None) in _PRIVATE_SETTERS
+        self._name, self._pid = name, os.getpid()
         if self.deletes and not self.saves:
             raise UsageError(
                 "cannot open a cache that can delete from its backing store but not write to it; "
                 "it needs save= as well"
+            )
+
+    def warn_if_private(self) -> None:
+        """Warn if the store is in this process's memory. Call this when another one gets a copy."""
+        if self._is_private:
+            warn(
+                "the backing store of cache %r is a dict, so a task or child process writes to its "
+                "own copy, and the old value returns after an eviction; use a store that all "
+                "processes share, such as stores.SQLite(path, table) or a region",
+                self._name,
+                once=("private store", self._name, self._pid),
             )
 
     def prepare(self) -> None:
@@ -68,6 +87,8 @@ class Storage:
 
     def save(self, changes: Mapping[Any, Any]) -> None:
         """Store values and delete keys with NO_VALUE. After an error, any part may be done."""
+        if self._is_private and os.getpid() != self._pid:
+            self.warn_if_private()
         gone = [key for key, value in changes.items() if value is NO_VALUE]
         values = {key: value for key, value in changes.items() if value is not NO_VALUE}
         if values and "save_many" in self._given:
