@@ -10,6 +10,13 @@ def test_a_write_survives_the_kill_of_its_primary(dsm_cluster):
     assert orders["o-1"] == {"state": "paid"}
 
 
+def test_a_killed_node_is_replaced(dsm_cluster):
+    pid = dsm_cluster.faults.kill(1)
+    dsm_cluster.faults.wait_for_recovery()
+    assert [failure.pid for failure in dsm_cluster.failures()] == [pid]
+    assert [node.state for node in dsm_cluster.nodes] == ["alive"] * 3
+
+
 @pytest.mark.dsm_cluster(nodes=1)
 def test_tasks_run_after_the_only_node_was_killed(dsm_cluster):
     dsm_cluster.faults.kill(0)

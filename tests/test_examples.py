@@ -33,7 +33,7 @@ PROOFS = {
         r"first connection: \['25%', '50%'\]",
         r"resumed after event 2: \['75%', 'done'\]",
     ],
-    "kill_recovery": [r"2 passed in .*"],
+    "kill_recovery": [r"3 passed in .*"],
     "anti_entropy": [
         r"before: \[9, 15, None\] \[10, 10, 10\]",
         r"repaired 3 of 19,999 keys",

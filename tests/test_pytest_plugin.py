@@ -25,6 +25,11 @@ def test_leaves_a_process(dsm_cluster):
 def test_leaves_a_cluster(dsm_cluster):
     left.append(dsm.open("{name}", stripes=16))
 
+def test_uses_the_workers_of_joblib(dsm_cluster):
+    from joblib import Parallel, delayed
+    leaks.GRACE_S = usual
+    assert Parallel(n_jobs=2)([delayed(dsm_cluster.default.add)("n")]) == [1]
+
 @pytest.mark.parametrize("dsm_cluster", [dict(nodes=2)], indirect=True)
 def test_is_tidy(dsm_cluster):
     leaks.GRACE_S = usual
@@ -43,7 +48,7 @@ def test_the_fixture_reports_what_a_test_leaves(tmp_path, name):
         cwd=tmp_path, env=environment(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert "3 passed, 2 errors" in result.stdout, result.stdout + result.stderr
+    assert "4 passed, 2 errors" in result.stdout, result.stdout + result.stderr
     assert re.search(r"test_leaves_a_process _+\n.*\n  process \d+: .*input", result.stdout)
     assert re.search(rf"segment /dev/shm/dsm-\d+-{name}\n", result.stdout)
 

@@ -20,6 +20,7 @@ import dsm_native as dsm
 from benches.harness.machine import processor_ns
 from benches.harness.rounds import Findings, Measurement, percentiles, quantile
 from benches.harness.targets import Target
+from dsm_native._native.cluster.members import signal_node
 
 PAUSE_S = 0.1
 ELECTION_S = 0.3  # the shortest, csrc/consensus/raft_member.c
@@ -159,7 +160,7 @@ def leaders_killed(cluster: dsm.Cluster, region: dsm.ConsensusRegion, count: int
     for number in range(count):
         leader = stable_leader(region)
         started = time.perf_counter_ns()
-        cluster.faults.kill(leader)
+        signal_node(cluster._handle, leader, "kill")  # `faults.kill` would also await the exit
         region.put("after", number, timeout=30)
         taken.append(time.perf_counter_ns() - started)
     return sorted(taken)

@@ -21,8 +21,8 @@ from dsm_native.exceptions import DSMError
 
 GRACE_S = 3.0  # for processes that are already exiting
 POLL_S = 0.02
-# `multiprocessing` and joblib start these once, and keep them until the interpreter exits.
-SERVICES = ("resource_tracker import main", "forkserver import main")
+# `multiprocessing` and joblib start these once, and reuse them in later tests.
+SERVICES = ("resource_tracker import main", "forkserver import main", "popen_loky_posix")
 SEGMENT = re.compile(r"dsm-\d+-(?P<cluster>[\w.+]+)")
 
 
@@ -45,7 +45,7 @@ class LeakCheck:
         cluster.close()
         deadline = time.monotonic() + GRACE_S
         while True:
-            processes = [one for one in attached | self._find_children() if _is_running(one)]
+            processes = [one for one in attached | self._find_children() if _is_leak(one)]
             segments = self._find_segments(cluster.name, processes)
             if not (processes or segments) or time.monotonic() >= deadline:
                 break
@@ -57,11 +57,11 @@ class LeakCheck:
         return leaks + [f"segment {stale_segments.FOLDER}/{name}" for name in segments]
 
     def _find_children(self) -> set[psutil.Process]:
-        """New descendants, except services and the members of a cluster that outlives the test."""
+        """New descendants, except the members of a cluster that outlives the test."""
         found = set()
         for child in set(psutil.Process().children(recursive=True)) - self._earlier_children:
             clusters = _find_mapped_clusters(child.pid)
-            if not (_is_service(child) or (clusters and clusters <= self._earlier_clusters)):
+            if not (clusters and clusters <= self._earlier_clusters):
                 found.add(child)
         return found
 
@@ -101,9 +101,10 @@ def _find_attached(cluster: Cluster) -> set[psutil.Process]:
     return found
 
 
-def _is_running(process: psutil.Process) -> bool:
+def _is_leak(process: psutil.Process) -> bool:
     try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+        is_running = process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+        return is_running and not _is_service(process)
     except psutil.Error:
         return False
 

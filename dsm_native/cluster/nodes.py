@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from functools import partial
 
 from dsm_native._base.aliases import with_former
 from dsm_native._native.cluster.handle import Handle
@@ -159,6 +160,7 @@ class Nodes(ClusterState):
     @property
     def faults(self) -> Faults:
         """Fault injection: kill, pause and corrupt nodes. Its methods need `faults=True`."""
+        from dsm_native.cluster.recovery import list_pending
         from dsm_native.health.injection import Faults
 
-        return Faults(self._handle)
+        return Faults(self._handle, partial(list_pending, self._handle))

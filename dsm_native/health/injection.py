@@ -7,23 +7,34 @@ through their files, as a stray process or a faulty memory cell would change the
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import random
 from _io import open  # noqa: A004 - tests replace the built-in name
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from dsm_native._base.aliases.names import current_name, current_value, public
 from dsm_native._base.stale_segments import FOLDER, segment_of
-from dsm_native._base.validation import check_count, check_flag, check_node
+from dsm_native._base.validation import check_count, check_flag, check_node, check_seconds
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.cluster.members import areas, place_of, signal_node, watching
-from dsm_native._native.parsing import Count, as_choice, as_integer, parse_count, parse_size
-from dsm_native.exceptions import KeyNotFoundError, NodeLostError, UsageError
+from dsm_native._native.cluster.members import areas, place_of, report_death, signal_node, watching
+from dsm_native._native.parsing import (
+    Count,
+    Duration,
+    as_choice,
+    as_integer,
+    parse_count,
+    parse_size,
+)
+from dsm_native.exceptions import KeyNotFoundError, NodeLostError, UsageError, WaitTimeoutError
 from dsm_native.regions.region import Region
 
 AREAS = ("header", "checksums_owed", "routes", "stripe_copies", "pages", "data", "any")
+EXIT_POLL_S, EXIT_TIMEOUT_S = 0.0005, 30.0
+RECOVERY_POLL_S = 0.005
 
 
 @public
@@ -49,17 +60,21 @@ class Damage:
 class Faults:
     """Injects faults into nodes. Available as `cluster.faults`.
 
-    Every method raises `UsageError` if the cluster was created without `faults=True`.
+    Every method except `wait_for_recovery` raises `UsageError` if the cluster was created without
+    `faults=True`.
     """
 
-    def __init__(self, handle: Handle) -> None:
-        self._handle = handle
+    def __init__(self, handle: Handle, _list_pending: Callable[[], list[str]] = list) -> None:
+        self._handle, self._list_pending = handle, _list_pending
 
     def __repr__(self) -> str:
         return f"<Faults of cluster {self._handle.name!r}>"
 
     def kill(self, node: Count) -> int:
-        """Send SIGKILL to a node's process.
+        """Send SIGKILL to a node's process, and wait until it is dead.
+
+        `Cluster.failures` then lists the process, and `Cluster.nodes` no longer shows it as alive.
+        Recovery continues in the background; see `wait_for_recovery`.
 
         Args:
             node: The node's id.
@@ -71,7 +86,46 @@ class Faults:
             NodeLostError: If the node has no process.
         """
         self._check_enabled()
-        return signal_node(self._handle, node, "kill", True)
+        pid = signal_node(self._handle, node, "kill", True)
+        deadline = time.monotonic() + EXIT_TIMEOUT_S  # the kernel may hold it in a system call
+        while not self._record_death(pid) and time.monotonic() < deadline:
+            time.sleep(EXIT_POLL_S)
+        return pid
+
+    def _record_death(self, pid: int) -> bool:
+        """Return whether a killed node's death is recorded. No other process may be watching."""
+        if self._handle.closed:
+            return True
+        for entry in self._handle.participants(clients=False):
+            if entry["pid"] == pid:
+                node, incarnation = entry["index"] - 1, entry["incarnation"]
+                return not entry["alive"] and report_death(self._handle, node, incarnation)
+        return True  # its successor has recorded the death
+
+    def wait_for_recovery(self, timeout: Duration | None = 30.0) -> None:
+        """Wait until every node that will return is serving, and no repair or move is pending.
+
+        A paused node counts as pending until it is resumed or replaced. With `recovery="none"`,
+        dead nodes do not count. Corruption counts once a read or the scrubber has found it;
+        `Cluster.check(repair=True)` finds all of it. Replicas may still lag behind their links.
+
+        Args:
+            timeout: Seconds to wait, or None for no limit.
+
+        Raises:
+            WaitTimeoutError: If the timeout expires. The message says what is still pending.
+            NodeLostError: If the cluster has no owner, and its nodes cannot be started.
+        """
+        limit = math.inf if timeout is None else check_seconds("timeout", timeout)
+        deadline = time.monotonic() + limit
+        # The list is not read atomically, so it must be empty twice.
+        while pending := self._list_pending() or self._list_pending():
+            if time.monotonic() >= deadline:
+                raise WaitTimeoutError(
+                    f"cluster {self._handle.name!r} has not recovered after {limit:g} s: "
+                    f"{'; '.join(pending)}. The recovery continues in the background"
+                )
+            time.sleep(RECOVERY_POLL_S)
 
     def pause(self, node: Count) -> int:
         """Send SIGSTOP to a node's process. It stays stopped until `resume`, or is killed as hung.

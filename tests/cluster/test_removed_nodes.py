@@ -70,7 +70,7 @@ def test_a_rebuilt_segment_is_released(name):
     with dsm.Cluster(2, name=name, stripes=16, recovery="rebuild", faults=True) as cluster:
         cluster.default.put_many({key: key for key in range(100)})
         cluster.faults.kill(1)
-        eventually(lambda: "rebuild_done" in {event.kind for event in cluster.events()}, "rebuild")
+        cluster.faults.wait_for_recovery()
         for pid in (os.getpid(), cluster.nodes[0].pid):
             eventually(lambda pid=pid: count_deleted(pid, name) == (0, 0), "segments are released")
         assert dict(cluster.default) == {key: key for key in range(100)}

@@ -141,7 +141,7 @@ def test_several_deaths_at_once(monitored):
     for node in range(3):
         monitored.faults.kill(node)
     assert monitored.default.get_many(range(300)) == list(range(300))
-    eventually(lambda: all(serving(monitored, node, 2) for node in range(3)), "all serve again")
+    monitored.faults.wait_for_recovery()
     found = monitored.failures()
     assert sorted((failure.node, failure.found) for failure in found) == (
         [(node, "injected") for node in range(3)]
@@ -151,9 +151,9 @@ def test_several_deaths_at_once(monitored):
 
 
 def test_a_node_that_dies_again_and_again(monitored):
-    for incarnation in range(2, 6):
+    for _ in range(4):
         monitored.faults.kill(1)
-        eventually(lambda n=incarnation: serving(monitored, 1, n), "it serves again")
+        monitored.faults.wait_for_recovery()
     assert [failure.incarnation for failure in monitored.failures()] == [1, 2, 3, 4]
     assert [failure.successor for failure in monitored.failures()] == [2, 3, 4, 5]
 
@@ -263,7 +263,6 @@ def test_recovery_none_reports_a_death_and_replaces_no_node(name):
         cluster.faults.kill(0)
         with pytest.raises(dsm.WorkerLostError, match="recovery='none'"):
             cluster.map(abs, [-1, -2])
-        eventually(lambda: len(cluster.failures()) >= 2, "both deaths are recorded")
         assert [failure.successor for failure in cluster.failures()] == [None, None]
         assert cluster["k"] == 1
 

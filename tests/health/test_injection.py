@@ -73,7 +73,6 @@ def test_a_client_may_inject(faulty):
     with dsm.attach(faulty.name) as other:
         pid = node_of(faulty, 1).pid
         assert other.faults.kill(1) == pid
-        eventually(lambda: other.failures(), "its end is told")
         assert other.failures()[0].found == "injected"
 
 

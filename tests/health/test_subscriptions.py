@@ -123,7 +123,7 @@ def test_no_callback_starts_after_close(monitored):
     subscription.close()
     assert not subscription.active
     monitored.faults.kill(0)
-    eventually(lambda: serving(monitored, 0, 2), "the node serves again")
+    monitored.faults.wait_for_recovery()
     assert heard == []
 
 
@@ -136,14 +136,14 @@ def test_a_subscription_may_be_closed_by_its_callback(monitored):
 
     made.append(monitored.subscribe(once))
     monitored.faults.kill(0)
-    eventually(lambda: serving(monitored, 0, 2), "the node serves again")
+    monitored.faults.wait_for_recovery()
     eventually(lambda: not made[0].active, "it has ended")
     assert kinds(heard) in (["dead"], ["exited"])
 
 
 def test_since_replays_earlier_events(monitored):
     monitored.faults.kill(2)
-    eventually(lambda: serving(monitored, 2, 2), "the node serves again")
+    monitored.faults.wait_for_recovery()
     heard = []
     with monitored.subscribe(heard.append, since=1):
         eventually(lambda: len(heard) >= len(monitored.events()), "all is told")

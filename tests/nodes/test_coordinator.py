@@ -78,7 +78,7 @@ def test_where_deaths_are_only_reported_an_added_node_is_started(name):
 def test_the_coordinator_and_others_die_at_once(ownerless):
     ownerless.faults.kill(0)
     ownerless.faults.kill(1)
-    eventually(lambda: serving(ownerless, 0, 2) and serving(ownerless, 1, 2), "both serve again")
+    ownerless.faults.wait_for_recovery()
     eventually(lambda: len(node_pids(ownerless.name)) == 3, "one process for each node")
     assert [info.incarnation for info in ownerless.nodes] == [2, 2, 1]
 

@@ -195,8 +195,8 @@ def test_nothing_is_lost_nor_done_twice_while_members_are_killed(cluster, region
         thread.start()
     for node in (0, 1, 2):
         time.sleep(0.1)
-        pid = cluster.faults.kill(node)
-        eventually(lambda node=node, pid=pid: cluster.nodes[node].pid != pid, "its end is seen")
+        cluster.faults.kill(node)
+        cluster.faults.wait_for_recovery()
         await_healthy(cluster, region, idle=False)
     going.set()
     for thread in threads:

@@ -161,8 +161,8 @@ def test_large_state_spills_survives_a_kill_and_is_freed_by_readmit():
         for _ in range(20):
             region.add("n", timeout=TIMEOUT_S)
         assert count_objects(cluster, region) > before + 8
-        pid = cluster.faults.kill(0)
-        eventually(lambda: cluster.nodes[0].pid not in (pid, None), "the node is replaced")
+        cluster.faults.kill(0)
+        cluster.faults.wait_for_recovery()
         eventually(lambda: not region.status().unresponsive, "its member has loaded its state")
         region.readmit(TIMEOUT_S)
         assert count_objects(cluster, region) <= before

@@ -8,7 +8,7 @@ from dsm_native._native.arrays.array_directory cimport look_up
 from dsm_native._native.core cimport (
     DSM_LOCK_SLICE_MS, DSM_LOCK_TIMEOUT, DSM_NODES_MAX, DSM_NOT_FOUND, DSM_NO_REPLICAS, DSM_OK,
     DSM_RETRY, dsm_call, dsm_call_make, dsm_check, dsm_check_report, dsm_fault, dsm_space,
-    dsm_status, uint32_t, uint64_t,
+    dsm_nodes_catch_up, dsm_status, uint32_t, uint64_t,
 )
 from dsm_native._native.faults cimport fault_error, fault_text, lost_error, raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
@@ -46,6 +46,21 @@ cdef extern from "mem/repair_counts.h" nogil:
         uint32_t takeover_left
     void dsm_repair_counts_read(const dsm_space *space, dsm_repair_counts *out) noexcept
     void dsm_scrubbed_read(const dsm_space *space, unsigned node, dsm_scrubbed *out) noexcept
+
+
+cdef extern from "node/rebuild.h" nogil:
+    """
+    static inline bool dsm__is_being_replaced(dsm_call *call, unsigned node) {
+      dsm_node_entry entry;
+      return dsm_loss_detect(call, node, false) != DSM_LOSS_NONE ||
+             (dsm_nodes_read(call, node, &entry) == DSM_OK && entry.state == DSM_NODE_UP &&
+              entry.temporary);
+    }
+    #define dsm__awaits_repair(space, stripe) \\
+      (dsm_load_relaxed_u32(&dsm_space_lock(space, stripe)->pending) & DSM_PENDING_CORRUPTION)
+    """
+    bint dsm__is_being_replaced(dsm_call *call, unsigned node) noexcept
+    bint dsm__awaits_repair(const dsm_space *space, uint32_t stripe) noexcept
 
 
 # Findings are stored as C structs while locks are held, because no Python object may be created
@@ -179,6 +194,28 @@ def scrubbed(Handle handle, unsigned node):
             "takeovers": counts.takeovers, "takeover_ms": counts.takeover_ns / 1e6,
             "takeover_repairs": counts.takeover_repaired,
             "takeover_stripes_left": counts.takeover_left}
+
+
+def find_lost_segments(Handle handle):
+    """Return the nodes whose segment must be rebuilt, and the temporary nodes of a rebuild."""
+    cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
+    cdef unsigned node
+    found = []
+    dsm_nodes_catch_up(&call.raw)
+    for node in range(DSM_NODES_MAX):
+        if dsm__is_being_replaced(&call.raw, node):
+            found.append(node)
+    return found
+
+
+def count_deferred_repairs(Handle handle):
+    """Return the number of stripes with corruption that was found but is not repaired yet."""
+    cdef uint32_t stripe, count = 0
+    cdef Call call = Call(handle)
+    for stripe in range(call.raw.space.stripe_count):
+        if dsm__awaits_repair(call.raw.space, stripe):
+            count += 1
+    return count
 
 
 def unknown_losses(Handle handle):

@@ -49,6 +49,10 @@ cdef extern from "object/fast_read.h" nogil:
 cdef extern from "node/registry.h" nogil:
     dsm_status dsm_registry_retire(dsm_call *call, uint32_t participant, cbool *retired) noexcept
 
+cdef extern from "node/report.h" nogil:
+    dsm_status record_death "dsm_report_death"(
+        dsm_call *call, uint32_t participant, uint32_t incarnation, uint64_t noticed_ns) noexcept
+
 cdef extern from "mem/dead_holders.h" nogil:
     void dsm_dead_holders_set_limit(const dsm_space *space, uint64_t limit) noexcept
 
@@ -312,6 +316,15 @@ def limit_dead_holders(Handle handle, uint64_t limit):
     """Let locks forget a holder's death after so many later deaths. 0 means never."""
     handle_ready(handle)
     dsm_dead_holders_set_limit(handle.space, limit)
+
+
+def report_death(Handle handle, uint32_t node, uint32_t incarnation):
+    """Record the death of a node's process unless it is known. Return False to ask for a retry."""
+    cdef Call call = Call(handle, DSM_LOCK_SLICE_MS)
+    cdef dsm_status status
+    with nogil:
+        status = record_death(&call.raw, 1 + node, incarnation, 0)
+    return status == DSM_OK
 
 
 def report_kill(Handle handle, uint32_t node):
