@@ -58,6 +58,7 @@ class _Link:
         if self._retention is None or self._retention.channel._handle.closed:
             self._cluster = open_cluster_of(self._cluster_name, self._options)
             channel = self._cluster.channel(self._name, self._history, ttl=LINGER_S)
+            channel._offset = 0  # the retention addresses events by their stored numbers
             self._retention = Retention(channel, self._max_bytes)
             self._last_swept = 0
         return self._retention

@@ -205,8 +205,8 @@ bool dsm_cache_evict_for_fault(dsm_call *call, unsigned attempt, bool optional, 
   dsm_space *space = call->space;
   const dsm_fault *fault = &call->fault;
   dsm_survey survey;
-  if (attempt >= (optional ? STRATEGY_COUNT : ATTEMPTS) || fault->node < 0 || fault->stripe >= 0 ||
-      !dsm_space_intact(space, (unsigned)fault->node) ||
+  if (call->evicting || attempt >= (optional ? STRATEGY_COUNT : ATTEMPTS) || fault->node < 0 ||
+      fault->stripe >= 0 || !dsm_space_intact(space, (unsigned)fault->node) ||
       !survey_for_eviction(space, fault->left, &survey))
     return false;
   unsigned node = (unsigned)fault->node;

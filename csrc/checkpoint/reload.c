@@ -3,10 +3,10 @@
 
 #include <stdlib.h>
 
-#include "../cache/write.h"
 #include "../stripe/losses.h"
 #include "../stripe/stripe.h"
 #include "../object/stripe_lock.h"
+#include "loader.h"
 
 static int compare(const void *left, const void *right) {
   const dsm_mark *a = left, *b = right;
@@ -25,6 +25,14 @@ static bool marked(const dsm_reload *reload, const dsm_record *record, uint64_t 
     return false;
   return !reload->marks ||
          bsearch(&wanted, reload->marks, reload->mark_count, sizeof wanted, compare) != NULL;
+}
+
+dsm_status dsm_reload_cache_open(dsm_call *call, uint32_t region, uint32_t replicas, bool evictable,
+                                 int64_t shift, dsm_reload_cache *out) {
+  DSM_TRY(dsm_cache_open(call, region, replicas, evictable ? DSM_CACHE_YIELDS : 0, &out->cache));
+  dsm_cache_set_shift(call->space, &out->cache, shift);
+  out->evictable = evictable;
+  return DSM_OK;
 }
 
 static dsm_status put_lost(dsm_call *call, dsm_reload *reload, const dsm_key *key,
@@ -49,101 +57,79 @@ static dsm_status put_absent(dsm_call *call, dsm_reload *reload, const dsm_key *
   return status == DSM_VERSION_CONFLICT ? DSM_OK : status;
 }
 
-dsm_status dsm_reload_cache_open(dsm_call *call, uint32_t region, uint32_t replicas, bool evictable,
-                                 int64_t shift, dsm_reload_cache *out) {
-  DSM_TRY(dsm_cache_open(call, region, replicas, evictable ? DSM_CACHE_YIELDS : 0, &out->cache));
-  dsm_cache_set_shift(call->space, &out->cache, shift);
-  return DSM_OK;
-}
-
-/* Removes what belonged to the saved cluster's processes. Returns false for an entry that a backing
- * store has, or that a call was loading or changing. */
-static bool resume_trailer(const dsm_reload_cache *target, dsm_trailer_shm *trailer) {
-  bool is_current = trailer->flags & DSM_ENTRY_DIRTY || !(target->backed || trailer->holder_count);
-  trailer->holder_count = 0;
-  trailer->flags &= (uint8_t)~DSM_ENTRY_RESAVED;
-  return is_current && dsm_entry_state(trailer) != DSM_ENTRY_UNKNOWN;
-}
-
-static bool may_drop(const dsm_call *call, const dsm_reload_cache *target,
-                     const dsm_cache_request *request, dsm_status status) {
-  return status == DSM_STORE_FULL && !(request->trailer.flags & DSM_ENTRY_DIRTY) &&
-         dsm_cache_yields(call->space, &target->cache);
-}
-
-static dsm_status put_entry(dsm_call *call, dsm_reload_cache *target, const dsm_key *key,
-                            const dsm_record *record, const uint8_t *value) {
-  dsm_entry entry;
-  if (!dsm_entry_parse(record->codec, value, record->value_bytes, &entry) ||
-      !resume_trailer(target, &entry.trailer))
-    return DSM_OK;
-  dsm_part parts[1 + DSM_CACHE_EXTRA_PARTS] = {{entry.value, entry.value_bytes}};
-  dsm_cache_request request = {.operation = DSM_CACHE_RESTORE,
-                               .if_version = DSM_ANY_VERSION,
-                               .parts = parts,
-                               .part_count = 1,
-                               .length = entry.value_bytes,
-                               .trailer = entry.trailer,
-                               .delta = (int64_t)record->version};
-  dsm_status status = dsm_cache_write(call, &target->cache, key, &request);
-  return may_drop(call, target, &request, status) ? DSM_OK : status;
-}
-
-/* The trailer of a streamed value is known only after the value is stored. */
-static dsm_status adopt_entry(dsm_call *call, dsm_reload_cache *target, const dsm_key *key) {
-  dsm_cache_request request = {.operation = DSM_CACHE_ADOPT, .if_version = DSM_ANY_VERSION};
-  if (dsm_cache_peek(call, key, &request.trailer) == DSM_OK &&
-      resume_trailer(target, &request.trailer)) {
-    dsm_status status = dsm_cache_write(call, &target->cache, key, &request);
-    if (status != DSM_NOT_FOUND && !may_drop(call, target, &request, status)) return status;
-  }
-  request.operation = DSM_CACHE_DELETE;
-  dsm_status status = dsm_cache_write(call, &target->cache, key, &request);
-  return status == DSM_NOT_FOUND ? DSM_OK : status;
-}
-
-dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_record *record,
-                             const uint8_t *key, const uint8_t *value) {
+/* Sets *out to the record's key. Returns DSM_NOT_FOUND if the record is not to be restored. */
+static dsm_status check_record(dsm_call *call, const dsm_reload *reload, const dsm_record *record,
+                               const uint8_t *key, dsm_key *out) {
   if (reload->replicas[record->region] == 0)
     return dsm_fail(call, DSM_CORRUPT, "a checkpoint record refers to an unknown region", -1,
                     reload->stripe, record->region, record->version);
-  if (reload->replicas[record->region] == DSM_RELOAD_SKIPPED) return DSM_OK;
+  if (reload->replicas[record->region] == DSM_RELOAD_SKIPPED) return DSM_NOT_FOUND;
   if (record->version == 0 || record->version >= DSM_SEAL_VALUE_MASK / 2 ||
       (record->key_kind & DSM_KEY_KINDS) < DSM_KEY_TEXT ||
       (record->key_kind & DSM_KEY_KINDS) > DSM_KEY_OTHER)
     return dsm_fail(call, DSM_CORRUPT, "a checkpoint record has an invalid header", -1,
                     reload->stripe, record->version, record->key_kind);
-  dsm_key encoded = {
+  *out = (dsm_key){
       key, record->key_bytes, record->key_kind, record->region,
       dsm_key_hash(call->space, key, record->key_bytes, record->key_kind, record->region)};
-  uint32_t stripe = dsm_key_stripe(call->space, encoded.hash);
+  uint32_t stripe = dsm_key_stripe(call->space, out->hash);
   if (stripe != reload->stripe)
     return dsm_fail(call, DSM_CORRUPT, "a checkpoint record belongs to another stripe", -1,
                     reload->stripe, stripe, record->version);
-  if (!marked(reload, record, encoded.hash)) return DSM_OK;
+  return marked(reload, record, out->hash) ? DSM_OK : DSM_NOT_FOUND;
+}
+
+static dsm_status load_record(dsm_loader *loader, const dsm_record *record, const uint8_t *key,
+                              const uint8_t *value) {
+  dsm_call *call = loader->bulk.call;
+  dsm_reload *reload = loader->reload;
+  dsm_key encoded;
+  dsm_status status = check_record(call, reload, record, key, &encoded);
+  if (status != DSM_OK) return status == DSM_NOT_FOUND ? DSM_OK : status;
   dsm_part part = {value, record->value_bytes};
   dsm_value wanted = {&part, reload->source ? 0 : 1, record->codec, record->value_bytes};
-  bool stored;
   if (reload->lost_only) return put_lost(call, reload, &encoded, &wanted);
   if (reload->absent_only) return put_absent(call, reload, &encoded, &wanted);
-  dsm_reload_cache *cache = reload->caches ? reload->caches[record->region] : NULL;
-  if (cache && !reload->source) return put_entry(call, cache, &encoded, record, value);
-  DSM_TRY(dsm_put_restored(call, &encoded, &wanted, reload->source, record->version,
-                           reload->replicas[record->region], &stored));
-  reload->objects += stored;
-  return cache && stored ? adopt_entry(call, cache, &encoded) : DSM_OK;
+  return dsm_loader_put(loader, &encoded, &wanted, record->version);
+}
+
+dsm_status dsm_reload_object(dsm_call *call, dsm_reload *reload, const dsm_record *record,
+                             const uint8_t *key, const uint8_t *value) {
+  dsm_loader loader = dsm_loader_make(call, reload);
+  return dsm_loader_finish(&loader, load_record(&loader, record, key, value));
+}
+
+static dsm_status load_records(dsm_loader *loader, const uint8_t *payload, uint64_t bytes,
+                               dsm_load_need need) {
+  dsm_record record;
+  const uint8_t *key, *value;
+  uint64_t at = 0;
+  dsm_status status = DSM_OK;
+  while (status == DSM_OK && dsm_record_next(payload, bytes, true, &at, &record, &key, &value))
+    if (dsm_loader_need(loader, &record, value) == need)
+      status = load_record(loader, &record, key, value);
+  return dsm_loader_finish(loader, status);
 }
 
 dsm_status dsm_reload_objects(dsm_call *call, dsm_reload *reload, const uint8_t *payload,
                               uint64_t bytes) {
+  dsm_loader loader = dsm_loader_make(call, reload);
   dsm_record record;
   const uint8_t *key, *value;
-  uint64_t at = 0;
-  while (dsm_record_next(payload, bytes, true, &at, &record, &key, &value))
-    DSM_TRY(dsm_reload_object(call, reload, &record, key, value));
-  if (at <= bytes) return DSM_OK;
-  return dsm_fail(call, DSM_CORRUPT, "a checkpoint record is truncated", -1, reload->stripe, bytes,
-                  0);
+  uint64_t at = 0, optional = 0, keys[DSM_REPLICAS_MAX] = {0};
+  while (dsm_record_next(payload, bytes, true, &at, &record, &key, &value)) {
+    dsm_load_need need = dsm_loader_need(&loader, &record, value);
+    uint32_t replicas = need == DSM_LOAD_NEVER ? 0 : reload->replicas[record.region];
+    optional += need == DSM_LOAD_OPTIONAL;
+    for (uint32_t i = 0; i < replicas && i < DSM_REPLICAS_MAX; i++) keys[i]++;
+  }
+  if (at > bytes)
+    return dsm_fail(call, DSM_CORRUPT, "a checkpoint record is truncated", -1, reload->stripe,
+                    bytes, 0);
+  if (!reload->lost_only && !reload->absent_only) DSM_TRY(dsm_loader_presize(&loader, keys));
+  DSM_TRY(load_records(&loader, payload, bytes, DSM_LOAD_REQUIRED));
+  /* These get slabs of their own, so that dropping them later frees whole pages. */
+  return optional ? load_records(&loader, payload, bytes, DSM_LOAD_OPTIONAL) : DSM_OK;
 }
 
 dsm_status dsm_reload_gen(dsm_call *call, uint32_t stripe, uint64_t gen) {

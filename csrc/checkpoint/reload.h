@@ -5,8 +5,8 @@
  * with the offset in the payload. Existing keys are not overwritten, so the newest file of a chain
  * is loaded first. Its marks identify the objects of older files that still existed.
  *
- * Any thread may call this. It waits at most call->wait_ms for a stripe's lock. A kill leaves only
- * complete objects.
+ * Any thread may call this. It waits at most call->wait_ms for a stripe's lock. In a live cluster,
+ * a kill leaves only complete objects. A new cluster is discarded after a kill (loader.h).
  */
 #ifndef DSM_CHECKPOINT_RELOAD_H
 #define DSM_CHECKPOINT_RELOAD_H
@@ -20,7 +20,8 @@
 /* A cache whose entries get their tickets as they are loaded. */
 typedef struct dsm_reload_cache {
   dsm_cache cache;
-  bool backed; /* it has a backing store, so only its dirty entries are restored */
+  bool backed;    /* it has a backing store, so only its dirty entries are restored */
+  bool evictable; /* its clean entries are dropped if memory is short */
 } dsm_reload_cache;
 
 typedef struct dsm_reload {
@@ -34,14 +35,16 @@ typedef struct dsm_reload {
   bool lost_only;   /* live cluster: replace lost objects, with new versions (dsm_put_lost) */
   bool absent_only; /* live cluster: fill in absent keys, with new versions */
   const dsm_value_source *source; /* new cluster: NULL, or it replaces the pointer to the value */
-  uint64_t objects, value_bytes;  /* out: restored so far */
+  bool is_full;                  /* new cluster, in and out: no more evictable entries are loaded */
+  uint64_t objects, value_bytes; /* out: restored so far */
 } dsm_reload;
 
 void dsm_marks_sort(dsm_mark *marks, uint64_t count);
 /* Opens a cache for `caches`. `shift` is as in dsm_cache. */
 dsm_status dsm_reload_cache_open(dsm_call *call, uint32_t region, uint32_t replicas, bool evictable,
                                  int64_t shift, dsm_reload_cache *out);
-/* Restores all records of an OBJECTS payload. */
+/* Restores all records of one or more OBJECTS payloads. A new cluster sizes the stripe's tables for
+ * them, so it is fastest to pass all records of the stripe at once. */
 dsm_status dsm_reload_objects(dsm_call *call, dsm_reload *reload, const uint8_t *payload,
                               uint64_t bytes);
 /* Restores one record, given its key and its complete value. */

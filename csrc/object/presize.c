@@ -2,7 +2,7 @@
 #include "presize.h"
 
 #include "../stripe/route.h"
-#include "../stripe/table.h"
+#include "../stripe/table_growth.h"
 #include "stripe_lock.h"
 #include "stripe_notify.h"
 
@@ -23,10 +23,9 @@ static bool has_ample_memory(dsm_space *space, uint64_t copies) {
 static dsm_status grow_table(dsm_call *call, unsigned node, uint32_t stripe, uint64_t keys) {
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
   uint64_t used;
-  bool moved;
   DSM_TRY(dsm_sealed_read(call, node + 1, &copy->used, &used));
   uint64_t live = used / DSM_LIVE_ONE;
-  return live < keys ? dsm_table_reserve(call, node, stripe, keys - live, &moved) : DSM_OK;
+  return live < keys ? dsm_table_presize(call, node, stripe, keys - live) : DSM_OK;
 }
 
 /* Grows each table to hold `keys`, or shrinks the oversized ones if that is 0. */
@@ -45,8 +44,7 @@ static void resize_tables(dsm_space *space, uint64_t keys, uint32_t replicas) {
 }
 
 void dsm_presize_tables(dsm_space *space, uint64_t keys, uint32_t replicas) {
-  /* A new table is at most 10/16 full and grows at 13/16, so puts would reach the same size. */
-  uint64_t per_stripe = keys / space->stripe_count * 10 / 13;
+  uint64_t per_stripe = keys / space->stripe_count;
   if (per_stripe && per_stripe < DSM_LIVE_ONE && has_ample_memory(space, keys * replicas))
     resize_tables(space, per_stripe, replicas);
 }

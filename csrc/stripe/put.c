@@ -5,6 +5,7 @@
 #include "../mem/cache_directory.h"
 #include "stripe.h"
 #include "summary.h"
+#include "table_growth.h"
 
 #define CHECKED_BYTES_MIN (1u << 20) /* a smaller value cannot evict much in vain */
 
@@ -41,6 +42,14 @@ __attribute__((noinline)) static dsm_status check_capacity(const dsm_putting *se
                   capacity / replicas);
 }
 
+static dsm_status reserve_slot(const dsm_change *change, uint32_t replica, bool *moved) {
+  unsigned node = change->route.nodes[replica];
+  if (change->transfer && !change->copies) /* a restore has sized the table */
+    return dsm_table_reserve(change->call, node, change->stripe, 1, moved);
+  return dsm_table_reserve_at(change->call, node, change->stripe, change->key->hash,
+                              &change->found[replica], moved);
+}
+
 static dsm_status reserve(dsm_putting *self) {
   dsm_change *change = &self->change;
   const dsm_new_object *wanted = &self->wanted;
@@ -53,7 +62,7 @@ static dsm_status reserve(dsm_putting *self) {
     if (DSM_UNLIKELY(wanted->bytes >= CHECKED_BYTES_MIN) && i == 0) DSM_TRY(check_capacity(self));
     if (!change->found[i].offset && change->found[i].slot_word != DSM_SLOT_TOMBSTONE) {
       bool moved;
-      DSM_TRY(dsm_table_reserve(change->call, node, change->stripe, 1, &moved));
+      DSM_TRY(reserve_slot(change, i, &moved));
       any_moved |= moved;
     }
     if (wanted->flags & DSM_OBJECT_ALIGNED)

@@ -3,6 +3,11 @@
 
 #include "../base/crash.h"
 #include "stripe.h"
+#include "table_growth.h"
+
+/* With random keys, fewer than one probe in a million exceeds this many slots, divided by the
+ * square of the table's empty share. */
+#define CHANCE_SLOTS 24u
 
 dsm_status dsm_table_read(dsm_call *call, unsigned node, uint32_t stripe, dsm_table *out) {
   const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
@@ -204,28 +209,82 @@ static dsm_status replace(dsm_call *call, unsigned node, uint32_t stripe, const 
   return dsm_stripe_release_reserved(call, stripe, node);
 }
 
-dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe, uint64_t more,
-                             bool *moved) {
-  dsm_table table;
-  *moved = false;
-  DSM_TRY(dsm_table_read(call, node, stripe, &table));
-  const dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, node, stripe);
-  uint64_t used;
-  DSM_TRY(dsm_sealed_read(call, node + 1, &copy->used, &used));
+static inline dsm_status read_usage(dsm_call *call, unsigned node, uint32_t stripe,
+                                    dsm_table *table, uint64_t *used) {
+  DSM_TRY(dsm_table_read(call, node, stripe, table));
+  return dsm_sealed_read(call, node + 1, &dsm_space_stripe_copy(call->space, node, stripe)->used,
+                         used);
+}
+
+static inline dsm_status reserve(dsm_call *call, unsigned node, uint32_t stripe,
+                                 const dsm_table *table, uint64_t used, uint64_t more,
+                                 bool *moved) {
   uint64_t filled = used % DSM_LIVE_ONE, live = used / DSM_LIVE_ONE;
-  /* At least one slot stays empty to end a probe. Larger tables keep more empty, for short
-   * probes. */
-  uint64_t usable =
-      table.size == DSM_TABLE_INLINE ? DSM_INLINE_SLOTS - 1 : table.capacity * 13 / 16;
-  if (table.slots && filled + more <= usable) return DSM_OK;
+  if (table->slots && filled + more <= dsm_table_usable(table)) return DSM_OK;
   unsigned size = size_for(live + more);
   /* The inline table cannot be copied onto itself. */
-  if (table.slots && table.size == DSM_TABLE_INLINE && size == DSM_TABLE_INLINE) size++;
+  if (table->slots && table->size == DSM_TABLE_INLINE && size == DSM_TABLE_INLINE) size++;
   if (live + more >= dsm_table_capacity(size))
     return dsm_fail(call, DSM_STORE_FULL, "the stripe's hash table is at its maximum size",
                     (int)node, stripe, live, dsm_table_capacity(size));
   *moved = true;
-  return replace(call, node, stripe, &table, size);
+  return replace(call, node, stripe, table, size);
+}
+
+dsm_status dsm_table_reserve(dsm_call *call, unsigned node, uint32_t stripe, uint64_t more,
+                             bool *moved) {
+  dsm_table table;
+  uint64_t used;
+  *moved = false;
+  DSM_TRY(read_usage(call, node, stripe, &table, &used));
+  return reserve(call, node, stripe, &table, used, more, moved);
+}
+
+/* Replaces the table, unless the store is full. */
+static dsm_status try_replace(dsm_call *call, unsigned node, uint32_t stripe, const dsm_table *old,
+                              unsigned size) {
+  dsm_call own = *call;
+  own.evicting = true;
+  own.uses_reserve = false;
+  dsm_status status = replace(&own, node, stripe, old, size);
+  if (status == DSM_OK || status == DSM_STORE_FULL) return DSM_OK;
+  call->fault = own.fault;
+  return status;
+}
+
+dsm_status dsm_table_spread(dsm_call *call, unsigned node, uint32_t stripe, bool *moved) {
+  dsm_table table;
+  DSM_TRY(dsm_table_read(call, node, stripe, &table));
+  *moved = table.size + 1 < DSM_TABLE_SIZES;
+  return *moved ? try_replace(call, node, stripe, &table, table.size + 1) : DSM_OK;
+}
+
+static bool is_beyond_chance(const dsm_table *table, uint64_t filled, uint64_t distance) {
+  uint64_t capacity = table->capacity, empty = capacity - filled;
+  return distance >= DSM_PROBE_SLOTS_USUAL &&
+         distance > CHANCE_SLOTS * capacity * capacity / (empty * empty);
+}
+
+dsm_status dsm_table_reserve_at(dsm_call *call, unsigned node, uint32_t stripe, uint64_t hash,
+                                const dsm_found *found, bool *moved) {
+  dsm_table table;
+  uint64_t used;
+  *moved = false;
+  DSM_TRY(read_usage(call, node, stripe, &table, &used));
+  uint64_t filled = used % DSM_LIVE_ONE;
+  if (filled < dsm_table_usable(&table) &&
+      DSM_UNLIKELY(is_beyond_chance(&table, filled, dsm_table_distance(&table, hash, found->slot))))
+    return dsm_table_spread(call, node, stripe, moved);
+  return reserve(call, node, stripe, &table, used, 1, moved);
+}
+
+dsm_status dsm_table_presize(dsm_call *call, unsigned node, uint32_t stripe, uint64_t more) {
+  dsm_table table;
+  uint64_t used;
+  DSM_TRY(read_usage(call, node, stripe, &table, &used));
+  /* A new table is at most 10/16 full, and grows at 13/16. */
+  unsigned size = size_for((used / DSM_LIVE_ONE + more) * 10 / 13);
+  return size > table.size ? try_replace(call, node, stripe, &table, size) : DSM_OK;
 }
 
 /* True if the table has a run of its own, and one of a quarter of the size would do. */

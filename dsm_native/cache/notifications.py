@@ -48,9 +48,9 @@ class Notifier:
 
     def reader(self) -> Channel:
         """Return a reader of the messages that are sent from now on."""
-        from dsm_native.sync.channels import open_channel
+        from dsm_native.sync.channels import open_public_channel
 
-        channel = open_channel(self._cache._handle, f"cache:{self._cache.name}")
+        channel = open_public_channel(self._cache._handle, f"cache:{self._cache.name}")
         self._cache._listen()
         return channel
 

@@ -261,13 +261,14 @@ class NamedObjects(ClusterState):
             A `Channel` with its own read position.
 
         Raises:
-            UsageError: If an argument is invalid, or the channel has no message `after` yet.
+            UsageError: If an argument is invalid, if the channel has no message `after` yet, or if
+                `after` is from before the cluster was restarted from a checkpoint.
         """
         from dsm_native.sync import channels
 
         history, ttl_ms = channels.parse_history(history), channels.parse_ttl(ttl)
-        after = None if after is None else check_count("after", after, 0, channels.NUMBER_MAX)
-        opened = channels.open_channel(self._handle, name, history, ttl_ms)
+        after = None if after is None else check_count("after", after, 0, channels.POSITION_MAX)
+        opened = channels.open_public_channel(self._handle, name, history, ttl_ms)
         for setting, values in opened._retune(history, ttl_ms).items():
             log_setting(self._handle.name, f"the {setting} of channel {name!r}", *values)
         if after is not None:
@@ -277,10 +278,10 @@ class NamedObjects(ClusterState):
     def _open_channel(
         self, name: str, history: int, position: int, ttl: float | None = None
     ) -> Channel:
-        from dsm_native.sync.channels import open_channel, parse_ttl
+        from dsm_native.sync.channels import open_public_channel, parse_ttl
 
-        opened = open_channel(self._handle, name, history, parse_ttl(ttl))
-        opened._seek(position if position <= opened.position else 0)  # 0: it was recreated
+        opened = open_public_channel(self._handle, name, history, parse_ttl(ttl))
+        opened._continue_at(position)
         return opened
 
     def counter(self, name: str) -> Counter:

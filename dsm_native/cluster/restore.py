@@ -55,9 +55,18 @@ from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, Usag
 from dsm_native.health.detection import Detection
 from dsm_native.regions.consensus import warn_if_fragile
 from dsm_native.regions.kinds import choose_nodes
+from dsm_native.sync.channels import continue_numbering
 
 _CLOCKS = ("taken_at", "monotonic")
 STREAMED_BYTES_MIN = 1 << 20  # a smaller value is assembled in private memory first
+GATHERED_BYTES_MAX = 16 << 20  # of one stripe's records, which are counted before they are loaded
+
+
+def _corrupt_frame_error(reader: FrameReader, frame: Frame, cause: CorruptError) -> CorruptError:
+    return CorruptError(
+        f"corrupt checkpoint file {reader.name}: {cause}, at offset {frame.offset:,}; "
+        "use an earlier checkpoint or a backup"
+    )
 
 
 class Loader:
@@ -71,6 +80,8 @@ class Loader:
         self._fresh: dict[int, Marks] = {}
         self._generations = bytearray()
         self._value = ValueParts()
+        self._gathered: list[Frame] = []  # OBJECTS frames of one stripe
+        self._gathered_bytes = 0
         self._replica_counts: list[int] = []  # by region
         self._reloader: Reloader | None = None
         self._losses: dict[int, int] = {}
@@ -78,14 +89,18 @@ class Loader:
         self._end: Any = None  # the newest file's last frame
         self._caches: dict[int, tuple[bool, bool, float]] = {}  # see `Reloader.add_cache`
         self._shift = 0.0  # seconds to add to a saved time of the monotonic clock
+        self._saved_at = 0.0
         if "monotonic" in self.header:
             taken_at, monotonic = (readers[0].field(self.header, key, float) for key in _CLOCKS)
             self._shift = (time.monotonic() - monotonic) - (time.time() - taken_at)
+            self._saved_at = taken_at
 
     def fill(self, handle: Handle) -> None:
         """Load the complete checkpoint, or raise an exception."""
         self._handle = handle
         record_source(handle, self._readers[0].file)
+        if self.header.get("name") == handle.name:  # under another name, it is a new cluster
+            continue_numbering(handle, self._saved_at)
         arrays = ArrayLoader(handle, self.header["replicas"], self._readers[0])
         before = ""
         for index, reader in enumerate(self._readers):
@@ -128,16 +143,19 @@ class Loader:
         self, reader: FrameReader, frame: Frame, index: int, arrays: ArrayLoader
     ) -> None:
         kind = frame.kind
+        if self._gathered and (
+            kind not in (OBJECTS, VALUE)
+            or frame.subject != self._gathered[0].subject
+            or self._gathered_bytes > GATHERED_BYTES_MAX
+        ):
+            self._load_gathered(reader)
         if kind in (OBJECTS, VALUE, LIVE, GONE):
             if self._reloader is None:
                 raise reader.damaged("an object precedes the table of regions")
             try:
                 self._load_objects(reader, self._reloader, frame)
             except CorruptError as error:
-                raise CorruptError(
-                    f"corrupt checkpoint file {reader.name}: {error}, at offset {frame.offset:,}; "
-                    "use an earlier checkpoint or a backup"
-                ) from None
+                raise _corrupt_frame_error(reader, frame, error) from None
         elif kind == REGIONS and index == 0:
             self._create_regions(reader, frame)
         elif kind == GENS and index == 0:
@@ -154,6 +172,16 @@ class Loader:
         elif kind not in (REGIONS, GENS, TILES, SUMMARY, END):
             raise reader.damaged(f"unknown frame kind {kind}")
 
+    def _load_gathered(self, reader: FrameReader) -> None:
+        assert self._reloader is not None
+        frames, self._gathered, self._gathered_bytes = self._gathered, [], 0
+        stripe, payloads = frames[0].subject, [frame.payload for frame in frames]
+        records = b"".join(payloads) if len(payloads) > 1 else payloads[0]
+        try:
+            self._reloader.put(stripe, records, self._marks.get(stripe))
+        except CorruptError as error:
+            raise _corrupt_frame_error(reader, frames[0], error) from None
+
     def _load_value(self, reader: FrameReader, reloader: Reloader, frame: Frame) -> None:
         marks = self._marks.get(frame.subject)
         record = record_at(frame.payload, 0, False)
@@ -168,7 +196,8 @@ class Loader:
     def _load_objects(self, reader: FrameReader, reloader: Reloader, frame: Frame) -> None:
         stripe = frame.subject
         if frame.kind == OBJECTS:
-            reloader.put(stripe, frame.payload, self._marks.get(stripe))
+            self._gathered.append(frame)
+            self._gathered_bytes += len(frame.payload)
         elif frame.kind == VALUE:
             self._load_value(reader, reloader, frame)
         else:

@@ -3,6 +3,9 @@
 One machine cannot see whether a process on another is alive, so a lock expires when its holder is
 killed, stopped or disconnected for longer than the lease. The holder may not notice. Writes that
 depend on the lock should therefore pass `while_held=lock`.
+
+A waiter watches the key in etcd. It does not use the host's cluster, which may belong to a release
+with another segment layout.
 """
 
 from __future__ import annotations
@@ -18,19 +21,16 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Duration, parse_seconds
 from dsm_native._native.tasks.completion import Taken
 from dsm_native._typing import defer_imports
-from dsm_native.etcd.gateway import REQUEST_S, GoneError, seconds_left
+from dsm_native.etcd.gateway import REQUEST_S, GoneError, LostError, seconds_left
 from dsm_native.etcd.keyspace import encode_key, encode_value, to_base64
 from dsm_native.exceptions import (
-    LimitError,
     LockTimeoutError,
     NotOwnerError,
     OutcomeUnknownError,
-    ReplicaBehindError,
     StoreFullError,
     UnreachableError,
     UsageError,
     VersionConflictError,
-    WaitTimeoutError,
 )
 from dsm_native.regions.key_lock import limit_of
 
@@ -42,6 +42,8 @@ else:
 LEASE_S = 10
 ATTEMPT_S = 3 * REQUEST_S  # so that one attempt outlasts an election, even with a timeout of 0
 RECHECK_S = 5.0  # a waiter asks etcd this often, in case it has missed the release
+POLL_S = 0.25  # the same without a watch; also how soon a waiter notices a closed application
+WATCH_S_MIN = 0.01  # a shorter wait is over before a watch has started
 
 
 class EtcdLock(Taken):
@@ -168,14 +170,34 @@ class EtcdLock(Taken):
             return version if pair.get("lease") == lease else -version
 
     def _wait_for_release(self, version: int, seconds: float) -> None:
+        """Wait at most `seconds` until the holder's key, which has this version, is gone."""
+        deadline = time.monotonic() + seconds
+        if seconds < WATCH_S_MIN or not self._watch_release(version, deadline):
+            is_closed = self._region._application._gateway.closed
+            time.sleep(0 if is_closed else min(seconds_left(deadline), POLL_S))
+
+    def _watch_release(self, version: int, deadline: float) -> bool:
+        """Return True once the key is gone, or False if the time is over or the watch fails."""
         application = self._region._application
+        gateway, seconds = application._gateway, seconds_left(deadline)
+        slice_s = max(seconds / (seconds // POLL_S + 1), WATCH_S_MIN)
+        request = {"create_request": {"key": self._etcd_key, "filters": ["NOPUT"]}}
+
+        def keeps_waiting() -> bool:
+            return seconds_left(deadline) > slice_s / 2 and not gateway.closed
+
         try:
-            replica = application._open_replica(application._locks.name, "eventual")
-            replica.wait(self._address, newer_than=version, timeout=seconds)
-        except WaitTimeoutError:
-            pass
-        except (ReplicaBehindError, LimitError):  # without a usable replica, poll etcd
-            time.sleep(min(seconds, 1.0))
+            with gateway.watch(request, slice_s, keeps_waiting) as watch:
+                # The watch starts first. etcd serves one from an earlier revision after a delay.
+                messages = iter(watch)
+                if next(messages, {"canceled": True}).get("canceled"):
+                    return False
+                pair = application._locks._find(self._address, seconds_left(deadline), True)
+                if pair is None or int(pair["mod_revision"]) != version:
+                    return True
+                return bool(next(messages, {}).get("events"))
+        except (LostError, UnreachableError):  # the next attempt reports a lasting failure
+            return False
 
     async def acquire_async(self, timeout: Duration | None = None) -> bool:
         """Raise UsageError, because the lock belongs to a thread, which all coroutines share."""

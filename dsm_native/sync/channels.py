@@ -2,6 +2,10 @@
 
 csrc/channel/channel.h describes how messages are stored. Each reader has a private position, so a
 slow, stopped or killed reader delays no other process.
+
+Checkpoints hold no messages, so the stored numbers start at 1 after each restart. A restarted
+cluster adds an offset to the numbers that programs see. The offset comes from the wall clock, and
+grows faster than any channel's numbers, so a position from before the restart is below it.
 """
 
 from __future__ import annotations
@@ -23,14 +27,20 @@ from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.primitives.channel import HISTORY, SWEEP_S, ChannelCore, sweep
 from dsm_native._native.primitives.sync_limit import set_limit
 from dsm_native.attached import reattach_object
-from dsm_native.exceptions import DSMError, UsageError
+from dsm_native.exceptions import DSMError, LimitError, StoreFullError, UsageError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.sync import waiting
+from dsm_native.sync.atomics import Counter
 
 REGION = OWN_REGIONS + "channels"
 HISTORY_MAX = 1 << 30
 NUMBER_MAX = (1 << 44) - 1  # of a message, and of the milliseconds of a ttl
+POSITION_MAX = (1 << 63) - 1  # with the offset
 
+_OFFSET = OWN_REGIONS + "channel offset"  # a counter, which is 0 in a new cluster
+_OFFSET_EPOCH_S = 1_600_000_000
+_OFFSET_PER_S = 4_000_000  # JavaScript holds the positions exactly until the year 2091
+_LOOK_BACK = 10_000  # a program may subtract this much from a position; a restart takes longer
 _NONE = object()
 
 
@@ -70,7 +80,7 @@ class Channel(ChannelCore):
     def delete(self) -> None:
         """Release the name and discard the retained messages.
 
-        Opening the name again creates a new channel, whose numbers start at 1. Existing handles
+        Opening the name again creates a new channel, whose numbers start again. Existing handles
         continue with the old one, and get `MessagesLostError` if they had unread messages.
         """
         super().delete()
@@ -88,15 +98,27 @@ class Channel(ChannelCore):
             changes["ttl"] = old, self.ttl
         return changes
 
-    def _start_after(self, number: int) -> None:
+    def _start_after(self, position: int) -> None:
         oldest, last = self._span()
+        number = position - self._offset
         if number > last:
             raise UsageError(
-                f"cannot read channel {self.name!r} after message {number}: its newest message is "
-                f"{last}. The channel may have been deleted or have expired; pass after=0 to read "
-                "all that it retains"
+                f"cannot read channel {self.name!r} after message {position}: its newest message "
+                f"is {self._offset + last}. The channel may have been deleted or have expired; "
+                "pass after=0 to read all that it retains"
             )
-        self._seek(number or oldest - 1)
+        if position and number < -_LOOK_BACK:
+            raise UsageError(
+                f"cannot read channel {self.name!r} after message {position}: the cluster has "
+                "restarted since that message, and channels are not saved; pass after=0 to read "
+                "the messages that were sent after the restart"
+            )
+        self._seek(number if position and number >= 0 else oldest - 1)
+
+    def _continue_at(self, position: int) -> None:
+        """Take the position of a pickled reader, or start over if the channel was recreated."""
+        number = position - self._offset
+        self._seek(number if 0 <= number <= self._span()[1] else 0)
 
     def __iter__(self) -> Channel:
         return self
@@ -143,6 +165,25 @@ def _start_sweeper(handle: Handle) -> None:
         _sweeper.set(handle, _Sweeper(handle))
 
 
+def continue_numbering(handle: Handle, saved_at: float) -> None:
+    """Number the messages of a restored cluster above all that were sent before it."""
+    seconds = max(time.time(), saved_at, _OFFSET_EPOCH_S + 1) - _OFFSET_EPOCH_S
+    Counter(handle, _OFFSET).reset(int(min(seconds * _OFFSET_PER_S, POSITION_MAX // 2)))
+
+
+_offset: HandleSlot[int] = HandleSlot()
+
+
+def _read_offset(handle: Handle) -> int:
+    if (offset := _offset.peek(handle)) is None:
+        try:
+            offset = Counter(handle, _OFFSET).get()
+        except (LimitError, StoreFullError):  # so the counter does not exist
+            offset = 0
+        _offset.set(handle, offset)
+    return offset
+
+
 def parse_history(history: Count | None) -> int | None:
     """Return the `history` setting as an int, or None if it is omitted."""
     return None if history is None else check_count("history", history, 1, HISTORY_MAX)
@@ -164,4 +205,13 @@ def open_channel(
     channel = Channel(cached_region(handle, REGION), name, history or HISTORY, ttl_ms or 0)
     if ttl_ms or channel._ttl_ms:
         _start_sweeper(handle)
+    return channel
+
+
+def open_public_channel(
+    handle: Handle, name: str, history: int | None = None, ttl_ms: int | None = None
+) -> Channel:
+    """Return a reader for a program, whose numbers are not reused after a restart."""
+    channel = open_channel(handle, name, history, ttl_ms)
+    channel._offset = _read_offset(handle)
     return channel

@@ -5,6 +5,7 @@
 
 #include "os_sim.h"
 #include "../../csrc/stripe/stripe.h"
+#include "../../csrc/stripe/table_growth.h"
 #include "check_main.h"
 #include "fixture.h"
 #include "../../csrc/object/stripe_lock.h"
@@ -71,6 +72,48 @@ static void test_tombstones_are_swept(void) {
   CHECK_EQUAL(fixture_used_pages(&self), 0);
 }
 
+static uint32_t home_of(uint64_t number, uint32_t slots) {
+  fixture_key key;
+  fixture_key_make(&self, &key, number);
+  return dsm_slot_home(key.key.hash, slots);
+}
+
+static int compare_homes(const void *left, const void *right) {
+  uint32_t a = home_of(*(const uint64_t *)left, UINT32_MAX);
+  uint32_t b = home_of(*(const uint64_t *)right, UINT32_MAX);
+  return (a > b) - (a < b);
+}
+
+static uint32_t distance_of(uint64_t number) {
+  fixture_key key;
+  dsm_route route;
+  dsm_table table;
+  dsm_found found;
+  fixture_key_make(&self, &key, number);
+  CHECK_EQUAL(dsm_stripe_take(&self.call, 0, &route), DSM_OK);
+  CHECK_EQUAL(dsm_table_read(&self.call, route.nodes[0], 0, &table), DSM_OK);
+  CHECK_EQUAL(dsm_table_probe(&self.call, route.nodes[0], 0, &table, &key.key, &found), DSM_OK);
+  dsm_stripe_drop(&self.call, 0, &route);
+  return dsm_table_distance(&table, key.key.hash, found.slot);
+}
+
+/* A listing has this order. Without early growth, the mean distance would exceed 1,000 slots. */
+static void test_keys_in_slot_order_have_short_probes(void) {
+  static uint64_t keys[KEYS];
+  uint64_t distances = 0;
+  for (uint64_t key = 0; key < KEYS; key++) keys[key] = key;
+  qsort(keys, KEYS, sizeof *keys, compare_homes);
+  for (unsigned i = 0; i < KEYS; i++) {
+    CHECK_EQUAL(fixture_put(&self, keys[i], keys[i], 16), DSM_OK);
+    distances += distance_of(keys[i]);
+  }
+  CHECK(distances < 20 * KEYS);
+  CHECK(capacity() < 3 * KEYS);
+  fixture_check_clean(&self);
+  for (uint64_t key = 0; key < KEYS; key++) CHECK_EQUAL(fixture_delete(&self, key), DSM_OK);
+  CHECK_EQUAL(fixture_used_pages(&self), 0);
+}
+
 /* A reader or writer that finds a corrupt table word rebuilds the table from the objects. */
 static void test_a_corrupt_table_word(void) {
   CHECK_EQUAL(fixture_put(&self, 1, 1, 16), DSM_OK);
@@ -99,6 +142,7 @@ int main(void) {
   self = fixture_create(&shape);
   test_the_table_grows_and_is_freed();
   test_tombstones_are_swept();
+  test_keys_in_slot_order_have_short_probes();
   test_a_corrupt_table_word();
   fixture_close(&self, true);
   dsm_sim_stop();

@@ -230,6 +230,33 @@ def test_locks(application, other, monkeypatch):
     assert fences == sorted(set(fences))
 
 
+def test_waiting_for_a_lock_needs_no_cluster_on_the_host(direct, monkeypatch):
+    """Another release may own that cluster. Only the watch can end this wait in time."""
+
+    def refuse(name):
+        raise dsm.LayoutError(f"cluster {name!r} belongs to another release")
+
+    def acquire():
+        with direct.lock("nightly") as held:
+            return held.fence
+
+    def find(*arguments):
+        pair = original(*arguments)
+        is_watching.set()
+        return pair
+
+    is_watching, original = threading.Event(), direct._locks._find
+    monkeypatch.setattr(direct, "_open_host", refuse)
+    monkeypatch.setattr(direct._locks, "_find", find)
+    monkeypatch.setattr(lock, "RECHECK_S", 3600)
+    monkeypatch.setattr(lock, "POLL_S", 3600)
+    with ThreadPoolExecutor(1) as pool:
+        with direct.lock("nightly") as held:
+            fence, waiter = held.fence, pool.submit(acquire)
+            assert is_watching.wait(60)
+        assert waiter.result(60) > fence
+
+
 def test_lock_is_lost_when_its_lease_expires(application, monkeypatch):
     """The lease is no longer renewed, as if the process had been stopped."""
     monkeypatch.setattr(lock, "LEASE_S", 1)

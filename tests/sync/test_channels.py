@@ -10,7 +10,7 @@ import shutil
 
 import pytest
 from children import Child, forever
-from processes import eventually
+from processes import await_removal, eventually
 
 import dsm_native as dsm
 from dsm_native.regions.hidden import cached_region
@@ -216,3 +216,36 @@ def test_overtaken_thread_of_a_shared_reader_gets_the_next_message(open_channel)
     MEANWHILE.append(lambda: got.append(news.get()))  # as another thread would
     got.append(news.get())
     assert got == ["first", "second"]
+
+
+def test_position_from_before_a_restart_is_refused(name, tmp_path):
+    """The last restart has the same checkpoint as the one before it."""
+    positions, pickles = [], []
+    for _ in range(3):
+        with dsm.open(name, data_dir=tmp_path) as cluster:
+            news = cluster.channel("news")
+            start = news.position
+            numbers = [news.put(number) for number in range(10)]
+            assert numbers == list(range(start + 1, start + 11))
+            assert (start == 0) == (not positions)
+            for position in positions:
+                with pytest.raises(dsm.UsageError, match="restarted since that message"):
+                    cluster.channel("news", after=position)
+            assert [pickle.loads(old).get() for old in pickles] == [0] * len(pickles)
+            for after in (0, start, max(0, numbers[-1] - 100)):
+                assert cluster.channel("news", after=after).get() == 0
+            reader = cluster.channel("news", after=numbers[2])
+            assert (reader.get(), reader.position) == (3, numbers[3])
+            positions.append(reader.position)
+            pickles.append(pickle.dumps(reader))
+            assert pickle.loads(pickles[-1]).get() == 4
+        await_removal(name)
+    assert positions == sorted(positions)
+    assert positions[-1] < 2**53
+
+
+def test_cluster_that_is_restored_under_another_name_starts_at_one(cluster, tmp_path):
+    cluster.channel("news").put("old")
+    cluster.checkpoint(tmp_path)
+    with dsm.restore(tmp_path) as restored:
+        assert restored.channel("news").put("new") == 1

@@ -1,4 +1,4 @@
-# Loads the objects of a checkpoint into a cluster, one frame at a time and without the GIL.
+# Loads the objects of a checkpoint into a cluster, one stripe at a time and without the GIL.
 cimport cython
 from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytes cimport PyBytes_AS_STRING
@@ -36,6 +36,7 @@ cdef extern from "checkpoint/reload.h" nogil:
         uint64_t gone_count
         bint lost_only
         bint absent_only
+        bint is_full
         uint64_t objects
         uint64_t value_bytes
     dsm_status dsm_reload_objects(dsm_call *call, dsm_reload *reload, const uint8_t *payload,
@@ -118,7 +119,7 @@ cdef class Reloader:
     cdef readonly uint64_t objects
     cdef readonly uint64_t value_bytes
     cdef readonly bint refused
-    cdef bint lost_only, absent_only
+    cdef bint lost_only, absent_only, is_full
     cdef dsm_reload_cache **caches
 
     def __cinit__(self, Handle handle, replicas, bint lost_only=False, bint absent_only=False):
@@ -160,6 +161,7 @@ cdef class Reloader:
         reload.stripe = <uint32_t>stripe
         reload.replicas = self.replicas
         reload.lost_only, reload.absent_only = self.lost_only, self.absent_only
+        reload.is_full = self.is_full
         reload.objects = reload.value_bytes = 0
         reload.source = NULL
         reload.marks = NULL
@@ -178,6 +180,7 @@ cdef class Reloader:
         return live is None or reload.mark_count > 0
 
     cdef finish(self, dsm_status status, dsm_call *call, dsm_reload *reload):
+        self.is_full = reload.is_full
         self.objects += reload.objects
         self.value_bytes += reload.value_bytes
         self.refused = status != DSM_OK and (status != DSM_CORRUPT or call.fault.node >= 0)
@@ -186,7 +189,7 @@ cdef class Reloader:
         raise_for(status, call, "restore")
 
     def put(self, uint64_t stripe, payload, marks=None):
-        """Load the records of a verified OBJECTS payload that the `Marks` admit."""
+        """Load the records of verified OBJECTS payloads that the `Marks` admit."""
         cdef Call call = Call(self.handle)
         cdef dsm_reload reload
         cdef dsm_status status

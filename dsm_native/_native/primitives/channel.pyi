@@ -13,6 +13,7 @@ SWEEP_S: float
 
 @disjoint_base
 class ChannelCore(SyncCore):
+    _offset: int
     _ttl_ms: int
     def __init__(self, messages: RegionCore, name: str, history: int, ttl_ms: int) -> None: ...
     @property

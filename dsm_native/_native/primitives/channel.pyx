@@ -87,6 +87,7 @@ cdef class ChannelCore(SyncCore):
 
     cdef RegionCore messages
     cdef uint64_t read  # the number of the last message that was read or missed
+    cdef public uint64_t _offset  # `put` and `position` add it to the stored numbers
 
     def __init__(self, RegionCore messages, str name, uint64_t history, uint64_t ttl_ms):
         global sweep_cursor
@@ -114,7 +115,7 @@ cdef class ChannelCore(SyncCore):
             message: Any value that a region accepts. It is copied.
 
         Returns:
-            The number of the message. The first one has the number 1.
+            The number of the message. In a new cluster, the first one has the number 1.
 
         Raises:
             StoreFullError: If there is no memory for the message.
@@ -129,11 +130,11 @@ cdef class ChannelCore(SyncCore):
         if keep is NotImplemented:
             plain.length = encode_record(message, record)
             if plain.length == 0:
-                return self.put_object(message)
+                return self._offset + self.put_object(message)
             plain.codec = CODEC_PICKLE
             plain.parts[0] = dsm_part(&record[0], plain.length)
         value = dsm_value(&plain.parts[0], 1, plain.codec, plain.length)
-        return self.put_value(&value)
+        return self._offset + self.put_value(&value)
 
     cdef uint64_t put_object(self, object message) except 0:
         cdef dsm_value value
@@ -288,7 +289,7 @@ cdef class ChannelCore(SyncCore):
         return self.span().last != self.read
 
     def _empty_error(self):
-        return QueueEmptyError(f"channel {self.name!r} has no message after number {self.read}")
+        return QueueEmptyError(f"channel {self.name!r} has no message after number {self.position}")
 
     def _seek(self, uint64_t position):
         self.read = position
@@ -298,7 +299,7 @@ cdef class ChannelCore(SyncCore):
     @property
     def position(self):
         """The number of the last message that this reader has read or missed."""
-        return self.read
+        return self._offset + self.read
 
     @property
     def history(self):
