@@ -304,6 +304,7 @@ INDIRECT = "The row of another method runs the same code."
 
 # Public methods without a row. Names are separated by blanks, and may have shell wildcards.
 REASONS = {
+    "FrozenDict.default_factory": ONCE,
     "FrozenDict.elements": ONCE,
     "FrozenDict.most_common": ONCE,
     "FrozenDict.total": ONCE,
@@ -319,6 +320,7 @@ REASONS = {
     "ActorFuture.interrupt DetachedExecutor.at": REFUSED,
     "Frozen*.__setitem__ Frozen*.__delitem__ Frozen*.*update Frozen*.pop* Frozen*.clear": REFUSED,
     "Frozen*.add Frozen*.append Frozen*.discard Frozen*.extend Frozen*.insert": REFUSED,
+    "FrozenDict.move_to_end": REFUSED,
     "Frozen*.remove Frozen*.reverse Frozen*.setdefault Frozen*.sort": REFUSED,
     "ActorFuture.set_* DetachedFuture.set_*": INDIRECT,
     "Pool.__enter__ Pool.close Pool.join Pool.terminate Pool.Process": ONCE,

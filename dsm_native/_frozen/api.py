@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
-from typing import Any, TypeVar, overload
+from collections.abc import Iterable
+from typing import Any, Literal, TypeVar, overload
 
+from dsm_native._base.threads import importing
 from dsm_native._frozen.images import move_to_file
 from dsm_native._frozen.objects import freeze_object
 from dsm_native._native.frozen.frozen import (
@@ -18,6 +20,7 @@ from dsm_native._native.frozen.frozen import (
     open_view,
     thaw_view,
 )
+from dsm_native.exceptions import ArgumentTypeError, UsageError
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -27,14 +30,14 @@ _WRITTEN_TYPES = NATIVE_TYPES - {str, bytes}
 
 
 @overload
-def freeze(value: dict[K, T]) -> FrozenDict[K, T]: ...
+def freeze(value: dict[K, T], *, attributes: Literal[False] = False) -> FrozenDict[K, T]: ...
 @overload
-def freeze(value: list[T]) -> FrozenList[T]: ...
+def freeze(value: list[T], *, attributes: Literal[False] = False) -> FrozenList[T]: ...
 @overload
-def freeze(value: set[T] | frozenset[T]) -> FrozenSet[T]: ...
+def freeze(value: set[T] | frozenset[T], *, attributes: Literal[False] = False) -> FrozenSet[T]: ...
 @overload
-def freeze(value: T) -> T: ...
-def freeze(value: Any) -> Any:
+def freeze(value: T, *, attributes: bool = False, exclude: Iterable[str] = ()) -> T: ...
+def freeze(value: Any, *, attributes: bool = False, exclude: Iterable[str] = ()) -> Any:
     """Copy a value into shared memory, where all processes read that one copy.
 
     A dict, list or set becomes a read-only view, and so do those in it. Any other object keeps its
@@ -43,6 +46,10 @@ def freeze(value: Any) -> Any:
 
     Args:
         value: Anything that can be pickled. It stays unchanged.
+        attributes: Whether to share the containers in an object too. Each container of at least
+            1,000 items then becomes a view, at any depth, unless it holds a mutable instance.
+            All else stays an ordinary private object with shared arrays.
+        exclude: The names of attributes that stay private and writable, at any depth.
 
     Returns:
         A `FrozenDict`, `FrozenList` or `FrozenSet`, or an object of the value's own type.
@@ -52,7 +59,11 @@ def freeze(value: Any) -> Any:
         ValueTypeError: If a container contains itself, or a part cannot be pickled.
         NestingTooDeepError: If containers are nested more than 1,000 levels deep.
         MemoryError: If the copy exceeds the available memory.
+        UsageError: If `exclude` names no attribute in the value, or `attributes` is False.
     """
+    names = check_options(attributes, exclude)
+    if attributes and (names or not isinstance(value, View)):
+        return _freeze_attributes(value, names)
     if isinstance(value, View):
         (image, *place), is_root = locate_view(value)
         return open_view(move_to_file(image), *place) if is_root else freeze_value(value)
@@ -61,6 +72,38 @@ def freeze(value: Any) -> Any:
     if type(value) in _WRITTEN_TYPES:
         return freeze_value(value)
     return freeze_object(value)
+
+
+def check_options(attributes: bool, exclude: Iterable[str]) -> tuple[str, ...]:
+    """Raise UsageError unless the options of `freeze` are valid. Return the sorted names."""
+    if not isinstance(attributes, bool):
+        raise ArgumentTypeError(
+            f"cannot freeze with attributes={attributes!r}: it is no bool; pass True, and name "
+            "the attributes that must stay private in exclude"
+        )
+    is_one = isinstance(exclude, str) or not isinstance(exclude, Iterable)
+    names = (exclude,) if is_one else tuple(exclude)
+    if not all(isinstance(name, str) for name in names):
+        raise ArgumentTypeError(
+            f"cannot freeze with exclude={exclude!r}: a name is no string; pass attribute names"
+        )
+    if names and not attributes:
+        raise UsageError("cannot freeze with exclude: no attribute is frozen; pass attributes=True")
+    return tuple(sorted({*map(str, names)}))
+
+
+def _freeze_attributes(value: Any, exclude: tuple[str, ...]) -> Any:
+    with importing:
+        from dsm_native._frozen.attributes import AttributeFreezer
+
+    freezer = AttributeFreezer(exclude)
+    result = freeze_object(value, freezer.copy)
+    if freezer.unknown:
+        raise UsageError(
+            f"cannot freeze the {type(value).__name__}: no instance in it has the attribute "
+            f"{' or '.join(map(repr, sorted(freezer.unknown)))}; correct the names in exclude"
+        )
+    return result
 
 
 def _freeze_items(items: tuple[Any, ...]) -> tuple[Any, ...]:

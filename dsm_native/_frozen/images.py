@@ -130,6 +130,25 @@ def warn_decoded(kind: type) -> None:
     )
 
 
+def warn_rebuilt(kind: type) -> None:
+    """Report that a program reads the same large pandas object from a container again."""
+    warn(
+        "each read of a %s in a frozen container creates it again, and a lookup then rebuilds its "
+        "whole index; keep it in a variable, or use freeze(value, attributes=True)",
+        kind.__name__,
+        once=("decoded", kind),
+    )
+
+
+def warn_dropped_default() -> None:
+    """Report a `defaultdict` that is stored as a dict."""
+    warn(
+        "freeze() drops the default of a defaultdict, so a missing key raises KeyError; freeze "
+        "dict(value) to accept that, or pass attributes=True to retain the default",
+        once="dropped default",
+    )
+
+
 def warn_empty_json() -> None:
     """Report that pandas is about to omit the items of a frozen container."""
     warn(

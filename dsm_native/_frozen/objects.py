@@ -11,8 +11,9 @@ import io
 import pickle
 import sys
 import weakref
+from collections.abc import Callable
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
 from dsm_native._native import containers, upstream
@@ -38,11 +39,20 @@ def prepare(value: Any) -> Any:
     return value
 
 
+class Copy(NamedTuple):
+    """A copy of an object, and the sizes of its private and shared parts."""
+
+    value: Any
+    pickled_bytes: int
+    moved: list[tuple[Any, int]]  # the result of `move_arrays`
+    image_bytes: int = 0
+
+
 class _Part:
     """Stands in the pickle for a call that returns the part with an index."""
 
 
-class _Splitter(pickle.Pickler):
+class Splitter(pickle.Pickler):
     """Pickles an object, and sets its arrays, buffers, definitions and frozen containers aside."""
 
     def __init__(self, file: io.BytesIO) -> None:
@@ -69,7 +79,9 @@ class _Splitter(pickle.Pickler):
         return _Part, (len(self.parts) - 1,)
 
 
-class _Joiner(pickle.Unpickler):
+class Joiner(pickle.Unpickler):
+    """Unpickles the output of a `Splitter`, given its parts."""
+
     parts: list[Any]
 
     def find_class(self, module: str, name: str) -> Any:
@@ -77,11 +89,11 @@ class _Joiner(pickle.Unpickler):
         return self.parts.__getitem__ if found is _Part else found
 
 
-def freeze_object(value: Any) -> Any:
+def freeze_object(value: Any, copy_with_views: Callable[[Any], Copy] | None = None) -> Any:
     """Return the frozen copy, and log a warning if most of it remains private."""
     name = type(value).__name__
     try:
-        result, private_bytes, moved = copy_object(value, moves_arrays=True)
+        copy = copy_with_views(value) if copy_with_views else copy_object(value, moves_arrays=True)
     except (MemoryError, SystemCallError):
         raise
     except Exception as error:
@@ -91,31 +103,36 @@ def freeze_object(value: Any) -> Any:
             f"cannot freeze the {name}: it cannot be pickled with read-only arrays ({error}); "
             f"{remedy}"
         ) from error
+    result, private_bytes, moved, image_bytes = copy
     # Some objects copy the arrays from which they are unpickled, as scikit-learn's trees do.
     shared_bytes = sum(size for owner, size in moved if owner() is not None)
     private_bytes += sum(size for _, size in moved) - shared_bytes
+    shared_bytes += image_bytes
     if private_bytes > max(shared_bytes, COPIED_BYTES_WARNING):
+        remedy = "pass attributes=True to share its dicts, lists and sets"
+        if copy_with_views:
+            remedy = "store its data in large dicts, lists or sets without mutable instances"
         warn(
             "freeze() shares only %.1f of the %.1f MB of this %s, and each process copies the "
-            "rest; freeze its data as dicts, lists or arrays, and avoid the dtype object",
-            shared_bytes / 1e6, (shared_bytes + private_bytes) / 1e6, name,
-            once=("mostly private", type(value)),
+            "rest; %s, and avoid the dtype object",
+            shared_bytes / 1e6, (shared_bytes + private_bytes) / 1e6, name, remedy,
+            once=("mostly private", type(value), remedy),
         )  # fmt: skip
     return result
 
 
-def copy_object(value: Any, *, moves_arrays: bool) -> tuple[Any, int, list[tuple[Any, int]]]:
-    """Return the copy, the length of its pickle, and the result of `_move_to_file`."""
-    splitter = _Splitter(file := io.BytesIO())
+def copy_object(value: Any, *, moves_arrays: bool) -> Copy:
+    """Return a copy that has the same arrays, or copies of them in a memory file."""
+    splitter = Splitter(file := io.BytesIO())
     splitter.dump(value)
-    moved = _move_to_file(splitter) if moves_arrays else []
+    moved = move_arrays(splitter) if moves_arrays else []
     file.seek(0)
-    joiner = _Joiner(file, buffers=splitter.buffers)
+    joiner = Joiner(file, buffers=splitter.buffers)
     joiner.parts = splitter.parts
-    return joiner.load(), file.tell(), moved
+    return Copy(joiner.load(), file.tell(), moved)
 
 
-def _move_to_file(splitter: _Splitter) -> list[tuple[Any, int]]:
+def move_arrays(splitter: Splitter) -> list[tuple[Any, int]]:
     """Replace the arrays and buffers by copies. Return the weak owner and the size of each."""
     parts, buffers = splitter.parts, splitter.buffers
     sizes = [parts[index].nbytes for index in splitter.arrays]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import concurrent.futures
 import copy
 import dataclasses
 import datetime
@@ -184,6 +185,80 @@ def test_repeated_parts_are_stored_and_thawed_once():
     assert operator.is_(*dsm.thaw(part[0]))
     lines = (json.dumps({"k" * 40: number, "kind": "v" * 40}) for number in range(10_000))
     assert len(pickle.dumps(dsm.FrozenList(map(json.loads, lines)))) < 200_000
+
+
+def test_parts_that_several_views_have_in_common_stay_one_object():
+    edge = {"weight": 1}
+    forward, backward = dsm.freeze([{"a": {"b": edge}}, {"b": {"a": edge}}])
+    parts = [forward, backward, forward["a"], dsm.freeze([[0, [1]]])[0]]
+    parts += [parts[-1][1:], parts[-1][:]]
+    for private in dsm.thaw(Box(parts)).content, dsm.thaw(dsm.freeze(parts)):
+        assert private[0]["a"]["b"] is private[1]["b"]["a"]
+        assert private[0]["a"] is private[2]
+        assert private[3][1] is private[4][0]
+    assert dsm.thaw([forward])[0]["a"] is not dsm.thaw([forward])[0]["a"]
+
+
+def test_a_dropped_default_is_reported_once(caplog, monkeypatch):
+    monkeypatch.setattr("dsm_native._base.log._reported", {})
+    dsm.freeze(collections.defaultdict(None, a=1))
+    assert not caplog.records
+    for _ in range(2):
+        with pytest.raises(KeyError):
+            dsm.freeze([collections.defaultdict(int)])[0]["a"]
+    assert caplog.text.count("drops the default") == 1
+
+
+def test_a_large_frame_that_is_read_again_is_reported_once(caplog, monkeypatch):
+    pd = pytest.importorskip("pandas")
+    monkeypatch.setattr("dsm_native._base.log._reported", {})
+    frames = dsm.freeze([pd.DataFrame({"a": np.arange(count)}) for count in (9, 50_000, 50_000)])
+    boxes = dsm.freeze([Box(np.arange(50_000))])
+    assert [len(frames[index]) for index in (0, 0, 1, 2)] == [9, 9, 50_000, 50_000]
+    assert len(boxes[0].content) == len(boxes[0].content)
+    assert not caplog.records
+    assert frames[1].equals(frames[1])
+    assert caplog.text.count("each read of a DataFrame") == 1
+
+
+def test_threads_read_more_kinds_of_records_than_have_cached_keys():
+    plain = [{f"{name} {number % 300}": number for name in "abc"} for number in range(6000)]
+    frozen = dsm.freeze(plain)
+
+    def read_records(convert):
+        return [*map(convert, frozen)] == plain
+
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        converters = dsm.thaw, dict, copy.copy, lambda it: dict(it.items())
+        assert all(pool.map(read_records, converters * 2))
+
+
+def test_text_of_any_length_is_read_with_a_wide_character_at_any_place():
+    plain = ["a" * before + middle + "b" * after
+             for before in range(50) for after in range(10) for middle in ("", "é")]  # fmt: skip
+    frozen = dsm.freeze(plain)
+    assert [*frozen] == plain
+    assert [text.isascii() for text in frozen] == [text.isascii() for text in plain]
+
+
+@pytest.mark.parametrize("stored", SPECIAL_KEYS, ids=lambda key: type(key).__name__)
+def test_a_list_is_searched_by_equality(stored):
+    frozen = dsm.freeze(plain := [stored])
+    for value in 1, -1, 2**59, 2**64 - 1, 200, True, "a", "", "é", "GET", None:
+        for search in operator.contains, lambda items, value: items.count(value):
+            assert outcome(search, frozen, value) == outcome(search, plain, value)
+
+
+@pytest.mark.parametrize("name", ["keys", "values", "items"])
+def test_the_parts_of_a_dict_are_collections_and_can_be_pickled(name):
+    part, plain = (getattr(it, name)() for it in (dsm.freeze({1: 2}), {1: 2}))
+    assert isinstance(part, getattr(collections.abc, f"{name.title()}View"))
+    assert [*pickle.loads(pickle.dumps(part))] == [*copy.copy(part)] == [*plain]
+    if name != "values":
+        for function in [*COMPARISONS, operator.and_, operator.or_, operator.sub, operator.xor]:
+            for other in {1}, {(1, 2), 3}, set():
+                assert function(part, other) == function(plain, other)
+                assert function(other, part) == function(other, plain)
 
 
 def test_errors_give_the_path():

@@ -36,7 +36,7 @@ def test_a_view_verifies_the_blocks_that_it_reads():
 def test_only_the_documented_version_is_read():
     assert load_frozen(seal(*list_samples())) == VALUE
     with pytest.raises(dsm.NewerFormatError):
-        load_frozen(seal(*list_samples(), version=2))
+        load_frozen(seal(*list_samples(), version=3))
 
 
 @pytest.mark.long

@@ -9,21 +9,46 @@ cdef inline bint is_counter(object value) except -1:
 
 @cython.final
 @cython.internal
-cdef class CounterMethod:
-    """A read method of `Counter`, which only a frozen counter has."""
+cdef class SubclassMember:
+    """A method or property that a view has only if it was one of these subclasses of dict."""
 
-    cdef object function
+    cdef object member, name
+    cdef tuple kinds
 
-    def __init__(self, function):
-        self.function = function
+    def __init__(self, name, member, *kinds):
+        self.name, self.member, self.kinds = name, member, kinds
 
     def __get__(self, view, kind):
         if view is None:
-            return self.function
-        if not is_counter(view):
-            raise AttributeError(f"cannot use {self.function.__name__}(): this FrozenDict was not "
-                                 "a Counter; freeze a Counter")
-        return MethodType(self.function, view)
+            return self.member
+        if view.__class__ not in self.kinds:
+            raise AttributeError(f"cannot use {self.name}: this FrozenDict does not stand for a "
+                                 f"{self.kinds[0].__name__}")
+        if isinstance(self.member, property):
+            return self.member.fget(view)
+        return MethodType(self.member, view)
+
+
+cdef dict empty_views = {}  # by factory
+
+
+def _get_factory(View view not None):
+    return DICT_CLASSES[read_dict_class(view.image, &view.row)]
+
+
+def _read_missing(View view not None, key):
+    """Return the value for an absent key, without adding it."""
+    cdef unsigned tag = view.word & TAG_MASK
+    if tag == COUNTER:
+        return 0
+    factory = _get_factory(view) if tag == OTHER_DICT else None
+    if factory is None or factory is OrderedDict:
+        raise KeyError(key)
+    if factory is not list and factory is not set and factory is not dict:
+        return factory()
+    if factory not in empty_views:
+        empty_views[factory] = freeze_value(factory(), True)
+    return empty_views[factory]
 
 
 @cython.final
@@ -55,9 +80,9 @@ cdef class FrozenDict(View):
         cdef int64_t index = find_key(self, key)
         if index >= 0:
             return self.item_at(index)
-        if self.word & TAG_MASK == COUNTER:
-            return 0
-        raise KeyError(key)
+        if self.word & TAG_MASK == DICT:
+            raise KeyError(key)
+        return _read_missing(self, key)
 
     def get(self, key, default=None):
         """Return the key's value, or `default` if the key is absent."""
@@ -76,20 +101,29 @@ cdef class FrozenDict(View):
 
     def keys(self):
         """Return a set-like view of the keys."""
-        return _FrozenKeys(self)
+        return attach_part(_FrozenKeys.__new__(_FrozenKeys), self, KEYS)
 
     def values(self):
         """Return a view of the values."""
-        return _FrozenValues(self)
+        return attach_part(_FrozenValues.__new__(_FrozenValues), self, VALUES)
 
     def items(self):
         """Return a set-like view of the pairs."""
-        return _FrozenItems(self)
+        return attach_part(_FrozenItems.__new__(_FrozenItems), self, ITEMS)
 
     def copy(self):
         """Return a `dict` with the same items. Containers among the values stay frozen."""
-        items = dict(iterate(self, ITEMS, 1))
-        return Counter(items) if self.word & TAG_MASK == COUNTER else items
+        cdef Shape shape = find_shape(self.image, &self.table)
+        cdef dict items
+        if shape is None:
+            items = dict(iterate(self, ITEMS, 1))
+        else:
+            items = PyDict_Copy(shape.template)
+            for index in range(self.length):
+                items[shape.keys[index]] = self.item_at(index)
+        if self.image is None:
+            return items
+        return convert_dict(self.image, self.word & TAG_MASK, &self.row, items)
 
     def __eq__(self, other):
         if not isinstance(other, (dict, FrozenDict)):
@@ -102,6 +136,9 @@ cdef class FrozenDict(View):
         if len(other) != self.length:
             return False
         if not self.is_same(other):
+            if self.word & TAG_MASK == OTHER_DICT and self.__class__ is OrderedDict:
+                if isinstance(other, OrderedDict) and list(self) != list(other):
+                    return False
             for key, value in other.items():
                 if not has_item(self, key, value):
                     return False
@@ -125,10 +162,12 @@ cdef class FrozenDict(View):
         refuse_write(self)
 
     clear = pop = popitem = setdefault = update = WriteMethod()
-    __missing__ = CounterMethod(Counter.__missing__)
-    elements = CounterMethod(Counter.elements)
-    most_common = CounterMethod(Counter.most_common)
-    total = CounterMethod(Counter.total)
+    __missing__ = SubclassMember("__missing__", _read_missing, Counter, defaultdict)
+    default_factory = SubclassMember("default_factory", property(_get_factory), defaultdict)
+    elements = SubclassMember("elements()", Counter.elements, Counter)
+    most_common = SubclassMember("most_common()", Counter.most_common, Counter)
+    move_to_end = SubclassMember("move_to_end()", WriteMethod(), OrderedDict)
+    total = SubclassMember("total()", Counter.total, Counter)
 
 
 cdef bint has_item(View view, object key, object value) except -1:
@@ -136,40 +175,108 @@ cdef bint has_item(View view, object key, object value) except -1:
     return index >= 0 and PyObject_RichCompareBool(view.item_at(index), value, Py_EQ)
 
 
-class _DictPart:
-    __slots__ = ()
+@cython.no_gc
+cdef class _DictPart:
+    cdef FrozenDict view
+    cdef int kind
+
+    cdef inline FrozenDict get_view(self):
+        if self.view is None:
+            raise TypeError(f"cannot use the {type(self).__name__}: it belongs to no FrozenDict")
+        return self.view
+
+    def __len__(self):
+        return self.get_view().length
 
     def __iter__(self):
-        return iterate(self._mapping, self._kind, 1)
+        return iterate(self.get_view(), self.kind, 1)
 
     def __reversed__(self):
-        return iterate(self._mapping, self._kind, -1)
+        return iterate(self.get_view(), self.kind, -1)
+
+    def __repr__(self):
+        return f"{type(self).__name__}({self.view!r})"
 
     def __str__(self):
-        if self._kind == KEYS:
+        if self.kind == KEYS:
             return f"dict_keys({[*map(deepcopy, self)]})"
-        items = decode_view(<View?>self._mapping, True)
-        return str(items.values() if self._kind == VALUES else items.items())
+        items = decode_view(self.get_view(), True)
+        return str(items.values() if self.kind == VALUES else items.items())
+
+    def __reduce__(self):
+        return copyreg.__newobj__, (type(self),), (None, {"_mapping": self.view})
+
+    def __setstate__(self, state):
+        # Stored pickles have these class names and this state.
+        kind = {_FrozenKeys: KEYS, _FrozenItems: ITEMS}.get(type(self), VALUES)
+        if self.view is None:
+            attach_part(self, state[1]["_mapping"], kind)
 
     @property
     def mapping(self):
-        return self._mapping
+        return self.view
 
 
-class _FrozenKeys(_DictPart, abc.KeysView):
-    __slots__ = ()
-    _kind = KEYS
+cdef inline _DictPart attach_part(_DictPart part, FrozenDict view, int kind):
+    part.view, part.kind = view, kind
+    return part
 
 
-class _FrozenValues(_DictPart, abc.ValuesView):
-    __slots__ = ()
-    _kind = VALUES
+@cython.final
+@cython.no_gc
+cdef class _FrozenValues(_DictPart):
+    def __contains__(self, value):
+        return value in iterate(self.get_view(), VALUES, 1)
 
 
-class _FrozenItems(_DictPart, abc.ItemsView):
-    __slots__ = ()
-    _kind = ITEMS
+@cython.no_gc
+cdef class _SetPart(_DictPart):
+    """Has the operations of `abc.Set`, from which a compiled class cannot inherit."""
 
+    def _from_iterable(self, items):
+        return set(items)
+
+    def isdisjoint(self, other):
+        return abc.Set.isdisjoint(self, other)
+
+    def __richcmp__(self, other, int operation):
+        return compare_sets(self, other, operation)
+
+    def __and__(self, other):
+        return abc.Set.__and__(self, other)
+
+    def __rand__(self, other):
+        return abc.Set.__and__(self, other)
+
+    def __or__(self, other):
+        return abc.Set.__or__(self, other)
+
+    def __ror__(self, other):
+        return abc.Set.__or__(self, other)
+
+    def __sub__(self, other):
+        return abc.Set.__sub__(self, other)
+
+    def __rsub__(self, other):
+        return abc.Set.__rsub__(self, other)
+
+    def __xor__(self, other):
+        return abc.Set.__xor__(self, other)
+
+    def __rxor__(self, other):
+        return abc.Set.__xor__(self, other)
+
+
+@cython.final
+@cython.no_gc
+cdef class _FrozenKeys(_SetPart):
+    def __contains__(self, key):
+        return find_key(self.get_view(), key) >= 0
+
+
+@cython.final
+@cython.no_gc
+cdef class _FrozenItems(_SetPart):
     def __contains__(self, item):
         is_pair = isinstance(item, tuple) and len(item) == 2
-        return is_pair and has_item(self._mapping, item[0], item[1])
+        return is_pair and has_item(self.get_view(), item[0], item[1])

@@ -4,19 +4,23 @@
 #
 #   image.pxi    the header, the checksums, and checked access to rows and strings
 #   reader.pxi   words to objects, either as views or as private copies
+#   shapes.pxi   a cache of the keys of small dicts
 #   keys.pxi     the hash of keys, and lookups
 #   scratch.pxi  the writer's temporary memory
 #   objects.pxi  instances and arrays to nodes
 #   writer.pxi   objects to words
 #   view.pxi     what the public types have in common
 #   dict.pxi, list.pxi, set.pxi   the public types
+#   attributes.pxi   the containers of an object that is frozen with its attributes
 #
 # An image is complete before any view of it exists, so a kill leaves nothing to repair. Any number
-# of threads may read it. Stored pickles name `load_frozen`, which must keep its module and name.
+# of threads may read it. Stored pickles name `load_frozen` and `load_attribute`, which must keep
+# their module and names.
 cimport cython
 from cpython.buffer cimport PyBuffer_FillInfo
-from cpython.dict cimport PyDict_Keys
+from cpython.dict cimport PyDict_Copy, PyDict_Keys
 from cpython.exc cimport PyErr_CheckSignals
+from cpython.list cimport PyList_New, PyList_SET_ITEM, PyList_SetItem
 from cpython.memoryview cimport PyMemoryView_GET_BUFFER
 from cpython.number cimport PyIndex_Check, PyNumber_AsSsize_t, PyNumber_Multiply
 from cpython.object cimport Py_EQ, Py_NE, PyObject_RichCompare, PyObject_RichCompareBool
@@ -26,6 +30,7 @@ from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
 from dsm_native._native.core cimport (
     DSM_KEY_OTHER, dsm_key, int64_t, uint8_t, uint32_t, uint64_t,
 )
+from dsm_native._native.free_threading cimport dict_item, increment, list_item
 from dsm_native._native.values.codec cimport (
     CODEC_ARRAY, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, decode_key, decode_object, encode_object,
     fill_key,
@@ -35,6 +40,7 @@ from dsm_native._native.values.record_codec cimport NESTING_MAX, decode_record, 
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memcpy, memset
 
+import copyreg
 import mmap
 import os
 import reprlib
@@ -45,7 +51,6 @@ from copy import deepcopy
 from enum import Enum, Flag
 from itertools import chain, filterfalse, islice
 from numbers import Number
-from operator import countOf
 from types import GenericAlias, MappingProxyType, MethodType
 
 from dsm_native._native.arrays.files import read_available_bytes
@@ -80,7 +85,22 @@ cdef extern from "Python.h":
       ((PyTypeObject *)sequence)->tp_as_number->nb_multiply = NULL;
       ((PyTypeObject *)sequence)->tp_as_sequence->sq_repeat = dsm_repeat_items;
     }
+    /* Whether the current frame or its caller belongs to the module. */
+    static int dsm_is_near_module(PyObject *module) {
+      PyFrameObject *frame = PyModule_Check(module) ? PyEval_GetFrame() : NULL;
+      if (frame == NULL) return 0;
+      if (PyEval_GetGlobals() == PyModule_GetDict(module)) return 1;
+      if ((frame = PyFrame_GetBack(frame)) == NULL) return 0;
+      PyObject *names = PyFrame_GetGlobals(frame);
+      int is_near = names == PyModule_GetDict(module);
+      Py_DECREF(names);
+      Py_DECREF(frame);
+      return is_near;
+    }
     """
+    bint dsm_is_near_module(object module)
+    PyObject *PyImport_GetModuleDict()
+    object PyUnicode_New(Py_ssize_t length, Py_UCS4 highest)
     void dsm_mark_collections(object mapping, object sequence)
     PyObject *PyEval_GetGlobals()
     Py_ssize_t Py_REFCNT(object value)
@@ -94,6 +114,7 @@ cdef extern from "Python.h":
 
 include "image.pxi"
 include "reader.pxi"
+include "shapes.pxi"
 include "keys.pxi"
 include "scratch.pxi"
 include "objects.pxi"
@@ -102,22 +123,30 @@ include "view.pxi"
 include "dict.pxi"
 include "list.pxi"
 include "set.pxi"
+include "attributes.pxi"
 
 dsm_mark_collections(FrozenDict, FrozenList)
 abc.Mapping.register(FrozenDict)
 abc.Sequence.register(FrozenList)
 abc.Set.register(FrozenSet)
+abc.KeysView.register(_FrozenKeys)
+abc.ValuesView.register(_FrozenValues)
+abc.ItemsView.register(_FrozenItems)
 
 # The types that the writer stores itself. It leaves all others to the codec.
-NATIVE_TYPES = frozenset({
+CONTAINER_TYPES = frozenset({
     dict, list, set, frozenset, tuple, Counter, OrderedDict, defaultdict, MappingProxyType,
-    FrozenDict, FrozenList, FrozenSet, str, bytes, int, float, bool, type(None),
 })
+NATIVE_TYPES = CONTAINER_TYPES | {
+    FrozenDict, FrozenList, FrozenSet, str, bytes, int, float, bool, type(None),
+}
 
 
-def freeze_value(value):
+def freeze_value(value, bint keeps_classes=False):
     """Write a value into a new image, and return what a read of it gives."""
     cdef Writer writer = Writer()
+    if keeps_classes:
+        writer.keep_classes()
     cdef Image image = writer.build(value, NO_STREAM).place()
     return read(image, image.root)
 
@@ -130,9 +159,7 @@ def thaw_view(View view not None):
 cdef object decode_view(View view, bint shares_arrays):
     cdef Decoder decoder = create_decoder(view.image, True)
     decoder.shares_arrays = shares_arrays
-    if type(view) is FrozenList:
-        return [decoder.decode(view.word_at(index), 1) for index in range(view.length)]
-    return decoder.decode(view.word, 0)
+    return decoder.decode_view(view)
 
 
 def load_frozen(data, definitions=None):
@@ -145,11 +172,13 @@ def load_frozen(data, definitions=None):
 
 def locate_view(View view not None):
     """Return the arguments of `open_view`, and whether the view is the whole image."""
-    return (view.image, view.word, view.start, view.step, view.length), view.is_root()
+    place = view.image, view.word, view.start, view.step, view.length, view.owner, view.index
+    return place, view.is_root()
 
 
-def open_view(Image image not None, uint64_t word, start, step, count):
+def open_view(Image image not None, uint64_t word, start, step, count, owner=None, index=0):
     """Return the view that `locate_view` has described."""
     cdef View view = read(image, word)
     view.start, view.step, view.length = start, step, count
+    view.owner, view.index = owner, index
     return view

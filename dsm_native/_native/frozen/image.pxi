@@ -7,12 +7,13 @@
 # The tag in the low bits of a word. The rest is a number, or from FLOAT on the offset of a node.
 cdef enum:
     INTEGER, CONSTANT, FLOAT, TEXT, BYTES, LONG, OBJECT, SCALAR
-    TUPLE, LIST, DICT, COUNTER, SET, FROZENSET
+    TUPLE, LIST, DICT, COUNTER, SET, FROZENSET, OTHER_DICT
 
 cdef enum:
     TAG_BITS = 4
     TAG_MASK = 15
     FORMAT_VERSION = 1
+    ATTRIBUTES_VERSION = 2  # adds OTHER_DICT, and only `attributes=True` needs it
     HEADER_BYTES = 64
     BLOCK_BITS = 12
     BLOCK_BYTES = 4096
@@ -66,6 +67,10 @@ cdef class Image:
     cdef uint8_t *verified  # a bit per block, or NULL if all are. A race only repeats a check.
     cdef readonly object memory
     cdef public object shared_copy  # of a stored image, once a task has needed one
+    cdef ShapeCache shapes
+
+    def __cinit__(self):
+        self.shapes = ShapeCache.__new__(ShapeCache)
 
     def __dealloc__(self):
         free(self.verified)
@@ -109,9 +114,9 @@ def open_image(data, bint is_trusted):
     memcpy(&header, image.base, HEADER_BYTES)
     if header.magic[:8] != MAGIC or header.checksum != dsm_hash64(&header, HEADER_BYTES - 8, 0):
         fail("the header is corrupt")
-    if header.version != FORMAT_VERSION:
+    if not FORMAT_VERSION <= header.version <= ATTRIBUTES_VERSION:
         raise NewerFormatError(f"cannot read the frozen value: it has format {header.version}, and "
-                               f"this version reads format {FORMAT_VERSION}; upgrade dsm_native")
+                               f"this version reads up to {ATTRIBUTES_VERSION}; upgrade dsm_native")
     if header.body_bytes > size or size != header.body_bytes + 8 * count_blocks(header.body_bytes):
         fail("the length differs from that in the header")
     image.length, image.seed, image.root = header.body_bytes, header.seed, header.root

@@ -76,12 +76,29 @@ cdef inline bint is_number(object key) except -1:
     return known
 
 
-cdef inline bint matches(Image image, uint64_t word, object key) except -1:
+cdef enum:
+    UNDECIDED = 2
+
+
+cdef inline int compare_in_place(Image image, uint64_t word, object value) except -1:
+    # Returns whether they are equal, or UNDECIDED if that needs the stored object.
     cdef uint64_t length
     cdef const char *text
-    if word & TAG_MASK == TEXT and type(key) is str and PyUnicode_IS_COMPACT_ASCII(key):
+    cdef int overflow = 0
+    if word & TAG_MASK == TEXT and type(value) is str and PyUnicode_IS_COMPACT_ASCII(value):
         text = read_string(image, word, &length)
-        return length == PyUnicode_GET_LENGTH(key) and not memcmp(text, PyUnicode_DATA(key), length)
+        return (length == PyUnicode_GET_LENGTH(value)
+                and not memcmp(text, PyUnicode_DATA(value), length))
+    if word & TAG_MASK == INTEGER and type(value) is int:
+        return (PyLong_AsLongLongAndOverflow(value, &overflow) == <int64_t>word >> TAG_BITS
+                and not overflow)
+    return UNDECIDED
+
+
+cdef inline bint matches(Image image, uint64_t word, object key) except -1:
+    cdef int is_equal = compare_in_place(image, word, key)
+    if is_equal != UNDECIDED:
+        return is_equal
     stored = read(image, word)
     if type(stored) is type(key) and (type(key) is int or type(key) is str):
         return stored == key

@@ -46,18 +46,31 @@ cdef class FrozenList(View):
         return iterate(self, VALUES, -1)
 
     def __contains__(self, value):
-        return value in iterate(self, VALUES, 1)
+        for place in range(self.length):
+            if self.has_at(place, value):
+                return True
+        return False
+
+    cdef inline bint has_at(self, Py_ssize_t place, object value) except -1:
+        cdef uint64_t word = self.word_at(place)
+        cdef int is_equal = compare_in_place(self.image, word, value)
+        if is_equal != UNDECIDED:
+            return is_equal
+        return PyObject_RichCompareBool(read(self.image, word), value, Py_EQ)
 
     def index(self, value, start=0, stop=sys.maxsize, /):
         """Return the first position of a value between `start` and `stop`, or raise ValueError."""
         for place in range(self.length)[start:stop]:
-            if PyObject_RichCompareBool(self.item_at(place), value, Py_EQ):
+            if self.has_at(place, value):
                 return place
         raise ValueError(f"{short_repr(value)} is not in list")
 
     def count(self, value, /):
         """Return the number of items that equal a value."""
-        return countOf(self, value)
+        cdef Py_ssize_t total = 0
+        for place in range(self.length):
+            total += self.has_at(place, value)
+        return total
 
     def copy(self):
         """Return a `list` with the same items. Containers among them stay frozen."""

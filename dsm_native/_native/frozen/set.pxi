@@ -13,6 +13,16 @@ cdef bint is_subset(object part, object whole) except -1:
     return len(part) <= len(whole) and all(map(whole.__contains__, part))
 
 
+cdef object compare_sets(object left, object right, int operation):
+    if not isinstance(right, abc.Set):
+        return NotImplemented
+    if operation == Py_NE:
+        return len(left) != len(right) or not is_subset(left, right)
+    if not PyObject_RichCompareBool(len(left), len(right), operation):
+        return False
+    return is_subset(left, right) if len(left) <= len(right) else is_subset(right, left)
+
+
 cdef object iterate_common(object left, object right):
     # The time follows the smaller set.
     if is_set(right) and len(right) > len(left):
@@ -90,13 +100,7 @@ cdef class FrozenSet(View):
         return self.copy().symmetric_difference(other)
 
     def __richcmp__(self, other, int operation):
-        if not isinstance(other, abc.Set):
-            return NotImplemented
-        if operation == Py_NE:
-            return len(other) != self.length or not is_subset(self, other)
-        if not PyObject_RichCompareBool(self.length, len(other), operation):
-            return False
-        return is_subset(self, other) if self.length <= len(other) else is_subset(other, self)
+        return compare_sets(self, other, operation)
 
     def __and__(self, other):
         return self.intersection(other) if is_set(other) else NotImplemented

@@ -33,11 +33,7 @@ cdef bint is_called_from(str prefix) except -1:
 
 cdef int check_json_hook() except -1:
     # `json` passes a view to its `default` hook, which was written for other objects.
-    if PyEval_GetGlobals() == NULL:
-        return 0
-    outer = sys._getframe().f_back
-    if is_called_from("json.encoder") or (
-            outer is not None and outer.f_globals.get("__name__") == "json.encoder"):
+    if dsm_is_near_module(dict_item(PyImport_GetModuleDict(), "json.encoder")):
         resolve("frozen_images").warn_of_json_hook()
     return 0
 
@@ -61,8 +57,12 @@ cdef bint is_assigning(str symbol) except -1:
 
 
 cdef int refuse_write(object view) except -1:
-    raise TypeError(f"cannot change a {type(view).__name__}: it is read-only; dsm_native.thaw() "
-                    "returns a writable copy")
+    cdef Image image = (<View>view).image if isinstance(view, View) else None
+    message = (f"cannot change a {type(view).__name__}: it is read-only; dsm_native.thaw() returns "
+               "a writable copy")
+    if image is not None and (<const Header *>image.base).version == ATTRIBUTES_VERSION:
+        message += ", and freeze(attributes=True, exclude=[name]) leaves an attribute writable"
+    raise TypeError(message)
 
 
 @cython.no_gc
@@ -73,13 +73,15 @@ cdef class View:
     cdef uint64_t word
     cdef Row row, table  # the values, and the keys of a dict or set
     cdef Py_ssize_t start, step, length  # the items of `row` that belong to a slice
+    cdef View owner  # only of an attribute (attributes.pxi)
+    cdef Py_ssize_t index  # in the owner
 
     cdef inline int attach(self, Image image, uint64_t word) except -1:
         open_row(image, word >> TAG_BITS, &self.row)
-        if word & TAG_MASK >= SET:
-            self.table = self.row
-        elif word & TAG_MASK >= DICT:
+        if is_dict_tag(word & TAG_MASK):
             open_keys(image, &self.row, &self.table)
+        elif word & TAG_MASK != LIST:
+            self.table = self.row
         self.image, self.word, self.step, self.length = image, word, 1, self.row.count
         return 0
 
@@ -128,6 +130,8 @@ cdef class View:
             return list
         if tag == DICT or tag == COUNTER:
             return dict if tag == DICT else Counter
+        if tag == OTHER_DICT:
+            return defaultdict if read_dict_class(self.image, &self.row) else OrderedDict
         if tag == SET or tag == FROZENSET:
             return set if tag == SET else frozenset
         return type(self)
@@ -142,10 +146,20 @@ cdef class View:
         return self.copy()
 
     def __deepcopy__(self, memo):
-        return thaw_view(self)
+        # The views of one image share a decoder, so that their common parts stay one object.
+        if memo is None or self.image is None:
+            return thaw_view(self)
+        key = "frozen image", <size_t>self.image.base
+        cdef Decoder decoder = memo.get(key)
+        if decoder is None:
+            decoder = memo[key] = create_decoder(self.image, True)
+            decoder.has_many_views = True
+        return decoder.decode_view(self)
 
     def __reduce_ex__(self, protocol):
         cdef Writer writer
+        if self.owner is not None:
+            return load_attribute, (self.owner, self.index)
         if self.is_root():
             self.image.verify()  # or corruption would show only when the last good copy is gone
             data = memoryview(self.image)
@@ -185,6 +199,7 @@ cdef enum:
 @cython.no_gc
 cdef class ViewIterator:
     cdef View view
+    cdef tuple keys  # if they are cached
     cdef Py_ssize_t index, step
     cdef int kind
 
@@ -198,7 +213,10 @@ cdef class ViewIterator:
         self.index = index + self.step
         if self.kind == VALUES:
             return self.view.item_at(index)
-        key = read(self.view.image, row_word(self.view.image, &self.view.table, index))
+        if self.keys is not None:
+            key = self.keys[index]
+        else:
+            key = read(self.view.image, row_word(self.view.image, &self.view.table, index))
         return key if self.kind == KEYS else (key, self.view.item_at(index))
 
     def __length_hint__(self):
@@ -209,4 +227,8 @@ cdef ViewIterator iterate(View view, int kind, int step):
     cdef ViewIterator iterator = ViewIterator.__new__(ViewIterator)
     iterator.view, iterator.kind, iterator.step = view, kind, step
     iterator.index = 0 if step > 0 else view.length - 1
+    if kind != VALUES and type(view) is FrozenDict:
+        shape = find_shape(view.image, &view.table)
+        if shape is not None:
+            iterator.keys = shape.keys
     return iterator

@@ -18,6 +18,16 @@ cdef struct Entry:
     uint64_t code, key, value
 
 
+cdef int find_dict_class(object mapping) except -2:
+    # Returns the index in DICT_CLASSES for an OrderedDict or a defaultdict, or -1.
+    if type(mapping) is OrderedDict:
+        return 0
+    for index in range(1, len(DICT_CLASSES)):
+        if mapping.default_factory is DICT_CLASSES[index]:
+            return index
+    return -1
+
+
 @cython.final
 @cython.internal
 cdef class Writer:
@@ -27,7 +37,10 @@ cdef class Writer:
     cdef list retained  # the objects in `seen`, whose addresses must not be reused
     cdef list path  # from a part that has failed up to the root
     cdef dict shapes
-    cdef uint64_t seed, shape_keys, steps
+    cdef uint64_t seed, version, shape_keys, steps
+    cdef bint drops_default
+    cdef bint keeps_classes  # of an OrderedDict and a defaultdict
+    cdef bint has_one_view  # otherwise the views may overlap, and any container can be repeated
     cdef int depth
     cdef object error  # raised by the writer itself, and not by a stream
 
@@ -35,21 +48,24 @@ cdef class Writer:
         self.out, self.stack, self.seen = Scratch(), Scratch(), WordMap()
         self.retained, self.path, self.shapes = [], [], {}
         self.seed = int.from_bytes(os.urandom(8), "little") if seed is None else seed
-        self.objects = ObjectWriter(self.out)
+        self.objects, self.version = ObjectWriter(self.out), FORMAT_VERSION
         self.stack.reserve(0)
         self.out.reserve(HEADER_BYTES)
         self.out.used = HEADER_BYTES
 
+    cdef void keep_classes(self) noexcept:
+        self.keeps_classes, self.version = True, ATTRIBUTES_VERSION
+
     cdef Writer build(self, object value, unsigned stream_tag):
-        cdef Header header
-        memset(&header, 0, HEADER_BYTES)
+        cdef uint64_t root
+        self.has_one_view = isinstance(value, View)
         try:
             if stream_tag == NO_STREAM:
-                header.root = self.write(value)
+                root = self.write(value)
             elif stream_tag == LIST:
-                header.root = self.write_sequence(value, LIST, True)
+                root = self.write_sequence(value, LIST, True)
             else:
-                header.root = self.write_keyed_stream(value, stream_tag)
+                root = self.write_keyed_stream(value, stream_tag)
         except Exception as error:
             if error is not self.error:
                 raise
@@ -58,11 +74,19 @@ cdef class Writer:
             if len(steps) > 24:
                 steps[16:len(steps) - 4] = ["..."]
             raise type(error)(f"cannot freeze value{''.join(steps)}: {error}") from error.__cause__
+        if self.drops_default:
+            resolve("frozen_images").warn_dropped_default()
+        return self.finish(root)
+
+    cdef Writer finish(self, uint64_t root):
+        cdef Header header
+        memset(&header, 0, HEADER_BYTES)
         self.stack = self.seen = self.retained = self.shapes = self.objects = None
         self.out.reserve(PADDING_BYTES)
         self.out.used += PADDING_BYTES
         memcpy(header.magic, <char *>MAGIC, 8)
-        header.version, header.body_bytes, header.seed = FORMAT_VERSION, self.out.used, self.seed
+        header.version, header.body_bytes, header.seed = self.version, self.out.used, self.seed
+        header.root = root
         header.checksum = dsm_hash64(&header, HEADER_BYTES - 8, 0)
         memcpy(self.out.base, &header, HEADER_BYTES)
         for block in range(count_blocks(header.body_bytes)):
@@ -156,9 +180,11 @@ cdef class Writer:
             return self.write_keys(value) << TAG_BITS | (SET if kind is set else FROZENSET)
         if isinstance(value, View):
             return self.copy_view(value)
-        if kind is defaultdict or kind is Counter:
-            return self.write_dict(<dict>value, COUNTER if kind is Counter else DICT)
-        if kind is OrderedDict or kind is MappingProxyType:
+        if kind is defaultdict or kind is OrderedDict:
+            return self.write_other_dict(value)
+        if kind is Counter:
+            return self.write_dict(<dict>value, COUNTER)
+        if kind is MappingProxyType:
             return self.write_dict(dict(value.items()), DICT)
         if isinstance(value, getattr(sys.modules.get("numpy"), "generic", ())):
             dtype = value.dtype
@@ -351,6 +377,17 @@ cdef class Writer:
         self.out.append_varint(table)
         return start << TAG_BITS | tag
 
+    cdef uint64_t write_other_dict(self, object mapping) except 0:
+        cdef int index = find_dict_class(mapping) if self.keeps_classes else -1
+        cdef dict items = dict(mapping.items()) if type(mapping) is OrderedDict else <dict>mapping
+        if index < 0:
+            if type(mapping) is defaultdict and mapping.default_factory is not None:
+                self.drops_default = True
+            return self.write_dict(items, DICT)
+        cdef uint64_t word = self.write_dict(items, OTHER_DICT)
+        self.out.append_varint(index)
+        return word
+
     cdef uint64_t write_keyed_stream(self, object items, unsigned tag) except 0:
         # As in a dict, a repeated key retains its first position and gets its last value.
         cdef WordMap positions = WordMap()
@@ -408,9 +445,9 @@ cdef class Writer:
         cdef Row row
         if tag == TEXT or tag == BYTES or tag == LONG:
             data = read_string(image, word, &length)
-        elif TUPLE <= tag <= FROZENSET:
+        elif TUPLE <= tag <= OTHER_DICT:
             open_row(image, word >> TAG_BITS, &row)
-            is_repeated |= row.is_repeated
+            is_repeated |= row.is_repeated or not self.has_one_view
         elif tag != OBJECT:
             return self.write(read(image, word))
         is_repeated |= tag == OBJECT or length > SHORT_STRING_BYTES
@@ -431,7 +468,7 @@ cdef class Writer:
     cdef uint64_t copy_row(self, Image image, const Row *row, unsigned tag) except 0:
         cdef uint64_t mark = self.stack.used, table = 0, start
         cdef Row keys
-        if tag >= SET:
+        if tag == SET or tag == FROZENSET:
             return self.write_keys(decode_keys(image, row, self.depth))
         self.descend()
         if tag >= DICT:
@@ -445,5 +482,8 @@ cdef class Writer:
         start = self.pop_row(mark)
         if table:
             self.out.append_varint(table)
+        if tag == OTHER_DICT:
+            self.out.append_varint(read_dict_class(image, row))
+            self.version = ATTRIBUTES_VERSION
         self.depth -= 1
         return start
