@@ -304,7 +304,6 @@ INDIRECT = "The row of another method runs the same code."
 
 # Public methods without a row. Names are separated by blanks, and may have shell wildcards.
 REASONS = {
-    "FrozenDict.default_factory": ONCE,
     "FrozenDict.elements": ONCE,
     "FrozenDict.most_common": ONCE,
     "FrozenDict.total": ONCE,
