@@ -35,13 +35,13 @@ class Unit:
         self.mark, self.log = os.urandom(8).hex(), ""
         self._children, self._readers = [], []
 
-    def start(self, *arguments, cwd=None, **variables):
+    def start(self, *arguments, cwd=None, python=sys.executable, **variables):
         journal, stream = socket.socketpair()
         info = os.fstat(stream.fileno())
         variables |= {"UNIT": self.mark, "JOURNAL_STREAM": f"{info.st_dev}:{info.st_ino}"}
         with stream:
             child = subprocess.Popen(
-                [sys.executable, *arguments],
+                [python, *arguments],
                 cwd=cwd, env=environment(**variables), stdout=stream, stderr=stream,
             )  # fmt: skip
         self._children.append(child)

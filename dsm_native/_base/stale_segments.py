@@ -145,8 +145,9 @@ def _may_sweep_saved(name: str) -> bool:
 def read_state(name: str) -> str:
     """Return `rules.UNSAVED` if the cluster may need a checkpoint, or else `rules.SAVED`."""
     with contextlib.suppress(FileNotFoundError), open(f"{FOLDER}/{control_of(name)}", "rb") as file:
-        is_readable = header.read(file.fileno(), "layout_version") == LAYOUT_VERSION
-        if is_readable and header.is_unsaved(file.fileno()):
+        control = file.fileno()
+        is_own = header.read(control, "layout_version") == LAYOUT_VERSION
+        if (is_own or header.read_directory(control)) and header.is_unsaved(control):
             return rules.UNSAVED
     return rules.SAVED
 

@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import os
 from _io import open  # noqa: A004 - tests replace the built-in name
+from collections import deque
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import IO, Any
 
-from dsm_native.checkpoints.directory import ChainFile, manifests, path_of, read_manifest
-from dsm_native.checkpoints.frames import FrameReader
+from dsm_native._base.log import warn
+from dsm_native._native import steady_time as time
+from dsm_native.checkpoints.directory import ChainFile, path_of, read_manifest
+from dsm_native.checkpoints.frames import FrameReader, begin_of
+from dsm_native.checkpoints.listing import Listed, list_checkpoints
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 
 BUFFER_BYTES = 1 << 20
@@ -23,12 +27,12 @@ class SweptError(Exception):
     """The manifest was removed because newer checkpoints replaced it."""
 
 
-def open_chain(stack: ExitStack, manifest: str) -> list[tuple[IO[bytes], str, ChainFile]]:
-    """Open a manifest's files on the stack. Return (file, path, entry) for each, newest first."""
+def open_chain(stack: ExitStack, listed: Listed) -> list[tuple[IO[bytes], str, ChainFile]]:
+    """Open a checkpoint's files on the stack. Return (file, path, entry) for each, newest first."""
     files: list[tuple[IO[bytes], str, ChainFile]] = []
     try:
-        for entry in reversed(read_manifest(manifest).files):
-            name = os.path.join(os.path.dirname(manifest), entry.name)
+        for entry in reversed((listed.found or read_manifest(listed.path)).files):
+            name = os.path.join(os.path.dirname(listed.path), entry.name)
             file = open(name, "rb", buffering=BUFFER_BYTES)  # noqa: SIM115
             stack.callback(file.close)
             files.append((file, name, entry))
@@ -40,8 +44,8 @@ def open_chain(stack: ExitStack, manifest: str) -> list[tuple[IO[bytes], str, Ch
                     "use an earlier checkpoint or a backup"
                 )
     except (FileNotFoundError, IsADirectoryError) as error:
-        if not os.path.lexists(manifest):
-            raise SweptError(manifest) from None
+        if listed.found or not os.path.lexists(listed.path):
+            raise SweptError(listed.path) from None
         cause = "a directory" if isinstance(error, IsADirectoryError) else "missing"
         raise CorruptError(
             f"cannot read checkpoint file {error.filename} at offset 0: it is {cause}; use an "
@@ -57,23 +61,54 @@ def open_latest(
     if not os.path.isdir(path):
         return [(stack.enter_context(open(path, "rb", buffering=BUFFER_BYTES)), path, None)]
     while True:
-        found = manifests(path)[skip:]
+        found = list_checkpoints(path)[skip:]
         if not found:
             raise UsageError(
                 f"{path!r} holds no {'earlier ' if skip else ''}checkpoint; "
                 "pass a directory that Cluster.checkpoint has written to"
             )
         try:
-            return [*open_chain(stack, found[0][1])]
+            files = open_chain(stack, found[0])
         except SweptError:
             continue
+        if found[0].found or (found[0].is_behind and not skip):
+            _report_copy(path, begin_of(reader_of(*files[0])))
+            files[0][0].seek(0)
+        return [*files]
+
+
+def describe_time(header: dict[str, Any]) -> str:
+    """Return the local time of a checkpoint's state."""
+    with suppress(KeyError, OSError, OverflowError, TypeError, ValueError):
+        return time.strftime("%Y-%m-%d %H:%M:%S %z", time.localtime(header["taken_at"]))
+    return "an unknown time"
+
+
+def _report_copy(path: str, header: dict[str, Any]) -> None:
+    warn(
+        "%s lacks some files, as a copy of a running service does, so its last complete checkpoint "
+        "is used, with the state of %s",
+        path, describe_time(header), once=(path, describe_time(header)),
+    )  # fmt: skip
+
+
+def find_intact(path: str) -> dict[str, Any]:
+    """Return the header of the newest checkpoint whose frames all verify, or an empty dict."""
+    for listed in list_checkpoints(path):
+        with suppress(CorruptError, SweptError), ExitStack() as stack:
+            readers = [reader_of(*file) for file in open_chain(stack, listed)]
+            headers = list(map(begin_of, readers))
+            for reader in readers:
+                deque(reader.all(), maxlen=0)
+            return headers[0]
+    return {}
 
 
 def numbers_of(path: str) -> list[int]:
     """Return the checkpoint numbers in a directory, newest first, or [0] for a file."""
     if not os.path.isdir(path):
         return [0]
-    return [number for number, _ in manifests(path)]
+    return [listed.number for listed in list_checkpoints(path)]
 
 
 def open_numbered(
@@ -82,10 +117,10 @@ def open_numbered(
     """Open a directory's checkpoint by number. For a single file, the number is ignored."""
     if not os.path.isdir(path):
         return open_latest(stack, path)
-    for known, manifest in manifests(path):
-        if known == number:
+    for listed in list_checkpoints(path):
+        if listed.number == number:
             try:
-                return [*open_chain(stack, manifest)]
+                return [*open_chain(stack, listed)]
             except SweptError:
                 break
     raise UsageError(f"{path!r} holds no checkpoint {number}; omit number= to open the latest")
@@ -117,10 +152,10 @@ def each_opened(source: Any) -> Iterator[list[list[FrameReader] | DSMError | OSE
     found: list[list[FrameReader] | DSMError | OSError] = []
     with ExitStack() as stack:
         # A writer may replace all listed checkpoints before one is opened.
-        while not found and (listed := manifests(path_of(source))):
-            for _, manifest in listed:
+        while not found and (checkpoints := list_checkpoints(path_of(source))):
+            for listed in checkpoints:
                 try:
-                    found.append([reader_of(*file) for file in open_chain(stack, manifest)])
+                    found.append([reader_of(*file) for file in open_chain(stack, listed)])
                 except (CorruptError, NewerFormatError, OSError) as error:
                     found.append(error)
                 except SweptError:

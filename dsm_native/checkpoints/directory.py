@@ -24,11 +24,12 @@ import re
 import stat
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Collection, Iterator
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import sleep
+from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut, History
 from dsm_native._native.checkpoints.frames import hash64
@@ -315,6 +316,14 @@ def write_synced(path: str, data: bytes) -> None:
         os.close(descriptor)
 
 
+def commit(path: str, manifest: Manifest, has_everything: bool) -> None:
+    """Write the manifest of a checkpoint whose files are on the disk."""
+    final = os.path.join(path, f"{manifest.number:08d}.json")
+    write_synced(final + ".new", encode_manifest(manifest, has_everything))
+    os.rename(final + ".new", final)
+    sync_directory(path)
+
+
 def retained_names(path: str) -> set[str]:
     """Return the names of the files to retain.
 
@@ -347,17 +356,6 @@ def sweep(path: str, spared: Collection[str] = ()) -> None:
         if CHECKPOINT_FILE.fullmatch(name) and name not in retained:
             with contextlib.suppress(OSError):  # the checkpoint is committed, so ignore failures
                 os.unlink(os.path.join(path, name))
-
-
-def directory_checkpoint(
-    handle: Handle, path: str, full: bool, timeout: float | None
-) -> CheckpointReport:
-    """Write a checkpoint to a directory, creating it if needed. See `Cluster.checkpoint`."""
-    started = time.perf_counter()
-    with writing(handle, path, timeout) as cut:
-        _, report = write_generation(handle, cut, path, full)
-        sweep(path)
-    return replace(report, seconds=time.perf_counter() - started)
 
 
 @contextlib.contextmanager
@@ -421,10 +419,9 @@ def write_generation(
     sync_directory(path)
     entry = ChainFile(name, report.bytes, f"{written:016x}", state_offset)
     manifest = Manifest(number, cluster, handle.stripes, (*files, entry))
-    final = os.path.join(path, f"{number:08d}.json")
-    write_synced(final + ".new", encode_manifest(manifest, has_everything))
-    os.rename(final + ".new", final)
-    sync_directory(path)
+    commit(path, manifest, has_everything)
+    if header.has_directory(handle.descriptor, path):
+        header.write_latest(handle.descriptor, number, written)
     if history is not None:
         _histories.set(handle, (history, own.intersection(files) | {entry}))
     return manifest, report

@@ -5,18 +5,27 @@ An opener can add to the saving of a cluster that is in use, but never reduce it
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
 from dsm_native._base.validation import check_name, check_saving
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import parse_path
 from dsm_native.checkpoints import copies, occupancy, ownership, schedule
+from dsm_native.checkpoints.directory import locked
+from dsm_native.checkpoints.listing import is_empty
 from dsm_native.checkpoints.scope import mark_saving_everything, saves_everything
-from dsm_native.checkpoints.set_aside import has_unrestored
-from dsm_native.exceptions import UsageError
+from dsm_native.checkpoints.set_aside import (
+    find_strays,
+    has_unrestored,
+    is_from_same_data,
+    set_strays_aside,
+)
+from dsm_native.exceptions import LockTimeoutError, UsageError
 
 DATA_DIR_INTERVAL_S = 5.0
 
@@ -33,6 +42,21 @@ class SavingRequest(NamedTuple):
     def choose_directory(self) -> str:
         """Return `path`, or its substitute if `path` belongs to another cluster."""
         return ownership.choose_directory(self.name, self.path, self.restores, self.is_data_dir)
+
+    def choose_source(self, chosen: str) -> str:
+        """Return the directory to restore from, given the result of `choose_directory`.
+
+        `data_dir=DIR` and `checkpoint_path=DIR` name different directories. If the chosen one is
+        empty, a service that has changed from one setting to the other gets its earlier data.
+        """
+        path, name = ownership.choose_source(self.path, chosen), ownership.normalize_name(self.name)
+        if name and is_empty(path):
+            parent = os.path.dirname(self.path)
+            former = [parent, os.path.join(parent, ownership.GUESTS, name)]
+            for other in former if self.is_data_dir else [os.path.join(self.path, name)]:
+                if (ownership.read_claim(other) or ownership.read_writer(other)) == name:
+                    return path if is_empty(other) else other
+        return path
 
     def check(self, handle: Handle) -> None:
         """Raise UsageError if a running cluster cannot be saved as requested."""
@@ -55,11 +79,11 @@ class SavingRequest(NamedTuple):
 
     def _lacks_data(self, handle: Handle, path: str) -> bool:
         is_new = self.restores and not schedule.restores_from(handle, path)
-        if not is_new or not has_unrestored(handle, path):
+        if not is_new or not has_unrestored(handle, source := self.choose_source(path)):
             return False
         stored = schedule.read_schedule(handle)
         if not stored or schedule.is_same_directory(stored[1], path):
-            return True
+            return not is_from_same_data(handle, source)  # as after `dsm restore` of a backup
         return not copies.is_inherited(handle, path, stored[1])
 
     def join(self, handle: Handle) -> str:
@@ -73,6 +97,11 @@ class SavingRequest(NamedTuple):
                 self.name, path,
             )  # fmt: skip
         self.store(handle, path)
+        with contextlib.suppress(LockTimeoutError, OSError):  # each checkpoint tries again
+            if self.restores and find_strays(path):
+                with locked(path, time.monotonic() + handle.lock_timeout):
+                    set_strays_aside(handle, path)
+                    ownership.pass_to_user(handle, path)
         return path
 
     def store(self, handle: Handle, path: str) -> None:

@@ -21,9 +21,10 @@ from dsm_native._base.unit import F_OFD_SETLK, F_OFD_SETLKW, SCHEDULING, file_lo
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
-from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._typing import Any
 from dsm_native.checkpoints.final import retry_if_interrupted
+from dsm_native.checkpoints.visits import attach_reader, count_finished_visits, mark_saved
 from dsm_native.exceptions import (
     ClosedError,
     CorruptError,
@@ -164,7 +165,7 @@ def save_if_scheduled(handle: Handle, path: str | None = None, *, final: bool = 
         )
     failure, started_at = None, time.time()
     try:
-        save(handle, path, final=final)
+        save(handle, path, final=final, restores=restores_from(handle, path))
         record_checkpoint(handle, started_at)
     except (DSMError, OSError) as error:
         failure = error
@@ -209,14 +210,12 @@ def save_as_visitor(name: str, saved_at: int | None = None) -> None:
     Args:
         saved_at: If given, the call does nothing once that field of the header has changed.
     """
-    with contextlib.closing(Handle.attach(name, VISITOR)) as handle:
+    with contextlib.closing(attach_reader(name)) as handle:
         if saved_at not in (None, header.read(handle.descriptor, "saved_at")):
             return
-        visits = header.count_visits(handle.descriptor)
-        is_alone = not has_other_processes(handle)  # a later process changes the count
+        visits = count_finished_visits(handle)
         save_if_scheduled(handle, final=saved_at is None)
-        if is_alone:
-            header.write(handle.descriptor, "saved_visits", visits)
+        mark_saved(handle, visits)
 
 
 def end_as_visitor(name: str, inode: int) -> None:
@@ -226,6 +225,6 @@ def end_as_visitor(name: str, inode: int) -> None:
         name: The cluster's name, which another cluster may have taken by now.
         inode: The inode of the expired cluster's control segment.
     """
-    with contextlib.closing(Handle.attach(name, VISITOR)) as handle:
+    with contextlib.closing(attach_reader(name)) as handle:
         if os.fstat(handle.descriptor).st_ino == inode:
             end_cluster(handle, has_writers=True)

@@ -1,4 +1,4 @@
-"""Protects the checkpoints of other clusters from a cluster's periodic checkpoints.
+"""Protects backups and the checkpoints of other clusters from a cluster's periodic checkpoints.
 
 A cluster may replace the checkpoints that it wrote, the one that it was restored from, and the
 predecessors of that one. Any others move to `set-aside/<number>-<cluster>/`, which is a checkpoint
@@ -15,38 +15,28 @@ import os
 import re
 import shutil
 from collections import defaultdict
-from dataclasses import replace
 from pathlib import Path
 
 from dsm_native._base.log import warn
 from dsm_native._base.validation import OWN_REGIONS
-from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.checkpoints.checkpoint import CheckpointReport
 from dsm_native.checkpoints.directory import (
     CHECKPOINT_FILE,
+    GENERATIONS,
     MANIFEST,
     Manifest,
     create_directory,
-    directory_checkpoint,
     manifests,
     read_header,
     read_manifest,
+    retained_names,
     sweep,
     sync_directory,
     valid_manifests,
-    write_generation,
-    writing,
 )
-from dsm_native.checkpoints.ownership import (
-    SET_ASIDE,
-    is_claimed_by_other,
-    normalize_name,
-    pass_to_user,
-    read_claim,
-    read_writer,
-)
+from dsm_native.checkpoints.listing import list_files
+from dsm_native.checkpoints.ownership import SET_ASIDE, normalize_name, read_newest, read_writer
 from dsm_native.exceptions import CorruptError, DSMError
 from dsm_native.sync.atomics import Counter
 
@@ -70,20 +60,60 @@ def has_unrestored(handle: Handle, path: str) -> bool:
     return False
 
 
-def write_explicit(
-    handle: Handle, path: str, full: bool, timeout: float | None
-) -> CheckpointReport:
-    """Serve `Cluster.checkpoint`, and spare the cluster that has claimed the directory."""
-    started = time.perf_counter()
-    with contextlib.ExitStack() as finishing:
-        if read_claim(path):
-            finishing.callback(pass_to_user, handle, path)
-        if not is_claimed_by_other(handle.name, path):
-            return directory_checkpoint(handle, path, full, timeout)
-        with writing(handle, path, timeout) as cut:
-            manifest, report = write_generation(handle, cut, path, full)
-            sweep_own(handle, path, manifest)
-    return replace(report, seconds=time.perf_counter() - started)
+def is_from_same_data(handle: Handle, path: str) -> bool:
+    """Return whether the cluster was restored from any checkpoint of the directory's cluster."""
+    return bool(_read_source(handle)) and read_newest(path).get("seed") == Cut(handle).identity[1]
+
+
+def set_all_aside(handle: Handle, path: str) -> None:
+    """Set aside the contents of a directory that was replaced while its cluster was in use."""
+    names = list_files(path)
+    target = _move(path, _name_set(path, names), names)
+    for name in filter(lambda name: (target / name).exists(), names):
+        Path(path, name).unlink(missing_ok=True)
+    warn(
+        "%s was replaced while cluster %r was in use, so its checkpoints were moved to %s; to "
+        "restore a backup, stop the service before you put it in place",
+        path, handle.name, target,
+    )  # fmt: skip
+    prune_sets(handle.name, path)
+
+
+def set_strays_aside(handle: Handle, path: str) -> None:
+    """Set aside older checkpoints of the cluster that were copied among its current ones."""
+    if strays := find_strays(path):
+        names = {entry.name for one in strays for entry in one.files}
+        names.update(f"{one.number:08d}.json" for one in strays)
+        target = _move(path, strays[0].files[-1].file, names)
+        warn(
+            "cluster %r continues with its newest data, and the older checkpoints that were added "
+            "to %s were moved to %s; to restore a backup, stop the service and replace the whole "
+            "directory",
+            handle.name, path, target,
+        )  # fmt: skip
+        prune_sets(handle.name, path)
+
+
+def find_strays(path: str) -> list[Manifest]:
+    """Return the cluster's checkpoints that its last save would have removed, newest first."""
+    if len(manifests(path)) <= GENERATIONS or not (found := list(valid_manifests(path))):
+        return []
+    expected = retained_names(path)
+    strays = [one for one in found if f"{one.number:08d}.json" not in expected]
+    if strays and strays[0].number >= found[0].number - GENERATIONS:
+        return []  # the writer was killed after its commit, or is still at work
+    return [one for one in strays if _are_related(path, one, found[0])]
+
+
+def _name_set(path: str, names: set[str]) -> str:
+    """Return a name that differs between two sets, and stays if a move is repeated."""
+    with contextlib.suppress(CorruptError, OSError):
+        return read_manifest(os.path.join(path, max(names, key=_order))).files[-1].file
+    return _UNREADABLE
+
+
+def _order(name: str) -> tuple[int, bool]:
+    return int(name.partition(".")[0]), name.endswith(".json")
 
 
 def sweep_own(handle: Handle, path: str, newest: Manifest) -> None:
@@ -98,7 +128,7 @@ def sweep_own(handle: Handle, path: str, newest: Manifest) -> None:
                 "were moved to %s; to get their data back, run `dsm restore %s NAME`%s",
                 handle.name, path, target, target, "" if _read_source(handle) else _ADVICE,
             )  # fmt: skip
-            _prune(target.parent, normalize_name(handle.name))
+            prune_sets(handle.name, path)
     finally:
         sweep(path, spared=set().union(*foreign.values()))
 
@@ -150,7 +180,7 @@ def _are_related(path: str, one: Manifest, other: Manifest) -> bool:
 def _move(path: str, cluster: str, names: set[str]) -> Path:
     """Move manifests to a new set. Their files stay too, because other manifests may list them."""
     listings = sorted(filter(MANIFEST.fullmatch, names))
-    target = Path(path, SET_ASIDE, f"{listings[-1].removesuffix('.json')}-{cluster}")
+    target = Path(path, SET_ASIDE, f"{_order(max(names, key=_order))[0]:08d}-{cluster}")
     create_directory(str(target))
     for name in [*names.difference(listings), *listings]:
         if Path(path, name).is_file():
@@ -172,13 +202,14 @@ def _link_or_copy(source: Path, target: Path) -> None:
             os.fsync(file)
 
 
-def _prune(folder: Path, name: str) -> None:
+def prune_sets(name: str, path: str) -> None:
     """Retain the two newest sets, the largest one, and the two with the largest single files.
 
     The total alone would prefer several generations of an empty cluster to one of a small cluster.
     The sets of clusters with another name are all retained.
     """
-    sets = [one for one in folder.iterdir() if _SET.fullmatch(one.name) and not one.is_symlink()]
+    name, folder = normalize_name(name), Path(path, SET_ASIDE)
+    sets = [one for one in folder.glob("*") if _SET.fullmatch(one.name) and not one.is_symlink()]
     sets = [one for one in sets if read_writer(str(one)) in ("", name)]
     sets.sort(key=lambda one: (one.stat().st_mtime_ns, one.name))
     files = {

@@ -26,6 +26,7 @@ from dsm_native.checkpoints.directory import (
     writing,
 )
 from dsm_native.checkpoints.ownership import divert_if_superseded, pass_to_user
+from dsm_native.checkpoints.replacement import choose_target
 from dsm_native.checkpoints.set_aside import sweep_own
 from dsm_native.exceptions import ClosedError, CorruptError
 
@@ -36,12 +37,19 @@ FINAL_TIMEOUT_S = 60.0  # the wait for another checkpoint, if no later attempt f
 _STEP = "take a periodic checkpoint"
 
 
-def save(handle: Handle, path: str, *, final: bool = False) -> None:
-    """Ensure that the directory holds every write that has returned. Concurrent calls share one."""
+def save(handle: Handle, path: str, *, final: bool = False, restores: bool = False) -> None:
+    """Ensure that the directory holds every write that has returned. Concurrent calls share one.
+
+    Args:
+        final: Whether no later attempt follows.
+        restores: Whether the cluster's next start would be restored from the directory.
+    """
     requested_at, path = time.monotonic(), divert_if_superseded(handle, path)
     timeout = max(FINAL_TIMEOUT_S, handle.lock_timeout) if final else None
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
         finishing.callback(pass_to_user, handle, path)
+        if (target := choose_target(handle, cut, path, restores)) != path:
+            finishing.callback(pass_to_user, handle, path := target)
         with contextlib.suppress(CorruptError, OSError):
             last = next(valid_manifests(path), None)
             is_own = last is not None and last.cluster == f"{cut.identity[0]:016x}"

@@ -77,7 +77,7 @@ def _trace(arguments: argparse.Namespace) -> int:
     from dsm_native.regions.consensus import ConsensusRegion
     from dsm_native.regions.trace import chart
 
-    with visit(arguments.name) as cluster:
+    with visit(arguments.name, writes=False) as cluster:
         if arguments.region not in cluster.regions:
             raise UsageError(
                 f"cluster {cluster.name!r} has no region {arguments.region!r}; see `dsm stat`"
@@ -105,7 +105,7 @@ def _trace(arguments: argparse.Namespace) -> int:
 def _top(arguments: argparse.Namespace) -> int:
     from dsm_native.cli import top
 
-    with visit(arguments.name) as cluster:
+    with visit(arguments.name, writes=False) as cluster:
         try:
             top.run(cluster, arguments)
         except KeyboardInterrupt:
@@ -114,7 +114,7 @@ def _top(arguments: argparse.Namespace) -> int:
 
 
 def _dashboard(arguments: argparse.Namespace) -> int:
-    with visit(arguments.name) as cluster:
+    with visit(arguments.name, writes=False) as cluster:
         url = cluster.dashboard(arguments.port).url
         emit(arguments, {"url": url}, [url])
         try:
@@ -128,7 +128,7 @@ def _dashboard(arguments: argparse.Namespace) -> int:
 def _metrics(arguments: argparse.Namespace) -> int:
     from dsm_native.prometheus import generate_latest
 
-    with visit(arguments.name) as cluster:
+    with visit(arguments.name, writes=False) as cluster:
         lines = generate_latest(cluster).decode().split("\n")[:-1]  # a label may contain "\r"
     samples = [line.rpartition(" ") for line in lines if not line.startswith("#")]
     # The text format has no escapes for control characters, so their backslash is escaped too.

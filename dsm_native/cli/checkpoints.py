@@ -14,7 +14,7 @@ from dsm_native.health.stats import size
 
 def checkpoint(arguments: argparse.Namespace) -> int:
     """Write a checkpoint of a running cluster to a directory."""
-    with visit(arguments.name) as cluster:
+    with visit(arguments.name, writes=False) as cluster:
         report = cluster.checkpoint(arguments.directory, full=arguments.full)
     kind = "incremental" if report.incremental else "full"
     line = (

@@ -27,7 +27,7 @@ def ls(arguments: argparse.Namespace) -> int:
     for name in stale_segments.running():
         entry: dict[str, Any] = {"name": name}
         try:
-            with visit(name) as cluster:
+            with visit(name, writes=False) as cluster:
                 nodes = cluster.nodes
             entry["nodes"] = len(nodes)
             entry["alive"] = sum(node.state == "alive" for node in nodes)
@@ -75,7 +75,7 @@ def ls(arguments: argparse.Namespace) -> int:
 
 def stat(arguments: argparse.Namespace) -> int:
     """Print a cluster's statistics and recent failures."""
-    with visit(arguments.name) as cluster:
+    with visit(arguments.name, writes=False) as cluster:
         stats, failures = cluster.stats(), cluster.failures()
     emit(arguments, {**stats, "failures": failures}, _stat_lines(stats, failures))
     return 0
@@ -113,7 +113,7 @@ def _failure_line(failure: Failure) -> str:
 
 def check(arguments: argparse.Namespace) -> int:
     """Verify a running cluster. Return 1 if a problem was found."""
-    with visit(arguments.name) as cluster:
+    with visit(arguments.name, writes=arguments.repair) as cluster:
         report = cluster.check(repair=arguments.repair)
     problems = [f"problem: {text}" for text in report.messages]
     repairs = [f"repaired: {text}" for text in report.repairs]

@@ -26,10 +26,10 @@ _MISSING: Any = object()
 
 
 @contextmanager
-def _region(arguments: argparse.Namespace) -> Iterator[Any]:
+def _region(arguments: argparse.Namespace, writes: bool = False) -> Iterator[Any]:
     """Open an existing region or cache, and report errors from unpickling as `DSMError`."""
     sys.path.append(os.getcwd())  # the last place to search for the classes of values
-    with visit(arguments.name) as cluster:
+    with visit(arguments.name, writes=writes) as cluster:
         cache = getattr(arguments, "cache", None)
         if not cache and arguments.region not in cluster.regions:
             is_cache = arguments.region in cache_names(cluster._handle)
@@ -130,7 +130,7 @@ def delete(arguments: argparse.Namespace) -> int:
     if arguments.cache is not None:
         return delete_entries(arguments)
     gone = []
-    with _region(arguments) as region:
+    with _region(arguments, writes=True) as region:
         for key in map(parse_key, arguments.keys):
             try:
                 region.delete(key)

@@ -16,11 +16,11 @@ from typing import Any
 import psutil
 
 from dsm_native._base import other_releases
-from dsm_native._base.stale_segments import report_discarded
+from dsm_native._base.stale_segments import read_state, report_discarded
 from dsm_native._base.validation import START_TIMEOUT_S, check_name
 from dsm_native._lifetime import rules
 from dsm_native._native import steady_time as time
-from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import clear
 from dsm_native.checkpoints.schedule import (
     STOPPED_PIDS,
@@ -28,6 +28,7 @@ from dsm_native.checkpoints.schedule import (
     save_after_stop,
     save_if_scheduled,
 )
+from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.opening import open as join
 from dsm_native.cluster.residents import awaiting_residents
@@ -121,8 +122,10 @@ def stop(name: str, checkpoint: bool = True) -> list[int]:
     """
     name = check_name(name)
     try:
-        handle = Handle.attach(name, VISITOR)
+        handle = attach_reader(name)
     except LayoutError:
+        if read_state(name) == rules.UNSAVED:
+            report_discarded(name)
         return other_releases.stop(name, END_TIMEOUT_S)
     except DSMError as error:
         if isinstance(error, ClusterNotFoundError) and other_releases.node_processes(name):

@@ -37,6 +37,7 @@ from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._typing import TYPE_CHECKING, Any, Self, cast, defer_imports
 from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
+from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
@@ -498,9 +499,10 @@ else:
     current = attached.current
 
 
-def visit(name: str) -> Cluster:
-    """Attach as an observer. Observers do not keep an ownerless cluster alive."""
-    cluster = Cluster._of(Handle.attach(check_name(name), VISITOR), 10.0)
+def visit(name: str, *, writes: bool = True) -> Cluster:
+    """Attach without keeping an ownerless cluster alive. Without `writes`, it stays saved."""
+    name = check_name(name)
+    cluster = Cluster._of(Handle.attach(name, VISITOR) if writes else attach_reader(name), 10.0)
     cluster._is_observer = True
     return cluster
 

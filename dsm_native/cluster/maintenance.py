@@ -138,6 +138,6 @@ class Maintenance(Data, Nodes):
 
             return stream_checkpoint(self._handle, path_or_file, timeout)
         from dsm_native.checkpoints.directory import path_of
-        from dsm_native.checkpoints.set_aside import write_explicit
+        from dsm_native.checkpoints.explicit import write_explicit
 
         return write_explicit(self._handle, path_of(path_or_file), full, timeout)

@@ -25,10 +25,11 @@ from dsm_native._base.validation import (
     cluster_name_of,
 )
 from dsm_native._native import steady_time as time
-from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import AnyPath, Count, Duration, Size
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports, overload
 from dsm_native.checkpoints.schedule import read_schedule
+from dsm_native.checkpoints.visits import attach_reader
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.residents import resume_residents
 from dsm_native.cluster.settings import ClusterSettings
@@ -282,9 +283,11 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
 
     Raises:
         UsageError: If a setting is invalid, or differs from that of the running cluster. Only
-            `linger` can change: the newest value wins and is logged.
+            `linger` can change: the newest value wins and is logged. Also if a backup has
+            replaced the directory of a cluster with unsaved writes.
         StoreFullError: If /dev/shm has no space for a new cluster.
         CorruptError: If the existing segments are corrupt, or all checkpoints to restore from.
+        LayoutError: If another release has created the cluster, unless it is unused and saved.
         LimitError: If 1,024 processes are already attached.
     """
     name = cluster_name_of(name)
@@ -403,6 +406,10 @@ def _open_shared(
 def _attach_or_create(name: str, settings: ClusterSettings, saving: SavingRequest | None) -> Handle:
     deadline = None
     while True:
+        if saving is not None and saving.restores:
+            from dsm_native.cluster.leftovers import remove_if_superseded
+
+            remove_if_superseded(saving)
         if settings.may_conflict:
             check_as_visitor(name, settings.check_matches)
         if saving is not None:
@@ -429,7 +436,7 @@ def _attach_or_create(name: str, settings: ClusterSettings, saving: SavingReques
 def check_as_visitor(name: str, check: Callable[[Handle], object]) -> None:
     """Refuse conflicting settings before attaching, which would restart the linger time."""
     try:
-        handle = Handle.attach(name, VISITOR)
+        handle = attach_reader(name)
     except DSMError:  # the attachment that follows handles or reports it
         return
     try:

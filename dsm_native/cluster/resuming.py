@@ -2,7 +2,7 @@
 
 The cluster stays hidden until it is complete, so other processes wait. If its creator is killed,
 one of them removes the remains and starts over (csrc/node/cluster.h). No checkpoint in the
-directory is changed.
+directory is changed, but one that has lost its manifest gets it back.
 """
 
 from __future__ import annotations
@@ -11,21 +11,23 @@ import contextlib
 import errno
 import os
 from collections.abc import Iterator
+from typing import Any
 
 from dsm_native._base.log import warn
+from dsm_native._lifetime import header
+from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.checkpoints.chain import opened
-from dsm_native.checkpoints.directory import CHECKPOINT_FILE, MANIFEST
-from dsm_native.checkpoints.ownership import choose_source, is_claimed_by_other, normalize_name
+from dsm_native.checkpoints.chain import describe_time, opened
+from dsm_native.checkpoints.directory import Manifest, commit, locked
+from dsm_native.checkpoints.listing import Listed, is_empty, list_checkpoints, list_files
+from dsm_native.checkpoints.ownership import is_claimed_by_other, normalize_name, pass_to_user
 from dsm_native.checkpoints.request import SavingRequest
 from dsm_native.checkpoints.schedule import record_checkpoint
 from dsm_native.cluster.cluster import fill_hidden
-from dsm_native.cluster.restore import Loader, verify
+from dsm_native.cluster.restore import Loader
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import ClusterExistsError, CorruptError, UsageError
-
-_FIRST_FILE = "00000001.full"
-_UNCOMMITTED = {_FIRST_FILE, "00000001.json.new"}  # the remains of a killed first checkpoint
+from dsm_native.health.log import INFO, get_logger
 
 
 def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle:
@@ -36,21 +38,24 @@ def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle
         CorruptError: If the directory has checkpoints, but none can be read.
     """
     name, target = request.name, request.choose_directory()
-    path = choose_source(request.path, target)
-    files = _list_files(path)
+    path = request.choose_source(target)
+    _require_directory(path)
+    files = list_files(path)
 
-    def create(loader: Loader | None) -> Handle:
+    def create(loader: Loader | None = None, listed: Listed | None = None, file: int = 0) -> Handle:
         def fill(handle: Handle) -> None:
             request.occupy(handle, target)
-            if _list_files(path) != files:  # a whole cluster may have come, saved and gone
+            if list_files(path) != files:  # a whole cluster may have come, saved and gone
                 raise ClusterExistsError(
                     f"cannot restore cluster {name!r}: another cluster is writing to {path}; "
                     "give each cluster its own checkpoint_path"
                 )
-            if loader is not None:
+            if loader and listed:
                 loader.fill(handle)
+                if listed.found and path == target:
+                    _commit_found(handle, path, listed.found, loader.header["format"] >= 3)
+                header.write_latest(handle.descriptor, listed.number, file)
                 record_checkpoint(handle, loader.header.get("taken_at", 0))
-                _report_other_writer(name, path, loader.header.get("name", name))
             request.store(handle, target)
             if is_claimed_by_other(name, target):
                 raise ClusterExistsError(
@@ -64,43 +69,61 @@ def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle
         fill_hidden(handle, fill)
         return handle
 
-    sources = [(path, skip) for skip, _ in enumerate(filter(MANIFEST.fullmatch, files))]
-    if files <= _UNCOMMITTED:
-        sources = [(os.path.join(path, _FIRST_FILE), 0)]
-        if not verify(sources[0][0]).ok:
-            return create(None)
+    if is_empty(path):
+        return create()
     errors: list[Exception] = []
-    for source in sources:
-        with _collecting_corruption(errors), opened(*source) as readers:
-            handle = create(Loader(readers))
-            if errors:
+    for skip, listed in enumerate(list_checkpoints(path)):
+        with _collecting_corruption(errors), opened(path, skip) as readers:
+            handle = create(loader := Loader(readers), listed, readers[0].file)
+            _report_restore(name, path, target, loader.header)
+            if errors and not listed.found:
                 warn(
-                    "cluster %r was restored from the older checkpoint %s, so later writes are "
+                    "cluster %r was restored from the older checkpoint %s, so writes after %s are "
                     "missing: %s",
-                    name, readers[0].name, errors[0],
+                    name, readers[0].name, describe_time(loader.header), errors[0],
                 )  # fmt: skip
             return handle
     raise CorruptError(
         f"cannot restore cluster {name!r}: no checkpoint in {path} can be read "
-        f"({errors[0] if errors else 'the manifests are missing'}); replace the directory with a "
+        f"({errors[0] if errors else 'none is complete'}); replace the directory with a "
         "backup, or move it away to start empty"
     )
 
 
-def _report_other_writer(name: str, path: str, writer: str) -> None:
-    if normalize_name(writer) != normalize_name(name):
-        warn("cluster %r starts with the data that cluster %r has saved in %s", name, writer, path)
-
-
-def _list_files(path: str) -> set[str]:
+def _require_directory(path: str) -> None:
     try:
-        return set(filter(CHECKPOINT_FILE.fullmatch, os.listdir(path)))
-    except FileNotFoundError:
-        return set()
+        with contextlib.suppress(FileNotFoundError):
+            os.stat(os.path.join(path, ""))
     except NotADirectoryError:
         raise UsageError(
             f"cannot restore from {path!r}: checkpoint_path must be a directory"
         ) from None
+
+
+def _commit_found(handle: Handle, path: str, manifest: Manifest, has_everything: bool) -> None:
+    """Give a restored checkpoint its missing manifest, or the next save could overwrite it."""
+    try:
+        with locked(path, time.monotonic() + handle.lock_timeout):
+            commit(path, manifest, has_everything)
+            pass_to_user(handle, path)
+    except OSError as error:  # no save can write there either, and each reports it
+        if error.errno not in (errno.EROFS, errno.EACCES):
+            raise
+
+
+def _report_restore(name: str, path: str, target: str, state: dict[str, Any]) -> None:
+    if normalize_name(writer := state.get("name", name)) != normalize_name(name):
+        warn("cluster %r starts with the data that cluster %r has saved in %s", name, writer, path)
+    elif path != target:
+        warn(
+            "%s has no checkpoint, so cluster %r starts with its state of %s from %s; the files "
+            "there stay unchanged, and are not needed once it is saved",
+            target, name, describe_time(state), path,
+        )  # fmt: skip
+    elif logger := get_logger(INFO):
+        logger.info(
+            "cluster %r starts with the state of %s in %s", name, describe_time(state), path
+        )
 
 
 @contextlib.contextmanager

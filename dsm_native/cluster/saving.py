@@ -18,6 +18,7 @@ from dsm_native._typing import TYPE_CHECKING, Any, cast, defer_imports
 from dsm_native.checkpoints import schedule
 from dsm_native.checkpoints.final import SaveLock
 from dsm_native.checkpoints.scope import saves_everything
+from dsm_native.checkpoints.visits import count_finished_visits, finish_writing, mark_saved
 from dsm_native.cluster.residents import Residents, has_residents
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError
 from dsm_native.nodes.lifetimes import ensure_guard
@@ -155,7 +156,10 @@ class Saving(Residents):
         with self._save_lock.get(), contextlib.suppress(ClosedError):
             handle = self._handle
             timer = self._timer if is_owner or self._saves_without_owner else None
+            finished_visits = 0
             if schedule.has_schedule(handle):
+                finish_writing(handle)
+                finished_visits = count_finished_visits(handle)
                 visits = self._count_visits()
                 self._visits = 0 if schedule.has_other_clients(handle) else visits
                 self._report_omissions()
@@ -167,6 +171,8 @@ class Saving(Residents):
             except KeyboardInterrupt as error:
                 self._log_failure(error)
                 raise
+            if self._is_saved:
+                mark_saved(handle, finished_visits)
             self._timer = None
 
     def _close_timer(self, timer: CheckpointTimer, is_owner: bool) -> None:

@@ -222,15 +222,15 @@ def test_a_checkpoint_that_lost_a_file_does_not_count_as_one_of_two(tmp_path):
 def test_verify_finds_the_checkpoints_that_replaced_all_listed_ones(tmp_path, monkeypatch):
     def list_and_replace(path):
         monkeypatch.undo()
-        listed = directory.manifests(path)
+        listed = chain.list_checkpoints(path)
         for _ in range(directory.GENERATIONS):
             cluster.checkpoint(tmp_path, full=True)
-        assert not any(os.path.exists(manifest) for _, manifest in listed)
+        assert not any(os.path.exists(one.path) for one in listed)
         return listed
 
     with dsm.Cluster(nodes=1, stripes=2) as cluster:
         cluster.checkpoint(tmp_path)
-        monkeypatch.setattr(chain, "manifests", list_and_replace)
+        monkeypatch.setattr(chain, "list_checkpoints", list_and_replace)
         report = dsm.verify(tmp_path)
     assert (report.problems, report.files) == ((), directory.GENERATIONS)
 

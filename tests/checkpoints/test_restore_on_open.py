@@ -117,8 +117,15 @@ def test_corrupt_newest_checkpoint_is_reported_and_set_aside(start, path, caplog
     assert list(path.glob("set-aside/*/00000002.full"))
 
 
+def test_checkpoint_without_a_manifest_is_restored(start, path):
+    assert [count_start(start), count_start(start)] == [1, 2]
+    for file in list(path.glob("*.json")):
+        file.unlink()
+    assert [count_start(start), count_start(start)] == [3, 4]
+
+
 @pytest.mark.parametrize(
-    ("pattern", "harm"), [("*.full", corrupt), ("*.json", corrupt), ("*.json", os.unlink)]
+    ("pattern", "harm"), [("*.full", corrupt), ("*.json", corrupt), ("*.full", os.unlink)]
 )
 def test_unreadable_directory_raises_and_is_untouched(name, start, path, pattern, harm):
     assert [count_start(start), count_start(start)] == [1, 2]

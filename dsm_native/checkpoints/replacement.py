@@ -1,0 +1,108 @@
+"""Notices that a backup has replaced a cluster's directory, and keeps both states.
+
+The control header names the checkpoint that the cluster last wrote there or was restored from. A
+directory with checkpoints but without that one was replaced.
+
+While no process uses the cluster, the directory is the data: a save then goes to `set-aside/`, and
+the next opener restores the directory (cluster/leftovers.py). While the cluster is in use, the
+directory's checkpoints move to `set-aside/` instead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from _io import open  # noqa: A004 - tests replace the built-in name
+
+from dsm_native._base.unit import file_lock
+from dsm_native._lifetime import header
+from dsm_native._native.checkpoints.checkpoint import Cut
+from dsm_native._native.checkpoints.frames import FRAME_HEAD_BYTES, frame_head
+from dsm_native._native.cluster.handle import Handle
+from dsm_native.checkpoints.directory import (
+    create_directory,
+    is_current,
+    read_manifest,
+)
+from dsm_native.checkpoints.listing import is_empty
+from dsm_native.checkpoints.ownership import SET_ASIDE, read_newest
+from dsm_native.checkpoints.scope import saves_everything
+from dsm_native.checkpoints.set_aside import has_unrestored, set_all_aside, set_strays_aside
+from dsm_native.exceptions import CorruptError
+
+
+def is_used(descriptor: int) -> bool:
+    """Return whether the cluster has an owner or a client, which may be the caller."""
+    # Unlike F_OFD_GETLK, this command also reports the lock of the descriptor itself.
+    lock = file_lock(descriptor, fcntl.F_GETLK, fcntl.F_WRLCK, header.KEEPING)
+    return lock == fcntl.F_RDLCK or header.has_owner(descriptor)
+
+
+def read_cluster(descriptor: int) -> str:
+    """Return the cluster's identity as its checkpoints have it."""
+    return f"{header.read(descriptor, 'config.cluster_id'):016x}"
+
+
+def has_latest(descriptor: int, path: str) -> bool:
+    """Return whether the directory has the cluster's latest checkpoint, or a part of it."""
+    number, identity = header.read_latest(descriptor)
+    stem = os.path.join(path, f"{number:08d}")
+    with contextlib.suppress(CorruptError, FileNotFoundError, IsADirectoryError):
+        if int(read_manifest(f"{stem}.json").files[-1].file, 16) == identity:
+            return True
+    for name in f"{stem}.full", f"{stem}.delta":
+        with contextlib.suppress(FileNotFoundError, IsADirectoryError), open(name, "rb") as file:
+            if identity and frame_head(file.read(FRAME_HEAD_BYTES), 0, identity):
+                return True
+    return False
+
+
+def is_as_left(descriptor: int, path: str) -> bool:
+    """Return whether the latest checkpoint is there, and no other cluster has saved since."""
+    newest = read_newest(path)
+    is_later = newest.get("taken_at", 0) * 1e9 > header.read(descriptor, "config.created_ns")
+    is_continued = is_later and newest["cluster"] != read_cluster(descriptor)
+    return has_latest(descriptor, path) and not is_continued
+
+
+def is_replaced(handle: Handle, cut: Cut, path: str) -> bool:
+    """Inside `writing`, return whether an unused cluster's directory holds other data."""
+    descriptor = handle.descriptor
+    if is_empty(path) or is_as_left(descriptor, path):
+        return False
+    if any(header.read_latest(descriptor)) or has_unrestored(handle, path):
+        return True
+    # Release 0.5.0 does not name its latest checkpoint, but a saved cluster equals that one.
+    if saves_everything(handle):
+        return not header.is_unsaved(descriptor) and not is_current(handle, cut, path, True)
+    saved_at = header.read_seconds(descriptor, "saved_at")
+    return bool(read_newest(path).get("taken_at", saved_at) < saved_at - 0.001)
+
+
+def choose_target(handle: Handle, cut: Cut, path: str, restores: bool) -> str:
+    """Inside `writing`, return the directory in which a scheduled checkpoint harms no backup."""
+    descriptor = handle.descriptor
+    is_data = restores and not is_used(descriptor) and header.has_directory(descriptor, path)
+    if is_data and is_replaced(handle, cut, path):
+        target = name_own_set(descriptor, path)
+        create_directory(target)
+        return target
+    protect_backup(handle, path)
+    return path
+
+
+def name_own_set(descriptor: int, path: str) -> str:
+    """Return the directory that receives the data of a cluster whose directory was replaced."""
+    number, _ = header.read_latest(descriptor)
+    return os.path.join(path, SET_ASIDE, f"{number:08d}-{read_cluster(descriptor)}")
+
+
+def protect_backup(handle: Handle, path: str) -> None:
+    """Inside `writing`, set aside the checkpoints that were put into the cluster's directory."""
+    descriptor = handle.descriptor
+    if header.has_directory(descriptor, path) and any(header.read_latest(descriptor)):
+        if has_latest(descriptor, path):
+            set_strays_aside(handle, path)
+        elif not is_empty(path):
+            set_all_aside(handle, path)

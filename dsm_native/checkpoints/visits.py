@@ -1,0 +1,43 @@
+"""Records in the control header that a checkpoint has every write, so that any release can tell.
+
+A cluster is saved while `saved_visits` equals the number of attachments (_lifetime/header.py). A
+process that will write no more holds a file lock until it leaves. A save records that number if
+all attached processes held the lock when it started. A kill can only leave the cluster unsaved.
+"""
+
+from __future__ import annotations
+
+import fcntl
+
+from dsm_native._base.unit import F_OFD_SETLK, FINISHED, file_lock, is_locked
+from dsm_native._lifetime import header
+from dsm_native._native.cluster.handle import VISITOR, Handle
+
+
+def attach_reader(name: str) -> Handle:
+    """Attach as a visitor that writes no data. A saved cluster stays saved."""
+    handle = Handle.attach(name, VISITOR)
+    visits = header.count_visits(handle.descriptor)
+    if header.read(handle.descriptor, "saved_visits") == visits - 1:
+        header.write(handle.descriptor, "saved_visits", visits)
+    finish_writing(handle)  # not earlier, or another process could count this visit too
+    return handle
+
+
+def finish_writing(handle: Handle) -> None:
+    """Declare that this process makes no further write that a checkpoint must hold."""
+    file_lock(handle.descriptor, F_OFD_SETLK, fcntl.F_RDLCK, FINISHED + handle.participant)
+
+
+def count_finished_visits(handle: Handle) -> int:
+    """Before a save, return the argument for `mark_saved`. It is 0 if others may still write."""
+    descriptor = handle.descriptor
+    visits = header.count_visits(descriptor)  # first: a later process changes the count
+    others = {one["index"] for one in handle.participants() if one["alive"]} - {handle.participant}
+    return visits if all(is_locked(descriptor, FINISHED + index) for index in others) else 0
+
+
+def mark_saved(handle: Handle, visits: int) -> None:
+    """After a successful save, record the result of `count_finished_visits`."""
+    if visits:
+        header.write(handle.descriptor, "saved_visits", visits)

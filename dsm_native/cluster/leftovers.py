@@ -1,0 +1,171 @@
+"""Decides whether `open` joins the memory that a stopped service has left, or discards it.
+
+While no process uses a cluster, its directory is the data. A saved cluster is therefore removed if
+that directory was replaced, or if it has another segment layout. The opener then restores it.
+
+The opener holds the clients' file lock exclusively meanwhile. It removes the memory last, after it
+has verified the directory, so a kill at any step leaves a state from which the next one repeats.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from collections.abc import Iterator
+from typing import Any
+
+from dsm_native._base.log import warn
+from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.threads import sleep
+from dsm_native._base.unit import F_OFD_SETLK, file_lock
+from dsm_native._lifetime import header
+from dsm_native._native.cluster.members import LAYOUT_VERSION
+from dsm_native.checkpoints import replacement, schedule, timer
+from dsm_native.checkpoints.chain import describe_time, find_intact
+from dsm_native.checkpoints.directory import LOCK_POLL_S, writing
+from dsm_native.checkpoints.listing import is_empty
+from dsm_native.checkpoints.request import SavingRequest
+from dsm_native.checkpoints.set_aside import prune_sets
+from dsm_native.checkpoints.visits import attach_reader
+from dsm_native.exceptions import (
+    ClosedError,
+    ClusterNotFoundError,
+    CorruptError,
+    LayoutError,
+    UsageError,
+)
+from dsm_native.health.log import INFO, get_logger
+
+_END_TIMEOUT_S = 5.0  # for the nodes of another layout
+
+
+def remove_if_superseded(request: SavingRequest) -> None:
+    """Remove an unused cluster whose directory must be restored instead.
+
+    Raises:
+        UsageError: If the directory was replaced, and the cluster has unsaved writes.
+        CorruptError: If the directory was replaced, and has no intact checkpoint.
+        LayoutError: If the cluster has another layout, and the directory may lack its data.
+    """
+    try:
+        control = os.open(f"{FOLDER}/{control_of(request.name)}", os.O_RDWR | os.O_NOFOLLOW)
+    except OSError:  # attaching reports all but a missing cluster
+        return
+    try:
+        if header.has_directory(control, path := request.choose_directory()):
+            _check_leftover(request, control, path)
+    finally:
+        os.close(control)
+
+
+def _check_leftover(request: SavingRequest, control: int, path: str) -> None:
+    name, is_other = request.name, header.read(control, "layout_version") != LAYOUT_VERSION
+    if not is_other and (
+        replacement.is_used(control) or _is_memory_current(request, control, path)
+    ):
+        return
+    with _excluding_clients(control) as is_unused:
+        if not os.fstat(control).st_nlink:  # another opener was first
+            return
+        if is_other:
+            _remove_other_layout(name, control, path, is_unused)
+        elif is_unused:
+            with contextlib.suppress(ClosedError, ClusterNotFoundError):  # it has just ended
+                _remove_replaced(name, control, path)
+
+
+def _is_memory_current(request: SavingRequest, control: int, path: str) -> bool:
+    if not is_empty(path):
+        return replacement.is_as_left(control, path)
+    source = request.choose_source(path)
+    if source != path and not replacement.has_latest(control, source):
+        warn(
+            "cluster %r continues with its data in memory, and ignores the checkpoints in %s; to "
+            "restore those, stop the service and put them in place of %s",
+            request.name, source, path,
+        )  # fmt: skip
+    return True
+
+
+@contextlib.contextmanager
+def _excluding_clients(control: int) -> Iterator[bool]:
+    """Keep clients from attaching. Yield False instead if the cluster is in use."""
+    while not replacement.is_used(control):
+        try:
+            file_lock(control, F_OFD_SETLK, fcntl.F_WRLCK, header.KEEPING)
+        except (BlockingIOError, PermissionError):
+            sleep(LOCK_POLL_S)
+            continue
+        try:
+            yield True
+        finally:  # a forked child shares the descriptor
+            file_lock(control, F_OFD_SETLK, fcntl.F_UNLCK, header.KEEPING)
+        return
+    yield False
+
+
+def _remove_replaced(name: str, control: int, path: str) -> None:
+    with contextlib.closing(attach_reader(name)) as handle:
+        if not schedule.restores_from(handle, path):
+            return
+        with writing(handle, path, timer.FINAL_TIMEOUT_S) as cut:
+            if not replacement.is_replaced(handle, cut, path):
+                return
+        keep_memory = f"to keep the data in memory, run `mv {path} {path}.other`"
+        if header.is_unsaved(control):
+            raise UsageError(
+                f"cannot open cluster {name!r}: {path} was replaced, but the cluster's memory may "
+                f"have unsaved writes; to use the directory, run `dsm stop {name}`, which saves "
+                f"the memory in its subdirectory set-aside; {keep_memory}"
+            )
+        if not (state := find_intact(path)):
+            raise CorruptError(
+                f"cannot open cluster {name!r}: {path} was replaced, but holds no intact "
+                f"checkpoint; put a complete backup in its place; {keep_memory}"
+            )
+        timer.save(handle, path, final=True, restores=True)
+        schedule.end_cluster(handle, has_writers=False)
+    own = replacement.name_own_set(control, path)
+    warn(
+        "%s was replaced, so cluster %r starts with the state of %s; its former data is in %s",
+        path, name, describe_time(state), own,
+    )  # fmt: skip
+    prune_sets(name, path)
+
+
+def _is_latest(control: int, path: str, state: dict[str, Any]) -> bool:
+    """Return whether a checkpoint's header is that of the cluster's last save."""
+    if state.get("cluster") != replacement.read_cluster(control):
+        return False
+    number, _ = header.read_latest(control)  # 0 in release 0.5.0
+    return not number or (state["number"] >= number and replacement.is_as_left(control, path))
+
+
+def _remove_other_layout(name: str, control: int, path: str, is_unused: bool) -> None:
+    from dsm_native._base import other_releases
+
+    discard = f"`dsm stop {name}` of this release discards the memory"
+    if not is_unused:
+        cause = "it is still in use; stop all its processes, and then start this release"
+    elif header.is_unsaved(control):
+        cause = (
+            f"its memory may have unsaved writes; to save them, run `dsm stop {name}` with that "
+            f"release; {discard}, and the service then starts from {path}"
+        )
+    elif not _is_latest(control, path, find_intact(path)):
+        cause = (
+            f"{path} lacks its last checkpoint; to save the memory, move that directory away and "
+            f"run `dsm stop {name}` with that release; {discard}"
+        )
+    elif other_releases.stop(name, _END_TIMEOUT_S):
+        cause = f"its nodes do not exit; run `dsm stop {name}`"
+    else:
+        if logger := get_logger(INFO):
+            logger.info("removed the saved cluster %r of another release", name)
+        return
+    raise LayoutError(
+        f"cannot open cluster {name!r}: another release of dsm_native created it with segment "
+        f"layout {header.read(control, 'layout_version')}, this release uses layout "
+        f"{LAYOUT_VERSION}, and {cause}"
+    )
