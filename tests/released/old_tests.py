@@ -20,93 +20,42 @@ from pathlib import Path
 import history
 
 FOLDER = history.HERE.parents[1] / "build/old_tests"
-CHANGED_LIMIT = "it expects an error for another limit, which now takes effect and is logged"
-OLD_OFFSET = "it corrupts an offset of the release's segment layout"
-GUARD_COMMAND = "it finds the guard by the code in its former command line"
-PRIVATE_BASE = "it reads the private object behind a shared array"
-# Directories, files and single tests, under tests/.
+# Directories, files and single tests ("file::test"), under tests/. The entry of a single test holds
+# for one release, so remove it when the next release is recorded.
 EXCLUDED = {
     "fuzz": "it feeds internal formats to the readers",
     "kill": "it tests the release's own C programs",
     "litmus": "it tests the release's own C programs",
     "mutations": "it tests the release's own C sources",
-    "arrays/test_arrays.py::test_blocks_refuse_invalid_use": "it expects that indexing is refused",
-    "arrays/test_share.py::test_memory_of_a_killed_sender_is_freed": PRIVATE_BASE,
-    "arrays/test_share.py::test_retried_task_writes_again_and_the_memory_is_freed": PRIVATE_BASE,
-    "cache/test_full_store.py::test_max_bytes_holds_while_value_sizes_drift": (
-        "it checks one sample of a size that varies; this checkout checks the median"
-    ),
-    "cluster/test_refused_calls.py::test_every_part_works_with_the_calls_of_gvisor": (
-        "it expects no warning for a retry"
-    ),
-    "dashboard/test_dashboard.py::test_page_reports_activity": "it expects cells without a class",
-    "checkpoints/test_restore_on_open.py::test_expired_cluster_stays_until_it_is_saved": (
-        GUARD_COMMAND
-    ),
-    "checkpoints/test_restore_on_open.py::test_unreadable_directory_raises_and_is_untouched": (
-        "it expects an error for complete checkpoints without manifests, which now open"
-    ),
-    "cluster/test_open.py::test_abandoned_cluster_is_removed_completely": GUARD_COMMAND,
     "others": "it runs the suites of other projects, as `make others` does",
     "protocols": "it needs the release's compiled test bindings",
-    "reference": "it tests the release's own C sources",
     "released": "this checkout checks the same fixtures",
-    "scale/test_hosts.py::test_node_reuses_its_copy_of_a_callable_object": (
-        "it expects a call to see the changes that earlier calls made to their callable"
-    ),
     "style": "it tests the release's source files",
-    "etcd/test_etcd.py::test_a_lost_answer_is_an_unknown_outcome": (
-        "it expects an error for a conditional write, which now finds out its outcome"
-    ),
-    "etcd/test_etcd.py::test_host_local_features_are_refused_with_an_explanation": (
-        "it expects an error for a queue, which etcd now stores"
-    ),
-    "managed/test_like_spawn.py::test_a_script_prints_the_same": (
-        "it expects no warning from a pool that declines to fork"
-    ),
-    "managed/test_like_spawn.py::test_workers_follow_changes_of_globals": (
-        "it expects a NameError for a global that a forked worker has"
-    ),
-    "managed/test_like_spawn.py::test_a_top_level_that_cannot_run_twice_still_works": (
-        "it expects a warning about a top level that a forked worker does not run"
-    ),
-    "managed/test_one_import.py::"
-    "test_no_tracker_of_a_worker_deletes_shared_memory_that_it_has_opened": (
-        "it reads a private field, which a forked worker inherits"
-    ),
-    "nodes/test_control_damage.py::test_check_tells_of_objects_of_synchronisation_by_name": (
-        OLD_OFFSET
-    ),
-    "regions/test_damage.py::test_a_damaged_control_segment_is_told_by_the_nodes": OLD_OFFSET,
-    "regions/test_key_lock.py::test_a_task_that_is_cancelled_as_the_lock_becomes_free_ends": (
-        "it patches asyncio.shield, which the release's wait happened to call"
-    ),
-    "regions/test_key_lock.py::test_owner_is_the_thread": (
-        "it expects an error for a release by another thread, which now succeeds"
-    ),
-    "regions/test_replicated_nodes.py::test_a_store_that_others_have_filled": (
-        "it expects an error for a write that the replicas' reserve now has space for"
-    ),
-    "sync/test_channels.py::test_who_falls_behind_is_told_how_much_he_has_lost": CHANGED_LIMIT,
-    "sync/test_names.py::test_a_name_without_a_user_takes_new_settings": CHANGED_LIMIT,
-    "sync/test_sync_processes.py::test_settings_that_differ_are_an_error": CHANGED_LIMIT,
-    "tasks/test_own_errors.py::test_a_bounded_address_space_is_named": (
-        "it expects an error under an address space limit that a cluster now fits into"
-    ),
     "test_benches.py": "it tests the release's benchmarks, which also start Dask and Ray",
+    "test_build.py": "it tests the release's build scripts",
     "test_checkout.py": "it tests the release's source tree",
     "test_conformance.py": "it tests the release's list of tests",
     "test_documents.py": "old_programs.py runs the pages",
     "test_examples.py": "old_programs.py runs the examples",
+    "test_long_runs.py": "it tests the release's campaign script",
     "test_machines.py": "it tests the release's build scripts",
+    "checkpoints/test_restore_on_open.py::test_unreadable_directory_raises_and_is_untouched": (
+        "it expects an error for complete checkpoints without manifests, which now open"
+    ),
 }
 # Test helpers whose internals only find leftovers and wait for processes.
 HARNESS = {"processes", "units"}
-PUBLIC_MODULES = {"dsm_native", "dsm_native.flask", "dsm_native.limits"}
 PRIVATE = r"_[a-z]\w*"
 PUBLIC_UNDERSCORED = {"_asdict", "_exit", "_fields", "_make", "_replace"}
 NO_TESTS_SELECTED = 5  # an exit status of pytest
 SERVERS = ("dask", "distributed", "ray")
+
+
+def list_public_modules(release: str) -> set[str]:
+    """Return the modules that the docstring of a release's package lists."""
+    source = history.read(release, "dsm_native/__init__.py")
+    listing = source.partition("The public modules are ")[2].partition(".")[0]
+    return {f"dsm_native.{name}" for name in re.findall(r"`(\w+)`", listing)}
 
 
 class Pruner:
@@ -115,12 +64,14 @@ class Pruner:
     def __init__(self, tests: Path, release: str) -> None:
         surface = (history.HERE / release / "surface.txt").read_text()
         self.tests = tests
-        self.modules = PUBLIC_MODULES | {
+        self.modules = list_public_modules(release) | {
             module.replace(".backends.", package)
             for module in re.findall(r"^module (\S+)$", surface, re.M)
             for package in (".backends.", ".etcd.")
         }
         self.names = set(re.findall(r"^name dsm_native:(\w+)$", surface, re.M))
+        files = history.list_files(release, "dsm_native")
+        self.all_modules = {file.partition(".")[0].replace("/", ".") for file in files}
         self.reasons: dict[Path, dict[str, str]] = {}
 
     def check_import(self, module: str, name: str, file: Path) -> str | None:
@@ -129,7 +80,9 @@ class Pruner:
             return "may start Dask or Ray on all interfaces"
         if module.partition(".")[0] == "dsm_native":
             path = f"{module}.{name}".rstrip(".")
-            exported = name in self.names if module == "dsm_native" else name[:1] != "_"
+            exported = name[:1] != "_" and path not in self.all_modules
+            if module == "dsm_native":
+                exported = name in self.names
             if path in self.modules or (module in self.modules and exported):
                 return None
             return f"imports {path}"
