@@ -14,7 +14,7 @@ SWEEP = $(BIN)/python -m pytest -q -rsfE -m sweep $$(grep -rl --include="test_*.
 CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.implementation.cache_tag)')/libdsm_core.a
 KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
 
-.PHONY: help build demo check test test-container test-unconfined test-rest test-releases test-old test-lowest test-newest test-all test-long \
+.PHONY: help build demo check coverage test test-container test-unconfined test-rest test-releases test-old test-lowest test-newest test-all test-long \
 	test-campaigns test-pythons arm others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan brief-programs brief-sim brief-linux tsan \
 	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release release-fixtures clean
@@ -61,6 +61,7 @@ CORE_TESTS := tests/style tests/released tests/test_examples.py tests/arrays/tes
 	tests/checkpoints/test_checkpoint.py tests/cluster/test_cluster.py tests/cluster/test_open.py \
 	tests/regions/test_codecs.py tests/regions/test_key_lock.py tests/regions/test_region.py \
 	tests/regions/test_transactions.py tests/mutations/test_mutations.py \
+	tests/frozen/test_frozen_containers.py tests/mp/test_pool_streams.py tests/mp/test_queues.py \
 	tests/sync/test_barriers.py tests/sync/test_queue.py tests/tasks/test_executor.py \
 	tests/tasks/test_tasks.py tests/testing/test_linearizability.py tests/regions/test_levels.py
 ## Everyday: test: Run the most important tests of every part, within a few minutes
@@ -73,11 +74,19 @@ check: build lint types
 	export DSM_SAMPLED=1; \
 	  $(PYTEST) --deselect tests/style/test_stubs.py; status=$$?; $(SWEEP) && exit $$status
 
+# The report follows even if tests fail, because measuring changes timing and imports.
+COVERAGE = DSM_CHECKOUT="$(CURDIR)" $(BIN)/python -m coverage $(1) --rcfile=tests/coverage.ini
+## Python tests: coverage: Report the lines that tests and their workers run; ARGS goes to pytest
+coverage: build $(VENV)/test
+	rm -rf build/coverage && mkdir -p build/coverage
+	DSM_SAMPLED=1 $(call COVERAGE,run) -m pytest -q -n $(WORKERS) --dist worksteal -m "not sweep" $(ARGS); \
+	  status=$$?; $(call COVERAGE,combine) -q && $(call COVERAGE,report) && exit $$status
+
 ## Python tests: test-container: Run demo and test with the limits of a small container (needs root)
 test-container: build $(VENV)/test
 	.ci/container make demo test
 
-RACING := barriers cache executor key_lock levels open queue tasks transactions
+RACING := barriers cache executor key_lock levels open pool_streams queue queues tasks transactions
 ## Python tests: test-unconfined: Run the tests of test that a container skips, or whose processes race
 test-unconfined: build $(VENV)/test
 	DSM_MUST_FIT=1 $(PYTEST) -k "needs $(RACING:%=or test_%.py)" $(CORE_TESTS)
