@@ -25,7 +25,7 @@ from dsm_native._typing import defer_imports
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup
 from dsm_native.cache.entry import CHANGE, Times, writers_of
-from dsm_native.cache.loading import Request, obtain_async
+from dsm_native.cache.loading import Request, obtain, obtain_async
 from dsm_native.cache.settings import SizeLimit
 from dsm_native.cache.storage import NO_VALUE, beside, from_function, from_function_async
 from dsm_native.cache.writes import conflict, drop, forget, join, until_unchanged
@@ -213,10 +213,21 @@ class Cache(CacheBase, Region[Key, Value]):
         check_level(consistency)
         value = self._view(key)
         if value is NO_VALUE:
-            copy = self[key]
-            if (value := self._view(key)) is NO_VALUE:
-                value = copy
+            if self._loader is None or self._is_settled(key):
+                value = self._view(key)  # another process may just have stored it
+                value = self[key] if value is NO_VALUE else value
+            else:
+                value = self._load_for_view(key)
         return memoryview(value) if type(value) is bytes else value
+
+    def _load_for_view(self, key: Key) -> Any:
+        """Load a value, or wait for it. Only the caller that loads it has a private copy."""
+        request = Request(self, key)
+        request.in_place = True
+        found = obtain(request, partial(self._storage.load, key))
+        if found is NO_VALUE:
+            raise KeyNotFoundError(key)
+        return found if (stored := self._view(key)) is NO_VALUE else stored
 
     def remaining(self, key: Key) -> float | None:
         """Return the time until an entry expires. This loads nothing.

@@ -42,6 +42,8 @@ class Request:
     value that was being refreshed.
     """
 
+    in_place = False  # whether a large value that is found in the cache is a view
+
     def __init__(
         self, cache: CacheBase, key: Any, ttl: Duration | None = None, fresh: Duration | None = None
     ) -> None:
@@ -64,7 +66,7 @@ class Request:
             return False
         cache, key = self.cache, self.key
         while True:
-            entry = cache._entry(key)
+            entry = cache._entry(key, self.in_place)
             now, usable, self.version = cache._now(), cache._usable(entry), entry.version
             if usable and (now < entry.fresh or entry.holders or entry.dirty):
                 cache._count_hit(entry)

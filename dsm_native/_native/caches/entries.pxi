@@ -1,4 +1,4 @@
-# Part of cache.pyx: times of the cache clock, and private copies of entries.
+# Part of cache.pyx: times of the cache clock, and snapshots of entries.
 
 
 cdef inline int64_t nanoseconds(double seconds) noexcept:
@@ -25,10 +25,11 @@ cdef inline object decode_small(const dsm_entry *entry):
 
 @cython.final
 cdef class Entry:
-    """A private copy of a cache entry, without its dead holders. The value is decoded on demand."""
+    """A snapshot of a cache entry, without its dead holders. The value is decoded on demand."""
 
     cdef dsm_entry parsed
-    cdef object data  # what `parsed` borrows from: bytes for a bytes value, else a bytearray
+    # What `parsed` borrows from: a PinnedBuffer for a view, bytes for a bytes value, or a bytearray
+    cdef object data
     cdef object decoded
     cdef readonly uint64_t version  # 0: the key has no entry
     cdef readonly tuple holders  # of (purpose, pid, start ticks, serial)
@@ -67,7 +68,9 @@ cdef class Entry:
         if (self.decoded is not MISSING
                 or dsm_entry_state(&self.parsed.trailer) != DSM_ENTRY_PRESENT):
             return self.decoded
-        if length <= SMALL_BYTES:
+        if codec == CODEC_BYTES and type(self.data) is PinnedBuffer:
+            value = memoryview(self.data)[:length]
+        elif length <= SMALL_BYTES:
             value = decode_small(&self.parsed)
         elif codec == CODEC_BYTES and type(self.data) is bytes:  # cut in place: no second copy
             PyBytes_AS_STRING(self.data)[length] = 0

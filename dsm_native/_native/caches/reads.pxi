@@ -30,7 +30,7 @@ cdef class Copy:
 cdef class CacheReader(CacheState):
     """The calls that only read a cache."""
 
-    cdef Entry read_entry(self, const dsm_key *encoded, object key):
+    cdef Entry read_entry(self, const dsm_key *encoded, object key, bint in_place=False):
         # None if the key has no entry, or if its entry is lost or corrupt.
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_read found
@@ -59,6 +59,12 @@ cdef class CacheReader(CacheState):
                     continue
                 dsm_copy_out(&hint, dsm_read_value(call.space, &found) + length - sizeof(hint),
                              sizeof(hint))
+                if in_place and status == DSM_OK and has_view(hint.codec):
+                    entry = self.view_entry(&found)
+                    if entry is not None:
+                        return entry
+                    in_place = False
+                    continue
             try:
                 if hint.codec == CODEC_BYTES:
                     data = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>length)
@@ -87,6 +93,22 @@ cdef class CacheReader(CacheState):
         if not dsm_entry_parse(found.header.codec, <uint8_t *>target, length, &entry.parsed):
             return None
         entry.data, entry.version = data, found.header.version
+        if entry.parsed.trailer.holder_count:
+            entry.find_living_holders()
+        handle_ready(self.handle)
+        return entry
+
+    cdef Entry view_entry(self, const dsm_read *found):
+        # Takes over the pin. None if the entry is corrupt.
+        pinned = PinnedBuffer.of(self.handle.cluster, found)
+        cdef Entry entry = Entry.__new__(Entry)
+        handle_ready(self.handle)
+        if (not dsm_entry_parse(found.header.codec, dsm_read_value(self.handle.space, found),
+                                found.header.value_bytes, &entry.parsed)
+                or (entry.parsed.trailer.codec == CODEC_PICKLE_BUFFERS
+                    and not pickle_is_intact(entry.parsed.value, entry.parsed.value_bytes))):
+            return None
+        entry.data, entry.version = pinned, found.header.version
         if entry.parsed.trailer.holder_count:
             entry.find_living_holders()
         handle_ready(self.handle)
@@ -170,13 +192,28 @@ cdef class CacheReader(CacheState):
         cdef Verdict verdict
         return self.look_up(key, &verdict)
 
-    def _entry(self, key):
-        """Return the key's entry, or an empty one of version 0. Counts no hit."""
+    def _is_settled(self, key):
+        """Return whether the key's entry is fresh and no call holds it. Counts no hit."""
+        cdef dsm_key encoded
+        cdef unsigned char scratch[8]
+        cdef dsm_trailer_shm trailer
+        handle_ready(self.handle)
+        _keep = self.encode(key, scratch, &encoded, True)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        return bool(dsm_cache_peek(&call, &encoded, &trailer) == DSM_OK
+                    and not trailer.holder_count
+                    and dsm_entry_state(&trailer) != DSM_ENTRY_UNKNOWN and self.is_fresh(&trailer))
+
+    def _entry(self, key, bint in_place=False):
+        """Return the key's entry, or an empty one of version 0. Counts no hit.
+
+        With `in_place`, a large value that has a view is not copied.
+        """
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         handle_ready(self.handle)
         _keep = self.encode(key, scratch, &encoded, True)
-        entry = self.read_entry(&encoded, key)
+        entry = self.read_entry(&encoded, key, in_place)
         return Entry.__new__(Entry) if entry is None else entry
 
     @property

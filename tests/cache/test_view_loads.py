@@ -1,0 +1,68 @@
+"""Only the caller that loads a value has a private copy of it. The others view it in place."""
+
+from __future__ import annotations
+
+import threading
+import tracemalloc
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+from processes import eventually
+
+import dsm_native as dsm
+from dsm_native.cache import loading
+
+SIZE = 4 << 20
+VALUES = {"bytes": bytes(SIZE), "array": np.ones(SIZE, "u1"), "model": {"w": np.ones(SIZE, "u1")}}
+
+
+@pytest.fixture
+def traced():
+    tracemalloc.start()
+    yield
+    tracemalloc.stop()
+
+
+@pytest.mark.parametrize("kind", VALUES)
+def test_waiters_copy_nothing(cluster, monkeypatch, traced, kind):
+    waiters, await_change, loads = set(), loading.await_change, []
+
+    def wait(*arguments):
+        waiters.add(threading.get_ident())
+        await_change(*arguments)
+
+    def load(key):
+        loads.append(key)
+        eventually(lambda: len(waiters) == 2, "the others wait")
+        return VALUES[key]
+
+    monkeypatch.setattr(loading, "await_change", wait)
+    cache = cluster.cache("models", load=load, load_timeout=600)
+    with ThreadPoolExecutor(3) as threads:
+        views = [*threads.map(cache.view, [kind] * 3)]
+    assert tracemalloc.get_traced_memory()[1] < SIZE
+    assert loads == [kind]
+    assert [len(view["w"] if kind == "model" else view) for view in views] == [SIZE] * 3
+
+
+def test_stale_value_is_not_copied_during_its_refresh(cluster, traced):
+    old, during = VALUES["array"], []
+
+    def load(key):
+        during.append(cache.view(key))
+        return 7
+
+    cache = cluster.cache("models", load=load, fresh=0.001, ttl=3600)
+    cache["key"] = old
+    eventually(lambda: not cache._is_settled("key"), "it is stale")
+    assert cache.view("key") == 7
+    assert tracemalloc.get_traced_memory()[1] < SIZE
+    assert np.array_equal(during[0], old)
+
+
+def test_view_of_a_key_that_the_backing_store_lacks_raises(cluster):
+    cache = cluster.cache("models", load={}.__getitem__)
+    for _ in range(2):
+        with pytest.raises(dsm.KeyNotFoundError):
+            cache.view("key")
