@@ -28,6 +28,7 @@ if os.path.exists(f"{__path__[0]}/../setup.py"):  # a source checkout, which may
     del find_built_package
 
 from dsm_native._base import aliases as _aliases  # also installs the former module paths
+from dsm_native._base import fork_imports as _fork_imports  # noqa: F401 - a fork handler
 from dsm_native._native import hooks as _hooks
 from dsm_native._native import upstream as _upstream
 from dsm_native._typing import TYPE_CHECKING, Any
@@ -77,6 +78,7 @@ if TYPE_CHECKING:
     from dsm_native import stores
     from dsm_native._base.stale_segments import clean
     from dsm_native._frozen.api import freeze, thaw
+    from dsm_native._frozen.files import open_frozen, save_frozen
     from dsm_native._native.cluster.ring import HashRing
     from dsm_native._native.frozen.frozen import FrozenDict, FrozenList, FrozenSet
     from dsm_native._native.parsing import AnyPath, Count, Duration, Size
@@ -263,15 +265,17 @@ __all__ = [
     "current",
     "freeze",
     "memoize",
+    "open_frozen",
     "restore",
+    "save_frozen",
     "share",
     "stores",
     "thaw",
     "verify",
 ]
 
-# The module of each name. An empty one stands for the subpackage of that name. The modules that are
-# marked True are imported with the package, and all others at first use.
+# The module of each name, which is imported at first use. An empty one stands for the subpackage of
+# that name. The modules that are marked True are imported together.
 _EXPORTS = (
     ("_base.stale_segments", True, "clean"),
     ("_native.parsing", True, "AnyPath Count Duration Size"),
@@ -281,6 +285,7 @@ _EXPORTS = (
     ("regions.region", True, "Region"),
     ("regions.transaction", True, "Transaction TransactionRegion"),
     ("_frozen.api", False, "freeze thaw"),
+    ("_frozen.files", False, "open_frozen save_frozen"),
     ("_native.frozen.frozen", False, "FrozenDict FrozenList FrozenSet"),
     ("_native.cluster.ring", False, "HashRing"),
     ("_native.replication.vector_clock", False, "VectorClock"),
@@ -338,6 +343,7 @@ _EXPORTS = (
 _hooks.register("attach", lambda: _import("cluster.cluster").attach)
 _hooks.register("publish_main_names", lambda: _import("shipping.definitions").publish)
 _hooks.register("frozen_images", lambda: _import("_frozen.images"))
+_hooks.register("frozen_pickles", lambda: _import("_frozen.unpickling"))
 _hooks.register("sessions", lambda: _import("regions.sessions"))
 _hooks.register("saved caches", lambda: _import("cache.restoring"))
 _hooks.register("saved tasks", lambda: _import("residents.restoring"))
@@ -372,7 +378,9 @@ def __dir__() -> list[str]:
     return sorted({*globals(), *__all__} - imported)
 
 
-# `dsm_native.mp` needs no cluster, whose modules take longer to import than many pools take to run.
-# Other programs get them now, because the order of their exit and fork handlers depends on that.
+# The exit and fork handlers of these modules must precede those that the program registers later.
+# `dsm_native.mp` needs no cluster, and its import is faster without them.
 if not _upstream.has_import_started(f"{__name__}.mp"):
-    _import_core()
+    for _module in "_base.threads", "_native.cluster.members", "_base.per_process", "_base.startup":
+        _import(_module)
+    del _module

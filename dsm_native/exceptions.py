@@ -240,7 +240,7 @@ class ClusterNotFoundError(DSMError, FileNotFoundError):
 
 
 class CorruptError(DSMError):
-    """A segment or a checkpoint is corrupt. The message gives the location.
+    """A segment, a checkpoint or a frozen file is corrupt. The message gives the location.
 
     `Cluster.check` and `verify` report details.
     """
@@ -255,7 +255,7 @@ class LayoutError(CorruptError):
 
 
 class NewerFormatError(DSMError):
-    """The checkpoint was written by a newer release, in a format that this one cannot read."""
+    """A checkpoint or a frozen file has the format of a newer release."""
 
 
 class NoReplicasAvailableError(CorruptError):

@@ -23,6 +23,11 @@ PROOFS = {
     "shared_images": [r"the same as computed by one process: True"],
     "frozen_training": [r"learned height: 3\.00", r"the workers grew by \d MB"],
     "frozen_service": [r"the latest prices: \[10, 10\]", r"300 answers; mixed versions: 0"],
+    "frozen_file": [
+        r"first start: builds: 1, answer: {'name': 'item7', 'price': 5, 'tags': \['new'\]}",
+        r"restart: builds: 0, answer: .*'price': 5.*",
+        r"changed source: builds: 1, answer: .*'price': 6.*",
+    ],
     "hash_ring": [
         r"a fourth server takes 2\d% of the keys",
         r"every moved key went to: {'d'}",

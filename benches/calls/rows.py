@@ -327,6 +327,7 @@ REASONS = {
     "ProcessPoolExecutor.*": "It uses no cluster. tasks/pool_scripts.py measures its calls.",
     "prometheus.*register prometheus.*.describe prometheus.*.clear prometheus.*.remove*": ONCE,
     "prometheus.Gauge.set_function prometheus.Info.info": ONCE,
+    "dsm.open_frozen dsm.save_frozen": ONCE,
     "dsm.clean dsm.restore dsm.verify SavedCheckpoint.* CheckReport.joined": RARE,
     "Cluster.check Cluster.checkpoint Cluster.recover_from Cluster.lost Cluster.accept_loss": RARE,
     "Cluster.add_node Cluster.remove_node Cluster.restart_nodes Cluster.set_weight": RARE,

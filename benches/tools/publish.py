@@ -282,6 +282,7 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "saving": partial(format_part, "recovery.saving"),
     "frozen": partial(format_part, "frozen.pools"),
     "frozen_peers": partial(format_part, "frozen.peers"),
+    "frozen_files": partial(format_part, "frozen.files"),
     "frozen_growth": partial(format_part, "frozen.growth"),
     "hit_ratios": format_hit_ratios,
     "workers": format_workers,

@@ -1,14 +1,16 @@
 """Decides where the bytes of frozen containers are stored, and how a call refers to them.
 
-An image is in a memory file of `share`, or in a region that a view has pinned. Only a tiny one is
-private, because copying it is cheaper than a reference. Any thread may call these functions.
+An image is in a memory file of `share`, in a frozen file, or in a region that a view has pinned.
+Only a tiny one is private, because copying it is cheaper than a reference. Any thread may call
+these functions.
 """
 
 from __future__ import annotations
 
 import contextlib
 import mmap
-from weakref import WeakValueDictionary
+import sys
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from dsm_native._base.log import warn
 from dsm_native._frozen.definitions import bind_definitions as bind_definitions
@@ -23,17 +25,28 @@ from dsm_native._native.values.script_names import frozen_names, published
 from dsm_native._native.values.view import PinnedBuffer, offset_of, private
 from dsm_native._typing import Any
 from dsm_native.arrays import shared_views
-from dsm_native.arrays.memory_files import Extent, allocate, back_range, find_extent
+from dsm_native.arrays.memory_files import (
+    DiskFile,
+    Extent,
+    allocate,
+    back_range,
+    find_extent,
+    reducers,
+)
+from dsm_native.arrays.references import Inheritance
 
 PRIVATE_BYTES_MAX = 4096
+_COPIED_PART_BYTES_MAX = 1 << 16  # of a part of a stored value, for each call
+_SHARED_PARTS_MAX = 64
 _MOVED_BYTES = 1 << 23  # at a time, so that an image never exists twice
 _MAPPED_RATIO_MAX = 2048  # of a stored value to a tensor, for which all of that value is mapped
 _MAPPINGS_MAX = 16384  # a quarter of the default vm.max_map_count, at which even malloc fails
 
 _mappings: WeakValueDictionary[int, memoryview] = WeakValueDictionary()  # of tensors, by identity
+_inherited: WeakKeyDictionary[Any, dict[Any, _Inherited]] = WeakKeyDictionary()  # by child
 
 
-def place(source: bytearray | mmap.mmap | memoryview, size: int) -> Image:
+def place(source: bytes | bytearray | mmap.mmap | memoryview, size: int) -> Image:
     """Return an image with the first bytes of a buffer. A mapping is emptied."""
     frozen_names.update(published)
     data = memoryview(source)[:size]
@@ -171,22 +184,74 @@ def _refer_to_view(view: View) -> Any:
     (image, *place), is_root = locate_view(view)
     if len(image.memory) <= PRIVATE_BYTES_MAX:
         return NotImplemented
-    if not is_root and image.shared_copy is None and find_extent(find_address(image)) is None:
-        return NotImplemented  # a part of a stored value, which may be far larger
+    is_stored = image.shared_copy is None and find_extent(find_address(image)) is None
+    if is_stored and not is_root and (reduction := _refer_to_part(view, image, tuple(place[:4]))):
+        return reduction
     return open_view, (move_to_file(image), *place)
+
+
+def _refer_to_part(view: View, image: Image, key: tuple[Any, ...]) -> Any:
+    """Reduce a part of a stored value, which may be far larger. None means to share all of it.
+
+    A large part is copied to a memory file once. Such copies never add up to more than the value.
+    """
+    parts = image.shared_parts or {}
+    if (part := parts.get(key)) is None:
+        reduction = view.__reduce_ex__(4)
+        function, (data, *_) = reduction
+        if function is not frozen.load_frozen or len(data) <= _COPIED_PART_BYTES_MAX:
+            return reduction
+        total = len(data) + sum(len(other.memory) for other in parts.values())
+        if total > len(image.memory) or len(parts) >= _SHARED_PARTS_MAX:
+            image.shared_parts = None
+            return None
+        part = place(data, len(data))
+        image.shared_parts = parts | {key: part}
+    return frozen.read_root, (part,)
 
 
 def _refer_to_image(image: Image) -> Any:
     extent = find_extent(address := find_address(image))
     assert extent is not None
-    return _open_in_file, (extent, address - extent.address, len(image.memory))
+    return _open_in_file, (extent, address - extent.address, len(image.memory), image.path)
 
 
-def _open_in_file(extent: Extent, offset: int, size: int) -> Image:
+def _open_in_file(extent: Extent, offset: int, size: int, path: str | None = None) -> Image:
     extent.is_frozen = True
-    return open_image(extent.view(offset, size), True)
+    return open_image(extent.view(offset, size), type(extent.file) is not DiskFile, path)
 
 
-shared_views.reducers[Image] = _refer_to_image
+def refer_for_child(view: View) -> Any:
+    """Reduce the view of a frozen file while `multiprocessing` starts a process, or return None.
+
+    The patch of `extend_process_start` does the same, but opening a file does not import it.
+    """
+    context = sys.modules.get("multiprocessing.context")
+    if context is None or (popen := context.get_spawning_popen()) is None:
+        return None
+    (image, *place), _ = locate_view(view)
+    return open_view, (_Inherited.wrap(image, _inherited.setdefault(popen, {}), popen), *place)
+
+
+class _Inherited:
+    """Pickles as an image, an extent or a file. Each has one wrapper, and so one descriptor."""
+
+    def __init__(self, function: Any, arguments: tuple[Any, ...]) -> None:
+        self._reduction = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduction
+
+    @classmethod
+    def wrap(cls, part: Any, known: dict[Any, _Inherited], popen: Any) -> Any:
+        if type(part) not in (Image, Extent, DiskFile):
+            return part
+        if part not in known:
+            function, arguments = shared_views.reduce_for_child(Inheritance(popen), part)
+            known[part] = cls(function, tuple(cls.wrap(it, known, popen) for it in arguments))
+        return known[part]
+
+
+reducers[Image] = _refer_to_image
 for _kind in frozen.FrozenDict, frozen.FrozenList, frozen.FrozenSet:
-    shared_views.reducers[_kind] = _refer_to_view
+    reducers[_kind] = _refer_to_view

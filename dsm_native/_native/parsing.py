@@ -12,7 +12,6 @@ from __future__ import annotations
 import math
 import operator
 import os
-import re
 import sys
 from collections.abc import Collection
 
@@ -203,6 +202,8 @@ def parse_size(name: str, value: Any) -> int:
 
 
 def _parse_size_text(name: str, text: str) -> int:
+    import re  # slow to import
+
     failure = f"{name} must be a number of bytes or a string like '64M', not {text[:80]!r}"
     if "," in text:
         raise UsageError(f"{failure}: a comma is ambiguous; write 1500M or 1.5G")

@@ -46,7 +46,9 @@ SYMBOLS = {
     "threading:_DummyThread": "A native thread that has called Python prevents a fork.",
     "threading:Event()._cond._lock": "A helper thread notifies the callers of `futures.wait`.",
     "importlib:_bootstrap": "Ctrl-C may interrupt a task's import, and pickling may import.",
-    "importlib:_bootstrap._module_locks": "Importing `dsm_native.mp` also imports the cluster.",
+    "importlib:_bootstrap._module_locks": (
+        "`dsm_native.mp` imports more, and a fork does not wait for the imports of user threads."
+    ),
     "concurrent.futures.process:_RemoteTraceback": "A remote traceback has the class of `Pool`.",
     "argparse:ArgumentParser()._actions": "Shells do not complete the names of clusters.",
     "dataclasses:_FIELD": "Frozen dataclasses with slots go through pickle.",
@@ -99,7 +101,7 @@ SYMBOLS = {
 # or is patched by gevent. Each entry has that public module and the names that it offers too.
 C_MODULES = {
     "_blake2": ("hashlib", "blake2b"),
-    "_pickle": ("pickle", "PickleBuffer Pickler dumps loads"),
+    "_pickle": ("pickle", "PickleBuffer Pickler Unpickler dumps loads"),
     "_queue": ("queue", "Empty SimpleQueue"),
     "_socket": ("socket", "SHUT_RDWR SocketType"),
 }
@@ -168,6 +170,20 @@ def may_block_on_set(event: Any) -> bool:
 def has_import_started(module: str) -> bool:
     """Return whether the import of a module has started, which first imports its packages."""
     return module in find("importlib:_bootstrap._module_locks", ())
+
+
+def list_imports(other_than: int) -> list[str]:
+    """Return the modules that threads other than the one with this identifier are importing."""
+    locks = find("importlib:_bootstrap._module_locks", {}).copy()
+    owners = {name: getattr(lock(), "owner", None) for name, lock in locks.items()}
+    return [name for name, owner in owners.items() if owner not in (None, other_than)]
+
+
+def forget_import(name: str) -> None:
+    """In a forked child, let an import start again whose thread was left in the parent."""
+    find("importlib:_bootstrap._module_locks", {}).pop(name, None)
+    if find_imported(name) is None:
+        sys.modules.pop(name, None)
 
 
 def call_before_threads_are_joined(callback: Callable[[], object]) -> None:

@@ -11,6 +11,8 @@ that unmaps an extent frees it unless it is pinned, and otherwise retries at lat
 
 Only the creator of a file allocates from it, and no range is used twice. A view can therefore never
 show another array. No function waits for a lock.
+
+A `DiskFile` makes a frozen file one extent, so that calls pass its parts in the same way.
 """
 
 from __future__ import annotations
@@ -22,7 +24,6 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.standard_streams import move_above_streams
@@ -34,11 +35,14 @@ from dsm_native._native.arrays.files import (
     read_available_bytes,
 )
 from dsm_native._native.huge_pages import SharedMapping
+from dsm_native._typing import Any
 from dsm_native.exceptions import SystemCallError
 
 PATH_PREFIX = "/memfd:dsm-array-"
+DISK_PREFIX = "disk:"
 ALIGNMENT = 64  # a cache line, so that writers of different arrays do not slow each other down
-EXTENT_BYTES_MIN = max(1 << 15, os.sysconf("SC_PAGE_SIZE"))
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+EXTENT_BYTES_MIN = max(1 << 15, _PAGE_BYTES)
 PACKED_BYTES_MAX = 1 << 27  # a larger extent always has its own file
 # Beyond this number, the extents per file double with each step. A shorter step saves descriptors,
 # but each pin takes longer, because the kernel searches all locks of the file.
@@ -50,6 +54,8 @@ RELEASE_S = 2.0  # for idle workers to unmap the extents that their creator has 
 _UNCHECKED_BYTES = 1 << 18  # that may be allocated without reading the available memory
 _PAUSE_FACTOR = 20  # retries to free extents are this many times their duration apart
 _MFD_CLOEXEC = 1
+# The top byte of a page's entry in pagemap, if it is neither present nor swapped, or is a file's.
+_UNWRITTEN_PAGES = bytes(byte for byte in range(256) if not byte & 0xC0 or byte & 0x20)
 
 files: dict[str, weakref.ref[MemoryFile]] = {}  # by path
 mapped: dict[tuple[str, int], weakref.ref[Extent]] = {}  # by path and index
@@ -57,6 +63,8 @@ mapped: dict[tuple[str, int], weakref.ref[Extent]] = {}  # by path and index
 # multiple of its stride that it contains, so one of the two multiples around an address finds it.
 by_address: dict[int, weakref.ref[Extent]] = {}
 _strides: set[int] = set()
+# The `reducer_override` of each type of frozen container, once those are imported.
+reducers: dict[type, Callable[[Any], Any]] = {}
 
 
 class MemoryFile:
@@ -89,12 +97,43 @@ class MemoryFile:
         extent.file, extent.index = self, index
         if self.is_packed:
             extent.finalizer = ExtentFinalizer(self.descriptor, index, length, self.pending)
-        start, stride = extent.address, 1 << length.bit_length() - 1
-        _strides.add(stride)
-        for address in range(start + -start % stride, start + length, stride):
-            _register(by_address, address, extent)
-        _register(mapped, (self.path, index), extent)
+        _list_extent(extent)
         return extent
+
+
+class DiskFile(MemoryFile):
+    """An open file that never changes. Each process maps it privately, as one frozen extent.
+
+    Its `path` identifies the inode and the call that opened it, since its name may get a new file.
+    """
+
+    def __init__(self, descriptor: OwnedDescriptor, length: int, path: str | None = None) -> None:
+        self.descriptor, self.extent_bytes = descriptor, length
+        self.path = path or identify_disk_file(descriptor.number) + os.urandom(12).hex()
+        self.is_packed, self.pending, self.is_original = False, set(), path is None
+        _register(files, self.path, self)
+
+    def map_extent(self, index: int, is_creator: bool = False) -> Extent:
+        """Map the file. A write to the mapping reaches no other mapping, and reserves no swap."""
+        arguments = self.descriptor.number, self.extent_bytes, 0, False
+        extent: Extent = call_system("mmap", Extent, *arguments)
+        extent.file, extent.index, extent.is_frozen = self, index, True
+        _list_extent(extent)
+        return extent
+
+
+def identify_disk_file(file: int | str) -> str:
+    """Return the start of the `path` of a `DiskFile`, given a descriptor or a link to one."""
+    status = os.stat(file)
+    return f"{DISK_PREFIX}{status.st_dev}:{status.st_ino}:"
+
+
+def _list_extent(extent: Extent) -> None:
+    start, stride = extent.address, 1 << extent.length.bit_length() - 1
+    _strides.add(stride)
+    for address in range(start + -start % stride, start + extent.length, stride):
+        _register(by_address, address, extent)
+    _register(mapped, (extent.file.path, extent.index), extent)
 
 
 class Extent(SharedMapping):
@@ -114,6 +153,18 @@ class Extent(SharedMapping):
     def make_writable(self, part: memoryview) -> memoryview:
         """Return the range of a read-only view, for a tensor (containers.py)."""
         return self.view(find_address(part) - self.address, len(part))
+
+    def has_private_writes(self, address: int, size: int) -> bool:
+        """Return whether a range is on a page of a `DiskFile` that this process has written."""
+        if type(self.file) is not DiskFile:
+            return False
+        first, last = address // _PAGE_BYTES, (address + size - 1) // _PAGE_BYTES
+        try:
+            pages = OwnedDescriptor(os.open("/proc/self/pagemap", os.O_RDONLY))
+            entries = os.pread(pages.number, 8 * (last - first + 1), 8 * first)
+        except OSError:  # a sandbox may lack this file
+            return False
+        return bool(entries[7::8].translate(None, _UNWRITTEN_PAGES))
 
     def is_used_by_creator(self) -> bool:
         """Return whether the creator still has a view, or a child that has inherited one."""

@@ -19,11 +19,14 @@ from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native.arrays.files import OwnedDescriptor, are_descriptors_hidden
 from dsm_native._typing import Any
 from dsm_native.arrays.memory_files import (
+    DISK_PREFIX,
+    DiskFile,
     Extent,
     MemoryFile,
     call_system,
     files,
     get_live,
+    identify_disk_file,
     mapped,
     pin,
 )
@@ -42,7 +45,10 @@ os.register_at_fork(after_in_child=_reused.clear)
 
 def describe_extent(extent: Extent) -> tuple[Any, ...]:
     """Return the arguments of `open_extent`. They are valid while this process has the extent."""
-    source: int | bytes = extent.file.descriptor.number
+    source: int | bytes = (file := extent.file).descriptor.number
+    if type(file) is DiskFile and file.is_original:
+        with contextlib.suppress(OSError):  # without the pin, a receiver maps it for each call
+            file.descriptor.pin(0, True)
     if are_descriptors_hidden():
         from dsm_native.arrays.file_server import start_server
 
@@ -84,6 +90,8 @@ def _open_file(path: str, length: int, pid: int, source: int | bytes) -> MemoryF
     file: MemoryFile | None = get_live(files, path)
     if file is not None and file.descriptor.is_open():
         return file
+    if path.startswith(DISK_PREFIX):
+        return _open_disk_file(path, length, pid, source)
     if isinstance(source, bytes):
         from dsm_native.arrays.file_server import request_file
 
@@ -96,6 +104,21 @@ def _open_file(path: str, length: int, pid: int, source: int | bytes) -> MemoryF
     if os.readlink(f"/proc/self/fd/{descriptor.number}") != path:  # the number was just reused
         raise FileNotFoundError(path)
     return MemoryFile(descriptor, length)
+
+
+def _open_disk_file(path: str, length: int, pid: int, source: int | bytes) -> DiskFile:
+    if isinstance(source, bytes):
+        from dsm_native.arrays.file_server import request_file
+
+        descriptor = request_file(source, path)
+    elif path.startswith(identify_disk_file(link := f"/proc/{pid}/fd/{source}")):
+        opened = call_system("open", os.open, link, os.O_RDONLY)
+        descriptor = OwnedDescriptor(move_above_streams(opened))
+    else:
+        raise FileNotFoundError(path)
+    if not path.startswith(identify_disk_file(descriptor.number)):  # the number was just reused
+        raise FileNotFoundError(path)
+    return DiskFile(descriptor, length, path)
 
 
 def _retain_mapping(key: tuple[str, int], extent: Extent) -> None:
@@ -150,17 +173,20 @@ class Inheritance:
         from multiprocessing.reduction import DupFd
 
         source = self._sources.get(file, file.descriptor)
-        return _inherit_file, (DupFd(source.number), file.extent_bytes)
+        return _inherit_file, (DupFd(source.number), file.extent_bytes, file.path)
 
 
-def _inherit_file(duplicate: Any, extent_bytes: int) -> MemoryFile:
+def _inherit_file(duplicate: Any, extent_bytes: int, path: str) -> MemoryFile:
     descriptor = OwnedDescriptor(duplicate.detach())
     os.set_inheritable(descriptor.number, False)
+    if path.startswith(DISK_PREFIX):
+        return DiskFile(descriptor, extent_bytes, path)
     return MemoryFile(descriptor, extent_bytes)
 
 
 def inherit_extent(file: MemoryFile, index: int) -> Extent:
     """Map an extent in a starting process."""
     extent = file.map_extent(index)
-    file.descriptor.unpin(index)
+    if type(file) is not DiskFile:  # whose description is that of the parent
+        file.descriptor.unpin(index)
     return extent

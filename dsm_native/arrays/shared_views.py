@@ -18,7 +18,14 @@ from dsm_native._native import upstream
 from dsm_native._native.arrays.files import find_address
 from dsm_native._typing import Any
 from dsm_native.arrays.arrow_views import refer_to_columns
-from dsm_native.arrays.memory_files import Extent, MemoryFile, by_address, find_extent
+from dsm_native.arrays.memory_files import (
+    DiskFile,
+    Extent,
+    MemoryFile,
+    by_address,
+    find_extent,
+    reducers,
+)
 from dsm_native.arrays.references import Inheritance, describe_extent, inherit_extent, open_extent
 from dsm_native.arrays.tensor_copies import is_on_shared_array, warn_of_shared_gradient, watch_moves
 from dsm_native.exceptions import UsageError
@@ -29,7 +36,6 @@ Reducer = Callable[[Any], Any]
 # The raw memory of named arrays, by address: its end, the name, and a weak reference to its owner.
 _named: dict[int, tuple[int, str, Any]] = {}
 _has_warned = _expects_references = False
-reducers: dict[type, Reducer] = {}  # those of the frozen containers, once they are imported
 
 
 def are_present() -> bool:
@@ -89,6 +95,9 @@ def refer(held: list[Any], value: Any) -> Any:
                 once="negated tensor",
             )
             return NotImplemented
+        size = _count_spanned(value.shape, value.stride()) * value.element_size()
+        if extent.has_private_writes(address, size):  # the receiver would see the frozen file
+            return NotImplemented
         place = extent, address - extent.address, tuple(value.shape)
         flags = value.requires_grad, value.is_conj(), extent.is_frozen
         arguments = type(value), *place, value.stride(), value.dtype, *flags
@@ -98,6 +107,11 @@ def refer(held: list[Any], value: Any) -> Any:
         return _rebuild_array, layout
     state = object.__getstate__(value)
     return _rebuild_as, (type(value), layout), state, None, None, set_attributes
+
+
+def _count_spanned(shape: Any, strides: Any) -> int:
+    """Return the number of elements from the first of a tensor to its last."""
+    return 1 + sum((length - 1) * step for length, step in zip(shape, strides, strict=True))
 
 
 def _describe_layout(array: Any, extent: Extent, address: int) -> tuple[Any, ...]:
@@ -261,17 +275,18 @@ def _dump_process(dump: Any, value: Any, file: Any, protocol: int | None = None)
     if not are_present() or (popen := context.get_spawning_popen()) is None:
         dump(value, file, protocol)
         return
-    inheritance = Inheritance(popen)
-
-    def reduce(part: Any) -> Any:
-        if type(part) is Extent:
-            part.is_sent = True
-            return _inherit, inheritance.describe_extent(part)
-        if type(part) is MemoryFile:
-            return inheritance.reduce_file(part)
-        return refer([], part)
-
+    reduce = partial(reduce_for_child, Inheritance(popen))
     upstream.create_forking_pickler(file, protocol, reduce, check_buffer).dump(value)
+
+
+def reduce_for_child(inheritance: Inheritance, part: Any) -> Any:
+    """Reduce a view to a reference for a starting process, which inherits the descriptors."""
+    if type(part) is Extent:
+        part.is_sent = True
+        return _inherit, inheritance.describe_extent(part)
+    if type(part) is MemoryFile or type(part) is DiskFile:
+        return inheritance.reduce_file(part)
+    return refer([], part)
 
 
 # ---- in the receiver -----------------------------------------------------------------------------
@@ -336,7 +351,7 @@ def _rebuild_tensor(
 
     requires_grad, is_conjugate, is_frozen = flags
     extent.is_frozen |= is_frozen
-    count = 1 + sum((length - 1) * step for length, step in zip(shape, strides, strict=True))
+    count = _count_spanned(shape, strides)
     flat = torch.frombuffer(extent, dtype=dtype, count=count, offset=offset)
     tensor = flat.as_strided(shape, strides)
     if is_conjugate:

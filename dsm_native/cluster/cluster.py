@@ -10,7 +10,6 @@ Most methods come from the mixins in this package, one for each subject.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from functools import partial
 from dsm_native import attached
 from dsm_native._base import stale_segments
 from dsm_native._base.per_process import PerProcess, close_values
+from dsm_native._base.startup import exit_handlers
 from dsm_native._base.validation import (
     SCRUB_BYTES_PER_S,
     STRIPES,
@@ -542,6 +542,6 @@ def _close_with_child() -> None:
         util.register_after_fork(_close_all, lambda _: finalize())
 
 
-atexit.register(_close_all)
+exit_handlers.append(_close_all)
 _close_with_child()
 os.register_at_fork(after_in_child=_close_with_child)

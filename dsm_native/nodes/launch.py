@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from functools import cache
 from types import ModuleType, SimpleNamespace
 
+from dsm_native._base.startup import FIRST_DIRECTORY
 from dsm_native._base.threads import green, importing, sleep
 from dsm_native._base.validation import processors
 from dsm_native._native import steady_time as time
@@ -245,7 +246,7 @@ def module_path() -> list[str]:
     """Return `sys.path` with absolute entries."""
     path = [make_absolute(entry) for entry in sys.path if isinstance(entry, str)]
     # Modules from the first working directory must stay importable after a chdir.
-    return [*path, _FIRST_DIRECTORY] if "" in sys.path and _FIRST_DIRECTORY not in path else path
+    return [*path, FIRST_DIRECTORY] if "" in sys.path and FIRST_DIRECTORY not in path else path
 
 
 def make_absolute(entry: str) -> str:
@@ -257,6 +258,3 @@ def make_absolute(entry: str) -> str:
         return os.path.abspath(entry)
     except FileNotFoundError:  # the working directory was removed
         return entry
-
-
-_FIRST_DIRECTORY = make_absolute("")

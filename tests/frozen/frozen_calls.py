@@ -29,3 +29,13 @@ class Holder:
 
     def identify(self, other):
         return identify(self.view), identify(other)
+
+
+def identify_array(array):
+    """Return the file of an array's elements, and their offset."""
+    extent = find_extent(address := find_address(array))
+    return extent.file.path, address - extent.address
+
+
+def send_identities(pipe, *views):
+    pipe.send([identify(view) for view in views])

@@ -317,3 +317,19 @@ def test_retained_tensors_use_a_limited_number_of_mappings(cluster, monkeypatch)
         assert count_mapped(tensors) == 3
         assert [one[-1].add_(1) for one in tensors] == [2] * 10
         del tensors
+
+
+def test_large_parts_of_a_stored_value_are_copied_once_and_small_ones_each_time():
+    rows = [f"row {number}" for number in range(40_000)]
+    with dsm.Cluster(nodes=1) as cluster, mp.Pool(1) as pool:
+        cluster["catalog"] = dsm.freeze({"small": [1, 2], "rows": rows})
+        catalog = cluster.default.view("catalog")
+        image = locate_view(catalog)[0][0]
+        assert pool.apply(list, (catalog["small"],)) == [1, 2]
+        assert (image.shared_parts, image.shared_copy) == (None, None)
+        first, second = (pool.apply(identify, (catalog["rows"][:30_000],)) for _ in range(2))
+        assert (first, image.shared_copy) == (second, None)
+        # Overlapping parts would exceed the value, which is then shared as a whole.
+        assert pool.apply(list, (catalog["rows"][10_000:],)) == rows[10_000:]
+        assert image.shared_parts is None
+        assert pool.apply(identify, (catalog["rows"],))[0] == pool.apply(identify, (catalog,))[0]

@@ -6,7 +6,7 @@ ROOT := $(abspath ../..)
 OUT := $(ROOT)/build/fuzz
 PYTHON ?= $(ROOT)/.venv/bin/python
 FUZZ_SECONDS ?= 60
-TARGETS := key record checkpoint frozen
+TARGETS := key record checkpoint frozen file
 MODULES := arrays/array_directory checkpoints/frames checkpoints/reload \
   frozen/frozen values/codec values/record_codec
 

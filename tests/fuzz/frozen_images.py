@@ -33,10 +33,10 @@ def list_samples():
     return [data[24:40] + data[64:-8]]
 
 
-def seal(data, version=1):
+def seal(data, version=1, flags=0):
     """Add valid checksums, as docs/frozen-format.md defines them."""
     data = data.ljust(16, b"\0")
-    header = struct.pack("<8sQQ16s16x", b"DSMFROZE", version, len(data) + 48, data)
+    header = struct.pack("<8sQQ16sQ8x", b"DSMFROZE", version, len(data) + 48, data, flags)
     body = header + struct.pack("<Q", xxhash.xxh3_64_intdigest(header)) + data[16:]
     seeds = itertools.count(int.from_bytes(data[:8], "little"))
     blocks = [body[start : start + 4096] for start in range(0, len(body), 4096)]

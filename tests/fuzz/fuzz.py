@@ -9,6 +9,11 @@ import contextlib
 import sys
 from pathlib import Path
 
+INSTRUMENTED = (
+    "_native.values.keys", "_native.values.dtypes", "cluster.restore", "checkpoints.",
+    "_frozen.file_", "_frozen.unpickling",
+)  # fmt: skip
+
 
 def write_samples(directory):
     from readers import TARGETS
@@ -31,10 +36,11 @@ def fuzz(target, options):
     from readers import TARGETS
 
     from dsm_native import DSMError
+    from dsm_native._frozen import file_objects  # noqa: F401 - so that it is instrumented
     from dsm_native._native.values import keys
 
     keys.import_module = import_only_loaded
-    for name in ("_native.values.keys", "_native.values.dtypes", "cluster.restore", "checkpoints."):
+    for name in INSTRUMENTED:
         for module in [each for each in sys.modules if each.startswith(f"dsm_native.{name}")]:
             instrument(atheris, sys.modules[module])
     reader = TARGETS[target][0]

@@ -18,6 +18,7 @@ import struct
 import tempfile
 import uuid
 
+import frozen_file_inputs
 import frozen_images
 import numpy as np
 
@@ -173,5 +174,6 @@ TARGETS = {  # name: (reader, a function that returns valid inputs)
     "key": (read_key, lambda: [encoded_key(key) for key in [*KEYS, tuple(KEYS)]]),
     "record": (read_record, sample_records),
     "frozen": (frozen_images.read_nodes, frozen_images.list_samples),
+    "file": (frozen_file_inputs.read_file, frozen_file_inputs.list_samples),
     "checkpoint": (read_checkpoint, sample_checkpoints),
 }

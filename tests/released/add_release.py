@@ -38,6 +38,7 @@ def add_release(name: str) -> None:
         run("stored.py", "make", folder / "checkpoint")
         run("services.py", folder)
         run("data_directory.py", folder / "data")
+        run("frozen_files.py", folder / "frozen")
         shutil.copytree(folder, target)
     print(f"added {target}")
 

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import data_directory
+import frozen_files
 import pytest
 import services
 import stored
@@ -46,6 +47,12 @@ def test_data_directories_of_this_version_and_each_release(tmp_path):
     for directory in tmp_path / "new", *copies:
         data_directory.check(directory)
         await_removal(data_directory.NAME)
+
+
+def test_frozen_files_of_this_version_and_each_release(tmp_path):
+    frozen_files.save(tmp_path / "new")
+    for directory in tmp_path / "new", HERE.parent / "frozen/file_format_1", *HERE.glob("*/frozen"):
+        frozen_files.check(directory)
 
 
 @each_release("store.sqlite")

@@ -9,6 +9,7 @@ HANDLERS = {
     "unlocks stdin before `multiprocessing` closes it": ["_base/standard_streams.py"],
     "it implements per-process state": ["_base/per_process.py"],
     "the parent must act around the fork": [
+        "_base/fork_imports.py",
         "_base/threads.py",
         "_native/cluster/handle.pyx",
         "_native/cluster/inherited_locks.pxi",
@@ -18,6 +19,7 @@ HANDLERS = {
         "stores.py",
     ],
     "the child must release a descriptor or mapping, even if it never calls the package": [
+        "_frozen/drafts.py",
         "_native/cluster/members.pyx",
         "_native/primitives/event_loops.py",
         "_native/tasks/worker_channel.pyx",

@@ -12,6 +12,7 @@
 #   view.pxi     what the public types have in common
 #   dict.pxi, list.pxi, set.pxi   the public types
 #   attributes.pxi   the containers of an object that is frozen with its attributes
+#   file.pxi     the images of frozen files
 #
 # An image is complete before any view of it exists, so a kill leaves nothing to repair. Any number
 # of threads may read it. Stored pickles name `load_frozen` and `load_attribute`, which must keep
@@ -124,6 +125,7 @@ include "dict.pxi"
 include "list.pxi"
 include "set.pxi"
 include "attributes.pxi"
+include "file.pxi"
 
 dsm_mark_collections(FrozenDict, FrozenList)
 abc.Mapping.register(FrozenDict)

@@ -21,12 +21,11 @@ cdef enum:
     SHORT_STRING_BYTES = 48  # copying a shorter string is cheaper than remembering it
     VERIFIED_OBJECT_BYTES = 1 << 16
     REPEATED = 8  # in the first byte of a row to which several words refer
+    PLAIN = 1  # in the flags: only the restricted reader may load the image's pickles
 
 cdef struct Header:
     char magic[8]
-    uint64_t version, body_bytes, seed, root
-    uint64_t unused[2]
-    uint64_t checksum
+    uint64_t version, body_bytes, seed, root, flags, unused, checksum
 
 # An array of words of equal width.
 cdef struct Row:
@@ -37,7 +36,10 @@ cdef struct Row:
 cdef bytes MAGIC = b"DSMFROZE"
 
 
-cdef int fail(str cause) except -1:
+cdef int fail(str cause, str path=None) except -1:
+    if path is not None:
+        raise CorruptError(f"cannot read the frozen file {path!r}: {cause}; delete it, and build "
+                           "or copy it again")
     raise CorruptError(f"cannot read the frozen value: {cause}; freeze or store it again")
 
 
@@ -65,12 +67,20 @@ cdef class Image:
     cdef const uint8_t *base
     cdef uint64_t length, seed, root  # the length omits the checksums
     cdef uint8_t *verified  # a bit per block, or NULL if all are. A race only repeats a check.
+    cdef uint64_t flags
     cdef readonly object memory
+    cdef readonly str path  # of the frozen file that holds the image, or None
     cdef public object shared_copy  # of a stored image, once a task has needed one
+    cdef public object shared_parts  # the copies of its large parts until then (images.py)
     cdef ShapeCache shapes
 
     def __cinit__(self):
         self.shapes = ShapeCache.__new__(ShapeCache)
+
+    @property
+    def is_plain(self):
+        """Whether a read runs no code from the image."""
+        return self.flags & PLAIN != 0
 
     def __dealloc__(self):
         free(self.verified)
@@ -82,6 +92,8 @@ cdef class Image:
         """Raise CorruptError unless every checksum matches."""
         for block in range(count_blocks(self.length)):
             self.verify_block(block)
+            if block & 0xFFF == 0xFFF:
+                PyErr_CheckSignals()
 
     def dsm_make_writable(self, part):
         """Return a private view of the same bytes for a tensor (containers.py)."""
@@ -90,7 +102,7 @@ cdef class Image:
     cdef int verify_block(self, uint64_t block) except -1:
         if hash_block(self.base, self.length, block, self.seed) != load(
                 self.base + self.length + 8 * block):
-            fail(f"block {block} does not match its checksum")
+            fail(f"block {block} does not match its checksum", self.path)
         return 0
 
     cdef int verify_range(self, uint64_t start, uint64_t end) except -1:
@@ -102,7 +114,7 @@ cdef class Image:
         return 0
 
 
-def open_image(data, bint is_trusted):
+def open_image(data, bint is_trusted, str path=None):
     """Return the image in a buffer that never changes. Reads of a trusted one skip checksums."""
     cdef Image image = Image.__new__(Image)
     cdef Header header
@@ -110,16 +122,19 @@ def open_image(data, bint is_trusted):
     image.base = <const uint8_t *>PyMemoryView_GET_BUFFER(image.memory).buf
     cdef uint64_t size = len(image.memory)
     if size < HEADER_BYTES:
-        fail("the header is incomplete")
+        fail("the header is incomplete", path)
     memcpy(&header, image.base, HEADER_BYTES)
     if header.magic[:8] != MAGIC or header.checksum != dsm_hash64(&header, HEADER_BYTES - 8, 0):
-        fail("the header is corrupt")
+        fail("the header is corrupt", path)
     if not FORMAT_VERSION <= header.version <= ATTRIBUTES_VERSION:
-        raise NewerFormatError(f"cannot read the frozen value: it has format {header.version}, and "
-                               f"this version reads up to {ATTRIBUTES_VERSION}; upgrade dsm_native")
+        name = "value" if path is None else f"file {path!r}"
+        raise NewerFormatError(f"cannot read the frozen {name}: it has format {header.version}, and"
+                               f" this version reads up to {ATTRIBUTES_VERSION}; upgrade "
+                               "dsm_native")
     if header.body_bytes > size or size != header.body_bytes + 8 * count_blocks(header.body_bytes):
-        fail("the length differs from that in the header")
+        fail("the length differs from that in the header", path)
     image.length, image.seed, image.root = header.body_bytes, header.seed, header.root
+    image.flags, image.path = header.flags, path
     if not is_trusted:
         image.verified = <uint8_t *>calloc((count_blocks(image.length) >> 3) + 1, 1)
         if image.verified == NULL:
@@ -129,7 +144,7 @@ def open_image(data, bint is_trusted):
 
 cdef inline int check_bounds(Image image, uint64_t offset, uint64_t length) except -1:
     if offset > image.length or length > image.length - offset:
-        fail("a part is outside its bounds")
+        fail("a part is outside its bounds", image.path)
     return 0
 
 
@@ -149,7 +164,7 @@ cdef inline int64_t read_varint(Image image, uint64_t *offset) except -1:
         if data[index] < 128:
             offset[0] += index + 1
             return number
-    return fail("a length has no end")
+    return fail("a length has no end", image.path)
 
 
 cdef inline const char *read_string(Image image, uint64_t word, uint64_t *length) except NULL:
@@ -177,7 +192,7 @@ cdef inline uint64_t row_word(Image image, const Row *row, uint64_t index) excep
     if word & TAG_MASK < FLOAT:
         return word
     if (word >> TAG_BITS) - 1 >= row.offset:
-        fail("a part does not precede its container")
+        fail("a part does not precede its container", image.path)
     return (row.offset - (word >> TAG_BITS)) << TAG_BITS | word & TAG_MASK
 
 
@@ -186,7 +201,7 @@ cdef inline int open_keys(Image image, const Row *values, Row *keys) except -1:
     cdef uint64_t offset = row_end(values)
     open_row(image, read_varint(image, &offset), keys)
     if keys.offset >= values.offset or keys.count != values.count:
-        fail("the keys of a dict do not match its values")
+        fail("the keys of a dict do not match its values", image.path)
     return 0
 
 
@@ -209,7 +224,7 @@ cdef int open_object(Image image, uint64_t word, StoredObject *stored, bint is_c
     stored.length = read_varint(image, &offset)
     stored.start = align_elements(offset, stored.length) if stored.codec == CODEC_ARRAY else offset
     if not CODEC_ARRAY <= stored.codec <= CODEC_PICKLE_BUFFERS or stored.length < 4:
-        fail("an object has no valid encoding")
+        fail("an object has no valid encoding", image.path)
     check_bounds(image, stored.start, stored.length)
     head = span(image, stored.start, 16)
     if is_copied or stored.codec != CODEC_ARRAY or stored.length <= VERIFIED_OBJECT_BYTES:
@@ -218,7 +233,7 @@ cdef int open_object(Image image, uint64_t word, StoredObject *stored, bint is_c
         verified = 4 + 8 * head[0] + (head[2] | head[3] << 8)
     span(image, stored.start, verified)
     if stored.codec != CODEC_ARRAY and (head[0] != 0x80 or head[stored.length - 1] != c'.'):
-        fail("an object is not a pickle")
+        fail("an object is not a pickle", image.path)
     return 0
 
 
@@ -231,7 +246,7 @@ cdef list open_buffers(Image image, const StoredObject *stored, bint is_copied):
         start = read_varint(image, &offset)
         length = read_varint(image, &offset)
         if start + length > stored.start:
-            fail("a buffer does not precede its object")
+            fail("a buffer does not precede its object", image.path)
         if is_copied or length <= VERIFIED_OBJECT_BYTES:
             span(image, start, length)
         buffers.append(memory[start:start + length])

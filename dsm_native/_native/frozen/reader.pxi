@@ -134,11 +134,21 @@ cdef object read_scalar(Image image, uint64_t word):
 cdef object read_object(Image image, uint64_t word, bint is_private):
     cdef StoredObject stored
     open_object(image, word, &stored, is_private)
+    if stored.codec == CODEC_ARRAY or not image.flags & PLAIN:
+        try:
+            return decode_stored(image, &stored, is_private)
+        except ModuleNotFoundError as error:
+            if stored.codec == CODEC_ARRAY or error.name not in RENAMED_MODULES:
+                raise
+    return unpickle_portably(image, &stored, is_private)
+
+
+cdef object decode_stored(Image image, const StoredObject *stored, bint is_private):
     cdef const char *data = <const char *>image.base + stored.start
     if stored.codec == CODEC_PICKLE and is_record(<const uint8_t *>data, stored.length):
         return decode_record(<const uint8_t *>data, stored.length)
     if stored.codec == CODEC_PICKLE_BUFFERS:
-        stream, buffers = data[:stored.length], open_buffers(image, &stored, is_private)
+        stream, buffers = data[:stored.length], open_buffers(image, stored, is_private)
         if is_private:
             buffers = [memoryview(bytearray(view)) for view in buffers]
         value = load_with_buffers(stream, buffers)
@@ -149,7 +159,7 @@ cdef object read_object(Image image, uint64_t word, bint is_private):
     try:
         return decode_object(CODEC_ARRAY, bytearray(memory) if is_private else memory)
     except (TypeError, ValueError, SyntaxError) as error:
-        fail(f"an array has no valid header ({error})")
+        fail(f"an array has no valid header ({error})", image.path)
 
 
 cdef set read_frames = set()  # the seed and the word of each large frame that was read

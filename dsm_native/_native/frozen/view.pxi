@@ -160,6 +160,10 @@ cdef class View:
         cdef Writer writer
         if self.owner is not None:
             return load_attribute, (self.owner, self.index)
+        if self.image is not None and self.image.path is not None:
+            reference = resolve("frozen_images").refer_for_child(self)
+            if reference is not None:
+                return reference
         if self.is_root():
             self.image.verify()  # or corruption would show only when the last good copy is gone
             data = memoryview(self.image)

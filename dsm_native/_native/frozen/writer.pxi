@@ -457,6 +457,8 @@ cdef class Writer:
             return result >> TAG_BITS << TAG_BITS | tag  # equal text and bytes have one node
         if data != NULL:
             result = self.write_string(data, length, tag)
+        elif tag == OBJECT and image.flags & PLAIN:  # the copy's pickles are trusted
+            result = self.write_object(read_verified(image, word))
         elif tag == OBJECT:
             result = self.objects.copy(image, word)
         else:

@@ -1,0 +1,192 @@
+"""Reads frozen files (docs/frozen-format.md). file_writer.py writes them.
+
+A file is complete before it gets its name, and never changes afterward. Opening one reads its
+header and its manifest, and maps the rest. Every program that opens a file imports this module, so
+it imports little.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import struct
+import sys
+
+from dsm_native._base.standard_streams import move_above_streams
+from dsm_native._native.arrays.files import OwnedDescriptor
+from dsm_native._native.frozen import frozen
+from dsm_native._native.hooks import resolve
+from dsm_native._native.values.script_names import frozen_names
+from dsm_native._typing import Any
+from dsm_native.arrays.memory_files import DiskFile, reducers
+from dsm_native.exceptions import CorruptError, NewerFormatError, UsageError
+
+MAGIC = b"\x89DSMFRZ\n"
+FORMAT = 1
+# The magic, the format, the file's length, the manifest's offset, and the hash of all later bytes.
+HEADER = struct.Struct("<8sQQQQ16x")
+HEADER_BYTES = HEADER.size + 8  # with its own hash
+CHUNK_BYTES = 1 << 18  # of `hash_file`
+_MANIFEST_BYTES_MAX = 1 << 30
+
+_FIELDS = {
+    "image": tuple,
+    "pickle": tuple | None,
+    "arrays": list,
+    "buffers": list,
+    "needs_pickle": str | None,
+    "main_names": list,
+    "version": str | None,
+    "attributes": bool,
+    "exclude": tuple,
+    "sources": list,
+}
+_SOURCE_FIELDS = str, int, int | None, tuple | None
+
+
+def hash_file(descriptor: int, offset: int = 0) -> int:
+    """Return the hash of a file from an offset on. The hash of each chunk is the next seed."""
+    chunk, code, count = memoryview(bytearray(CHUNK_BYTES)), 0, CHUNK_BYTES
+    while count == CHUNK_BYTES:
+        count = 0
+        while count < CHUNK_BYTES and (more := os.preadv(descriptor, [chunk[count:]], offset)):
+            count, offset = count + more, offset + more
+        code = frozen.hash_bytes(chunk[:count], code)
+    return code
+
+
+def open_regular(path: str) -> OwnedDescriptor | None:
+    """Open a file for reading. Return None for a directory, a pipe or a device."""
+    if not stat.S_ISREG(os.stat(path).st_mode):
+        return None
+    return OwnedDescriptor(move_above_streams(os.open(path, os.O_RDONLY | os.O_NONBLOCK)))
+
+
+class FrozenFile:
+    """An open file with a valid header and manifest. Messages call it `path`.
+
+    Raises:
+        UsageError: If it is another kind of file.
+        CorruptError: If it is a frozen file, but truncated or corrupt.
+        NewerFormatError: If a later release is needed.
+    """
+
+    def __init__(self, location: str, path: str) -> None:
+        self.path = path
+        if (descriptor := open_regular(location)) is None:
+            raise self._refuse_foreign()
+        self._descriptor, self._length = descriptor, os.fstat(descriptor.number).st_size
+        start, self._hash = self._read_header()
+        data = os.pread(descriptor.number, min(self._length - start, _MANIFEST_BYTES_MAX), start)
+        image = frozen.open_image(data, False, path)
+        if not image.is_plain:
+            raise self._fail("the manifest is malformed")
+        self.manifest: dict[str, Any] = self._check_manifest(frozen.read_root(image))
+
+    def _fail(self, cause: str) -> CorruptError:
+        return CorruptError(
+            f"cannot read the frozen file {self.path!r}: {cause}; build or copy it again"
+        )
+
+    def _refuse_foreign(self) -> UsageError:
+        return UsageError(
+            f"cannot open {self.path!r}: it is not a frozen file; pass another path for the "
+            "frozen file, and read this one in `build`"
+        )
+
+    def _read_header(self) -> tuple[int, int]:
+        """Return the offset of the manifest, and the hash of the file."""
+        header = os.pread(self._descriptor.number, HEADER_BYTES, 0)
+        expected = frozen.hash_bytes(MAGIC + header[len(MAGIC) : HEADER.size]).to_bytes(8, "little")
+        is_intact = header[HEADER.size :] == expected
+        if not MAGIC.startswith(header[: len(MAGIC)]) and not is_intact:
+            raise self._refuse_foreign()
+        if len(header) < HEADER_BYTES:
+            raise self._fail(f"it is truncated to {len(header)} bytes")
+        magic, version, length, start, code = HEADER.unpack_from(header)
+        if magic != MAGIC or not is_intact or version == 0:
+            raise self._fail("the header is corrupt")
+        if version > FORMAT:
+            raise NewerFormatError(
+                f"cannot read the frozen file {self.path!r}: it has format {version}, and this "
+                f"version reads format {FORMAT}; upgrade dsm_native, or use another path"
+            )
+        if length != self._length:
+            raise self._fail(f"it has {self._length:,} bytes instead of {length:,}")
+        if not HEADER_BYTES <= start < length:
+            raise self._fail("the header is corrupt")
+        return start, code
+
+    def _check_manifest(self, view: Any) -> dict[str, Any]:
+        manifest: dict[str, Any] = frozen.thaw_view(view)
+        if not (
+            type(manifest) is dict
+            and all(isinstance(manifest.get(name, ...), kind) for name, kind in _FIELDS.items())
+            and all(type(name) is str for name in (*manifest["main_names"], *manifest["exclude"]))
+            and all(_has_types(source, _SOURCE_FIELDS) for source in manifest["sources"])
+        ):
+            raise self._fail("the manifest is malformed")
+        return manifest
+
+    def verify(self) -> None:
+        """Raise CorruptError unless all bytes are as they were written."""
+        if hash_file(self._descriptor.number, HEADER_BYTES) != self._hash:
+            raise self._fail("it does not match its checksum")
+
+    def map(self) -> memoryview:
+        """Return the bytes of the file in a new mapping, whose writes are private."""
+        return memoryview(DiskFile(self._descriptor, self._length).map_extent(0)).toreadonly()
+
+    def load(self, memory: memoryview, allow_pickle: bool) -> Any:
+        """Return the value in a result of `map`."""
+        manifest = self.manifest
+        if not allow_pickle and (part := manifest["needs_pickle"]) is not None:
+            raise resolve("frozen_pickles").refuse_pickle(self.path, part)
+        image = frozen.open_image(self._cut(memory, manifest["image"]), False, self.path)
+        if not allow_pickle and not image.is_plain:
+            raise resolve("frozen_pickles").refuse_pickle(self.path, "its objects")
+        if allow_pickle:
+            frozen_names.update(manifest["main_names"])
+        root = frozen.read_root(image)
+        if manifest["pickle"] is None and "numpy" not in sys.modules:
+            return root  # `refer_for_child` passes views to a new process without a patch
+        from dsm_native.arrays.shared_views import extend_process_start
+
+        extend_process_start()
+        return root if manifest["pickle"] is None else self._load_object(memory, root, allow_pickle)
+
+    def _load_object(self, memory: memoryview, views: Any, allow_pickle: bool) -> Any:
+        from dsm_native._frozen.file_objects import join_object
+
+        manifest = self.manifest
+        stream = self._cut(memory, manifest["pickle"]).tobytes()
+        arrays = [self._cut(memory, section) for section in manifest["arrays"]]
+        buffers = [self._cut(memory, section) for section in manifest["buffers"]]
+        is_plain = not allow_pickle or manifest["needs_pickle"] is None
+        return join_object(stream, views, arrays, buffers, is_plain=is_plain, path=self.path)
+
+    def _cut(self, memory: memoryview, section: Any) -> memoryview:
+        """Return the bytes of a section, and check them if it has a hash."""
+        if not _has_types(section, (int, int, int | None)):
+            raise self._fail("the manifest is malformed")
+        start, length, code = section
+        if not HEADER_BYTES <= start <= start + length <= len(memory):
+            raise self._fail("a section is outside the file")
+        part = memory[start : start + length]
+        if code is not None and frozen.hash_bytes(part) != code:
+            raise self._fail(f"the section at {start:,} does not match its checksum")
+        return part
+
+
+def _has_types(items: Any, kinds: tuple[Any, ...]) -> bool:
+    return type(items) is tuple and len(items) == len(kinds) and all(map(isinstance, items, kinds))
+
+
+def _refer(value: Any) -> Any:
+    """Stand in for the reducers of images.py, whose import is slow."""
+    resolve("frozen_images")
+    return reducers[type(value)](value)
+
+
+for _kind in frozen.FrozenDict, frozen.FrozenList, frozen.FrozenSet:
+    reducers.setdefault(_kind, _refer)

@@ -1,0 +1,248 @@
+"""`open_frozen` and `save_frozen`: frozen values that outlast the program.
+
+Opening a current file takes no lock, writes nothing, and imports none of the code that builds one.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Callable, Iterable
+
+from dsm_native._base.log import warn
+from dsm_native._frozen.file_format import FrozenFile
+from dsm_native._frozen.sources import discard_changed, find_change, record_sources, sort_sources
+from dsm_native._native.parsing import AnyPath, is_path, parse_path
+from dsm_native._typing import Any
+from dsm_native.exceptions import ArgumentTypeError, CorruptError, SystemCallError, UsageError
+
+
+class _MissingFileError(SystemCallError, FileNotFoundError):
+    """A file or a directory does not exist."""
+
+
+class _DeniedFileError(SystemCallError, PermissionError):
+    """A file cannot be read, or a directory cannot be written."""
+
+
+class _ExplainingErrors:
+    """Adds the operation to the errors of system calls in a block."""
+
+    def __init__(self, action: str, path: str) -> None:
+        self._action, self._path = action, path
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if not isinstance(error, OSError) or isinstance(error, SystemCallError) or not error.errno:
+            return
+        kind = SystemCallError
+        if error.errno == errno.ENOENT:
+            kind = _MissingFileError
+        elif error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+            kind = _DeniedFileError
+        message = f"cannot {self._action} the frozen file {self._path!r}: {error.strerror}"
+        raise kind(error.errno, message, error.filename) from None
+
+
+def save_frozen(
+    path: AnyPath, value: Any, *, attributes: bool = False, exclude: Iterable[str] = ()
+) -> None:
+    """Freeze a value into a file, which `open_frozen` maps.
+
+    The file is replaced atomically, and is read-only. Values that were opened from an earlier file
+    stay as they were. The call waits while another process writes the same file.
+
+    Args:
+        path: The file. Its directory must exist.
+        value: Anything that `freeze` accepts, or a result of it. It stays unchanged.
+        attributes: Passed to `freeze`.
+        exclude: Passed to `freeze`.
+
+    Raises:
+        KeyTypeError: If a key has an unsupported type.
+        ValueTypeError: If a container contains itself, or a part cannot be pickled.
+        SystemCallError: If the file cannot be written. An earlier file stays intact.
+    """
+    from dsm_native._frozen.drafts import claim_draft
+    from dsm_native._frozen.file_writer import Contents
+
+    path = parse_path("path", path)
+    contents = Contents(value, *_check_options(attributes, exclude))
+    with _ExplainingErrors("save", path):
+        while True:
+            with claim_draft(path) as draft:
+                if draft is not None:
+                    contents.write(draft.descriptor, None, [])
+                    draft.publish()
+                    return
+
+
+def open_frozen(
+    path: AnyPath,
+    *,
+    build: Callable[[], Any] | None = None,
+    sources: Iterable[AnyPath] = (),
+    version: str | None = None,
+    attributes: bool = False,
+    exclude: Iterable[str] = (),
+    allow_pickle: bool = False,
+    verify: bool = False,
+) -> Any:
+    """Map a frozen file, and return what `freeze` gives for its value.
+
+    All processes that open the file share one copy in the page cache. If the file is missing or out
+    of date, one process calls `build` and saves its result, and the others wait for that.
+
+    Args:
+        path: The frozen file. No other kind of file is ever replaced.
+        build: A function without arguments that returns the value.
+        sources: The files that `build` reads. The frozen file is out of date if the content of one
+            has changed. Add `__file__` to include the code of `build`.
+        version: The file is out of date if it was built with another string. Without `build`, only
+            the `sources` and the `version` that you pass are checked.
+        attributes: Passed to `freeze` with the result of `build`. A change causes a new build.
+        exclude: Passed to `freeze` with the result of `build`. A change causes a new build.
+        allow_pickle: Whether the file may hold any instance, and so run any code. Built-in
+            containers and scalars, numeric arrays, dates, `Decimal` and `UUID` do not need it.
+        verify: Whether to check all bytes first. Otherwise each block is checked at its first read,
+            except for the elements of large arrays.
+
+    Returns:
+        A `FrozenDict`, `FrozenList` or `FrozenSet`, or an object of the value's own type.
+
+    Raises:
+        FileNotFoundError: If a source is missing, or the file is and there is no `build`.
+        UsageError: If the file is not a frozen file, or is out of date and there is no `build`.
+        CorruptError: If the file is truncated or corrupt, and there is no `build`.
+        NewerFormatError: If only a later release can read the file.
+        ValueTypeError: If the file needs `allow_pickle`.
+        SystemCallError: If the file cannot be read or written.
+    """
+    if build is not None and not callable(build):
+        raise ArgumentTypeError(
+            f"build must be a function that returns the value, not a {type(build).__name__}; "
+            "use save_frozen() for a value"
+        )
+    if version is not None and not isinstance(version, str):
+        raise ArgumentTypeError(f"version must be a str or None, not {version!r}")
+    request = _Request(parse_path("path", path), _parse_sources(sources), version)
+    request.options = _check_options(attributes, exclude)
+    request.allow_pickle, request.verify = allow_pickle, verify
+    return request.open() if build is None else request.open_or_build(build)
+
+
+def _parse_sources(sources: Any) -> list[str]:
+    if is_path(sources):
+        sources = [sources]
+    if not isinstance(sources, Iterable):
+        raise ArgumentTypeError(f"sources must be a list of paths, not {sources!r}")
+    return sort_sources([_make_absolute(parse_path("a source", path)) for path in sources])
+
+
+def _make_absolute(path: str) -> str:
+    """`build` may change the working directory. `abspath` would misread `link/..`."""
+    return path if os.path.isabs(path) else os.path.join(os.getcwd(), path)
+
+
+def _check_options(attributes: Any, exclude: Any) -> tuple[bool, tuple[str, ...]]:
+    if attributes is False and type(exclude) is tuple and not exclude:
+        return False, ()
+    from dsm_native._frozen.api import check_options
+
+    return attributes, check_options(attributes, exclude)
+
+
+class _Request:
+    """One call of `open_frozen`."""
+
+    options: tuple[bool, tuple[str, ...]]
+    allow_pickle: bool
+    verify: bool
+
+    def __init__(self, path: str, sources: list[str], version: str | None) -> None:
+        self._path, self._location = path, _make_absolute(path)
+        self._sources, self._version = sources, version and str.__str__(version)
+        self._corruption: CorruptError | None = None  # of the file that was opened last
+
+    def open(self) -> Any:
+        """Return the value of a file that must be current."""
+        with _ExplainingErrors("open", self._path):
+            file = FrozenFile(self._location, self._path)
+            if change := self._find_change(file, can_build=False):
+                raise UsageError(
+                    f"cannot open the frozen file {self._path!r}: {change}; pass `build` to build "
+                    "it again"
+                )
+        return self._load(file)
+
+    def open_or_build(self, build: Callable[[], Any]) -> Any:
+        """Return the value, after this process or another one has built a current file."""
+        while not (found := self._try_current()):
+            if found := self._try_build(build):
+                break
+        return found[0]
+
+    def _find_change(self, file: FrozenFile, can_build: bool) -> str | None:
+        manifest = file.manifest
+        if manifest["version"] != self._version and (can_build or self._version is not None):
+            return f"it has version {manifest['version']!r} instead of {self._version!r}"
+        if can_build and (manifest["attributes"], manifest["exclude"]) != self.options:
+            return "it was built with other options"
+        return find_change(self._sources, manifest["sources"], is_complete=can_build)
+
+    def _load(self, file: FrozenFile) -> Any:
+        with _ExplainingErrors("open", self._path):
+            if self.verify:
+                file.verify()
+            memory = file.map()
+        return file.load(memory, self.allow_pickle)
+
+    def _try_current(self) -> list[Any]:
+        """Return a list with the value, or an empty one if the file must be built."""
+        self._corruption = None
+        try:
+            with _ExplainingErrors("open", self._path):
+                try:
+                    file = FrozenFile(self._location, self._path)
+                except FileNotFoundError:
+                    return []
+                if self._find_change(file, can_build=True):
+                    return []
+            return [self._load(file)]
+        except CorruptError as error:
+            self._corruption = error
+            return []
+
+    def _try_build(self, build: Callable[[], Any]) -> list[Any]:
+        """Return a list with the value, or an empty one after waiting for another process."""
+        from contextlib import ExitStack
+
+        from dsm_native._frozen.drafts import claim_draft
+        from dsm_native._frozen.file_writer import Contents
+
+        explaining = _ExplainingErrors("build", self._path)
+        with ExitStack() as stack:
+            with explaining:
+                if (draft := stack.enter_context(claim_draft(self._location))) is None:
+                    stack.close()
+                    return []
+            if found := self._try_current():  # another process has just finished
+                return found
+            if self._corruption is not None:
+                warn("open_frozen() builds a corrupt file again: %s", self._corruption)
+            with explaining:
+                records = record_sources(self._sources)
+            contents = Contents(build(), *self.options)
+            with explaining:
+                for source in discard_changed(self._sources, records):
+                    warn(
+                        "%r has changed during the build of %r, so the next open_frozen() builds "
+                        "that file again", source, self._path,
+                    )  # fmt: skip
+                contents.write(draft.descriptor, self._version, records)
+                del contents
+                file = FrozenFile(draft.path, self._path)
+                draft.publish()
+        return [self._load(file)]
