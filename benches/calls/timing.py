@@ -9,18 +9,34 @@ from benches.calls.subjects import FACTORIES, Subjects
 Loop = Callable[[int], dict]
 
 
+def _bind(statement: str, subjects: Subjects) -> dict:
+    """Return the globals of a statement: the subjects that it names."""
+    used = {node.id for node in ast.walk(ast.parse(statement)) if isinstance(node, ast.Name)}
+    return {name: subjects[name] for name in sorted(used & FACTORIES.keys())}
+
+
+def awaits(statement: str) -> bool:
+    """Return whether the statement can run only in a coroutine."""
+    nodes = ast.walk(ast.parse(statement))
+    return any(isinstance(node, ast.Await | ast.AsyncWith) for node in nodes)
+
+
 def compile_loop(statement: str, subjects: Subjects) -> Loop:
     """Return a function that runs the statement some times, and returns its variables."""
-    nodes = list(ast.walk(ast.parse(statement)))
-    used = {node.id for node in nodes if isinstance(node, ast.Name)}
-    scope = {name: subjects[name] for name in sorted(used & FACTORIES.keys())}
-    awaits = any(isinstance(node, ast.Await | ast.AsyncWith) for node in nodes)
-    header = "async def" if awaits else "def"
+    scope = _bind(statement, subjects)
+    header = "async def" if awaits(statement) else "def"
     exec(f"{header} loop(count):\n for _ in range(count):\n  {statement}\n return locals()", scope)
-    if not awaits:
+    if not awaits(statement):
         return scope["loop"]
     runner = subjects["runner"]
     return lambda count: runner.run(scope["loop"](count))
+
+
+def compile_call(statement: str, subjects: Subjects) -> Callable[[], None]:
+    """Return a function that runs a statement without `await` once."""
+    scope = _bind(statement, subjects)
+    exec(f"def call():\n {statement}", scope)
+    return scope["call"]
 
 
 def time_batch(loop: Loop, count: int) -> float:

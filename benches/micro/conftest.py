@@ -1,8 +1,8 @@
 """Fixtures of the pytest-benchmark modules: opened stores, fresh keys, and absent peers.
 
-`make microbench` runs these modules. Samples are the seconds that pytest-benchmark measured, so
-`--benchmark-save` and `--benchmark-compare` work as usual. A row that times a pass over many keys
-states their number in its group. `python -m benches` computes the ratios and verdicts.
+`make microbench` runs these modules. Each benchmark records a fixed unit of work under a stable
+name, so `--benchmark-compare` shows a change at its true size (docs/benchmarking.md). A row that
+times a pass over many keys states their number in its group. `python -m benches` gives verdicts.
 """
 
 import importlib.util

@@ -1,12 +1,22 @@
-"""Every row of `calls/rows.py`, alone or under the condition that `--beside` names."""
+"""Every row of `calls/rows.py`, alone or under the condition that `--beside` names.
+
+A sample is the time of one unit of work, which is the same in every run. Only the number of units
+in a round is calibrated, and pytest-benchmark divides by it.
+"""
+
+import timeit
+from functools import partial
 
 import pytest
 
 from benches.calls.conditions import CONDITIONS
 from benches.calls.rows import ROWS
 from benches.calls.subjects import Subjects
-from benches.calls.timing import calibrate, compile_loop
+from benches.calls.timing import awaits, calibrate, compile_call, compile_loop
 from benches.tools import cliffs
+
+AWAITED_CALLS = 100  # so that entering the event loop adds little to each
+ROUNDS, ROUNDS_OF_WAITS = 15, 100  # the time of a call that waits for a process drifts
 
 
 @pytest.fixture(scope="module")
@@ -38,12 +48,15 @@ def test_table_has_a_cell_for_each_condition(capsys):
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.statement)
 def test_call(benchmark, subjects, condition, row):
-    loop = compile_loop(row.statement, subjects)
-    count = 1
+    if awaits(row.statement):
+        benchmark.group, calls = f"{AWAITED_CALLS} calls in a coroutine", AWAITED_CALLS
+        unit = partial(compile_loop(row.statement, subjects), calls)
+    else:
+        benchmark.group, calls = "one call", 1
+        unit = compile_call(row.statement, subjects)
+    benchmark.extra_info["operations_per_round"] = calls
+    iterations = 1
     if not benchmark.disabled:
-        loop(1)
-        count, _ = calibrate(loop, condition.seconds)
-    benchmark.group = "public calls: divide by the calls per round in the name"
-    benchmark.name = f"{row.statement} × {count}"
-    benchmark.extra_info["operations_per_round"] = count
-    benchmark.pedantic(loop, (count,), rounds=5)
+        unit()  # the first call may import modules and fault pages in
+        iterations, _ = calibrate(timeit.Timer(unit).timeit, condition.seconds)
+    benchmark.pedantic(unit, iterations=iterations, rounds=ROUNDS_OF_WAITS if row.waits else ROUNDS)
