@@ -41,20 +41,42 @@ def draw_peers(axes, latencies: dict) -> None:
     """Draw the median latency of get and put for each store, with the fastest reader on top."""
     names = [name for name, latency in latencies.items() if "put" in latency]
     names.sort(key=lambda name: latencies[name]["get"]["p50"])
-    for shift, action, color in ((-0.2, "get", GET), (0.2, "put", PUT)):
-        medians = [latencies[name][action]["p50"] for name in names]
-        positions = [position + shift for position in range(len(names))]
-        bars = axes.barh(positions, medians, height=0.38, color=color, label=action)
-        axes.bar_label(bars, [two_digits(median) for median in medians], padding=3, fontsize=8)
-    labels = ["dict (not shared)" if name == "dict" else name for name in names]
-    axes.set_yticks(range(len(names)), labels)
+    medians = {
+        "dict (not shared)" if name == "dict" else name: {
+            action: latencies[name][action]["p50"] for action in ("get", "put")
+        }
+        for name in names
+    }
+    draw_calls(axes, medians)
     axes.get_yticklabels()[names.index(OURS)].set_fontweight("bold")
+
+
+def draw_calls(axes, medians: dict[str, dict[str, float]]) -> None:
+    """Draw a bar for the get and the put of each label, in µs on a logarithmic scale."""
+    for shift, action, color in ((-0.2, "get", GET), (0.2, "put", PUT)):
+        values = [row[action] for row in medians.values()]
+        positions = [position + shift for position in range(len(medians))]
+        bars = axes.barh(positions, values, height=0.38, color=color, label=action)
+        axes.bar_label(bars, [two_digits(value) for value in values], padding=3, fontsize=8)
+    axes.set_yticks(range(len(medians)), list(medians))
     axes.invert_yaxis()
     axes.set_xscale("log")
     axes.xaxis.set_major_formatter("{x:g}")
     axes.set_xlabel("Median µs per call, 64-byte values (log scale, lower is better)")
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False, loc="upper right")
+
+
+def draw_costs(medians: dict[str, dict[str, float]], cpus: int, path: Path) -> None:
+    """Write the chart of a read and a write at each consistency level and with each protocol."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(8, 4), layout="constrained")
+    axes = figure.subplots()
+    draw_calls(axes, medians)
+    axes.set_xlim(left=min(0.1, *(row["get"] / 2 for row in medians.values())))
+    axes.set_title(f"Consistency levels and protocols: 3 replicas, {cpus} CPUs", fontsize=11)
+    figure.savefig(path, dpi=110)
 
 
 def draw_workers(job: dict, cpus: int, path: Path) -> None:
