@@ -11,10 +11,10 @@ import os
 
 from dsm_native._frozen.file_format import hash_file, open_regular
 from dsm_native._native import steady_time as time
-from dsm_native._typing import Any
 from dsm_native.exceptions import UsageError
 
-Record = tuple[str, int, Any, Any]  # the hash and the stamp are None if the content is unknown
+# The hash and the stamp are None if the content is unknown.
+Record = tuple[str, int, int | None, tuple[int, ...] | None]
 
 _TICK_S = 0.025  # Linux takes the times of files from a clock with a tick of up to 10 ms
 _COARSE_TICK_S = 2.025  # of file systems that store whole seconds

@@ -22,7 +22,24 @@ from dsm_native._typing import Any
 from dsm_native.exceptions import CorruptError, DSMError, ValueTypeError
 
 _RECORD = b"\x80\x05\x80\x05"
+# The opcodes that protocol 5 writes, by the bytes of their argument, or of its length if negative.
+_ARGUMENT_BYTES = {
+    opcode: size
+    for size, opcodes in {
+        0: b"().01NQR]abcelstu}\x81\x85\x86\x87\x88\x89\x8f\x90\x91\x92\x93\x94\x97\x98",
+        1: b"Kh\x80",
+        2: b"M",
+        4: b"Jj",
+        8: b"G\x95",
+        -1: b"C\x8a\x8c",
+        -4: b"BX\x8b",
+        -8: b"\x8d\x8e\x96",
+    }.items()
+    for opcode in opcodes
+}
+_GLOBAL, _FRAME = b"c\x95"
 _ALIGNED_STRUCT = 0x80  # in the flags of a dtype
+_NO_LAYOUT: tuple[Any, ...] = (None,) * 6
 
 
 class _RefusedError(Exception):
@@ -75,7 +92,7 @@ class _Dtype:
     def _interpret(self, _version: int, order: str, *layout: Any) -> Any:
         import numpy
 
-        subarray, names, fields, size, _, flags, *extra = layout or [None] * 6
+        subarray, names, fields, size, _, flags, *extra = layout or _NO_LAYOUT
         code = order + self._code
         if self._code[:1] in ("m", "M"):
             metadata, (unit, count, *_) = extra[0]
@@ -97,6 +114,9 @@ class _Dtype:
             "itemsize": size,
         }
         return numpy.dtype(structure, align=bool(flags & _ALIGNED_STRUCT))
+
+
+_STAND_INS = _Token, _Dtype
 
 
 def _create_array(elements: Any, dtype: _Dtype, shape: Any, order: Any) -> Any:
@@ -180,7 +200,7 @@ def _find_plain(module: str, name: str) -> Any:
 
 
 class _PlainUnpickler(Unpickler):
-    find_class = staticmethod(_find_plain)  # type: ignore[assignment]
+    find_class = staticmethod(_find_plain)
 
 
 class _TrustingUnpickler(Unpickler):
@@ -194,6 +214,26 @@ class _TrustingUnpickler(Unpickler):
             if module.startswith("numpy._core"):
                 return super().find_class(module.replace("._core", ".core", 1), name)
             raise
+
+
+def _check_opcodes(stream: bytes) -> None:
+    """Refuse extension codes, which bypass `find_class`, and sizes that pickle would allocate."""
+    start = frame_end = 0
+    while start < len(stream):
+        if (size := _ARGUMENT_BYTES.get(opcode := stream[start])) is None:
+            raise ValueError(f"the opcode {opcode:#x} is not allowed")
+        end = start + 1 + abs(size)
+        if size < 0:
+            end += int.from_bytes(stream[start + 1 : end], "little")
+        elif opcode == _GLOBAL:
+            end = stream.index(b"\n", stream.index(b"\n", end) + 1) + 1
+        if start < frame_end and (end > frame_end or opcode == _FRAME):
+            raise ValueError("an opcode exceeds its frame")
+        if opcode == _FRAME:
+            frame_end = end + int.from_bytes(stream[start + 1 : end], "little")
+        start = end
+    if max(start, frame_end) > len(stream):
+        raise ValueError("the pickle is truncated")
 
 
 def _run(kind: Any, stream: bytes, buffers: Any, find_part: Callable[[Any], Any] | None) -> Any:
@@ -221,8 +261,9 @@ def load_pickle(
         if buffers is None and stream.startswith(_RECORD):
             value = record_codec.loads(stream, _find_plain)
         else:
+            _check_opcodes(stream)
             value = _run(_PlainUnpickler, stream, buffers, find_part)
-        if isinstance(value, _Token | _Dtype):
+        if isinstance(value, _STAND_INS):
             raise _RefusedError("a class or a dtype")
     except _RefusedError as error:
         raise refuse_pickle(path, str(error)) from None
@@ -241,7 +282,7 @@ def check_complete(value: Any) -> None:
     pending, seen = [value], set()
     while pending:
         part = pending.pop()
-        if issubclass(kind := type(part), _Token | _Dtype):
+        if issubclass(kind := type(part), _STAND_INS):
             raise refuse_pickle(None, "a class or a dtype")
         if issubclass(kind, dict | list | tuple | set | frozenset) and id(part) not in seen:
             seen.add(id(part))

@@ -61,6 +61,11 @@ def test_plain_data_needs_no_pickle(path, value):
         assert type(dsm.thaw(found)) is type(dsm.thaw(stored))
 
 
+def test_long_pickle_with_several_frames_needs_no_pickle(path):
+    value = (*map(str, range(20_000)), bytes(70_000), "é" * 70_000, bytearray(70_000), 1 << 9000)
+    assert reopen(path, (value, value)) == (value, value)
+
+
 def test_time_zones_need_no_pickle(path):
     try:
         zone = ZoneInfo("Europe/Paris")

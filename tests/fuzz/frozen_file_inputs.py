@@ -76,8 +76,6 @@ def read_file(data):
             use_parts(dsm.open_frozen(file.name))
         except (dsm.CorruptError, dsm.NestingTooDeepError, dsm.ValueTypeError, dsm.KeyTypeError):
             return True
-        except dsm.NewerFormatError:
-            return True
     return False
 
 

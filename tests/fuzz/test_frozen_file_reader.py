@@ -111,6 +111,16 @@ def test_restricted_reader_creates_no_array_of_addresses():
 
 @pytest.mark.parametrize("name", [b"uuid\nUUID", b"collections\nCounter", b"decimal\nDecimal"])
 def test_restricted_reader_changes_no_class(name):
-    set_attribute = b"c" + name + b"\nN}Vtarget\nNs\x86b."
-    with pytest.raises(dsm.CorruptError):
+    set_attribute = b"c" + name + b"\nN}\x8c\6targetNs\x86b."
+    with pytest.raises(dsm.CorruptError, match="TypeError"):
         load_pickle(set_attribute, None, True, None)
+
+
+@pytest.mark.parametrize(
+    "stream",
+    [b"Nr\0\0\0\1.", b"\x82\1.", b"\x96\0\0\0\1\0\0\0\0.", b"\x95\1\0\0\0\0\0\0\0K\1."],
+    ids=["memo index", "extension", "length", "frame"],
+)
+def test_restricted_reader_checks_the_opcodes_first(stream):
+    with pytest.raises(dsm.CorruptError, match=r"ValueError\('(an opcode|the opcode|the pickle)"):
+        load_pickle(stream, None, True, None)
