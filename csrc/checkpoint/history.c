@@ -34,6 +34,25 @@ static bool fill_set(mark_set *set, const dsm_mark *marks, uint64_t count) {
   return true;
 }
 
+void dsm_history_restart(dsm_history *history, const dsm_mark_list *added,
+                         const dsm_mark_list *gone, uint64_t count, uint64_t gen) {
+  mark_set live = {0}, dead = {0};
+  uint64_t found = 0;
+  bool ok = fill_set(&live, added->marks, added->count);
+  ok = ok && fill_set(&dead, gone->marks, gone->count);
+  for (uint32_t i = 0; ok && i < live.count; i++)
+    if (*find_slot(&dead, live.marks[i]) == 0) live.marks[found++] = live.marks[i];
+  if (ok && found == count) {
+    dsm_history_free(history);
+    *history = (dsm_history){.live = live.marks, .live_count = count, .since = gen, .gen = gen};
+  } else {
+    free(live.marks);
+  }
+  free(live.slots);
+  free(dead.slots);
+  free(dead.marks);
+}
+
 /* The new file replaces those after its base, so the objects of those need no entry. */
 static bool note_gone(dsm_history *history, uint64_t missed, uint64_t gen, uint64_t after) {
   uint64_t count = 0;

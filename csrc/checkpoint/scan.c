@@ -10,6 +10,10 @@
 #include "scan_slice.h"
 #include "../object/stripe_lock.h"
 
+/* Records of at most this size are reread instead of listed (base_marks.h). */
+#define REREAD_BYTES_PER_OBJECT 96u
+#define REREAD_BYTES_PER_STRIPE 4096u
+
 void dsm_checkpoint_scan_init(const dsm_space *space, dsm_checkpoint_scan *scan, uint64_t number,
                               const uint64_t *gens_before, uint64_t *gens) {
   *scan = (dsm_checkpoint_scan){.number = number,
@@ -72,7 +76,12 @@ static dsm_status enter(dsm_call *call, dsm_checkpoint_scan *scan, const dsm_rou
   return DSM_OK;
 }
 
-static void begin_stripe(dsm_checkpoint_scan *scan) {
+static uint64_t next_offset(const dsm_frames *frames) {
+  return frames->written + frames->used;
+}
+
+static void begin_stripe(dsm_checkpoint_scan *scan, const dsm_frames *frames) {
+  scan->extent_start = next_offset(frames);
   scan->within = true;
   scan->scanned = false;
   scan->slot = 0;
@@ -101,7 +110,7 @@ static dsm_status hold(dsm_call *call, dsm_checkpoint_scan *scan, dsm_slice *par
 static dsm_status slices(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *frames) {
   dsm_slice part;
   bool same = false;
-  if (!scan->within) begin_stripe(scan);
+  if (!scan->within) begin_stripe(scan, frames);
   DSM_TRY(dsm_slice_open(frames, &part));
   dsm_status status = DSM_OK;
   while (status == DSM_OK && !scan->scanned && !scan->large.active &&
@@ -124,10 +133,44 @@ static dsm_status write_saved(dsm_call *call, dsm_checkpoint_scan *scan, dsm_fra
   return status;
 }
 
+/* Decides whether the stripe's extent names its new objects by their records or by a list. */
+static void choose_extent(dsm_checkpoint_scan *scan, const dsm_frames *frames) {
+  uint64_t added = 0, bytes = next_offset(frames) - scan->extent_start;
+  for (uint64_t i = 0; i < scan->mark_count; i++) added += scan->marks[i].version > scan->after;
+  scan->mark_kind = DSM_FRAME_SUMMARY;
+  if (!scan->index || bytes <= added * REREAD_BYTES_PER_OBJECT + REREAD_BYTES_PER_STRIPE) return;
+  scan->extent_start = next_offset(frames);
+  scan->added_left = scan->mark_count;
+}
+
+/* Writes one frame of the list of added objects. The caller has checked the buffer's space. */
+static void write_added(dsm_checkpoint_scan *scan, dsm_frames *frames) {
+  uint8_t *payload = dsm_frame_payload(frames, DSM_FRAME_BYTES_MAX);
+  dsm_frame frame = {.kind = DSM_FRAME_SUMMARY, .subject = DSM_SUMMARY_ADDED};
+  while (scan->added_left && frame.bytes < DSM_FRAME_BYTES_MAX) {
+    const dsm_mark *mark = &scan->marks[--scan->added_left];
+    if (mark->version <= scan->after) continue;
+    memcpy(payload + frame.bytes, mark, sizeof *mark);
+    frame.bytes += sizeof *mark;
+  }
+  if (frame.bytes) dsm_frame_seal(frames, &frame);
+}
+
+/* After a failure, the file lists all live objects of the stripe. */
+static void read_history(const dsm_space *space, dsm_checkpoint_scan *scan, dsm_history *history) {
+  dsm_mark_list added = {0}, gone = {0};
+  if (dsm_base_read_marks(space, &scan->base, scan->stripe, &added, &gone))
+    dsm_history_restart(history, &added, &gone, scan->counts[scan->stripe], scan->after);
+  free(added.marks);
+  free(gone.marks);
+}
+
 static dsm_status choose_marks(dsm_call *call, dsm_checkpoint_scan *scan) {
   scan->mark_kind = DSM_FRAME_LIVE;
   if (!scan->histories) return DSM_OK;
   dsm_history *history = &scan->histories[scan->stripe];
+  if (scan->base.count && !dsm_history_covers(history, scan->after))
+    read_history(call->space, scan, history);
   if (!dsm_history_update(history, scan->marks, scan->mark_count, scan->gen, scan->after))
     return dsm_fail(call, DSM_OS, "no memory for the checkpoint's list of keys", -1, scan->stripe,
                     scan->mark_count, 0);
@@ -167,8 +210,16 @@ static dsm_status step(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *fr
   if (!scan->within || !scan->scanned) return slices(call, scan, frames);
   if (scan->saved) return write_saved(call, scan, frames);
   bool same = scan->incremental && scan->gen == scan->after;
-  if (!same && !scan->mark_kind) DSM_TRY(choose_marks(call, scan));
+  if (!same && !scan->mark_kind) choose_extent(scan, frames);
+  if (scan->added_left) {
+    write_added(scan, frames);
+    return DSM_OK;
+  }
+  if (scan->mark_kind == DSM_FRAME_SUMMARY) DSM_TRY(choose_marks(call, scan));
   if (scan->incremental && !same && !write_marks(scan, frames)) return DSM_OK;
+  if (scan->index && next_offset(frames) > scan->extent_start)
+    scan->index[scan->index_count++] =
+        (dsm_extent){scan->stripe, scan->extent_start, next_offset(frames)};
   scan->stripes += !same;
   scan->within = false;
   scan->stripe++;

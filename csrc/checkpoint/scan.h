@@ -57,7 +57,12 @@ typedef struct dsm_checkpoint_scan {
   uint64_t mark_count, mark_capacity, marks_done;
   uint32_t mark_kind;     /* the frames in which the marks are being written; 0: not chosen yet */
   dsm_history *histories; /* NULL, or one per stripe; the caller sets it after init */
-  uint64_t *counts;       /* out, with histories: the number of objects in each scanned stripe */
+  uint64_t *counts;       /* with histories: each stripe's objects in the base, and then now */
+  dsm_base base;          /* with histories: the files that can restart them; may be empty */
+  dsm_extent *index;      /* out: NULL, or with histories, space for one entry per stripe */
+  uint64_t index_count;
+  uint64_t extent_start; /* the offset at which this stripe's extent starts */
+  uint64_t added_left;   /* marks that remain to be checked for the list of added objects */
   uint64_t objects, value_bytes, stripes; /* written so far */
   bool hidden[DSM_REGIONS_MAX];           /* regions that are not saved */
   dsm_scan_value large;

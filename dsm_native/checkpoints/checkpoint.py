@@ -22,7 +22,7 @@ from dsm_native._base.aliases.names import public
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
 from dsm_native._native import steady_time as time
-from dsm_native._native.checkpoints.checkpoint import Cut, History, is_evictable
+from dsm_native._native.checkpoints.checkpoint import Cut, Extents, History, is_evictable
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import get_virtual_nodes, node_table
 from dsm_native._native.hooks import resolve
@@ -229,10 +229,12 @@ def write_checkpoint(
     threaded: bool,
     history: History | None,
     is_final: bool = False,
+    extents: Extents | None = None,
 ) -> tuple[int, int, CheckpointReport]:
     """Write the frames of one file. The caller starts and ends the snapshot.
 
-    A `history` is passed exactly if the cluster has `data_dir`.
+    A `history` is passed exactly if the cluster has `data_dir`. With `extents`, the file can also
+    be the base of another process's small delta.
 
     Returns:
         The file's identity, the offset of its state frames, and the report without `seconds`.
@@ -245,7 +247,7 @@ def write_checkpoint(
         arrays = ArraysSaver(handle, before.arrays if before else {})
         catch_up(handle)  # do most of this before array writers are paused
         base = before.summary if before else {}
-        image = ImageSaver(handle, cut, base, history, is_final) if history else None
+        image = ImageSaver(handle, cut, base, history, extents, is_final) if history else None
         arrays.open(cut, writer, partial(set_point, handle, cut, before))
         table = region_table(handle)
         for start in range(0, len(table), REGIONS_PER_FRAME):

@@ -9,8 +9,8 @@ A checkpoint is written under a new name and synced. Renaming its manifest commi
 the two newest manifests are retained. If both are based on one full checkpoint, the newest manifest
 with another base is retained too. All other files are removed after the commit.
 
-With `data_dir`, a delta may be based on any file of the chain, and then replaces those after it.
-That keeps the chain short without a full checkpoint.
+A delta may be based on any file of the chain, and then replaces those after it. That keeps the
+chain short without a full checkpoint. It applies with `data_dir`, and to the checkpoint of an exit.
 """
 
 from __future__ import annotations
@@ -22,16 +22,17 @@ import json
 import os
 import re
 import stat
+import threading
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from dsm_native._base.per_process import HandleSlot
+from dsm_native._base.per_process import HandleSlot, PerProcess
 from dsm_native._base.threads import sleep
 from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
-from dsm_native._native.checkpoints.checkpoint import Cut, History
+from dsm_native._native.checkpoints.checkpoint import Cut, Extents, History
 from dsm_native._native.checkpoints.frames import hash64
 from dsm_native._native.cluster.file_holders import describe_holders
 from dsm_native._native.cluster.handle import Handle
@@ -45,7 +46,7 @@ from dsm_native.checkpoints.checkpoint import (
     is_unchanged,
     write_checkpoint,
 )
-from dsm_native.checkpoints.everything import Summary, is_valid_summary
+from dsm_native.checkpoints.everything import INDEX, Summary, is_valid_summary
 from dsm_native.checkpoints.file import CheckpointFile, write_all
 from dsm_native.checkpoints.frames import (
     ARRAY,
@@ -63,7 +64,7 @@ from dsm_native.exceptions import CorruptError, LockTimeoutError, UsageError
 GENERATIONS = 2
 LOCK_POLL_S = 0.005
 CHAIN_FILES = 16  # a full checkpoint follows this many files, or deltas of half its size
-MERGED_CHAIN_FILES = 8  # with `data_dir`, the next delta replaces the last ones of this many
+MERGED_CHAIN_FILES = 8  # the next delta replaces the last ones of this many
 MANIFEST_BYTES_MAX = 1 << 20
 MANIFEST = re.compile(r"(\d{8,})\.json")
 CHECKPOINT_FILE = re.compile(r"\d{8,}\.(?:full|delta|json|json\.new)")
@@ -92,6 +93,7 @@ class Manifest:
 # This process's history, and the files that were written with it. It is absent during a
 # checkpoint, so a failure discards it.
 _histories: HandleSlot[tuple[History, set[ChainFile]]] = HandleSlot()
+_writers = PerProcess(set[int])  # the threads that are inside `writing`
 
 
 def encode_manifest(manifest: Manifest, has_everything: bool = False) -> bytes:
@@ -279,10 +281,22 @@ def _read_base(
     return None
 
 
-def _choose_base(files: tuple[ChainFile, ...], own: set[ChainFile]) -> tuple[ChainFile, ...]:
-    """Return the start of the chain that the next delta continues, with `data_dir`."""
-    while own.intersection(files) and files[-1] not in own:  # the history makes a delta small
-        files = files[:-1]
+@contextlib.contextmanager
+def _opening_extents(path: str, files: tuple[ChainFile, ...], stripes: int) -> Iterator[Extents]:
+    """Open the files of a base. If one is unreadable or has no index, the delta is only larger."""
+    base = []
+    with contextlib.ExitStack() as opened:
+        with contextlib.suppress(CorruptError, OSError):
+            for entry in reversed(files):
+                index = read_state(path, entry).summary.get(INDEX, b"")
+                descriptor = os.open(os.path.join(path, entry.name), os.O_RDONLY)
+                opened.callback(os.close, descriptor)
+                base.append((descriptor, int(entry.file, 16), index))
+        yield Extents(stripes, base)
+
+
+def _choose_base(files: tuple[ChainFile, ...]) -> tuple[ChainFile, ...]:
+    """Return the start of the chain that the next delta continues."""
     if _is_full_due(files):
         return ()
     if len(files) < MERGED_CHAIN_FILES:
@@ -369,12 +383,20 @@ def writing(handle: Handle, path: str, timeout: float | None) -> Iterator[Cut]:
         )
     cut = Cut(handle)
     cut.begin(timeout)
+    writers, caller = _writers.get(), threading.get_ident()
     try:
+        writers.add(caller)
         create_directory(path)
         with locked(path, deadline):
             yield cut
     finally:
+        writers.discard(caller)
         cut.end()
+
+
+def is_caller_writing() -> bool:
+    """Return whether the caller has interrupted a checkpoint, as a signal handler can."""
+    return threading.get_ident() in _writers.get()
 
 
 def _refuse_newer_format(path: str) -> None:
@@ -393,8 +415,8 @@ def write_generation(
     has_everything = saves_everything(handle)
     history, own = _histories.pop(handle) or (None, set())
     files = () if full else _find_chain(handle, cut, path)
-    if has_everything:
-        files = _choose_base(files, own)
+    if has_everything or is_final:  # short-lived processes may take many in a row
+        files = _choose_base(files)
     before = (
         None if _is_full_due(files) else _read_base(path, files, handle.stripes, has_everything)
     )
@@ -405,9 +427,10 @@ def write_generation(
     name = f"{number:08d}.{'delta' if before else 'full'}"
     file = CheckpointFile(os.path.join(path, name))
     try:
-        written, state_offset, report = write_checkpoint(
-            handle, cut, file.write, before, number, True, history, is_final
-        )
+        with _opening_extents(path, files if history else (), handle.stripes) as extents:
+            written, state_offset, report = write_checkpoint(
+                handle, cut, file.write, before, number, True, history, is_final, extents
+            )
         cut.end()  # release the snapshot before the slow sync
         file.sync()
     except BaseException:  # remove the partial file, which may have filled the disk

@@ -16,6 +16,7 @@ from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.checkpoints.checkpoint import (
     Cut,
+    Extents,
     History,
     Image,
     ImageLoader,
@@ -25,22 +26,23 @@ from dsm_native._native.checkpoints.frames import FRAME_PAYLOAD_MAX, hash64
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.hooks import resolve
 from dsm_native.checkpoints.frames import IMAGE, SUMMARY, Frame, FrameReader, FrameWriter
+from dsm_native.checkpoints.scope import DETACHED_TASKS
 from dsm_native.exceptions import CorruptError
 from dsm_native.regions.hidden import hidden_region
 
 TABLES = range(3)  # the parts of an image; in a summary, the hashes of their chunks
 ITEMS = 3  # the last part; in a summary, the cursors
 COUNTS, SETTINGS = 4, 5  # only in a summary: the objects per stripe, and a hash of all else
+INDEX = 6  # optional in a summary: the file's extents (csrc/checkpoint/base_marks.h)
 CHUNK_BYTES = 16 << 10
 LARGE_ITEMS = OWN_REGIONS + "queues"  # sync/queues.py
-DETACHED_TASKS = OWN_REGIONS + "detached signals"  # exists once there is a ledger
 
 Summary = dict[int, bytes]
 
 
 def is_valid_summary(summary: Summary, stripes: int) -> bool:
     """Return whether a file's summary is complete, so that the file can be a base."""
-    is_complete = summary.keys() == {*TABLES, ITEMS, COUNTS, SETTINGS}
+    is_complete = summary.keys() >= {*TABLES, ITEMS, COUNTS, SETTINGS}
     return is_complete and len(summary[COUNTS]) == 8 * stripes and len(summary[ITEMS]) % 24 == 0
 
 
@@ -77,15 +79,21 @@ class ImageSaver:
     """Adds the image to one file. Create it before the snapshot point is set."""
 
     def __init__(
-        self, handle: Handle, cut: Cut, base: Summary, history: History, is_final: bool
+        self,
+        handle: Handle,
+        cut: Cut,
+        base: Summary,
+        history: History,
+        extents: Extents | None,
+        is_final: bool,
     ) -> None:
-        self._handle, self._base, self._is_final = handle, base, is_final
+        self._handle, self._cut, self._base, self._is_final = handle, cut, base, is_final
         self._image = Image(handle, base.get(ITEMS, b""))
         self._counts = bytearray(base.get(COUNTS, 8 * handle.stripes))
         self._summary: Summary = {}
         self._sizes = [0 for _ in TABLES]
         self._excused: dict[str, int] = {}
-        cut.include_everything(self._image, history, memoryview(self._counts).cast("Q"))
+        cut.include_everything(self._image, history, memoryview(self._counts).cast("Q"), extents)
         self._image.capture()  # so that little is left to copy during the pause
 
     def write_image(self, writer: FrameWriter) -> None:
@@ -107,6 +115,8 @@ class ImageSaver:
         self._summary[ITEMS] = self._image.pack_cursors()
         self._summary[COUNTS] = bytes(self._counts)
         self._summary[SETTINGS] = _hash_settings(settings, self._excused)
+        if index := self._cut.index:
+            self._summary[INDEX] = index
         for subject, words in self._summary.items():
             writer.add_words(SUMMARY, words, subject)
         salt = read_name_salt(self._handle)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native.cluster.handle import Handle
 
+DETACHED_TASKS = OWN_REGIONS + "detached signals"  # exists once there is a ledger
 _MARK = OWN_REGIONS + "data_dir"  # an empty region, so no loss of objects can clear the mark
 
 

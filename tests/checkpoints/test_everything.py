@@ -160,6 +160,23 @@ def test_long_series_of_small_changes_needs_no_full_checkpoint_and_few_files(sta
             assert len(next(directory.valid_manifests(path)).files) <= 8
 
 
+@pytest.mark.parametrize("size", [1, 300])
+def test_saver_without_a_history_writes_only_the_changes(start, path, size):
+    with start() as cluster:
+        values = dict.fromkeys(range(40_000), bytes(size)) | {"large": bytes(100_000)}
+        cluster.default.put_many(values)
+        cluster.checkpoint(path)
+        for number in range(20):
+            directory._histories.pop(cluster._handle)  # as in a new process
+            del cluster[number], values[number]
+            changes = dict.fromkeys([*range(100, 140), "large", f"new {number}"], number)
+            cluster.default.put_many(changes)
+            values |= changes
+            assert cluster.checkpoint(path).bytes < 20_000
+    with start() as cluster:
+        assert dict(cluster.default.items()) == values
+
+
 def test_random_changes_and_savers_restore_what_a_model_holds(name, start, path):
     print("seed", seed := random.randrange(1 << 32))
     choose, keys, items = random.Random(seed), {}, deque()

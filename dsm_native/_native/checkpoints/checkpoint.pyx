@@ -11,6 +11,7 @@ from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from dsm_native._native.waiting cimport Call, TimedCall
 from libc.stdlib cimport calloc, free
 from libcpp cimport bool as cbool
+from posix.unistd cimport pread
 
 from dsm_native._native import steady_time as time
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
@@ -46,7 +47,21 @@ cdef extern from "checkpoint/scan.h" nogil:
     ctypedef struct dsm_history:
         pass
     void dsm_history_free(dsm_history *history) noexcept
+    ctypedef struct dsm_extent:
+        pass
+    ctypedef struct dsm_base_file:
+        const dsm_extent *index
+        uint64_t index_count
+        uint64_t file
+        int descriptor
+    ctypedef struct dsm_base:
+        const dsm_base_file *files
+        uint32_t count
+        cbool (*read)(int descriptor, void *data, uint64_t size, uint64_t offset) noexcept nogil
     ctypedef struct dsm_checkpoint_scan:
+        dsm_base base
+        dsm_extent *index
+        uint64_t index_count
         dsm_history *histories
         uint64_t *counts
         uint32_t stripe
@@ -93,6 +108,41 @@ cdef class History:
         free(self.stripes)
 
 
+cdef cbool read_at(int descriptor, void *data, uint64_t size, uint64_t offset) noexcept nogil:
+    return <uint64_t>pread(descriptor, data, size, offset) == size
+
+
+cdef class Extents:
+    """The indexes of the files on which a new file is based, and its own (base_marks.h).
+
+    Args:
+        base: The descriptor, the identity and the index of each file, newest first.
+    """
+
+    cdef tuple base
+    cdef dsm_base_file *files
+    cdef dsm_extent *index
+    cdef uint32_t stripes
+
+    def __cinit__(self, uint32_t stripes, base):
+        cdef bytes index
+        cdef dsm_base_file *file
+        self.base, self.stripes = tuple(base), stripes
+        self.files = <dsm_base_file *>calloc(len(self.base) + 1, sizeof(dsm_base_file))
+        self.index = <dsm_extent *>calloc(stripes, sizeof(dsm_extent))
+        if self.files == NULL or self.index == NULL:
+            raise MemoryError
+        for position, (descriptor, identity, index) in enumerate(self.base):
+            file = &self.files[position]
+            file.descriptor, file.file = descriptor, identity
+            file.index_count = len(index) // sizeof(dsm_extent)
+            file.index = <const dsm_extent *>PyBytes_AS_STRING(index)
+
+    def __dealloc__(self):
+        free(self.files)
+        free(self.index)
+
+
 cdef class Cut:
     """A checkpoint in progress. Call `begin`, `open`, `fill` until it is done, and `end`."""
 
@@ -103,6 +153,7 @@ cdef class Cut:
     cdef object before
     cdef Image image
     cdef History history
+    cdef Extents extents
     cdef uint64_t[::1] counts
     cdef readonly uint64_t number
     cdef bint taken, done
@@ -158,10 +209,11 @@ cdef class Cut:
                 return
 
     def include_everything(self, Image image not None, History history not None,
-                           uint64_t[::1] counts not None):
+                           uint64_t[::1] counts not None, Extents extents=None):
         """Make `open` capture the image, and `fill` update the history and the object counts."""
         assert history.count == counts.shape[0] == self.cluster.space.stripe_count
-        self.image, self.history, self.counts = image, history, counts
+        assert extents is None or extents.stripes == history.count
+        self.image, self.history, self.counts, self.extents = image, history, counts, extents
         dsm_snapshot_include_everything(&self.cluster.space)
 
     def are_stripes_unchanged(self, const uint64_t[::1] gens, const uint64_t[::1] counts):
@@ -219,6 +271,9 @@ cdef class Cut:
                                  self.gens)
         if self.history is not None:
             self.scan.histories, self.scan.counts = self.history.stripes, &self.counts[0]
+        if self.extents is not None:
+            self.scan.index, self.scan.base.files = self.extents.index, self.extents.files
+            self.scan.base.count, self.scan.base.read = len(self.extents.base), read_at
         return True
 
     def fill(self, FrameBuffer buffer):
@@ -254,6 +309,13 @@ cdef class Cut:
     def generations(self):
         """Return the packed generations of all stripes at the snapshot point."""
         return (<char *>self.gens)[:8 * self.cluster.space.stripe_count]
+
+    @property
+    def index(self):
+        """Return the packed extents of the stripes that were written."""
+        if self.scan.index == NULL:
+            return b""
+        return (<char *>self.scan.index)[:self.scan.index_count * sizeof(dsm_extent)]
 
     @property
     def totals(self):
