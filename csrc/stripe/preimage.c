@@ -9,9 +9,9 @@
 #define LINE_MASK ((uint64_t)DSM_LINE_BYTES - 1)
 
 /* The hidden regions of large queue items and of detached tasks. */
-static const char work_regions[][20] = {"queues",           "detached states",  "detached receipts",
-                                        "detached calls",   "launches",         "call parts",
-                                        "call part counts", "call part holders"};
+static const char work_regions[][20] = {
+    "queues",     "detached states",  "detached receipts", "detached calls", "detached programs",
+    "call parts", "call part counts", "call part holders"};
 
 bool dsm_snapshot_includes(const dsm_space *space, uint32_t region) {
   if (dsm_region_is_saved(space, region)) return true;

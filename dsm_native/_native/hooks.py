@@ -22,7 +22,7 @@ if TYPE_CHECKING:
         "sessions",  # the module that registers the handovers of locks and queues
         "message_class",  # the type of the messages that a user's protocol receives
         "saved caches",  # the module that describes caches for a checkpoint
-        "saved tasks",  # the module that describes detached tasks for a checkpoint
+        "saved tasks",  # the module that carries detached tasks through a restart
     ]
 
 _loaders: dict[Hook, Callable[[], Any]] = {}

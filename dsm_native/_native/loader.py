@@ -9,7 +9,7 @@ import os
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec, PathFinder
 
 _BINDINGS = {
-    "": "_cyutility _library faults huge_pages waiting",
+    "": "_cyutility _library faults forks huge_pages waiting",
     "arrays.": "array array_directory array_notifier files pages",
     "caches.": "cache",
     "checkpoints.": "checkpoint frames reload",

@@ -7,6 +7,7 @@ outlives the process and need not be reaped by it.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 from collections.abc import Mapping
@@ -30,9 +31,11 @@ from dsm_native._native.cluster.members import (
     start_guard,
 )
 from dsm_native._native.cluster.nodes import node_table, worker_table
+from dsm_native._native.hooks import resolve
 from dsm_native._typing import Any
 from dsm_native.checkpoints.schedule import has_schedule
-from dsm_native.exceptions import NodeLostError
+from dsm_native.checkpoints.scope import DETACHED_TASKS
+from dsm_native.exceptions import DSMError, NodeLostError
 from dsm_native.nodes.launch import (
     command,
     environment,
@@ -64,14 +67,15 @@ _starting = PerProcess(threading.RLock)  # a signal handler may also start a nod
 _starts = PerHandle(_Starts)
 
 
-def _encoded(variables: Mapping[str, str]) -> list[bytes]:
+def encode_variables(variables: Mapping[str, str]) -> list[bytes]:
+    """Return an environment in the form that `execve` takes."""
     return [os.fsencode(f"{name}={value}") for name, value in variables.items()]
 
 
 def note_command(handle: Handle, variables: Mapping[str, str]) -> str:
     """Record the command with which this process would start a node, and return it for messages."""
     words = [*command(), handle.name]
-    set_spawner(handle, [os.fsencode(word) for word in words], _encoded(variables))
+    set_spawner(handle, [os.fsencode(word) for word in words], encode_variables(variables))
     return " ".join(words)
 
 
@@ -150,8 +154,16 @@ def leave_soon() -> None:
 
 
 def revive(handle: Handle) -> None:
-    """Restart the nodes of an ownerless cluster if it had nodes and all were killed."""
-    if nodes_due(handle) and any(entry["kind"] == "node" for entry in handle.participants()):
+    """Restart the nodes of an ownerless cluster if it had nodes and all were killed.
+
+    First, the detached tasks of an earlier deployment get this process's environment.
+    """
+    if not nodes_due(handle):
+        return
+    with contextlib.suppress(DSMError):  # a full or corrupt cluster must still open
+        if DETACHED_TASKS in handle.region_numbers() and not lacks_interpreter():
+            resolve("saved tasks").adopt_stopped_tasks(handle)
+    if any(entry["kind"] == "node" for entry in handle.participants()):
         request_nodes(handle)
 
 
@@ -191,5 +203,5 @@ def ensure_guard(handle: Handle, grace_s: float = ABANDONED_S, *, starts: bool =
         handle,
         lock,
         [os.fsencode(word) for word in words],
-        _encoded(environment(handle.name, len(node_table(handle)))),
+        encode_variables(environment(handle.name, len(node_table(handle)))),
     )

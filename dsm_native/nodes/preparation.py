@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from dsm_native import attached
 from dsm_native._native import steady_time as time
+from dsm_native._native.forks import call_in_child
 from dsm_native.nodes import output
 from dsm_native.nodes.launch import (
     PACKAGE_PARENT,
@@ -57,12 +58,17 @@ class NodeEnvironment(NamedTuple):
     spill: tuple[int, int, int, str] | None = None  # the address of the sender's SpillFile
 
 
+def describe_submitter() -> Submitter:
+    """Describe this process as it is now."""
+    launch = pickle.dumps((command(), make_absolute(""), dict(os.environ)), 5)
+    token = f"{os.getpid()}:{time.monotonic_ns()}:{output.describe_streams()}"
+    return Submitter(token, find_installation(), launch, lacks_interpreter())
+
+
 def _find_submitter() -> Submitter:
     global _submitter
     if _submitter is None:
-        launch = pickle.dumps((command(), make_absolute(""), dict(os.environ)), 5)
-        token = f"{os.getpid()}:{time.monotonic_ns()}:{output.describe_streams()}"
-        _submitter = Submitter(token, find_installation(), launch, lacks_interpreter())
+        _submitter = describe_submitter()
     return _submitter
 
 
@@ -74,13 +80,18 @@ def _forget_submitter() -> None:
 
 def current_environment() -> NodeEnvironment:
     """Return the current state of this process."""
+    candidates = attached.default_candidates()
+    return describe_environment(_find_submitter(), candidates[0] if len(candidates) == 1 else None)
+
+
+def describe_environment(submitter: Submitter, cluster: str | None) -> NodeEnvironment:
+    """Return that state with these two fields. It uses no cluster, so `open` may call it."""
     package: Any = sys.modules.get("multiprocessing")
     processes = None
     with contextlib.suppress(AttributeError):  # it is absent, or another thread is importing it
         method = package.get_start_method(allow_none=True)
         processes = bytes(package.current_process().authkey), method
     arguments = [str(argument) for argument in getattr(sys, "argv", [""])]
-    candidates = attached.default_candidates()
     return NodeEnvironment(
         module_path(),
         os.environ.get("PYTHONPATH"),
@@ -88,8 +99,8 @@ def current_environment() -> NodeEnvironment:
         processes,
         script.served(),
         script.renewed,
-        candidates[0] if len(candidates) == 1 else None,
-        _find_submitter(),
+        cluster,
+        submitter,
     )
 
 
@@ -152,4 +163,4 @@ def take_over(state: NodeEnvironment) -> None:
         multiprocessing.set_start_method(method, force=True)
 
 
-os.register_at_fork(after_in_child=_forget_submitter)
+call_in_child(_forget_submitter)

@@ -34,7 +34,6 @@ from dsm_native.nodes.lifetimes import ensure_guard, ensure_nodes
 from dsm_native.nodes.preparation import NodeEnvironment, current_environment
 from dsm_native.nodes.relay import start_relay
 from dsm_native.nodes.stopping import may_start
-from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import messages, registry
 from dsm_native.residents.finished import FinishedTasks, tag_of
 from dsm_native.residents.futures import CANCELLED, ERROR, RESULT, WAIT_S, ResidentFuture
@@ -45,6 +44,7 @@ from dsm_native.residents.keeper_records import (
     revive_keepers,
 )
 from dsm_native.residents.ledger import Call, Ledger, find_ledger, new_id, open_ledger, program_of
+from dsm_native.residents.programs import Program, describe_program, publish_launch
 from dsm_native.residents.shared_parts import Part
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.namespaces import name_of
@@ -242,7 +242,7 @@ class DetachedExecutor(futures.Executor):
     def __init__(self, cluster: Any, result_ttl: float, settings: dict[str, Any]) -> None:
         self._cluster, self._result_ttl, self._settings = cluster, result_ttl, settings
         self._encoded_settings: tuple[bytes, Part] | None = None
-        self._launch: tuple[NodeEnvironment, str, bytes] | None = None
+        self._launch: tuple[NodeEnvironment, str, Program, bytes] | None = None
         self._ids = PerProcess(set[str])  # of the tasks that may be unfinished
         self._prune_at = _IDS_PRUNED_AT
         self._is_shut_down = False
@@ -370,14 +370,11 @@ class DetachedExecutor(futures.Executor):
                 ensure_guard(handle, starts=True)
             identity = environment.path, environment.submitter.installation, environment.main.name
             digest = hashlib.blake2b(ascii(identity).encode(), digest_size=PROGRAM_DIGITS // 2)
-            program = digest.hexdigest()
+            program = describe_program(environment)
             data = registry.describe_launch(handle.name, environment, is_nested=False)
-            launch = self._launch = environment, program, data
-        _, program, data = launch
-        launches = cached_region(handle, registry.LAUNCHES)
-        if launches.get(program) != data:
-            launches.put(program, data)
-        return program
+            launch = self._launch = environment, digest.hexdigest(), program, data
+        publish_launch(handle, *launch[1:])
+        return launch[1]
 
     def _remember(self, ledger: Ledger, task_id: str) -> None:
         ids = self._ids.get()

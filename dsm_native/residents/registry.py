@@ -26,7 +26,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import decide_restart
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.exceptions import DSMError, StoreFullError
-from dsm_native.nodes.launch import command, make_absolute, module_path, python_path, start_process
+from dsm_native.nodes.launch import command, make_absolute, python_path, start_process
 from dsm_native.nodes.lifetimes import ensure_guard
 from dsm_native.nodes.restart import describe_exit
 from dsm_native.nodes.status import ExitWatch, Process, identify_process
@@ -123,14 +123,14 @@ def describe_launch(
 
     Args:
         cluster: The cluster's name.
-        environment: This process's `NodeEnvironment`.
+        environment: The `NodeEnvironment` that it adopts.
         is_nested: Whether tasks may wait for the resident, so that its own tasks count as nested.
         definitions: The description of the code that an actor gets by value.
     """
     around = [name for name in import_guard.enclosing() if name != cluster]
     variables = {
         **os.environ,
-        "PYTHONPATH": python_path(module_path()),
+        "PYTHONPATH": python_path(environment.path),
         import_guard.WITHIN: ":".join(around + [cluster] * is_nested),
     }
     words = [*command()[:-1], PROGRAM]

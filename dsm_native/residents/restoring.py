@@ -1,4 +1,4 @@
-"""Carries detached tasks through a checkpoint of a cluster with `data_dir`.
+"""Carries detached tasks through a restart, and through the checkpoints of `data_dir`.
 
 The checkpoint has the ledger as of one instant, which is what killing all processes would leave.
 Its references to those processes and to the monotonic clock are replaced after the restore.
@@ -9,11 +9,14 @@ from __future__ import annotations
 import contextlib
 
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.waiting import process_alive
 from dsm_native.checkpoints.schedule import STOPPED_PIDS
 from dsm_native.exceptions import KeyNotFoundError
 from dsm_native.regions.hidden import cached_region
+from dsm_native.residents import registry
 from dsm_native.residents.ledger import QUEUED, Ledger, Pending, find_ledger, program_of
-from dsm_native.residents.registry import LAUNCHES, NO_PROCESS
+from dsm_native.residents.programs import PROGRAMS, adopt_program, is_submitter_alive
+from dsm_native.residents.registry import KEEPER, LAUNCHES, NO_PROCESS
 from dsm_native.residents.shared_parts import SharedParts
 
 
@@ -57,8 +60,21 @@ def resume_tasks(handle: Handle, excused: dict[str, int], shift: float) -> None:
             else:
                 ledger.revoke(task_id)  # its submission had not returned
         ledger.order_ids_after(waiting)
-    parts, launches = SharedParts(handle), cached_region(handle, LAUNCHES)
+    parts, programs = SharedParts(handle), set(map(program_of, waiting))
     for holder in set(parts.holders) - waiting:
         parts.release(holder)
-    for key in set(launches) - set(map(program_of, waiting)):
-        del launches[key]
+    for name in {LAUNCHES, PROGRAMS} & handle.region_numbers().keys():
+        for key in set(region := cached_region(handle, name)) - programs:
+            del region[key]
+    for program in programs:
+        adopt_program(handle, program)
+
+
+def adopt_stopped_tasks(handle: Handle) -> None:
+    """In an opener that finds no node, take over the tasks whose processes have all exited."""
+    if (ledger := find_ledger(handle)) is not None:
+        for program in set(map(program_of, ledger.unfinished())):
+            keeper, _ = registry.read(handle, KEEPER + program)
+            has_keeper = keeper is not None and process_alive(*keeper.process)
+            if not has_keeper and not is_submitter_alive(handle, program):
+                adopt_program(handle, program)

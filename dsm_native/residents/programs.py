@@ -1,0 +1,92 @@
+"""Separates what belongs to a program's detached tasks from what belongs to one deployment.
+
+A launch (registry.py) has its submitter's interpreter and environment variables, so no checkpoint
+holds it. Checkpoints hold a `Program` instead. After a restart, the process that opens the cluster
+combines that with its own interpreter, packages, variables and working directory.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import re
+from typing import NamedTuple
+
+from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._lifetime import proc
+from dsm_native._native.cluster.handle import Handle
+from dsm_native.nodes.launch import PACKAGE_PARENT
+from dsm_native.nodes.preparation import NodeEnvironment, describe_environment, describe_submitter
+from dsm_native.regions.hidden import cached_region
+from dsm_native.residents.registry import LAUNCHES, describe_launch
+from dsm_native.shipping.script import Script
+
+PROGRAMS = OWN_REGIONS + "detached programs"  # a program's digest -> the pickled tuple of a Program
+# The standard library and installed packages, of any interpreter.
+_INSTALLED = re.compile(r"/(site|dist)-packages(/|$)|/lib\w*/python3[.\d]+t?(\.zip$|/|$)")
+
+
+class Program(NamedTuple):
+    """The locations of an application's own code."""
+
+    first_paths: list[str]  # its entries of `sys.path` that precede the standard library
+    last_paths: list[str]
+    script: str  # the name and the file of `__main__`
+    script_file: str | None
+
+
+def describe_program(environment: NodeEnvironment) -> Program:
+    """Return the part of a submitter's state that stays valid in another deployment."""
+    path, main = environment.path, environment.main
+    count = next((index for index, one in enumerate(path) if _INSTALLED.search(one)), len(path))
+    last_paths = [one for one in path[count:] if os.path.isabs(one) and not _INSTALLED.search(one)]
+    return Program(path[:count], last_paths, main.name, main.file)
+
+
+def publish_launch(handle: Handle, digest: str, program: Program, launch: bytes) -> None:
+    """Store a program and its latest launch, unless they are stored already."""
+    launches = cached_region(handle, LAUNCHES)
+    if launches.get(digest) != launch:
+        programs, data = cached_region(handle, PROGRAMS), pickle.dumps(tuple(program), 5)
+        if programs.get(digest) != data:
+            programs.put(digest, data)
+        launches.put(digest, launch)
+
+
+def is_submitter_alive(handle: Handle, digest: str) -> bool:
+    """Return whether the process that stored a program's launch still runs."""
+    if (data := cached_region(handle, LAUNCHES).get(digest)) is None:
+        return False
+    pid, stored_ns, _ = pickle.loads(data).environment.submitter.token.split(":", 2)
+    ticks = proc.read_start(int(pid))  # a later start means that the pid was reused
+    return ticks is not None and ticks / os.sysconf("SC_CLK_TCK") <= int(stored_ns) / 1e9
+
+
+def adopt_program(handle: Handle, digest: str) -> None:
+    """Make a program's tasks run in this process's deployment."""
+    own = describe_environment(describe_submitter(), None)
+    if (data := cached_region(handle, LAUNCHES).get(digest)) is not None:
+        # The cluster stayed in memory, or its checkpoint is from release 0.5.0.
+        earlier: NodeEnvironment = pickle.loads(data).environment
+        program = describe_program(earlier)
+        own = own._replace(main=earlier.main, renewed=earlier.renewed, cluster=earlier.cluster)
+    elif (data := cached_region(handle, PROGRAMS).get(digest)) is not None:
+        program = Program(*pickle.loads(data))
+        own = own._replace(main=Script(program.script, 0, program.script_file))
+    else:  # a process of release 0.5.0 has submitted them
+        program = describe_program(own)
+    own = own._replace(path=_merge_paths(program, own.path))
+    publish_launch(handle, digest, program, describe_launch(handle.name, own, is_nested=False))
+
+
+def _merge_paths(program: Program, own: list[str]) -> list[str]:
+    """Put the program's paths around this process's, so that nodes import this package's copy."""
+    first = [one for one in program.first_paths if not _has_other_package(one)]
+    later = [one for one in (*program.first_paths, *program.last_paths) if one not in own]
+    package = [PACKAGE_PARENT] * any(map(_has_other_package, later))
+    return list(dict.fromkeys([*first, *own, *package, *later]))
+
+
+def _has_other_package(folder: str) -> bool:
+    is_own = os.path.realpath(folder) == os.path.realpath(PACKAGE_PARENT)
+    return not is_own and os.path.exists(os.path.join(folder, "dsm_native", "__init__.py"))

@@ -1,0 +1,83 @@
+"""Unfinished detached tasks continue with the environment of the process that restarts them."""
+
+from __future__ import annotations
+
+import pickle
+import sys
+
+import pytest
+from processes import TIMEOUT_S
+from units import unit_fixture  # noqa: F401
+
+import dsm_native as dsm
+from dsm_native.cli import main
+from dsm_native.nodes.launch import PACKAGE_PARENT
+from dsm_native.nodes.preparation import current_environment
+from dsm_native.regions.hidden import cached_region
+from dsm_native.residents import programs, registry
+
+JOBS = """
+import os, time
+
+def read_url(waits=False):
+    while waits and os.environ["DATABASE_URL"] != "new":
+        time.sleep(0.01)
+    return os.environ["DATABASE_URL"]
+
+class Reader:
+    def read(self):
+        return read_url()
+"""
+SERVICE = """
+import os, sys, dsm_native as dsm
+cluster = dsm.open(sys.argv[1], stripes=16, linger=600, data_dir=sys.argv[2])
+jobs = cluster.executor(detach=True)
+"""
+OLD = """
+import billing
+cluster.actor(billing.Reader, name="reader").read().result()
+cluster["job"] = jobs.submit(billing.read_url, True).id
+"""
+NEW = """
+class Reader:
+    def read(self):
+        return os.environ["DATABASE_URL"]
+results = [cluster.task(cluster["job"]), cluster.actor(Reader).read()]
+results += [one.submit(os.getenv, "DATABASE_URL") for one in (jobs, cluster)]
+print(*(one.result() for one in results), cluster.submit(os.getcwd).result())
+"""
+
+
+@pytest.mark.parametrize("memory", ["is lost", "stays"])
+def test_tasks_and_actors_get_only_the_new_variables(unit, name, tmp_path, memory):
+    old, new, data = (tmp_path / one for one in ("old", "new", "data"))
+    old.mkdir(), new.mkdir()
+    (old / "billing.py").write_text(JOBS)
+    service = unit.start("-c", SERVICE + OLD, name, data, cwd=old, DATABASE_URL="old-secret")
+    assert service.wait(TIMEOUT_S) == 0
+    unit.kill()
+    assert not any(b"old-secret" in file.read_bytes() for file in (data / name).iterdir())
+    if memory == "is lost":
+        main(["stop", name, "--no-checkpoint"])
+    service = unit.start("-c", SERVICE + NEW, name, data, cwd=new, DATABASE_URL="new")
+    assert service.wait(TIMEOUT_S) == 0
+    unit.expect(f"new new new new {new}")
+
+
+def test_adopted_program_keeps_its_own_paths_and_no_installation(name, tmp_path):
+    (tmp_path / "dsm_native").mkdir()
+    (tmp_path / "dsm_native" / "__init__.py").touch()
+    installed = ["/old/lib/python39.zip", "/old/lib/python3.9", "/old/lib/python3.9/lib-dynload"]
+    installed += ["/venv/lib64/python3.13t/site-packages", "/usr/lib/python3/dist-packages"]
+    path = ["/app", str(tmp_path), *installed, "/editable"]
+    earlier = current_environment()._replace(path=path)
+    with dsm.open(name, stripes=16) as cluster:
+        launches = cached_region(cluster._handle, registry.LAUNCHES)
+        launches["program"] = pickle.dumps(registry.Launch(["/old/python"], "/", {}, earlier))
+        programs.adopt_program(cluster._handle, "program")
+        launch = pickle.loads(launches["program"])
+    path = launch.environment.path
+    assert launch.command[0] == sys.executable
+    assert (path[0], path[-1]) == ("/app", "/editable")
+    assert path.index(PACKAGE_PARENT) < path.index(str(tmp_path))
+    assert not set(installed) & set(path) - set(sys.path)
