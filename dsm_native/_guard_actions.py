@@ -6,6 +6,7 @@ standard error on to syslog.
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import sys
 from collections.abc import Callable
@@ -21,10 +22,18 @@ def _save_within(name: str, seconds: str) -> None:
     save_as_visitor(name)
 
 
+def _save_all(*names: str) -> None:
+    """Save for a client that can run no Python code. A failure spares the other clusters."""
+    with contextlib.ExitStack() as saving:
+        for name in names:
+            saving.callback(save_as_visitor, name)
+
+
 _ACTIONS: dict[str, Callable[..., object]] = {
     "serve": lambda name: Handle.attach(name, VISITOR),  # this completes a change of user
     "save": save_as_visitor,
     "save-overdue": lambda name, saved_at: save_as_visitor(name, int(saved_at)),
+    "save-all": _save_all,
     "save-within": _save_within,
     "end": lambda name, inode: end_as_visitor(name, int(inode)),
     "remove": clear,

@@ -1,22 +1,23 @@
-"""One client's share in saving a cluster: periodically, at SIGTERM and when it leaves."""
+"""One client's share in saving a cluster: periodically, at SIGTERM and when it exits or leaves."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 from collections.abc import Callable
+from functools import cache
 
 from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import NODES_MAX, OWN_REGIONS, SAVED_REGIONS
-from dsm_native._lifetime import header, rules
+from dsm_native._lifetime import header, proc, rules
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import set_linger
 from dsm_native._typing import TYPE_CHECKING, Any, cast, defer_imports
 from dsm_native.checkpoints import schedule
-from dsm_native.checkpoints.final import SaveLock
+from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.visits import count_finished_visits, finish_writing, mark_saved
 from dsm_native.cluster.residents import Residents, has_residents
@@ -33,6 +34,20 @@ _NAMES_MAX = 8
 
 # The descriptors that keep other containers out. A PerHandle would close before the last save.
 _directory_locks: PerProcess[dict[Handle, int | None]] = PerProcess(dict)
+_protected: dict[Handle, Saving] = {}  # those that `os._exit` saves; a forked child inherits them
+
+
+@cache
+def _watch_immediate_exit() -> None:
+    upstream.call_before_immediate_exit(_save_all_at_immediate_exit)
+
+
+def _save_all_at_immediate_exit() -> None:
+    """Save before `os._exit`. In a container, the guard may be killed a moment later."""
+    if attached.own() is None:
+        for handle, cluster in _protected.copy().items():
+            if not handle.closed and not handle.forked:
+                cluster._save_at_immediate_exit(handle)
 
 
 class Saving(Residents):
@@ -44,7 +59,7 @@ class Saving(Residents):
     _is_observer: bool
     _saves_without_owner = False  # whether a process that is not the owner takes checkpoints
     _reports_omissions = False  # whether the warning of `restore=True` is still to come
-    _saves_at_sigterm = False
+    _saver_pids: frozenset[int] = frozenset()  # this process and its ancestors, if their exits save
     _is_saved = False  # whether the final checkpoint has succeeded
     _visits = 0  # their count before the final checkpoint, or 0 if there was another client
 
@@ -70,7 +85,7 @@ class Saving(Residents):
         return stored is not None and not schedule.is_same_directory(stored[1], path)
 
     def _protect(self, has_settings: bool) -> None:
-        """Arrange that a cluster with a schedule is saved if a signal ends this process."""
+        """Arrange that a cluster with a schedule is saved at SIGTERM and at `os._exit`."""
         handle = self._handle
         if not has_settings and not self._shares_saving():
             return
@@ -86,8 +101,10 @@ class Saving(Residents):
         if attached.own() is None and (has_settings or not is_worker):  # a pool ends its workers
             from dsm_native.cluster import sigterm
 
-            self._saves_at_sigterm = True
-            sigterm.register(handle, self._save_at_sigterm)
+            self._saver_pids |= {os.getpid()}
+            sigterm.register(handle, self._save_abruptly)
+            _protected[handle] = self
+            _watch_immediate_exit()
 
     def _shares_saving(self) -> bool:
         """An owner saves for its clients, unless one of them has passed `restore=True`."""
@@ -102,7 +119,23 @@ class Saving(Residents):
         restores = stored is not None and schedule.restores_from(handle, stored[1])
         return restores or not header.has_owner(handle.descriptor)
 
-    def _save_at_sigterm(self, is_exiting: bool) -> bool:
+    def _save_at_immediate_exit(self, handle: Handle) -> None:
+        """Save, unless the process that has passed this cluster on will do so when it leaves."""
+        from dsm_native.checkpoints.directory import is_caller_writing
+
+        if is_caller_writing() or self._save_lock.get().is_holder_suspended:
+            return
+        ancestors = self._saver_pids - {os.getpid()}
+        with contextlib.suppress(DSMError):  # the cluster has stopped meanwhile
+            slots = header.read_slots(handle.descriptor)
+            if not any(
+                kind and pid in ancestors and proc.read_start(pid) == ticks
+                for kind, _, pid, ticks in slots
+            ):
+                retry_if_interrupted(self._save_abruptly, True)
+
+    def _save_abruptly(self, is_exiting: bool) -> bool:
+        """Save without closing the cluster. Return whether that has succeeded."""
         self._report_omissions()
         if is_exiting and (timer := self._timer) is not None:
             timer.stop()
@@ -210,7 +243,7 @@ class Saving(Residents):
     def _end_protection(self) -> None:
         if (descriptor := _directory_locks.get().pop(self._handle, None)) is not None:
             os.close(descriptor)
-        if self._saves_at_sigterm:
+        if _protected.pop(self._handle, None) is not None:
             from dsm_native.cluster import sigterm
 
             sigterm.unregister(self._handle)

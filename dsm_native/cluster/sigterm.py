@@ -8,6 +8,9 @@ does, this one takes over. A forked child starts with the real default action.
 A separate thread saves, because the interrupted code may hold a lock that the checkpoint needs. The
 Python handler only suspends the main thread. If any code of the program could run meanwhile, a new
 process saves again while all threads are paused.
+
+If a long native call keeps the GIL from that thread, a native watchdog has a new process save the
+clusters, and then ends this one (_native/cluster/sigterm.pxi).
 """
 
 from __future__ import annotations
@@ -30,11 +33,12 @@ from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.timer import FINAL_TIMEOUT_S
 from dsm_native.exceptions import DSMError
 from dsm_native.nodes.launch import environment, lacks_interpreter
-from dsm_native.nodes.lifetimes import build_action_command
+from dsm_native.nodes.lifetimes import build_action_command, encode_variables
 
 SUSPEND_S = 2.0  # after which the interrupted code continues, so that it can release its locks
 CATCH_UP_S = 5
 HANDLER_S = 0.05  # for the main thread to reach the Python handler
+HEARTBEAT_S = 0.01
 
 _module: Any = sys.modules["_signal"]  # `signal` looks its functions up there at each call
 _set_handler, _get_handler = _module.signal, _module.getsignal
@@ -55,6 +59,7 @@ _state = PerProcess(_State)
 def register(handle: Handle, save: Callable[[bool], bool]) -> None:
     """Call `save(is_exiting)` at SIGTERM. It returns whether it has saved the cluster."""
     _state.get().savers[handle] = save
+    _arm_watchdog()
     if _module.signal is _set_handler:
         _module.signal, _module.getsignal = _set_visible_handler, _get_visible_handler
     if members.is_sigterm_default() and _start_listener():
@@ -67,9 +72,38 @@ def unregister(handle: Handle) -> None:
     """Forget a cluster, and restore the default action after the last one."""
     state = _state.get()
     state.savers.pop(handle, None)
+    _arm_watchdog()
     if not state.savers and (listener := state.listener.pop("thread", None)):
         members.release_sigterm()
         listener.join(SUSPEND_S)
+
+
+def _must_exit() -> bool:
+    """PID 1 ignores the signal by default. With `data_dir`, it would lose its later writes."""
+    state = _state.get()
+    with contextlib.suppress(DSMError):
+        return os.getpid() != 1 or (
+            not state.was_restored and any(map(saves_everything, [*state.savers]))
+        )
+    return False
+
+
+def _arm_watchdog() -> None:
+    """Prepare its command now, because no Python code may run after the signal."""
+    names = [handle.name for handle in [*_state.get().savers]]
+    if not names or not _must_exit():
+        members.set_sigterm_command(None, [])
+        return
+    words = [] if lacks_interpreter() else [*build_action_command(names[0]), "save-all", *names[1:]]
+    variables = encode_variables(environment(names[0], 1))
+    members.set_sigterm_command([os.fsencode(word) for word in words], variables)
+
+
+def _send_heartbeats() -> None:
+    sleep = unpatched("time", "sleep")
+    while True:
+        members.send_sigterm_heartbeat()
+        sleep(HEARTBEAT_S)
 
 
 def _start_listener() -> bool:
@@ -80,6 +114,8 @@ def _start_listener() -> bool:
             thread.start()
         except RuntimeError:  # no thread is available, so only the guard can save
             listener.clear()
+        else:
+            members.await_sigterm_listener()
     return bool(listener)
 
 
@@ -94,6 +130,7 @@ def _set_visible_handler(number: int, handler: Any) -> Any:
         previous = _set_handler(number, _suspend_main_thread)
         members.install_sigterm()
         _state.get().was_restored = callable(previous) and previous is not _suspend_main_thread
+        _arm_watchdog()
     else:
         previous = _set_handler(number, handler)
     return _module.SIG_DFL if previous is _suspend_main_thread else previous
@@ -122,12 +159,13 @@ def _listen() -> None:
     state = _state.get()
     while members.await_sigterm():
         children: list[int] = []
-        exits = os.getpid() != 1
-        with contextlib.suppress(DSMError):
-            # PID 1 ignores the signal by default. It would write until SIGKILL, and lose that.
-            exits = exits or (
-                not state.was_restored and any(map(saves_everything, [*state.savers]))
-            )
+        if exits := _must_exit():
+            try:
+                Thread(_send_heartbeats, name="dsm-sigterm-heartbeat").start()
+            except RuntimeError:  # no thread is available
+                members.dismiss_sigterm_watchdog()
+        else:
+            members.dismiss_sigterm_watchdog()
         guarded(_save_all, exits, children, what="the checkpoint at SIGTERM")
         if exits:
             members.exit_after(children)

@@ -80,6 +80,77 @@ def test_sigterm_for_only_the_main_process_loses_no_write(unit, name, tmp_path, 
     assert unit.log == ""
 
 
+BUSY = {
+    "main thread": "compute()",
+    "other thread": "threading.Thread(target=compute).start()",
+    "brief pauses": "threading.Thread(target=compute, args=[300_000]).start()",
+}
+
+
+@pytest.mark.parametrize("busy", BUSY)
+def test_sigterm_saves_and_ends_a_process_that_holds_the_gil(unit, name, tmp_path, busy):
+    source = """
+import ctypes
+def compute(microseconds=None):
+    libc = ctypes.PyDLL(None)  # its calls keep the GIL
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    libc.kill(os.getpid(), signal.SIGTERM)
+    while True:
+        libc.usleep(microseconds) if microseconds else libc.pause()
+sys.setswitchinterval(0.1)
+other = dsm.open(name + "b", stripes=16, data_dir=folder, checkpoint_interval=3600)
+join()["orders"] = other["orders"] = 1
+""" + BUSY[busy]
+    assert unit.start("-c", DAEMON + source, name, str(tmp_path)).wait(TIMEOUT_S) == -signal.SIGTERM
+    unit.kill()
+    main(["stop", name + "b", "--no-checkpoint"])
+    assert read_saved(tmp_path / name) == read_saved(tmp_path / f"{name}b") == 1
+
+
+CHILD = """
+if not (pid := os.fork()):
+    join().default.add("orders")
+    os._exit(7)
+assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 7
+print("files:", len([one for one in os.listdir(f"{folder}/{name}") if one.endswith(".json")]))
+"""
+
+
+@pytest.mark.parametrize(("parent", "files"), [("", 1), ("join().close()", 2), ("join()", 0)])
+def test_immediate_exit_saves_unless_the_parent_will(unit, name, tmp_path, parent, files):
+    assert unit.start("-c", DAEMON + parent + CHILD, name, str(tmp_path)).wait(TIMEOUT_S) == 0
+    unit.kill()
+    unit.expect(f"files: {files}")
+    assert read_saved(tmp_path / name) == 1
+
+
+def test_exit_by_c_code_saves(unit, name, tmp_path):
+    source = "import ctypes; join()['orders'] = 1; ctypes.CDLL(None).exit(7)"
+    assert unit.start("-c", DAEMON + source, name, str(tmp_path)).wait(TIMEOUT_S) == 7
+    eventually(lambda: not unit.find("save-all"), "the saver has exited")
+    assert read_saved(tmp_path / name) == 1
+
+
+def test_immediate_exit_inside_a_checkpoint_does_not_wait_for_it(unit, name, tmp_path):
+    source = """
+from dsm_native.checkpoints import directory, timer
+timer.FINAL_TIMEOUT_S = 3600
+with directory.writing(join()._handle, f"{folder}/{name}", None):
+    os._exit(7)
+"""
+    assert unit.start("-c", DAEMON + source, name, str(tmp_path)).wait(TIMEOUT_S) == 7
+
+
+def test_series_of_exits_needs_no_full_checkpoint_without_data_dir(name, tmp_path):
+    with resume(name, checkpoint_path=tmp_path) as cluster:
+        cluster["ballast"] = bytes(1_000_000)
+        for number in range(20):
+            with dsm.attach(name) as client:
+                client["orders"] = number
+        assert [file.name for file in tmp_path.glob("*.full")] == ["00000001.full"]
+        assert read_saved(tmp_path) == 19
+
+
 def test_sigterm_inside_a_block_of_an_array_saves(unit, name, tmp_path):
     source = (
         DAEMON
@@ -255,11 +326,11 @@ cluster["orders"] = 1
 schedule.save_if_scheduled(cluster._handle)
 cluster["orders"] = 2
 save = timer.save
-timer.save = lambda *args, **options: (save(*args, **options), os._exit(0))
+timer.save = lambda *args, **options: (save(*args, **options), os.kill(os.getpid(), 9))
 schedule.save_if_scheduled(cluster._handle)
 """
     with resume(name, checkpoint_path=service):
-        assert run(source, name, str(service), str(script)).returncode == 0
+        assert run(source, name, str(service), str(script)).returncode == -signal.SIGKILL
         assert main(["stop", name, "--no-checkpoint"]) == 0
     assert (read_saved(service), read_saved(script)) == (2, 1)
     with pytest.raises(dsm.UsageError, match="it is running with"):
