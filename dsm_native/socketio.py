@@ -20,6 +20,7 @@ from socketio.async_pubsub_manager import AsyncPubSubManager
 from dsm_native._base.threads import green
 from dsm_native._base.validation import check_name, check_object_name
 from dsm_native._native import upstream
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.parsing import Count, Size
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.cluster.adapters import LINGER_S, open_cluster_of
@@ -129,7 +130,7 @@ def _has_green_listener(server: Any) -> bool:
     return mode.startswith(("gevent", "eventlet")) or (mode == "threading" and green())
 
 
-os.register_at_fork(after_in_child=_after_fork)
+call_in_child(_after_fork)
 
 
 def _report(manager: Any, error: DSMError) -> float:

@@ -18,6 +18,7 @@ import os
 import threading
 from collections.abc import Callable, Hashable
 
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._typing import TYPE_CHECKING, Any, Generic, TypeVar
 
@@ -41,7 +42,7 @@ def _forget_ancestors() -> None:
         del _tokens[pid]
 
 
-os.register_at_fork(after_in_child=_forget_ancestors)
+call_in_child(_forget_ancestors)
 
 
 class PerProcess(Generic[Value]):

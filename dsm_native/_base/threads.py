@@ -16,8 +16,8 @@ import sys
 import threading
 from collections.abc import Callable
 
+from dsm_native._native import forks, upstream
 from dsm_native._native import steady_time as time
-from dsm_native._native import upstream
 from dsm_native._typing import Any
 
 _START_TIMEOUT_S = 10.0  # a thread that has no memory for its first frame never reports
@@ -88,6 +88,15 @@ def join_unless_in_hub(thread: threading.Thread, timeout: float | None = None) -
         thread.join(timeout)
 
 
+def _prepare_for_server_forks() -> None:
+    """Before a thread starts in the process from which uWSGI forks, make those forks safe."""
+    server: Any = sys.modules.get("uwsgi")
+    if hasattr(server, "masterpid") and threading.current_thread() is threading.main_thread():
+        has_hooks = any(key.startswith("py-call-") for key in server.opt)
+        if not has_hooks and server.worker_id() == 0:
+            forks.adopt_server_forks()
+
+
 def start_native(target: Callable[..., object], *arguments: object) -> None:
     """Start a thread that `threading` does not know, and wait until it runs. No greenlet runs.
 
@@ -99,6 +108,7 @@ def start_native(target: Callable[..., object], *arguments: object) -> None:
     """
     if sys.is_finalizing():  # the thread would never run
         raise RuntimeError("cannot start a thread while the interpreter exits")
+    _prepare_for_server_forks()
     starting: _thread.LockType = unpatched("_thread", "allocate_lock")()
     starting.acquire()
 
@@ -127,6 +137,7 @@ def start_in_new_context(start: Callable[[], None]) -> None:
 
     In a free-threaded Python, a background thread would otherwise retain those of its first caller.
     """
+    _prepare_for_server_forks()
     contextvars.Context().run(start)
 
 
@@ -148,13 +159,14 @@ class Thread(threading.Thread):
         super().__init__(target=target, args=args, name=name, daemon=True)
         self.ends_with_cluster = ends  # interpreter shutdown may wait for it
         self._native_id = 0
-        self._native_pid: int | None = None  # set if it runs as a native thread under gevent
+        self._pid = 0  # of the process that has started it
+        self._bypasses_gevent = False
         self._has_finished = False
 
     def start(self) -> None:
         """Start the thread, bypassing gevent if it is active."""
-        if green():
-            self._native_pid = os.getpid()
+        self._pid, self._bypasses_gevent = os.getpid(), green()
+        if self._bypasses_gevent:
             start_native(self._run_native)
         else:
             start_in_new_context(super().start)
@@ -176,9 +188,9 @@ class Thread(threading.Thread):
 
     def is_alive(self) -> bool:
         """Return whether the thread is running. This is False in a forked child."""
-        if self._native_pid is None:
-            return super().is_alive()
-        return self._native_pid == os.getpid() and not self._has_finished
+        if self._pid != os.getpid():  # `threading` does not notice a fork by C code
+            return False
+        return not self._has_finished if self._bypasses_gevent else super().is_alive()
 
     def is_current(self) -> bool:
         """Return whether the caller is this thread."""
@@ -188,7 +200,7 @@ class Thread(threading.Thread):
         """Wait for the thread to exit, without blocking greenlets. Joining itself does nothing."""
         if self.is_current() or not self.is_alive():
             return
-        if self._native_pid is None:
+        if not self._bypasses_gevent:
             super().join(timeout)
             return
         # An event of gevent serves the greenlets of only one thread, and never its hub.

@@ -20,6 +20,7 @@ Modules that the packages share:
     free_threading.pxd  what replaces the GIL in a free-threaded build
     faults              conversion of core statuses to exceptions, with address_space.py
     waiting             timeouts, waits for keys and process liveness
+    forks               fork handlers that also follow a fork by C code
     huge_pages          mappings of shared memory outside a cluster
     parsing             conversion of arguments to plain values
     steady_time         clocks and sleeps that a test cannot replace

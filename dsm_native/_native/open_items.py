@@ -15,10 +15,10 @@ An interrupted `settle` can be repeated.
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from _thread import get_ident as get_ident
 
+from dsm_native._native.forks import call_in_child
 from dsm_native._typing import Any
 from dsm_native.exceptions import DSMError
 
@@ -77,4 +77,4 @@ def settle(is_stopped: bool, has_failed: bool) -> set[str]:
     return names
 
 
-os.register_at_fork(after_in_child=held.clear)
+call_in_child(held.clear)

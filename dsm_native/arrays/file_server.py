@@ -20,6 +20,7 @@ from contextlib import closing
 
 from dsm_native._base.threads import Thread
 from dsm_native._native.arrays.files import OwnedDescriptor
+from dsm_native._native.forks import call_in_child
 from dsm_native._typing import Any
 from dsm_native.arrays.memory_files import files, get_live
 
@@ -35,7 +36,7 @@ def _close_inherited() -> None:
         _servers.pop()[1].detach()
 
 
-os.register_at_fork(after_in_child=_close_inherited)
+call_in_child(_close_inherited)
 
 
 def start_server() -> bytes:

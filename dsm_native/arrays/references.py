@@ -17,6 +17,7 @@ import weakref
 from dsm_native._base.retention import poll_hidden
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native.arrays.files import OwnedDescriptor, are_descriptors_hidden
+from dsm_native._native.forks import call_in_child
 from dsm_native._typing import Any
 from dsm_native.arrays.memory_files import (
     DISK_PREFIX,
@@ -40,7 +41,7 @@ _BYTES_PER_CHECK = 1 << 18  # that are mapped for each check of a retained mappi
 _recent: set[tuple[str, int]] = set()
 _reused: dict[tuple[str, int], Extent] = {}
 _unchecked_bytes = 0
-os.register_at_fork(after_in_child=_reused.clear)
+call_in_child(_reused.clear)
 
 
 def describe_extent(extent: Extent) -> tuple[Any, ...]:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.threads import start_in_new_context
 from dsm_native._native import steady_time as time
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.cache.reads import publish_reads
 from dsm_native.exceptions import DSMError
@@ -219,4 +220,5 @@ def _in_child() -> None:
         maintenance.reset_in_child()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork)
+call_in_child(_in_child)

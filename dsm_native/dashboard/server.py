@@ -36,6 +36,7 @@ import dsm_native.regions.replicated  # noqa: F401
 from dsm_native._base.threads import join_unless_in_hub
 from dsm_native._base.validation import check_count
 from dsm_native._native import steady_time as time
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.parsing import Count
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._typing import defer_imports
@@ -69,7 +70,7 @@ def _close_after_fork() -> None:
         dashboard.close()
 
 
-os.register_at_fork(after_in_child=_close_after_fork)
+call_in_child(_close_after_fork)
 
 
 class Dashboard:

@@ -28,6 +28,7 @@ from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.forks import call_in_child
 from dsm_native.exceptions import DSMError
 from dsm_native.nodes import relay
 from dsm_native.nodes.capture import Capture, is_captured
@@ -291,4 +292,4 @@ def _forget_in_child() -> None:
         _captures.pop().close_in_child()
 
 
-os.register_at_fork(after_in_child=_forget_in_child)
+call_in_child(_forget_in_child)

@@ -28,6 +28,7 @@ from dsm_native._base.unit import find_unit
 from dsm_native._lifetime.proc import Stat, read_start
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.tasks.lending import accept_message, copy_descriptor
 
 LOG = 0  # the stream for errors on the logger, beside the descriptors 1 and 2
@@ -245,5 +246,5 @@ def _close_in_child() -> None:
         _relays.popitem()[1].close_listener()
 
 
-os.register_at_fork(after_in_child=_close_in_child)
+call_in_child(_close_in_child)
 start_relay = PerHandle(_acquire_relay, close=_release_relay).get

@@ -13,6 +13,7 @@ import os
 import signal
 
 from dsm_native._base.threads import unpatched
+from dsm_native._native.forks import call_in_child
 from dsm_native.nodes.capture import is_captured
 from dsm_native.nodes.launch import interpreter
 from dsm_native.nodes.strays import kill_strays, mark_descendants, release_strays
@@ -79,4 +80,4 @@ def _close_in_child() -> None:
             os.close(_ends.pop())
 
 
-os.register_at_fork(after_in_child=_close_in_child)
+call_in_child(_close_in_child)

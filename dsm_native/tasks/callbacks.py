@@ -7,7 +7,6 @@ therefore wait for other tasks, and it delays only later callbacks of the same e
 from __future__ import annotations
 
 import _queue
-import os
 import queue
 import sys
 import threading
@@ -16,6 +15,7 @@ from functools import partial
 
 from dsm_native._base.threads import Thread, green, guarded, join_unless_in_hub
 from dsm_native._native import upstream
+from dsm_native._native.forks import call_in_child
 
 
 class Calls:
@@ -67,4 +67,4 @@ def _reset_after_fork() -> None:
     notifications.__init__(internal=True)  # type: ignore[misc]  # no thread survives a fork
 
 
-os.register_at_fork(after_in_child=_reset_after_fork)
+call_in_child(_reset_after_fork)

@@ -32,6 +32,7 @@ from typing import Any, NoReturn
 
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.tasks.mailbox import LOST, PICKLE
 from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
 from dsm_native._native.weak_set import WeakSet
@@ -148,7 +149,7 @@ def _close_in_child() -> None:
         deputy.close_descriptors()
 
 
-os.register_at_fork(after_in_child=_close_in_child)
+call_in_child(_close_in_child)
 
 
 def _is_spawned() -> bool:

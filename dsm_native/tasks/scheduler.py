@@ -52,6 +52,7 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.parsing import Count
 from dsm_native._native.tasks.completion import complete_task
 from dsm_native._native.tasks.mailbox import PICKLE, SETTING
@@ -111,7 +112,7 @@ def _mark_foreign() -> None:
         scheduler.payloads.close()
 
 
-os.register_at_fork(after_in_child=_mark_foreign)
+call_in_child(_mark_foreign)
 
 
 def workload_of(handle: Handle) -> Workload | None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 from sources import bindings, python, relative, text
 
 # The files that need a fork handler, by reason. A file is listed once for each registration.
 HANDLERS = {
     "unlocks stdin before `multiprocessing` closes it": ["_base/standard_streams.py"],
+    "it runs the handlers after a fork by C code": ["_native/forks.pyx"] * 3,
     "it implements per-process state": ["_base/per_process.py"],
     "the parent must act around the fork": [
         "_base/fork_imports.py",
@@ -14,6 +17,7 @@ HANDLERS = {
         "_native/cluster/handle.pyx",
         "_native/cluster/inherited_locks.pxi",
         "_native/cluster/inherited_views.pxi",
+        "cache/maintenance.py",
         "cache/maintenance.py",
         "cluster/refusals.py",
         "stores.py",
@@ -52,6 +56,6 @@ def test_each_fork_handler_has_a_listed_reason():
     found = [
         relative(path).removeprefix("dsm_native/")
         for path in (*python(), *bindings())
-        for _ in range(text(path).count("register_at_fork("))
+        for _ in range(len(re.findall(r"(?:register_at_fork|call_in_child)\(", text(path))))
     ]
     assert sorted(found) == sorted(file for files in HANDLERS.values() for file in files)

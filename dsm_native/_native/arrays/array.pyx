@@ -24,6 +24,7 @@ import os
 import weakref
 from threading import get_ident
 
+from dsm_native._native.forks import call_in_child
 from dsm_native.exceptions import CorruptError, ForkedError, TornWriteError, UsageError
 
 include "../durations.pxi"
@@ -43,7 +44,7 @@ def _after_fork():
     own_pid = os.getpid()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+call_in_child(_after_fork)
 
 
 cdef class OpenBlocks:

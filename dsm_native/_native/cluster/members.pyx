@@ -22,6 +22,7 @@ from libcpp cimport bool as cbool
 
 import os
 
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.parsing import as_integer
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import NodeLostError, SystemCallError, UsageError
@@ -211,7 +212,7 @@ def _release_all():
         reader.release()
 
 
-os.register_at_fork(after_in_child=_release_all)
+call_in_child(_release_all)
 
 
 def oldest(Handle handle):

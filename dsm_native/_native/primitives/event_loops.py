@@ -15,7 +15,6 @@ Only the loop's thread uses a waker and its waits.
 from __future__ import annotations
 
 import math
-import os
 import sys
 import threading
 import weakref
@@ -27,6 +26,7 @@ from importlib import import_module
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.primitives.listener import Listener, Watch
 from dsm_native._typing import TYPE_CHECKING, Any
 
@@ -165,7 +165,7 @@ def _after_fork() -> None:
         waker.forked()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+call_in_child(_after_fork)
 
 
 class Wait:

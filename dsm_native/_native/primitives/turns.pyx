@@ -11,7 +11,7 @@ from dsm_native._native.core cimport (
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
 from libc.math cimport INFINITY
 
-import os
+from dsm_native._native.forks import call_in_child
 
 
 cdef extern from "mem/turn.h" nogil:
@@ -34,7 +34,7 @@ cdef extern from "Python.h":
 
 
 cdef dict lines = {}  # (handle, name of the line) -> the turns of its threads, oldest first
-os.register_at_fork(after_in_child=lines.clear)
+call_in_child(lines.clear)
 
 
 cdef class Turn:

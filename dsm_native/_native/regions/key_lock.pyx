@@ -18,10 +18,10 @@ from dsm_native._native.primitives.turns cimport Turn, dsm_turn_claimed, dsm_tur
 from dsm_native._native.waiting cimport Call, TimedCall
 from libc.math cimport INFINITY
 
-import os
 import sys
 import threading
 
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.primitives.sync import publish_session_for, merge_session_for
 from dsm_native._native.waiting import Awaited, process_alive, process_self
 from dsm_native.exceptions import DSMError, ForkedError, NotOwnerError, UsageError
@@ -90,7 +90,7 @@ def _forget_identity():
     own_process.pid = 0
 
 
-os.register_at_fork(after_in_child=_forget_identity)
+call_in_child(_forget_identity)
 
 
 cdef inline int identify(dsm_key_holder_shm *out) except -1:

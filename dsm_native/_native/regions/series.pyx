@@ -21,8 +21,7 @@ from dsm_native._native.regions.region cimport RegionCore
 from dsm_native._native.waiting cimport TimedCall
 from libc.string cimport memcpy, memset
 
-import os
-
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.waiting import process_self
 
 include "repair_wait.pxi"
@@ -89,7 +88,7 @@ def _forget_identity():
     own_pid = 0
 
 
-os.register_at_fork(after_in_child=_forget_identity)
+call_in_child(_forget_identity)
 
 
 cdef Py_ssize_t update_shared(Update *update, Py_ssize_t count) noexcept nogil:

@@ -40,11 +40,11 @@ from dsm_native._native.tasks.payload cimport Noted
 from dsm_native._native.tasks.task_lock cimport Hold, lock_tasks, unlock_tasks
 from dsm_native._native.waiting cimport Call, TimedCall
 
-import os
 from collections import deque
 from itertools import islice
 from pickle import loads
 
+from dsm_native._native.forks import call_in_child
 from dsm_native._native.tasks.item_pickles import Unsent
 from dsm_native._native.tasks.task_lock import guard_class, guarded
 from dsm_native._native.weak_set import WeakSet
@@ -945,8 +945,8 @@ def _renew_serials():
     first_serial = serials - used
 
 
-os.register_at_fork(after_in_child=_release_all)
-os.register_at_fork(after_in_child=_renew_serials)
+call_in_child(_release_all)
+call_in_child(_renew_serials)
 
 
 cdef object serial_of(Task task):

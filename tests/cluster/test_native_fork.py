@@ -1,0 +1,48 @@
+"""A child that C code has forked, without Python's fork handlers, works and exits."""
+
+from __future__ import annotations
+
+import pytest
+from processes import run
+
+PARENT = """
+import ctypes, os, sys, time, dsm_native as dsm
+cluster = dsm.open(sys.argv[1], 1, stripes=16, data_dir=sys.argv[2], checkpoint_interval=3600)
+libc = ctypes.PyDLL(None)
+
+def fork():
+    sys.setswitchinterval(3600)  # a request for the GIL would block the child forever
+    pid = libc.fork()
+    sys.setswitchinterval(0.005)
+    if pid:
+        sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+"""
+USES = {
+    "nothing": "fork()",
+    "a counter": "fork(); cluster.counter('requests').add()",
+    "key locks": """
+def try_lock():
+    return cluster.default.lock("key").acquire(blocking=False)
+assert try_lock()
+fork()
+assert not try_lock()
+""",
+    "tasks": """
+jobs = cluster.executor()
+jobs.submit(abs, -1).result()
+fork()
+assert cluster.submit(abs, -2).result() == jobs.submit(abs, -2).result() == 2
+""",
+    "a cache": """
+cache = cluster.cache("pages", ttl=60)
+cache["page"] = 1
+fork()
+assert cache["page"] == 1
+""",
+}
+
+
+@pytest.mark.parametrize("use", USES)
+def test_child_uses_what_it_has_inherited_and_exits(name, tmp_path, use):
+    result = run(PARENT + USES[use], name, str(tmp_path))
+    assert (result.returncode, result.stderr) == (0, "")
