@@ -50,7 +50,7 @@ static bool take_frame(collection *found, const dsm_frame *head, const uint8_t *
 }
 
 static bool take_extent(collection *found, const dsm_base *base, const dsm_base_file *file,
-                        const dsm_extent *extent) {
+                        const dsm_file_extent *extent) {
   uint8_t *payload = found->frame + sizeof(dsm_frame);
   for (uint64_t at = extent->start, size; at < extent->end; at += size) {
     dsm_frame head;
@@ -65,7 +65,7 @@ static bool take_extent(collection *found, const dsm_base *base, const dsm_base_
   return true;
 }
 
-static const dsm_extent *find_extent(const dsm_base_file *file, uint32_t stripe) {
+static const dsm_file_extent *find_extent(const dsm_base_file *file, uint32_t stripe) {
   uint64_t low = 0, high = file->index_count;
   while (low < high) {
     uint64_t middle = low + (high - low) / 2;
@@ -84,7 +84,7 @@ bool dsm_base_read_marks(const dsm_space *space, const dsm_base *base, uint32_t 
   found.frame = malloc(dsm_frame_bytes_padded(DSM_FRAME_BYTES_MAX));
   bool ok = found.frame != NULL;
   for (uint32_t i = 0; ok && i < base->count && !found.is_complete; i++) {
-    const dsm_extent *extent = find_extent(&base->files[i], stripe);
+    const dsm_file_extent *extent = find_extent(&base->files[i], stripe);
     ok = !extent || take_extent(&found, base, &base->files[i], extent);
   }
   free(found.frame);

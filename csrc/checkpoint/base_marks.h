@@ -16,12 +16,12 @@
 #define DSM_SUMMARY_ADDED 7u /* the subject of the SUMMARY frames that list added objects */
 
 /* The bytes of a file from `start` to `end`. An index is sorted by stripe. */
-typedef struct dsm_extent {
+typedef struct dsm_file_extent {
   uint64_t stripe, start, end;
-} dsm_extent;
+} dsm_file_extent;
 
 typedef struct dsm_base_file {
-  const dsm_extent *index;
+  const dsm_file_extent *index;
   uint64_t index_count;
   uint64_t file; /* the file's random number */
   int descriptor;

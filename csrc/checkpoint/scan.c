@@ -219,7 +219,7 @@ static dsm_status step(dsm_call *call, dsm_checkpoint_scan *scan, dsm_frames *fr
   if (scan->incremental && !same && !write_marks(scan, frames)) return DSM_OK;
   if (scan->index && next_offset(frames) > scan->extent_start)
     scan->index[scan->index_count++] =
-        (dsm_extent){scan->stripe, scan->extent_start, next_offset(frames)};
+        (dsm_file_extent){scan->stripe, scan->extent_start, next_offset(frames)};
   scan->stripes += !same;
   scan->within = false;
   scan->stripe++;

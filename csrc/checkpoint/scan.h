@@ -59,7 +59,7 @@ typedef struct dsm_checkpoint_scan {
   dsm_history *histories; /* NULL, or one per stripe; the caller sets it after init */
   uint64_t *counts;       /* with histories: each stripe's objects in the base, and then now */
   dsm_base base;          /* with histories: the files that can restart them; may be empty */
-  dsm_extent *index;      /* out: NULL, or with histories, space for one entry per stripe */
+  dsm_file_extent *index; /* out: NULL, or with histories, space for one entry per stripe */
   uint64_t index_count;
   uint64_t extent_start; /* the offset at which this stripe's extent starts */
   uint64_t added_left;   /* marks that remain to be checked for the list of added objects */

@@ -9,7 +9,7 @@ from sources import bindings, python, relative, text
 # The files that need a fork handler, by reason. A file is listed once for each registration.
 HANDLERS = {
     "unlocks stdin before `multiprocessing` closes it": ["_base/standard_streams.py"],
-    "it runs the handlers after a fork by C code": ["_native/forks.pyx"] * 3,
+    "it runs the handlers after a fork by C code": ["_native/forks.pyx"] * 2,
     "it implements per-process state": ["_base/per_process.py"],
     "the parent must act around the fork": [
         "_base/fork_imports.py",
@@ -56,6 +56,6 @@ def test_each_fork_handler_has_a_listed_reason():
     found = [
         relative(path).removeprefix("dsm_native/")
         for path in (*python(), *bindings())
-        for _ in range(len(re.findall(r"(?:register_at_fork|call_in_child)\(", text(path))))
+        for _ in range(len(re.findall(r"register_at_fork\(|(?<!def )call_in_child\(", text(path))))
     ]
     assert sorted(found) == sorted(file for files in HANDLERS.values() for file in files)

@@ -47,10 +47,10 @@ cdef extern from "checkpoint/scan.h" nogil:
     ctypedef struct dsm_history:
         pass
     void dsm_history_free(dsm_history *history) noexcept
-    ctypedef struct dsm_extent:
+    ctypedef struct dsm_file_extent:
         pass
     ctypedef struct dsm_base_file:
-        const dsm_extent *index
+        const dsm_file_extent *index
         uint64_t index_count
         uint64_t file
         int descriptor
@@ -60,7 +60,7 @@ cdef extern from "checkpoint/scan.h" nogil:
         cbool (*read)(int descriptor, void *data, uint64_t size, uint64_t offset) noexcept nogil
     ctypedef struct dsm_checkpoint_scan:
         dsm_base base
-        dsm_extent *index
+        dsm_file_extent *index
         uint64_t index_count
         dsm_history *histories
         uint64_t *counts
@@ -121,7 +121,7 @@ cdef class Extents:
 
     cdef tuple base
     cdef dsm_base_file *files
-    cdef dsm_extent *index
+    cdef dsm_file_extent *index
     cdef uint32_t stripes
 
     def __cinit__(self, uint32_t stripes, base):
@@ -129,14 +129,14 @@ cdef class Extents:
         cdef dsm_base_file *file
         self.base, self.stripes = tuple(base), stripes
         self.files = <dsm_base_file *>calloc(len(self.base) + 1, sizeof(dsm_base_file))
-        self.index = <dsm_extent *>calloc(stripes, sizeof(dsm_extent))
+        self.index = <dsm_file_extent *>calloc(stripes, sizeof(dsm_file_extent))
         if self.files == NULL or self.index == NULL:
             raise MemoryError
         for position, (descriptor, identity, index) in enumerate(self.base):
             file = &self.files[position]
             file.descriptor, file.file = descriptor, identity
-            file.index_count = len(index) // sizeof(dsm_extent)
-            file.index = <const dsm_extent *>PyBytes_AS_STRING(index)
+            file.index_count = len(index) // sizeof(dsm_file_extent)
+            file.index = <const dsm_file_extent *>PyBytes_AS_STRING(index)
 
     def __dealloc__(self):
         free(self.files)
@@ -315,7 +315,7 @@ cdef class Cut:
         """Return the packed extents of the stripes that were written."""
         if self.scan.index == NULL:
             return b""
-        return (<char *>self.scan.index)[:self.scan.index_count * sizeof(dsm_extent)]
+        return (<char *>self.scan.index)[:self.scan.index_count * sizeof(dsm_file_extent)]
 
     @property
     def totals(self):
