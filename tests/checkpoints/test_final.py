@@ -3,6 +3,7 @@
 import contextlib
 import sys
 import threading
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -43,7 +44,8 @@ def test_second_close_waits_for_the_checkpoint_of_the_first(saving, monkeypatch)
 
     def is_waiting_or_done():
         frame = sys._current_frames().get(second.ident)
-        return frame is None or frame.f_back.f_code.co_qualname == "SaveLock.__enter__"
+        callers = [one.f_code.co_qualname for one, _ in traceback.walk_stack(frame)]
+        return frame is None or "SaveLock.__enter__" in callers
 
     def close_again():
         second.start()
