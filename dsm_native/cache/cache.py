@@ -737,6 +737,7 @@ class Cache(CacheBase, Region[Key, Value]):
         return f"<Cache {self.name!r} of cluster {self._handle.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
+        self._storage.warn_if_private()
         return reattach_cache, (self._handle.name, self.name, self._settings._asdict())
 
 
