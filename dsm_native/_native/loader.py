@@ -6,6 +6,7 @@ table below with the sources, and therefore this file imports nothing from the p
 """
 
 import os
+from collections.abc import Sequence
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec, PathFinder
 
 _BINDINGS = {
@@ -32,7 +33,7 @@ _PATHS = [f"{os.path.dirname(__file__)}/_library{suffix}" for suffix in EXTENSIO
 LIBRARY = next(filter(os.path.exists, _PATHS), _PATHS[0])
 
 
-def find_binding(name: str, path: list[str] | None) -> ModuleSpec | None:
+def find_binding(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
     """Return the spec of a binding. A file of that name wins, so a fuzzer can replace a module."""
     if name not in MODULES or PathFinder.find_spec(name, path):
         return None

@@ -7,6 +7,7 @@ so they can be put back.
 """
 
 import sys
+from collections.abc import Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
@@ -52,7 +53,7 @@ class PackageFinder:
 
     @classmethod
     def find_spec(
-        cls, name: str, path: list[str] | None, target: object = None
+        cls, name: str, path: Sequence[str] | None, target: object = None
     ) -> ModuleSpec | None:
         if name.partition(".")[0] != _ROOT.__name__:
             return None

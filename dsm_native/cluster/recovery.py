@@ -69,7 +69,7 @@ def _describe_processes(handle: Handle, replaces: bool) -> Iterator[str]:
             yield f"the locks of the dead client {entry['pid']} are not repaired"
 
 
-def _find_problem(handle: Handle, entry: dict[str, Any]) -> str:
+def _find_problem(handle: Handle, entry: Any) -> str:
     """Return why a live node does not serve, or an empty string."""
     if entry["process_state"] in ("T", "t"):
         return "is paused"
