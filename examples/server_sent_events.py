@@ -3,6 +3,7 @@
 `app` is an ordinary ASGI application that `uvicorn --workers 4 server_sent_events:app` can serve.
 Any process may put the events, and any worker may stream them. Each event has the number of its
 message as its id, which the browser sends back in the header Last-Event-ID when it reconnects.
+A service passes `data_dir` to `open`, so that no id is used again after a reboot.
 """
 
 import socket
@@ -40,7 +41,7 @@ async def stream(reader):
 async def follow(job: int, last_event_id: Annotated[int, Header(ge=0)] = 0):
     try:
         reader = events_of(job, after=last_event_id)
-    except dsm.UsageError:  # the id is from a channel that has expired since
+    except dsm.UsageError:  # the id is from a channel that has expired, or from before a reboot
         reader = events_of(job, after=0)
     return StreamingResponse(stream(reader), media_type="text/event-stream")
 

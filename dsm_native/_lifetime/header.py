@@ -29,8 +29,6 @@ DETACHED, STATE_STOPPING = 0x58E1934D, 0x74C70E9B
 KEEPING, IN_CHARGE, GUARDED = 0, 64, 67  # csrc/node/file_locks.h
 SLOTS_OFFSET, SLOTS_MAX = 4096, 1289
 SLOT = struct.Struct("III4xQ104x")
-# The number and the identity of the last checkpoint in the schedule's directory, or zeros.
-LATEST_OFFSET, LATEST = 2032, struct.Struct("<QQ")
 # The rest of the header's page: a checksum and the schedule's directory, padded with zeros.
 DIRECTORY_OFFSET, DIRECTORY_BYTES_MAX = 2048, 2040
 LINGER_MAX_S = 1e9  # more than thirty years counts as forever
@@ -65,28 +63,12 @@ def read_directory(descriptor: int) -> str:
     return os.fsdecode(path) if _checksum(path) == data[:8] else ""
 
 
-def has_directory(descriptor: int, path: str) -> bool:
-    """Return whether `path` leads to the schedule's directory."""
-    stored = read_directory(descriptor)
-    return bool(stored) and (stored == path or os.path.realpath(stored) == os.path.realpath(path))
-
-
 def write_directory(descriptor: int, directory: str) -> bool:
     """Store the schedule's directory. Return False if it is too long."""
     path = os.fsencode(directory)
     if fits := len(path) < DIRECTORY_BYTES_MAX:
         os.pwrite(descriptor, _checksum(path) + path + b"\0", DIRECTORY_OFFSET)
     return fits
-
-
-def read_latest(descriptor: int) -> tuple[int, int]:
-    """Return the number and identity of the checkpoint that was last written or restored."""
-    return LATEST.unpack(os.pread(descriptor, LATEST.size, LATEST_OFFSET))
-
-
-def write_latest(descriptor: int, number: int, identity: int) -> None:
-    """Set the result of `read_latest`."""
-    os.pwrite(descriptor, LATEST.pack(number, identity), LATEST_OFFSET)
 
 
 def read_request(descriptor: int) -> tuple[int, int]:

@@ -30,7 +30,6 @@ from typing import Any
 
 from dsm_native._base.per_process import HandleSlot, PerProcess
 from dsm_native._base.threads import sleep
-from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut, Extents, History
 from dsm_native._native.checkpoints.frames import hash64
@@ -58,6 +57,7 @@ from dsm_native.checkpoints.frames import (
     begin_of,
     check_format,
 )
+from dsm_native.checkpoints.latest import Latest, is_schedule_directory, write_latest
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.exceptions import CorruptError, LockTimeoutError, UsageError
 
@@ -443,8 +443,8 @@ def write_generation(
     entry = ChainFile(name, report.bytes, f"{written:016x}", state_offset)
     manifest = Manifest(number, cluster, handle.stripes, (*files, entry))
     commit(path, manifest, has_everything)
-    if header.has_directory(handle.descriptor, path):
-        header.write_latest(handle.descriptor, number, written)
+    if is_schedule_directory(handle.descriptor, path):
+        write_latest(handle.descriptor, Latest(number, written, time.monotonic()))
     if history is not None:
         _histories.set(handle, (history, own.intersection(files) | {entry}))
     return manifest, report

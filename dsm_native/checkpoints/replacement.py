@@ -1,7 +1,7 @@
 """Notices that a backup has replaced a cluster's directory, and keeps both states.
 
 The control header names the checkpoint that the cluster last wrote there or was restored from. A
-directory with checkpoints but without that one was replaced.
+directory was replaced if its newest checkpoint is neither that one nor a later one of the cluster.
 
 While no process uses the cluster, the directory is the data: a save then goes to `set-aside/`, and
 the next opener restores the directory (cluster/leftovers.py). While the cluster is in use, the
@@ -25,6 +25,7 @@ from dsm_native.checkpoints.directory import (
     is_current,
     read_manifest,
 )
+from dsm_native.checkpoints.latest import is_schedule_directory, read_latest
 from dsm_native.checkpoints.listing import is_empty
 from dsm_native.checkpoints.ownership import SET_ASIDE, read_newest
 from dsm_native.checkpoints.scope import saves_everything
@@ -46,7 +47,7 @@ def read_cluster(descriptor: int) -> str:
 
 def has_latest(descriptor: int, path: str) -> bool:
     """Return whether the directory has the cluster's latest checkpoint, or a part of it."""
-    number, identity = header.read_latest(descriptor)
+    number, identity, _ = read_latest(descriptor)
     stem = os.path.join(path, f"{number:08d}")
     with contextlib.suppress(CorruptError, FileNotFoundError, IsADirectoryError):
         if int(read_manifest(f"{stem}.json").files[-1].file, 16) == identity:
@@ -59,11 +60,17 @@ def has_latest(descriptor: int, path: str) -> bool:
 
 
 def is_as_left(descriptor: int, path: str) -> bool:
-    """Return whether the latest checkpoint is there, and no other cluster has saved since."""
-    newest = read_newest(path)
-    is_later = newest.get("taken_at", 0) * 1e9 > header.read(descriptor, "config.created_ns")
-    is_continued = is_later and newest["cluster"] != read_cluster(descriptor)
-    return has_latest(descriptor, path) and not is_continued
+    """Return whether the directory's newest checkpoint is the one that the cluster expects."""
+    latest, newest = read_latest(descriptor), read_newest(path)
+    is_own = newest.get("cluster") == read_cluster(descriptor)
+    if latest.file and is_own and newest["monotonic"] > latest.written_at:
+        return True  # its writer was killed after the commit, or runs release 0.5.0
+    if not has_latest(descriptor, path):
+        return False
+    if latest.written_at:
+        return bool(newest.get("number", 0) <= latest.number)
+    # A restore may have passed over corrupt checkpoints, but those are older than the cluster.
+    return bool(newest.get("taken_at", 0) * 1e9 < header.read(descriptor, "config.created_ns"))
 
 
 def is_replaced(handle: Handle, cut: Cut, path: str) -> bool:
@@ -71,7 +78,7 @@ def is_replaced(handle: Handle, cut: Cut, path: str) -> bool:
     descriptor = handle.descriptor
     if is_empty(path) or is_as_left(descriptor, path):
         return False
-    if any(header.read_latest(descriptor)) or has_unrestored(handle, path):
+    if read_latest(descriptor).file or has_unrestored(handle, path):
         return True
     # Release 0.5.0 does not name its latest checkpoint, but a saved cluster equals that one.
     if saves_everything(handle):
@@ -83,7 +90,7 @@ def is_replaced(handle: Handle, cut: Cut, path: str) -> bool:
 def choose_target(handle: Handle, cut: Cut, path: str, restores: bool) -> str:
     """Inside `writing`, return the directory in which a scheduled checkpoint harms no backup."""
     descriptor = handle.descriptor
-    is_data = restores and not is_used(descriptor) and header.has_directory(descriptor, path)
+    is_data = restores and not is_used(descriptor) and is_schedule_directory(descriptor, path)
     if is_data and is_replaced(handle, cut, path):
         target = name_own_set(descriptor, path)
         create_directory(target)
@@ -94,15 +101,15 @@ def choose_target(handle: Handle, cut: Cut, path: str, restores: bool) -> str:
 
 def name_own_set(descriptor: int, path: str) -> str:
     """Return the directory that receives the data of a cluster whose directory was replaced."""
-    number, _ = header.read_latest(descriptor)
+    number = read_latest(descriptor).number
     return os.path.join(path, SET_ASIDE, f"{number:08d}-{read_cluster(descriptor)}")
 
 
 def protect_backup(handle: Handle, path: str) -> None:
     """Inside `writing`, set aside the checkpoints that were put into the cluster's directory."""
     descriptor = handle.descriptor
-    if header.has_directory(descriptor, path) and any(header.read_latest(descriptor)):
-        if has_latest(descriptor, path):
+    if is_schedule_directory(descriptor, path) and read_latest(descriptor).file:
+        if is_as_left(descriptor, path):
             set_strays_aside(handle, path)
         elif not is_empty(path):
             set_all_aside(handle, path)

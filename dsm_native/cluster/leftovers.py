@@ -24,10 +24,11 @@ from dsm_native._native.cluster.members import LAYOUT_VERSION
 from dsm_native.checkpoints import replacement, schedule, timer
 from dsm_native.checkpoints.chain import describe_time, find_intact
 from dsm_native.checkpoints.directory import LOCK_POLL_S, writing
+from dsm_native.checkpoints.latest import is_schedule_directory, read_latest
 from dsm_native.checkpoints.listing import is_empty
 from dsm_native.checkpoints.request import SavingRequest
 from dsm_native.checkpoints.set_aside import prune_sets
-from dsm_native.checkpoints.visits import attach_reader
+from dsm_native.checkpoints.visits import attach_reader, count_finished_visits
 from dsm_native.exceptions import (
     ClosedError,
     ClusterNotFoundError,
@@ -53,7 +54,7 @@ def remove_if_superseded(request: SavingRequest) -> None:
     except OSError:  # attaching reports all but a missing cluster
         return
     try:
-        if header.has_directory(control, path := request.choose_directory()):
+        if is_schedule_directory(control, path := request.choose_directory()):
             _check_leftover(request, control, path)
     finally:
         os.close(control)
@@ -113,7 +114,8 @@ def _remove_replaced(name: str, control: int, path: str) -> None:
             if not replacement.is_replaced(handle, cut, path):
                 return
         keep_memory = f"to keep the data in memory, run `mv {path} {path}.other`"
-        if header.is_unsaved(control):
+        has_workers = not count_finished_visits(handle)  # which keep it from counting as saved
+        if header.is_unsaved(control) and not has_workers:
             raise UsageError(
                 f"cannot open cluster {name!r}: {path} was replaced, but the cluster's memory may "
                 f"have unsaved writes; to use the directory, run `dsm stop {name}`, which saves "
@@ -125,7 +127,7 @@ def _remove_replaced(name: str, control: int, path: str) -> None:
                 f"checkpoint; put a complete backup in its place; {keep_memory}"
             )
         timer.save(handle, path, final=True, restores=True)
-        schedule.end_cluster(handle, has_writers=False)
+        schedule.end_cluster(handle, has_writers=has_workers)
     own = replacement.name_own_set(control, path)
     warn(
         "%s was replaced, so cluster %r starts with the state of %s; its former data is in %s",
@@ -138,7 +140,7 @@ def _is_latest(control: int, path: str, state: dict[str, Any]) -> bool:
     """Return whether a checkpoint's header is that of the cluster's last save."""
     if state.get("cluster") != replacement.read_cluster(control):
         return False
-    number, _ = header.read_latest(control)  # 0 in release 0.5.0
+    number = read_latest(control).number  # 0 in release 0.5.0
     return not number or (state["number"] >= number and replacement.is_as_left(control, path))
 
 

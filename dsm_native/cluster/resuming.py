@@ -14,11 +14,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from dsm_native._base.log import warn
-from dsm_native._lifetime import header
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.chain import describe_time, opened
 from dsm_native.checkpoints.directory import Manifest, commit, locked
+from dsm_native.checkpoints.latest import Latest, write_latest
 from dsm_native.checkpoints.listing import Listed, is_empty, list_checkpoints, list_files
 from dsm_native.checkpoints.ownership import is_claimed_by_other, normalize_name, pass_to_user
 from dsm_native.checkpoints.request import SavingRequest
@@ -54,7 +54,7 @@ def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle
                 loader.fill(handle)
                 if listed.found and path == target:
                     _commit_found(handle, path, listed.found, loader.header["format"] >= 3)
-                header.write_latest(handle.descriptor, listed.number, file)
+                write_latest(handle.descriptor, Latest(listed.number, file))
                 record_checkpoint(handle, loader.header.get("taken_at", 0))
             request.store(handle, target)
             if is_claimed_by_other(name, target):

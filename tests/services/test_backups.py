@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import re
 import shutil
+import signal
 import time
 from functools import partial
 from pathlib import Path
 
 import pytest
 from children import Child
-from processes import eventually, segments_of
+from processes import eventually, node_pids, segments_of, stop
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, control_of, read_state
-from dsm_native._lifetime import header, rules
+from dsm_native._lifetime import rules
 from dsm_native._native.cluster.members import LAYOUT_VERSION
-from dsm_native.checkpoints import schedule
+from dsm_native.checkpoints import directory, latest, schedule
 from dsm_native.cli import main
 
 TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d"
@@ -66,7 +68,7 @@ class Service:
 
     def forget_latest(self):
         """Leave the header as release 0.5.0 does."""
-        self.write_header(header.LATEST_OFFSET, bytes(header.LATEST.size))
+        self.write_header(latest.OFFSET, bytes(latest.RECORD.size))
 
     def reboot(self):
         for segment in segments_of(self.name):
@@ -166,9 +168,9 @@ def test_unsaved_writes_and_a_backup_are_both_kept_until_the_operator_chooses(ba
     with pytest.raises(dsm.UsageError, match="unsaved writes") as error:
         backed_up.order()
     assert read_files(backed_up.path) == read_files(backed_up.backup)
-    stop, move = (one.split() for one in re.findall("`(.*?)`", str(error.value)))
+    command, move = (one.split() for one in re.findall("`(.*?)`", str(error.value)))
     if choice == "directory":
-        assert main(stop[1:]) == 0
+        assert main(command[1:]) == 0
         assert (backed_up.order(), backed_up.read_set_aside()) == (2, [5])
     else:
         os.rename(*move[1:])
@@ -181,6 +183,38 @@ def test_guard_does_not_save_into_a_backup(backed_up, name):
     schedule.save_as_visitor(name)
     assert read_files(backed_up.path) == read_files(backed_up.backup)
     assert (backed_up.order(), backed_up.read_set_aside()) == (2, [5])
+
+
+def test_backup_wins_over_a_save_that_recreated_the_missing_directory(service, name):
+    assert [service.order() for _ in range(6)][-1] == 6
+    service.back_up()
+    service.order()
+    shutil.rmtree(service.path)
+    schedule.save_as_visitor(name)
+    shutil.copytree(service.backup, service.path, dirs_exist_ok=True)
+    assert service.order() == 7
+    assert 7 in service.read_set_aside()
+
+
+def test_backup_is_restored_although_an_idle_node_is_left(backed_up, name):
+    with backed_up.open() as cluster:
+        assert cluster.submit(abs, -1).result() == 1
+        stop(*node_pids(name))  # so that they cannot leave
+    backed_up.put_backup_in_place()
+    nodes = node_pids(name)
+    try:
+        assert (backed_up.order(), backed_up.read_set_aside()) == (2, [4])
+    finally:
+        for pid in nodes:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+
+def test_saves_of_a_release_without_the_record_are_no_backup(backed_up, monkeypatch, caplog):
+    monkeypatch.setattr(directory, "write_latest", lambda *_: None)
+    assert [backed_up.order() for _ in range(5)] == [5, 6, 7, 8, 9]
+    backed_up.kill_after_order()
+    assert (backed_up.order(), backed_up.read_set_aside(), caplog.text) == (11, [], "")
 
 
 def test_corrupt_backup_is_refused_and_the_memory_stays(backed_up):

@@ -15,6 +15,7 @@ import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, clean_expired, control_of, read_state
 from dsm_native._base.unit import is_locked
 from dsm_native._lifetime import header, rules
+from dsm_native.checkpoints import latest
 from dsm_native.cli import main
 
 SERVICE = """
@@ -145,7 +146,7 @@ def test_unused_cluster_counts_as_saved_until_a_process_attaches(unit, name, tmp
 def test_offsets_match_the_core():
     slot = "dsm_participant_shm"
     values = {f"sizeof({slot})": header.SLOT.size, "DSM_PAGE_BYTES": header.SLOTS_OFFSET}
-    values[f"(sizeof(dsm_control_shm) <= {header.LATEST_OFFSET})"] = 1
+    values[f"(sizeof(dsm_control_shm) <= {latest.OFFSET})"] = 1
     for field, (offset, size) in header.FIELDS.items():
         values[f"offsetof(dsm_control_shm, {field})"] = offset
         values[f"sizeof(((dsm_control_shm *)0)->{field})"] = size
