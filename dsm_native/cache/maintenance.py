@@ -211,7 +211,7 @@ def _before_fork() -> None:
 
 
 def _after_fork() -> None:
-    for guard in _forking.guards:
+    for guard in getattr(_forking, "guards", ()):  # a fork may wait for the import of this module
         guard.release()
 
 

@@ -42,7 +42,7 @@ UNPICKLE = f"pickle.loads({pickle.dumps(dsm.FrozenList(range(5000)))!r})"
     [
         ("dsm_native._frozen.images", UNPICKLE),
         ("ctypes", UNPICKLE),
-        ("dsm_native.sync.queues", "dsm.Queue"),
+        ("dsm_native.cache.cache", "dsm.Cache"),
         ("dsm_native.cluster.cluster", "dsm.Cluster"),
         ("logging", "__import__('logging').getLogger('name')"),
     ],
