@@ -86,9 +86,8 @@ def set_strays_aside(handle: Handle, path: str) -> None:
         names.update(f"{one.number:08d}.json" for one in strays)
         target = _move(path, strays[0].files[-1].file, names)
         warn(
-            "cluster %r continues with its newest data, and the older checkpoints that were added "
-            "to %s were moved to %s; to restore a backup, stop the service and replace the whole "
-            "directory",
+            "cluster %r does not use some checkpoints in %s, so they were moved to %s; if they "
+            "are a backup to restore, stop the service and replace the whole directory",
             handle.name, path, target,
         )  # fmt: skip
         prune_sets(handle.name, path)
