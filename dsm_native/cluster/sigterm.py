@@ -100,7 +100,7 @@ def _arm_watchdog() -> None:
 
 
 def _send_heartbeats() -> None:
-    sleep = unpatched("time", "sleep")
+    sleep = time.sleep_thread
     while True:
         members.send_sigterm_heartbeat()
         sleep(HEARTBEAT_S)
