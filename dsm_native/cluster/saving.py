@@ -11,7 +11,7 @@ from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import NODES_MAX, OWN_REGIONS, SAVED_REGIONS
-from dsm_native._lifetime import header, proc, rules
+from dsm_native._lifetime import header, rules
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import set_linger
@@ -127,12 +127,14 @@ class Saving(Residents):
             return
         ancestors = self._saver_pids - {os.getpid()}
         with contextlib.suppress(DSMError):  # the cluster has stopped meanwhile
-            slots = header.read_slots(handle.descriptor)
-            if not any(
-                kind and pid in ancestors and proc.read_start(pid) == ticks
-                for kind, _, pid, ticks in slots
-            ):
-                retry_if_interrupted(self._save_abruptly, True)
+            if not any(one["alive"] and one["pid"] in ancestors for one in handle.participants()):
+                retry_if_interrupted(self._save_and_mark, handle)
+
+    def _save_and_mark(self, handle: Handle) -> None:
+        finish_writing(handle)
+        finished_visits = count_finished_visits(handle)
+        if self._save_abruptly(is_exiting=True):
+            mark_saved(handle, finished_visits)
 
     def _save_abruptly(self, is_exiting: bool) -> bool:
         """Save without closing the cluster. Return whether that has succeeded."""

@@ -16,6 +16,8 @@ from processes import TIMEOUT_S, environment, eventually, run, segments_of
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
+from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._lifetime import header
 from dsm_native.checkpoints import timer
 from dsm_native.cli import main
 from dsm_native.dashboard.page import _state
@@ -122,6 +124,12 @@ def test_immediate_exit_saves_unless_the_parent_will(unit, name, tmp_path, paren
     unit.kill()
     unit.expect(f"files: {files}")
     assert read_saved(tmp_path / name) == 1
+
+
+def test_cluster_counts_as_saved_after_an_immediate_exit(unit, name, tmp_path):
+    assert unit.start("-c", DAEMON + CHILD, name, str(tmp_path)).wait(TIMEOUT_S) == 0
+    with open(f"{FOLDER}/{control_of(name)}", "rb") as control:
+        assert not header.is_unsaved(control.fileno())
 
 
 def test_exit_by_c_code_saves(unit, name, tmp_path):
