@@ -4,6 +4,7 @@ import contextlib
 import io
 import random
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 
@@ -27,6 +28,7 @@ def query_graph(graph: Any) -> Any:
     return [nx.shortest_path(graph, *pair, weight="weight") for pair in pairs]
 
 
+@cache
 def create_texts(count: int, seed: int) -> list[str]:
     dice = random.Random(seed)
     words = [f"word{number}" for number in range(20_000)]

@@ -284,6 +284,8 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "frozen_peers": partial(format_part, "frozen.peers"),
     "frozen_files": partial(format_part, "frozen.files"),
     "frozen_growth": partial(format_part, "frozen.growth"),
+    "frozen_objects": partial(format_part, "frozen.objects"),
+    "frozen_records": partial(format_part, "frozen.records"),
     "hit_ratios": format_hit_ratios,
     "workers": format_workers,
     "shared_lines": format_shared_lines,

@@ -21,7 +21,7 @@ cimport cython
 from cpython.buffer cimport PyBuffer_FillInfo
 from cpython.dict cimport PyDict_Copy, PyDict_Keys
 from cpython.exc cimport PyErr_CheckSignals
-from cpython.list cimport PyList_New, PyList_SET_ITEM, PyList_SetItem
+from cpython.list cimport PyList_GET_ITEM, PyList_New, PyList_SET_ITEM, PyList_SetItem
 from cpython.memoryview cimport PyMemoryView_GET_BUFFER
 from cpython.number cimport PyIndex_Check, PyNumber_AsSsize_t, PyNumber_Multiply
 from cpython.object cimport Py_EQ, Py_NE, PyObject_RichCompare, PyObject_RichCompareBool
@@ -31,7 +31,7 @@ from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
 from dsm_native._native.core cimport (
     DSM_KEY_OTHER, dsm_key, int64_t, uint8_t, uint32_t, uint64_t,
 )
-from dsm_native._native.free_threading cimport dict_item, increment, list_item
+from dsm_native._native.free_threading cimport HAS_GIL, dict_item, increment, list_item
 from dsm_native._native.values.codec cimport (
     CODEC_ARRAY, CODEC_PICKLE, CODEC_PICKLE_BUFFERS, decode_key, decode_object, encode_object,
     fill_key,

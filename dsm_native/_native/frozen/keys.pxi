@@ -125,6 +125,16 @@ cdef inline uint32_t index_mask(uint64_t count) noexcept:
 
 cdef inline int64_t find_key(View view, object key) except -2:
     # Returns the index, or -1.
+    cdef PyObject *indexes = NULL
+    if HAS_GIL and type(key) is str and 0 < view.length <= CACHED_KEYS_MAX:
+        indexes = peek_template(view.image, &view.table)
+    if indexes == NULL:
+        return probe_table(view, key)
+    index = dict_item(indexes, key)  # compares only strings, so no other thread can run
+    return -1 if index is None else <Py_ssize_t>index
+
+
+cdef int64_t probe_table(View view, object key) except -2:
     cdef uint64_t code, slots = count_slots(view.length), place
     cdef uint32_t slot, mask = index_mask(view.length), index
     if view.length == 0:

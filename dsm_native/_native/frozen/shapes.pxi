@@ -16,7 +16,7 @@ cdef enum:
 cdef class Shape:
     cdef uint64_t offset
     cdef tuple keys
-    cdef dict template  # has these keys. Copying it is faster than inserting them.
+    cdef dict template  # the index of each key. Copying it is faster than inserting the keys.
 
 
 @cython.final
@@ -30,11 +30,23 @@ cdef class ShapeCache:
         self.slots = [None] * SHAPE_SLOTS
 
 
+cdef inline uint64_t choose_slot(const Row *table) noexcept:
+    return table.offset * <uint64_t>0x9E3779B97F4A7C15ULL >> 64 - SHAPE_SLOT_BITS
+
+
+cdef inline PyObject *peek_template(Image image, const Row *table) noexcept:
+    # Returns a borrowed reference or NULL, and caches nothing. The caller must hold the GIL.
+    cdef PyObject *shape = PyList_GET_ITEM(image.shapes.slots, choose_slot(table))
+    if shape == <PyObject *>None or (<Shape>shape).offset != table.offset:
+        return NULL
+    return <PyObject *>(<Shape>shape).template
+
+
 cdef inline Shape find_shape(Image image, const Row *table):
     # Returns None unless the keys are cached.
     if not 0 < table.count <= CACHED_KEYS_MAX:
         return None
-    cdef uint64_t slot = table.offset * <uint64_t>0x9E3779B97F4A7C15ULL >> 64 - SHAPE_SLOT_BITS
+    cdef uint64_t slot = choose_slot(table)
     cdef Shape shape = <Shape>list_item(<PyObject *>image.shapes.slots, slot)
     if shape is not None and shape.offset == table.offset:
         return shape
@@ -55,7 +67,8 @@ cdef Shape add_shape(Image image, const Row *table, uint64_t slot):
             return None
         keys.append(read_text(image, word))
     cdef Shape shape = Shape.__new__(Shape)
-    shape.offset, shape.keys, shape.template = table.offset, tuple(keys), dict.fromkeys(keys)
+    shape.offset, shape.keys = table.offset, tuple(keys)
+    shape.template = dict(zip(keys, range(len(keys))))
     Py_INCREF(shape)
     PyList_SetItem(image.shapes.slots, slot, shape)  # takes the list's lock, unlike an assignment
     return shape
