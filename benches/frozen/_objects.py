@@ -120,7 +120,7 @@ def create_frames(scale: float) -> Any:
     import pandas as pd
 
     numbers = np.arange(int(1_000_000 * scale))
-    orders = pd.DataFrame({"user": numbers % 1000, **{name: numbers / 7 for name in "abcdefgh"}})
+    orders = pd.DataFrame({"user": numbers % 1000, **dict.fromkeys("abcdefgh", numbers / 7)})
     users = pd.DataFrame({"score": numbers[::100]}, index=[f"user {n}" for n in numbers[::100]])
     return {"orders": orders, "users": users}
 

@@ -65,8 +65,8 @@ def freeze(value: Any, *, attributes: bool = False, exclude: Iterable[str] = ())
     if attributes and (names or not isinstance(value, View)):
         return _freeze_attributes(value, names)
     if isinstance(value, View):
-        (image, *place), is_root = locate_view(value)
-        return open_view(move_to_file(image), *place) if is_root else freeze_value(value)
+        place, is_root = locate_view(value)
+        return open_view(move_to_file(place[0]), *place[1:]) if is_root else freeze_value(value)
     if type(value) is tuple:
         return _freeze_items(value)
     if type(value) in _WRITTEN_TYPES:

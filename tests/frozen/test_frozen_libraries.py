@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import pickle
+import sys
 
 import pytest
+from processes import ROOT
 
 import dsm_native as dsm
-from benches.frozen._objects import OBJECTS, create_coco, create_frames, create_graph
 from dsm_native._native.tasks.call_queue import dump_call
 from dsm_native._native.values import messages
+
+sys.path.insert(0, str(ROOT))
+from benches.frozen._objects import OBJECTS, create_coco, create_frames, create_graph  # noqa: E402
 
 LIBRARIES = {
     "graph": "networkx", "pipeline": "sklearn", "coco": "pycocotools", "data_set": "torch",
