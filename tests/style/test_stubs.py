@@ -22,6 +22,7 @@ ADDED = [
     # These only raise TypeError, and a type checker must reject them.
     r".*\.Frozen\w+\.(__i(add|and|mul|or|sub|xor)__|__(set|del)item__|\w*update|pop(item)?)",
     r".*\.Frozen\w+\.(add|append|clear|discard|extend|insert|remove|reverse|setdefault|sort)",
+    r".*\.FrozenDict\.move_to_end",
 ]
 
 
