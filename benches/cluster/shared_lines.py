@@ -8,6 +8,7 @@ of the core are counted nevertheless, because each records its latest holder.
 import contextlib
 import multiprocessing
 import os
+import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -23,6 +24,7 @@ LINE_BYTES = 64
 SCALES_BELOW = 0.1  # changes of the hottest line per call
 WARM_UP_CALLS = 20
 KEYS = 1000
+FEW_STRIPES = 16
 INDEPENDENT = ("`get`", "`view`", "Cache hit", "Small `put`", "Cache overwrite", "Transaction")
 
 Steps = Sequence[Callable[[int], object]]  # of one call; each receives the call's number
@@ -67,7 +69,9 @@ def serve(connection, steps: Steps) -> None:
         connection.send(None)
 
 
-def count_changes(paths: list[str], steps: Steps, calls: int) -> list[float]:
+def count_changes(
+    paths: list[str], steps: Steps, calls: int, warm_up: int = WARM_UP_CALLS
+) -> list[float]:
     """Return how often each line changes its writer per call, the hottest first."""
     context, connections = multiprocessing.get_context("fork"), []
     writers, changes = {}, Counter()
@@ -81,16 +85,38 @@ def count_changes(paths: list[str], steps: Steps, calls: int) -> list[float]:
             stack.callback(ours.send, None)
             connections.append(ours)
         watch = LineWatch(paths)
-        for number in range(WARM_UP_CALLS + calls):
+        for number in range(warm_up + calls):
             writer = number % 2
             for step in range(len(steps)):
                 connections[writer].send((step, number))
                 connections[writer].recv()
                 for line in watch.find_changed():
-                    if writers.get(line, writer) != writer and number >= WARM_UP_CALLS:
+                    if writers.get(line, writer) != writer and number >= warm_up:
                         changes[line] += 1
                     writers[line] = writer
     return [count / calls for _, count in changes.most_common()]
+
+
+def list_shared_files() -> list[str]:
+    files = {os.path.realpath(link): str(link) for link in Path("/proc/self/fd").iterdir()}
+    return [link for file, link in files.items() if file.startswith(("/dev/shm/", "/memfd:"))]
+
+
+def count_all_lines(calls: int) -> float:
+    """Return how many lines change their writer per small put, however rarely each one does.
+
+    The cluster has few stripes, so that both processes have used all of them before the count.
+    """
+    keys = [f"key {number}" for number in range(10 * FEW_STRIPES)]
+    with dsm_native.open(f"lines{os.getpid()}", None, 2, stripes=FEW_STRIPES) as cluster:
+        region = cluster.default
+        region.put_many(dict.fromkeys(keys, bytes(64)))
+
+        def put(number: int) -> None:
+            key = random.Random(number).choice(keys[number % 2 :: 2])
+            region.put(key, b"%64d" % number)
+
+        return sum(count_changes(list_shared_files(), [put], calls, warm_up=2 * calls))
 
 
 def list_workloads(cluster: dsm_native.Cluster) -> dict[str, Steps]:
@@ -153,6 +179,13 @@ TARGETS = (
         None,
         "per call",
     ),
+    Target(
+        "lines_put",
+        "all cache lines that change their writer, small `put` with 2 replicas",
+        None,
+        None,
+        "per call",
+    ),
 )
 
 
@@ -161,12 +194,15 @@ def measure(quick: bool) -> Findings:
     os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})  # two nodes on any machine
     with dsm_native.open(f"lines{os.getpid()}", replication_factor=2) as cluster:
         workloads = list_workloads(cluster)
-        files = {os.path.realpath(link): str(link) for link in Path("/proc/self/fd").iterdir()}
-        paths = [link for file, link in files.items() if file.startswith(("/dev/shm/", "/memfd:"))]
+        paths = list_shared_files()
         for label, steps in workloads.items():
             rates = count_changes(paths, steps, calls)
             contended = sum(rate for rate in rates if rate >= SCALES_BELOW)
             rows[label] = {"hottest": max(rates, default=0.0), "contended": contended}
     worst = max(rows[label]["hottest"] for label in INDEPENDENT)
-    figures = {"lines_independent": Measurement(worst, worst, worst, 1)}
+    lines = count_all_lines(calls)
+    figures = {
+        "lines_independent": Measurement(worst, worst, worst, 1),
+        "lines_put": Measurement(lines, lines, lines, 1),
+    }
     return Findings(figures, {"shared_lines": rows})

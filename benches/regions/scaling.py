@@ -6,6 +6,10 @@ run two processes.
 
 The workers live for the entire measurement. Both start at the same instant and run for a fixed
 time, reading the clock once per chunk, so they overlap throughout.
+
+Writers of different keys still share the stripes, so each put takes several cache lines from the
+other CPU. Each round of writes therefore also measures how long one line takes. That time depends
+on where a hypervisor has placed the two CPUs, and can change during a run.
 """
 
 import contextlib
@@ -64,7 +68,18 @@ def chunks_of(mix: str, population: Population, channel: int) -> list[list]:
     return [operations[i : i + CHUNK] for i in range(0, len(operations), CHUNK)]
 
 
-def work(pipe, region, channel: int, seed: int) -> None:
+def pass_line(word: memoryview, turns: tuple[int, ...], until_ns: int) -> int:
+    """Flip a shared word whenever it holds one of `turns`, and return how often that was."""
+    flips = 0
+    while time.monotonic_ns() < until_ns:
+        for _ in range(CHUNK):
+            if (seen := word[0]) in turns:
+                word[0] = 1 - seen
+                flips += 1
+    return flips
+
+
+def work(pipe, region, channel: int, seed: int, line=None) -> None:
     """Run a worker: prepare each window, start it at the given time, and report."""
     population = Population()
     population.random.seed(seed)
@@ -75,6 +90,14 @@ def work(pipe, region, channel: int, seed: int) -> None:
     clock = time.monotonic_ns
     while (order := pipe.recv()) is not None:
         store, mix, window_ns = order
+        if store == "line":
+            pipe.send("ready")
+            started, turns = pipe.recv(), (0, 1) if mix == "alone" else (channel,)
+            while clock() < started:
+                pass
+            flips = pass_line(memoryview(line).cast("B"), turns, started + window_ns)
+            pipe.send((flips, clock() - started))
+            continue
         chunks, loop, calls = chunks_of(mix, population, channel), LOOPS[mix], stores[store]
         pipe.send("ready")
         started = pipe.recv()
@@ -95,9 +118,11 @@ class Duo(contextlib.AbstractContextManager):
     def __init__(self, region) -> None:
         context = multiprocessing.get_context("spawn")
         self.pipes, self.workers = [], []
+        self.line = context.RawArray("B", 64)
         for channel in range(2):
             ours, theirs = context.Pipe()
-            worker = context.Process(target=work, args=(theirs, region, channel, 7 + channel))
+            arguments = theirs, region, channel, 7 + channel, self.line
+            worker = context.Process(target=work, args=arguments)
             worker.start()
             theirs.close()
             self.pipes.append(ours)
@@ -114,6 +139,12 @@ class Duo(contextlib.AbstractContextManager):
         for pipe in pipes:
             pipe.send(start)
         return [done * 1e9 / elapsed for done, elapsed in (pipe.recv() for pipe in pipes)]
+
+    def time_line(self, window_ns: int) -> float:
+        """Return the extra nanoseconds of a flip that follows one of the other process."""
+        alone = sum(self.run("line", "alone", (0,), window_ns))
+        together = sum(self.run("line", "together", (0, 1), window_ns))
+        return 1e9 / max(together, 1) - 1e9 / max(alone, 1)
 
     def __exit__(self, *_: object) -> None:
         for pipe, worker in zip(self.pipes, self.workers, strict=True):
@@ -136,6 +167,8 @@ def turns(sides: dict[str, tuple[Duo, str]], mix: str, rounds: int, window_ns: i
             kind = "alone" if len(channels) == 1 else "together"
             duo, store = sides[side]
             turn[f"{side} {kind}"] = duo.run(store, mix, channels, window_ns)
+        if mix == "write" and "dict" in sides:
+            turn["line ns"] = [sides["dict"][0].time_line(window_ns // 5)]
         if number >= 0:
             taken.append(turn)
     return taken
@@ -158,11 +191,19 @@ def scaling(region, population: Population, rounds: int, window_ms: float) -> Fi
         for mix in MIXES:
             raw[mix] = turns({"dsm": (duo, "dsm"), "dict": (duo, "dict")}, mix, rounds, window_ns)
             found.figures[ROWS[mix]] = against_dict(raw[mix])
+        add_line_costs(found, raw["write"])
         raw["same"] = turns({"dsm": (duo, "dsm")}, "same", rounds, window_ns)
     found.figures["same_total"] = spread([gain(turn, "dsm") for turn in raw["same"]])
     together = [turn["dsm together"] for turn in raw["same"]]
     found.figures["same_share"] = spread([100 * min(pair) / sum(pair) for pair in together])
     return found
+
+
+def add_line_costs(found: Findings, taken: list[dict]) -> None:
+    """Add the time of one cache line, and what a second writer adds to a put in the same rounds."""
+    added = [2e9 / sum(turn["dsm together"]) - 1e9 / turn["dsm alone"][0] for turn in taken]
+    found.figures["line_move"] = spread([turn["line ns"][0] for turn in taken])
+    found.figures["scale_write_added"] = spread(added)
 
 
 def against_dict(taken: list[dict]) -> Measurement:
@@ -181,6 +222,10 @@ TARGETS = (
         0.95,
         at_least=True,
     ),
+    Target(
+        "scale_write_added", "2 processes, different keys: time added to a put", None, None, "ns"
+    ),
+    Target("line_move", "a cache line between the two CPUs, in the same rounds", None, None, "ns"),
     Target(
         "scale_zipf",
         "2 processes, 95/5 Zipf mix: scaling / two dict loops",

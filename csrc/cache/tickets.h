@@ -21,6 +21,7 @@
 #ifndef DSM_CACHE_TICKETS_H
 #define DSM_CACHE_TICKETS_H
 
+#include "../stripe/fetch.h"
 #include "../mem/cache_directory.h"
 
 #define DSM_TICKET_BITS 28u
@@ -119,16 +120,6 @@ typedef struct dsm_bound {
   dsm_bound_kind kind;
   uint64_t limit; /* UINT64_MAX if there is no bound */
 } dsm_bound;
-
-/* Prefetches a line for writing. On x86-64, __builtin_prefetch would fetch it only for reading,
- * and a line that another CPU wrote last would then have to be requested twice. */
-static inline void dsm_fetch_for_write(const void *line) {
-#if defined(__x86_64__)
-  __asm__("prefetchw %0" : : "m"(*(const char *)line));
-#else
-  __builtin_prefetch(line, 1);
-#endif
-}
 
 static inline dsm_cache_shm *dsm_cache_record(const dsm_space *space, const dsm_cache *cache) {
   return (dsm_cache_shm *)(void *)dsm_cache_link(space, cache->page);

@@ -1,5 +1,5 @@
-/* Stores the objects of a checkpoint in one stripe of a new cluster, and decides which cache entries
- * to drop if they do not all fit.
+/* Stores the objects of a checkpoint in one stripe of a new cluster, and decides which cache
+ * entries to drop if they do not all fit.
  *
  * Small objects are loaded in bulk (stripe/bulk.h). Evictable entries are optional. The first lack
  * of memory ends their loading, and a required object then drops a share of those that are loaded.

@@ -14,6 +14,7 @@
 #include "../object/repair.h"
 
 #define CHECK_NS 100000000u           /* interval for polling repair requests */
+#define IDLE_NS 2000000000u           /* the same for a node whose service thread polls them */
 #define SEGMENTS_NS 250000000u        /* interval for checking the names of segments */
 #define ROUND_PAUSE_NS 10000000000ull /* pause between two rounds of scrubbing */
 #define URGENT 16                     /* speed-up of scrubbing after a takeover */
@@ -27,6 +28,7 @@ struct dsm_integrity_worker {
   int node; /* or -1 */
   dsm_background background;
   dsm_atomic_u32 serves;
+  uint32_t ticked;      /* the repair request count at the latest tick */
   uint32_t asked;       /* the repair request count as last seen */
   bool deep;            /* a repair was requested since the last segment check */
   uint32_t next;        /* the next stripe to scrub */
@@ -170,13 +172,21 @@ static void do_pending_work(dsm_integrity_worker *self) {
     verify_structure(self, now_ns);
 }
 
+/* Whether the thread can leave the polling to dsm_integrity_worker_tick. Reports of repairs are
+ * then left to the process that serves the cluster. */
+static bool may_idle(const dsm_integrity_worker *self) {
+  return self->node >= 0 && !self->urgent && !stopped(self) &&
+         !dsm_load_relaxed_u32(&self->serves) &&
+         space_of(self)->config.detection.heartbeat_ms * 1000000ull <= CHECK_NS;
+}
+
 static void run(void *argument) {
   dsm_integrity_worker *self = argument;
   self->scrub_at_ns = dsm_os_monotonic_ns() + (self->urgent ? 0 : ROUND_PAUSE_NS / 10);
   while (!dsm_background_stopping(&self->background)) {
     uint32_t heard = dsm_background_listen(&self->background);
     if (!stopped(self)) do_pending_work(self);
-    uint64_t now_ns = dsm_os_monotonic_ns(), wait_ns = CHECK_NS;
+    uint64_t now_ns = dsm_os_monotonic_ns(), wait_ns = may_idle(self) ? IDLE_NS : CHECK_NS;
     if (can_scrub(self) && self->scrub_at_ns < now_ns + wait_ns)
       wait_ns = self->scrub_at_ns > now_ns ? self->scrub_at_ns - now_ns : 0;
     if (wait_ns >= 1000) dsm_background_sleep(&self->background, heard, (uint32_t)(wait_ns / 1000));
@@ -208,6 +218,11 @@ void dsm_integrity_worker_close(dsm_integrity_worker *integrity) {
   free(integrity);
 }
 
-void dsm_integrity_worker_serves(dsm_integrity_worker *integrity, bool serves) {
-  dsm_store_relaxed_u32(&integrity->serves, serves);
+void dsm_integrity_worker_tick(dsm_integrity_worker *integrity, bool serves) {
+  uint32_t asked = dsm_load_relaxed_u32(&dsm_space_repair_counts(space_of(integrity))->asked);
+  bool has_changed =
+      asked != integrity->ticked || serves != dsm_load_relaxed_u32(&integrity->serves);
+  integrity->ticked = asked;
+  dsm_store_release_u32(&integrity->serves, serves);
+  if (has_changed) dsm_background_ring(&integrity->background);
 }

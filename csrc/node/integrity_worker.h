@@ -8,7 +8,8 @@
  *   repairs and losses    reported as events
  *
  * It is a separate thread because a rebuild can take arbitrarily long, and must not delay
- * heartbeats or the reaping of dead processes. When idle, it polls a few words ten times a second.
+ * heartbeats or the reaping of dead processes. In the process that serves the cluster, it polls a
+ * few words ten times a second. In other nodes, the service thread wakes it for a repair.
  */
 #ifndef DSM_NODE_INTEGRITY_WORKER_H
 #define DSM_NODE_INTEGRITY_WORKER_H
@@ -21,8 +22,8 @@ typedef struct dsm_integrity_worker dsm_integrity_worker;
 dsm_integrity_worker *dsm_integrity_worker_open(dsm_cluster *cluster, int node);
 /* Joins the thread. */
 void dsm_integrity_worker_close(dsm_integrity_worker *integrity);
-/* Reports whether this process is the coordinator. The service thread calls it at each
- * heartbeat. */
-void dsm_integrity_worker_serves(dsm_integrity_worker *integrity, bool serves);
+/* Reports whether this process is the coordinator, and wakes the thread if it has new work. The
+ * service thread calls it at each heartbeat. */
+void dsm_integrity_worker_tick(dsm_integrity_worker *integrity, bool serves);
 
 #endif

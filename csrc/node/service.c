@@ -64,10 +64,15 @@ static void run_applier(struct dsm_service *self, bool serves) {
   if (self->applier) dsm_applier_serves(self->applier, serves);
 }
 
+/* All processes wake at the same instants, which costs much less CPU time than separate wakeups. */
+static void schedule_check(struct dsm_service *self, uint64_t now_ns) {
+  self->check_at_ns = now_ns - now_ns % self->period_ns + self->period_ns;
+}
+
 static void check_peers(struct dsm_service *self, uint64_t now_ns) {
   dsm_space *space = &self->cluster->space;
   dsm_call call = short_call(self);
-  self->check_at_ns = now_ns + self->period_ns;
+  schedule_check(self, now_ns);
   dsm_header_guard_check(&self->cluster->guard, space);
   dsm_user_serve_request(space);
   dsm_liveness_evaluate(self->liveness, space, now_ns);
@@ -77,7 +82,7 @@ static void check_peers(struct dsm_service *self, uint64_t now_ns) {
     dsm_node_clear_suspicions(&call);
   bool serves = dsm_node_coordinator_serves(space, self->liveness);
   dsm_background_worker_tick(self->worker, serves);
-  dsm_integrity_worker_serves(self->integrity, serves);
+  dsm_integrity_worker_tick(self->integrity, serves);
   run_applier(self, serves);
 }
 
@@ -147,7 +152,7 @@ static void run_storeless(void *argument) {
   uint32_t round = 0;
   do {
     uint64_t now_ns = dsm_os_monotonic_ns();
-    self->check_at_ns = now_ns + self->period_ns;
+    schedule_check(self, now_ns);
     send_heartbeat(self, now_ns);
     dsm_header_guard_check(&self->cluster->guard, space);
     if (++round % ABANDONMENT_CHECK_ROUNDS == 0 && is_abandoned(space))

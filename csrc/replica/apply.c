@@ -4,8 +4,10 @@
 #include <stdlib.h>
 
 #include "../base/crash.h"
+#include "../base/sizes.h"
 #include "../mem/lock.h"
 #include "../stripe/new_object.h"
+#include "../stripe/fetch.h"
 #include "../stripe/slab_geometry.h"
 #include "digest.h"
 #include "link.h"
@@ -13,6 +15,8 @@
 #include "payload.h"
 #include "prepared.h"
 #include "reserve.h"
+
+#define PREFETCHED_RECORDS 8u
 
 dsm_status dsm_replica_position(dsm_call *call, const dsm_group *group, unsigned replica,
                                 unsigned log, uint64_t *position) {
@@ -343,16 +347,44 @@ static uint64_t take_drops(dsm_call *call, const dsm_group *group, unsigned repl
   return count;
 }
 
+/* Overlaps the cache misses of the next records (stripe/prefetch.h). Returns the position after
+ * them. The slots are not verified, because the keys are only hints. */
+static uint64_t prefetch_records(const dsm_space *space, const dsm_group *group, unsigned replica,
+                                 unsigned log, uint64_t position, uint64_t tail) {
+  dsm_ahead ahead[PREFETCHED_RECORDS];
+  uint64_t bytes[PREFETCHED_RECORDS];
+  uint16_t region = group->replicas[replica].copy;
+  unsigned count = (unsigned)dsm_min(tail - position, PREFETCHED_RECORDS);
+  for (unsigned i = 0; i < count; i++)
+    for (size_t at = 0; at < sizeof(dsm_op_shm); at += DSM_LINE_BYTES)
+      __builtin_prefetch((const uint8_t *)dsm_oplog_slot(group, log, position + i) + at);
+  for (unsigned i = 0; i < count; i++) {
+    dsm_op_shm slot;
+    dsm_copy_out(&slot, dsm_oplog_slot(group, log, position + i), sizeof slot);
+    uint32_t length = (uint32_t)dsm_min(slot.key_bytes, DSM_OP_BYTES);
+    bytes[i] = sizeof(dsm_object_shm) + length + slot.value_bytes + sizeof slot.stamp;
+    dsm_ahead_heads(&ahead[i], space,
+                    dsm_key_hash(space, slot.bytes, length, slot.key_kind, region));
+  }
+  for (unsigned i = 0; i < count; i++) dsm_ahead_slots(&ahead[i], space);
+  for (unsigned i = 0; i < count; i++) dsm_ahead_slabs(&ahead[i], space, bytes[i]);
+  for (unsigned i = 0; i < count; i++) dsm_ahead_extents(&ahead[i], space, region);
+  for (unsigned i = 0; i < count; i++) dsm_ahead_moves(&ahead[i], space);
+  return position + count;
+}
+
 /* Applies the available records of one log. */
 static dsm_status follow_log(dsm_call *call, const dsm_group *group, unsigned replica, unsigned log,
                              dsm_follow *self) {
-  uint64_t position, tail;
+  uint64_t position, tail, fetched = 0;
   DSM_TRY(end_of(call, group, replica, log, self, &tail));
   DSM_TRY(dsm_replica_position(call, group, replica, log, &position));
   for (; position < tail || position == DSM_POSITION_LOST; position++) {
     dsm_op record;
     self->behind = true;
     if (self->limit == 0) return DSM_OK;
+    if (position >= fetched && position + 1 < tail && position != DSM_POSITION_LOST)
+      fetched = prefetch_records(call->space, group, replica, log, position, tail);
     if (position == DSM_POSITION_LOST || dsm_oplog_read(group, log, position, &record) != DSM_OK) {
       dsm_replica_lose(call->space, group, replica, log);
       return DSM_OK;

@@ -2,6 +2,7 @@
 #include "oplog.h"
 
 #include "../base/crash.h"
+#include "../stripe/fetch.h"
 #include "clock.h"
 
 #define CHECK_SEED 0x4C4F47ull
@@ -70,6 +71,9 @@ dsm_status dsm_oplog_write(dsm_call *call, const dsm_group *group, unsigned log,
   DSM_CRASH_POINT("log.filled");
   dsm_sync_set(call->space, &place->sync.record->far_words[TAIL], record->position + 1);
   DSM_CRASH_POINT("log.written");
+  /* The followers have read the next slot, so another CPU has its lines. */
+  const uint8_t *next = (const uint8_t *)dsm_oplog_slot(group, log, record->position + 1);
+  for (size_t at = 0; at < sizeof *slot; at += DSM_LINE_BYTES) dsm_fetch_for_write(next + at);
   return DSM_OK;
 }
 

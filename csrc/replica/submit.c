@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "../mem/lock.h"
+#include "../stripe/prefetch.h"
 #include "anti_entropy.h"
 #include "append.h"
 #include "follow.h"
@@ -255,6 +256,9 @@ static dsm_status submit(dsm_call *call, const dsm_group *group, unsigned home, 
     DSM_TRY(write_request(call, group, home, record));
     return call->wait_ms ? dsm_submit_done(call, group, home, record, result) : DSM_RETRY;
   }
+  dsm_ahead ahead; /* these lines arrive while the record is appended */
+  if (record->operation != DSM_OP_TRANSACTION && record->key.region == group->replicas[home].copy)
+    dsm_ahead_heads(&ahead, call->space, record->key.hash);
   record->home = (uint8_t)home;
   record->log = 0; /* dsm_op_is_awaited reads it before the record is appended */
   do {

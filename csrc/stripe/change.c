@@ -1,12 +1,13 @@
 /* Finds a key at every replica, and performs the checks and stores that all changes share. */
 #include "change.h"
 
+#include "fetch.h"
 #include "losses.h"
 #include "preimage.h"
 #include "stripe.h"
 #include "summary.h"
 
-/* Two passes let the cache misses of all replicas overlap: first the slots, then the objects. */
+/* Separate passes let the cache misses of all replicas overlap: first slots, then objects. */
 dsm_status dsm_change_find(dsm_change *self) {
   const dsm_space *space = self->call->space;
   dsm_table tables[DSM_REPLICAS_MAX];
@@ -14,8 +15,10 @@ dsm_status dsm_change_find(dsm_change *self) {
     unsigned node = self->route.nodes[i];
     DSM_TRY(dsm_table_read(self->call, node, self->stripe, &tables[i]));
     if (!self->call->prefetched && tables[i].slots)
-      dsm_prefetch_home(space, node, &tables[i], self->key->hash);
+      dsm_fetch_for_write(&tables[i].slots[dsm_slot_home(self->key->hash, tables[i].capacity)]);
   }
+  for (uint32_t i = 0; i < self->replicas && !self->call->prefetched; i++)
+    if (tables[i].slots) dsm_fetch_home(space, self->route.nodes[i], &tables[i], self->key->hash);
   for (uint32_t i = 0; i < self->replicas; i++)
     DSM_TRY(dsm_table_probe(self->call, self->route.nodes[i], self->stripe, &tables[i], self->key,
                             &self->found[i]));

@@ -3,6 +3,7 @@
 
 #include "../base/copy.h"
 #include "../base/crash.h"
+#include "slab_check.h"
 
 #define PAGE_MASK ((1ull << 28) - 1)
 #define SHAPE_UNLISTED 255u
@@ -101,9 +102,7 @@ static void list_push(dsm_log *log, unsigned node, dsm_stripe_copy_shm *copy, un
 
 static uint64_t bits_check(const dsm_log *log, unsigned node, const dsm_slab_shm *slab,
                            uint64_t bits) {
-  uint64_t mixed =
-      (bits ^ dsm_space_locator(log->call->space, node + 1, &slab->bits)) * DSM_SEAL_FACTOR;
-  return (mixed ^ mixed >> 32) * DSM_SEAL_FACTOR | 1;
+  return dsm_slab_bits_check(dsm_space_locator(log->call->space, node + 1, &slab->bits), bits);
 }
 
 bool dsm_slab_read(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page, dsm_slab *out) {

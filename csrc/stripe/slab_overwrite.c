@@ -1,6 +1,8 @@
 /* Overwrites an object within its slab. */
 #include "slab_overwrite.h"
 
+#include "fetch.h"
+
 #define PREFETCH_BYTES_MAX 1024u
 
 void dsm_slab_overwrite_find(dsm_log *log, unsigned node, uint32_t stripe, uint64_t old_offset,
@@ -17,12 +19,15 @@ void dsm_slab_overwrite_find(dsm_log *log, unsigned node, uint32_t stripe, uint6
     return;
   }
   out->offset = dsm_slab_allocate(slab, bytes);
-  if (out->offset == 0) return;
+  if (out->offset == 0) {
+    if (!slab->wide) dsm_fetch_lists(space, node, stripe);
+    return;
+  }
   /* These lines are written soon, and the store that unlocks the stripe waits for them. */
   const uint8_t *extent = space->nodes[node].base + out->offset;
   for (uint64_t line = 0; line < bytes && line < PREFETCH_BYTES_MAX; line += DSM_LINE_BYTES)
-    __builtin_prefetch(extent + line, 1);
-  __builtin_prefetch(extent + bytes - 1, 1);
+    dsm_fetch_for_write(extent + line);
+  dsm_fetch_for_write(extent + bytes - 1);
   slab->bits &= ~old;
 }
 

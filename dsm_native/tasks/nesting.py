@@ -40,7 +40,7 @@ from dsm_native.tasks.interrupts import Interrupts
 DEPTH_MAX = 100
 GRACE_S = 0.002  # a task that has just submitted may not be waiting yet
 STALL_S = 0.1  # without CPU use before a task counts as blocked, per running task
-IDLE_SLICES = 10
+BUSY_SLICES, IDLE_SLICES = 10, 20  # between checks, while the main thread runs a task or none
 ORPHAN_GRACE_S = 0.4
 
 
@@ -168,13 +168,14 @@ class Subtasks:
             pass  # the main thread ends the process
 
     def _serve_once(self) -> None:
-        self._endpoint.await_call(IDLE_SLICES)
+        self._endpoint.await_call(BUSY_SLICES if self._endpoint.inside else IDLE_SLICES)
         self.interrupts.repeat_if_missed()
         if self.is_deputy:
             return  # its node does the rest
         self._end_orphan()
         self._endpoint.slow.check_processes()
-        time.sleep(GRACE_S)
+        if self._endpoint.inside:
+            time.sleep(GRACE_S)
         while self._endpoint.receive() or (self._endpoint.inside and self._endpoint.nested):
             if self._endpoint.nested and not (self._can_start() and self._start_deepest()):
                 self._endpoint.await_call(1)

@@ -4,6 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "../../csrc/object/batch.h"
 #include "../../csrc/object/read.h"
 #include "../../csrc/stripe/table.h"
 #include "picture.h"
@@ -13,6 +14,7 @@ const scenario scenarios[] = {
     {"put new", true, 3, 64, 0, CHANGE_PUT, 3, 64, ABSENT, NARROW, NO_EVENT},
     {"put first", true, 0, 64, 0, CHANGE_PUT, 0, 64, ABSENT, NARROW, TABLE_CREATED},
     {"overwrite, same class", true, 3, 64, 0, CHANGE_PUT, 1, 64, NARROW, NARROW, NO_EVENT},
+    {"overwrite in a batch", true, 3, 64, 0, CHANGE_BATCH, 1, 90, NARROW, NARROW, NO_EVENT},
     {"overwrite, other class", true, 3, 64, 0, CHANGE_PUT, 1, 700, NARROW, WIDE, SLAB_CREATED},
     {"put new, table grows", true, 5, 64, 0, CHANGE_PUT, 5, 64, ABSENT, NARROW, TABLE_GROWN},
     {"put new, table becomes a run", false, 51, 16, 0, CHANGE_PUT, 51, 16, ABSENT, NARROW,
@@ -72,6 +74,19 @@ static dsm_status put(const world *self, dsm_call *call, uint32_t index, const i
   return dsm_put(call, &key, &value, (dsm_condition){self->replicas, DSM_ANY_VERSION}, &version);
 }
 
+/* Fails if the put needs the general path. */
+static dsm_status put_in_batch(const world *self, dsm_call *call, const change *change) {
+  dsm_key key = world_key(self, call->space, change->target);
+  dsm_part part = {world_value_ready(change->target, &change->after), change->after.length};
+  dsm_value value = {&part, 1, 7, part.length};
+  dsm_ahead ahead;
+  dsm_ahead_heads(&ahead, call->space, key.hash);
+  dsm_ahead_slots(&ahead, call->space);
+  dsm_ahead_slabs(&ahead, call->space, part.length);
+  return dsm_batch_overwrite(call->space, &ahead, &key, &value, self->replicas) ? DSM_OK
+                                                                                : DSM_RETRY;
+}
+
 dsm_status world_change(const world *self, dsm_call *call, const change *change) {
   dsm_key key = world_key(self, call->space, change->target);
   dsm_condition condition = {self->replicas, DSM_ANY_VERSION};
@@ -79,6 +94,7 @@ dsm_status world_change(const world *self, dsm_call *call, const change *change)
   int64_t result,
       before = self->items[change->target].present ? self->items[change->target].tag : 0;
   if (change->kind == CHANGE_PUT) return put(self, call, change->target, &change->after);
+  if (change->kind == CHANGE_BATCH) return put_in_batch(self, call, change);
   if (change->kind == CHANGE_DELETE) return dsm_delete(call, &key, condition, &version);
   return dsm_add(call, &key, change->after.tag - before, self->replicas, &result, &version);
 }

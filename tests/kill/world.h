@@ -26,7 +26,7 @@ typedef struct world {
   item items[WORLD_KEYS_MAX];
 } world;
 
-typedef enum change_kind { CHANGE_PUT, CHANGE_DELETE, CHANGE_ADD } change_kind;
+typedef enum change_kind { CHANGE_PUT, CHANGE_DELETE, CHANGE_ADD, CHANGE_BATCH } change_kind;
 
 /* One change of key `target`, from items[target] to `after`. */
 typedef struct change {

@@ -44,6 +44,16 @@ def test_reads_are_served_by_a_replica_that_validates(how, copies):
         assert is_intact(cluster)
 
 
+@pytest.mark.parametrize("node", [0, 1])
+def test_put_many_replaces_corrupt_values(node):
+    with create_filled_cluster(2, 2, scrub_bytes_per_s=0) as cluster:
+        assert damage_values(cluster, range(node, node + 1)) > 10
+        values = {f"key {index}": b"new %d" % index for index in range(KEYS)}
+        cluster.default.put_many(values)
+        assert dict(cluster.default.items()) == values
+        assert cluster.check().clean
+
+
 def test_changes_use_a_replica_that_validates():
     with create_filled_cluster(2, 2, scrub_bytes_per_s=0) as cluster:
         region = cluster.region("numbers")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import random
 import statistics
 import threading
 import time
@@ -155,6 +156,26 @@ def test_put_many_takes_mappings_and_pairs(region):
     region.put_many([("c", 3), ("d", b"4")])
     region.put_many(pair for pair in [("a", 5)])
     assert dict(region.items()) == {"a": 5, "b": [2], "c": 3, "d": b"4"}
+
+
+@pytest.mark.parametrize("replicas", [1, 2, 3])
+def test_put_many_overwrites_like_single_puts(name, replicas):
+    """Few stripes fill the slabs, and the keys of a batch replace each other's tables."""
+    draw, expected, versions = random.Random(replicas), {}, {}
+    with dsm.Cluster(3, 3, name, stripes=4) as cluster:
+        region = cluster.region("batches", replication_factor=replicas)
+        for _ in range(60):
+            keys = draw.choices(range(len(expected) + 30), k=100)
+            pairs = [(key, draw.randbytes(draw.choice((0, 8, 64, 70, 220, 300)))) for key in keys]
+            region.put_many(pairs)
+            expected.update(pairs)
+            for key in set(keys):
+                value, version = region.get_versioned(key)
+                assert value == expected[key]
+                assert version > versions.get(key, 0)
+                versions[key] = version
+        assert dict(region.items()) == expected
+        assert cluster.check().clean
 
 
 def test_put_many_stores_the_items_before_an_error(region):

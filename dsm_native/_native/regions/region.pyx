@@ -41,6 +41,10 @@ cdef extern from "stripe/prefetch.h":
     void dsm_ahead_slabs(dsm_ahead *ahead, const dsm_space *space, uint64_t length) noexcept
     void dsm_ahead_extents(const dsm_ahead *ahead, const dsm_space *space, int region) noexcept
 
+cdef extern from "object/batch.h":
+    uint64_t dsm_batch_overwrite(dsm_space *space, const dsm_ahead *ahead, const dsm_key *key,
+                                 const dsm_value *value, uint32_t replicas) noexcept
+
 cdef extern from "object/presize.h" nogil:
     void dsm_presize_tables(dsm_space *space, uint64_t keys, unsigned replicas) noexcept
     void dsm_shrink_tables(dsm_space *space) noexcept
@@ -72,7 +76,7 @@ make_immortal(ONE)
 
 
 cdef struct Ahead:
-    dsm_key key
+    dsm_key key  # first, so that its address is that of the struct
     dsm_ahead ahead
     unsigned char scratch[8]
 
@@ -241,6 +245,7 @@ cdef class RegionCore(RegionReader):
     cdef uint64_t store_encoded(self, const dsm_key *encoded, object key, object value,
                                 uint64_t if_version, object timeout,
                                 bint prefetched) except 0:
+        # If `prefetched`, `encoded` is the key of an Ahead, and there is no condition.
         cdef Encoded plain
         cdef dsm_value parts
         cdef Change change
@@ -264,6 +269,11 @@ cdef class RegionCore(RegionReader):
         parts.part_count = 1
         parts.codec = plain.codec
         parts.length = plain.length
+        if prefetched:
+            change.version = dsm_batch_overwrite(self.handle.space, &(<Ahead *>encoded).ahead,
+                                                 encoded, &parts, self.replication_factor)
+            if change.version:
+                return change.version
         self.change(&change, key, timeout)
         return change.version
 
