@@ -73,9 +73,10 @@ static dsm_status reserve_slot(dsm_bulk *self, uint32_t replica, const dsm_key *
   if (DSM_UNLIKELY(!copy->is_read)) DSM_TRY(read_copy(self, replica));
   DSM_TRY(dsm_table_probe(self->call, node, self->stripe, &copy->table, key, &copy->found));
   if (copy->found.offset) return DSM_VERSION_CONFLICT;
+  uint32_t home = dsm_slot_home(key->hash, copy->table.capacity);
   bool moved, has_space = copy->used % DSM_LIVE_ONE < dsm_table_usable(&copy->table);
   if (DSM_LIKELY(has_space &&
-                 dsm_table_distance(&copy->table, key->hash, copy->found.slot) < LONG_PROBE_SLOTS))
+                 dsm_table_distance(&copy->table, home, copy->found.slot) < LONG_PROBE_SLOTS))
     return DSM_OK;
   DSM_TRY(commit_copy(self, replica));
   DSM_TRY(has_space ? dsm_table_spread(self->call, node, self->stripe, &moved)

@@ -272,8 +272,9 @@ dsm_status dsm_table_reserve_at(dsm_call *call, unsigned node, uint32_t stripe, 
   *moved = false;
   DSM_TRY(read_usage(call, node, stripe, &table, &used));
   uint64_t filled = used % DSM_LIVE_ONE;
+  uint32_t home = dsm_slot_home(hash, table.capacity);
   if (filled < dsm_table_usable(&table) &&
-      DSM_UNLIKELY(is_beyond_chance(&table, filled, dsm_table_distance(&table, hash, found->slot))))
+      DSM_UNLIKELY(is_beyond_chance(&table, filled, dsm_table_distance(&table, home, found->slot))))
     return dsm_table_spread(call, node, stripe, moved);
   return reserve(call, node, stripe, &table, used, 1, moved);
 }

@@ -19,10 +19,10 @@ static inline uint64_t dsm_table_usable(const dsm_table *table) {
   return table->size == DSM_TABLE_INLINE ? DSM_INLINE_SLOTS - 1 : table->capacity * 13 / 16;
 }
 
-/* How far a slot is from the home of the hash. */
-static inline uint32_t dsm_table_distance(const dsm_table *table, uint64_t hash,
+/* How far a slot is from a key's home. */
+static inline uint32_t dsm_table_distance(const dsm_table *table, uint32_t home,
                                           const dsm_atomic_u64 *slot) {
-  uint32_t at = (uint32_t)(slot - table->slots), home = dsm_slot_home(hash, table->capacity);
+  uint32_t at = (uint32_t)(slot - table->slots);
   return at >= home ? at - home : at + table->capacity - home;
 }
 

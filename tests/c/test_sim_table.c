@@ -94,7 +94,7 @@ static uint32_t distance_of(uint64_t number) {
   CHECK_EQUAL(dsm_table_read(&self.call, route.nodes[0], 0, &table), DSM_OK);
   CHECK_EQUAL(dsm_table_probe(&self.call, route.nodes[0], 0, &table, &key.key, &found), DSM_OK);
   dsm_stripe_drop(&self.call, 0, &route);
-  return dsm_table_distance(&table, key.key.hash, found.slot);
+  return dsm_table_distance(&table, dsm_slot_home(key.key.hash, table.capacity), found.slot);
 }
 
 /* A listing has this order. Without early growth, the mean distance would exceed 1,000 slots. */
