@@ -6,7 +6,7 @@ Each document has marked blocks:
     <!-- /figures -->
 
 This script fills them from `latest.json` and `instructions.json` in `benches/results/`, so no
-measurement is typed by hand. It also draws the chart of time and memory by number of workers.
+measurement is typed by hand. It also draws the charts of the workers and of the protocols' costs.
 It refuses the results of a quick run. `--print` shows the blocks of any run and writes nothing.
 """
 
@@ -32,6 +32,7 @@ MARKED_BLOCK = re.compile(r"(<!-- figures:(\w+) -->\n).*?(<!-- /figures -->)", r
 LINE_MOVE_US = 0.1  # an assumption, which docs/performance.md states
 TIE = 0.05  # ratios this close to 1 are ties, as docs/performance.md states
 WORKERS_CHART = "benches/results/workers.png"
+COSTS_CHART = "benches/results/costs.png"
 INSTRUCTION_LABELS = {
     "dict get": "`dict.get`",
     "get": "`get`",
@@ -164,6 +165,18 @@ def format_stores(result: dict, _: dict) -> str:
     return format_table(heading, lines) if lines else "Not measured.\n"
 
 
+def format_levels(result: dict, _: dict) -> str:
+    """Return the chart and the table of each consistency level and protocol."""
+    if not (medians := result["raw"].get("costs_us")):
+        return "Not measured.\n"
+    lines = [
+        (label, *(f"{two_digits(row[call])} µs" for call in ("get", "put")))
+        for label, row in medians.items()
+    ]
+    chart = f"![A read and a write at each level and with each protocol](../{COSTS_CHART})"
+    return f"{chart}\n\n{format_table(('Region', 'get', 'put'), lines)}"
+
+
 def format_time(seconds: float) -> str:
     """Return two significant digits in the largest unit that gives at least 1, or in µs."""
     seconds = float(f"{seconds:.1e}")
@@ -273,6 +286,7 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "headlines": format_headlines,
     "machine": format_machine,
     "stores": format_stores,
+    "levels": format_levels,
     "program_ratios": format_program_ratios,
     "programs": format_programs,
     "worker_curves": format_worker_curves,
@@ -322,6 +336,9 @@ def main() -> None:
     if job := result["raw"].get("worker_curves"):
         plot.draw_workers(job, result["machine"]["cpus"], ROOT / WORKERS_CHART)
         print(f"{WORKERS_CHART}: drawn")
+    if medians := result["raw"].get("costs_us"):
+        plot.draw_costs(medians, result["machine"]["cpus"], ROOT / COSTS_CHART)
+        print(f"{COSTS_CHART}: drawn")
     for name in DOCUMENTS:
         path = ROOT / name
         before = path.read_text()
