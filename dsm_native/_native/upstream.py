@@ -98,9 +98,10 @@ SYMBOLS = {
 }
 
 # CPython's C modules that the package imports directly, because the public module is slow to import
-# or is patched by gevent. Each entry has that public module and the names that it offers too.
+# or is patched by gevent or by tests. Each entry has that public module and the names in both.
 C_MODULES = {
     "_blake2": ("hashlib", "blake2b"),
+    "_io": ("io", "open"),
     "_pickle": ("pickle", "PickleBuffer Pickler Unpickler dumps loads"),
     "_queue": ("queue", "Empty SimpleQueue"),
     "_socket": ("socket", "SHUT_RDWR SocketType"),
