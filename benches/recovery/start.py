@@ -1,13 +1,13 @@
 """How the time of a start grows with the data, beside Redis loading the same records.
 
 Each start is timed until the store answers. Redis listens on loopback and loads its own snapshot
-file, with its default settings. Its values are the pickles of the records. Both files are in the
-page cache. The refill uses few stripes, so that each table is as large as with ten million keys.
+file, with its default settings. Its values are the records as JSON, which is as long as ours. Both
+files are in the page cache. The refill uses few stripes, so that each table is as large as with ten
+million keys.
 """
 
 import contextlib
 import os
-import pickle
 import random
 import shutil
 import socket
@@ -25,6 +25,13 @@ from benches.peers.peer import PeerAbsentError
 BATCH = 50_000
 REFILL_STRIPES = 32
 TIME_LIMIT_S = 400
+# The server creates the records, which is many times faster than sending them.
+FILL_REDIS = """
+for n = tonumber(ARGV[1]), tonumber(ARGV[2]) do
+    local record = string.format('{"id":%d,"name":"user %d","visits":%d}', n, n, n % 97)
+    redis.call("SET", string.format("user:%d", n), record)
+end
+"""
 
 TARGETS = (
     Target("restore_growth", "restoring ten million keys / one million", 13, 10),
@@ -81,8 +88,8 @@ def start_redis(folder: Path) -> Iterator:
 
 def save_redis(folder: Path, keys: int) -> None:
     with start_redis(folder) as client:
-        for batch in create_batches(keys):
-            client.mset({key: pickle.dumps(record) for key, record in batch.items()})
+        for first in range(0, keys, BATCH):
+            client.eval(FILL_REDIS, 0, first, min(first + BATCH, keys) - 1)
         client.save()
 
 
