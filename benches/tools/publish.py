@@ -264,7 +264,7 @@ def format_shared_lines(result: dict, _: dict) -> str:
     lines = []
     for call, row in result["raw"].get("shared_lines", {}).items():
         moved = row["contended"]
-        estimate = "Scales"
+        estimate = "No single limit"
         if moved:
             estimate = f"Serializes near {float(f'{1 / (moved * LINE_MOVE_US):.1g}'):g} million/s"
         lines.append((call, f"{row['hottest']:.2f}", f"{moved:.1f}", estimate))
