@@ -30,6 +30,7 @@ from dsm_native._native.cluster.members import nodes_due
 from dsm_native._native.parsing import Count, Duration, as_integer, deadline_of
 from dsm_native.arrays.shared_views import refuse
 from dsm_native.exceptions import DSMError, KeyNotFoundError, UsageError
+from dsm_native.nodes.launch import make_absolute
 from dsm_native.nodes.lifetimes import ensure_guard, ensure_nodes
 from dsm_native.nodes.preparation import NodeEnvironment, current_environment
 from dsm_native.nodes.relay import start_relay
@@ -370,7 +371,7 @@ class DetachedExecutor(futures.Executor):
                 ensure_guard(handle, starts=True)
             identity = environment.path, environment.submitter.installation, environment.main.name
             digest = hashlib.blake2b(ascii(identity).encode(), digest_size=PROGRAM_DIGITS // 2)
-            program = describe_program(environment)
+            program = describe_program(environment, make_absolute(""))
             data = registry.describe_launch(handle.name, environment, is_nested=False)
             launch = self._launch = environment, digest.hexdigest(), program, data
         publish_launch(handle, *launch[1:])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import pickle
 from collections.abc import Callable
 from functools import partial
@@ -54,10 +56,16 @@ def load_call(task_id: str) -> Loaded:
 
 
 class Runner:
-    """The function that the keeper submits. It has the name of the user's function."""
+    """The function that the keeper submits. It has the name of the user's function.
 
-    def __init__(self, name: str) -> None:
-        self.__qualname__ = name
+    Args:
+        directory: The working directory of a task from an earlier deployment.
+    """
+
+    _directory: str | None = None  # a keeper of release 0.5.0 sends none
+
+    def __init__(self, name: str, directory: str | None) -> None:
+        self.__qualname__, self._directory = name, directory
 
     def __call__(self, loaded: Loaded, *_gates: None) -> None:
         """Run the call, unless the task has an outcome."""
@@ -66,7 +74,8 @@ class Runner:
             if not _start(ledger, task_id, call):
                 return
             try:
-                kind, data = RESULT, pickled(attach_clocks(ledger.handle, run()))
+                result = run() if self._directory is None else _run_in(self._directory, run)
+                kind, data = RESULT, pickled(attach_clocks(ledger.handle, result))
             except BaseException as error:
                 note_failure()
                 kind, data = FAILURE, encode_failure(error)
@@ -75,6 +84,15 @@ class Runner:
         finally:
             if ledger.is_own():  # a child that the function forked may return here too
                 ledger.requeue(task_id)
+
+
+def _run_in(directory: str, run: Callable[[], Any]) -> Any:
+    """Make a call in a directory, if that exists. The node also runs the new deployment's tasks."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):
+            if os.getcwd() != directory:  # a waiting task of the program may have entered it
+                stack.enter_context(contextlib.chdir(directory))
+        return run()
 
 
 def finish_and_log(ledger: Ledger, task_id: str, name: str, kind: int, data: bytes) -> None:

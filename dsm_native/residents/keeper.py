@@ -45,6 +45,7 @@ from dsm_native.residents.finished import FinishedTasks, tag_of
 from dsm_native.residents.futures import FAILURE, RESULT, encode_failure
 from dsm_native.residents.keeper_records import inboxes
 from dsm_native.residents.ledger import Call, open_ledger
+from dsm_native.residents.programs import read_program
 from dsm_native.residents.storage import use_headroom
 from dsm_native.tasks.future import TaskFuture
 from dsm_native.tasks.submitter import Submitter
@@ -70,6 +71,7 @@ class Keeper:
         self._inbox = inboxes.get(self._handle, program)
         self._finished = FinishedTasks(self._handle)
         self._launch_version, self._scanned_at = 0, 0.0
+        self._directory: str | None = None  # the program's, unless it is that of the launch
         self._submitters: dict[bytes, Submitter] = {}  # by the digest of their settings
         self._unsubmitted: dict[str, None] = {}
         self._submitted: dict[str, TaskFuture[None]] = {}
@@ -170,11 +172,15 @@ class Keeper:
         launches = cached_region(self._handle, registry.LAUNCHES)
         if version_of(launches, self._program) != self._launch_version:
             data, self._launch_version = launches.get_versioned(self._program)
-            take_over(pickle.loads(data).environment)  # nodes check its code, and print to it
+            launch, program = pickle.loads(data), read_program(self._handle, self._program)
+            take_over(launch.environment)  # nodes check its code, and print to it
+            directory = program.directory if program else None
+            self._directory = None if directory == launch.directory else directory
         gates = [self._find_gate(other) for other in call.inputs]
         submitter = self._find_submitter(call)
         submitter.depth = int(call.is_nested)
-        return submitter.submit(Runner(call.name), (OnNode(load_call, task_id), *gates), {})
+        runner = Runner(call.name, self._directory)
+        return submitter.submit(runner, (OnNode(load_call, task_id), *gates), {})
 
     def _find_submitter(self, call: Call) -> Submitter:
         submitter = self._submitters.get(call.settings_digest)

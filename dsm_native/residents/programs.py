@@ -2,7 +2,7 @@
 
 A launch (registry.py) has its submitter's interpreter and environment variables, so no checkpoint
 holds it. Checkpoints hold a `Program` instead. After a restart, the process that opens the cluster
-combines that with its own interpreter, packages, variables and working directory.
+combines that with its own interpreter, packages and variables.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import NamedTuple
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._lifetime import proc
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.nodes.launch import PACKAGE_PARENT
+from dsm_native.nodes.launch import PACKAGE_PARENT, make_absolute
 from dsm_native.nodes.preparation import NodeEnvironment, describe_environment, describe_submitter
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents.registry import LAUNCHES, describe_launch
@@ -33,14 +33,23 @@ class Program(NamedTuple):
     last_paths: list[str]
     script: str  # the name and the file of `__main__`
     script_file: str | None
+    directory: str  # the working directory
 
 
-def describe_program(environment: NodeEnvironment) -> Program:
+def describe_program(environment: NodeEnvironment, directory: str) -> Program:
     """Return the part of a submitter's state that stays valid in another deployment."""
     path, main = environment.path, environment.main
     count = next((index for index, one in enumerate(path) if _INSTALLED.search(one)), len(path))
     last_paths = [one for one in path[count:] if os.path.isabs(one) and not _INSTALLED.search(one)]
-    return Program(path[:count], last_paths, main.name, main.file)
+    return Program(path[:count], last_paths, main.name, main.file, directory)
+
+
+def read_program(handle: Handle, digest: str) -> Program | None:
+    """Return a stored program. Release 0.5.0 stores none."""
+    if PROGRAMS not in handle.region_numbers():
+        return None
+    data = cached_region(handle, PROGRAMS).get(digest)
+    return None if data is None else Program(*pickle.loads(data))
 
 
 def publish_launch(handle: Handle, digest: str, program: Program, launch: bytes) -> None:
@@ -65,16 +74,17 @@ def is_submitter_alive(handle: Handle, digest: str) -> bool:
 def adopt_program(handle: Handle, digest: str) -> None:
     """Make a program's tasks run in this process's deployment."""
     own = describe_environment(describe_submitter(), None)
+    program = read_program(handle, digest)
     if (data := cached_region(handle, LAUNCHES).get(digest)) is not None:
         # The cluster stayed in memory, or its checkpoint is from release 0.5.0.
-        earlier: NodeEnvironment = pickle.loads(data).environment
-        program = describe_program(earlier)
+        launch = pickle.loads(data)
+        earlier: NodeEnvironment = launch.environment
+        program = program or describe_program(earlier, launch.directory)
         own = own._replace(main=earlier.main, renewed=earlier.renewed, cluster=earlier.cluster)
-    elif (data := cached_region(handle, PROGRAMS).get(digest)) is not None:
-        program = Program(*pickle.loads(data))
+    elif program is not None:
         own = own._replace(main=Script(program.script, 0, program.script_file))
     else:  # a process of release 0.5.0 has submitted them
-        program = describe_program(own)
+        program = describe_program(own, make_absolute(""))
     own = own._replace(path=_merge_paths(program, own.path))
     publish_launch(handle, digest, program, describe_launch(handle.name, own, is_nested=False))
 

@@ -20,6 +20,13 @@ from units import unit_fixture  # noqa: F401
 
 RELEASE = "9cbdc7d1"
 WORK = """
+import os, time
+
+def bill():
+    while os.environ["DEPLOYMENT"] == "old":
+        time.sleep(0.01)
+    return 7
+
 def double(number):
     return 2 * number
 """
@@ -32,6 +39,11 @@ print("booted", os.path.exists(dsm.__path__[0] + "/cluster/leftovers.py"), flush
 
 def app(environ, start_response):
     start_response("200 OK", [])
+    if environ["PATH_INFO"] == "/bill":
+        cluster["bill"] = jobs.submit(work.bill).id
+        return [b"0"]
+    if environ["PATH_INFO"] == "/total":
+        return [b"%d" % cluster.task(cluster["bill"]).result()]
     number = cluster.counter("orders").add()
     cluster.region("orders")[number] = jobs.submit(work.double, number).result()
     return [b"%d" % sum(cluster.region("orders").values())]
@@ -67,8 +79,11 @@ class Host:
 
     def order(self):
         """Place an order, and return the sum of twice the numbers of all orders."""
+        return self.get("/")
+
+    def get(self, path):
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{self.address}/", timeout=TIMEOUT_S) as response:
+        with opener.open(f"http://{self.address}{path}", timeout=TIMEOUT_S) as response:
             return int(response.read())
 
     def follow(self, heading):
@@ -141,9 +156,13 @@ def test_guide_upgrades_a_running_service(unit, name, tmp_path):
         (venv / "bin").mkdir(parents=True)
         (venv / "bin/pip").symlink_to("/bin/true")
         host = Host(unit, name, tmp_path)
+    host.variables["DEPLOYMENT"] = "old"
     host.start()
     assert [host.order(), host.order()] == [2, 6]
+    host.get("/bill")  # this task can finish only in the new deployment
+    host.variables["DEPLOYMENT"] = "new"
     host.follow("Upgrade")
+    assert host.get("/total") == 7
     assert host.order() == 12
     host.stop()
     assert re.findall(r"booted (\w+)", unit.log) == [str(not LONG)] * 2 + ["True"] * 2

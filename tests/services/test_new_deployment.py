@@ -24,6 +24,10 @@ def read_url(waits=False):
         time.sleep(0.01)
     return os.environ["DATABASE_URL"]
 
+def locate():
+    read_url(waits=True)
+    return os.getcwd()
+
 class Reader:
     def read(self):
         return read_url()
@@ -62,6 +66,31 @@ def test_tasks_and_actors_get_only_the_new_variables(unit, name, tmp_path, memor
     service = unit.start("-c", SERVICE + NEW, name, data, cwd=new, DATABASE_URL="new")
     assert service.wait(TIMEOUT_S) == 0
     unit.expect(f"new new new new {new}")
+
+
+@pytest.mark.parametrize("directory", ["stays", "is removed"])
+def test_resumed_task_has_its_own_working_directory(unit, name, tmp_path, directory):
+    old, new, data = (tmp_path / one for one in ("old", "new", "data"))
+    old.mkdir(), new.mkdir()
+    (tmp_path / "billing.py").write_text(JOBS)
+    source = f"""
+sys.path.insert(0, {str(tmp_path)!r})
+import billing
+cluster["job"] = jobs.submit(billing.locate).id
+"""
+    service = unit.start("-c", SERVICE + source, name, data, cwd=old, DATABASE_URL="old")
+    assert service.wait(TIMEOUT_S) == 0
+    unit.kill()
+    main(["stop", name, "--no-checkpoint"])
+    if directory == "is removed":
+        old.rmdir()
+    source = """
+print(cluster.task(cluster["job"]).result(), end=" ")
+print(*{cluster.submit(os.getcwd).result() for _ in range(20)})
+"""
+    service = unit.start("-c", SERVICE + source, name, data, cwd=new, DATABASE_URL="new")
+    assert service.wait(TIMEOUT_S) == 0
+    unit.expect(f"{old if directory == 'stays' else new} {new}\n")
 
 
 def test_adopted_program_keeps_its_own_paths_and_no_installation(name, tmp_path):
