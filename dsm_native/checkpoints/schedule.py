@@ -192,6 +192,13 @@ def save_after_stop(handle: Handle) -> None:
         warn("cluster %r may have lost writes during its stop: %s", handle.name, error)
 
 
+def save_if_finished(handle: Handle) -> None:
+    """After `finish_writing`, save the cluster and mark it, unless another process may write."""
+    if visits := count_finished_visits(handle):
+        save_if_scheduled(handle)
+        mark_saved(handle, visits)
+
+
 def end_cluster(handle: Handle, has_writers: bool) -> None:
     """Remove a cluster that has just been saved. The caller keeps clients out."""
     handle.retain()

@@ -8,10 +8,15 @@ all attached processes held the lock when it started. A kill can only leave the 
 from __future__ import annotations
 
 import fcntl
+import threading
 
+from dsm_native._base.threads import green
 from dsm_native._base.unit import F_OFD_SETLK, FINISHED, file_lock, is_locked
 from dsm_native._lifetime import header
 from dsm_native._native.cluster.handle import VISITOR, Handle
+
+# The names of the package's threads that write no data and run no callback of the program.
+_READING_THREADS = ("dsm-checkpoints", "dsm-sigterm", "dsm log", "dsm relay", "dsm resident reaper")
 
 
 def attach_reader(name: str) -> Handle:
@@ -24,6 +29,17 @@ def attach_reader(name: str) -> Handle:
     return handle
 
 
+def has_writing_threads(paused: threading.Thread | None = None) -> bool:
+    """Return whether a greenlet, or any thread but the caller and `paused`, may still write."""
+    others = {*threading.enumerate()} - {threading.current_thread(), paused}
+    return green() or any(not one.name.startswith(_READING_THREADS) for one in others)
+
+
+def has_finished(handle: Handle, participant: int) -> bool:
+    """Return whether another participant has called `finish_writing`."""
+    return is_locked(handle.descriptor, FINISHED + participant)
+
+
 def finish_writing(handle: Handle) -> None:
     """Declare that this process makes no further write that a checkpoint must hold."""
     file_lock(handle.descriptor, F_OFD_SETLK, fcntl.F_RDLCK, FINISHED + handle.participant)
@@ -31,10 +47,9 @@ def finish_writing(handle: Handle) -> None:
 
 def count_finished_visits(handle: Handle) -> int:
     """Before a save, return the argument for `mark_saved`. It is 0 if others may still write."""
-    descriptor = handle.descriptor
-    visits = header.count_visits(descriptor)  # first: a later process changes the count
+    visits = header.count_visits(handle.descriptor)  # first: a later process changes the count
     others = {one["index"] for one in handle.participants() if one["alive"]} - {handle.participant}
-    return visits if all(is_locked(descriptor, FINISHED + index) for index in others) else 0
+    return visits if all(has_finished(handle, index) for index in others) else 0
 
 
 def mark_saved(handle: Handle, visits: int) -> None:

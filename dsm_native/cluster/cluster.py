@@ -405,7 +405,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
                 self._end_if_last(scheduler is not None)
         finally:
             with self._save_lock.get():
-                handle.close()
+                self._close_handle(handle)
             self._end_protection()
 
     def close(self) -> None:

@@ -19,7 +19,14 @@ from dsm_native._typing import TYPE_CHECKING, Any, cast, defer_imports
 from dsm_native.checkpoints import schedule
 from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
 from dsm_native.checkpoints.scope import saves_everything
-from dsm_native.checkpoints.visits import count_finished_visits, finish_writing, mark_saved
+from dsm_native.checkpoints.visits import (
+    attach_reader,
+    count_finished_visits,
+    finish_writing,
+    has_finished,
+    has_writing_threads,
+    mark_saved,
+)
 from dsm_native.cluster.residents import Residents, has_residents
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError
 from dsm_native.nodes.lifetimes import ensure_guard
@@ -61,6 +68,7 @@ class Saving(Residents):
     _reports_omissions = False  # whether the warning of `restore=True` is still to come
     _saver_pids: frozenset[int] = frozenset()  # this process and its ancestors, if their exits save
     _is_saved = False  # whether the final checkpoint has succeeded
+    _has_late_writers = False  # whether other threads could write during that checkpoint
     _visits = 0  # their count before the final checkpoint, or 0 if there was another client
 
     def _start_timer(self, interval: float, path: str, claim: Callable[[], bool]) -> None:
@@ -127,12 +135,16 @@ class Saving(Residents):
             return
         ancestors = self._saver_pids - {os.getpid()}
         with contextlib.suppress(DSMError):  # the cluster has stopped meanwhile
-            if not any(one["alive"] and one["pid"] in ancestors for one in handle.participants()):
-                retry_if_interrupted(self._save_and_mark, handle)
+            if is_finished := not has_writing_threads():
+                finish_writing(handle)
+            if not any(
+                one["alive"] and one["pid"] in ancestors and not has_finished(handle, one["index"])
+                for one in handle.participants()
+            ):
+                retry_if_interrupted(self._save_and_mark, handle, is_finished)
 
-    def _save_and_mark(self, handle: Handle) -> None:
-        finish_writing(handle)
-        finished_visits = count_finished_visits(handle)
+    def _save_and_mark(self, handle: Handle, is_finished: bool) -> None:
+        finished_visits = count_finished_visits(handle) if is_finished else 0
         if self._save_abruptly(is_exiting=True):
             mark_saved(handle, finished_visits)
 
@@ -193,8 +205,10 @@ class Saving(Residents):
             timer = self._timer if is_owner or self._saves_without_owner else None
             finished_visits = 0
             if schedule.has_schedule(handle):
-                finish_writing(handle)
-                finished_visits = count_finished_visits(handle)
+                self._has_late_writers = has_writing_threads()
+                if not self._has_late_writers:
+                    finish_writing(handle)
+                    finished_visits = count_finished_visits(handle)
                 visits = self._count_visits()
                 self._visits = 0 if schedule.has_other_clients(handle) else visits
                 self._report_omissions()
@@ -237,6 +251,18 @@ class Saving(Residents):
                 has_writers = has_work and schedule.has_other_processes(handle)
                 if rules.may_remove(rules.LAST_LEAVE, was_alone or self._save_or_log()):
                     schedule.end_cluster(handle, has_writers)
+
+    def _close_handle(self, handle: Handle) -> None:
+        """Close the handle, which stops all writes, and save those since the final checkpoint."""
+        is_due = self._is_saved and self._has_late_writers and not handle.closed
+        handle.close()
+        if is_due:
+            # After a failure, the cluster stays unsaved, so the guard tries again.
+            with (
+                contextlib.suppress(DSMError, OSError),
+                contextlib.closing(attach_reader(handle.name)) as reader,
+            ):
+                schedule.save_if_finished(reader)
 
     def _count_visits(self) -> int:
         """Return a number that grows whenever a process other than a node attaches."""

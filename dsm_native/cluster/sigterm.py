@@ -29,9 +29,16 @@ from dsm_native._base.threads import Thread, guarded, unpatched
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster import members
 from dsm_native._native.cluster.handle import Handle
+from dsm_native.checkpoints.schedule import save_if_finished
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.timer import FINAL_TIMEOUT_S
-from dsm_native.exceptions import DSMError
+from dsm_native.checkpoints.visits import (
+    count_finished_visits,
+    finish_writing,
+    has_writing_threads,
+    mark_saved,
+)
+from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes.launch import environment, lacks_interpreter
 from dsm_native.nodes.lifetimes import build_action_command, encode_variables
 
@@ -50,6 +57,7 @@ class _State:
         self.listener: dict[str, Thread] = {}  # `setdefault` elects one thread without a lock
         self.was_restored = False  # whether the program has replaced its own handler with SIG_DFL
         self.suspension: object = None  # identifies the running call of the Python handler
+        self.is_ending = False  # whether that call must not return any more
         self.survived = 0  # the signals after which this process has continued as PID 1
 
 
@@ -153,6 +161,7 @@ def _suspend_main_thread(*_: object) -> None:
         _pause_until(lambda: state.survived != survived, limit_s)
     finally:
         state.suspension = None
+    _pause_until(lambda: not state.is_ending, FINAL_TIMEOUT_S)
 
 
 def _listen() -> None:
@@ -178,16 +187,40 @@ def _save_all(exits: bool, children: list[int]) -> None:
     _pause_until(lambda: state.suspension, HANDLER_S)
     suspension = state.suspension
     has_threads = sum(not isinstance(one, Thread) for one in threading.enumerate()) > 1
-    savers = state.savers.copy().items()
-    names = [handle.name for handle, save in savers if not handle.closed and save(exits)]
-    if exits and (has_threads or not suspension or state.suspension is not suspension):
-        if not lacks_interpreter():
-            children.extend(map(_start_saver, names))
-        elif names:
-            warn(
-                "writes that this bundled program made after SIGTERM may be lost; handle the "
-                "signal, stop its threads and close the cluster"
-            )
+    may_write = has_writing_threads(paused=threading.main_thread())
+    saved: dict[Handle, int] = {}
+    for handle, save in state.savers.copy().items():
+        with contextlib.suppress(ClosedError):
+            visits = count_finished_visits(handle)
+            if save(exits):
+                saved[handle] = visits
+    if not exits:
+        return
+    state.is_ending = True  # before the check, so that a suspended main thread stays suspended
+    has_continued = not suspension or state.suspension is not suspension
+    if not may_write and not has_continued:
+        for handle, visits in saved.items():
+            _mark_as_saved(handle, visits)
+    elif not lacks_interpreter():
+        for handle in saved:
+            with contextlib.suppress(ClosedError):
+                finish_writing(handle)  # all threads are paused before the new process attaches
+        children.extend(_start_saver(handle.name) for handle in saved)
+    elif saved and (has_threads or has_continued):
+        warn(
+            "writes that this bundled program made after SIGTERM may be lost; handle the "
+            "signal, stop its threads and close the cluster"
+        )
+
+
+def _mark_as_saved(handle: Handle, visits: int) -> None:
+    """Record a save during which the program was suspended. `visits` is the count before it."""
+    with contextlib.suppress(DSMError, OSError):  # the guard then saves it again
+        finish_writing(handle)
+        if visits:
+            mark_saved(handle, visits)
+        else:  # the other processes may have got the signal too
+            save_if_finished(handle)
 
 
 def _start_saver(name: str) -> int:

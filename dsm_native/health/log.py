@@ -84,6 +84,7 @@ class _LogSubscription(Subscription):
     """
 
     _drains = True
+    _thread_name = "dsm log"  # checkpoints/visits.py relies on it
 
     def __init__(
         self, handle: Handle, callback: Callable[[NodeEvent], object], finish: Callable[[], None]

@@ -30,6 +30,7 @@ class Subscription:
     """Calls `callback(event)` until it is closed or the cluster stops. See `Cluster.subscribe`."""
 
     _drains = False  # whether `close` first delivers the events that have been recorded
+    _thread_name = "dsm events"
 
     def __init__(
         self, handle: Handle, callback: Callable[[NodeEvent], object], since: Count | None
@@ -42,7 +43,9 @@ class Subscription:
         self._callback = callback
         self._reader = Reader(handle, since)
         self._pid = os.getpid()
-        self._thread = Thread(self._deliver, name=f"dsm events of {handle.name}", ends=True)
+        self._thread = Thread(
+            self._deliver, name=f"{self._thread_name} of {handle.name}", ends=True
+        )
         self._thread.start()
 
     def _import_event_types(self) -> None:

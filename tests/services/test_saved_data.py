@@ -126,10 +126,71 @@ def test_immediate_exit_saves_unless_the_parent_will(unit, name, tmp_path, paren
     assert read_saved(tmp_path / name) == 1
 
 
-def test_cluster_counts_as_saved_after_an_immediate_exit(unit, name, tmp_path):
-    assert unit.start("-c", DAEMON + CHILD, name, str(tmp_path)).wait(TIMEOUT_S) == 0
+def counts_as_saved(name):
     with open(f"{FOLDER}/{control_of(name)}", "rb") as control:
-        assert not header.is_unsaved(control.fileno())
+        return not header.is_unsaved(control.fileno())
+
+
+ENDINGS = {"exit": "", "os._exit": "os._exit(0)", "SIGTERM": "signal.raise_signal(signal.SIGTERM)"}
+LINGERING = DAEMON.replace("stripes=16", "stripes=16, linger=600")
+AFTER_SNAPSHOT = """
+from dsm_native.checkpoints import directory
+cluster, commit = join(), directory.commit
+cluster["orders"] = 1
+def interrupt(*arguments):
+    directory.commit = commit
+    write_late()
+    commit(*arguments)
+directory.commit = interrupt
+"""
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_cluster_counts_as_saved_after_an_orderly_stop(unit, name, tmp_path, ending):
+    source = f"{LINGERING}join()['orders'] = 1\n{ENDINGS[ending]}"
+    unit.start("-c", source, name, str(tmp_path)).wait(TIMEOUT_S)
+    assert counts_as_saved(name)
+    assert read_saved(tmp_path / name) == 1
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_write_of_a_thread_after_the_snapshot_is_saved_or_pending(unit, name, tmp_path, ending):
+    source = """
+turns = threading.Barrier(2)
+def write_late():
+    turns.wait(), turns.wait()
+def order():
+    turns.wait()
+    cluster["orders"] = 2
+    turns.wait()
+threading.Thread(target=order, daemon=True).start()
+"""
+    source = LINGERING + AFTER_SNAPSHOT + source + ENDINGS[ending]
+    unit.start("-c", source, name, str(tmp_path)).wait(TIMEOUT_S)
+    expected = (False, 1) if ending == "os._exit" else (True, 2)
+    assert (counts_as_saved(name), read_saved(tmp_path / name)) == expected
+
+
+def test_child_that_exits_during_the_last_save_of_its_parent_saves(unit, name, tmp_path):
+    source = """
+start, decision = os.pipe(), os.pipe()
+if not (pid := os.fork()):
+    from dsm_native.checkpoints import timer
+    directory.commit, save = commit, timer.save
+    timer.save = lambda *a, **k: (os.write(decision[1], b"."), save(*a, **k))
+    os.read(start[0], 1)
+    cluster["orders"] = 2
+    os._exit(0)
+os.close(decision[1])
+def write_late():
+    os.write(start[1], b".")
+    os.read(decision[0], 1)  # the child has started to save, or has exited
+cluster.close()
+os.waitpid(pid, 0)
+"""
+    service = unit.start("-c", LINGERING + AFTER_SNAPSHOT + source, name, str(tmp_path))
+    assert service.wait(TIMEOUT_S) == 0
+    assert read_saved(tmp_path / name) == 2
 
 
 def test_exit_by_c_code_saves(unit, name, tmp_path):
