@@ -67,8 +67,9 @@ def is_as_left(descriptor: int, path: str) -> bool:
         return True  # its writer was killed after the commit, or runs release 0.5.0
     if not has_latest(descriptor, path):
         return False
-    if latest.written_at:
-        return bool(newest.get("number", 0) <= latest.number)
+    is_newest = bool(newest.get("number", 0) <= latest.number)
+    if is_newest or latest.written_at:
+        return is_newest
     # A restore may have passed over corrupt checkpoints, but those are older than the cluster.
     return bool(newest.get("taken_at", 0) * 1e9 < header.read(descriptor, "config.created_ns"))
 

@@ -21,7 +21,7 @@ import dsm_native as dsm
 from dsm_native._base.stale_segments import FOLDER, control_of, read_state
 from dsm_native._lifetime import rules
 from dsm_native._native.cluster.members import LAYOUT_VERSION
-from dsm_native.checkpoints import directory, latest, schedule
+from dsm_native.checkpoints import checkpoint, directory, latest, schedule
 from dsm_native.cli import main
 
 TIME = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d"
@@ -113,6 +113,17 @@ def test_backup_in_place_is_restored_and_the_memory_is_set_aside(backed_up, name
     assert visit == "stop" or re.search(f"was replaced.* state of {TIME}", caplog.text)
     caplog.clear()
     assert (backed_up.order(), caplog.text) == (3, "")
+
+
+def test_clock_that_is_behind_after_a_reboot_moves_no_checkpoint(service, monkeypatch, caplog):
+    build = checkpoint._build_header
+    with monkeypatch.context() as patch:
+        tomorrow = {"taken_at": time.time() + 86400}
+        patch.setattr(checkpoint, "_build_header", lambda *given: build(*given) | tomorrow)
+        service.order()
+    service.reboot()
+    assert service.order() == 2
+    assert (service.read_set_aside(), caplog.text) == ([], "")
 
 
 def test_workers_that_start_together_all_get_the_backup(backed_up):
