@@ -244,6 +244,17 @@ def test_a_defaultdict_of_a_builtin_type_keeps_its_default(factory, caplog):
     assert not caplog.records
 
 
+@pytest.mark.parametrize("factory", [list, set, dict])
+def test_the_defaults_of_two_missing_keys_are_separate_after_thaw(factory):
+    view = freeze(collections.defaultdict(factory, dict.fromkeys(range(1000))))
+    found = [default := view["a"], view["b"], default]
+    for value in found, dsm.freeze(found), pickle.loads(pickle.dumps(found)):
+        first, second, third = dsm.thaw(value)
+        assert (type(first), first) == (factory, second)
+        assert first is not second
+        assert first is third
+
+
 def test_a_write_to_a_default_raises():
     view = freeze(collections.defaultdict(list, dict.fromkeys(range(1000))))
     with pytest.raises(TypeError, match="exclude"):

@@ -48,7 +48,8 @@ def _read_missing(View view not None, key):
         return factory()
     if factory not in empty_views:
         empty_views[factory] = freeze_value(factory(), True)
-    return empty_views[factory]
+    cdef View empty = empty_views[factory]
+    return read(empty.image, empty.word)  # a new view, because each key has its own default
 
 
 @cython.final

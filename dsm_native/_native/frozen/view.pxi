@@ -103,6 +103,10 @@ cdef class View:
             raise TypeError(f"cannot use the {type(self).__name__}: __init__ has not run")
         return self.word == self.image.root and self.length == self.row.count and self.step == 1
 
+    cdef inline bint is_empty_root(self) except -1:
+        # The defaults of all missing keys have one node. Only the views distinguish them.
+        return self.length == 0 and self.image is not None and self.is_root()
+
     cdef inline bint is_same(self, object other) noexcept:
         # Such views are equal even if they hold a NaN or an array, as a list equals itself.
         if type(other) is not type(self):
@@ -147,7 +151,7 @@ cdef class View:
 
     def __deepcopy__(self, memo):
         # The views of one image share a decoder, so that their common parts stay one object.
-        if memo is None or self.image is None:
+        if memo is None or self.image is None or self.is_empty_root():
             return thaw_view(self)
         key = "frozen image", <size_t>self.image.base
         cdef Decoder decoder = memo.get(key)

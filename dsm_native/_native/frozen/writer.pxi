@@ -426,7 +426,13 @@ cdef class Writer:
 
     cdef uint64_t copy_view(self, View view) except 0:
         cdef uint64_t mark = self.stack.used, word
+        cdef unsigned tag = view.word & TAG_MASK
         self.retained.append(view.image)
+        if view.is_empty_root():
+            self.depth -= 1  # `copy_row` counts this level
+            word = self.copy_row(view.image, &view.row, tag) << TAG_BITS | tag
+            self.depth += 1
+            return word
         if view.length == view.row.count and view.step == 1:
             self.depth -= 1  # `copy` counts this level
             word = self.copy(view.image, view.word, True)
