@@ -159,13 +159,17 @@ class _Selector:
         self.visited: dict[tuple[int, bool], Any] = {}  # by identity and `is_private`
         self.is_custom: dict[type, bool] = {}
 
+    def is_excluded(self, instance: Any) -> bool:
+        """Return whether only excluded attributes have led to the instance."""
+        return (id(instance), True) in self.visited and (id(instance), False) not in self.visited
+
     def scan_instance(self, instance: Any) -> None:
         """Select the containers of an instance that is about to be pickled."""
         freezer, kind, key = self.freezer, type(instance), id(instance)
         if kind not in self.is_custom:
             self.is_custom[kind] = _has_pickling_methods(kind)
             freezer.unknown -= {name for name in freezer.unknown if hasattr(kind, name)}
-        is_private = (key, True) in self.visited and (key, False) not in self.visited
+        is_private = self.is_excluded(instance)
         for name, item in _read_attributes(instance, freezer.private).items():
             if name in freezer.exclude or (kind, name) in freezer.refused:
                 freezer.unknown.discard(name)
@@ -189,8 +193,8 @@ class _Selector:
             if type(item) not in CONTAINER_TYPES:
                 self.visited[id(item), is_private] = item
                 continue
-            count = self.count_items(item)
-            if count >= 0 and (is_private or count < LARGE_ITEMS_MIN):
+            count = -1 if is_private else self.count_items(item)
+            if 0 <= count < LARGE_ITEMS_MIN:
                 continue
             self.visited[id(item), is_private] = item
             if count >= 0 and type(item) is not tuple:
@@ -226,7 +230,16 @@ class _Pickler(Splitter):
             kind, type | FunctionType | ModuleType | View
         ):
             self.selector.scan_instance(value)
+            if self.selector.is_excluded(value):
+                return self._reduce_privately(value)
         return super().reducer_override(value)
+
+    def _reduce_privately(self, value: Any) -> Any:
+        """Use protocol 4, at which the pickle itself holds the elements of arrays and tensors."""
+        reduce = copyreg.dispatch_table.get(type(value))
+        reduction = reduce(value) if reduce else value.__reduce_ex__(4)
+        self.selector.scan(reduction, None, is_private=True)
+        return reduction
 
     def load_all(self, containers: dict[int, Any]) -> tuple[Any, list[Any]]:
         """Unpickle the value and the instances of the holdings, with these containers."""

@@ -21,7 +21,8 @@ from dsm_native.exceptions import NestingTooDeepError, ValueTypeError
 
 
 class _Splitter(Pickler):
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: io.BytesIO, keeps_writable: bool) -> None:
+        self._keeps_writable = keeps_writable
         self.views: list[View] = []
         self.arrays: list[Any] = []  # their bytes
         self.buffers: list[PickleBuffer] = []
@@ -46,15 +47,20 @@ class _Splitter(Pickler):
         return len(self.views) - 1
 
     def _add_array(self, array: Any) -> tuple[Any, ...] | None:
-        if (dtype := text_of(array.dtype)) is None:
+        if self._is_private(array) or (dtype := text_of(array.dtype)) is None:
             return None
         order = "F" if array.flags.fnc else "C"
         self.arrays.append(array.ravel(order).view("u1") if array.nbytes else b"")
         return len(self.arrays) - 1, dtype, array.shape, order
 
+    def _is_private(self, array: Any) -> bool:
+        return self._keeps_writable and array.flags.writeable
+
     def reducer_override(self, value: Any) -> Any:
         """Set the elements of any subclass of arrays aside, as `freeze` does."""
         kind = type(value)
+        if issubclass(kind, self._array) and self._is_private(value):
+            return value.__reduce_ex__(4)  # the pickle itself holds the elements
         if kind is self._array or not issubclass(kind, self._array) or value.dtype.hasobject:
             return NotImplemented
         if value is getattr(sys.modules.get("numpy.ma"), "masked", None):
@@ -63,9 +69,14 @@ class _Splitter(Pickler):
         return numpy.ndarray.view, (numpy.asarray(value), kind), state, None, None, set_attributes
 
 
-def split_object(value: Any) -> tuple[bytes, list[View], list[memoryview], list[memoryview]]:
-    """Return the pickle, and the views, arrays and out-of-band buffers to which it refers."""
-    splitter = _Splitter(file := io.BytesIO())
+def split_object(
+    value: Any, *, keeps_writable: bool = False
+) -> tuple[bytes, list[View], list[memoryview], list[memoryview]]:
+    """Return the pickle, and the views, arrays and out-of-band buffers to which it refers.
+
+    With `keeps_writable`, each reader gets its own copy of the arrays that `freeze` left writable.
+    """
+    splitter = _Splitter(file := io.BytesIO(), keeps_writable)
     try:
         splitter.dump(value)
     except MemoryError:

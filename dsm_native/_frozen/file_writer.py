@@ -31,7 +31,8 @@ class Contents:
         if attributes or type(value) not in _VIEWED_TYPES:  # a container is written directly
             value = freeze(value, attributes=attributes, exclude=exclude)
             if not isinstance(value, frozen.View):
-                self._pickle, value, self._arrays, self._buffers = split_object(value)
+                split = split_object(value, keeps_writable=bool(exclude))
+                self._pickle, value, self._arrays, self._buffers = split
         self._image = frozen.encode_image(value)
         self._needs_pickle = self._find_instance()
 

@@ -199,6 +199,19 @@ def test_excluded_attributes_stay_writable_at_any_depth():
     assert inner.cache["rows"][0]["id"] == 0
 
 
+def test_excluded_arrays_stay_writable_and_others_stay_shared(tmp_path):
+    pandas, weights = pytest.importorskip("pandas"), np.ones(9)
+    cache = {"row": np.zeros(9), "frame": pandas.DataFrame({"x": [0.0]}), "weights": weights}
+    plain = SimpleNamespace(scratch=np.zeros(9), cache=cache, weights=weights, rows=create_rows())
+    cache["owner"] = plain
+    dsm.save_frozen(path := tmp_path / "a", plain, attributes=True, exclude=["scratch", "cache"])
+    for frozen in freeze(plain, "scratch", "cache"), dsm.open_frozen(path, allow_pickle=True):
+        frozen.scratch[0] = frozen.cache["row"][0] = frozen.cache["frame"].iloc[0, 0] = 5
+        assert frozen.cache["weights"] is frozen.weights
+        assert (frozen.weights.flags.writeable, is_view(frozen.rows)) == (False, True)
+    assert plain.scratch[0] == cache["row"][0] == cache["frame"].iloc[0, 0] == 0
+
+
 def test_an_excluded_container_is_private_under_each_name():
     rows = create_rows()
     frozen = freeze(SimpleNamespace(tables={"a": rows}, alias=rows, cache=rows), "cache")
