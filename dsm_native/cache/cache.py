@@ -204,8 +204,8 @@ class Cache(CacheBase, Region[Key, Value]):
     def view(self, key: Key, *, consistency: str | None = None) -> Any:
         """Return a value in place, as `Region.view` does. A missing value is loaded first.
 
-        The result is a private copy only if the loaded value is not in the cache, for example
-        because it exceeds the bound.
+        The result is a private copy if the value is stale or being changed, or if the loaded value
+        is not in the cache, for example because it exceeds the bound.
 
         Raises:
             KeyNotFoundError: If the key has no value.
@@ -221,7 +221,7 @@ class Cache(CacheBase, Region[Key, Value]):
         return memoryview(value) if type(value) is bytes else value
 
     def _load_for_view(self, key: Key) -> Any:
-        """Load a value, or wait for it. Only the caller that loads it has a private copy."""
+        """Load a value, or wait for it. A caller that waits makes no private copy."""
         request = Request(self, key)
         request.in_place = True
         found = obtain(request, partial(self._storage.load, key))

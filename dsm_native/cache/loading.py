@@ -42,7 +42,7 @@ class Request:
     value that was being refreshed.
     """
 
-    in_place = False  # whether a large value that is found in the cache is a view
+    in_place = False  # whether a large value is a view, if it is fresh and no call holds it
 
     def __init__(
         self, cache: CacheBase, key: Any, ttl: Duration | None = None, fresh: Duration | None = None
@@ -68,6 +68,10 @@ class Request:
         while True:
             entry = cache._entry(key, self.in_place)
             now, usable, self.version = cache._now(), cache._usable(entry), entry.version
+            is_stale = now >= entry.fresh and not entry.dirty
+            if self.in_place and usable and (is_stale or entry.holders):
+                self.in_place = False  # the caller may write to such a value
+                continue
             if usable and (now < entry.fresh or entry.holders or entry.dirty):
                 cache._count_hit(entry)
                 self.done, self.value = True, entry.value

@@ -46,19 +46,21 @@ def test_waiters_copy_nothing(cluster, monkeypatch, traced, kind):
     assert [len(view["w"] if kind == "model" else view) for view in views] == [SIZE] * 3
 
 
-def test_stale_value_is_not_copied_during_its_refresh(cluster, traced):
-    old, during = VALUES["array"], []
+def test_stale_value_is_a_writable_copy_during_and_after_a_failed_refresh(cluster):
+    views = []
 
     def load(key):
-        during.append(cache.view(key))
-        return 7
+        views.append(cache.view(key))
+        raise OSError("the store is down")
 
     cache = cluster.cache("models", load=load, fresh=0.001, ttl=3600)
-    cache["key"] = old
+    cache["key"] = VALUES["array"]
     eventually(lambda: not cache._is_settled("key"), "it is stale")
-    assert cache.view("key") == 7
-    assert tracemalloc.get_traced_memory()[1] < SIZE
-    assert np.array_equal(during[0], old)
+    with pytest.warns(RuntimeWarning, match="could not refresh"):
+        views.append(cache.view("key"))
+    for view in views:
+        view += 1
+    assert [int(view[0]) for view in views] == [2, 2]
 
 
 def test_view_of_a_key_that_the_backing_store_lacks_raises(cluster):
