@@ -357,8 +357,8 @@ def _import(module: str) -> Any:
 
 def _import_core() -> None:
     for module, is_core, names in _EXPORTS:
-        if is_core:
-            globals().update({name: getattr(_import(module), name) for name in names.split()})
+        for name in names.split() if is_core else ():  # the program may have replaced one
+            globals().setdefault(name, getattr(_import(module), name))
 
 
 def __getattr__(name: str) -> Any:
@@ -384,3 +384,5 @@ if not _upstream.has_import_started(f"{__name__}.mp"):
     for _module in "_base.threads", "_native.cluster.members", "_base.per_process", "_base.startup":
         _import(_module)
     del _module
+    if _import("_base.startup").may_lose_access(__path__[0]):
+        _import_core()

@@ -261,3 +261,25 @@ in_child(lambda: (drop(), cluster.checkpoint(saved + "/shop")))
 job.interrupt()
 subprocess.run([sys.executable, "-m", "dsm_native", "stop", "shop"], check=True)
 """)
+
+
+def test_a_user_who_cannot_read_the_package_attaches_after_root_has_imported_it():
+    run_as_root("""
+closed = os.path.join(os.environ["TMPDIR"], "closed")
+os.mkdir(closed, 0o700)
+os.symlink(os.path.dirname(dsm.__path__[0]), f"{closed}/site")
+worker = f'''
+import os, sys
+sys.path.insert(0, "{closed}/site")
+import dsm_native as dsm
+assert dsm.__path__[0].startswith("{closed}")
+os.setuid({USER})
+with dsm.attach("shop") as cluster:
+    cluster["user"] = os.getuid()
+'''
+with dsm.open("shop", nodes=1, stripes=16) as cluster:
+    for entry in os.scandir("/dev/shm"):
+        os.chown(entry, USER, USER)
+    subprocess.run([sys.executable, "-c", worker], check=True)
+    assert cluster["user"] == USER
+""")
