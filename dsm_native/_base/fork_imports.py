@@ -18,10 +18,12 @@ from dsm_native._native import upstream
 _PACKAGES = frozenset({"dsm_native", "cloudpickle", "numpy", "posix_ipc", "psutil"})
 _WAIT_S_MAX = 20.0  # an import may be waiting for something that the forking thread holds
 _PAUSE_S = 0.001
+_POOLS = "concurrent.futures.thread"
+_POOLS_LOCK = "concurrent.futures.thread:_global_shutdown_lock"
 _IS_AFTER_LOGGING = "logging" in sys.modules  # whose handler then runs after ours
 
 
-def _list_awaited() -> list[str]:
+def _list_imports() -> list[str]:
     return [
         name
         for name in upstream.list_imports(other_than=_thread.get_ident())
@@ -29,18 +31,32 @@ def _list_awaited() -> list[str]:
     ]
 
 
+def _must_wait() -> bool:
+    """Ignore the search for a standard module. A thread may repeat a failing one all the time."""
+    return any(
+        name in sys.modules or name.partition(".")[0] in _PACKAGES for name in _list_imports()
+    )
+
+
 def _wait_for_imports() -> None:
-    if not _list_awaited():
+    """If a module is imported during the wait, this fork runs only the later ones of its handlers.
+
+    Those of `logging` and of thread pools release a lock, which must therefore be acquired here.
+    """
+    if not _must_wait():
         return
+    pools_lock = upstream.find(_POOLS_LOCK)
+    is_prepared = upstream.find_imported(_POOLS) or (pools_lock and pools_lock.locked())
     if (lock := upstream.find_held_logging_lock()) is not None:
         lock.release()  # an import that calls `getLogger` needs it
     try:
         deadline = time.monotonic() + _WAIT_S_MAX
-        while _list_awaited() and time.monotonic() < deadline:
+        while _must_wait() and time.monotonic() < deadline:
             time.sleep_thread(_PAUSE_S)
     finally:
+        if not is_prepared and upstream.find_imported(_POOLS):
+            upstream.find(_POOLS_LOCK, _thread.allocate_lock()).acquire()
         if lock is None and not _IS_AFTER_LOGGING and upstream.find_imported("logging"):
-            # It was imported during this fork, so only its handler that releases the lock will run.
             lock = upstream.find("logging:_lock")
         if lock is not None:
             lock.acquire()
@@ -48,7 +64,7 @@ def _wait_for_imports() -> None:
 
 def _forget_imports() -> None:
     """In the child, undo the imports that have started between the wait and the fork."""
-    for name in _list_awaited():
+    for name in _list_imports():
         upstream.forget_import(name)
 
 

@@ -58,6 +58,9 @@ SYMBOLS = {
     "enum:Enum._value2member_map_": "A read calls the enum to find a member.",
     "functools:_lru_cache_wrapper": "Storing a script's cached function does not publish it.",
     "zoneinfo:ZoneInfo._unpickle": "Time zones go through pickle.",
+    "concurrent.futures.thread:_global_shutdown_lock": (
+        "A fork that has waited for the import of thread pools reports an unlocked lock."
+    ),
     "logging:_lock": "A fork waits for a background import without releasing this lock.",
     "queue:_PySimpleQueue": "Under gevent, callbacks wait in a `queue.Queue`.",
     "subprocess:_args_from_interpreter_flags": "Nodes start without the interpreter's options.",

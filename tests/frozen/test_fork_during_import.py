@@ -44,6 +44,7 @@ UNPICKLE = f"pickle.loads({pickle.dumps(dsm.FrozenList(range(5000)))!r})"
         ("ctypes", UNPICKLE),
         ("dsm_native.cache.cache", "dsm.Cache"),
         ("dsm_native.cluster.cluster", "dsm.Cluster"),
+        ("concurrent.futures.thread", "__import__('concurrent.futures.thread')"),
         ("logging", "__import__('logging').getLogger('name')"),
     ],
     ids=lambda text: text[:30],
@@ -75,3 +76,26 @@ cluster = dsm.Cluster(nodes=1)
 cluster["key"] = "open"
 """)
     assert result.stdout + result.stderr == "open\n"
+
+
+def test_fork_does_not_wait_for_the_search_for_a_missing_standard_module():
+    result = run("""
+import os, sys, threading, dsm_native
+dsm_native._fork_imports._WAIT_S_MAX = 1000
+is_searching = threading.Event()
+def pause(frame, event, argument):
+    if frame.f_code.co_name == "_find_spec":
+        is_searching.set()
+        threading.Event().wait()
+threading.settrace(pause)
+threading.Thread(target=__import__, args=["winreg"], daemon=True).start()
+assert is_searching.wait(40)
+os.fork() or os._exit(0)
+print(os.wait()[1])
+""")
+    assert result.stdout == "0\n"
+
+
+def test_first_use_of_the_cluster_retains_a_name_that_the_program_has_replaced():
+    result = run("import dsm_native as dsm; dsm.attach = 'fake'; dsm.Cluster; print(dsm.attach)")
+    assert result.stdout == "fake\n"
