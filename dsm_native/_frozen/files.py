@@ -98,8 +98,8 @@ def open_frozen(
     Args:
         path: The frozen file. No other kind of file is ever replaced.
         build: A function without arguments that returns the value.
-        sources: The files that `build` reads. The frozen file is out of date if the content of one
-            has changed. Add `__file__` to include the code of `build`.
+        sources: The files that `build` reads. The frozen file is out of date if the content or the
+            name of one has changed. Add `__file__` to include the code of `build`.
         version: The file is out of date if it was built with another string. Without `build`, only
             the `sources` and the `version` that you pass are checked.
         attributes: Passed to `freeze` with the result of `build`. A change causes a new build.

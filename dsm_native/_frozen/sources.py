@@ -57,6 +57,8 @@ def find_change(paths: list[str], records: list[Record], is_complete: bool) -> s
     else:
         candidates = [[it for it in records if it[0] == os.path.basename(path)] for path in paths]
     for path, found in zip(paths, candidates, strict=True):
+        if is_complete and found[0][0] != os.path.basename(path):  # `build` may use the names
+            return f"it was not built from {path!r}"
         if not any(_matches(path, record) for record in found):
             return f"it was not built from the current content of {path!r}"
     return None

@@ -115,6 +115,11 @@ class DiskFile(MemoryFile):
 
     def map_extent(self, index: int, is_creator: bool = False) -> Extent:
         """Map the file. A write to the mapping reaches no other mapping, and reserves no swap."""
+        import resource
+
+        # Linux would grant this mapping, and then refuse every allocation.
+        if 0 <= resource.getrlimit(resource.RLIMIT_DATA)[0] < self.extent_bytes:
+            raise OSError(errno.ENOMEM, "the file exceeds RLIMIT_DATA; raise `ulimit -d`")
         arguments = self.descriptor.number, self.extent_bytes, 0, False
         extent: Extent = call_system("mmap", Extent, *arguments)
         extent.file, extent.index, extent.is_frozen = self, index, True

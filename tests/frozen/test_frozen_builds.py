@@ -59,6 +59,13 @@ def test_change_with_the_same_size_and_time_is_noticed(project):
     assert (project.open(), old) == (["new"], ["old"])
 
 
+def test_renamed_source_causes_a_build(project):
+    project.open()
+    project.source = project.source.rename(project.source.with_stem("other"))
+    project.open()
+    assert project.builds == 2
+
+
 def test_copy_of_the_directory_builds_nothing(project, tmp_path_factory):
     project.open()
     copy = Project(tmp_path_factory.mktemp("copy"))

@@ -133,6 +133,13 @@ def test_writes_reach_neither_the_file_nor_another_mapping(path):
         assert path.read_bytes() == before
 
 
+def test_file_beyond_the_data_limit_raises_at_once(path, monkeypatch):
+    dsm.save_frozen(path, [bytes(1 << 16)])
+    monkeypatch.setattr("resource.getrlimit", lambda _: (1 << 16, -1))
+    with pytest.raises(dsm.SystemCallError, match=r"\.frozen.*ulimit -d"):
+        dsm.open_frozen(path)
+
+
 def test_tensors_are_private_and_separate(path):
     torch = pytest.importorskip("torch")
     tensors = [torch.zeros(20_000), torch.zeros(20_000)]

@@ -45,6 +45,7 @@ def save(directory: Path) -> None:
     dsm.save_frozen(directory / "repeated.frozen", [np.zeros(8192), np.zeros(8192)])
     dsm.save_frozen(directory / "tuple.frozen", (np.eye(2, dtype=">i2", order="F"), ["a"], "b"))
     dsm.save_frozen(directory / "instances.frozen", [Fraction(1, 3)])
+    dsm.save_frozen(directory / "subclass.frozen", np.ma.array([1, 2], mask=[False, True]))
     dsm.save_frozen(directory / "object.frozen", create_graph(), attributes=True)
 
 
@@ -62,6 +63,7 @@ def check(directory: Path) -> None:
     array, *others = open_file("tuple")
     assert (array.tolist(), array.dtype.str, others) == ([[1, 0], [0, 1]], ">i2", [["a"], "b"])
     assert open_file("instances", allow_pickle=True) == [Fraction(1, 3)]
+    assert open_file("subclass", allow_pickle=True).tolist() == [1, None]
     graph, original = open_file("object", allow_pickle=True), create_graph()
     assert type(graph.edges) is dsm.FrozenDict
     assert (graph.edges, graph.edges[-1], graph.ratio) == (original.edges, [], original.ratio)
