@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import multiprocessing  # noqa: F401 - first, or its submodule can deadlock with another thread
 import os
 import resource
 import threading
