@@ -42,7 +42,7 @@ def save(directory: Path) -> None:
             jobs.put(job)
         jobs.take().ack()
         jobs.take()
-        task = cluster.executor(detach=True).submit(pow, 2, 10)
+        task = cluster.executor(detach=True, result_ttl=100 * 365 * 86400).submit(pow, 2, 10)
         task.result()
         cluster["task"] = task.id
 
