@@ -220,7 +220,8 @@ def test_initializer_of_a_standard_pool_inherits_the_file(path):
 def test_opening_imports_little_and_still_passes_references(path):
     dsm.save_frozen(path, TABLE)
     script = """
-import sys
+import os, sys
+os.getresuid = lambda: (1, 1, 1)  # root imports more from a private directory
 before = set(sys.modules)
 import dsm_native as dsm
 table = dsm.open_frozen(sys.argv[1], build=dict)
