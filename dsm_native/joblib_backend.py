@@ -30,6 +30,7 @@ from joblib.parallel import (
     register_parallel_backend,
 )
 
+from dsm_native._base.spare_nodes import spare_nodes
 from dsm_native._base.validation import NODES_MAX, check_name
 from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import address
@@ -38,7 +39,6 @@ from dsm_native._native.tasks.worker_endpoint import BatchRun
 from dsm_native.arrays.shared_views import refer
 from dsm_native.attached import only, own, reattach
 from dsm_native.cluster.cluster import Cluster
-from dsm_native.cluster.spare_nodes import spare_nodes
 from dsm_native.exceptions import UsageError
 from dsm_native.nodes.launch import THREADS
 from dsm_native.shipping.namespaces import name_of
@@ -298,12 +298,12 @@ class ClusterBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
-        nodes = self.cluster.node_count
+        if isinstance(self.cluster, Cluster):
+            limit, nodes = NODES_MAX, spare_nodes.get(self.cluster._handle).count_others()
+        else:
+            limit = nodes = self.cluster.node_count  # hosts are not added
         if n_jobs is None:
             return 1
-        limit = nodes  # hosts are not added
-        if isinstance(self.cluster, Cluster):
-            limit, nodes = NODES_MAX, nodes - len(spare_nodes.get(self.cluster._handle).find())
         return min(n_jobs, limit) if n_jobs > 0 else max(nodes + 1 + n_jobs, 1)
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **settings: Any) -> int:

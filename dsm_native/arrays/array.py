@@ -15,6 +15,7 @@ from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.log import warn
+from dsm_native._base.spare_nodes import remove_idle
 from dsm_native._native.arrays.array import ArrayCore, ArrayMap, keeping_axes, locate
 from dsm_native._native.arrays.array_directory import find_array, replace_array
 from dsm_native._native.arrays.pages import copy_pages
@@ -429,6 +430,7 @@ class Array(ArrayOperators, ArrayCore):
         """Yield the tiles in order, assigned to the live nodes in even, contiguous shares."""
         mapping = self._mapping()
         rows, step, count = rows_of(mapping.shape, self.order), self.tile_rows, mapping.tile_count
+        remove_idle(self._handle)
         living = [
             entry["node"]
             for entry in self._handle.participants()

@@ -19,12 +19,13 @@ from operator import index
 from typing import Any
 
 from dsm_native._base.aliases.names import public
+from dsm_native._base.spare_nodes import spare_nodes
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut, Extents, History, is_evictable
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.cluster.nodes import get_virtual_nodes, node_table
+from dsm_native._native.cluster.nodes import get_virtual_nodes
 from dsm_native._native.hooks import resolve
 from dsm_native._native.replication.anti_entropy import read_interval, read_totals, run_round
 from dsm_native._native.replication.groups import clock_now, open_group
@@ -110,7 +111,7 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
 
 
 def _count_nodes(handle: Handle) -> int:
-    return sum(state == "up" for state, _, _ in node_table(handle).values())
+    return spare_nodes.get(handle).count_others()
 
 
 def _select_settings(nodes: int, table: list[dict[str, Any]]) -> object:

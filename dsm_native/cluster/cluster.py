@@ -18,6 +18,7 @@ from functools import partial
 from dsm_native import attached
 from dsm_native._base import stale_segments
 from dsm_native._base.per_process import PerProcess, close_values
+from dsm_native._base.spare_nodes import remove_idle
 from dsm_native._base.startup import exit_handlers
 from dsm_native._base.validation import (
     SCRUB_BYTES_PER_S,
@@ -294,6 +295,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
     @property
     def node_count(self) -> int:
         """The number of nodes, excluding those that are being removed."""
+        remove_idle(self._handle)
         return sum(state == "up" for state, _, _ in node_table(self._handle).values())
 
     @property
@@ -317,6 +319,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         """
         from dsm_native.cluster.inventory import take_inventory
 
+        remove_idle(self._handle)
         return take_inventory(self)
 
     def dashboard(self, port: Count | None = None) -> Dashboard:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from dsm_native import attached
 from dsm_native._base.deadline import deadline_after
+from dsm_native._base.spare_nodes import remove_idle, spare_nodes
 from dsm_native._base.stale_segments import control_of, segment_of
 from dsm_native._base.validation import (
     START_TIMEOUT_S,
@@ -74,6 +75,7 @@ class Elastic(Tasks):
         """
         from dsm_native._native.cluster.ring import HashRing, make_read_only
 
+        remove_idle(self._handle)
         table = node_table(self._handle).items()
         weights = {node: entry[1] / WEIGHT_ONE for node, entry in table if entry[0] == "up"}
         return make_read_only(HashRing(weights, get_virtual_nodes(self._handle)))
@@ -85,6 +87,7 @@ class Elastic(Tasks):
         unlinks the segment when the opening process exits, unless you pass `track=False` (Python
         3.13 and later) or unregister it. `posix_ipc.SharedMemory` has no tracker.
         """
+        remove_idle(self._handle)
         name = self._handle.name
         nodes = [node for node, entry in node_table(self._handle).items() if entry[0] != "leaving"]
         return [control_of(name), *(segment_of(name, node) for node in nodes)]
@@ -107,6 +110,7 @@ class Elastic(Tasks):
             NodeLostError: If the node's process cannot be started.
         """
         handle = self._handle
+        remove_idle(handle)
         node = add_node(handle, _thousandths(weight))
         try:
             if not self._wait_on_nodes(lambda: node in _serving_pids(handle), START_TIMEOUT_S):
@@ -162,8 +166,6 @@ class Elastic(Tasks):
     @contextlib.contextmanager
     def _at_least(self, count: int) -> Iterator[None]:
         """Provide `count` nodes within the block. See spare_nodes.py."""
-        from dsm_native.cluster.spare_nodes import spare_nodes
-
         handle = self._handle
         with spare_nodes.get(handle).provide(count) as added:
             self._wait_on_nodes(lambda: added <= _serving_pids(handle).keys(), START_TIMEOUT_S)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from dsm_native._base.aliases import with_former
+from dsm_native._base.spare_nodes import remove_idle
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import suspected, watching
 from dsm_native._native.cluster.nodes import WEIGHT_ONE, node_table
@@ -52,6 +53,7 @@ class Nodes(ClusterState):
         from dsm_native.health.reports import NodeInfo
 
         handle = self._handle
+        remove_idle(handle)
         table = node_table(handle)  # read first, so that no entry is from an earlier node
         members = handle.participants()
         unmonitored = _monitors_unresponsive(members, watching(handle)[1] / 1000)

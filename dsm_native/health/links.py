@@ -12,6 +12,7 @@ from dataclasses import astuple, dataclass, replace
 from typing import Any
 
 from dsm_native._base.aliases.names import with_aliases
+from dsm_native._base.spare_nodes import remove_idle
 from dsm_native._base.validation import check_node
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import node_table
@@ -154,6 +155,7 @@ class Links:
 
     def __iter__(self) -> Iterator[tuple[int, int, Link]]:
         """Yield (source, destination, link) for each link that has a fault."""
+        remove_idle(self._handle)
         nodes = sorted(node_table(self._handle))
         for a in nodes:
             for b in nodes:

@@ -8,6 +8,7 @@ strong, with a protocol         ConsensusRegion   a majority agrees on the order
 
 from __future__ import annotations
 
+from dsm_native._base.spare_nodes import remove_idle
 from dsm_native._base.validation import check_count, check_level
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import node_table
@@ -201,6 +202,7 @@ def _no_rounds_error(name: str) -> UsageError:
 
 def choose_nodes(handle: Handle, count: int | None) -> tuple[int, ...]:
     """Return a node for each replica, lowest ids first. Nodes repeat if there are too few."""
+    remove_idle(handle)
     nodes = sorted(node for node, (state, *_) in node_table(handle).items() if state == "up")
     if count is None:
         count = min(DEFAULT_REPLICAS, len(nodes))

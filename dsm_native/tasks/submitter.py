@@ -15,6 +15,7 @@ from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.per_process import PerProcess
+from dsm_native._base.spare_nodes import remove_idle, with_added_nodes
 from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import watching
@@ -180,6 +181,8 @@ class Submitter:
         if self.is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
         self.scheduler.check_open()
+        if with_added_nodes:
+            remove_idle(self.scheduler._handle)
 
     def read_outcome(self, task: Outcome) -> tuple[bool, Any]:
         """Decode an answered task's outcome, as `Payloads.read` does."""

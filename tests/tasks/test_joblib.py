@@ -131,7 +131,7 @@ def test_numeric_libraries_use_as_many_threads_as_joblib_says(configured, monkey
 
 
 def test_more_jobs_than_nodes_run_at_once(cluster, monkeypatch):
-    monkeypatch.setattr("dsm_native.cluster.spare_nodes.IDLE_S", 0)
+    monkeypatch.setattr("dsm_native._base.spare_nodes.IDLE_S", 0)
     together = cluster.barrier("together", 5, timeout=90)
 
     def work():
@@ -148,7 +148,7 @@ def test_more_jobs_than_nodes_run_at_once(cluster, monkeypatch):
 
 
 def test_added_nodes_serve_later_calls_until_the_cluster_is_closed(name, monkeypatch):
-    monkeypatch.setattr("dsm_native.cluster.spare_nodes.IDLE_S", 3600)
+    monkeypatch.setattr("dsm_native._base.spare_nodes.IDLE_S", 3600)
     monkeypatch.setattr("dsm_native.cluster.settings.default_node_count", lambda: 2)
     with dsm.open(name, stripes=16) as cluster:  # it has no process yet
         together = cluster.barrier("together", 3, timeout=90)
@@ -165,6 +165,26 @@ def test_added_nodes_serve_later_calls_until_the_cluster_is_closed(name, monkeyp
             assert (first, len(first), cluster.node_count) == (second, 3, 3)
             assert joblib.effective_n_jobs(-1) == 2
         assert cluster.node_count == 2
+
+
+@pytest.mark.parametrize(
+    "count_nodes",
+    [
+        lambda cluster, executor: cluster.node_count,
+        lambda cluster, executor: len(cluster.nodes),
+        lambda cluster, executor: cluster.add_node(),
+        lambda cluster, executor: len(cluster.region("likes", consistency="eventual").members),
+        lambda cluster, executor: executor.submit(lambda: dsm.current().node_count).result(),
+    ],
+    ids=["node_count", "nodes", "add_node", "region", "task"],
+)
+def test_other_calls_do_not_see_the_nodes_of_a_finished_call(monkeypatch, count_nodes):
+    monkeypatch.setattr("dsm_native._base.spare_nodes.IDLE_S", 3600)
+    monkeypatch.setattr("dsm_native._base.spare_nodes.REMOVAL_WAIT_S", 90)
+    with dsm.Cluster(1, stripes=16) as cluster, cluster.executor() as executor:
+        with joblib.parallel_config("dsm_native", cluster=cluster):
+            assert Parallel(n_jobs=2)(map(delayed(abs), [-1, -2])) == [1, 2]
+        assert count_nodes(cluster, executor) == 1
 
 
 def test_max_nbytes_selects_the_arguments_that_are_memmaps(configured, tmp_path):

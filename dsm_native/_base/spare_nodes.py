@@ -1,16 +1,18 @@
 """The nodes that a joblib call adds if it has more jobs than the cluster has nodes.
 
 They stay for `IDLE_S` after the last such call of this process, so that the next one need not start
-them again. They get almost no objects. Closing the cluster removes them at once.
+them again. They get almost no objects. The program must not notice that they stay, so any other
+call of this process that uses or lists the nodes first calls `remove_idle`.
 """
 
 from __future__ import annotations
 
 import contextlib
+from _thread import RLock
 from collections.abc import Iterator
 
 from dsm_native._base.per_process import PerHandle
-from dsm_native._base.threads import Thread, unpatched
+from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.nodes import add_node, drain_node, node_table
@@ -18,6 +20,10 @@ from dsm_native.exceptions import DSMError
 
 IDLE_S = 10.0
 POLL_S = 0.25
+REMOVAL_WAIT_S, REMOVAL_POLL_S = 2.0, 0.005  # the removal then continues in the background
+
+# Usually empty, which is a cheap test for the path of every task.
+with_added_nodes: set[SpareNodes] = set()
 
 
 class SpareNodes:
@@ -25,7 +31,7 @@ class SpareNodes:
 
     def __init__(self, handle: Handle) -> None:
         self._handle = handle
-        self._lock = unpatched("_thread", "allocate_lock")()  # its holder never yields to gevent
+        self._lock = RLock()  # a signal handler may need it, and its holder never yields to gevent
         self._added: dict[int, int] = {}  # the segment number of each, because ids are reused
         self._users, self._idle_until, self._has_timer = 0, 0.0, False
 
@@ -37,16 +43,21 @@ class SpareNodes:
             node for node, (state, _, build) in table if (state, build) == ("up", added.get(node))
         }
 
+    def count_others(self) -> int:
+        """Return the number of nodes without the added ones."""
+        return _count_nodes(self._handle) - len(self.find())
+
     @contextlib.contextmanager
     def provide(self, count: int) -> Iterator[set[int]]:
         """Keep at least `count` nodes in the block. Yield the added ones, which may be starting."""
         handle = self._handle
-        if count <= _count_nodes(handle) - len(self.find()):
+        if count <= self.count_others():
             yield set()
             return
         try:
             with self._lock:
                 self._users += 1
+                with_added_nodes.add(self)
                 for _ in range(count - _count_nodes(handle)):
                     node = add_node(handle, 1)
                     self._added[node] = node_table(handle)[node][2]
@@ -75,6 +86,20 @@ class SpareNodes:
                     self.close()
                     return
 
+    def remove_if_idle(self) -> None:
+        """Remove the added nodes unless a joblib call is running, and wait until they have left."""
+        with self._lock:
+            if self._users or not self._added:
+                return
+            added = self._added.items()
+            self.close()
+        deadline = time.monotonic() + REMOVAL_WAIT_S
+        with contextlib.suppress(DSMError):  # the cluster has stopped
+            while time.monotonic() < deadline and any(
+                (node, entry[2]) in added for node, entry in node_table(self._handle).items()
+            ):
+                time.sleep(REMOVAL_POLL_S)
+
     def close(self) -> None:
         """Start the removal of the added nodes, which continues in the background."""
         with contextlib.suppress(DSMError):  # the cluster has stopped
@@ -82,6 +107,7 @@ class SpareNodes:
                 with contextlib.suppress(DSMError):  # another process has removed nodes
                     drain_node(self._handle, node)
         self._added = {}
+        with_added_nodes.discard(self)
 
 
 def _count_nodes(handle: Handle) -> int:
@@ -89,3 +115,9 @@ def _count_nodes(handle: Handle) -> int:
 
 
 spare_nodes = PerHandle(SpareNodes, close=SpareNodes.close)
+
+
+def remove_idle(handle: Handle) -> None:
+    """Remove the nodes that this process's finished joblib calls have added to the cluster."""
+    if with_added_nodes and (spares := spare_nodes.peek(handle)) is not None:
+        spares.remove_if_idle()
