@@ -54,7 +54,8 @@ class Storage:
             warn(
                 "the backing store of cache %r is a dict, so a task or child process writes to its "
                 "own copy, and the old value returns after an eviction; use a store that all "
-                "processes share, such as stores.SQLite(path, table) or a region",
+                "processes share, such as stores.SQLite(path, table) or a region, or pass "
+                "load=mapping.__getitem__ if the cache only reads",
                 self._name,
                 once=("private store", self._name, self._pid),
             )

@@ -37,6 +37,7 @@ CORRECT = {
     "strong put": lambda region: region.put("n", region.get("n", 0) + 1, consistency="strong"),
     "catch up": lambda region: (region.catch_up(), increment(region)),
     "add": lambda region: (region.get("n"), region.add("n")),
+    "another key": lambda region: (region.get("n"), region.put("status", "done")),
     "put only": lambda region: region.put("n", 1),
 }
 

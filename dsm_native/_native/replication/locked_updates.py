@@ -7,16 +7,20 @@ not empty. A holder that catches up before it reads, or whose puts are strong, l
 
 from __future__ import annotations
 
+import contextlib
 import threading
 from collections.abc import Callable, Hashable
 
 from dsm_native._typing import Any
 
+READS_MAX = 1024  # a lock may be held for the life of a process
+
 
 class _Hold:
     def __init__(self, handle: Any, report: Callable[[Any], None]) -> None:
         self.handle, self.report, self.thread = handle, report, threading.get_ident()
-        self.is_current: dict[int, bool] = {}  # by region: whether the holder has caught up
+        self.caught_up: set[int] = set()  # regions
+        self.reads: set[tuple[int, Any]] = set()  # the region and key of reads that may be stale
 
 
 held: dict[Hashable, _Hold] = {}
@@ -42,20 +46,25 @@ def _find_holds(region: Any) -> list[_Hold]:
     return found
 
 
-def note_read(region: Any) -> None:
-    """Record a read of the home replica."""
+def note_read(region: Any, key: Any) -> None:
+    """Record a read of the home replica. The key is Ellipsis if it may be any."""
     for hold in _find_holds(region):
-        hold.is_current.setdefault(region._number, False)
+        if len(hold.reads) >= READS_MAX:
+            hold.reads.clear()
+        with contextlib.suppress(TypeError):  # the key is not hashable
+            hold.reads.add((region._number, key))
 
 
 def note_catch_up(region: Any) -> None:
     """Record that the home replica has all earlier writes."""
     for hold in _find_holds(region):
-        hold.is_current[region._number] = True
+        hold.caught_up.add(region._number)
 
 
-def note_put(region: Any) -> None:
-    """Report a plain put that follows a read which may have been stale."""
+def note_put(region: Any, key: Any) -> None:
+    """Report a plain put of a key after a read of it that may have been stale."""
+    number = region._number
     for hold in _find_holds(region):
-        if hold.is_current.get(region._number) is False:
-            hold.report(region)
+        with contextlib.suppress(TypeError):  # the key is not hashable
+            if number not in hold.caught_up and {(number, key), (number, ...)} & hold.reads:
+                hold.report(region)

@@ -239,7 +239,7 @@ cdef class ReplicaCore(ReplicaReader):
         if consistency is None or level_of(consistency) >= self.group.level or self.group.protocol:
             if (held_locks and self.group.level == DSM_LEVEL_EVENTUAL
                     and record.operation == DSM_OP_PUT):
-                locked_updates.note_put(self)
+                locked_updates.note_put(self, key)
             return self.submit(record, key, timeout)
         if self.group.level != DSM_LEVEL_SEQUENTIAL:
             self.catch_up(timeout)

@@ -86,8 +86,9 @@ cdef int load_clock(uint64_t *clock, stamps) except -1:
     return 0
 
 
-cdef inline int ready_to_read(ReplicaReader self, object consistency) except -1:
+cdef inline int ready_to_read(ReplicaReader self, object consistency, object key) except -1:
     # A level stronger than the region's needs all records. None means the region's level.
+    # `key` is Ellipsis for a read of several keys.
     if pending and self.group.protocol:
         pending_writes.complete_pending((self.handle, self._number))
     home_ready(self)
@@ -97,7 +98,7 @@ cdef inline int ready_to_read(ReplicaReader self, object consistency) except -1:
     elif level_of(consistency) < self.group.level:
         self.catch_up()
     if held_locks and self.group.level == DSM_LEVEL_EVENTUAL:
-        locked_updates.note_read(self)
+        locked_updates.note_read(self, key)
     return 0
 
 
@@ -463,7 +464,7 @@ cdef class ReplicaReader(RegionReader):
         Raises:
             ReplicaBehindError: If the replica does not catch up within `lock_timeout`.
         """
-        ready_to_read(self, consistency)
+        ready_to_read(self, consistency, key)
         return self.look_up(key, default)
 
     def get_versioned(self, key, *, consistency=None):
@@ -471,33 +472,33 @@ cdef class ReplicaReader(RegionReader):
 
         The version is the write's timestamp, which is equal on all replicas.
         """
-        ready_to_read(self, consistency)
+        ready_to_read(self, consistency, key)
         found = RegionReader.get_versioned(self, key)
         if self.group.level != DSM_LEVEL_SEQUENTIAL and type(found[0]) is int:
             note_shown(self, key, found[1], found[0])
         return found
 
     def __getitem__(self, key):
-        ready_to_read(self, None)
+        ready_to_read(self, None, key)
         return self.item(key)
 
     def __contains__(self, key):
-        ready_to_read(self, None)
+        ready_to_read(self, None, key)
         return RegionReader.__contains__(self, key)
 
     def __len__(self):
-        ready_to_read(self, None)
+        ready_to_read(self, None, Ellipsis)
         return RegionReader.__len__(self)
 
     def get_many(self, keys, default=None, *, consistency=None):
         """Read several keys from the home replica. See `Region.get_many`."""
-        ready_to_read(self, consistency)
+        ready_to_read(self, consistency, Ellipsis)
         return RegionReader.get_many(self, keys, default)
 
     def view(self, key, *, consistency=None):
         """Return a read-only view of a value in the home replica. See `Region.view`."""
-        ready_to_read(self, consistency)
+        ready_to_read(self, consistency, key)
         return RegionReader.view(self, key)
 
     def _prepare_listing(self):
-        ready_to_read(self, None)
+        ready_to_read(self, None, Ellipsis)
