@@ -26,6 +26,7 @@ import re
 import struct
 import zlib
 from collections.abc import Mapping
+from posix import urandom
 from typing import Any
 
 from channels.exceptions import ChannelFull, MessageTooLarge
@@ -236,7 +237,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
 
     async def new_channel(self, prefix: str = "specific.") -> str:
         """Return the name of a new channel for a consumer in this process."""
-        return f"{prefix}.dsm-{os.getpid()}!{os.urandom(11).hex()}"
+        return f"{prefix}.dsm-{os.getpid()}!{urandom(11).hex()}"
 
     async def group_add(self, group: str, channel: str) -> None:
         """Add a channel to a group, or renew its membership."""

@@ -10,8 +10,8 @@ All managers with the same cluster and `channel` exchange their events on one `d
 
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator, Iterator
+from posix import urandom
 from typing import Any
 
 import socketio
@@ -118,7 +118,7 @@ class _LinkedManager:
 def _after_fork() -> None:
     """Give each inherited manager an identity and a listener of its own."""
     for manager in _managers:
-        manager.host_id = os.urandom(16).hex()  # a manager ignores the events that carry its id
+        manager.host_id = urandom(16).hex()  # a manager ignores the events that carry its id
         server = manager.server
         if server is not None and not _has_green_listener(server):
             server.manager_initialized = False  # its next client starts the listener

@@ -17,6 +17,7 @@ import os
 import socket
 import struct
 from contextlib import closing
+from posix import urandom
 
 from dsm_native._base.threads import Thread
 from dsm_native._native.arrays.files import OwnedDescriptor
@@ -42,7 +43,7 @@ call_in_child(_close_inherited)
 def start_server() -> bytes:
     """Start this process's server unless it is running, and return its address."""
     if not _servers or not _servers[-1][2].is_open():
-        address = b"\0dsm-arrays-" + os.urandom(12).hex().encode()
+        address = b"\0dsm-arrays-" + urandom(12).hex().encode()
         server = _socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         try:
             server.setblocking(True)

@@ -24,6 +24,7 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from functools import partial
+from posix import urandom
 
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.standard_streams import move_above_streams
@@ -109,7 +110,7 @@ class DiskFile(MemoryFile):
 
     def __init__(self, descriptor: OwnedDescriptor, length: int, path: str | None = None) -> None:
         self.descriptor, self.extent_bytes = descriptor, length
-        self.path = path or identify_disk_file(descriptor.number) + os.urandom(12).hex()
+        self.path = path or identify_disk_file(descriptor.number) + urandom(12).hex()
         self.is_packed, self.pending, self.is_original = False, set(), path is None
         _register(files, self.path, self)
 
@@ -349,7 +350,7 @@ def _count_extents(extent_bytes: int) -> int:
 
 def _create_file(extent_bytes: int, count: int) -> MemoryFile:
     size = count * (extent_bytes + (count > 1))  # files.pyx describes the additional bytes
-    number = create_memfd(PATH_PREFIX.removeprefix("/memfd:") + os.urandom(12).hex())
+    number = create_memfd(PATH_PREFIX.removeprefix("/memfd:") + urandom(12).hex())
     try:
         call_system("ftruncate", os.ftruncate, number, size)
     except BaseException:

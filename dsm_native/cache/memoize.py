@@ -10,12 +10,12 @@ import contextlib
 import functools
 import hashlib
 import inspect
-import os
 import pickle
 import threading
 import warnings
 from collections.abc import Callable
 from functools import partial
+from posix import urandom
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
 
@@ -266,7 +266,7 @@ def _memoized(
             f"cannot memoize {function!r}: processes identify a function by its module and name; "
             "define it with `def`"
         )
-    calls, unique = Calls(), os.urandom(16).hex()
+    calls, unique = Calls(), urandom(16).hex()
     call_natively = calls.call
     known: list[str] = []
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import sys
+from posix import urandom
 from types import FrameType
 
 from dsm_native._native import steady_time as time
@@ -42,7 +43,7 @@ class Refusals:
     def forget(self) -> None:
         """Forget earlier refusals. A process that opens something afterward has continued."""
         # The errors are not retained, because their tracebacks would keep the callers' locals.
-        self._token = os.urandom(8)
+        self._token = urandom(8)
         self._importing: set[str] = set()
 
     def record(self, error: UsageError) -> None:

@@ -11,6 +11,7 @@ import contextlib
 import errno
 import os
 from collections.abc import Iterator
+from posix import urandom
 from typing import Any
 
 from dsm_native._base.log import warn
@@ -64,7 +65,7 @@ def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle
                 )
 
         chosen = settings.with_saved_stripes(loader.header["stripes"]) if loader else settings
-        seed = loader.header["seed"] if loader else int.from_bytes(os.urandom(8)) | 1
+        seed = loader.header["seed"] if loader else int.from_bytes(urandom(8)) | 1
         handle = chosen.create(name, owned=False, hash_seed=seed)
         fill_hidden(handle, fill)
         return handle

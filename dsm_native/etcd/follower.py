@@ -20,10 +20,10 @@ import encodings.idna  # noqa: F401 - a fork must not find the thread importing 
 import itertools
 import logging
 import math
-import os
 import threading
 from collections.abc import Iterable
 from hashlib import blake2b
+from posix import urandom
 from typing import TYPE_CHECKING, Any
 
 import dsm_native.sync.locks  # noqa: F401 - a fork must not find the thread importing it
@@ -118,7 +118,7 @@ class Follower:
         # Sessions identify the application by the number of an empty region.
         process_clocks(self._handle).add(_Revisions(self.mark, self.open_region("")[0]))
         self._writers: dict[str, MirrorWriter] = {}
-        self._id = os.urandom(8)  # the value of ETCD_ID_KEY
+        self._id = urandom(8)  # the value of ETCD_ID_KEY
         self._verified_id = b""  # that value when the replica last matched etcd
         self._cluster_id = 0
         self._warned_of_limit = False
@@ -220,7 +220,7 @@ class Follower:
         key = to_base64(ETCD_ID_KEY)
         while "kvs" not in (reply := self._gateway.read("/v3/kv/range", {"key": key}, timeout)):
             if self._cluster_id not in (0, int(reply["header"]["cluster_id"])):
-                self._id = os.urandom(8)  # nothing shows that this etcd continues the known one
+                self._id = urandom(8)  # nothing shows that this etcd continues the known one
             put = {"request_put": {"key": key, "value": to_base64(self._id)}}
             create_once = {"compare": [version_condition(key, 0)], "success": [put]}
             self._gateway.read("/v3/kv/txn", create_once, timeout)  # safe to repeat

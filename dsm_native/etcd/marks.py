@@ -14,8 +14,8 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 from dataclasses import dataclass
+from posix import urandom
 from typing import Any
 
 from dsm_native._native import steady_time as time
@@ -157,7 +157,7 @@ class Marks:
         ttl = math.ceil(2 * needed_s) + REUSE_S
         expires_at = time.monotonic() + ttl
         reply = self._gateway.read("/v3/lease/grant", {"TTL": str(ttl)}, seconds_left(deadline))
-        return _Mark(mark_key(self._prefix, os.urandom(12).hex()), reply["ID"], expires_at)
+        return _Mark(mark_key(self._prefix, urandom(12).hex()), reply["ID"], expires_at)
 
     def _attempt(self, mark: _Mark, request: Message, deadline: float) -> Message | None:
         """Send the transaction once. Return None if it was not evaluated, and never will be."""

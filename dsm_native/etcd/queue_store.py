@@ -24,10 +24,10 @@ Items are therefore addressed by number, and a process reuses its slots.
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from posix import urandom
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._typing import defer_imports
@@ -97,7 +97,7 @@ class Claim:
     deliveries: int
     version: int  # of the slot's key "taken"
     queue_created: int
-    token: bytes = field(default_factory=lambda: os.urandom(8).hex().encode())
+    token: bytes = field(default_factory=lambda: urandom(8).hex().encode())
     data: bytes = b""
 
 
@@ -231,7 +231,7 @@ class QueueStore:
         try:
             slot = free_slots.pop()
         except IndexError:
-            slot = os.urandom(12).hex()
+            slot = urandom(12).hex()
         claim = Claim(slot, state.head, 1, 0, state.created)
         head, taken = self._key(HEAD), self._key(TAKEN + slot)
         operations = [range_request(head), put_request(head), put_request(taken)]

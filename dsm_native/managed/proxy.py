@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import copy
 import itertools
-import os
 from collections.abc import Callable
+from posix import urandom
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dsm_native._base.log import warn
@@ -31,7 +31,7 @@ Result = TypeVar("Result")
 
 
 # Each process starts at one of 2**60 numbers, so two ranges practically never overlap.
-_numbers = PerProcess(lambda: itertools.count(NUMBER_MIN + (int.from_bytes(os.urandom(8)) >> 4)))
+_numbers = PerProcess(lambda: itertools.count(NUMBER_MIN + (int.from_bytes(urandom(8)) >> 4)))
 
 
 def new_number() -> int:

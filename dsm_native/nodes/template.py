@@ -30,6 +30,7 @@ import warnings
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from dsm_native._base.sockets import open_pair
 from dsm_native._base.validation import START_TIMEOUT_S
 from dsm_native._native.waiting import pidfd_open
 
@@ -106,7 +107,7 @@ class Template:
         for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
             with contextlib.suppress(Exception):  # or each worker would write the buffer again
                 stream.flush()  # type: ignore[union-attr]
-        ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        ours, theirs = open_pair(socket.SOCK_SEQPACKET)
         with theirs, contextlib.ExitStack() as on_failure:
             on_failure.enter_context(ours)
             with warnings.catch_warnings():
@@ -132,7 +133,7 @@ class Template:
 
     def start(self, arguments: list[str]) -> tuple[Child, socket.socket]:
         """Fork a child, and return it with a socket to it. Raises OSError."""
-        ours, theirs = socket.socketpair()
+        ours, theirs = open_pair()
         with self._lock, theirs, contextlib.ExitStack() as on_failure:
             on_failure.enter_context(ours)
             if self._process.poll() is not None and not self._is_closed:

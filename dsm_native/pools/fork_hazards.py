@@ -13,7 +13,6 @@ import io
 import itertools
 import logging
 import os
-import socket
 import stat
 import sys
 import threading
@@ -23,6 +22,7 @@ from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any
 
 from dsm_native._base.retention import hidden_ids
+from dsm_native._base.sockets import open_socket
 from dsm_native._base.threads import Thread
 from dsm_native._lifetime.proc import Stat, list_numbers
 from dsm_native._native import steady_time as time
@@ -125,7 +125,7 @@ def _is_event_loop(descriptor: int) -> bool:
 def _find_address(descriptor: int) -> Any:
     """Return a socket's address. Pairs and the sockets of managers and pools have none here."""
     is_blocking = os.get_blocking(descriptor)
-    one = socket.socket(fileno=descriptor)
+    one = open_socket(descriptor)
     try:
         address = one.getsockname()
         with contextlib.suppress(OSError):  # it is not connected

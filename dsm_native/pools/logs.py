@@ -17,8 +17,10 @@ import struct
 import sys
 import threading
 from multiprocessing.connection import Connection
+from posix import urandom
 from typing import Any
 
+from dsm_native._base.sockets import open_socket
 from dsm_native._base.threads import guarded
 from dsm_native._native import upstream
 from dsm_native.shipping.pickling import pickled
@@ -32,7 +34,7 @@ class LogServer:
     """Passes records from workers to the parent's handlers. It starts with the first handler."""
 
     def __init__(self) -> None:
-        self.address = f"\0dsm-log-{os.urandom(16).hex()}"
+        self.address = f"\0dsm-log-{urandom(16).hex()}"
         self._handlers: list[logging.Handler | None] = []
         self._listener: socket.socket | None = None
         self._pid = os.getpid()
@@ -40,7 +42,7 @@ class LogServer:
     def add(self, handler: logging.Handler | None) -> int:
         """Return the index by which workers name the handler. None stands for loguru."""
         if self._listener is None:
-            self._listener = socket.socket(socket.AF_UNIX)
+            self._listener = open_socket()
             self._listener.bind(self.address)
             self._listener.listen(128)
             threading.Thread(target=self._accept, args=(self._listener,), daemon=True).start()
@@ -102,7 +104,7 @@ class _Client(threading.local):
             message = pickle.dumps((index, _make_picklable(fields)))
         with contextlib.suppress(OSError, EOFError):  # the pool has ended
             if self._pid != os.getpid():
-                with socket.socket(socket.AF_UNIX) as parent:
+                with open_socket() as parent:
                     parent.setblocking(True)
                     parent.connect(self._address)
                     self._connection, self._pid = Connection(parent.detach()), os.getpid()

@@ -16,9 +16,9 @@ Each calling process has a queue for replies. PROGRESS holds these keys:
 
 from __future__ import annotations
 
-import os
 import struct
 from functools import partial
+from posix import urandom
 from typing import Any
 
 from dsm_native._base.background import run_step
@@ -51,7 +51,7 @@ _seen_running: PerHandle[dict[str, str]] = PerHandle(lambda _: {})  # actor ids 
 
 def new_identity() -> bytes:
     """Return a unique identity that shows whether this process is still alive."""
-    return IDENTITY.pack(*process_self(), os.urandom(4))
+    return IDENTITY.pack(*process_self(), urandom(4))
 
 
 def is_alive(identity: bytes) -> bool:

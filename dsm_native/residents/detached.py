@@ -10,12 +10,12 @@ import contextlib
 import functools
 import hashlib
 import itertools
-import os
 import pickle
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
+from posix import urandom
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from dsm_native import attached
@@ -413,7 +413,7 @@ class DetachedExecutor(futures.Executor):
 
 def detach_executor(cluster: Any, checked: TaskSettings, result_ttl: float) -> DetachedExecutor:
     """Return a detached executor with these settings."""
-    limit = checked.memory_limit and MemoryLimit(checked.memory_limit, os.urandom(8))
+    limit = checked.memory_limit and MemoryLimit(checked.memory_limit, urandom(8))
     settings = {**checked._asdict(), "memory_limit": limit}
     return DetachedExecutor(cluster, result_ttl, settings)
 

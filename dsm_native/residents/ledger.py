@@ -33,6 +33,7 @@ import pickle
 import struct
 from collections.abc import Iterable, Iterator
 from functools import cached_property
+from posix import urandom
 from typing import Any, NamedTuple
 
 from dsm_native._base.per_process import PerHandle
@@ -103,7 +104,7 @@ class Pending(NamedTuple):
 
 def new_id(program: str, shift_ns: int = 0) -> str:
     """Return the id of a new task of this program. `shift_ns` is `Ledger.id_shift`."""
-    return f"{program}-{time.monotonic_ns() + shift_ns:016x}-{os.urandom(8).hex()}"
+    return f"{program}-{time.monotonic_ns() + shift_ns:016x}-{urandom(8).hex()}"
 
 
 def program_of(task_id: str) -> str:

@@ -15,10 +15,10 @@ this module releases the holders of killed processes.
 from __future__ import annotations
 
 import contextlib
-import os
 import pickle
 import struct
 from collections.abc import Iterator
+from posix import urandom
 from typing import Any, NamedTuple
 
 from dsm_native._base.validation import OWN_REGIONS
@@ -122,7 +122,7 @@ class SharedParts:
                 break
             if swap(self._counts, part.digest, version, (key, count + 1)):
                 return bytes(key)
-        key = part.digest + os.urandom(8)
+        key = part.digest + urandom(8)
         store(self._handle, self._parts._index, key, [part.data])
         with contextlib.suppress(StoreFullError):  # the part is then not shared
             swap(self._counts, part.digest, 0, (key, 1))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import itertools
-import os
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent import futures
 from functools import partial
+from posix import urandom
 from typing import Any, NamedTuple, cast
 
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
@@ -68,7 +68,7 @@ class Needs:
             parcel = Parcel(self._engine, parts, None)
             data = parcel.key
             self.parcels[data] = parcel
-        return Code(data, tuple(self.parcels), os.urandom(16) if has_own_copy else b"")
+        return Code(data, tuple(self.parcels), urandom(16) if has_own_copy else b"")
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Encode the arguments of one call."""

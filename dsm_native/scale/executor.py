@@ -7,7 +7,6 @@ nodes. The engine's overhead of some milliseconds is therefore paid once per chu
 from __future__ import annotations
 
 import itertools
-import os
 import threading
 import weakref
 from collections import deque
@@ -15,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from hashlib import blake2b
 from operator import length_hint
+from posix import urandom
 from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.deadline import time_left
@@ -323,7 +323,7 @@ class HostsExecutor(futures.Executor):
         code = needs.encode_code(add_script_classes(self._engine, fn))
         if not has_state(fn):
             return code
-        return code._replace(is_fresh=True) if buffersize else code._replace(copy_id=os.urandom(16))
+        return code._replace(is_fresh=True) if buffersize else code._replace(copy_id=urandom(16))
 
     def _results_with_bar(
         self, pending: Any, chunks: Any, deadline: float | None, total: int

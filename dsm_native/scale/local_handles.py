@@ -7,9 +7,9 @@ cluster's random identity, and the receiver compares that with its own cluster o
 from __future__ import annotations
 
 import json
-import os
 import weakref
 from collections.abc import Iterable
+from posix import urandom
 from typing import Any
 
 from dsm_native._base.log import warn
@@ -60,7 +60,7 @@ class Inbox:
     """A key on the board for `post_foreign`. It is polled until this object is freed."""
 
     def __init__(self, board: Board) -> None:
-        key = self.key = os.urandom(16).hex()
+        key = self.key = urandom(16).hex()
         reference = weakref.ref(self)
 
         def poll() -> bool:

@@ -18,6 +18,7 @@ import fcntl
 import os
 import weakref
 from functools import partial
+from posix import urandom
 from typing import Any, NoReturn
 
 from dsm_native import attached
@@ -53,7 +54,7 @@ class Parcel:
     def __init__(self, engine: Engine, parts: Parts, needs: Any) -> None:
         import numpy as np
 
-        self.key, self.client, self.needs = os.urandom(16).hex(), engine.client, needs
+        self.key, self.client, self.needs = urandom(16).hex(), engine.client, needs
         finalizer = weakref.finalize(self, _start_withdrawal, engine.board, self.key, os.getpid())
         finalizer.atexit = False
         self.source = engine.publish(self.key, [np.frombuffer(part, "u1") for part in parts])

@@ -16,6 +16,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable
+from posix import urandom
 from types import FrameType
 
 from dsm_native import attached
@@ -61,7 +62,7 @@ def _place() -> str:
 
 def new_name(private: bool) -> str:
     """Generate a name for a cluster that was given none."""
-    return f"anon.{_place()}.{os.urandom(6).hex()}{attached.PRIVATE if private else ''}"
+    return f"anon.{_place()}.{urandom(6).hex()}{attached.PRIVATE if private else ''}"
 
 
 def enclosing() -> list[str]:

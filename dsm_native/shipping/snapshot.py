@@ -9,10 +9,10 @@ memory within a global is sent by reference (mapped.py).
 
 from __future__ import annotations
 
-import os
 import sys
 import weakref
 from collections.abc import Callable, Iterable
+from posix import urandom
 from types import FunctionType
 from typing import Any
 
@@ -37,7 +37,7 @@ class Snapshot(Known):
     def __init__(self) -> None:
         namespace = dict(vars(sys.modules["__main__"]))
         super().__init__(frozenset(name for name in namespace if isinstance(name, str)))
-        self._token = os.urandom(8)
+        self._token = urandom(8)
         self._definitions: dict[int, Any] = {}
         self._members: dict[int, dict[str, Any]] = {}  # by the address of a class
         self._add_definitions(namespace.values())

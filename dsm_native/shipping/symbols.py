@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import builtins
 import dataclasses
-import os
 import sys
 import typing
 from collections.abc import Callable
+from posix import urandom
 from typing import Any
 
 # Each is None in a Python that lacks it.
@@ -46,7 +46,7 @@ def reduce_symbol(symbol: Any, is_by_value: Callable[[str], bool]) -> Any:
     path = name if is_named else _find_global_name(symbol)
     token = _tokens.get(id(symbol), b"")
     if _by_token.get(token) is not symbol:
-        _register(token := os.urandom(16), symbol)
+        _register(token := urandom(16), symbol)
     create, arguments, deferred = _describe(symbol)
     cell: dict[str, Any] = {}  # filled last, because a value or bound may refer to the symbol
     arguments = token, type(symbol), module, path, create, (module, name, cell, *arguments)

@@ -13,6 +13,7 @@ import os
 import weakref
 from collections.abc import Callable
 from functools import partial
+from posix import urandom
 from typing import Any
 
 from dsm_native._base.retention import get_retained, retain
@@ -73,7 +74,7 @@ class LocalValue:
     """A value that is broadcast to the nodes of this machine."""
 
     def __init__(self, value: Any) -> None:
-        self._key = os.urandom(16).hex()
+        self._key = urandom(16).hex()
         self._packed = pack(split_value(pickled, value), partial(zeros, dtype="u1"))
         self._packed.flags.writeable = False
 

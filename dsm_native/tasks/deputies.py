@@ -30,6 +30,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from dsm_native._base.sockets import open_pair
 from dsm_native._base.threads import Thread
 from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
@@ -91,7 +92,7 @@ class Deputy:
         self.initialized = {key: endpoint.defined.get(key) for key in inherited}
         _deputies.add(self)
         try:
-            ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            ours, theirs = open_pair(socket.SOCK_SEQPACKET)
             with theirs:
                 self.link = Link(ours.detach())
                 self._descriptors.append(self.link.descriptor)

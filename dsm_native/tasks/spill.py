@@ -23,6 +23,10 @@ import sys
 import weakref
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable
+from posix import (
+    stat,  # tests replace the name in `os`
+    urandom,
+)
 from typing import Any
 
 from dsm_native._native.tasks.payload import checksum
@@ -36,7 +40,7 @@ _DIRECTORY_PREFIX, _FILE_NAME = "dsm-task-data-", "records"
 def folder() -> str:
     """Return the directory of the temporary files."""
     chosen = os.environ.get("TMPDIR", "")
-    return chosen if os.path.isdir(chosen) else "/tmp"
+    return chosen if chosen and os.access(f"{chosen}/", os.F_OK) else "/tmp"
 
 
 def allocate(size: int) -> memoryview:
@@ -63,12 +67,12 @@ class SpillFile:
     def create(cls) -> SpillFile | None:
         """Create this process's file. Return None if that fails."""
         try:
-            if os.stat("/proc/self/fd").st_uid != os.geteuid():
+            if stat("/proc/self/fd").st_uid != os.geteuid():
                 return cls._create_named()
             try:
                 descriptor = os.open(folder(), os.O_TMPFILE | os.O_RDWR, 0o600)
             except OSError:  # some file systems lack O_TMPFILE
-                path = os.path.join(folder(), f"dsm-spill-{os.urandom(8).hex()}")
+                path = os.path.join(folder(), f"dsm-spill-{urandom(8).hex()}")
                 descriptor = os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600)
                 os.unlink(path)
         except OSError:
@@ -81,7 +85,7 @@ class SpillFile:
         parent = os.path.abspath(folder())
         _remove_abandoned(parent)
         while True:
-            directory = os.path.join(parent, _DIRECTORY_PREFIX + os.urandom(8).hex())
+            directory = os.path.join(parent, _DIRECTORY_PREFIX + urandom(8).hex())
             path = os.path.join(directory, _FILE_NAME)
             os.mkdir(directory, 0o700)
             # Until the directory is locked, another process may remove it as abandoned.
@@ -90,7 +94,7 @@ class SpillFile:
                 undo.callback(os.close, lock)
                 fcntl.flock(lock, fcntl.LOCK_SH)
                 os.close(os.open(_FILE_NAME, os.O_CREAT | os.O_EXCL, 0o600, dir_fd=lock))
-                file = cls(os.getpid(), -1, os.stat(path).st_ino, path)
+                file = cls(os.getpid(), -1, stat(path).st_ino, path)
                 undo.pop_all()
                 return file._closed_by(
                     _release, os.getpid(), directory, lock, os.fstat(lock).st_ino
@@ -113,7 +117,7 @@ class SpillFile:
         pid, descriptor, inode, name = self.address
         path = name or f"/proc/{pid}/fd/{descriptor}"
         # The number may belong to another file by now, which must not even be opened.
-        if os.stat(path).st_ino == inode:
+        if stat(path).st_ino == inode:
             file = open(path, "r+b", buffering=0)  # noqa: SIM115
             info = os.fstat(file.fileno())
             if info.st_ino == inode and (name or not info.st_nlink):

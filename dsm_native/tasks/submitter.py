@@ -8,10 +8,10 @@ child, it starts over with that process's scheduler.
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError
+from posix import urandom
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.per_process import PerProcess
@@ -59,7 +59,7 @@ class Submitter:
         self.settings, self.at_exit, self.depth = settings, at_exit, depth
         self.timeout = settings.task_timeout or 0.0
         size = settings.memory_limit
-        self._memory_limit = None if size is None else MemoryLimit(size, os.urandom(8))
+        self._memory_limit = None if size is None else MemoryLimit(size, urandom(8))
         self._lock = threading.RLock()  # guards setup, which pickles the initializer
         self.is_shut_down = False
         self._bind(scheduler)

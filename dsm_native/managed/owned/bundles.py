@@ -15,9 +15,9 @@ a kill between them loses no value.
 from __future__ import annotations
 
 import itertools
-import os
 from collections.abc import Iterable
 from contextlib import suppress
+from posix import urandom
 from typing import Any
 
 from dsm_native._base.per_process import PerProcess
@@ -36,7 +36,7 @@ NUMBERS_PER_BUNDLE = 64
 
 
 def _count_from_random_start() -> itertools.count[int]:
-    start = (int.from_bytes(os.urandom(8)) >> 4) & -NUMBERS_PER_BUNDLE
+    start = (int.from_bytes(urandom(8)) >> 4) & -NUMBERS_PER_BUNDLE
     return itertools.count(REFERENCE_MIN + start, NUMBERS_PER_BUNDLE)
 
 

@@ -13,6 +13,7 @@ import socket
 import subprocess
 from multiprocessing import resource_sharer
 from multiprocessing.connection import Connection
+from posix import urandom
 from typing import Any, NamedTuple
 
 from dsm_native._base.stale_segments import FOLDER, control_of
@@ -86,7 +87,7 @@ def list_reducers(cluster_name: str, manager: int, tickets: list[Ticket] | None)
     """Return a dispatch table. If `tickets` is a list, it collects tickets that are valid once."""
 
     def hand_over(descriptor: int) -> Ticket:
-        name = os.urandom(16)
+        name = urandom(16)
         while True:
             try:
                 _ask(manager, keeper.STORE + name, [descriptor])
