@@ -15,9 +15,7 @@ import contextlib
 import os
 import stat
 import sys
-from _io import open  # noqa: A004 - tests replace the built-in name
-
-from dsm_native._native import steady_time as time
+import time
 
 POLL_S = 0.05
 READS, WRITES = stat.S_IRUSR, stat.S_IWUSR  # in the mode of a link in /proc/PID/fd
