@@ -27,6 +27,7 @@ from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.startup import exit_handlers
 from dsm_native._base.threads import Thread, guarded
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
@@ -136,7 +137,7 @@ class ActorProcess:
         if upstream.can_reset_exit_handlers():
             self._is_busy = True  # until the threads are joined
             atexit.register(setattr, self, "_is_busy", False)
-            atexit.unregister(close_clusters)  # a finalizer in a cycle may need the cluster
+            exit_handlers.remove(close_clusters)  # a finalizer in a cycle may need the cluster
             closing_last.add(self._pid)
             upstream.run_exit_handlers()
             logging.getLogger("dsm_native").propagate = False  # the log files are closed
