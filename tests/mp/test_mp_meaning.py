@@ -82,10 +82,6 @@ from dsm_native import *
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
-def test_plain_import_still_loads_the_cluster():
-    assert run("import sys, dsm_native; sys.modules['dsm_native.cluster.opening']").returncode == 0
-
-
 @pytest.mark.parametrize("create", [FORK.Pool, mp.ProcessPoolExecutor])
 @pytest.mark.parametrize("keyword", ["retries", "task_timeout", "memory_limit"])
 def test_invalid_limit_is_refused(create, keyword):

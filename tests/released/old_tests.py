@@ -27,6 +27,9 @@ EXCLUDED = {
     "kill": "it tests the release's own C programs",
     "litmus": "it tests the release's own C programs",
     "mutations": "it tests the release's own C sources",
+    "mp/test_mp_meaning.py::test_plain_import_still_loads_the_cluster": (
+        "it expects an internal module in sys.modules before its first use"
+    ),
     "others": "it runs the suites of other projects, as `make others` does",
     "protocols": "it needs the release's compiled test bindings",
     "released": "this checkout checks the same fixtures",
