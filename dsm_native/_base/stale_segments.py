@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import posix
 import re
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterable, Iterator
@@ -206,7 +207,7 @@ def measure_files(name: str) -> dict[str, int]:
     for segment in segments():
         if belongs(segment, [name]):
             with contextlib.suppress(FileNotFoundError):
-                sizes[segment] = os.stat(f"{FOLDER}/{segment}").st_blocks * 512
+                sizes[segment] = posix.stat(f"{FOLDER}/{segment}").st_blocks * 512
     return sizes
 
 

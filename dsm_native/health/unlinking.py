@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import posix
 import weakref
 
 from dsm_native._base.per_process import HandleSlot
@@ -60,7 +61,7 @@ def watch(handle: Handle) -> None:
 
 def _inode(path: str) -> int:
     try:
-        return os.stat(path).st_ino
+        return posix.stat(path).st_ino
     except FileNotFoundError:
         return -1
 

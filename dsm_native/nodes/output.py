@@ -17,6 +17,7 @@ import functools
 import io
 import itertools
 import os
+import posix
 import select
 import stat
 import sys
@@ -63,7 +64,7 @@ def _borrow_ahead(pid: int, *_identities: str) -> None:
     """Borrow a new submitter's files now. It cannot lend them after Ctrl-Z or `close`."""
     for number in (1, 2):
         with contextlib.suppress(OSError):
-            if stat.S_ISREG((info := os.stat(f"/proc/{pid}/fd/{number}")).st_mode):
+            if stat.S_ISREG((info := posix.stat(f"/proc/{pid}/fd/{number}")).st_mode):
                 _write_at_position(_find_handle(), pid, number, info, b"")
 
 
@@ -77,7 +78,7 @@ def _close_stale_files() -> None:
     for (pid, number, identity), file in _borrowed.copy().items():
         file.is_recent = False
         with contextlib.suppress(OSError):
-            if relay.identify_file(os.stat(f"/proc/{pid}/fd/{number}")) == identity:
+            if relay.identify_file(posix.stat(f"/proc/{pid}/fd/{number}")) == identity:
                 continue
         _borrowed.pop((pid, number, identity), None)
 
@@ -146,7 +147,7 @@ def _write_as(handle: Handle | None, pid: int, number: int, identity: str, data:
     """Write to a process's stream. Return False if it is gone or lacks the identity."""
     path = f"/proc/{pid}/fd/{number}"
     try:
-        info = os.stat(path)
+        info = posix.stat(path)
         if identity not in ("", relay.identify_file(info)) and not stat.S_ISSOCK(info.st_mode):
             return False
         if stat.S_ISREG(info.st_mode) and _write_at_position(handle, pid, number, info, data):

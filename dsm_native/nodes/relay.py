@@ -17,6 +17,7 @@ import _socket
 import contextlib
 import errno
 import os
+import posix
 import select
 import struct
 from collections.abc import Iterator
@@ -62,7 +63,7 @@ def log_error(text: str) -> None:
 
 
 def _stat_control(cluster: str) -> os.stat_result:
-    return os.stat(f"{FOLDER}/{control_of(cluster)}")
+    return posix.stat(f"{FOLDER}/{control_of(cluster)}")
 
 
 def _find_address(cluster: str, pid: int) -> str:

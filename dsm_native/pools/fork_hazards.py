@@ -13,6 +13,7 @@ import io
 import itertools
 import logging
 import os
+import posix
 import stat
 import sys
 import threading
@@ -141,7 +142,7 @@ def _list_inputs_of_children() -> set[int]:
     with contextlib.suppress(OSError), open("/proc/thread-self/children") as children:
         for pid in children.read().split():
             with contextlib.suppress(OSError):
-                inodes.add(os.stat(f"/proc/{pid}/fd/0").st_ino)
+                inodes.add(posix.stat(f"/proc/{pid}/fd/0").st_ino)
     return inodes
 
 

@@ -17,6 +17,7 @@ import copy
 import functools
 import math
 import os
+import posix
 from collections.abc import Callable
 from itertools import filterfalse
 from typing import Any
@@ -109,7 +110,7 @@ class TaskPayloads(Payloads):
         return other
 
     def _spill(self, file: SpillFile, parts: list[Any]) -> bytes:
-        if os.geteuid() == 0 and os.stat(f"{FOLDER}/{control_of(self._handle.name)}").st_uid:
+        if os.geteuid() == 0 and posix.stat(f"{FOLDER}/{control_of(self._handle.name)}").st_uid:
             raise PermissionError("the nodes have changed their user and cannot open root's file")
         return super()._spill(file, parts)
 
