@@ -45,7 +45,9 @@ class SpareNodes:
 
     def count_others(self) -> int:
         """Return the number of nodes without the added ones."""
-        return _count_nodes(self._handle) - len(self.find())
+        table = node_table(self._handle).items()  # read once, because another thread may add nodes
+        added = self._added.copy()
+        return sum(state == "up" and added.get(node) != build for node, (state, _, build) in table)
 
     @contextlib.contextmanager
     def provide(self, count: int) -> Iterator[set[int]]:

@@ -111,7 +111,7 @@ def region_table(handle: Handle) -> list[dict[str, Any]]:
 
 
 def _count_nodes(handle: Handle) -> int:
-    return spare_nodes.get(handle).count_others()
+    return max(handle.replicas, spare_nodes.get(handle).count_others())  # or no reader accepts it
 
 
 def _select_settings(nodes: int, table: list[dict[str, Any]]) -> object:

@@ -139,6 +139,7 @@ class Elastic(Tasks):
             WaitTimeoutError: If the timeout expires. The removal continues in the background.
         """
         handle = self._handle
+        remove_idle(handle)
         node = check_node(handle, node)
         timeout = check_seconds("timeout", timeout)
         build = node_table(handle)[node][2]

@@ -167,6 +167,18 @@ def test_added_nodes_serve_later_calls_until_the_cluster_is_closed(name, monkeyp
         assert cluster.node_count == 2
 
 
+def test_added_node_does_not_allow_the_removal_of_the_last_one(tmp_path, monkeypatch):
+    monkeypatch.setattr("dsm_native._base.spare_nodes.IDLE_S", 3600)
+    monkeypatch.setattr("dsm_native._base.spare_nodes.REMOVAL_WAIT_S", 90)
+    with dsm.Cluster(nodes=1, stripes=16) as cluster:
+        with joblib.parallel_config("dsm_native", cluster=cluster):
+            assert Parallel(n_jobs=2)(map(delayed(abs), [-1, -2])) == [1, 2]
+        with pytest.raises(dsm.UsageError, match="remove"):
+            cluster.remove_node(0)
+        cluster.checkpoint(tmp_path)
+    assert dsm.verify(tmp_path).ok
+
+
 @pytest.mark.parametrize(
     "count_nodes",
     [
