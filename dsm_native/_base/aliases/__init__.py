@@ -3,12 +3,13 @@
 `modules.py` lists former module paths, and `names.py` lists former members, keywords and string
 values. Entries are never removed. `docs/upgrading.md` lists the aliases for users.
 
-Every `import dsm_native` runs this file, so it imports nothing else until an alias is used.
+`modules.py` is imported at once. A finder holds the global import lock, so it must not import.
 """
 
 import sys
 
 import dsm_native._native  # noqa: F401 - the finder of the bindings must precede the one below
+from dsm_native._base.aliases.modules import MODULES, PACKAGES, resolve
 
 TYPE_CHECKING = False  # importing `typing` would cost more than the rest of this file
 if TYPE_CHECKING:
@@ -36,8 +37,6 @@ def forward(module: str) -> "Callable[[str], Any]":
     def find_attribute(name: str) -> "Any":
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
-        from dsm_native._base.aliases.modules import resolve
-
         return resolve(module, name, CLASSES)
 
     return find_attribute
@@ -57,8 +56,6 @@ class FormerModules:
     def find_spec(cls, name: str, path: object, target: object = None) -> "ModuleSpec | None":
         if not name.startswith("dsm_native."):
             return None
-        from dsm_native._base.aliases.modules import MODULES, PACKAGES
-
         short = name.removeprefix("dsm_native.")
         return cls.spec(name, short in PACKAGES) if short in MODULES or short in PACKAGES else None
 

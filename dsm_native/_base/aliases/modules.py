@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
-from typing import Any
 
-from dsm_native._typing import Deferred
+from dsm_native._typing import Any, Deferred
 
 # Former packages, and the packages that replace them.
 PACKAGES = {"objects": "regions", "backends": "etcd"}
