@@ -57,7 +57,9 @@ def main() -> int:
     path, host = options.output / "latest.json", machine.describe()
     if options.update:
         result = json.loads(path.read_text())
-        result.setdefault("again", []).append(f"{', '.join(parts)} on {host['date']}")
+        result.setdefault("again", []).append(
+            f"{', '.join(parts)} on {host['cpu']}, {host['date']}"
+        )
     else:
         noise = {"before": machine.noise()}
         result = {"machine": host, "noise": noise, "quick": options.quick, "parts": {}}
