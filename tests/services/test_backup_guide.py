@@ -99,7 +99,7 @@ class Host:
                 getattr(self, line.split()[1])()
             else:
                 path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-                variables = environment(PATH=path, **self.variables)
+                variables = environment(PATH=path, PYTHONWARNINGS="", **self.variables)
                 subprocess.run(["sh", "-ec", line], check=True, env=variables)
 
 
@@ -128,7 +128,7 @@ def install_release(folder, venv):
     (packages,) = venv.glob("lib/python*/site-packages")
     shared = {Path(__import__(one).__file__).parents[1] for one in ("gunicorn", "numpy")}
     (packages / "shared.pth").write_text("".join(f"{one}\n" for one in shared))
-    variables = {"DSM_CFLAGS": "-O0", **os.environ, "PYTHONPATH": ""}
+    variables = {"DSM_CFLAGS": "-O0", **os.environ, "PYTHONPATH": "", "PYTHONWARNINGS": ""}
     for commit, wheels in (RELEASE, "released"), ("HEAD", "wheels"):
         source = folder / commit
         source.mkdir()
@@ -140,7 +140,7 @@ def install_release(folder, venv):
                 re.sub(r'(?m)^(version = ".*)"', r'\1.post1"', settings.read_text())
             )
         build = ["wheel", "-q", "--no-deps", "--no-build-isolation", "-w", folder / wheels, source]
-        subprocess.run([venv / "bin/pip", *build], check=True, env=variables)
+        subprocess.run([sys.executable, "-m", "pip", *build], check=True, env=variables)
     install = [venv / "bin/pip", "install", "-q", "--ignore-installed", "--no-deps"]
     subprocess.run([*install, *folder.glob("released/*.whl")], check=True, env=variables)
 
