@@ -67,6 +67,13 @@ def segments_of(name: str) -> list[str]:
     return [found for found in stale_segments.segments() if found.split("-", 2)[2].startswith(name)]
 
 
+def remove_segments(name: str) -> None:
+    """Unlink those segments, as a reboot does."""
+    for segment in segments_of(name):
+        with suppress(FileNotFoundError):  # other tests sweep the ones without a control segment
+            os.unlink(f"{stale_segments.FOLDER}/{segment}")
+
+
 def node_pids(name: str) -> list[int]:
     """Return the node pids of all clusters whose names start with `name`, without zombies."""
     found = []

@@ -12,7 +12,7 @@ import numpy as np
 import psutil
 import pytest
 from children import Child
-from processes import await_exit, await_removal, eventually, run, segments_of, stop
+from processes import await_exit, await_removal, eventually, remove_segments, run, segments_of, stop
 
 import dsm_native as dsm
 from dsm_native import cli
@@ -189,8 +189,7 @@ def test_sigterm_for_all_processes_and_a_reboot_lose_no_write(name, start, linge
         os.kill(guard, signal.SIGTERM)
         child.signal(signal.SIGTERM)
         await_exit(guard)
-    for segment in segments_of(name):
-        os.unlink(f"{FOLDER}/{segment}")
+    remove_segments(name)
     assert count_start(start) == 2
 
 

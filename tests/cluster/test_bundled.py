@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 
 import pytest
-from processes import await_removal, run, segments_of
+from processes import await_removal, remove_segments, run, segments_of
 
 import dsm_native as dsm
 
@@ -41,8 +40,7 @@ def test_a_manager_works_and_warns_once(run_bundled):
 def test_data_is_saved(run_bundled, name, end):
     opened = "values = dsm.open(name, data_dir=f'{folder}/data').region('values')\n"
     assert "Traceback" not in run_bundled(f"{opened}values['a'] = 1\n{end}").stderr
-    for segment in segments_of(name):
-        Path("/dev/shm", segment).unlink()
+    remove_segments(name)
     assert run_bundled(f"{opened}print(values['a'])").stdout == "1\n"
 
 

@@ -35,7 +35,8 @@ import os, dsm_native as dsm, work
 
 cluster = dsm.open(os.environ["CLUSTER"], nodes=1, linger=600, data_dir=os.environ["DATA"])
 jobs = cluster.executor(detach=True)
-print("booted", os.path.exists(dsm.__path__[0] + "/cluster/leftovers.py"), flush=True)
+is_new = os.path.exists(dsm.__path__[0] + "/cluster/leftovers.py")
+os.write(1, f"booted {is_new}\\n".encode())  # one write, because both workers share the log
 
 def app(environ, start_response):
     start_response("200 OK", [])

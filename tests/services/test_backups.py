@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from children import Child
-from processes import eventually, node_pids, segments_of, stop
+from processes import eventually, node_pids, remove_segments, segments_of, stop
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
@@ -71,8 +71,7 @@ class Service:
         self.write_header(latest.OFFSET, bytes(latest.RECORD.size))
 
     def reboot(self):
-        for segment in segments_of(self.name):
-            os.unlink(f"{FOLDER}/{segment}")
+        remove_segments(self.name)
 
 
 def read_orders(path):

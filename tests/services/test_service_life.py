@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import signal
@@ -13,7 +12,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from processes import ROOT, TIMEOUT_S, await_exit, eventually, free_port, segments_of
+from processes import ROOT, TIMEOUT_S, await_exit, eventually, free_port, remove_segments
 from units import unit_fixture  # noqa: F401
 
 WORK = """
@@ -144,8 +143,7 @@ def test_service_survives_a_deploy_a_stop_a_kill_and_a_reboot(unit, name, tmp_pa
     shop.check("kill", "v4", "v4", "c")
 
     shop.stop()
-    for segment in segments_of(name):
-        os.unlink(f"/dev/shm/{segment}")
+    remove_segments(name)
     shop.start("v5", "d")
     shop.check("reboot", "v5", "v5", "d")
     shop.stop()
