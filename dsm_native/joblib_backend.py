@@ -40,7 +40,7 @@ from dsm_native.arrays.shared_views import refer
 from dsm_native.attached import only, own, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
-from dsm_native.nodes.launch import THREADS
+from dsm_native.nodes.thread_limits import THREADS
 from dsm_native.shipping.namespaces import name_of
 from dsm_native.shipping.pickling import Pickled, pickled
 from dsm_native.shipping.sharing import share_mutable_object

@@ -44,8 +44,8 @@ from dsm_native.checkpoints.frames import (
     ValueParts,
     begin_of,
 )
+from dsm_native.checkpoints.live_objects import LiveObjects
 from dsm_native.checkpoints.losses import read_lost_stripes
-from dsm_native.checkpoints.marks import Marks
 from dsm_native.exceptions import CorruptError, KeyNotFoundError, UsageError
 
 
@@ -246,21 +246,21 @@ class SavedCheckpoint:
                 if found is not None and not found.region.startswith(OWN_REGIONS):
                     yield found
 
-    def _sections(self, stripe: int) -> Iterator[tuple[list[Frame], Marks | None]]:
-        """Yield each file's object frames for a stripe, newest first, with the valid marks."""
-        marks: Marks | None = None
+    def _sections(self, stripe: int) -> Iterator[tuple[list[Frame], LiveObjects | None]]:
+        """Yield each file's object frames for a stripe, newest first, with their filter."""
+        live: LiveObjects | None = None
         for file in self._files:
             frames = [file.frame(offset) for offset in file.offsets.get(stripe, [])]
-            yield [frame for frame in frames if frame.kind in (OBJECTS, VALUE)], marks
+            yield [frame for frame in frames if frame.kind in (OBJECTS, VALUE)], live
             for kind in (LIVE, GONE):
                 if own := [bytes(frame.payload) for frame in frames if frame.kind == kind]:
-                    marks = (marks or Marks()).with_older(kind, own)
+                    live = (live or LiveObjects()).with_older(kind, own)
 
     def _records(
         self, stripe: int, wanted: tuple[int, int, bytes] | None
     ) -> Iterator[tuple[int, tuple[int, int, bytes], int, bytes]]:
         """Yield (version, (region, kind, key), codec, encoded value), newest first."""
-        for frames, marks in self._sections(stripe):
+        for frames, live in self._sections(stripe):
             parts = ValueParts()
             for frame in frames:
                 at = 0
@@ -273,19 +273,21 @@ class SavedCheckpoint:
                             f"corrupt checkpoint: unknown region {region} at offset "
                             f"{frame.offset:,}; use an earlier checkpoint or a backup"
                         )
-                    if wanted not in (None, place) or not self._is_live(marks, version, place):
+                    if wanted not in (None, place) or not self._is_live(live, version, place):
                         continue
                     if frame.kind == OBJECTS:
                         yield version, place, codec, bytes(frame.payload[start : start + size])
                     elif value := parts.add(frame):
                         yield version, place, codec, bytes(value[1])
 
-    def _is_live(self, marks: Marks | None, version: int, place: tuple[int, int, bytes]) -> bool:
-        if marks is None:
+    def _is_live(
+        self, live: LiveObjects | None, version: int, place: tuple[int, int, bytes]
+    ) -> bool:
+        if live is None:
             return True
         key = key_of(place[1], place[2])
         hashed = place_of(key, place[0], self._header["seed"], self.stripes)[1]
-        return marks.admits(version, hashed)
+        return live.admits(version, hashed)
 
     def recover(self, cluster: HasHandle, stripes: Iterable[Count] | None = None) -> int:
         """Put each saved object back whose key is absent from the cluster.
@@ -334,13 +336,13 @@ class SavedCheckpoint:
 
     def put_back(self, reloader: Reloader, stripe: int) -> None:
         """Pass all objects of a stripe to the reloader, which decides which to write."""
-        for frames, marks in self._sections(stripe):
+        for frames, live in self._sections(stripe):
             parts = ValueParts()
             for frame in frames:
                 if frame.kind == OBJECTS:
-                    reloader.put(stripe, frame.payload, marks)
+                    reloader.put(stripe, frame.payload, live)
                 elif value := parts.add(frame):
-                    reloader.put_value(stripe, *value, marks)
+                    reloader.put_value(stripe, *value, live)
 
     def close(self) -> None:
         """Close the files. Closing them again does nothing."""

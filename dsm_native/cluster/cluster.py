@@ -260,7 +260,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         self._handle = handle
         self._owner_pid = os.getpid() if handle.owner else 0
         self._detached = False
-        self._is_observer = False
+        self._is_visitor = False
         self._is_exiting = False
         self._scheduler = None
         self._supervisor = None
@@ -381,7 +381,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
 
     def _leave(self, is_owner: bool) -> None:
         self._timer, stops = None, is_owner and not self._detached
-        may_end = stops or not (self._is_observer or attached.own() is self)
+        may_end = stops or not (self._is_visitor or attached.own() is self)
         with awaiting_residents(self._handle, stops) if may_end else contextlib.nullcontext():
             self._detach(is_owner)
 
@@ -506,7 +506,7 @@ def visit(name: str, *, writes: bool = True) -> Cluster:
     """Attach without keeping an ownerless cluster alive. Without `writes`, it stays saved."""
     name = check_name(name)
     cluster = Cluster._of(Handle.attach(name, VISITOR) if writes else attach_reader(name), 10.0)
-    cluster._is_observer = True
+    cluster._is_visitor = True
     return cluster
 
 

@@ -204,7 +204,7 @@ class Data(ClusterState):
     def _prepare_replicated(self, region: Region) -> None:
         from dsm_native.regions.replicated import ResolvingRegion
 
-        if not self._is_observer:
+        if not self._is_visitor:
             request_nodes(self._handle)  # the nodes propagate changes between the replicas
         if isinstance(region, ResolvingRegion) and region.conflict.startswith("__main__:"):
             from dsm_native.shipping.definitions import publish

@@ -176,7 +176,7 @@ class Elastic(Tasks):
         """Wait for a coordinator's work. An opened cluster has none until its nodes are started."""
 
         def check() -> bool:
-            if not (is_done := done()) and not self._is_observer:
+            if not (is_done := done()) and not self._is_visitor:
                 ensure_nodes(self._handle)
             return is_done
 

@@ -45,8 +45,8 @@ from dsm_native.checkpoints.frames import (
     ValueParts,
     begin_of,
 )
+from dsm_native.checkpoints.live_objects import LiveObjects
 from dsm_native.checkpoints.losses import read_losses
-from dsm_native.checkpoints.marks import Marks
 from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.checkpoints.set_aside import record_source
 from dsm_native.cluster import Cluster
@@ -75,9 +75,9 @@ class Loader:
     def __init__(self, readers: list[FrameReader]) -> None:
         self._readers = readers
         self.header = begin_of(readers[0])
-        self._marks: dict[int, Marks] = {}
+        self._live: dict[int, LiveObjects] = {}
         self._parts: dict[int, list[bytes]] = {}
-        self._fresh: dict[int, Marks] = {}
+        self._fresh: dict[int, LiveObjects] = {}
         self._generations = bytearray()
         self._value = ValueParts()
         self._gathered: list[Frame] = []  # OBJECTS frames of one stripe
@@ -117,7 +117,7 @@ class Loader:
                 arrays.next_file(reader)
             for frame in reader.all():
                 self._load_frame(reader, frame, index, arrays)
-            self._marks |= self._fresh
+            self._live |= self._fresh
             self._fresh = {}
         if before:
             raise self._readers[-1].damaged(f"its base file {before!r} is missing")
@@ -178,20 +178,20 @@ class Loader:
         stripe, payloads = frames[0].subject, [frame.payload for frame in frames]
         records = b"".join(payloads) if len(payloads) > 1 else payloads[0]
         try:
-            self._reloader.put(stripe, records, self._marks.get(stripe))
+            self._reloader.put(stripe, records, self._live.get(stripe))
         except CorruptError as error:
             raise _corrupt_frame_error(reader, frames[0], error) from None
 
     def _load_value(self, reader: FrameReader, reloader: Reloader, frame: Frame) -> None:
-        marks = self._marks.get(frame.subject)
+        live = self._live.get(frame.subject)
         record = record_at(frame.payload, 0, False)
         if record and frame.first == 0 and record[-1] >= STREAMED_BYTES_MIN:
             parts = reader.value_parts(frame, *record[-2:])
-            reloader.put_parts(frame.subject, frame.payload, parts, marks)
+            reloader.put_parts(frame.subject, frame.payload, parts, live)
             for _ in parts:  # of a value that a newer file has replaced
                 pass
         elif value := self._value.add(frame):
-            reloader.put_value(frame.subject, *value, marks)
+            reloader.put_value(frame.subject, *value, live)
 
     def _load_objects(self, reader: FrameReader, reloader: Reloader, frame: Frame) -> None:
         stripe = frame.subject
@@ -203,7 +203,7 @@ class Loader:
         else:
             self._parts.setdefault(stripe, []).append(bytes(frame.payload))
             if frame.first:
-                newer = self._marks.get(stripe) or Marks()
+                newer = self._live.get(stripe) or LiveObjects()
                 self._fresh[stripe] = newer.with_older(frame.kind, self._parts.pop(stripe))
 
     def _create_regions(self, reader: FrameReader, frame: Frame) -> None:

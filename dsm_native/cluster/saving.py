@@ -63,7 +63,7 @@ class Saving(Residents):
     _timer: CheckpointTimer | None
     _save_lock: PerProcess[SaveLock]
     _detached: bool
-    _is_observer: bool
+    _is_visitor: bool
     _saves_without_owner = False  # whether a process that is not the owner takes checkpoints
     _reports_omissions = False  # whether the warning of `restore=True` is still to come
     _saver_pids: frozenset[int] = frozenset()  # this process and its ancestors, if their exits save
@@ -118,7 +118,7 @@ class Saving(Residents):
         """An owner saves for its clients, unless one of them has passed `restore=True`."""
         handle = self._handle
         if (
-            self._is_observer
+            self._is_visitor
             or cast("Any", self) is attached.own()
             or not schedule.has_schedule(handle)
         ):
@@ -182,7 +182,7 @@ class Saving(Residents):
     def _drain_caches(self, stops: bool) -> None:
         """If the cluster may end now, wait for the write-back values of other processes."""
         handle = self._handle
-        if handle.closed or self._is_observer or cast("Any", self) is attached.own():
+        if handle.closed or self._is_visitor or cast("Any", self) is attached.own():
             return
         with contextlib.suppress(DSMError, ImportError):  # a corrupt cluster must still close
             if not stops and header.has_owner(handle.descriptor):

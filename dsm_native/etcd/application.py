@@ -39,11 +39,11 @@ from dsm_native.etcd.gateway import Gateway
 from dsm_native.etcd.keyspace import application_prefix, revision_of
 from dsm_native.etcd.leases import Leases
 from dsm_native.etcd.lock import EtcdLock
-from dsm_native.etcd.marks import Marks
 from dsm_native.etcd.namesakes import note_in_etcd
 from dsm_native.etcd.near import NearRegion
 from dsm_native.etcd.queue import EtcdQueue, open_queue
 from dsm_native.etcd.queue_waits import QueueWatcher
+from dsm_native.etcd.receipts import Receipts
 from dsm_native.etcd.region import EtcdRegion
 from dsm_native.exceptions import ClosedError, UsageError
 from dsm_native.regions.region import Region
@@ -115,7 +115,7 @@ class Application:
         self._prefix = application_prefix(self.name)
         self._gateway = Gateway(members, timeout_s, access)
         self._process_leases = PerProcess(partial(Leases, self._gateway))
-        self._marks = PerProcess(partial(Marks, self._gateway, self._prefix))
+        self._receipts = PerProcess(partial(Receipts, self._gateway, self._prefix))
         self._shared = PerProcess(weakref.WeakValueDictionary[object, Any])
         self._sharing = PerProcess(threading.RLock)
         self._free_slots = PerProcess(list[str])  # see queue_store.py
@@ -242,8 +242,8 @@ class Application:
         return self.default.transact(function, retries=retries, timeout=timeout)
 
     def _commit(self, request: dict[str, Any], timeout: Duration | None = None) -> dict[str, Any]:
-        """Run an etcd transaction exactly once. See `Marks.commit`."""
-        reply = self._marks.get().commit(request, timeout)
+        """Run an etcd transaction exactly once. See `Receipts.commit`."""
+        reply = self._receipts.get().commit(request, timeout)
         if reply.get("succeeded"):
             self._observe(revision_of(reply), own=True)
         return reply
@@ -506,7 +506,7 @@ class Application:
             host, self._host = self._host, None
             self._replica_regions.clear()
         self._leases.close()
-        self._marks.get().close()
+        self._receipts.get().close()
         self._gateway.closed = True
         with self._sharing.get():
             shared = list(self._shared.get().values())
@@ -640,7 +640,7 @@ def _revoke_leases() -> None:
     for application in list(_applications.values()):
         holders.update(application._leases.list_other_holders())
         application._leases.revoke_held()
-        application._marks.get().close()
+        application._receipts.get().close()
     if holders:  # this comes last, because a logging handler may block or raise
         warn(
             "the exit has released the etcd locks and queue items of threads that are still "

@@ -372,7 +372,7 @@ class Follower:
     def _apply(self, events: Iterable[dict[str, Any]]) -> None:
         groups = itertools.groupby(events, lambda event: int(event["kv"]["mod_revision"]))
         for revision, group in groups:
-            # Marks and ticks have no second "/", and must not make readers wait.
+            # Receipts and ticks have no second "/", and must not make readers wait.
             changes = [event for event in group if from_base64(event["kv"]["key"]).count(b"/") > 1]
             if revision <= self.mark.applied:
                 continue  # a new watch repeats the applied revision

@@ -4,7 +4,7 @@
   or has lost its leader would otherwise answer after seven seconds or never.
 - A read is repeated at the next member until its deadline.
 - A write is repeated only if it was certainly not applied. A lost reply raises OutcomeUnknownError,
-  because a second attempt could overwrite a newer value. marks.py finds out the outcome.
+  because a second attempt could overwrite a newer value. receipts.py finds out the outcome.
 
 Each thread has its own connection. A forked child opens new ones.
 """

@@ -2,7 +2,7 @@
 
     shop/pages/…   a key of region "pages" of application "shop": its type byte and its bytes
     shop/tick      written to make the replicas advance to the current revision
-    shop/mark:…    the outcome of a client's latest write (marks.py)
+    shop/mark:…    the outcome of a client's latest write (receipts.py)
     shop/#…        counters and queues, which sort before the keys that hosts replicate
     dsm_native.id  random bytes that distinguish this etcd from another with the same settings
 
@@ -61,8 +61,8 @@ def object_prefix(application: bytes, kind: str, name: str) -> bytes:
     return application + f"#{kind}:{quote(name, safe='')}:".encode()
 
 
-def mark_key(application: bytes, name: str) -> str:
-    """Return the etcd key of a mark. Hosts watch it, so each marked write advances the replicas."""
+def receipt_key(application: bytes, name: str) -> str:
+    """Return the key of a receipt. Hosts watch it, so each write with one advances the replicas."""
     return to_base64(application + f"mark:{name}".encode())
 
 

@@ -160,7 +160,7 @@ class EtcdLock(Taken):
             return -error.version
         except StoreFullError:  # the caller revokes the lease, which undoes the put
             raise
-        except OutcomeUnknownError:  # without a mark, the key's lease identifies its holder
+        except OutcomeUnknownError:  # without a receipt, the key's lease identifies its holder
             pair = locks._find(self._address, self._request_timeout(request_deadline))
             if pair is None and seconds_left(request_deadline):
                 return self._attempt(lease, request_deadline)

@@ -397,7 +397,7 @@ class QueueStore:
         self._application._leases.defer(partial(self._release_if_held, claim))
 
     def _release_if_held(self, claim: Claim, timeout: float | None) -> None:
-        self._application._marks.get().cancel_unsettled(timeout)
+        self._application._receipts.get().cancel_unsettled(timeout)
         key, token = self._key(HOLDER + claim.slot), to_base64(claim.token)
         held = {"key": key, "target": "VALUE", "result": "EQUAL", "value": token}
         self.gateway.read(

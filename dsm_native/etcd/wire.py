@@ -1,7 +1,7 @@
 """Encodes HTTP/1.1 requests and reads their replies.
 
 `http.client` sends a request in two packets and parses headers as email. That costs as much as
-etcd's work for the mark of a write.
+etcd's work for the receipt of a write.
 """
 
 from __future__ import annotations

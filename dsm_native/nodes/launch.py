@@ -5,59 +5,23 @@ Nodes, guards and standbys get this process's environment, and its `sys.path` as
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sys
-from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Mapping
 from functools import cache
 from types import ModuleType, SimpleNamespace
 
 from dsm_native._base.startup import FIRST_DIRECTORY
 from dsm_native._base.threads import green, importing, sleep
-from dsm_native._base.validation import processors
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._typing import TYPE_CHECKING, Any
+from dsm_native.nodes.thread_limits import NUMBA, THREADS, compute_share
 from dsm_native.shipping import import_guard
 
 if TYPE_CHECKING:
     from subprocess import Popen
 
-# The variables that limit the threads of BLAS, OpenMP, NumExpr, polars, Rayon and OpenCV.
-THREADS = (
-    "OMP_NUM_THREADS",
-    "OPENBLAS_NUM_THREADS",
-    "MKL_NUM_THREADS",
-    "BLIS_NUM_THREADS",
-    "NUMEXPR_NUM_THREADS",
-    "POLARS_MAX_THREADS",
-    "RAYON_NUM_THREADS",
-    "OPENCV_FOR_THREADS_NUM",
-)
-NUMBA = "NUMBA_NUM_THREADS"  # Numba raises if this changes after its import
-# The start of a library's file name, its variable, and the functions that get and set its threads.
-_THREAD_CONTROLS = (
-    (
-        ("libopenblas", "libscipy_openblas"),
-        "OPENBLAS_NUM_THREADS",
-        [
-            (f"{start}openblas_get_num_threads{end}", f"{start}openblas_set_num_threads{end}")
-            for start in ("", "scipy_")
-            for end in ("", "64_")
-        ],
-    ),
-    (
-        ("libgomp", "libomp", "libiomp"),
-        "OMP_NUM_THREADS",
-        [("omp_get_max_threads", "omp_set_num_threads")],
-    ),
-    (("libmkl_rt",), "MKL_NUM_THREADS", [("MKL_Get_Max_Threads", "MKL_Set_Num_Threads")]),
-)
-_MODULE_CONTROLS = {
-    "numba": (NUMBA, "get_num_threads", "set_num_threads"),
-    "numexpr": ("NUMEXPR_NUM_THREADS", "get_num_threads", "set_num_threads"),
-}
 PACKAGE_PARENT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 
@@ -175,59 +139,12 @@ def environment(cluster: str, nodes: int, threads: int | None = None) -> dict[st
     Numeric libraries use `threads`, or else their own variables, or else their share of the CPUs.
     """
     return {
-        **dict.fromkeys([*THREADS, NUMBA], str(_share_of(nodes))),
+        **dict.fromkeys([*THREADS, NUMBA], str(compute_share(nodes))),
         **os.environ,
         **({} if threads is None else dict.fromkeys([*THREADS, NUMBA], str(threads))),
         "PYTHONPATH": python_path(module_path()),
         import_guard.WITHIN: ":".join([*import_guard.enclosing(), cluster]),
     }
-
-
-def _share_of(nodes: int) -> int:
-    return max(1, processors() // max(1, nodes))
-
-
-def limit_loaded_threads(nodes: int) -> None:
-    """In a fork, apply the limits of `environment`, also to libraries that are already loaded."""
-    share = _share_of(nodes)
-    unset = {*THREADS, *(() if "numba" in sys.modules else (NUMBA,))} - {*os.environ}
-    os.environ.update(dict.fromkeys(unset, str(share)))
-    with open("/proc/self/maps", "rb") as mappings:
-        lines = [line for line in mappings if b" r-xp " in line and b"/lib" in line]
-    for file in {os.fsdecode(line.split(maxsplit=5)[5].strip()) for line in lines}:
-        for marks, variable, functions in _THREAD_CONTROLS:
-            if os.path.basename(file).startswith(marks):
-                _lower_threads(file, functions, _limit_of(variable, nodes))
-
-
-def limit_imported_threads(nodes: int) -> None:
-    """In a forked worker, apply the limits that start threads or that hold for one thread."""
-    # Numba refuses a changed variable once its threads have started.
-    with contextlib.suppress(KeyError, AttributeError, RuntimeError):
-        sys.modules["numba"].config.reload_config()
-    for name, (variable, getter, setter) in _MODULE_CONTROLS.items():
-        module, limit = sys.modules.get(name), _limit_of(variable, nodes)
-        with contextlib.suppress(AttributeError, ValueError):  # it has no such threads
-            if module is not None and getattr(module, getter)() > limit:
-                getattr(module, setter)(limit)
-
-
-def _limit_of(variable: str, nodes: int) -> int:
-    """Return a library's limit. The program may have set the variable after the library read it."""
-    first = os.environ.get(variable, str(_share_of(nodes))).partition(",")[0].strip()
-    return int(first) if first.isdecimal() and int(first) else sys.maxsize
-
-
-def _lower_threads(file: str, functions: list[tuple[str, str]], count: int) -> None:
-    try:
-        import ctypes
-
-        library = ctypes.CDLL(file, os.RTLD_NOLOAD)
-    except (ImportError, OSError):
-        return
-    for getter, setter in functions:
-        if hasattr(library, getter) and library[getter]() > count:
-            library[setter](count)
 
 
 def python_path(path: list[str]) -> str:

@@ -1,9 +1,10 @@
 """Reaps the library's orphans in a program that is PID 1, as in a container without an init.
 
 Guards, nodes, actors and standbys can outlive their parents, and then become children of PID 1. A
-thread waits for those that have a mark (marks.py), each by its pid. It takes no exit status from
-the program's own children. It runs until the program exits, because a guard outlives its cluster.
-`threading` does not list it, because a program may wait for all threads after closing its clusters.
+thread waits for those that have a tag (process_tags.py), each by its pid. It takes no exit status
+from the program's own children. It runs until the program exits, because a guard outlives its
+cluster. `threading` does not list it, because a program may wait for all threads after closing its
+clusters.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from dsm_native._base.threads import start_native, unpatched
 from dsm_native._native import steady_time as time
 from dsm_native.nodes.capture import SHELL_NAME
 from dsm_native.nodes.launch import interpreter
-from dsm_native.nodes.marks import has_marks, read_mark
+from dsm_native.nodes.process_tags import has_tags, read_tag
 
 POLL_S = 0.25
 STATUS_S = 2.0  # for the thread that has started a node or an actor to read its exit status
@@ -75,10 +76,10 @@ def _is_adopted(pid: int) -> bool:
 
 
 def _is_ours(pid: int) -> bool:
-    if has_marks():
-        # In a default container, not even root can read the mark of another user's process.
+    if has_tags():
+        # In a default container, not even root can read the tag of another user's process.
         with contextlib.suppress(PermissionError):
-            return read_mark(pid) not in (None, read_mark(0))  # PID 1 may have inherited a mark
+            return read_tag(pid) not in (None, read_tag(0))  # PID 1 may have inherited a tag
     with open(f"/proc/{pid}/comm", "rb") as file:
         name = os.fsencode(os.path.basename(interpreter()))[:_NAME_BYTES]
         return _is_adopted(pid) and file.read().rstrip(b"\n") in (name, SHELL_NAME.encode())

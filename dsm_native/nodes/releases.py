@@ -24,9 +24,10 @@ from typing import Any
 
 from dsm_native._base.stale_segments import FOLDER, control_of, segment_of
 from dsm_native._native import steady_time as time
-from dsm_native.nodes.launch import NUMBA, THREADS, find_installation, python_path
+from dsm_native.nodes.launch import find_installation, python_path
 from dsm_native.nodes.lifetimes import RECOVER_FROM
 from dsm_native.nodes.preparation import NodeEnvironment
+from dsm_native.nodes.thread_limits import NUMBA, THREADS
 from dsm_native.shipping import import_guard
 
 RESERVED_S = 1.0  # how long a successor waits for the submitter that it was started for

@@ -14,7 +14,7 @@ from dsm_native._base.unit import F_OFD_SETLKW, file_lock
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.waiting import pidfd_open
 from dsm_native.nodes.launch import environment, interpreter, start_process
-from dsm_native.nodes.marks import write_mark
+from dsm_native.nodes.process_tags import write_tag
 
 if TYPE_CHECKING:
     import subprocess
@@ -51,5 +51,5 @@ def start_standby(
             [one for one in (control.fileno(), pidfd, file.fileno()) if one >= 0],
             has_session=True,
         )
-    write_mark(standby.pid)
+    write_tag(standby.pid)
     return standby

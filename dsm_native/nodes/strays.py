@@ -2,9 +2,9 @@
 
 `timeout` and build tools do that. A signal to the group misses them, and the kernel forgets their
 ancestry when a parent exits. A session for each worker would cut it off from the terminal. A worker
-therefore gives itself a mark (marks.py), which its descendants inherit.
+therefore gives itself a tag (process_tags.py), which its descendants inherit.
 
-The mark is all the state, so any process of the same user can kill the strays of exited workers.
+The tag is all the state, so any process of the same user can kill the strays of exited workers.
 A process is spared in every doubtful case, such as a reuse of its worker's pid.
 """
 
@@ -17,14 +17,14 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 
 from dsm_native._lifetime.proc import Stat
-from dsm_native.nodes.marks import read_mark, write_mark
+from dsm_native.nodes.process_tags import read_tag, write_tag
 
 _PF_EXITING, _PF_FORKNOEXEC = 0x4, 0x40  # flags in /proc/PID/stat
 
 
-def mark_descendants() -> None:
+def tag_descendants() -> None:
     """Make this process the worker of the subprocesses that it starts from now on."""
-    write_mark(0, os.getsid(0), os.getpid())
+    write_tag(0, os.getsid(0), os.getpid())
 
 
 def release_strays() -> list[int]:
@@ -33,7 +33,7 @@ def release_strays() -> list[int]:
     # Repeated, because a stray may fork during a search.
     while found := {pid for pid, worker in _find_strays() if worker == os.getpid()} - strays:
         for pid in found:
-            write_mark(pid)
+            write_tag(pid)
         strays |= found
     return sorted(strays)
 
@@ -62,7 +62,7 @@ def _find_strays() -> Iterator[tuple[int, int]]:
         return
     for pid in map(int, filter(str.isdecimal, entries)):
         try:
-            session, worker = read_mark(pid) or (0, 0)
+            session, worker = read_tag(pid) or (0, 0)
             if (
                 worker
                 and session == os.getsid(pid)
@@ -76,7 +76,7 @@ def _find_strays() -> Iterator[tuple[int, int]]:
 
 
 def _is_node(pid: int) -> bool:
-    """Return whether the process is a node. One that is starting still has its parent's mark."""
+    """Return whether the process is a node. One that is starting still has its parent's tag."""
     with open(f"/proc/{pid}/cmdline", "rb") as file:
         return b"\0-m\0dsm_native.node\0" in file.read() and not Stat(pid).flags & _PF_FORKNOEXEC
 

@@ -16,7 +16,7 @@ from dsm_native._base.threads import unpatched
 from dsm_native._native.forks import call_in_child
 from dsm_native.nodes.capture import is_captured
 from dsm_native.nodes.launch import interpreter
-from dsm_native.nodes.strays import kill_strays, mark_descendants, release_strays
+from dsm_native.nodes.strays import kill_strays, release_strays, tag_descendants
 from dsm_native.shipping.script import served
 
 GRACE_S, STALL_S = 0.5, 30.0  # see grace.py
@@ -26,7 +26,7 @@ _ends: list[int] = []
 
 def bind_subprocesses() -> None:
     """Make this process's exit kill its subprocesses, and kill those that a predecessor left."""
-    mark_descendants()
+    tag_descendants()
     kill_strays()
     if _ends or os.getpgrp() != os.getpid():
         return

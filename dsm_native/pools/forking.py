@@ -21,7 +21,7 @@ from dsm_native._base.log import warn
 from dsm_native._base.threads import green
 from dsm_native._native import upstream
 from dsm_native._native.waiting import pidfd_open
-from dsm_native.nodes import launch
+from dsm_native.nodes import thread_limits
 from dsm_native.nodes.template import Run, Template
 from dsm_native.pools import fork_hazards, open_files, workers
 from dsm_native.shipping import import_guard, libraries, script, script_globals, tensors
@@ -166,7 +166,7 @@ def _prepare(
     for supervisor in filter(None, (cluster._supervisor for cluster in clusters)):
         for worker in supervisor.workers:  # they are children of the owner
             worker.let_go()
-    launch.limit_loaded_threads(count)
+    thread_limits.limit_loaded_threads(count)
     for name in ("stdout", "stderr"):
         if isinstance(getattr(getattr(sys, name), "buffer", getattr(sys, name)), _IN_MEMORY):
             setattr(sys, name, getattr(sys, f"__{name}__"))  # the parent could not read it
@@ -180,7 +180,7 @@ def _prepare(
         if inherited := attached.find(cluster):  # this template replaces a killed one
             inherited._handle.close()
         os.environ[import_guard.WITHIN] = ":".join([*import_guard.enclosing(), cluster])
-        launch.limit_imported_threads(count)
+        thread_limits.limit_imported_threads(count)
         libraries.reseed_global_generators()
         script.adopt(sys.modules["__main__"])
         script_globals.serve(snapshot)

@@ -1,6 +1,6 @@
 """The process of an actor: it constructs the object and runs the queued calls, one at a time.
 
-The process attaches as an observer, so it does not keep the cluster alive. A thread ends it when
+The process attaches as a visitor, so it does not keep the cluster alive. A thread ends it when
 the cluster has stopped or its record is gone, even during a call.
 
 SIGTERM ends an idle actor at once. A busy one continues if the signal is part of its unit's stop,

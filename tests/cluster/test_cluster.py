@@ -227,12 +227,12 @@ def test_participant_table_has_a_limit(name, tmp_path):
         handles = [dsm.attach(name) for _ in range(1024)]
         with pytest.raises(dsm.LimitError, match="1024"):
             dsm.attach(name)
-        with visit(name) as observer:  # the commands of `dsm` use reserved slots
-            assert len(observer.stats()["participants"]) == 2 + 1024 + 1
-            assert observer.check().clean
-            assert observer.checkpoint(tmp_path).objects == 0
+        with visit(name) as visitor:  # the commands of `dsm` use reserved slots
+            assert len(visitor.stats()["participants"]) == 2 + 1024 + 1
+            assert visitor.check().clean
+            assert visitor.checkpoint(tmp_path).objects == 0
             with pytest.raises(dsm.LimitError, match="1024"):
-                observer.submit(int).result()
+                visitor.submit(int).result()
         handles.pop().close()
         again = dsm.attach(name)
         again["k"] = 1

@@ -125,7 +125,7 @@ def refuse(pid):
 def count_processes():
     return sum(map(str.isdigit, os.listdir("/proc")))
 
-orphans.read_mark = refuse
+orphans.read_tag = refuse
 with dsm.open("reaper", stripes=16):
     eventually(lambda: count_processes() > 1, "the guard starts")
 eventually(lambda: count_processes() == 1, "the guard is reaped")

@@ -17,7 +17,7 @@ from children import Child
 from processes import await_removal, environment, eventually, fresh_name, started
 
 import dsm_native as dsm
-from dsm_native.etcd import leases, lock, marks
+from dsm_native.etcd import leases, lock, receipts
 
 
 @pytest.fixture
@@ -44,8 +44,8 @@ def test_unreachable_etcd_is_reported():
 
 
 def test_a_lost_answer_is_an_unknown_outcome(monkeypatch):
-    """A change without a mark is sent once, a read until it has an answer."""
-    monkeypatch.setattr(marks, "_has_space_for_mark", lambda _: False)
+    """A change without a receipt is sent once, a read until it has an answer."""
+    monkeypatch.setattr(receipts, "_has_space_for_receipt", lambda _: False)
     asked = []
     with socket.create_server(("127.0.0.1", 0)) as server:
 

@@ -51,7 +51,7 @@ def test_no_lock_or_item_is_acquired_during_close(direct, closing, monkeypatch):
     lock, jobs = closing.lock("a"), closing.queue("jobs", acknowledge=True)
     jobs.put(1)
     with monkeypatch.context() as patches:
-        patches.setattr(closing._marks.get(), "close", acquire_both)
+        patches.setattr(closing._receipts.get(), "close", acquire_both)
         closing.close()
     assert (direct.lock("a").locked(), direct.queue("jobs").qsize()) == (False, 1)
 

@@ -12,11 +12,11 @@ from etcd_proxy import lose_reply, lose_request
 from processes import eventually
 
 import dsm_native as dsm
-from dsm_native.etcd import marks
+from dsm_native.etcd import receipts
 from dsm_native.etcd.keyspace import prefix_range
 
 
-def list_marks(shop):
+def list_receipts(shop):
     return shop._gateway.read("/v3/kv/range", prefix_range(shop._prefix + b"mark:")).get("kvs", [])
 
 
@@ -92,7 +92,7 @@ def test_write_with_a_lost_reply_does_not_undo_a_later_one(proxy, proxied, direc
     assert direct["a"] == "later"
 
 
-def test_put_is_applied_once_if_it_is_duplicated_or_its_mark_is_gone(direct, monkeypatch):
+def test_put_is_applied_once_if_it_is_duplicated_or_its_receipt_is_gone(direct, monkeypatch):
     gateway, region = direct._gateway, direct.default
     region["a"], change = 1, gateway.change
     change("/v3/kv/deleterange", prefix_range(direct._prefix + b"mark:"))
@@ -170,7 +170,7 @@ def test_late_request_fails_when_its_condition_holds_again(proxy, proxied, direc
         proxied.default.put("a", 2, if_version=0)
     del direct["a"]
     held[0]()
-    proxied.close()  # deletes the mark, which was also absent when the request was sent
+    proxied.close()  # deletes the receipt, which was also absent when the request was sent
     assert b"lease not found" in held[0]()[1]
     assert "a" not in direct
 
@@ -189,8 +189,11 @@ def test_largest_transactions_commit(proxy, proxied, direct, reads, writes):
 
 
 @pytest.mark.parametrize("fault", [lose_request, lose_reply])
-def test_acquire_without_a_mark_finds_out_its_outcome(proxy, proxied, direct, monkeypatch, fault):
-    monkeypatch.setattr(marks, "_has_space_for_mark", lambda _: False)  # as for a restricted user
+def test_acquire_without_a_receipt_finds_out_its_outcome(
+    proxy, proxied, direct, monkeypatch, fault
+):
+    # As for a restricted user.
+    monkeypatch.setattr(receipts, "_has_space_for_receipt", lambda _: False)
     proxy.faults.append(fault)
     with proxied.lock("till"):
         assert direct.lock("till").locked()
@@ -224,7 +227,7 @@ def test_interrupted_take_does_not_keep_the_item(proxy, proxied, monkeypatch, ap
     jobs.put("job")
     proxy.faults.append(lose_reply if applied else held.append)
     with monkeypatch.context() as patch:
-        patch.setattr(proxied._marks.get(), "_settle", interrupt)
+        patch.setattr(proxied._receipts.get(), "_settle", interrupt)
         with pytest.raises(KeyboardInterrupt):
             jobs.take()
     assert jobs.qsize() == 1
@@ -233,20 +236,20 @@ def test_interrupted_take_does_not_keep_the_item(proxy, proxied, monkeypatch, ap
     assert jobs.get_nowait() == "job"
 
 
-def test_marks_are_reused_expire_and_end_with_the_application(proxied, direct):
+def test_receipts_are_reused_expire_and_end_with_the_application(proxied, direct):
     for key in range(10):
         with ThreadPoolExecutor(1) as thread:
             thread.submit(proxied.default.add, key).result()
-    (mark,) = list_marks(direct)
-    direct._gateway.read("/v3/lease/revoke", {"ID": mark["lease"]})
+    (receipt,) = list_receipts(direct)
+    direct._gateway.read("/v3/lease/revoke", {"ID": receipt["lease"]})
     assert proxied.default.add(0) == 2
     proxied.close()
-    assert list_marks(direct) == []
+    assert list_receipts(direct) == []
 
 
-def test_forked_child_has_its_own_mark(direct):
+def test_forked_child_has_its_own_receipt(direct):
     direct.default.add("n")
-    with Child(lambda send: send((direct.default.add("n"), len(list_marks(direct))))) as child:
+    with Child(lambda send: send((direct.default.add("n"), len(list_receipts(direct))))) as child:
         assert child.receive() == (2, 2)
 
 

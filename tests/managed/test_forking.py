@@ -238,8 +238,8 @@ THREADS = """
 import os
 os.environ.pop("OPENBLAS_NUM_THREADS", None), os.environ.pop("OMP_NUM_THREADS", None)
 import numpy, threadpoolctl, dsm_native as dsm
-from dsm_native.nodes import launch
-launch.processors = lambda: 1
+from dsm_native.nodes import thread_limits
+thread_limits.processors = lambda: 1
 with dsm.Pool(1, start_method="fork") as pool:
     print({one["num_threads"] for one in pool.apply(threadpoolctl.threadpool_info)})
 """

@@ -295,7 +295,7 @@ def test_child_that_a_stray_forks_during_its_release_is_released_too(monkeypatch
         patch.setattr(
             strays, "_find_strays", lambda: [(n, os.getpid()) for n in next(searches, ())]
         )
-        patch.setattr(strays, "write_mark", released.append)
+        patch.setattr(strays, "write_tag", released.append)
         assert strays.release_strays() == released == [10, 11]
 
 

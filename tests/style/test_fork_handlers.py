@@ -26,7 +26,7 @@ HANDLERS = {
         "_frozen/drafts.py",
         "_native/cluster/members.pyx",
         "_native/primitives/event_loops.py",
-        "_native/tasks/worker_channel.pyx",
+        "_native/tasks/wakeup.pxi",
         "arrays/file_server.py",
         "arrays/references.py",
         "dashboard/server.py",

@@ -189,7 +189,7 @@ cdef class Reloader:
         raise_for(status, call, "restore")
 
     def put(self, uint64_t stripe, payload, marks=None):
-        """Load the records of verified OBJECTS payloads that the `Marks` admit."""
+        """Load the records of verified OBJECTS payloads that the `LiveObjects` admit."""
         cdef Call call = Call(self.handle)
         cdef dsm_reload reload
         cdef dsm_status status

@@ -503,10 +503,6 @@ cdef class TransactionView:
     def __setitem__(self, key, value):
         self.access_of(key, True).encode(value, self.allow_pickle)
 
-    def _written_bytes(self, key):
-        """Return the encoded size of the value that was written under a key."""
-        return self.access_of(key).raw.value.length
-
     def delete(self, key):
         """Remove a key when the transaction commits.
 

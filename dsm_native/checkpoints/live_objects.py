@@ -10,20 +10,20 @@ from dsm_native.checkpoints.frames import LIVE
 from dsm_native.exceptions import CorruptError
 
 
-class Marks(NamedTuple):
+class LiveObjects(NamedTuple):
     """Sorted tables of the versions and key hashes that newer files list for one stripe."""
 
     live: bytearray | None = None  # None admits every object that is not gone
     gone: bytearray | None = None
 
-    def with_older(self, kind: int, payloads: list[bytes]) -> Marks:
+    def with_older(self, kind: int, payloads: list[bytes]) -> LiveObjects:
         """Add the LIVE or GONE frames of the next older file."""
         if self.live is not None:
             return self
         table = sorted_marks(payloads if kind == LIVE else [bytes(self.gone or b""), *payloads])
         if table is None:
             raise CorruptError("the list of live or deleted objects is truncated")
-        return Marks(table, self.gone) if kind == LIVE else Marks(None, table)
+        return LiveObjects(table, self.gone) if kind == LIVE else LiveObjects(None, table)
 
     def admits(self, version: int, key_hash: int) -> bool:
         """Return whether an object of an older file is restored."""
