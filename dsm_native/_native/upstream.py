@@ -92,8 +92,6 @@ SYMBOLS = {
     "loguru:logger._options": "Workers use their own sinks.",
     "tqdm.std:TqdmDefaultWriteLock().locks": "tqdm's lock is pickled as tqdm does it.",
     "torch._utils:ExceptionWrapper": "A batch that cannot be pickled ends the loader's worker.",
-    "torch.storage:UntypedStorage._share_fd_cpu_": "Moving a tensor logs no warning.",
-    "torch.storage:UntypedStorage._share_filename_cpu_": "Moving a tensor logs no warning.",
     "torch:UntypedStorage._get_shared_fd": "Passing a shared tensor raises UsageError.",
     "torch:UntypedStorage._share_filename_cpu_": "Passing a shared tensor raises UsageError.",
     "torch:UntypedStorage._new_shared_fd_cpu": "Passing a shared tensor raises UsageError.",
@@ -569,24 +567,6 @@ def open_storage(location: int | tuple[Any, ...], size: int) -> Any:
     if isinstance(location, int):
         return storages._new_shared_fd_cpu(location, size)
     return storages._new_shared_filename_cpu(*location)
-
-
-def call_before_storage_moves(callback: Callable[[Any], None]) -> None:
-    """Have PyTorch call `callback(storage)` before it moves a storage to its own shared memory."""
-    from functools import wraps
-
-    def wrap(original: Any) -> Any:
-        @wraps(original)
-        def move(storage: Any, *args: Any, **kwargs: Any) -> Any:
-            callback(storage)
-            return original(storage, *args, **kwargs)
-
-        return move
-
-    if has_all("torch.storage:"):
-        storages = sys.modules["torch.storage"].UntypedStorage
-        storages._share_fd_cpu_ = wrap(storages._share_fd_cpu_)
-        storages._share_filename_cpu_ = wrap(storages._share_filename_cpu_)
 
 
 def wrap_loader_error(worker: int) -> Any:

@@ -27,7 +27,7 @@ from dsm_native.arrays.memory_files import (
     reducers,
 )
 from dsm_native.arrays.references import Inheritance, describe_extent, inherit_extent, open_extent
-from dsm_native.arrays.tensor_copies import is_on_shared_array, warn_of_shared_gradient, watch_moves
+from dsm_native.arrays.tensor_reducers import is_on_shared_array, warn_of_shared_gradient
 from dsm_native.exceptions import UsageError
 
 # A `reducer_override`, which returns NotImplemented for the objects that it leaves alone.
@@ -266,7 +266,6 @@ def _warn_if_named(value: Any, address: int) -> None:
 def extend_process_start() -> None:
     """Let spawned processes inherit the views among their arguments, as forked ones do."""
     upstream.wrap_process_pickling(_dump_process)
-    watch_moves()  # every process comes here before it has its first view
 
 
 def _dump_process(dump: Any, value: Any, file: Any, protocol: int | None = None) -> None:

@@ -148,34 +148,21 @@ def test_call_warns_if_it_copies_a_ctypes_object_on_a_shared_array(create, caplo
                 assert ("copy of a c_double" in caplog.text) == (value is shared)
 
 
-MOVES = """
-import logging, multiprocessing, numpy as np, dsm_native as dsm
-from dsm_native._base import log
-{}
-import torch
-logging.getLogger("dsm_native").addFilter(lambda record: print(record.msg[:13], end=""))
-ends = multiprocessing.Pipe()
-def share_module(tensor):
-    torch.nn.ParameterList([tensor]).share_memory()
-def send(tensor):
-    ends[0].send(tensor)
-    ends[1].recv()
-for move in torch.Tensor.share_memory_, share_module, send:
-    log._reported.clear()
-    frozen = dsm.freeze(torch.from_numpy(np.ones(10_000)))
-    for tensor in torch.ones(1), frozen, *(torch.from_numpy(dsm.zeros(1)) for _ in range(2)):
-        move(tensor)
-        assert tensor.is_shared()
-        print(end=".")
-"""
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("first", ["import torch", "dsm.zeros(1)"])
-def test_one_warning_if_pytorch_moves_tensors_out_of_shared_arrays(first):
+def test_share_and_freeze_add_no_finder_and_patch_nothing_in_pytorch():
     pytest.importorskip("torch")
-    ended = run(MOVES.format(first))
-    assert ended.stdout == "..PyTorch moves.." * 3, ended.stderr
+    ended = run("""
+import sys, dsm_native as dsm
+finders = sys.meta_path.copy()
+dsm.zeros(1), dsm.freeze([*range(10_000)])
+assert sys.meta_path == finders
+import torch
+dsm.freeze(torch.ones(1))
+methods = vars(torch.UntypedStorage).values()
+homes = [getattr(method, "__globals__", {}).get("__name__") for method in methods]
+assert "torch.storage" in homes and "dsm_native" not in str(homes), homes
+""")
+    assert ended.returncode == 0, ended.stderr
 
 
 @pytest.mark.parametrize("create", [dsm.Pool, mp.Pool])

@@ -152,7 +152,8 @@ cdef bytes pickle_value(object value, list buffers, object override, bint is_res
     table.update(dispatch_table)
     table.update(reducers)
     if "torch" in sys.modules:
-        guard = getattr(sys.modules.get("dsm_native.arrays.tensor_copies"), "guard_reducers", None)
+        module = sys.modules.get("dsm_native.arrays.tensor_reducers")
+        guard = getattr(module, "guard_reducers", None)
         if guard is not None:
             guard(table, is_result)
     if override is None:

@@ -1,7 +1,7 @@
 """Guards the tensors on shared arrays against the reducers that PyTorch gives `multiprocessing`.
 
-Those reducers and `share_memory_()` move a storage to PyTorch's own shared memory. Later writes to
-any view of that storage then miss the array. Any thread may call these functions.
+Those reducers move a storage to PyTorch's own shared memory. Later writes to any view of that
+storage then miss the array. Only our own picklers are guarded. Any thread may call these functions.
 """
 
 from __future__ import annotations
@@ -10,48 +10,21 @@ import io
 import pickle
 import sys
 from functools import partial
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 
 from dsm_native._base.log import warn
-from dsm_native._native import upstream
 from dsm_native._typing import Any
 from dsm_native.arrays.memory_files import Extent, by_address, find_extent
-
-
-def watch_moves() -> None:
-    """Have the first such move log a warning, even if PyTorch is imported later. Call this once."""
-    if "torch.storage" in sys.modules:
-        _patch_storages()
-    else:
-        sys.meta_path.insert(0, _StorageFinder)
-
-
-def _patch_storages(_module: object = None) -> None:
-    upstream.call_before_storage_moves(_warn_of_move)
-
-
-class _StorageFinder:
-    """An import finder that patches `torch.storage` as it loads."""
-
-    @staticmethod
-    def find_spec(name: str, path: Any = None, _target: Any = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path) if name == "torch.storage" else None
-        if spec is None or not isinstance(spec.loader, SourceFileLoader):
-            return None  # another kind of loader may serve many modules
-        upstream.patch_after_load(spec.loader, _patch_storages)
-        return spec
 
 
 def guard_reducers(table: dict[type, Any], is_result: bool) -> None:
     """Change a dispatch table so that it copies such tensors in a result.
 
-    A queue must still move them, because the sender may read the receiver's writes in its tensor.
-    An empty slice has nothing to write to, so it is always copied.
+    A queue must still move them, because the sender may read the receiver's writes in its tensor,
+    so it logs a warning. An empty slice has nothing to write to, so it is always copied.
     """
     torch: Any = sys.modules["torch"]
     if by_address and (storage := getattr(torch, "UntypedStorage", None)) in table:
-        if is_result:
-            table[storage] = partial(_copy_storage, table[storage])
+        table[storage] = partial(_copy_storage if is_result else _move_storage, table[storage])
         for kind in torch.Tensor, torch.nn.Parameter:
             if kind in table:
                 table[kind] = partial(_copy_tensor, table[kind], is_result)
@@ -90,14 +63,15 @@ def _find_storage(storage: Any) -> Extent | None:
         return None
 
 
-def _warn_of_move(storage: Any) -> None:
-    if by_address and is_on_shared_array(storage):
+def _move_storage(reduce: Any, storage: Any) -> Any:
+    if is_on_shared_array(storage):
         warn(
-            "PyTorch moves a tensor out of an array of share() or zeros() to share or send it, so "
-            "later writes to the tensor do not reach that array; omit share_memory(), send "
-            "tensor.clone(), or pass the array as an argument of a task or a Process",
+            "PyTorch moves a tensor out of an array of share() or zeros() to send it, so later "
+            "writes to the tensor do not reach that array; send tensor.clone(), or pass the array "
+            "as an argument of a task or a Process",
             once="moved tensor",
         )
+    return reduce(storage)
 
 
 def _copy_storage(reduce: Any, storage: Any) -> Any:
