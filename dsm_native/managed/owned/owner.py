@@ -33,7 +33,7 @@ from dsm_native.exceptions import (
     StoreFullError,
 )
 from dsm_native.managed.lists import ListProxy
-from dsm_native.managed.owned import keeping, stalemate
+from dsm_native.managed.owned import descriptors, stalemate
 from dsm_native.managed.owned.bundles import Bundles, build_bundles
 from dsm_native.managed.proxy import Proxy, managed_region, new_number
 from dsm_native.regions.region import DirectRegion
@@ -140,9 +140,9 @@ class Owner:
 
     # ---- the context of `entries.pack` -----------------------------------------------------------
 
-    def list_reducers(self, tickets: list[keeping.Ticket] | None = None) -> dict[type, Any]:
+    def list_reducers(self, tickets: list[descriptors.Ticket] | None = None) -> dict[type, Any]:
         """Return the reducer that hands descriptors over. `tickets` collects single-use ones."""
-        return keeping.list_reducers(self.cluster_name, self.number, tickets)
+        return descriptors.list_reducers(self.cluster_name, self.number, tickets)
 
     def publish(self, values: list[Any]) -> None:
         """Let the nodes of the program's other clusters find the script's classes in the values."""
@@ -180,7 +180,7 @@ class Owner:
         """Make all calls and waits fail, and delete the objects."""
         _running.get().discard(self.number)
         self.region.delete(self.number)
-        keeping.stop(self.number)
+        descriptors.stop(self.number)
         objects = ListProxy._at(self.region, -self.number)
         for kind, identity in objects:
             # Its creation may have failed, or a stopped process may hold a lock.

@@ -1,8 +1,8 @@
 """A process that holds the descriptors in a manager's values, so that their senders may exit.
 
-    python -I -S keeper.py LISTENING_DESCRIPTOR CONTROL_SEGMENT
+    python -I -S descriptor_server.py LISTENING_DESCRIPTOR CONTROL_SEGMENT
 
-A connection carries one request, which is a letter and a ticket's name, and one reply. The keeper
+A connection carries one request, which is a letter and a ticket's name, and one reply. The server
 serves only its own user. It exits on request, or when the cluster's control segment is gone.
 """
 

@@ -1,7 +1,7 @@
-"""Hands the descriptors in a manager's values to its keeper (keeper.py), and retrieves them.
+"""Hands the descriptors in a manager's values to its descriptor server, and retrieves them.
 
 The standard reducers offer a descriptor once, and only while its sender lives. A stored value can
-be read many times. The first process that stores a descriptor starts the keeper.
+be read many times. The first process that stores a descriptor starts the server.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from posix import urandom
 from typing import Any, NamedTuple
 
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native.managed.owned import keeper
+from dsm_native.managed.owned import descriptor_server as server
 from dsm_native.nodes.launch import interpreter, require_interpreter
 
 SHARER_DESCRIPTORS = 6  # both ends of a connection, their duplicates, the result, the next accept
@@ -37,20 +37,20 @@ class Ticket(NamedTuple):
 
 
 def _build_address(manager: int) -> str:
-    return f"\0dsm_native.keeper{manager}"
+    return f"\0dsm_native.descriptors{manager}"
 
 
 def _ask(manager: int, request: bytes, descriptors: list[int]) -> list[int]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         connection.settimeout(None)
         connection.connect(_build_address(manager))
-        if not keeper.is_same_user(connection):
+        if not server.is_same_user(connection):
             raise PermissionError("cannot pass a descriptor through the manager of another user")
         socket.send_fds(connection, [request], descriptors)
         reply, received, flags, _ = socket.recv_fds(connection, 1, 1)
     if not reply:
         raise BrokenPipeError("cannot pass a descriptor through the manager: it has shut down")
-    if reply != keeper.DONE or flags & socket.MSG_CTRUNC:
+    if reply != server.DONE or flags & socket.MSG_CTRUNC:
         raise OSError(
             errno.EMFILE,
             "cannot pass a descriptor through the manager: too many open files; raise `ulimit -n`",
@@ -58,7 +58,7 @@ def _ask(manager: int, request: bytes, descriptors: list[int]) -> list[int]:
     return received
 
 
-def _start_keeper(cluster_name: str, manager: int) -> None:
+def _start_server(cluster_name: str, manager: int) -> None:
     require_interpreter("pass a descriptor through the manager")
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         try:
@@ -70,7 +70,7 @@ def _start_keeper(cluster_name: str, manager: int) -> None:
         listener.listen()
         control, null = f"{FOLDER}/{control_of(cluster_name)}", subprocess.DEVNULL
         subprocess.run(
-            [interpreter(), "-I", "-S", keeper.__file__, str(listener.fileno()), control],
+            [interpreter(), "-I", "-S", server.__file__, str(listener.fileno()), control],
             stdin=null, stdout=null, stderr=null,
             pass_fds=[listener.fileno()], start_new_session=True, check=True,
         )  # fmt: skip
@@ -90,13 +90,13 @@ def list_reducers(cluster_name: str, manager: int, tickets: list[Ticket] | None)
         name = urandom(16)
         while True:
             try:
-                _ask(manager, keeper.STORE + name, [descriptor])
+                _ask(manager, server.STORE + name, [descriptor])
                 break
             except ConnectionRefusedError:
-                _start_keeper(cluster_name, manager)
+                _start_server(cluster_name, manager)
         if tickets is None:
-            return Ticket(manager, keeper.COPY + name)
-        tickets.append(Ticket(manager, keeper.TAKE + name))
+            return Ticket(manager, server.COPY + name)
+        tickets.append(Ticket(manager, server.TAKE + name))
         return tickets[-1]
 
     def reduce_offer(offer: resource_sharer.DupFd) -> tuple[Any, ...]:
@@ -119,6 +119,6 @@ def _rebuild_connection(ticket: Ticket, readable: bool, writable: bool) -> Conne
 
 
 def stop(manager: int) -> None:
-    """End the manager's keeper, if it has one."""
+    """End the manager's descriptor server, if it has one."""
     with contextlib.suppress(OSError):
-        _ask(manager, keeper.STOP, [])
+        _ask(manager, server.STOP, [])
