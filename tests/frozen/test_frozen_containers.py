@@ -284,6 +284,8 @@ def test_views_suit_other_code():
     assert np.array(table["rows"]).sum() == 10
     assert json.dumps(table, default=dsm.thaw) == '{"rows": [[1, 2], [3, 4]]}'
     assert dsm.FrozenDict[str, int].__args__ == (str, int)
+    for part in (table.keys(), table.values(), table.items()):
+        assert type(part)[int].__origin__ is type(part)
     assert len(repr(dsm.freeze([["x" * 999] * 999] * 999))) < 500
     match table:
         case {"rows": [[first, _], *_]}:

@@ -213,6 +213,10 @@ cdef class _DictPart:
         if self.view is None:
             attach_part(self, state[1]["_mapping"], kind)
 
+    @classmethod
+    def __class_getitem__(cls, parameters):
+        return GenericAlias(cls, parameters)
+
     @property
     def mapping(self):
         return self.view
