@@ -31,7 +31,7 @@ README = ROOT / "README.md"
 PAGES = {path.relative_to(ROOT).as_posix(): path for path in [README, *ROOT.glob("docs/**/*.md")]}
 METRIC = ("docs/reference/metrics.md", "Counter")  # there it is the metric, not the named counter
 TARGETS = "benches/targets.md"
-README_LINES_MAX = 200
+README_LINES_MAX = 220
 ETCD_ADDRESS = "etcd://127.0.0.1:2379"  # as the pages write it; the tests start their own
 
 

@@ -1,18 +1,23 @@
 """Complete programs that use a pool: _programs PROGRAM PEER METHOD SCALE WORKERS.
 
-Each generates its input and prints a checksum of its result. The two peers run the same code,
-except for the import of the pool and one call of `freeze` in `classify_points`.
+Each prints a checksum of its result. The two peers run the same code, except for the import of the
+pool, one call of `freeze` in `classify_points`, and the file that `price_orders` opens. That
+program reads the folder that `PROGRAM_DATA` names, and the others generate their input.
 """
 
 import importlib
+import os
+import pickle
 import sys
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 model: Any = None
+catalog: Any = None
 
 
 def set_model(value: Any) -> None:
@@ -75,7 +80,35 @@ def solve_equations(create_pool: Callable[..., Any], scale: float, ours: bool) -
         return sum(pool.map(solve_oscillator, np.linspace(1, 3, int(100 * scale))))
 
 
+def set_catalog(value: Any) -> None:
+    global catalog
+    catalog = value
+
+
+def price_order(order: np.ndarray) -> int:
+    products = (catalog[f"product {number}"] for number in order.tolist())
+    return sum(product["cents"] for product in products if sum(product["stock"]))
+
+
+def price_orders(create_pool: Callable[..., Any], scale: float, ours: bool) -> float:
+    source = Path(os.environ["PROGRAM_DATA"], "catalog.pickle")
+
+    def load() -> Any:
+        return pickle.loads(source.read_bytes())
+
+    if ours:
+        from dsm_native import open_frozen
+
+        products = open_frozen(source.with_suffix(".frozen"), build=load, sources=[source])
+    else:
+        products = load()
+    orders = np.random.default_rng(1).integers(len(products), size=(int(5000 * scale), 20))
+    with create_pool(set_catalog, (products,)) as pool:
+        return sum(pool.map(price_order, orders))
+
+
 PROGRAMS = {
+    "catalog": (price_orders, "numpy"),
     "model": (classify_points, "sklearn.neighbors"),
     "images": (filter_images, "scipy.ndimage"),
     "groups": (transform_groups, "pandas"),

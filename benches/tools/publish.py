@@ -84,7 +84,8 @@ def format_headlines(result: dict, _: dict) -> str:
         (
             "Copying 512 MB to shared memory with `dsm.share`",
             f"{show('large_share')} the time of `SharedMemory` "
-            f"(after an idle period: {show('idle_memory_share')})",
+            f"(without huge pages: {show('small_pages_share')}; "
+            f"after an idle period: {show('idle_memory_share')})",
         ),
     ]
     host = result["machine"]
@@ -95,7 +96,7 @@ def format_headlines(result: dict, _: dict) -> str:
 
 
 def format_program_ratios(result: dict, _: dict) -> str:
-    """Return the README's table of whole programs, and its chart."""
+    """Return the README's table of whole programs."""
     columns = [
         (method, quantity) for method in libraries.METHODS for quantity in ("time", "memory")
     ]
@@ -104,10 +105,7 @@ def format_program_ratios(result: dict, _: dict) -> str:
         for name, label in libraries.PROGRAMS.items()
     ]
     heading = (f'{quantity.capitalize()}, "{method}"' for method, quantity in columns)
-    text = format_table(("Whole program", *heading), lines)
-    if "worker_curves" in result["raw"]:
-        text += f"\n![Time and peak memory against the number of workers]({WORKERS_CHART})\n"
-    return text
+    return format_table(("Whole program", *heading), lines)
 
 
 def format_costs(seconds: float, peak_mb: float) -> str:
@@ -293,6 +291,7 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "comparisons": format_comparisons,
     "missing": format_missing,
     "targets": format_targets,
+    "first_program": partial(format_part, "programs.readme"),
     "saving": partial(format_part, "recovery.saving"),
     "frozen": partial(format_part, "frozen.pools"),
     "frozen_peers": partial(format_part, "frozen.peers"),
