@@ -10,13 +10,13 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-from _io import open  # noqa: A004 - tests replace the built-in name
 
 import psutil
 
 from dsm_native._base import stale_segments
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._lifetime import header
+from dsm_native._lifetime.proc import list_mappings
 from dsm_native._native import steady_time as time
 
 POLL_S = 0.02
@@ -34,10 +34,8 @@ def node_processes(name: str) -> list[psutil.Process]:
 
 
 def _maps_file(pid: int, path: str) -> bool:
-    endings = (f" {path}\n", f" {path} (deleted)\n")
     try:
-        with open(f"/proc/{pid}/maps", errors="replace") as maps:
-            return any(line.endswith(endings) for line in maps)
+        return any(one.path in (path, f"{path} (deleted)") for one in list_mappings(path, pid))
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return False
 

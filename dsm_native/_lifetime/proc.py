@@ -44,3 +44,21 @@ def read_start(pid: int) -> int | None:
 def list_numbers(entry: str = "") -> list[int]:
     """Return the pids in /proc, or the ids in a folder below it such as "self/fd"."""
     return [int(name) for name in listdir(f"/proc/{entry}") if name.isdecimal()]
+
+
+class MapEntry:
+    """One mapping of a process. `path` is empty for anonymous memory."""
+
+    def __init__(self, line: str) -> None:
+        bounds, self.access, offset, self.device, inode, *path = line.split(maxsplit=5)
+        self.start, end = (int(bound, 16) for bound in bounds.split("-"))
+        self.size, self.offset, self.inode = end - self.start, int(offset, 16), int(inode)
+        self.path = "".join(path).removesuffix("\n")
+
+
+def list_mappings(part: str, pid: int | str = "self") -> list[MapEntry]:
+    """Return the mappings whose line in /proc contains `part`. Raises OSError."""
+    wanted = os.fsencode(part)
+    # The process may be above its limit, and the default buffer needs a mapping from Python 3.14.
+    with open(f"/proc/{pid}/maps", "rb", buffering=4096) as lines:
+        return [MapEntry(os.fsdecode(line)) for line in lines if wanted in line]

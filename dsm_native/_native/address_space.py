@@ -10,6 +10,8 @@ import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Iterator
 
+from dsm_native._lifetime.proc import list_mappings
+
 MIB = 1 << 20
 PROGRAM_BYTES = 64 * MIB  # allowed for what an attaching process maps besides the segments
 SPARE_BYTES = 2 * MIB  # enough for a worker above its limit to receive tasks and report errors
@@ -70,14 +72,9 @@ def explain_refusal(subject: str, needed_bytes: int) -> str:
 
 def _count_shared_bytes() -> int:
     """Return the size of this process's mappings of segments."""
-    total = 0
-    # The process may be above its limit, and the default buffer needs a mapping from Python 3.14.
-    with contextlib.suppress(OSError), open("/proc/self/maps", "rb", buffering=4096) as lines:
-        for line in lines:
-            if b" /dev/shm/" in line:
-                start, end = line.split(b" ", 1)[0].split(b"-")
-                total += int(end, 16) - int(start, 16)
-    return total
+    with contextlib.suppress(OSError):
+        return sum(one.size for one in list_mappings(" /dev/shm/"))
+    return 0
 
 
 @contextlib.contextmanager

@@ -14,8 +14,8 @@ import os
 import sys
 import weakref
 
+from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._base.retention import poll_hidden
-from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native.arrays.files import OwnedDescriptor, are_descriptors_hidden
 from dsm_native._native.forks import call_in_child
 from dsm_native._typing import Any
@@ -91,35 +91,25 @@ def _open_file(path: str, length: int, pid: int, source: int | bytes) -> MemoryF
     file: MemoryFile | None = get_live(files, path)
     if file is not None and file.descriptor.is_open():
         return file
-    if path.startswith(DISK_PREFIX):
-        return _open_disk_file(path, length, pid, source)
+    is_on_disk = path.startswith(DISK_PREFIX)
+
+    def is_expected(link: str) -> bool:
+        if is_on_disk:
+            return path.startswith(identify_disk_file(link))
+        return os.readlink(link) == path
+
     if isinstance(source, bytes):
         from dsm_native.arrays.file_server import request_file
 
         descriptor = request_file(source, path)
-    elif call_system("readlink", os.readlink, link := f"/proc/{pid}/fd/{source}") == path:
-        opened = call_system("open", os.open, link, os.O_RDWR)
-        descriptor = OwnedDescriptor(move_above_streams(opened))
+        if not is_expected(f"/proc/self/fd/{descriptor.number}"):
+            raise FileNotFoundError(path)
     else:
-        raise FileNotFoundError(path)
-    if os.readlink(f"/proc/self/fd/{descriptor.number}") != path:  # the number was just reused
-        raise FileNotFoundError(path)
-    return MemoryFile(descriptor, length)
-
-
-def _open_disk_file(path: str, length: int, pid: int, source: int | bytes) -> DiskFile:
-    if isinstance(source, bytes):
-        from dsm_native.arrays.file_server import request_file
-
-        descriptor = request_file(source, path)
-    elif path.startswith(identify_disk_file(link := f"/proc/{pid}/fd/{source}")):
-        opened = call_system("open", os.open, link, os.O_RDONLY)
-        descriptor = OwnedDescriptor(move_above_streams(opened))
-    else:
-        raise FileNotFoundError(path)
-    if not path.startswith(identify_disk_file(descriptor.number)):  # the number was just reused
-        raise FileNotFoundError(path)
-    return DiskFile(descriptor, length, path)
+        link, flags = f"/proc/{pid}/fd/{source}", os.O_RDONLY if is_on_disk else os.O_RDWR
+        if (number := call_system("open", reopen_descriptor, link, flags, is_expected)) is None:
+            raise FileNotFoundError(path)
+        descriptor = OwnedDescriptor(number)
+    return DiskFile(descriptor, length, path) if is_on_disk else MemoryFile(descriptor, length)
 
 
 def _retain_mapping(key: tuple[str, int], extent: Extent) -> None:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from _io import open  # noqa: A004 - tests replace the built-in name
 
 import psutil
 
 from dsm_native._base import stale_segments
+from dsm_native._lifetime.proc import list_mappings
 from dsm_native._native import steady_time as time
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import DSMError
@@ -85,8 +85,7 @@ def _parse_clusters(text: str) -> set[str]:
 
 def _find_mapped_clusters(pid: int) -> set[str]:
     try:
-        with open(f"/proc/{pid}/maps", errors="replace") as maps:
-            return _parse_clusters(maps.read())
+        return _parse_clusters(" ".join(one.path for one in list_mappings("dsm-", pid)))
     except OSError:
         return set()
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from _io import open  # noqa: A004 - tests replace the built-in name
 
 from dsm_native._base.validation import processors
+from dsm_native._lifetime.proc import list_mappings
 
 # The variables that limit the threads of BLAS, OpenMP, NumExpr, polars, Rayon and OpenCV.
 THREADS = (
@@ -55,9 +55,7 @@ def limit_loaded_threads(nodes: int) -> None:
     share = compute_share(nodes)
     unset = {*THREADS, *(() if "numba" in sys.modules else (NUMBA,))} - {*os.environ}
     os.environ.update(dict.fromkeys(unset, str(share)))
-    with open("/proc/self/maps", "rb") as mappings:
-        lines = [line for line in mappings if b" r-xp " in line and b"/lib" in line]
-    for file in {os.fsdecode(line.split(maxsplit=5)[5].strip()) for line in lines}:
+    for file in {one.path for one in list_mappings(" r-xp ")}:
         for prefixes, variable, functions in _THREAD_CONTROLS:
             if os.path.basename(file).startswith(prefixes):
                 _lower_threads(file, functions, _limit_of(variable, nodes))

@@ -39,7 +39,6 @@ from dsm_native.scale.encoding import (
 )
 from dsm_native.scale.engines import Engine, engine_of
 from dsm_native.scale.host import run
-from dsm_native.scale.late_changes import watch_initializer
 from dsm_native.scale.local_handles import Inbox, warn_of_foreign
 from dsm_native.scale.messages import ATOMS, Chunk, Code, Reply, decode_outcome
 from dsm_native.scale.script_classes import add_script_classes
@@ -116,10 +115,8 @@ class HostsExecutor(futures.Executor):
         self._engine = engine_of(client)
         self._settings = pickle_for_host((cluster, options, retries, task_timeout))
         self._needs, self._initializer = Needs(self._engine), None
-        self._check_initializer: Callable[[], None] | None = None  # until the first call
         if initializer is not None:  # each executor runs it, as its effects may have been undone
             self._initializer = self._needs.encode_code((initializer, initargs), has_own_copy=True)
-            self._check_initializer = watch_initializer(initializer, initargs)
         self._broadcasts, self._last_function = Broadcasts(), LastFunction()
         self._inbox: Callable[[], Inbox | None] = lambda: None  # a weak reference
         # The futures of chunks and of single calls, with the objects that they keep alive.
@@ -157,7 +154,6 @@ class HostsExecutor(futures.Executor):
         return self._broadcasts.add(Needs(self._engine).publish(value))
 
     def _submit(self, host: Any, fn: Any, args: Any, kwargs: Any) -> futures.Future[Any]:
-        self._warn_of_late_change()
         future = _HostFuture(self._engine)
         with self._lock:  # from now on, `shutdown` waits for this future before it stops `_reader`
             self._check_open()
@@ -176,11 +172,6 @@ class HostsExecutor(futures.Executor):
         future.chunk = chunk
         chunk.add_done_callback(lambda _: self._schedule_finish(future, chunk))
         return future
-
-    def _warn_of_late_change(self) -> None:
-        check, self._check_initializer = self._check_initializer, None
-        if check is not None:
-            check()
 
     def _check_open(self) -> None:
         if self._is_shut_down:
@@ -280,7 +271,6 @@ class HostsExecutor(futures.Executor):
         """
         engine, needs = self._engine, Needs(self._engine, self._needs)
         self._check_open()
-        self._warn_of_late_change()
         if buffersize is not None:
             buffersize = check_count("buffersize", buffersize, 1, 1 << 30)
         function = self._encode_mapped(fn, needs, buffersize)  # the input may change it

@@ -22,6 +22,7 @@ from posix import urandom
 from typing import Any, NoReturn
 
 from dsm_native import attached
+from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.retention import get_retained, retain
 from dsm_native._base.threads import Thread
@@ -151,10 +152,11 @@ def _open_copy(cluster: attached.ClusterLike, key: str) -> OwnedDescriptor | Non
             numbers = os.listdir(folder)
         for number in reversed(numbers):
             with contextlib.suppress(*_UNREADABLE):
-                if name in os.readlink(link := f"{folder}/{number}"):
-                    file = OwnedDescriptor(os.open(link, os.O_RDONLY))
-                    if name in os.readlink(f"/proc/self/fd/{file.number}"):  # or it was reused
-                        return file
+                opened = reopen_descriptor(
+                    f"{folder}/{number}", os.O_RDONLY, lambda link: name in os.readlink(link)
+                )
+                if opened is not None:
+                    return OwnedDescriptor(opened)
     return None
 
 

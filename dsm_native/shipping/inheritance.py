@@ -15,6 +15,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._native import upstream
 from dsm_native.exceptions import UsageError
 
@@ -43,9 +44,10 @@ class Descriptor:
         self._inode = os.fstat(descriptor).st_ino
 
     def detach(self) -> int:
-        opened = os.open(self._path, self._flags)
-        if os.fstat(opened).st_ino != self._inode:
-            os.close(opened)
+        opened = reopen_descriptor(
+            self._path, self._flags, lambda link: os.stat(link).st_ino == self._inode
+        )
+        if opened is None:
             raise UsageError(
                 f"cannot open {self._path} on a node: the sender has closed it; keep the object "
                 "alive until its tasks have finished"

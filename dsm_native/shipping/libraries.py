@@ -56,26 +56,29 @@ def _rebuild_tqdm_lock(named_lock: Any) -> Any:
 
 def list_compiled_functions() -> list[Any]:
     """Return the functions of Numba that have machine code, which their pickles lack."""
-    if "numba" not in sys.modules:
-        return []
-    objects = [*gc.get_objects(), *vars(sys.modules["__main__"]).values()]
-    kinds = dict(zip(map(id, map(type, objects)), map(type, objects), strict=True))
     attributes = {
-        address: _COMPILED[kind.__name__]
-        for address, kind in kinds.items()
-        if kind.__name__ in _COMPILED and kind.__module__.startswith("numba.")
+        id(kind): (kind, attribute)
+        for module, name, attribute in _COMPILED
+        if (kind := getattr(sys.modules.get(module), name, None))
     }
-    functions = [one for one in objects if id(type(one)) in attributes]
-    return [one for one in functions if getattr(one, attributes[id(type(one))], None)]
+    if not attributes:
+        return []
+    # Each instance refers to its class. The collector omits the objects of `gc.freeze`.
+    found = gc.get_referrers(*(kind for kind, _ in attributes.values()))
+    return [
+        one
+        for one in (*found, *vars(sys.modules["__main__"]).values())
+        if id(type(one)) in attributes and getattr(one, attributes[id(type(one))][1], None)
+    ]
 
 
-# The attribute that is empty until a function is compiled, by the name of its class.
-_COMPILED = {
-    "CPUDispatcher": "signatures",
-    "DUFunc": "types",
-    "GUFunc": "types",
-    "CFunc": "address",
-}
+# A class with its module, and the attribute that is empty until a function is compiled.
+_COMPILED = (
+    ("numba.core.registry", "CPUDispatcher", "signatures"),
+    ("numba.np.ufunc.dufunc", "DUFunc", "types"),
+    ("numba.np.ufunc.gufunc", "GUFunc", "types"),
+    ("numba.core.ccallback", "CFunc", "address"),
+)
 _ABSENT = object()
 _WITH_GLOBAL_GENERATOR = ("random", "numpy.random")
 _GENERATORS = {

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER
+from dsm_native._lifetime.proc import list_mappings
 from dsm_native._native import upstream
 from dsm_native.arrays import memory_files
 from dsm_native.exceptions import UsageError
@@ -29,7 +30,7 @@ from dsm_native.shipping import tensors
 from dsm_native.shipping.sharing import list_within
 
 _MREMAP_MAYMOVE = 1
-_SHARED, _READ_ONLY = b"-s ", b" r--"  # within the permissions of a mapping
+_SHARED, _READ_ONLY = "-s ", " r--"  # within the permissions of a mapping
 _NUMBERS = frozenset("?cbBhHiIlLqQnNfdP")  # the formats that `memoryview.cast` accepts
 _NATIVE_ORDER = "@=<" if sys.byteorder == "little" else "@=>"
 _ARROW_CLASSES = ("Array", "Buffer", "ChunkedArray", "RecordBatch", "Table")
@@ -69,22 +70,20 @@ class _Reduced(NamedTuple):
         return self.reduction
 
 
-def _list_mappings(kind: bytes = _SHARED) -> list[Mapping]:
+def _list_mappings(kind: str = _SHARED) -> list[Mapping]:
     """Return this process's mappings of one kind. Adjacent parts of one file are joined."""
     found: list[Mapping] = []
-    with open("/proc/self/maps", "rb") as file:
-        lines = [os.fsdecode(line).rstrip("\n") for line in file if kind in line[:40]]
-    for line in lines:
-        bounds, access, offset, device, inode, path = (*line.split(maxsplit=5), "")[:6]
-        if path.startswith(memory_files.PATH_PREFIX):  # shared_views.py passes these
+    for one in list_mappings(kind):
+        # shared_views.py passes our own memory files.
+        if kind.strip() not in one.access or one.path.startswith(memory_files.PATH_PREFIX):
             continue
-        start, end = (int(bound, 16) for bound in bounds.split("-"))
-        span = Span(device, int(inode), int(offset, 16), end - start, "w" in access)
+        start = one.start
+        span = Span(one.device, one.inode, one.offset, one.size, "w" in one.access)
         if found and found[-1].address + found[-1].span.size == start:
             last = found[-1].span
             if span == last._replace(offset=last.offset + last.size, size=span.size):
                 start, span = found.pop().address, last._replace(size=last.size + span.size)
-        found.append(Mapping(start, span, path))
+        found.append(Mapping(start, span, one.path))
     return found
 
 

@@ -21,7 +21,7 @@ import sys
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Iterator
 from importlib.machinery import ModuleSpec, PathFinder
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType
 from typing import Any, NewType
 from weakref import WeakKeyDictionary
 
@@ -46,7 +46,6 @@ from dsm_native.shipping import (
     inheritance,
     libraries,
     namespaces,
-    removed_modules,
     script,
     symbols,
     tensors,
@@ -376,10 +375,7 @@ class _Pickler(_DefinitionPickler):
 
     def _reduce_by_value(self, value: Any) -> Any:
         text_files.refuse_temporary_file(value)
-        reduced = super().reducer_override(value)
-        if reduced is not NotImplemented or type(value) is ModuleType:
-            removed_modules.warn_if_removed(value, is_pickled_by_value)
-        return reduced
+        return super().reducer_override(value)
 
 
 # A node also binds definitions of `__main__` to their names (definitions.py).

@@ -12,9 +12,9 @@ import functools
 import os
 import re
 import sys
-from _io import open  # noqa: A004 - tests replace the built-in name
 from typing import Any
 
+from dsm_native._lifetime.proc import list_mappings
 from dsm_native._native import upstream
 from dsm_native.exceptions import UsageError
 from dsm_native.shipping.import_guard import find_ancestors
@@ -39,8 +39,7 @@ def maps_received_tensors() -> bool:
     """Return whether a forked child could write to a tensor that tasks must get as a copy."""
     if "torch" not in sys.modules:
         return False
-    with open("/proc/self/maps", errors="replace") as mappings:
-        return not all(map(is_shared_on_purpose, mappings))
+    return not all(is_shared_on_purpose(one.path) for one in list_mappings("/torch_"))
 
 
 def find_borrowed_storage(value: Any) -> Any:

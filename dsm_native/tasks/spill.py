@@ -29,6 +29,7 @@ from posix import (
 )
 from typing import Any
 
+from dsm_native._base.descriptors import reopen_descriptor
 from dsm_native._native.tasks.payload import checksum
 from dsm_native.exceptions import CorruptError
 
@@ -115,15 +116,15 @@ class SpillFile:
 
     def _open(self) -> Any:
         pid, descriptor, inode, name = self.address
-        path = name or f"/proc/{pid}/fd/{descriptor}"
-        # The number may belong to another file by now, which must not even be opened.
-        if stat(path).st_ino == inode:
-            file = open(path, "r+b", buffering=0)  # noqa: SIM115
-            info = os.fstat(file.fileno())
-            if info.st_ino == inode and (name or not info.st_nlink):
-                return file
-            file.close()
-        raise FileNotFoundError(f"process {pid} has closed its temporary file")
+
+        def is_expected(link: str) -> bool:
+            info = stat(link)
+            return info.st_ino == inode and bool(name or not info.st_nlink)
+
+        number = reopen_descriptor(name or f"/proc/{pid}/fd/{descriptor}", os.O_RDWR, is_expected)
+        if number is None:
+            raise FileNotFoundError(f"process {pid} has closed its temporary file")
+        return open(number, "r+b", buffering=0)
 
     def write(self, parts: list[Any]) -> int:
         """Append the buffers as one record and return its offset. Raises OSError."""

@@ -250,9 +250,9 @@ def test_only_a_lossy_conversion_logs_a_warning(caplog, monkeypatch):
 
 
 SCRIPT = """
-import logging, multiprocessing, os, signal, sys, threading, time, dsm_native as dsm
+import concurrent.futures, multiprocessing, os, sys, dsm_native as dsm
 from dsm_native import mp
-out, table = dsm.zeros(4), dsm.zeros(4)
+out, table, flags = dsm.zeros(4), dsm.zeros(4), dsm.share([False])
 table[:] = 5
 
 def fill(index):
@@ -261,6 +261,9 @@ def fill(index):
 def read(index):
     return out[index]
 
+def read_flag(index):
+    return flags[index]
+
 def adopt(array):
     global out
     out = array
@@ -268,50 +271,29 @@ def adopt(array):
 def measure(index):
     return len(out) + table[index]
 
-def write_late(name):
-    sys.modules["dsm_native.arrays.reimported"]._Budget.next_at = float("inf")
+def write_and_fail(name):
     globals()[name][0] = 0
     raise ValueError
-
-def expect_no_thread():
-    assert threading.active_count() == 1
-    for thread in set(os.listdir("/proc/self/task")) - set([str(os.getpid())]):
-        with open("/proc/self/task/%s/status" % thread) as file:
-            assert int(file.read().split("SigBlk:")[1].split()[0], 16) >> signal.SIGTERM - 1 & 1
-
-def join_after_warning():
-    logged = threading.Event()
-    logging.lastResort.flush = logged.set
-    out[0] = 1
-    logged.wait()
-    for thread in set(threading.enumerate()) - set([threading.current_thread()]):
-        thread.join()
-
-def wait_for_parent():
-    logging.lastResort.flush = lambda: os._exit(0)
-    while not out[0]:
-        time.sleep(0.01)
 
 if __name__ == "__main__":
     spawn, standard = mp.get_context("spawn"), multiprocessing.get_context("spawn")
     {}
 """
 PROGRAMS = {
-    "standard pool": "with multiprocessing.get_context('spawn').Pool(1) as p: p.map(fill, [1, 2])",
+    "standard executor": "with concurrent.futures.ProcessPoolExecutor(1, standard) as p: "
+    "p.submit(fill, 1)",
     "pool": "with mp.get_context('forkserver').Pool(1) as p: p.map(fill, [1, 2])",
     "reader": "with mp.get_context('spawn').Pool(1) as p: out[:] = 1; p.map(read, [1, 2])",
+    "reader of a copy": "with spawn.Pool(1) as p: flags[0] = True; p.map(read_flag, [0])",
+    "spawned process": "spawn.Process(target=fill, args=[1]).start()",
     "process": "mp.get_context('forkserver').Process(target=fill, args=[1]).start()",
     "node": "import job\n    with dsm.Cluster(1) as cluster: cluster.map(job.fill, [1, 2])",
     "older pool": "with dsm.Pool(1) as p: import job; p.map(job.fill, [1, 2])",
-    "standard reader": "with standard.Pool(1) as p: out[:] = 1; p.map(read, [1])",
-    "late zero": "with spawn.Pool(1) as p: p.apply_async(write_late, ['out']).wait()",
-    "late change": "with standard.Pool(1) as p: p.apply_async(write_late, ['table']).wait()",
-    "endless process": "spawn.Process(target=wait_for_parent).start(); out[0] = 1",
-    "joining process": "spawn.Process(target=join_after_warning).start()",
+    "standard reader": "p = standard.Pool(1); out[:] = 1; p.map(read, [1]); p.close(); p.join()",
+    "zero": "with spawn.Pool(1) as p: p.apply_async(write_and_fail, ['out']).wait()",
+    "change": "with spawn.Pool(1) as p: p.apply_async(write_and_fail, ['table']).wait()",
     "preloaded": "import job; os.chdir(sys.path[0]); c = multiprocessing.get_context('forkserver');"
     "c.set_forkserver_preload(['job']); c.Process(target=job.fill, args=[1]).start()",
-    "correct without threads": "os.environ['OPENBLAS_NUM_THREADS'] = '1'; "
-    "spawn.Process(target=expect_no_thread).start()",
     "correct table": "with spawn.Pool(1) as p: p.map(measure, [1, 2])",
     "correct": "with mp.get_context('spawn').Pool(1, adopt, [out]) as p: p.map(fill, [1, 2])",
 }

@@ -180,31 +180,12 @@ def test_initializers_and_timeouts(pool):
         assert prepared.submit(os.getenv, "PREPARED").result() == "yes"
 
 
-@pytest.mark.parametrize(
-    ("change", "count"),
-    [
-        ("rows.append(1)", 1),
-        ("box.array[-1] = 1", 1),
-        ("RATE = 2", 1),
-        ("load(rows, box)", 0),
-        ("box.pool = box.other = prepared; box.size", 0),
-    ],
-)
-def test_initializer_that_changes_before_the_first_call_warns_once(pool, caplog, change, count):
-    script = {"__name__": "__main__", "rows": [], "RATE": 1}
-    exec("def load(*values):\n global STATE; STATE = values, RATE\nclass Box: pass", script)
-    box = script["box"] = script["Box"]()
-    box.array, box.cycle, box.pool = np.zeros(100), box, None
-    script["load"].__qualname__ = name = os.urandom(8).hex()
-    with pool.executor(initializer=script["load"], initargs=(script["rows"], box)) as prepared:
-        type(box).size = functools.cached_property(id)  # Python 3.11 cannot pickle it
-        type(box).size.__set_name__(type(box), "size")
-        script["prepared"] = prepared
-        exec(change, script)
-        assert prepared.submit(eval("lambda: STATE[0][0]", script)).result() == []
-        script["rows"].append(2)  # no executor sends this
-        assert list(prepared.map(abs, [-1])) == [1]
-    assert sum(name in message for message in caplog.messages) == count
+def test_hosts_get_the_initializer_as_it_was_when_the_executor_was_created(pool):
+    script = {"__name__": "__main__"}
+    exec("def load(rows):\n global ROWS; ROWS = rows", script)
+    with pool.executor(initializer=script["load"], initargs=(rows := [],)) as prepared:
+        rows.append(1)
+        assert prepared.submit(eval("lambda: ROWS", script)).result() == []
 
 
 def test_chunks_that_each_copy_the_state_of_the_callable_warn(pool, caplog, monkeypatch):

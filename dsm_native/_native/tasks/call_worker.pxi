@@ -148,7 +148,6 @@ cdef class WorkerEnd(QueueEnd):
         reimported = modules.get("dsm_native.arrays.reimported")  # the call may have imported it
         if reimported is not None and not upstream.is_being_imported(reimported.__spec__):
             reimported.check_function(original)
-            reimported.check_before_result()
         return self.reply(success, value)
 
     cdef list run_chunk(self, int mode, function, items):
