@@ -71,7 +71,7 @@ void checkpoint_sink_read(checkpoint_sink *self, const dsm_frames *frames) {
 
 static void require(fixture *by, dsm_status status, const char *what) {
   if (status != DSM_OK)
-    fprintf(stderr, "%s: %s: %s: %s\n", fixture_story, what, dsm_status_name(status),
+    fprintf(stderr, "%s: %s: %s: %s\n", fixture_scenario, what, dsm_status_name(status),
             by->call.fault.what ? by->call.fault.what : "?");
   fixture_require(status == DSM_OK, what);
 }

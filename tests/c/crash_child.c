@@ -87,12 +87,13 @@ bool crash_child_killed(pid_t child) {
 
 void crash_child_describe(unsigned second) {
   const char *point = death->point[0] ? death->point : "its end";
-  size_t story_length = strlen(fixture_story);
-  char *end = fixture_story + story_length;
+  size_t scenario_length = strlen(fixture_scenario);
+  char *end = fixture_scenario + scenario_length;
   if (second)
-    snprintf(end, sizeof fixture_story - story_length, ", then at point %u, %s", second, point);
+    snprintf(end, sizeof fixture_scenario - scenario_length, ", then at point %u, %s", second,
+             point);
   else
-    snprintf(end, sizeof fixture_story - story_length, ", %s", point);
+    snprintf(end, sizeof fixture_scenario - scenario_length, ", %s", point);
 }
 
 void crash_child_require_nothing_left(const char *cluster) {

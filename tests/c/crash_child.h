@@ -22,7 +22,7 @@ uint64_t crash_child_dies(pid_t child);
 /* Waits for the child. True if it was killed, false if it finished. Any other exit fails the
  * test. */
 bool crash_child_killed(pid_t child);
-/* Appends the last child's crash point to fixture_story. `second` is its number if it was a
+/* Appends the last child's crash point to fixture_scenario. `second` is its number if it was a
  * successor. */
 void crash_child_describe(unsigned second);
 /* Requires that no segment of the cluster or its arrays still exists. */

@@ -15,20 +15,20 @@
 
 #define CALL_WAIT_MS 20000u
 
-char fixture_story[256] = "-";
+char fixture_scenario[256] = "-";
 
 static void must(dsm_status status, const fixture *self, const char *what) {
   if (status == DSM_OK) return;
   const dsm_fault *fault = &self->call.fault;
-  fprintf(stderr, "%s: %s: %s (%s, node %d, stripe %d, %#" PRIx64 " %#" PRIx64 ")\n", fixture_story,
-          what, dsm_status_name(status), fault->what ? fault->what : "-", fault->node,
-          (int)fault->stripe, fault->left, fault->right);
+  fprintf(stderr, "%s: %s: %s (%s, node %d, stripe %d, %#" PRIx64 " %#" PRIx64 ")\n",
+          fixture_scenario, what, dsm_status_name(status), fault->what ? fault->what : "-",
+          fault->node, (int)fault->stripe, fault->left, fault->right);
   exit(1);
 }
 
 void fixture_require(bool holds, const char *what) {
   if (holds) return;
-  fprintf(stderr, "%s: does not hold: %s\n", fixture_story, what);
+  fprintf(stderr, "%s: does not hold: %s\n", fixture_scenario, what);
   exit(1);
 }
 
@@ -199,7 +199,7 @@ void fixture_check_replicas(fixture *self, uint64_t number) {
 
 static void on_fault(void *context, const dsm_fault *problem) {
   (void)context;
-  fprintf(stderr, "%s: %s, node %d, stripe %d, %#" PRIx64 " %#" PRIx64 "\n", fixture_story,
+  fprintf(stderr, "%s: %s, node %d, stripe %d, %#" PRIx64 " %#" PRIx64 "\n", fixture_scenario,
           problem->what, problem->node, (int)problem->stripe, problem->left, problem->right);
 }
 

@@ -2,7 +2,7 @@
  *
  * Values are self-describing patterns (pattern_holds), so a mix of two values is always detected.
  * In the simulated world, a fixture remembers its process. On the Linux kernel, it uses the current
- * process. A failed check prints fixture_story and ends the test.
+ * process. A failed check prints fixture_scenario and ends the test.
  */
 #ifndef DSM_TESTS_FIXTURE_H
 #define DSM_TESTS_FIXTURE_H
@@ -25,7 +25,7 @@ typedef struct fixture_shape {
 } fixture_shape;
 
 /* A description of the current case, for messages. */
-extern char fixture_story[256];
+extern char fixture_scenario[256];
 void fixture_require(bool holds, const char *what);
 
 /* Creates the cluster and opens the region "main" with its replication. Ends the test if not OK. */

@@ -70,9 +70,9 @@ void dsm_sim_truncate(const char *name);
 bool dsm_sim_backed(const dsm_os_segment *segment, uint64_t offset);
 
 /* Takes a snapshot of the whole world, which can be restored any number of times. */
-typedef struct dsm_sim_picture dsm_sim_picture;
-dsm_sim_picture *dsm_sim_picture_take(void);
-void dsm_sim_picture_restore(const dsm_sim_picture *picture);
-void dsm_sim_picture_free(dsm_sim_picture *picture);
+typedef struct dsm_sim_snapshot dsm_sim_snapshot;
+dsm_sim_snapshot *dsm_sim_snapshot_take(void);
+void dsm_sim_snapshot_restore(const dsm_sim_snapshot *snapshot);
+void dsm_sim_snapshot_free(dsm_sim_snapshot *snapshot);
 
 #endif

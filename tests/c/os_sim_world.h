@@ -13,7 +13,7 @@
 #define SIM_NAME_BYTES 128u
 #define SIM_IDLE_CALLS_MAX 1000000u /* limit on a process's waits and yields in one turn */
 
-/* A slot keeps its reserved addresses until the world ends, so that pictures stay valid. */
+/* A slot keeps its reserved addresses until the world ends, so that snapshots stay valid. */
 typedef struct sim_segment {
   uint8_t *base;   /* reserved addresses; NULL: slot never used */
   uint8_t *backed; /* one byte per page: 1 if it may be touched */

@@ -1,12 +1,12 @@
 /* A process that repairs diverged replicas is killed with SIGKILL at each planned crash point and
- * each atomic store (divergence_story.h). The default run takes a sample of the points.
+ * each atomic store (divergence_scenario.h). The default run takes a sample of the points.
  */
 #define _GNU_SOURCE
 #include <unistd.h>
 
 #include "check_main.h"
 #include "crash_child.h"
-#include "divergence_story.h"
+#include "divergence_scenario.h"
 #include "leaks_ignored.h"
 
 static char cluster_name[32];
@@ -16,7 +16,7 @@ static void act(void *kind, fixture *self) {
 }
 
 static bool try_death(const replica_kind *kind, unsigned at) {
-  snprintf(fixture_story, sizeof fixture_story, "%s, kill at point %u", kind->name, at);
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%s, kill at point %u", kind->name, at);
   fixture_shape shape = {cluster_name, 3, 2, 2, 4u << 20};
   fixture owner = fixture_create(&shape);
   divergence_create(kind, &owner);

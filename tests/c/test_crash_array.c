@@ -4,7 +4,7 @@
 #include <unistd.h>
 
 #include "../../csrc/array/array_session.h"
-#include "array_story.h"
+#include "array_scenario.h"
 #include "check_main.h"
 #include "crash_child.h"
 #include "leaks_ignored.h"
@@ -15,23 +15,23 @@ static char cluster_name[32];
 static unsigned deaths;
 
 static void act(void *context, fixture *self) {
-  array_story_act(context, self);
+  array_scenario_act(context, self);
 }
 
-static void try_story(array_story *story) {
+static void try_scenario(array_scenario *scenario) {
   fixture_shape shape = {cluster_name, NODES, 3, 2, 1ull << 20};
   fixture owner = fixture_create(&shape);
   bool killed = true;
   unsigned stride = rounds_all() ? 1 : 3;
   for (unsigned at = 1; killed; at += stride) {
-    snprintf(fixture_story, sizeof fixture_story, "%s, kill at point %u", array_story_name(story),
-             at);
-    array_story_begin(story, &owner);
-    killed = crash_child_killed(crash_child_start(at, cluster_name, act, story));
+    snprintf(fixture_scenario, sizeof fixture_scenario, "%s, kill at point %u",
+             array_scenario_name(scenario), at);
+    array_scenario_begin(scenario, &owner);
+    killed = crash_child_killed(crash_child_start(at, cluster_name, act, scenario));
     deaths += killed;
     if (at % 2) fixture_retire_dead(&owner);
-    array_story_verify(story, &owner, false);
-    array_story_end(&owner);
+    array_scenario_verify(scenario, &owner, false);
+    array_scenario_end(&owner);
     fixture_retire_dead(&owner);
   }
   dsm_cluster_unlink_own(owner.cluster);
@@ -53,8 +53,8 @@ static void try_block_between_recoveries(void) {
   fixture owner = fixture_create(&shape);
   dsm_array array;
   uint64_t pages;
-  array_story_begin(&(array_story){.what = DEED_WRITE, .replicas = 2, .undo = true}, &owner);
-  fixture_require(array_story_open(&owner, &array), "the array exists");
+  array_scenario_begin(&(array_scenario){.what = DEED_WRITE, .replicas = 2, .undo = true}, &owner);
+  fixture_require(array_scenario_open(&owner, &array), "the array exists");
   uint8_t *first = dsm_array_data(&array, 0);
   bool killed = true;
   for (unsigned at = 1; killed; at++) {
@@ -69,16 +69,16 @@ static void try_block_between_recoveries(void) {
   }
   CHECK(crash_child_deaths("tile.released") == array.geometry.tile_count);
   dsm_array_close(&array);
-  array_story_end(&owner);
+  array_scenario_end(&owner);
   dsm_cluster_unlink_own(owner.cluster);
   fixture_close(&owner, true);
 }
 
 int main(void) {
-  array_story story;
+  array_scenario scenario;
   snprintf(cluster_name, sizeof cluster_name, "ctest.array.%d", (int)getpid());
   try_block_between_recoveries();
-  for (unsigned i = 0; array_story_take(i, &story); i++) try_story(&story);
+  for (unsigned i = 0; array_scenario_take(i, &scenario); i++) try_scenario(&scenario);
   CHECK(deaths > 100);
   printf("%u deaths\n", deaths);
   return check_result("crash_array");

@@ -7,7 +7,7 @@
 
 #include "check_main.h"
 #include "crash_child.h"
-#include "array_repair_story.h"
+#include "array_repair_scenario.h"
 #include "leaks_ignored.h"
 
 #define REPLICAS 2u
@@ -30,7 +30,7 @@ static void hurt_file(const trial *self, fixture *by) {
   uint32_t entry;
   uint64_t number;
   dsm_os_segment file;
-  array_repair_story_find(by, &entry, &number);
+  array_repair_scenario_find(by, &entry, &number);
   dsm_array_segment_name(name, by->call.space, number, self->copy);
   fixture_require(dsm_os_segment_open(name, &file) == DSM_OK, "the file is there");
   if (self->how == HURT_UNLINKED) dsm_os_segment_unlink(name);
@@ -41,21 +41,21 @@ static void hurt_file(const trial *self, fixture *by) {
 static void repair(void *context, fixture *self) {
   (void)context;
   dsm_array array;
-  if (array_repair_story_open(self, &array) == DSM_OK) dsm_array_close(&array);
+  if (array_repair_scenario_open(self, &array) == DSM_OK) dsm_array_close(&array);
 }
 
 static void write_after(void *context, fixture *self) {
   repair(context, self);
-  array_repair_story_write(self, AFTER);
+  array_repair_scenario_write(self, AFTER);
 }
 
 static bool try_death(trial *self, unsigned at) {
   static const char *const hurts[] = {"unlinked", "header"};
-  snprintf(fixture_story, sizeof fixture_story, "%s copy %u, undo %d, kill at point %u",
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%s copy %u, undo %d, kill at point %u",
            hurts[self->how], self->copy, self->undo, at);
   fixture_shape shape = {cluster_name, 3, REPLICAS, 2, 1ull << 20};
   fixture owner = fixture_create(&shape);
-  fixture_require(array_repair_story_make(&owner, REPLICAS, self->undo) == DSM_OK,
+  fixture_require(array_repair_scenario_make(&owner, REPLICAS, self->undo) == DSM_OK,
                   "the array is made");
   hurt_file(self, &owner);
   bool killed = crash_child_killed(crash_child_start(at, cluster_name, repair, self));
@@ -69,14 +69,14 @@ static bool try_death(trial *self, unsigned at) {
   }
   fixture_retire_dead(&owner);
   repair(self, &owner);
-  uint64_t value = array_repair_story_shown(&owner);
+  uint64_t value = array_repair_scenario_shown(&owner);
   bool torn = wrote && !self->undo && value == 0; /* the user would call accept() */
-  fixture_require(value == STORY_BEFORE || (wrote && value == AFTER) || torn,
+  fixture_require(value == SCENARIO_BEFORE || (wrote && value == AFTER) || torn,
                   "nothing is lost that was acknowledged");
   if (!torn) {
-    array_repair_story_write(&owner, RESCUE);
-    fixture_require(array_repair_story_shown(&owner) == RESCUE, "the survivor's block is there");
-    array_repair_story_require_sound(&owner);
+    array_repair_scenario_write(&owner, RESCUE);
+    fixture_require(array_repair_scenario_shown(&owner) == RESCUE, "the survivor's block is there");
+    array_repair_scenario_require_sound(&owner);
   }
   dsm_cluster_unlink_own(owner.cluster);
   fixture_close(&owner, true);

@@ -1,12 +1,12 @@
 /* Kills a real process with SIGKILL at each crash point while it adds one node and removes another.
  * In every second run, its successor is killed too. The parent must reach the result that
- * balance_story.h describes. */
+ * balance_scenario.h describes. */
 #define _GNU_SOURCE
 #include <stdio.h>
 #include <string.h>
 #include <unistd.h>
 
-#include "balance_story.h"
+#include "balance_scenario.h"
 #include "check_main.h"
 #include "crash_child.h"
 #include "leaks_ignored.h"
@@ -18,17 +18,18 @@ static unsigned deaths, second_deaths;
 
 static void act(void *context, fixture *self) {
   (void)context;
-  balance_story_act(self);
+  balance_scenario_act(self);
 }
 
 static void resume_work(void *context, fixture *self) {
   (void)context;
-  balance_story_complete(self, true);
+  balance_scenario_complete(self, true);
 }
 
 static bool try_death(uint32_t replicas, unsigned at) {
-  snprintf(fixture_story, sizeof fixture_story, "replication %u, kill at point %u", replicas, at);
-  fixture owner = balance_story_begin(cluster_name, replicas);
+  snprintf(fixture_scenario, sizeof fixture_scenario, "replication %u, kill at point %u", replicas,
+           at);
+  fixture owner = balance_scenario_begin(cluster_name, replicas);
   bool killed = crash_child_killed(crash_child_start(at, cluster_name, act, NULL));
   crash_child_describe(0);
   deaths += killed;
@@ -37,7 +38,7 @@ static bool try_death(uint32_t replicas, unsigned at) {
     second_deaths += crash_child_killed(crash_child_start(second, cluster_name, resume_work, NULL));
     crash_child_describe(second);
   }
-  balance_story_verify(&owner);
+  balance_scenario_verify(&owner);
   fixture_close(&owner, true);
   crash_child_require_nothing_left(cluster_name);
   return killed;

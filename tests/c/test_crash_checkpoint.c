@@ -6,7 +6,7 @@
 
 #include "check_main.h"
 #include "crash_child.h"
-#include "checkpoint_story.h"
+#include "checkpoint_scenario.h"
 #include "leaks_ignored.h"
 
 #define STEPS 14u
@@ -22,15 +22,15 @@ static void take(void *context, fixture *self) {
 
 static void write_all(void *context, fixture *self) {
   (void)context;
-  for (uint32_t step = 1; step < STEPS; step++) checkpoint_story_change(self, step);
+  for (uint32_t step = 1; step < STEPS; step++) checkpoint_scenario_change(self, step);
 }
 
 /* The parent writes meanwhile. After every second kill, another checkpointer starts from the first
  * one's remains and is killed too. */
 static bool try_taker(fixture *by, unsigned at) {
-  snprintf(fixture_story, sizeof fixture_story, "replication %u, taker killed at point %u",
+  snprintf(fixture_scenario, sizeof fixture_scenario, "replication %u, taker killed at point %u",
            by->replicas, at);
-  checkpoint_story_fill(by);
+  checkpoint_scenario_fill(by);
   pid_t child = crash_child_start(at, cluster_name, take, NULL);
   write_all(NULL, by);
   bool killed = crash_child_killed(child);
@@ -41,18 +41,18 @@ static bool try_taker(fixture *by, unsigned at) {
     second_deaths += crash_child_killed(crash_child_start(second, cluster_name, take, NULL));
     crash_child_describe(second);
   }
-  checkpoint_story_change(by, at % STEPS);
-  checkpoint_story_verify(by, at % 3 == 0);
+  checkpoint_scenario_change(by, at % STEPS);
+  checkpoint_scenario_verify(by, at % 3 == 0);
   return killed;
 }
 
 /* The parent scans meanwhile. */
 static bool try_writer(fixture *by, unsigned at) {
   item expected[CUT_KEYS];
-  snprintf(fixture_story, sizeof fixture_story, "replication %u, writer killed at point %u",
+  snprintf(fixture_scenario, sizeof fixture_scenario, "replication %u, writer killed at point %u",
            by->replicas, at);
-  checkpoint_story_fill(by);
-  checkpoint_story_inspect(by, expected);
+  checkpoint_scenario_fill(by);
+  checkpoint_scenario_inspect(by, expected);
   cut_open(&taken, by);
   cut_step(&taken, by);
   pid_t child = crash_child_start(at, cluster_name, write_all, NULL);
@@ -62,9 +62,9 @@ static bool try_writer(fixture *by, unsigned at) {
   crash_child_describe(0);
   writer_deaths += killed;
   cut_close(&taken, by);
-  checkpoint_story_require_same(taken.sink.items, expected,
-                                "the checkpoint is the instant of its cut");
-  checkpoint_story_verify(by, at % 3 == 0);
+  checkpoint_scenario_require_same(taken.sink.items, expected,
+                                   "the checkpoint is the instant of its cut");
+  checkpoint_scenario_verify(by, at % 3 == 0);
   return killed;
 }
 

@@ -15,7 +15,7 @@
 #include "check_main.h"
 #include "crash_child.h"
 #include "leaks_ignored.h"
-#include "story.h"
+#include "scenario.h"
 
 #define SURVIVE_NS_MAX 10000000000u /* a hang guard; the measurements are printed */
 #define DEATHS_MAX 20000u
@@ -35,13 +35,13 @@ static unsigned deaths;
 static const item rescue = {ITEM_VALUE, 333, 3003};
 
 static void act(void *context, fixture *self) {
-  story_act(context, self);
+  scenario_act(context, self);
 }
 
 /* Reads and writes as soon as the victim is about to die. */
-static void survive(const story *story, fixture *by, uint64_t killed_ns) {
+static void survive(const scenario *scenario, fixture *by, uint64_t killed_ns) {
   item present = fixture_get(by, 0);
-  fixture_require(item_equal(present, story->before) || item_equal(present, story->after),
+  fixture_require(item_equal(present, scenario->before) || item_equal(present, scenario->after),
                   "the value is the old or the new one");
   fixture_require(fixture_put(by, 0, rescue.seed, rescue.bytes) == DSM_OK, "the survivor writes");
   uint64_t took_ns = dsm_os_monotonic_ns() - killed_ns;
@@ -49,27 +49,27 @@ static void survive(const story *story, fixture *by, uint64_t killed_ns) {
   if (deaths < DEATHS_MAX) survived_ns[deaths++] = took_ns;
 }
 
-static bool try_death(const story *story, fixture *by, unsigned at) {
-  pid_t child = crash_child_start(at, cluster_name, act, (void *)story);
+static bool try_death(const scenario *scenario, fixture *by, unsigned at) {
+  pid_t child = crash_child_start(at, cluster_name, act, (void *)scenario);
   uint64_t killed_ns = crash_child_dies(child);
-  if (killed_ns) survive(story, by, killed_ns);
+  if (killed_ns) survive(scenario, by, killed_ns);
   bool killed = crash_child_killed(child);
   if (at % 3 == 0) fixture_retire_dead(by);
-  story_verify(story, by, &rescue);
+  scenario_verify(scenario, by, &rescue);
   fixture_retire_dead(by);
-  story_rewind(story, by);
+  scenario_rewind(scenario, by);
   return killed;
 }
 
-static void try_story(const story *story, uint32_t replicas) {
-  fixture owner = story_begin(story, replicas, cluster_name);
+static void try_scenario(const scenario *scenario, uint32_t replicas) {
+  fixture owner = scenario_begin(scenario, replicas, cluster_name);
   bool killed = true;
-  for (unsigned at = 1; killed; at += rounds_all() ? 1 : story->stride * 2 + 1) {
-    snprintf(fixture_story, sizeof fixture_story, "%s, replication %u, kill at point %u",
-             story->name, replicas, at);
-    killed = try_death(story, &owner, at);
+  for (unsigned at = 1; killed; at += rounds_all() ? 1 : scenario->stride * 2 + 1) {
+    snprintf(fixture_scenario, sizeof fixture_scenario, "%s, replication %u, kill at point %u",
+             scenario->name, replicas, at);
+    killed = try_death(scenario, &owner, at);
   }
-  story_verify_empty(story, &owner);
+  scenario_verify_empty(scenario, &owner);
   fixture_close(&owner, true);
 }
 
@@ -93,7 +93,7 @@ static void try_creation(void) {
   for (unsigned at = 1; killed; at += at < 64 && !rounds_all() ? 9 : 1) {
     dsm_cluster *seen;
     dsm_fault fault;
-    snprintf(fixture_story, sizeof fixture_story, "creation, kill at point %u", at);
+    snprintf(fixture_scenario, sizeof fixture_scenario, "creation, kill at point %u", at);
     killed = crash_child_killed(crash_child_start(at, NULL, create, &shape));
     dsm_status status = dsm_cluster_attach(cluster_name, -1, &seen, &fault);
     intact |= status == DSM_OK;
@@ -124,7 +124,7 @@ static void try_random_kills(uint32_t replicas, unsigned rounds, uint64_t *rando
   fixture owner = fixture_create(&shape);
   memset(shared, 0, sizeof *shared);
   for (unsigned round = 0; round < rounds; round++) {
-    snprintf(fixture_story, sizeof fixture_story, "random kill %u, replication %u", round,
+    snprintf(fixture_scenario, sizeof fixture_scenario, "random kill %u, replication %u", round,
              replicas);
     dsm_store_release_u64(&shared->started, 0);
     uint64_t seed = random_next(random);
@@ -166,8 +166,8 @@ int main(int argc, char **argv) {
   snprintf(cluster_name, sizeof cluster_name, "ctest.kill.%d", (int)getpid());
   shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
   try_creation();
-  for (unsigned i = 0; i < story_count; i++)
-    for (uint32_t replicas = 1; replicas <= 3; replicas++) try_story(&stories[i], replicas);
+  for (unsigned i = 0; i < scenario_count; i++)
+    for (uint32_t replicas = 1; replicas <= 3; replicas++) try_scenario(&scenarios[i], replicas);
   for (uint32_t replicas = 1; replicas <= 3; replicas++)
     try_random_kills(replicas, rounds_all() ? 200 : 20, &random);
   qsort(survived_ns, deaths, sizeof *survived_ns, by_value);

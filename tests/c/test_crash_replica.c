@@ -1,4 +1,4 @@
-/* Kills a writer of a replicated region with SIGKILL at every crash point (replica_story.h). In
+/* Kills a writer of a replicated region with SIGKILL at every crash point (replica_scenario.h). In
  * every second run, the parent continues without waiting for the child to exit. */
 #define _GNU_SOURCE
 #include <sys/mman.h>
@@ -7,28 +7,28 @@
 #include "check_main.h"
 #include "crash_child.h"
 #include "leaks_ignored.h"
-#include "replica_story.h"
+#include "replica_scenario.h"
 
 static char cluster_name[32];
 static replica_tally *tally; /* shared with the children */
 
 static void act(void *kind, fixture *self) {
-  replica_story_work(kind, tally, self, 0);
+  replica_scenario_work(kind, tally, self, 0);
 }
 
 static bool try_death(const replica_kind *kind, unsigned at) {
-  snprintf(fixture_story, sizeof fixture_story, "%s, kill at point %u", kind->name, at);
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%s, kill at point %u", kind->name, at);
   fixture_shape shape = {cluster_name, 3, 2, 2, 4u << 20};
   fixture owner = fixture_create(&shape);
-  replica_story_open(&owner, kind);
+  replica_scenario_open(&owner, kind);
   *tally = (replica_tally){0};
   pid_t child = crash_child_start(at, cluster_name, act, (void *)kind);
   crash_child_dies(child);
   crash_child_describe(0);
   /* The fixture's requests to a consensus region wait for no lock, not even a dying process's. */
-  if (at % 2 && !kind->uses_consensus) replica_story_work(kind, tally, &owner, 1);
+  if (at % 2 && !kind->uses_consensus) replica_scenario_work(kind, tally, &owner, 1);
   bool killed = crash_child_killed(child);
-  replica_story_verify(kind, tally, &owner);
+  replica_scenario_verify(kind, tally, &owner);
   fixture_close(&owner, true);
   return killed;
 }

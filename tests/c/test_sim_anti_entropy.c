@@ -8,7 +8,7 @@
 #include "../../csrc/replica/residue.h"
 #include "../../csrc/replica/tombstones.h"
 #include "check_main.h"
-#include "divergence_story.h"
+#include "divergence_scenario.h"
 
 static fixture begin(uint32_t stripes) {
   fixture_shape shape = {"ctest-anti-entropy", 3, 1, stripes, 32u << 20};

@@ -8,7 +8,7 @@
 #include "os_sim.h"
 #include "check_main.h"
 #include "crash_hook.h"
-#include "array_repair_story.h"
+#include "array_repair_scenario.h"
 #include "leaks_ignored.h"
 
 #define CLUSTER "ctest-array-repair"
@@ -40,7 +40,7 @@ static void hurt_file(trial *self) {
   uint32_t entry;
   uint64_t number;
   dsm_os_segment file;
-  array_repair_story_find(&self->owner, &entry, &number);
+  array_repair_scenario_find(&self->owner, &entry, &number);
   dsm_array_segment_name(name, self->owner.call.space, number, self->copy);
   fixture_require(dsm_os_segment_open(name, &file) == DSM_OK, "the file is there");
   if (self->how == HURT_UNLINKED || self->how == HURT_GONE) {
@@ -70,9 +70,9 @@ static void verify_outcome(trial *self, fixture *by, uint64_t expected, bool oth
   uint64_t number;
   dsm_array array;
   if (!repairable(self)) {
-    fixture_require(array_repair_story_open(by, &array) == DSM_NO_REPLICAS,
+    fixture_require(array_repair_scenario_open(by, &array) == DSM_NO_REPLICAS,
                     "a loss is told as such");
-    array_repair_story_find(by, &entry, &number);
+    array_repair_scenario_find(by, &entry, &number);
     fixture_require(dsm_array_reserve(&by->call, entry, number, &number) == DSM_OK &&
                         dsm_array_publish(&by->call, entry, 0) == DSM_OK &&
                         dsm_array_complete(&by->call, entry) == DSM_OK,
@@ -80,14 +80,14 @@ static void verify_outcome(trial *self, fixture *by, uint64_t expected, bool oth
     CHECK_EQUAL(dsm_sim_named_segments(), 1 + NODES);
     return;
   }
-  uint64_t value = array_repair_story_shown(by);
+  uint64_t value = array_repair_scenario_shown(by);
   fixture_require(value == expected || (other && value == AFTER) || (torn && value == 0),
                   "nothing is lost that was acknowledged");
   fixture_retire_dead(by);
-  if (torn && array_repair_story_shown(by) == 0) return; /* the user would call accept() */
-  array_repair_story_write(by, RESCUE);
-  fixture_require(array_repair_story_shown(by) == RESCUE, "the survivor's block is there");
-  array_repair_story_require_sound(by);
+  if (torn && array_repair_scenario_shown(by) == 0) return; /* the user would call accept() */
+  array_repair_scenario_write(by, RESCUE);
+  fixture_require(array_repair_scenario_shown(by) == RESCUE, "the survivor's block is there");
+  array_repair_scenario_require_sound(by);
   uint32_t copies = self->replicas == 1 && self->undo ? 2 : self->replicas;
   CHECK_EQUAL(dsm_sim_named_segments(), 1 + NODES + copies);
 }
@@ -95,56 +95,56 @@ static void verify_outcome(trial *self, fixture *by, uint64_t expected, bool oth
 static void repair(void *context) {
   trial *self = context;
   dsm_array array;
-  if (array_repair_story_open(&self->victim, &array) == DSM_OK) dsm_array_close(&array);
+  if (array_repair_scenario_open(&self->victim, &array) == DSM_OK) dsm_array_close(&array);
 }
 
 static void write_after(void *context) {
   trial *self = context;
-  array_repair_story_write(&self->victim, AFTER);
+  array_repair_scenario_write(&self->victim, AFTER);
 }
 
-static void try_repairers(trial *self, const dsm_sim_picture *picture) {
+static void try_repairers(trial *self, const dsm_sim_snapshot *snapshot) {
   bool left = true;
   for (unsigned at = 1; left; at++) {
-    dsm_sim_picture_restore(picture);
+    dsm_sim_snapshot_restore(snapshot);
     dsm_sim_process_run(self->owner_pid);
     hurt_file(self);
     dsm_sim_process_run(self->victim_pid);
     left = crash_jump(at, repair, self);
-    size_t story_length = strlen(fixture_story);
-    snprintf(fixture_story + story_length, sizeof fixture_story - story_length, ", repairer %u %s",
-             at, crash_point_name());
+    size_t scenario_length = strlen(fixture_scenario);
+    snprintf(fixture_scenario + scenario_length, sizeof fixture_scenario - scenario_length,
+             ", repairer %u %s", at, crash_point_name());
     dsm_sim_process_kill(self->victim_pid);
     deaths += left;
     dsm_sim_process_run(self->survivor_pid);
     if (at % 2) fixture_retire_dead(&self->survivor);
-    verify_outcome(self, &self->survivor, STORY_BEFORE, false, false);
-    fixture_story[story_length] = 0;
+    verify_outcome(self, &self->survivor, SCENARIO_BEFORE, false, false);
+    fixture_scenario[scenario_length] = 0;
   }
 }
 
 /* A block that was open in a primary that is lost has its old bytes in the backups, unless it was
  * being published just then; without a file to restore from its tiles are torn. */
-static void try_writers(trial *self, const dsm_sim_picture *picture) {
+static void try_writers(trial *self, const dsm_sim_snapshot *snapshot) {
   bool left = true;
   for (unsigned at = 1; left && repairable(self); at++) {
-    dsm_sim_picture_restore(picture);
+    dsm_sim_snapshot_restore(snapshot);
     dsm_sim_process_run(self->victim_pid);
     left = crash_jump(at, write_after, self);
     bool half = strcmp(crash_point_name(), "array.marked") == 0 ||
                 strcmp(crash_point_name(), "page_diff.page") == 0;
-    size_t story_length = strlen(fixture_story);
-    snprintf(fixture_story + story_length, sizeof fixture_story - story_length, ", writer %u %s",
-             at, crash_point_name());
+    size_t scenario_length = strlen(fixture_scenario);
+    snprintf(fixture_scenario + scenario_length, sizeof fixture_scenario - scenario_length,
+             ", writer %u %s", at, crash_point_name());
     dsm_sim_process_kill(self->victim_pid);
     dsm_sim_process_run(self->owner_pid);
     hurt_file(self);
     dsm_sim_process_run(self->survivor_pid);
     bool image_lost = self->copy == 1 && self->replicas < 3;
-    verify_outcome(self, &self->survivor, left ? STORY_BEFORE : AFTER, true,
+    verify_outcome(self, &self->survivor, left ? SCENARIO_BEFORE : AFTER, true,
                    !self->undo || image_lost || (half && self->copy == 0 && self->replicas == 2));
     writers_deaths += left;
-    fixture_story[story_length] = 0;
+    fixture_scenario[scenario_length] = 0;
   }
 }
 
@@ -158,18 +158,18 @@ static void try_trial(trial *self) {
   static const char *const hurts[] = {"unlinked", "gone", "cut", "zeroed", "header"};
   dsm_sim_start(self->replicas + 7);
   fixture_shape shape = {CLUSTER, NODES, 3, 2, 1ull << 20};
-  snprintf(fixture_story, sizeof fixture_story, "%s copy %u of %u, undo %d", hurts[self->how],
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%s copy %u of %u, undo %d", hurts[self->how],
            self->copy, self->replicas, self->undo);
   self->owner_pid = dsm_sim_process_pid();
   self->owner = fixture_create(&shape);
-  fixture_require(array_repair_story_make(&self->owner, self->replicas, self->undo) == DSM_OK,
+  fixture_require(array_repair_scenario_make(&self->owner, self->replicas, self->undo) == DSM_OK,
                   "the array is made");
   self->victim = attach_new(&self->victim_pid);
   self->survivor = attach_new(&self->survivor_pid);
-  dsm_sim_picture *picture = dsm_sim_picture_take();
-  try_repairers(self, picture);
-  try_writers(self, picture);
-  dsm_sim_picture_free(picture);
+  dsm_sim_snapshot *snapshot = dsm_sim_snapshot_take();
+  try_repairers(self, snapshot);
+  try_writers(self, snapshot);
+  dsm_sim_snapshot_free(snapshot);
   dsm_sim_stop();
 }
 
@@ -180,7 +180,7 @@ static void try_directory(void) {
   fixture owner = fixture_create(&shape);
   uint32_t entry;
   uint64_t number;
-  CHECK_EQUAL(array_repair_story_make(&owner, 2, true), DSM_OK);
+  CHECK_EQUAL(array_repair_scenario_make(&owner, 2, true), DSM_OK);
   CHECK_EQUAL(dsm_array_find(&owner.call, "other", 5, &entry, &number), DSM_NOT_FOUND);
   dsm_array_directory_shm *directory = dsm_space_arrays(owner.call.space);
   dsm_array_entry_shm saved = directory->entries[0];

@@ -4,7 +4,7 @@
 #include "../../csrc/node/node_lifecycle.h"
 #include "../../csrc/object/stripe_lock.h"
 #include "check_main.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "os_sim.h"
 
 #define CLUSTER "ctest-busy"

@@ -1,12 +1,12 @@
-/* Kills a rebalance at its crash points in the simulated system (balance_story.h). The survivor is
- * also killed at its own points, and a second one continues. */
+/* Kills a rebalance at its crash points in the simulated system (balance_scenario.h). The survivor
+ * is also killed at its own points, and a second one continues. */
 #include <stdio.h>
 
 #include "os_sim.h"
-#include "balance_story.h"
+#include "balance_scenario.h"
 #include "check_main.h"
 #include "crash_hook.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
 
 #define CLUSTER "ctest-balance"
@@ -14,20 +14,20 @@
 static unsigned deaths;
 
 static void act(void *context) {
-  balance_story_act(context);
+  balance_scenario_act(context);
 }
 
 static void resume_work(void *context) {
-  balance_story_complete(context, true);
+  balance_scenario_complete(context, true);
 }
 
 static bool killed_at(uint32_t replicas, unsigned at, unsigned second) {
   dsm_sim_start(at);
-  fixture owner = balance_story_begin(CLUSTER, replicas);
+  fixture owner = balance_scenario_begin(CLUSTER, replicas);
   uint32_t owner_pid = dsm_sim_process_pid(), victim_pid, first_pid;
   fixture victim = crash_attach(CLUSTER, &victim_pid);
   bool left = crash_jump(at, act, &victim);
-  snprintf(fixture_story, sizeof fixture_story, "replication %u, point %u %s", replicas, at,
+  snprintf(fixture_scenario, sizeof fixture_scenario, "replication %u, point %u %s", replicas, at,
            crash_point_name());
   dsm_sim_process_kill(victim_pid);
   fixture_abandon(&victim);
@@ -37,7 +37,7 @@ static bool killed_at(uint32_t replicas, unsigned at, unsigned second) {
   dsm_sim_process_run(owner_pid);
   fixture_abandon(&first);
   deaths += left + again;
-  balance_story_verify(&owner);
+  balance_scenario_verify(&owner);
   fixture_close(&owner, true);
   CHECK_EQUAL(dsm_sim_named_segments(), 0);
   dsm_sim_stop();

@@ -6,7 +6,7 @@
 #include "../../csrc/sync/sync_limit.h"
 #include "../../csrc/sync/sync_names.h"
 #include "check_main.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
 #include "os_sim.h"
 
@@ -57,7 +57,7 @@ static void delete_and_sweep(fixture *by, const dsm_sync *sync) {
   sweep(by);
 }
 
-static void act(crash_story *self, fixture *victim) {
+static void act(crash_scenario *self, fixture *victim) {
   (void)self;
   uint64_t previous;
   dsm_sync sync = open_news(victim);
@@ -66,13 +66,13 @@ static void act(crash_story *self, fixture *victim) {
   delete_and_sweep(victim, &sync);
 }
 
-static void recover(crash_story *self, fixture *survivor) {
+static void recover(crash_scenario *self, fixture *survivor) {
   (void)self;
   fixture_retire_dead(survivor);
   sweep(survivor);
 }
 
-static void verify_outcome(crash_story *self, fixture *by, bool rescued) {
+static void verify_outcome(crash_scenario *self, fixture *by, bool rescued) {
   (void)rescued;
   dsm_channel_span span;
   recover(self, by);
@@ -90,18 +90,18 @@ static void verify_outcome(crash_story *self, fixture *by, bool rescued) {
 /* A further put overwrites an uncommitted message. Without one, the sweep must delete it. */
 static void try_kills(bool puts_again) {
   fixture_shape shape = {CLUSTER, 2, 2, 1, 4ull << 20};
-  crash_story story = {.cluster = CLUSTER,
-                       .name = "channel",
-                       .replicas = 2,
-                       .context = &puts_again,
-                       .stride = 1,
-                       .second_stride = 1,
-                       .second_every = 4,
-                       .act = act,
-                       .recover = recover,
-                       .verify_outcome = verify_outcome};
+  crash_scenario scenario = {.cluster = CLUSTER,
+                             .name = "channel",
+                             .replicas = 2,
+                             .context = &puts_again,
+                             .stride = 1,
+                             .second_stride = 1,
+                             .second_every = 4,
+                             .act = act,
+                             .recover = recover,
+                             .verify_outcome = verify_outcome};
   dsm_sim_start(7);
-  crash_story_describe(&story, fixture_create(&shape));
+  crash_scenario_describe(&scenario, fixture_create(&shape));
   dsm_sim_stop();
 }
 

@@ -13,8 +13,8 @@
 #include "os_sim.h"
 #include "check_main.h"
 #include "crash_hook.h"
-#include "crash_story.h"
-#include "checkpoint_story.h"
+#include "crash_scenario.h"
+#include "checkpoint_scenario.h"
 #include "leaks_ignored.h"
 
 #define CLUSTER "ctest-cut"
@@ -43,8 +43,8 @@ static void resume_work(void *context) {
     if (self->step < STEPS) {
       dsm_sim_process_run(self->writer_pid);
       uint32_t step = self->step++;
-      checkpoint_story_change(&self->writer, step);
-      checkpoint_story_change(&self->writer, step + 2);
+      checkpoint_scenario_change(&self->writer, step);
+      checkpoint_scenario_change(&self->writer, step + 2);
       dsm_sim_process_run(self->taker_pid);
     }
     cut_step(&taken, &self->taker);
@@ -54,7 +54,7 @@ static void resume_work(void *context) {
 
 static void verify_outcome(trial *self, bool retire) {
   dsm_sim_process_run(self->owner_pid);
-  checkpoint_story_verify(&self->owner, retire);
+  checkpoint_scenario_verify(&self->owner, retire);
 }
 
 static void after_death(trial *self, unsigned at) {
@@ -66,12 +66,12 @@ static void after_death(trial *self, unsigned at) {
     if (at % 2) fixture_retire_dead(&self->taker);
     self->step = STEPS; /* no more writes */
     resume_work(self);
-    checkpoint_story_require_same(taken.sink.items, self->expected,
-                                  "the checkpoint is the instant of its cut");
+    checkpoint_scenario_require_same(taken.sink.items, self->expected,
+                                     "the checkpoint is the instant of its cut");
   } else {
     taker_deaths++;
     dsm_sim_process_run(self->writer_pid);
-    checkpoint_story_change(&self->writer, at % STEPS);
+    checkpoint_scenario_change(&self->writer, at % STEPS);
   }
   verify_outcome(self, at % 3 == 0);
 }
@@ -82,16 +82,17 @@ static bool try_death(void *context, unsigned at) {
   self->step = self->dead = 0;
   self->writer = crash_attach(CLUSTER, &self->writer_pid);
   self->taker = crash_attach(CLUSTER, &self->taker_pid);
-  checkpoint_story_inspect(&self->taker, self->expected);
+  checkpoint_scenario_inspect(&self->taker, self->expected);
   bool left = crash_jump(at, resume_work, self);
-  snprintf(fixture_story, sizeof fixture_story, "replication %u, point %u %s, %s", self->replicas,
-           at, crash_point_name(), dsm_sim_process_pid() == self->writer_pid ? "writer" : "taker");
+  snprintf(fixture_scenario, sizeof fixture_scenario, "replication %u, point %u %s, %s",
+           self->replicas, at, crash_point_name(),
+           dsm_sim_process_pid() == self->writer_pid ? "writer" : "taker");
   if (left) {
     after_death(self, at);
   } else {
-    checkpoint_story_require_same(taken.sink.items, self->expected,
-                                  "the checkpoint is the instant of its cut");
-    checkpoint_story_require_nothing_saved(&self->taker);
+    checkpoint_scenario_require_same(taken.sink.items, self->expected,
+                                     "the checkpoint is the instant of its cut");
+    checkpoint_scenario_require_nothing_saved(&self->taker);
     verify_outcome(self, true);
   }
   if (self->dead != self->writer_pid) dsm_sim_process_kill(self->writer_pid);
@@ -106,7 +107,7 @@ static void try_deaths(uint32_t replicas) {
   trial self = {.replicas = replicas, .owner_pid = dsm_sim_process_pid()};
   fixture_shape shape = {CLUSTER, CUT_NODES, replicas, CUT_STRIPES, 4u << 20};
   self.owner = fixture_create(&shape);
-  checkpoint_story_fill(&self.owner);
+  checkpoint_scenario_fill(&self.owner);
   crash_each(1 + replicas, rounds_all() ? 1 : 5 * rounds_thinning(), try_death, &self);
   fixture_close(&self.owner, true);
   CHECK_EQUAL(dsm_sim_named_segments(), 0);
@@ -121,8 +122,8 @@ static void try_corruption(uint32_t replicas) {
   fixture_shape shape = {CLUSTER, CUT_NODES, replicas, 1, 4u << 20};
   fixture by = fixture_create(&shape);
   item expected[CUT_KEYS];
-  checkpoint_story_fill(&by);
-  checkpoint_story_inspect(&by, expected);
+  checkpoint_scenario_fill(&by);
+  checkpoint_scenario_inspect(&by, expected);
   for (uint64_t key = 1; key < CUT_KEYS; key++) {
     fixture_key name;
     dsm_read read;
@@ -133,12 +134,12 @@ static void try_corruption(uint32_t replicas) {
     for (unsigned place = 0; place < 2; place++) {
       uint8_t *byte = object + (place ? read.header.key_offset : 8);
       *byte ^= 16;
-      snprintf(fixture_story, sizeof fixture_story, "replication %u, key %u, place %u", replicas,
-               (unsigned)key, place);
+      snprintf(fixture_scenario, sizeof fixture_scenario, "replication %u, key %u, place %u",
+               replicas, (unsigned)key, place);
       if (replicas > 1) {
         cut_take(&taken, &by);
-        checkpoint_story_require_same(taken.sink.items, expected,
-                                      "a backup tells what the primary held");
+        checkpoint_scenario_require_same(taken.sink.items, expected,
+                                         "a backup tells what the primary held");
       } else {
         bool done = false;
         cut_open(&taken, &by);
@@ -163,7 +164,7 @@ static void try_full(void) {
   dsm_sim_start(3);
   fixture_shape shape = {CLUSTER, CUT_NODES, 2, 1, 4u << 20};
   fixture by = fixture_create(&shape);
-  checkpoint_story_fill(&by);
+  checkpoint_scenario_fill(&by);
   cut_open(&taken, &by);
   CHECK(!dsm_snapshot_invalid(by.call.space, taken.number));
   dsm_snapshot_shm *snapshot = dsm_space_snapshot(by.call.space);
@@ -174,9 +175,9 @@ static void try_full(void) {
   dsm_snapshot_end(&by.call, false);
   cut_take(&taken, &by);
   item now[CUT_KEYS];
-  checkpoint_story_inspect(&by, now);
-  checkpoint_story_require_same(taken.sink.items, now, "the next one is whole");
-  checkpoint_story_require_nothing_saved(&by);
+  checkpoint_scenario_inspect(&by, now);
+  checkpoint_scenario_require_same(taken.sink.items, now, "the next one is whole");
+  checkpoint_scenario_require_nothing_saved(&by);
   fixture_close(&by, true);
   dsm_sim_stop();
 }
@@ -186,18 +187,18 @@ static void try_without_pins(void) {
   dsm_sim_start(4);
   fixture_shape shape = {CLUSTER, CUT_NODES, 2, 1, 4u << 20};
   fixture by = fixture_create(&shape);
-  checkpoint_story_fill(&by);
+  checkpoint_scenario_fill(&by);
   CHECK_EQUAL(fixture_put(&by, 2, 76, CUT_VALUE_MAX), DSM_OK);
   item then[CUT_KEYS];
-  checkpoint_story_inspect(&by, then);
+  checkpoint_scenario_inspect(&by, then);
   cut_open(&taken, &by);
   dsm_store_relaxed_u64(&dsm_space_snapshot(by.call.space)->pin_count, DSM_SNAPSHOT_PINS_MAX);
   CHECK_EQUAL(fixture_put(&by, 2, 77, 64), DSM_OK);
   for (uint32_t step = 0; !taken.done && step < 1000; step++) cut_step(&taken, &by);
   CHECK(taken.done);
   cut_close(&taken, &by);
-  checkpoint_story_require_same(taken.sink.items, then, "what was there at its begin");
-  checkpoint_story_require_nothing_saved(&by);
+  checkpoint_scenario_require_same(taken.sink.items, then, "what was there at its begin");
+  checkpoint_scenario_require_nothing_saved(&by);
   fixture_close(&by, true);
   dsm_sim_stop();
 }

@@ -209,7 +209,7 @@ static void test_a_coordinator_is_killed_while_it_fences(void) {
     CHECK_EQUAL(verdict(&self, 0, 3), DSM_PEER_DEAD);
     dsm_sim_process_run(self.nodes[0].pid);
     left = crash_jump(at, verify_action, &self.nodes[0]);
-    snprintf(fixture_story, sizeof fixture_story, "coordinator killed at %u %s", at,
+    snprintf(fixture_scenario, sizeof fixture_scenario, "coordinator killed at %u %s", at,
              crash_point_name());
     dsm_sim_process_kill(self.nodes[0].pid);
     for (int i = 0; i < 3; i++) {

@@ -9,21 +9,21 @@
 
 #include "os_sim.h"
 #include "check_main.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
-#include "story.h"
+#include "scenario.h"
 
 #define CLUSTER "ctest-crash"
 #define SECOND_STRIDE 71u
 
 static const item rescue = {ITEM_VALUE, 333, 3003};
 
-static void act(crash_story *self, fixture *victim) {
-  story_act(self->context, victim);
+static void act(crash_scenario *self, fixture *victim) {
+  scenario_act(self->context, victim);
 }
 
 /* A survivor without private state reads and writes. */
-static void recover(crash_story *self, fixture *survivor) {
+static void recover(crash_scenario *self, fixture *survivor) {
   (void)self;
   fixture_get(survivor, 0);
   fixture_require(fixture_put(survivor, 0, rescue.seed, rescue.bytes) == DSM_OK,
@@ -31,35 +31,35 @@ static void recover(crash_story *self, fixture *survivor) {
   fixture_retire_dead(survivor);
 }
 
-static void verify_outcome(crash_story *self, fixture *survivor, bool rescued) {
-  story_verify(self->context, survivor, rescued ? &rescue : NULL);
+static void verify_outcome(crash_scenario *self, fixture *survivor, bool rescued) {
+  scenario_verify(self->context, survivor, rescued ? &rescue : NULL);
   fixture_retire_dead(survivor);
-  story_verify_empty(self->context, survivor);
+  scenario_verify_empty(self->context, survivor);
 }
 
-static void try_story(const story *story, uint32_t replicas) {
-  unsigned stride = rounds_all() ? 1 : story->stride;
-  crash_story self = {
+static void try_scenario(const scenario *scenario, uint32_t replicas) {
+  unsigned stride = rounds_all() ? 1 : scenario->stride;
+  crash_scenario self = {
       .cluster = CLUSTER,
-      .name = story->name,
+      .name = scenario->name,
       .replicas = replicas,
-      .context = (void *)story,
+      .context = (void *)scenario,
       .stride = stride,
-      .second_stride = rounds_all() ? story->stride : SECOND_STRIDE * stride,
+      .second_stride = rounds_all() ? scenario->stride : SECOND_STRIDE * stride,
       .second_every = 1,
       .act = act,
       .recover = recover,
       .verify_outcome = verify_outcome,
   };
   dsm_sim_start(replicas);
-  crash_story_describe(&self, story_begin(story, replicas, CLUSTER));
+  crash_scenario_describe(&self, scenario_begin(scenario, replicas, CLUSTER));
   dsm_sim_stop();
 }
 
 int main(int argc, char **argv) {
-  for (unsigned i = 0; i < story_count; i++) {
-    if (argc > 1 && strcmp(argv[1], stories[i].name) != 0) continue;
-    for (uint32_t replicas = 1; replicas <= 3; replicas++) try_story(&stories[i], replicas);
+  for (unsigned i = 0; i < scenario_count; i++) {
+    if (argc > 1 && strcmp(argv[1], scenarios[i].name) != 0) continue;
+    for (uint32_t replicas = 1; replicas <= 3; replicas++) try_scenario(&scenarios[i], replicas);
   }
   CHECK(crash_deaths > 20);
   CHECK(crash_second_deaths > 20);

@@ -68,17 +68,17 @@ static void test_creator_is_killed(void) {
     dsm_sim_start(at);
     dsm_cluster *cluster;
     left = killed_at(at, create_action, &cluster);
-    snprintf(fixture_story, sizeof fixture_story, "creation killed at %u %s", at,
+    snprintf(fixture_scenario, sizeof fixture_scenario, "creation killed at %u %s", at,
              crash_point_name());
     if (left) check_nothing_to_attach();
-    dsm_sim_picture *picture = dsm_sim_picture_take();
+    dsm_sim_snapshot *snapshot = dsm_sim_snapshot_take();
     bool again = true;
     for (unsigned second = 1 + at % stride; again; second += stride) {
-      dsm_sim_picture_restore(picture);
+      dsm_sim_snapshot_restore(snapshot);
       again = killed_at(second, create_action, &cluster);
       check_usable();
     }
-    dsm_sim_picture_free(picture);
+    dsm_sim_snapshot_free(snapshot);
     dsm_sim_stop();
   }
 }

@@ -8,7 +8,7 @@
 #include "../../csrc/object/decay.h"
 #include "os_sim.h"
 #include "check_main.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
 
 #define CLUSTER "ctest-decay"
@@ -245,18 +245,18 @@ static void test_recycled_runs_do_not_fill_the_store(void) {
 
 enum { VIEW_BYTES = 40 * KIB, STREAM_BYTES = 30000, PART_BYTES = 10000 };
 
-static void decay(crash_story *story, fixture *by) {
-  (void)story;
+static void decay(crash_scenario *scenario, fixture *by) {
+  (void)scenario;
   pass_periods(by, 2);
 }
 
-static void grow_by_chunk(crash_story *story, fixture *by) {
-  (void)story;
+static void grow_by_chunk(crash_scenario *scenario, fixture *by) {
+  (void)scenario;
   put(by, LARGE + 1, 3 * MIB / 2);
 }
 
-static void recycle(crash_story *story, fixture *by) {
-  (void)story;
+static void recycle(crash_scenario *scenario, fixture *by) {
+  (void)scenario;
   put(by, LARGE + 1, 8 * KIB);
   for (unsigned node = 0; node < 2; node++) /* as if the owner had allocated meanwhile */
     dsm_store_relaxed_u32(&dsm_space_node_lock(by->call.space, node)->owner, 1);
@@ -270,13 +270,13 @@ static bool next_part(void *context, dsm_part *out) {
   return true;
 }
 
-static void stream(crash_story *story, fixture *by) {
+static void stream(crash_scenario *scenario, fixture *by) {
   static uint8_t bytes[STREAM_BYTES];
   const uint8_t *cursor = bytes;
   dsm_value value = {.codec = DSM_CODEC_BYTES, .length = sizeof bytes};
   fixture_key key;
   bool stored;
-  (void)story;
+  (void)scenario;
   pattern_fill(bytes, sizeof bytes, LARGE + 2);
   fixture_key_make(by, &key, LARGE + 1);
   CHECK_EQUAL(dsm_put_restored(&by->call, &key.key, &value, &(dsm_value_source){next_part, &cursor},
@@ -285,7 +285,7 @@ static void stream(crash_story *story, fixture *by) {
   CHECK(stored);
 }
 
-static void verify(crash_story *story, fixture *by, bool rescued) {
+static void verify(crash_scenario *scenario, fixture *by, bool rescued) {
   uint64_t seed;
   (void)rescued;
   fixture_require(fixture_get(by, KEPT).seed == KEPT + 1, "a reader needs no recovery");
@@ -299,12 +299,12 @@ static void verify(crash_story *story, fixture *by, bool rescued) {
     fixture_require(usage.total_pages - usage.unbacked_pages < 450, "the memory is returned");
   }
   put(by, LARGE, 400 * KIB); /* faults if a free page has no memory */
-  fixture_require(pattern_holds(story->context, VIEW_BYTES, &seed) && seed == VIEWED + 1,
+  fixture_require(pattern_holds(scenario->context, VIEW_BYTES, &seed) && seed == VIEWED + 1,
                   "the view is unchanged");
   fixture_check_clean(by);
 }
 
-static void kill_during(const char *name, void (*act)(crash_story *, fixture *)) {
+static void kill_during(const char *name, void (*act)(crash_scenario *, fixture *)) {
   fixture owner = start(2, 4, 4 * MIB);
   fixture_key key;
   dsm_read view;
@@ -318,17 +318,17 @@ static void kill_during(const char *name, void (*act)(crash_story *, fixture *))
   erase(&owner, VIEWED);
   for (uint64_t i = 0; i < 400; i++) erase(&owner, FIRST_SMALL + i);
   erase_beside_busy_arena(&owner, LARGE);
-  crash_story story = {.cluster = CLUSTER,
-                       .name = name,
-                       .replicas = 2,
-                       .context = (void *)dsm_read_value(owner.call.space, &view),
-                       .stride = rounds_thinning(),
-                       .second_stride = 17,
-                       .second_every = rounds_all() ? 3 : 0,
-                       .act = act,
-                       .recover = decay,
-                       .verify_outcome = verify};
-  crash_story_describe(&story, owner);
+  crash_scenario scenario = {.cluster = CLUSTER,
+                             .name = name,
+                             .replicas = 2,
+                             .context = (void *)dsm_read_value(owner.call.space, &view),
+                             .stride = rounds_thinning(),
+                             .second_stride = 17,
+                             .second_every = rounds_all() ? 3 : 0,
+                             .act = act,
+                             .recover = decay,
+                             .verify_outcome = verify};
+  crash_scenario_describe(&scenario, owner);
   dsm_sim_stop();
 }
 

@@ -121,7 +121,8 @@ static void test_a_poster_is_killed(void) {
     dsm_sim_process_run(victim);
     fixture other = fixture_attach(shape.name);
     left = crash_jump(at, post_action, &other);
-    snprintf(fixture_story, sizeof fixture_story, "poster killed at %u %s", at, crash_point_name());
+    snprintf(fixture_scenario, sizeof fixture_scenario, "poster killed at %u %s", at,
+             crash_point_name());
     dsm_sim_process_kill(victim);
     dsm_sim_process_run(survivor);
     uint64_t seen = dsm_event_latest(self.call.space);

@@ -27,8 +27,8 @@ static bool believed(void) {
   return dsm_fast_read_valid(self.call.space, &name.key, &found, copy);
 }
 
-static void start(const char *story) {
-  snprintf(fixture_story, sizeof fixture_story, "fast read: %s", story);
+static void start(const char *scenario) {
+  snprintf(fixture_scenario, sizeof fixture_scenario, "fast read: %s", scenario);
   dsm_sim_start(11);
   self = fixture_create(&(fixture_shape){"ctest-fast-read", 2, 2, 1, 8u << 20});
 }

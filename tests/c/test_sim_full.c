@@ -13,7 +13,7 @@
 #include "../../csrc/node/registry.h"
 #include "os_sim.h"
 #include "check_main.h"
-#include "story.h"
+#include "scenario.h"
 
 #define CLUSTER "ctest-full"
 
@@ -34,45 +34,45 @@ static uint64_t load_ballast(fixture *ballast) {
   return key;
 }
 
-static void refuse_at_every_call(const story *story, uint32_t replicas, bool loaded) {
+static void refuse_at_every_call(const scenario *scenario, uint32_t replicas, bool loaded) {
   dsm_sim_start(replicas);
-  fixture owner = story_begin(story, replicas, CLUSTER), ballast = owner;
+  fixture owner = scenario_begin(scenario, replicas, CLUSTER), ballast = owner;
   uint64_t ballast_keys = loaded ? load_ballast(&ballast) : 0;
-  dsm_sim_picture *picture = dsm_sim_picture_take();
+  dsm_sim_snapshot *snapshot = dsm_sim_snapshot_take();
   dsm_status status = DSM_STORE_FULL;
   for (unsigned calls = 0; status != DSM_OK; calls++) {
-    snprintf(fixture_story, sizeof fixture_story, "%s, replication %u, memory for %u calls",
-             story->name, replicas, calls);
-    dsm_sim_picture_restore(picture);
+    snprintf(fixture_scenario, sizeof fixture_scenario, "%s, replication %u, memory for %u calls",
+             scenario->name, replicas, calls);
+    dsm_sim_snapshot_restore(snapshot);
     dsm_sim_refuse_after(calls);
-    status = story_try(story, &owner);
+    status = scenario_try(scenario, &owner);
     item present = fixture_get(&owner, 0);
     if (status == DSM_OK) {
-      CHECK(item_equal(present, story->after));
+      CHECK(item_equal(present, scenario->after));
     } else {
       CHECK_EQUAL(status, DSM_STORE_FULL);
       CHECK(owner.call.fault.what != NULL && owner.call.fault.node >= 0);
-      CHECK(item_equal(present, story->before));
+      CHECK(item_equal(present, scenario->before));
       refusals++;
       /* The failure freed nothing, so a second attempt fails in the same way. */
       uint64_t used = fixture_used_pages(&owner);
       dsm_sim_refuse_after(0);
-      CHECK_EQUAL(story_try(story, &owner), DSM_STORE_FULL);
+      CHECK_EQUAL(scenario_try(scenario, &owner), DSM_STORE_FULL);
       CHECK_EQUAL(fixture_used_pages(&owner), used);
     }
     fixture_check_clean(&owner);
     dsm_sim_refuse_after(UINT64_MAX);
-    if (status != DSM_OK) CHECK_EQUAL(story_try(story, &owner), DSM_OK);
-    CHECK(item_equal(fixture_get(&owner, 0), story->after));
-    story_verify(story, &owner, NULL);
+    if (status != DSM_OK) CHECK_EQUAL(scenario_try(scenario, &owner), DSM_OK);
+    CHECK(item_equal(fixture_get(&owner, 0), scenario->after));
+    scenario_verify(scenario, &owner, NULL);
     ballast.call = owner.call;
     for (uint64_t key = 0; key < ballast_keys; key++) {
       CHECK_EQUAL(fixture_get(&ballast, key).seed, key);
       CHECK_EQUAL(fixture_delete(&ballast, key), DSM_OK);
     }
-    story_verify_empty(story, &owner);
+    scenario_verify_empty(scenario, &owner);
   }
-  dsm_sim_picture_free(picture);
+  dsm_sim_snapshot_free(snapshot);
   fixture_close(&owner, true);
   dsm_sim_stop();
 }
@@ -84,7 +84,7 @@ static void fill_to_the_brim(uint32_t replicas, uint64_t available, uint64_t nod
   static item held[KEYS_MAX];
   uint64_t random = 7 + replicas;
   fixture_shape shape = {CLUSTER, 3, replicas, 8, node_bytes};
-  snprintf(fixture_story, sizeof fixture_story, "brim, replication %u", replicas);
+  snprintf(fixture_scenario, sizeof fixture_scenario, "brim, replication %u", replicas);
   memset(held, 0, sizeof held);
   dsm_sim_start(replicas);
   fixture owner = fixture_create(&shape);
@@ -157,10 +157,10 @@ static void test_free_memory_in_a_locked_arena(void) {
 }
 
 int main(void) {
-  for (unsigned i = 0; i < story_count; i++)
-    for (uint32_t replicas = 1; replicas <= 3 && !stories[i].act; replicas++)
+  for (unsigned i = 0; i < scenario_count; i++)
+    for (uint32_t replicas = 1; replicas <= 3 && !scenarios[i].act; replicas++)
       for (int loaded = 0; loaded < 2; loaded++)
-        refuse_at_every_call(&stories[i], replicas, loaded);
+        refuse_at_every_call(&scenarios[i], replicas, loaded);
   CHECK(refusals > 100);
   fill_to_the_brim(1, 2u << 20, 8u << 20);
   fill_to_the_brim(2, 3u << 20, 8u << 20);

@@ -9,7 +9,7 @@
 #include "../../csrc/replica/prepared.h"
 #include "os_sim.h"
 #include "check_main.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
 #include "replica_fixture.h"
 
@@ -47,10 +47,10 @@ static void delete_all(replica_fixture *feed) {
   }
 }
 
-static void put_and_delete(crash_story *story, fixture *by) {
+static void put_and_delete(crash_scenario *scenario, fixture *by) {
   replica_fixture feed = replica_open(by, DSM_LEVEL_SEQUENTIAL, 0);
   uint64_t version;
-  (void)story;
+  (void)scenario;
   fixture_require(replica_put(&feed, 0, KEYS, 7, 128, &version) == DSM_OK,
                   "a put that is logged without a check is applied");
   fixture_require(replica_put(&feed, 0, KEYS + 1, 7, 128, &version) == DSM_STORE_FULL,
@@ -58,9 +58,9 @@ static void put_and_delete(crash_story *story, fixture *by) {
   delete_all(&feed);
 }
 
-static void verify_deletes(crash_story *story, fixture *by, bool rescued) {
+static void verify_deletes(crash_scenario *scenario, fixture *by, bool rescued) {
   replica_fixture feed = replica_open(by, DSM_LEVEL_SEQUENTIAL, 0);
-  (void)story, (void)rescued;
+  (void)scenario, (void)rescued;
   fixture_retire_dead(by);
   delete_all(&feed);
   fixture_check_clean(by);
@@ -71,12 +71,12 @@ static void verify_deletes(crash_story *story, fixture *by, bool rescued) {
 }
 
 static void try_last_page(void) {
-  crash_story story = {.cluster = CLUSTER,
-                       .name = "last page",
-                       .replicas = 2,
-                       .stride = rounds_all() ? 1 : 5,
-                       .act = put_and_delete,
-                       .verify_outcome = verify_deletes};
+  crash_scenario scenario = {.cluster = CLUSTER,
+                             .name = "last page",
+                             .replicas = 2,
+                             .stride = rounds_all() ? 1 : 5,
+                             .act = put_and_delete,
+                             .verify_outcome = verify_deletes};
   uint64_t version;
   dsm_sim_start(2);
   fixture owner = fixture_create(&shape);
@@ -85,7 +85,7 @@ static void try_last_page(void) {
     CHECK_EQUAL(replica_put(&feed, 0, key, 7, 16, &version), DSM_OK);
   replica_require_equal(&feed, KEYS);
   take_last_page(&owner);
-  crash_story_describe(&story, owner);
+  crash_scenario_describe(&scenario, owner);
   dsm_sim_stop();
 }
 
@@ -154,8 +154,8 @@ static void log_transaction(fixture *by, const leftovers *self, uint64_t number)
 
 enum { REMEMBERED = 1024 };
 
-static void sweep(crash_story *story, fixture *by) {
-  const leftovers *self = story->context;
+static void sweep(crash_scenario *scenario, fixture *by) {
+  const leftovers *self = scenario->context;
   dsm_atomic_u64 *deaths = &dsm_space_control(by->call.space)->dead_holders;
   CHECK_EQUAL(dsm_prepared_sweep(&by->call), DSM_OK);
   CHECK_EQUAL(dsm_key_locks_sweep(&by->call), DSM_OK);
@@ -165,11 +165,11 @@ static void sweep(crash_story *story, fixture *by) {
   CHECK_EQUAL(dsm_key_locks_sweep(&by->call), DSM_OK);
 }
 
-static void verify_sweep(crash_story *story, fixture *by, bool rescued) {
-  const leftovers *self = story->context;
+static void verify_sweep(crash_scenario *scenario, fixture *by, bool rescued) {
+  const leftovers *self = scenario->context;
   (void)rescued;
   fixture_retire_dead(by);
-  sweep(story, by);
+  sweep(scenario, by);
   for (unsigned lock = 0; lock < LOCKS; lock++)
     fixture_require(holder_of(by, self, lock) == 0, "a forgotten holder's lock is free");
   fixture_require(holder_of(by, self, LOCKS) == self->living.pid, "a held lock stays");
@@ -180,13 +180,13 @@ static void verify_sweep(crash_story *story, fixture *by, bool rescued) {
 
 static void try_sweeps(void) {
   leftovers self;
-  crash_story story = {.cluster = CLUSTER,
-                       .name = "sweeps",
-                       .replicas = 2,
-                       .context = &self,
-                       .stride = rounds_all() ? 1 : 3,
-                       .act = sweep,
-                       .verify_outcome = verify_sweep};
+  crash_scenario scenario = {.cluster = CLUSTER,
+                             .name = "sweeps",
+                             .replicas = 2,
+                             .context = &self,
+                             .stride = rounds_all() ? 1 : 3,
+                             .act = sweep,
+                             .verify_outcome = verify_sweep};
   dsm_sim_start(2);
   fixture owner = fixture_create(&shape);
   self = (leftovers){open_hidden(&owner, DSM_REGION_KEY_LOCKS),
@@ -205,7 +205,7 @@ static void try_sweeps(void) {
   put_word(&owner, &self, STARTED, -(int64_t)self.living.pid);
   put_word(&owner, &self, LOGGED, 1);
   log_transaction(&owner, &self, LOGGED);
-  crash_story_describe(&story, owner);
+  crash_scenario_describe(&scenario, owner);
   dsm_sim_stop();
 }
 

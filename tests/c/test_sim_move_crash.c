@@ -14,7 +14,7 @@
 #include "os_sim.h"
 #include "../../csrc/stripe/route.h"
 #include "check_main.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
 
 #define CLUSTER "ctest-move"
@@ -96,7 +96,7 @@ static void move_to(fixture *by, const uint8_t *nodes, uint32_t count, bool betw
   for (unsigned step = 0; !done; step++) {
     dsm_status status = dsm_move_step(&by->call, &move, &done);
     if (status != DSM_OK)
-      fprintf(stderr, "%s: %s: %s, node %d\n", fixture_story, dsm_status_name(status),
+      fprintf(stderr, "%s: %s: %s, node %d\n", fixture_scenario, dsm_status_name(status),
               by->call.fault.what, by->call.fault.node);
     fixture_require(status == DSM_OK && step < STEPS_MAX, "the move gets on");
     if (step == 0 && between)
@@ -104,8 +104,8 @@ static void move_to(fixture *by, const uint8_t *nodes, uint32_t count, bool betw
   }
 }
 
-static void act(crash_story *story, fixture *victim) {
-  const trial *self = story->context;
+static void act(crash_scenario *scenario, fixture *victim) {
+  const trial *self = scenario->context;
   move_to(victim, self->target, self->replicas, true);
 }
 
@@ -125,18 +125,18 @@ static void verify_keys(fixture *by) {
 }
 
 /* A survivor reads, writes, and completes or reverses the move. */
-static void recover(crash_story *story, fixture *by) {
-  const trial *self = story->context;
+static void recover(crash_scenario *scenario, fixture *by) {
+  const trial *self = scenario->context;
   verify_keys(by);
   fixture_require(put_key(by, 3) == DSM_OK, "the survivor writes");
-  if (story->at % 4 < 2)
+  if (scenario->at % 4 < 2)
     move_to(by, self->before.nodes, self->before.count, false);
   else
     move_to(by, self->target, self->replicas, false);
 }
 
-static void verify_outcome(crash_story *story, fixture *by, bool rescued) {
-  const trial *self = story->context;
+static void verify_outcome(crash_scenario *scenario, fixture *by, bool rescued) {
+  const trial *self = scenario->context;
   (void)rescued;
   verify_keys(by);
   fixture_retire_dead(by);
@@ -167,7 +167,7 @@ static void verify_outcome(crash_story *story, fixture *by, bool rescued) {
 static void try_kind(const kind *kind, uint32_t replicas) {
   trial self = {.kind = kind, .replicas = replicas};
   unsigned stride = rounds_all() ? 1 : kind->stride;
-  crash_story story = {
+  crash_scenario scenario = {
       .cluster = CLUSTER,
       .name = kind->name,
       .replicas = replicas,
@@ -184,7 +184,7 @@ static void try_kind(const kind *kind, uint32_t replicas) {
   fixture owner = fixture_create(&shape);
   fill(&owner);
   find_target(&self, owner.call.space);
-  crash_story_describe(&story, owner);
+  crash_scenario_describe(&scenario, owner);
   dsm_sim_stop();
 }
 

@@ -361,8 +361,8 @@ static bool killed_at(bool removes, unsigned at) {
   fixture victim = fixture_attach(CLUSTER);
   membership change = {&victim, removes};
   bool left = crash_jump(at, change_membership, &change);
-  snprintf(fixture_story, sizeof fixture_story, "%s, point %u %s", removes ? "remove" : "add", at,
-           crash_point_name());
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%s, point %u %s", removes ? "remove" : "add",
+           at, crash_point_name());
   dsm_sim_process_kill(pid);
   dsm_sim_process_run(owner_pid);
   fixture_abandon(&victim);

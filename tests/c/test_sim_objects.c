@@ -157,7 +157,7 @@ static void check_everything(void) {
 static void run(uint32_t replicas, uint32_t stripes, uint64_t seed, unsigned steps) {
   uint64_t random = seed * 0x9E3779B97F4A7C15ull + stripes * 7 + replicas;
   fixture_shape shape = {"ctest-objects", 4, replicas, stripes, 16u << 20};
-  snprintf(fixture_story, sizeof fixture_story,
+  snprintf(fixture_scenario, sizeof fixture_scenario,
            "objects, replication %u, %u stripes, seed %" PRIu64, replicas, stripes, seed);
   memset(twin, 0, sizeof twin);
   dsm_sim_start(seed);

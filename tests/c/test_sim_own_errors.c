@@ -13,7 +13,7 @@
 #include "os_sim.h"
 #include "../../csrc/repair/repair.h"
 #include "check_main.h"
-#include "array_repair_story.h"
+#include "array_repair_scenario.h"
 #include "leaks_ignored.h"
 #include "../../csrc/object/repair.h"
 
@@ -35,7 +35,7 @@ typedef struct deed {
 
 static void open_array(scene *self) {
   dsm_array array;
-  if (array_repair_story_open(&self->poor, &array) == DSM_OK) dsm_array_close(&array);
+  if (array_repair_scenario_open(&self->poor, &array) == DSM_OK) dsm_array_close(&array);
 }
 
 /* The primary's file is gone, and a backup left. */
@@ -44,7 +44,7 @@ static void lose_copy(scene *self) {
   uint32_t entry;
   uint64_t number;
   dsm_sim_process_run(self->witness_pid);
-  array_repair_story_find(&self->witness, &entry, &number);
+  array_repair_scenario_find(&self->witness, &entry, &number);
   dsm_array_segment_name(name, self->witness.call.space, number, 0);
   fixture_require(dsm_os_segment_unlink(name) == DSM_OK, "a file is lost");
 }
@@ -141,7 +141,8 @@ static void verify_outcome(scene *self, uint32_t segments) {
   dsm_sim_fail_after(UINT64_MAX, 0);
   dsm_sim_process_run(self->witness_pid);
   dsm_nodes_catch_up(&self->witness.call);
-  fixture_require(array_repair_story_shown(&self->witness) == STORY_BEFORE, "the array is there");
+  fixture_require(array_repair_scenario_shown(&self->witness) == SCENARIO_BEFORE,
+                  "the array is there");
   fixture_require(dsm_sim_named_segments() == segments, "every segment has its name");
   fixture_require(dsm_load_relaxed_u64(&dsm_space_arrays(self->witness.call.space)->lost) == 0,
                   "no array is counted as lost");
@@ -150,7 +151,7 @@ static void verify_outcome(scene *self, uint32_t segments) {
   fixture_check_clean(&self->witness);
   /* The process that lacked resources must then work normally. */
   dsm_sim_process_run(self->poor_pid);
-  fixture_require(array_repair_story_shown(&self->poor) == STORY_BEFORE, "it sees the array");
+  fixture_require(array_repair_scenario_shown(&self->poor) == SCENARIO_BEFORE, "it sees the array");
   fixture_require(fixture_put(&self->poor, 1, 101, 64) == DSM_OK, "it puts");
 }
 
@@ -166,26 +167,26 @@ int main(void) {
   fixture_shape shape = {CLUSTER, NODES, 2, 4, 1ull << 20};
   self.owner_pid = dsm_sim_process_pid();
   self.owner = fixture_create(&shape);
-  CHECK_EQUAL(array_repair_story_make(&self.owner, 2, true), DSM_OK);
+  CHECK_EQUAL(array_repair_scenario_make(&self.owner, 2, true), DSM_OK);
   for (unsigned key = 0; key < KEYS; key++)
     CHECK_EQUAL(fixture_put(&self.owner, key, 100 + key, 64), DSM_OK);
   self.poor = attach_new(&self.poor_pid);
   self.witness = attach_new(&self.witness_pid);
   uint32_t segments = dsm_sim_named_segments(), trials = 0;
-  dsm_sim_picture *picture = dsm_sim_picture_take();
+  dsm_sim_snapshot *snapshot = dsm_sim_snapshot_take();
   scene before = self;
   dsm_space spaces[2] = {*self.poor.call.space, *self.witness.call.space};
   for (unsigned i = 0; i < sizeof deeds / sizeof *deeds; i++) {
     uint64_t calls = 0; /* the first time none fails, and they are counted */
     for (uint64_t at = 0; at <= calls; at++)
       for (int always = 0; always < 2; always++, trials++) {
-        dsm_sim_picture_restore(picture);
+        dsm_sim_snapshot_restore(snapshot);
         self = before;
         *self.poor.call.space = spaces[0];
         *self.witness.call.space = spaces[1];
         if (deeds[i].prepare) deeds[i].prepare(&self);
         dsm_sim_process_run(self.poor_pid);
-        snprintf(fixture_story, sizeof fixture_story, "who %s, call %u%s", deeds[i].what,
+        snprintf(fixture_scenario, sizeof fixture_scenario, "who %s, call %u%s", deeds[i].what,
                  (unsigned)at, always ? " and all after it" : "");
         uint64_t first = dsm_sim_calls();
         if (at > 0) dsm_sim_fail_after(at - 1, always ? UINT64_MAX : 1);
@@ -197,7 +198,7 @@ int main(void) {
   }
   CHECK(trials > 60);
   printf("%u trials\n", trials);
-  dsm_sim_picture_free(picture);
+  dsm_sim_snapshot_free(snapshot);
   dsm_sim_stop();
   return check_result("sim_own_errors");
 }

@@ -8,7 +8,7 @@
 #include "../../csrc/stripe/route.h"
 #include "os_sim.h"
 #include "check_main.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
 
 #define CLUSTER "ctest-packing"
@@ -44,18 +44,18 @@ static fixture start(void) {
   return owner;
 }
 
-static void move(crash_story *story, fixture *by) {
+static void move(crash_scenario *scenario, fixture *by) {
   dsm_move step;
-  (void)story;
+  (void)scenario;
   dsm_move_begin(&step, first_stripe(by), targets, 2, 0);
   for (bool done = false; !done;)
     fixture_require(dsm_move_step(&by->call, &step, &done) == DSM_OK, "the stripe moves");
 }
 
-static void verify(crash_story *story, fixture *by, bool rescued) {
+static void verify(crash_scenario *scenario, fixture *by, bool rescued) {
   (void)rescued;
   fixture_retire_dead(by);
-  move(story, by);
+  move(scenario, by);
   for (unsigned node = 0; node < shape.nodes; node++)
     fixture_require(is_sparse(by, node) == (node != targets[0]), "only the target is expanded");
   for (uint64_t key = 0; key < KEYS; key++) {
@@ -67,13 +67,13 @@ static void verify(crash_story *story, fixture *by, bool rescued) {
 }
 
 static void try_kills(void) {
-  crash_story story = {.cluster = CLUSTER,
-                       .name = "expansion",
-                       .replicas = 2,
-                       .stride = rounds_all() ? 1 : 7,
-                       .act = move,
-                       .verify_outcome = verify};
-  crash_story_describe(&story, start());
+  crash_scenario scenario = {.cluster = CLUSTER,
+                             .name = "expansion",
+                             .replicas = 2,
+                             .stride = rounds_all() ? 1 : 7,
+                             .act = move,
+                             .verify_outcome = verify};
+  crash_scenario_describe(&scenario, start());
   dsm_sim_stop();
 }
 

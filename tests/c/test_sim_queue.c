@@ -7,10 +7,10 @@
 #include "../../csrc/sync/sync_queue_chain.h"
 #include "check_main.h"
 #include "crash_hook.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
 #include "os_sim.h"
-#include "sync_story.h"
+#include "sync_scenario.h"
 
 #define CLUSTER "ctest-queue"
 
@@ -39,7 +39,7 @@ static void end(void) {
   dsm_sim_stop();
 }
 
-static const sync_story unbounded = {
+static const sync_scenario unbounded = {
     .name = "unbounded", .kind = DSM_SYNC_QUEUE, .settings = {0, 1}};
 
 /* Whenever memory runs out, the items already put can be taken and acknowledged. */
@@ -48,7 +48,7 @@ static void test_items_survive_a_lack_of_memory(void) {
     begin(14);
     dsm_sim_process_run(owner_pid);
     fixture *by = &owner;
-    dsm_sync sync = sync_story_open(&unbounded, by);
+    dsm_sync sync = sync_scenario_open(&unbounded, by);
     dsm_sync_item item;
     bool more;
     uint32_t put = 0;
@@ -86,7 +86,7 @@ static void test_many_are_delivered_again(void) {
   enum { MANY = 30000 };
   begin(15);
   dsm_sim_process_run(victim_pid);
-  dsm_sync sync = sync_story_open(&unbounded, &victim);
+  dsm_sync sync = sync_scenario_open(&unbounded, &victim);
   clock_t fresh = 0;
   for (int again = 0; again < 2; again++) {
     bool more;
@@ -114,7 +114,7 @@ static void test_a_stopped_process_does_not_block_leaving(void) {
   bool more;
   dsm_sync_item item;
   dsm_sim_process_run(owner_pid);
-  dsm_sync sync = sync_story_open(&unbounded, &owner);
+  dsm_sync sync = sync_scenario_open(&unbounded, &owner);
   CHECK_EQUAL(dsm_sync_queue_put(&owner.call, &sync, 6, "x", 1, &more), DSM_OK);
   CHECK_EQUAL(dsm_sync_queue_get(&owner.call, &sync, &item), DSM_OK);
   dsm_sim_process_run(victim_pid);
@@ -134,12 +134,12 @@ static void test_a_stopped_process_does_not_block_leaving(void) {
 
 /* Whichever slot of a long item is corrupted, it is reported once, and the next item follows. */
 static void test_corrupted_long_item(void) {
-  static const sync_story plain = {.name = "plain", .kind = DSM_SYNC_QUEUE, .settings = {2, 0}};
+  static const sync_scenario plain = {.name = "plain", .kind = DSM_SYNC_QUEUE, .settings = {2, 0}};
   uint8_t bytes[2 * DSM_SYNC_SLOT_BYTES + 1];
   begin(17);
   dsm_sim_process_run(owner_pid);
   dsm_call *call = &owner.call;
-  dsm_sync sync = sync_story_open(&plain, &owner);
+  dsm_sync sync = sync_scenario_open(&plain, &owner);
   for (uint32_t round = 0; round < 90; round++) {
     bool more;
     dsm_sync_item item;
@@ -174,7 +174,7 @@ static void test_emptied_queues_release_their_pages(uint64_t page_bytes) {
       .name = "other", .name_bytes = 5, .kind = DSM_SYNC_QUEUE, .settings = {0, 1}};
   begin_with_pages(18, page_bytes);
   dsm_sim_process_run(owner_pid);
-  dsm_sync queues[2] = {sync_story_open(&unbounded, &owner)};
+  dsm_sync queues[2] = {sync_scenario_open(&unbounded, &owner)};
   CHECK_EQUAL(dsm_sync_open(&owner.call, &other, &queues[1]), DSM_OK);
   uint64_t before = dsm_sim_backed_bytes();
   for (uint32_t i = 0; i < 2 * ITEMS; i++) put_numbers(&owner, &queues[i % 2], i / 2, i / 2 + 1);
@@ -211,7 +211,7 @@ static bool kill_while_dropping(void *context, unsigned at) {
 static void test_kill_leaves_no_borrowed_block(void) {
   begin_with_pages(19, DSM_KERNEL_PAGE_BYTES_MAX);
   dsm_sim_process_run(owner_pid);
-  dsm_sync sync = sync_story_open(&unbounded, &owner);
+  dsm_sync sync = sync_scenario_open(&unbounded, &owner);
   CHECK(crash_each(1, 1, kill_while_dropping, &sync) >= 6);
   end();
 }

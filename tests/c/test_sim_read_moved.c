@@ -40,9 +40,9 @@ static void at_point(const char *name) {
   move_away();
 }
 
-static void story(uint32_t copies) {
+static void scenario(uint32_t copies) {
   replicas = copies;
-  snprintf(fixture_story, sizeof fixture_story, "%u copies", copies);
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%u copies", copies);
   dsm_sim_start(5);
   owner = fixture_create(&(fixture_shape){"ctest-readmoved", NODES, copies, 1, 8u << 20});
   for (uint64_t key = 0; key < KEYS; key++)
@@ -92,8 +92,8 @@ static void reused_after_the_copy(void) {
 
 int main(void) {
   reused_after_the_copy();
-  story(1);
-  story(2);
+  scenario(1);
+  scenario(2);
   CHECK(moves >= 2 * KEYS);
   return check_result("sim_read_moved");
 }

@@ -8,23 +8,23 @@
 #include "os_sim.h"
 #include "check_main.h"
 #include "crash_hook.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
-#include "repair_story.h"
+#include "repair_scenario.h"
 
 #define CLUSTER "ctest-repair"
 
 static unsigned deaths;
 
 typedef struct trial {
-  const repair_story *story;
+  const repair_scenario *scenario;
   uint32_t replicas;
   fixture *by;
 } trial;
 
 static void repair(void *context) {
   const trial *self = context;
-  repair_story_repair(self->story, self->by);
+  repair_scenario_repair(self->scenario, self->by);
 }
 
 /* The node segments' copies must match the control segment's table. */
@@ -44,24 +44,24 @@ static bool try_death(void *context, unsigned at) {
   /* Both attach before the loss, because an unlinked segment cannot be opened. */
   fixture next = crash_attach(CLUSTER, &next_pid), victim = crash_attach(CLUSTER, &victim_pid);
   self->by = &victim;
-  self->story->corruption(&victim);
+  self->scenario->corruption(&victim);
   bool left = crash_jump(at, repair, self);
-  snprintf(fixture_story, sizeof fixture_story, "%s, replication %u, point %u %s",
-           self->story->name, self->replicas, at, crash_point_name());
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%s, replication %u, point %u %s",
+           self->scenario->name, self->replicas, at, crash_point_name());
   if (!left) require_copies(&victim);
   dsm_sim_process_kill(victim_pid);
   fixture_abandon(&victim);
   dsm_sim_process_run(next_pid);
-  repair_story_verify(self->story, &next);
+  repair_scenario_verify(self->scenario, &next);
   dsm_sim_process_kill(next_pid);
   fixture_abandon(&next);
   return left;
 }
 
-static void try_story(const repair_story *story, uint32_t replicas) {
+static void try_scenario(const repair_scenario *scenario, uint32_t replicas) {
   dsm_sim_start(replicas);
-  fixture owner = repair_story_begin(story, CLUSTER, replicas);
-  trial self = {story, replicas, NULL};
+  fixture owner = repair_scenario_begin(scenario, CLUSTER, replicas);
+  trial self = {scenario, replicas, NULL};
   deaths += crash_each(1, rounds_all() ? 1 : 3, try_death, &self);
   fixture_close(&owner, true);
   dsm_sim_stop();
@@ -86,7 +86,8 @@ static bool try_filling(void *context, unsigned at) {
   (void)context;
   fixture victim = crash_attach(CLUSTER, &victim_pid);
   bool left = crash_jump(at, put_lost, &victim);
-  snprintf(fixture_story, sizeof fixture_story, "filling, point %u %s", at, crash_point_name());
+  snprintf(fixture_scenario, sizeof fixture_scenario, "filling, point %u %s", at,
+           crash_point_name());
   dsm_sim_process_kill(victim_pid);
   fixture_abandon(&victim);
   fixture next = crash_attach(CLUSTER, &next_pid);
@@ -116,10 +117,10 @@ static void test_a_lost_key_is_restored_atomically(void) {
 
 int main(void) {
   test_a_lost_key_is_restored_atomically();
-  for (unsigned i = 0; i < repair_story_count; i++)
-    for (uint32_t replicas = repair_stories[i].replicas;
-         replicas <= 3 && replicas <= repair_stories[i].nodes; replicas++)
-      try_story(&repair_stories[i], replicas);
+  for (unsigned i = 0; i < repair_scenario_count; i++)
+    for (uint32_t replicas = repair_scenarios[i].replicas;
+         replicas <= 3 && replicas <= repair_scenarios[i].nodes; replicas++)
+      try_scenario(&repair_scenarios[i], replicas);
   CHECK(deaths > 100);
   printf("%u deaths\n", deaths);
   return check_result("sim_repair");

@@ -1,12 +1,12 @@
 /* Kills a simulated process at every crash point of the replicated region scenario
- * (replica_story.h). A survivor continues, and is killed at its own points. */
+ * (replica_scenario.h). A survivor continues, and is killed at its own points. */
 #include <stdio.h>
 
 #include "os_sim.h"
 #include "check_main.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
-#include "replica_story.h"
+#include "replica_scenario.h"
 
 #define CLUSTER "ctest-replicas"
 
@@ -17,11 +17,11 @@ typedef struct trial {
   bool died;
 } trial;
 
-static void act(crash_story *story, fixture *victim) {
-  trial *self = story->context;
+static void act(crash_scenario *scenario, fixture *victim) {
+  trial *self = scenario->context;
   self->now = (replica_tally){0};
   self->died = false;
-  replica_story_work(self->kind, &self->now, victim, 0);
+  replica_scenario_work(self->kind, &self->now, victim, 0);
 }
 
 static void go_back(trial *self) {
@@ -30,21 +30,21 @@ static void go_back(trial *self) {
   self->now = self->at_death;
 }
 
-static void recover(crash_story *story, fixture *by) {
-  trial *self = story->context;
+static void recover(crash_scenario *scenario, fixture *by) {
+  trial *self = scenario->context;
   go_back(self);
-  replica_story_work(self->kind, &self->now, by, 1);
+  replica_scenario_work(self->kind, &self->now, by, 1);
 }
 
-static void verify_outcome(crash_story *story, fixture *by, bool rescued) {
-  trial *trial = story->context;
+static void verify_outcome(crash_scenario *scenario, fixture *by, bool rescued) {
+  trial *trial = scenario->context;
   if (!rescued) go_back(trial);
-  replica_story_verify(trial->kind, &trial->now, by);
+  replica_scenario_verify(trial->kind, &trial->now, by);
 }
 
 static void try_kind(const replica_kind *kind) {
   trial self;
-  crash_story story = {
+  crash_scenario scenario = {
       .cluster = CLUSTER,
       .name = kind->name,
       .replicas = 2,
@@ -60,22 +60,22 @@ static void try_kind(const replica_kind *kind) {
   self = (trial){.kind = kind};
   dsm_sim_start(2);
   fixture owner = fixture_create(&shape);
-  replica_story_open(&owner, kind);
-  crash_story_describe(&story, owner);
+  replica_scenario_open(&owner, kind);
+  crash_scenario_describe(&scenario, owner);
   dsm_sim_stop();
 }
 
-static void request_large(crash_story *story, fixture *by) {
+static void request_large(crash_scenario *scenario, fixture *by) {
   replica_fixture feed = replica_open_consensus(by);
   uint64_t result;
-  (void)story;
+  (void)scenario;
   CHECK_EQUAL(replica_put(&feed, 2, 0, 7, 9000, &result), DSM_OK);
 }
 
-static void overtake(crash_story *story, fixture *by, bool rescued) {
+static void overtake(crash_scenario *scenario, fixture *by, bool rescued) {
   replica_fixture feed = replica_open_consensus(by);
   uint64_t result;
-  (void)story, (void)rescued;
+  (void)scenario, (void)rescued;
   fixture_retire_dead(by);
   CHECK_EQUAL(replica_put(&feed, 0, 1, 7, 64, &result), DSM_OK);
   replica_require_equal(&feed, 2);
@@ -83,17 +83,17 @@ static void overtake(crash_story *story, fixture *by, bool rescued) {
 
 /* A killed process was moving a request into a slot, which another member's request then takes. */
 static void try_overtaking(void) {
-  crash_story story = {.cluster = CLUSTER,
-                       .name = "overtaken",
-                       .replicas = 2,
-                       .stride = 1,
-                       .act = request_large,
-                       .verify_outcome = overtake};
+  crash_scenario scenario = {.cluster = CLUSTER,
+                             .name = "overtaken",
+                             .replicas = 2,
+                             .stride = 1,
+                             .act = request_large,
+                             .verify_outcome = overtake};
   fixture_shape shape = {CLUSTER, 3, 2, 2, 4u << 20};
   dsm_sim_start(2);
   fixture owner = fixture_create(&shape);
   replica_open_consensus(&owner);
-  crash_story_describe(&story, owner);
+  crash_scenario_describe(&scenario, owner);
   dsm_sim_stop();
 }
 

@@ -17,13 +17,13 @@
 #include "../../csrc/sync/sync_semaphore.h"
 #include "check_main.h"
 #include "crash_hook.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
-#include "sync_story.h"
+#include "sync_scenario.h"
 
 #define CLUSTER "ctest-sync"
 
-static const sync_story *current_story;
+static const sync_scenario *current_scenario;
 static sync_world world;
 static bool by_registry;
 static unsigned deaths, second_deaths;
@@ -50,7 +50,7 @@ static void end(void) {
 
 static void act(void *context) {
   (void)context;
-  current_story->act(&world);
+  current_scenario->act(&world);
 }
 
 static void reap(fixture *by) {
@@ -74,17 +74,17 @@ typedef struct aftermath {
 /* The reaper dies at its n-th point, and a second one continues. */
 static bool try_second_death(void *context, unsigned at) {
   const aftermath *self = context;
-  size_t length = strlen(fixture_story);
+  size_t length = strlen(fixture_scenario);
   world = self->then;
   dsm_sim_process_run(world.first_pid);
   bool left = crash_jump(at, reap_first, NULL);
-  snprintf(fixture_story + length, sizeof fixture_story - length, ", reaping %u %s", at,
+  snprintf(fixture_scenario + length, sizeof fixture_scenario - length, ", reaping %u %s", at,
            crash_point_name());
   if (left) dsm_sim_process_kill(world.first_pid);
   dsm_sim_process_run(world.second_pid);
   if (left) reap(&world.second);
-  current_story->verify_outcome(&world, &world.second, self->last);
-  fixture_story[length] = 0;
+  current_scenario->verify_outcome(&world, &world.second, self->last);
+  fixture_scenario[length] = 0;
   return left;
 }
 
@@ -93,8 +93,8 @@ static bool try_death(void *context, unsigned at) {
   dsm_sim_process_run(world.victim_pid);
   bool left = crash_jump(at, act, NULL);
   aftermath self = {world, left ? crash_point_name() : NULL};
-  snprintf(fixture_story, sizeof fixture_story, "%s, point %u %s, reaped by %s",
-           current_story->name, at, left ? self.last : "(end)",
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%s, point %u %s, reaped by %s",
+           current_scenario->name, at, left ? self.last : "(end)",
            by_registry ? "the registry" : "a waiter");
   dsm_sim_process_kill(world.victim_pid);
   unsigned stride = rounds_thinning();
@@ -102,23 +102,23 @@ static bool try_death(void *context, unsigned at) {
   return left;
 }
 
-static void try_story(void) {
+static void try_scenario(void) {
   begin(7);
   dsm_sim_process_run(world.owner_pid);
-  world.sync = sync_story_open(current_story, &world.owner);
+  world.sync = sync_scenario_open(current_scenario, &world.owner);
   dsm_sim_process_run(world.victim_pid);
-  if (current_story->prepare) current_story->prepare(&world);
+  if (current_scenario->prepare) current_scenario->prepare(&world);
   sync_world then = world;
   deaths += 1 + crash_each(1, 1, try_death, &then);
   world = then;
   end();
 }
 
-static const sync_story making = {.name = "made", .kind = DSM_SYNC_QUEUE, .settings = {4, 1}};
+static const sync_scenario making = {.name = "made", .kind = DSM_SYNC_QUEUE, .settings = {4, 1}};
 
 static void make(void *context) {
   (void)context;
-  sync_story_open(&making, &world.victim);
+  sync_scenario_open(&making, &world.victim);
 }
 
 /* A record under construction is complete or absent, and the next process can create it. */
@@ -126,10 +126,11 @@ static bool try_creation(void *context, unsigned at) {
   (void)context;
   dsm_sim_process_run(world.victim_pid);
   bool left = crash_jump(at, make, NULL);
-  snprintf(fixture_story, sizeof fixture_story, "making, point %u %s", at, crash_point_name());
+  snprintf(fixture_scenario, sizeof fixture_scenario, "making, point %u %s", at,
+           crash_point_name());
   dsm_sim_process_kill(world.victim_pid);
   dsm_sim_process_run(world.first_pid);
-  dsm_sync sync = sync_story_open(&making, &world.first);
+  dsm_sync sync = sync_scenario_open(&making, &world.first);
   CHECK_EQUAL(sync.index, 0);
   bool more;
   CHECK_EQUAL(dsm_sync_queue_put(&world.first.call, &sync, 6, "x", 1, &more), DSM_OK);
@@ -204,7 +205,8 @@ static bool try_naming(void *context, unsigned at) {
   dsm_sim_process_run(world.victim_pid);
   char name[] = "new";
   bool left = deletes ? crash_jump(at, give_name_back, &unused) : crash_jump(at, take_name, name);
-  snprintf(fixture_story, sizeof fixture_story, "naming, point %u %s", at, crash_point_name());
+  snprintf(fixture_scenario, sizeof fixture_scenario, "naming, point %u %s", at,
+           crash_point_name());
   dsm_sim_process_kill(world.victim_pid);
   dsm_sim_process_run(world.first_pid);
   fixture_retire_dead(&world.first);
@@ -268,7 +270,8 @@ static bool try_releasing(void *context, unsigned at) {
   delete_and_close(by, &array);
   dsm_sim_process_run(world.victim_pid);
   bool left = crash_jump(at, release_and_reuse, NULL);
-  snprintf(fixture_story, sizeof fixture_story, "releasing, point %u %s", at, crash_point_name());
+  snprintf(fixture_scenario, sizeof fixture_scenario, "releasing, point %u %s", at,
+           crash_point_name());
   dsm_sim_process_kill(world.victim_pid);
   dsm_sim_process_run(world.first_pid);
   by = &world.first;
@@ -308,13 +311,13 @@ static void test_corruption(void) {
   begin(10);
   dsm_sim_process_run(world.owner_pid);
   fixture *by = &world.owner;
-  dsm_sync sync = sync_story_open(&making, by);
+  dsm_sync sync = sync_scenario_open(&making, by);
   dsm_sync_item item;
   bool more;
   for (int i = 0; i < 3; i++)
     CHECK_EQUAL(dsm_sync_queue_put(&by->call, &sync, 6, "abcdefgh", 8, &more), DSM_OK);
   CHECK_EQUAL(dsm_sync_queue_get(&by->call, &sync, &item), DSM_OK);
-  dsm_sim_picture *picture = dsm_sim_picture_take();
+  dsm_sim_snapshot *snapshot = dsm_sim_snapshot_take();
   uint32_t offsets[] = {256, 264, 272, 280, 320, 0, 0, 0};
   uint8_t *places[8];
   for (int i = 0; i < 5; i++) places[i] = (uint8_t *)sync.record + offsets[i];
@@ -322,7 +325,7 @@ static void test_corruption(void) {
     places[i] = dsm_sync_block(by->call.space, 1) + 256 + (uint64_t)(i - 5) * 8;
   for (int i = 0; i < 8; i++)
     for (int bit = 0; bit < 64; bit++) {
-      dsm_sim_picture_restore(picture);
+      dsm_sim_snapshot_restore(snapshot);
       places[i][bit / 8] ^= (uint8_t)(1 << bit % 8);
       dsm_status status = dsm_sync_queue_get(&by->call, &sync, &item);
       bool right = item.length == 8 && memcmp(item.bytes, "abcdefgh", 8) == 0;
@@ -331,8 +334,8 @@ static void test_corruption(void) {
       if (i >= 5 && status == DSM_CORRUPT)
         CHECK_EQUAL(dsm_sync_queue_get(&by->call, &sync, &item), DSM_OK);
     }
-  dsm_sim_picture_restore(picture);
-  dsm_sim_picture_free(picture);
+  dsm_sim_snapshot_restore(snapshot);
+  dsm_sim_snapshot_free(snapshot);
   end();
 }
 
@@ -340,14 +343,14 @@ static void test_corruption(void) {
  * is reaped late. */
 static void test_slots_reused(void) {
   begin(11);
-  current_story = &sync_stories[0];
+  current_scenario = &sync_scenarios[0];
   dsm_sim_process_run(world.owner_pid);
-  world.sync = sync_story_open(current_story, &world.owner);
+  world.sync = sync_scenario_open(current_scenario, &world.owner);
   dsm_sim_process_run(world.victim_pid);
   uint32_t slot = world.victim.cluster->space.participant;
   uint32_t before =
       dsm_load_relaxed_u32(&dsm_space_participant(world.victim.call.space, slot)->incarnation);
-  current_story->act(&world);
+  current_scenario->act(&world);
   dsm_sim_process_kill(world.victim_pid);
   dsm_sim_process_run(world.first_pid);
   fixture_retire_dead(&world.first);
@@ -374,9 +377,9 @@ static void test_slots_reused(void) {
  * dead. */
 static void test_stopped_inside(void) {
   begin(12);
-  current_story = &sync_stories[2];
+  current_scenario = &sync_scenarios[2];
   dsm_sim_process_run(world.owner_pid);
-  world.sync = sync_story_open(current_story, &world.owner);
+  world.sync = sync_scenario_open(current_scenario, &world.owner);
   dsm_sim_process_run(world.victim_pid);
   CHECK_EQUAL(dsm_sync_take(&world.victim.call, &world.sync), DSM_OK);
   dsm_sim_process_freeze(world.victim_pid, true);
@@ -420,12 +423,12 @@ static void test_naming_after_a_death(void) {
 }
 
 int main(void) {
-  sync_story_run_as = dsm_sim_process_run;
-  for (unsigned i = 0; i < sync_story_count; i++)
+  sync_scenario_run_as = dsm_sim_process_run;
+  for (unsigned i = 0; i < sync_scenario_count; i++)
     for (int registry = 0; registry < 2; registry++) {
-      current_story = &sync_stories[i];
+      current_scenario = &sync_scenarios[i];
       by_registry = registry;
-      try_story();
+      try_scenario();
     }
   test_creator_is_killed();
   test_many_names();

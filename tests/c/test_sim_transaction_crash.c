@@ -8,34 +8,34 @@
  */
 #include "os_sim.h"
 #include "check_main.h"
-#include "crash_story.h"
+#include "crash_scenario.h"
 #include "leaks_ignored.h"
-#include "tale.h"
+#include "commit_scenario.h"
 
 #define CLUSTER "ctest-txcrash"
 #define SECOND_STRIDE 97u
 
 static workspace space_of[3]; /* of the victim, the survivor and the checker */
 
-static void act(crash_story *self, fixture *victim) {
-  const tale *tale = self->context;
-  fixture_require(tale_bring(victim, &space_of[0], tale->after) == DSM_OK, "commit");
+static void act(crash_scenario *self, fixture *victim) {
+  const commit_scenario *chosen = self->context;
+  fixture_require(commit_scenario_bring(victim, &space_of[0], chosen->after) == DSM_OK, "commit");
 }
 
 /* A survivor without private state commits where the victim died. */
-static void recover(crash_story *self, fixture *survivor) {
-  const tale *tale = self->context;
-  for (uint32_t at = 0; at < TALE_KEYS; at++) fixture_check_replicas(survivor, at);
-  dsm_status status = tale_bring(survivor, &space_of[1], tale->before);
+static void recover(crash_scenario *self, fixture *survivor) {
+  const commit_scenario *chosen = self->context;
+  for (uint32_t at = 0; at < COMMIT_SCENARIO_KEYS; at++) fixture_check_replicas(survivor, at);
+  dsm_status status = commit_scenario_bring(survivor, &space_of[1], chosen->before);
   fixture_require(status == DSM_OK, "the survivor commits");
   fixture_retire_dead(survivor);
 }
 
-static void verify_outcome(crash_story *self, fixture *survivor, bool rescued) {
+static void verify_outcome(crash_scenario *self, fixture *survivor, bool rescued) {
   (void)rescued;
-  tale_verify(self->context, survivor, &space_of[2]);
+  commit_scenario_verify(self->context, survivor, &space_of[2]);
   fixture_retire_dead(survivor);
-  tale_verify_empty(self->context, survivor);
+  commit_scenario_verify_empty(self->context, survivor);
 }
 
 /* Commits one key beside, twice, through the record that the dead one had. */
@@ -61,18 +61,18 @@ static void commit_through(fixture *by, uint32_t record, uint64_t number) {
 }
 
 /* The dead process's record is reused before any process has locked its stripes. */
-static void verify_reuse(crash_story *self, fixture *survivor, bool rescued) {
-  const tale *tale = self->context;
-  commit_through(survivor, self->victim_slot, TALE_KEYS + self->at % tale->others);
+static void verify_reuse(crash_scenario *self, fixture *survivor, bool rescued) {
+  const commit_scenario *chosen = self->context;
+  commit_through(survivor, self->victim_slot, COMMIT_SCENARIO_KEYS + self->at % chosen->others);
   verify_outcome(self, survivor, rescued);
 }
 
-static void try_tale(const tale *tale, uint32_t replicas, bool reuse) {
-  crash_story self = {
+static void try_commit_scenario(const commit_scenario *chosen, uint32_t replicas, bool reuse) {
+  crash_scenario self = {
       .cluster = CLUSTER,
-      .name = reuse ? "record reused" : tale->name,
+      .name = reuse ? "record reused" : chosen->name,
       .replicas = replicas,
-      .context = (void *)tale,
+      .context = (void *)chosen,
       .stride = rounds_all() || reuse || replicas == 1 ? 1 : 3,
       .second_every = reuse ? 0 : 1,
       .act = act,
@@ -83,15 +83,16 @@ static void try_tale(const tale *tale, uint32_t replicas, bool reuse) {
   fixture_shape shape = {CLUSTER, 3, replicas, 2, 4ull << 20};
   dsm_sim_start(replicas);
   fixture owner = fixture_create(&shape);
-  tale_begin(tale, &owner, &space_of[0]);
-  crash_story_describe(&self, owner);
+  commit_scenario_begin(chosen, &owner, &space_of[0]);
+  crash_scenario_describe(&self, owner);
   dsm_sim_stop();
 }
 
 int main(void) {
-  try_tale(&tales[0], 2, true);
-  for (unsigned i = 0; i < tale_count; i++)
-    for (uint32_t replicas = 1; replicas <= 3; replicas++) try_tale(&tales[i], replicas, false);
+  try_commit_scenario(&commit_scenarios[0], 2, true);
+  for (unsigned i = 0; i < commit_scenario_count; i++)
+    for (uint32_t replicas = 1; replicas <= 3; replicas++)
+      try_commit_scenario(&commit_scenarios[i], replicas, false);
   CHECK(crash_deaths > 100);
   CHECK(crash_second_deaths > 100);
   printf("%u deaths, %u second deaths\n", crash_deaths, crash_second_deaths);

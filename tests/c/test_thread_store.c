@@ -184,7 +184,8 @@ static void run(uint32_t stripes, uint32_t replicas) {
   pthread_t threads[THREADS];
   unsigned count = 0;
   snprintf(name, sizeof name, "ctest-thread-%d", (int)getpid());
-  snprintf(fixture_story, sizeof fixture_story, "%u stripes, replication %u", stripes, replicas);
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%u stripes, replication %u", stripes,
+           replicas);
   owner = fixture_create(&(fixture_shape){name, 3, replicas, stripes, 16u << 20});
   CHECK_EQUAL(dsm_service_start(owner.cluster, 0, NULL), DSM_OK);
   for (uint64_t key = 0; key < STAY_KEYS; key++)

@@ -14,11 +14,11 @@ BRIEF_OPTIMIZATION ?= -O1
 SANITIZE := $(WARN) $(BRIEF_OPTIMIZATION) $(DEBUG_FLAGS) -fno-omit-frame-pointer -fsanitize=address,undefined \
 	-fno-sanitize-recover=all
 
-STEP := step_main.c step_change.c step_kill.c stage.c trace.c survivor.c world.c picture.c
+STEP := step_main.c step_change.c step_kill.c stage.c trace.c survivor.c world.c snapshot.c
 # The project's Makefile passes the library that the package was linked with.
 CORE_RELEASE ?= $(patsubst ../../csrc/%.c,$(BUILD)/release/%.o,$(CORE))
 
-CORRUPTION := corruption_main.c corruption_cases.c corruption_trial.c corruption_mutate.c corruption_map.c corruption_world.c picture.c guard.c
+CORRUPTION := corruption_main.c corruption_cases.c corruption_trial.c corruption_mutate.c corruption_map.c corruption_world.c snapshot.c guard.c
 CORE_SANITIZED := $(patsubst ../../csrc/%.c,$(BUILD)/sanitized/%.o,$(CORE))
 WRAP := -Wl,--wrap=mmap,--wrap=munmap,--wrap=dsm_os_random_u64
 
@@ -63,7 +63,7 @@ $(BUILD)/step: $(STEP) $(wildcard *.h) $(CORE_RELEASE)
 	@mkdir -p $(@D)
 	$(CC) $(RELEASE) $(STEP) $(CORE_RELEASE) -o $@ -lpthread -lm
 
-$(BUILD)/step_cache: step_cache.c trace.c picture.c $(wildcard *.h) $(CORE_RELEASE)
+$(BUILD)/step_cache: step_cache.c trace.c snapshot.c $(wildcard *.h) $(CORE_RELEASE)
 	@mkdir -p $(@D)
 	$(CC) $(RELEASE) $(filter %.c,$^) $(CORE_RELEASE) -o $@ -lpthread -lm
 

@@ -13,7 +13,7 @@
 #include "../../csrc/node/registry.h"
 #include "../../csrc/object/read.h"
 #include "../../csrc/object/write.h"
-#include "picture.h"
+#include "snapshot.h"
 
 #define CORRUPTION_KEYS 60u
 #define CORRUPTION_ABSENT 12u /* further keys, absent at first */
@@ -67,7 +67,7 @@ typedef struct corruption_range {
 
 typedef struct corruption_image {
   const char *name;
-  picture bytes;
+  snapshot bytes;
   corruption_item items[CORRUPTION_KEYS_ALL];
   int in_doubt; /* key whose writer was killed, or -1 */
   corruption_item doubt;

@@ -61,7 +61,7 @@ static uint64_t run_cases(void) {
   uint64_t failed = 0;
   dsm_call call = dsm_call_make(&world.owner->space, 1000);
   for (unsigned i = 0; i < corruption_case_count; i++) {
-    picture_lay(&world.images[0].bytes, &world.segments);
+    snapshot_lay(&world.images[0].bytes, &world.segments);
     snprintf(trial.what, sizeof trial.what, "planned: %s", corruption_cases[i].name);
     const char *wrong = corruption_cases[i].run(&world, &call);
     if (wrong)

@@ -73,7 +73,7 @@ void corruption_mutate(corruption_world *self, corruption_trial *trial) {
   /* Armed intents are what those images are for. */
   if (trial->image->in_doubt >= 0 && corruption_random(trial) % 2)
     trial->area = corruption_random(trial) % 2 ? AREA_INTENTS : AREA_ARENA_INTENTS;
-  picture_lay(&trial->image->bytes, &self->segments);
+  snapshot_lay(&trial->image->bytes, &self->segments);
   if (trial->area == AREA_TRUNCATION) {
     uint32_t segment = (uint32_t)(corruption_random(trial) % self->segments.count);
     uint64_t entire = self->segments.segment[segment].bytes;

@@ -266,11 +266,11 @@ static void check(run *self, bool repair) {
 static void attach(run *self) {
   dsm_cluster *cluster;
   dsm_fault fault;
-  bool snapshot = self->trial->area == AREA_TRUNCATION;
+  bool is_truncated = self->trial->area == AREA_TRUNCATION;
   dsm_status status = dsm_cluster_attach(self->world->segments.name, -1, &cluster, &fault);
   if (status == DSM_OK) {
     dsm_call call = dsm_call_make(&cluster->space, 1000);
-    if (snapshot)
+    if (is_truncated)
       wrong(self, "attach accepts a segment that was cut", 0, status);
     else
       get_all(self, &call);
@@ -278,7 +278,7 @@ static void attach(run *self) {
     return;
   }
   self->call.fault = fault;
-  if (refused(self, status) || (status == DSM_NO_CLUSTER && snapshot)) return;
+  if (refused(self, status) || (status == DSM_NO_CLUSTER && is_truncated)) return;
   wrong(self, "attach", 0, status);
 }
 

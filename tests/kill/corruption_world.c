@@ -156,22 +156,22 @@ void corruption_world_open(corruption_world *self, const char *name, uint64_t se
   make_view(self, &call, calm->items);
   for (unsigned node = 0; node < 3; node++) dsm_fill_checksum_node(&call, node);
   corruption_map(self, calm);
-  picture_take(&self->segments, &calm->bytes);
+  snapshot_take(&self->segments, &calm->bytes);
   for (unsigned i = 1; i < CORRUPTION_IMAGES; i++) {
     corruption_image *image = &self->images[i];
     memcpy(image->items, calm->items, sizeof calm->items);
-    picture_lay(&calm->bytes, &self->segments);
+    snapshot_lay(&calm->bytes, &self->segments);
     kill_writer(self, image, i - 1);
     corruption_map(self, image);
-    picture_take(&self->segments, &image->bytes);
+    snapshot_take(&self->segments, &image->bytes);
   }
 }
 
 void corruption_world_close(corruption_world *self) {
-  picture_lay(&self->images[0].bytes, &self->segments);
+  snapshot_lay(&self->images[0].bytes, &self->segments);
   dsm_read_unpin(&self->owner->space, &self->view);
   for (unsigned i = 0; i < CORRUPTION_IMAGES; i++) {
-    picture_free(&self->images[i].bytes);
+    snapshot_free(&self->images[i].bytes);
     for (unsigned area = 0; area < AREA_COUNT; area++) free(self->images[i].areas[area].ranges);
   }
   outside_unlink(&self->segments);

@@ -82,20 +82,20 @@ void stage_open(stage *self, const scenario *scenario, uint32_t replicas) {
   touch_backed(self, &call);
   outside_make(&self->copy, copy, &self->victim);
   outside_make(&self->second, second, &self->victim);
-  picture_take(&self->victim, &self->before);
+  snapshot_take(&self->victim, &self->before);
 }
 
 void stage_close(stage *self) {
-  for (uint64_t i = 0; i < self->saved_count; i++) picture_free(&self->saved[i].bytes);
+  for (uint64_t i = 0; i < self->saved_count; i++) snapshot_free(&self->saved[i].bytes);
   free(self->saved);
-  picture_lay(&self->before, &self->victim);
+  snapshot_lay(&self->before, &self->victim);
   outside_unlink(&self->victim);
   outside_unlink(&self->copy);
   outside_unlink(&self->second);
   outside_close(&self->victim);
   outside_close(&self->copy);
   outside_close(&self->second);
-  picture_free(&self->before);
+  snapshot_free(&self->before);
   dsm_cluster_unref(self->owner);
 }
 

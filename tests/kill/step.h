@@ -18,7 +18,7 @@ typedef struct step_counts {
 
 /* A saved state: the bytes that recovery will find, and the victim's position. */
 typedef struct saved_state {
-  picture bytes; /* empty if another kept state has the same digest */
+  snapshot bytes; /* empty if another kept state has the same digest */
   uint64_t step, digest;
   trace_place place;
   uint32_t thread;
@@ -28,7 +28,7 @@ typedef struct saved_state {
 typedef struct stage {
   outside victim, copy, second; /* the three clusters */
   dsm_cluster *owner;           /* of the first one */
-  picture before;               /* its bytes before the change */
+  snapshot before;              /* its bytes before the change */
   world world;
   change change;
   const scenario *scenario;

@@ -350,7 +350,7 @@ static unsigned run(const scenario *plan) {
   trace_start(&child, &victim, operate, plan);
   while (trace_step(&child)) {
     if (!trace_changed(&child)) continue;
-    picture_lay(&child.shadow, &copy);
+    snapshot_lay(&child.shadow, &copy);
     outside_rename(&copy);
     outside_reap(&copy, (uint32_t)child.child, layout, STRIPES);
     uint32_t *futex = (uint32_t *)(void *)(copy.segment[0].base + lock);

@@ -76,7 +76,7 @@ static void keep(stage *self, const trace *run, uint64_t digest, bool bytes) {
   saved_state *state = &self->saved[self->saved_count++];
   *state = (saved_state){
       .step = run->steps, .place = run->place, .digest = digest, .thread = (uint32_t)run->child};
-  if (bytes) picture_copy(&run->shadow, &state->bytes);
+  if (bytes) snapshot_copy(&run->shadow, &state->bytes);
 }
 
 static bool seen(const stage *self, uint64_t digest) {
@@ -86,9 +86,9 @@ static bool seen(const stage *self, uint64_t digest) {
 }
 
 /* Lays the state into the copy, as the victim's death would leave it. */
-static void lay_dead(const stage *self, const picture *bytes, const outside *copy,
+static void lay_dead(const stage *self, const snapshot *bytes, const outside *copy,
                      uint32_t thread) {
-  picture_lay(bytes, copy);
+  snapshot_lay(bytes, copy);
   outside_rename(copy);
   outside_reap(copy, thread, &self->owner->space.layout, self->owner->space.stripe_count);
 }
@@ -121,7 +121,7 @@ step_counts step_change(stage *self, step_thoroughness thoroughness) {
   trace run = {0};
   dsm_call call = dsm_call_make(&self->owner->space, 1000);
   survey before = world_survey(&self->world, &call, self->change.target);
-  picture_lay(&self->before, &self->victim);
+  snapshot_lay(&self->before, &self->victim);
   world_value_ready(self->change.target, &self->change.after);
   trace_start(&run, &self->victim, operate, self);
   while (trace_step(&run)) {

@@ -27,7 +27,7 @@ step_counts step_kill(stage *self) {
   trace run = {0};
   for (uint64_t i = 0; i < self->saved_count; i++) {
     survivor_outcome outcome = SAW_OLD;
-    picture_lay(&self->before, &self->victim);
+    snapshot_lay(&self->before, &self->victim);
     world_value_ready(self->change.target, &self->change.after);
     trace_start(&run, &self->victim, operate, self);
     trace_run_to(&run, &self->saved[i].place);
@@ -132,7 +132,7 @@ step_counts step_random_kills(uint32_t replicas, unsigned kills, uint64_t seed) 
   uint64_t random = seed;
   for (unsigned i = 0; i < kills; i++) {
     survivor_outcome outcome = SAW_OLD;
-    picture_lay(&self.before, &self.victim);
+    snapshot_lay(&self.before, &self.victim);
     const char *wrong =
         random_kill(&self, seed + i, reported, &random, &outcome, &counts.instructions);
     count_verdict(&counts, wrong, outcome);

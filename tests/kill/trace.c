@@ -70,7 +70,7 @@ void trace_start(trace *self, const outside *segments, trace_operation *operatio
   await_trap(self);
   ptrace(PTRACE_SETOPTIONS, self->child, NULL, (void *)PTRACE_O_EXITKILL);
   self->participant = self->shared[0];
-  picture_take(segments, &self->shadow);
+  snapshot_take(segments, &self->shadow);
   self->blocks = outside_blocks(segments);
 }
 
@@ -188,18 +188,18 @@ bool trace_changed(trace *self) {
   self->touched_unbacked |= changed && !self->after_syscall;
   if (!changed) changed = compare_pages(self);
   self->blocks = blocks;
-  picture_take(self->segments, &self->shadow);
+  snapshot_take(self->segments, &self->shadow);
   return changed;
 }
 
 uint64_t trace_unwatched(const trace *self) {
-  picture now = {0};
+  snapshot now = {0};
   uint64_t unwatched = 0;
-  picture_take(self->segments, &now);
+  snapshot_take(self->segments, &now);
   for (unsigned i = 0; i < now.count; i++)
     for (uint64_t at = 0; at < now.segment[i].page_count; at++)
-      unwatched += picture_page(&self->shadow, i, now.segment[i].pages[at]) == NULL;
-  picture_free(&now);
+      unwatched += snapshot_page(&self->shadow, i, now.segment[i].pages[at]) == NULL;
+  snapshot_free(&now);
   return unwatched;
 }
 
@@ -223,7 +223,7 @@ dsm_status trace_finish(trace *self) {
 }
 
 void trace_close(trace *self) {
-  picture_free(&self->shadow);
+  snapshot_free(&self->shadow);
   free(self->visits);
   if (self->shared) munmap(self->shared, DSM_PAGE_BYTES);
   self->shared = NULL;

@@ -16,7 +16,7 @@
 #include <sys/types.h>
 
 #include "../../csrc/node/cluster.h"
-#include "picture.h"
+#include "snapshot.h"
 
 typedef dsm_status trace_operation(dsm_call *call, const void *context);
 
@@ -31,7 +31,7 @@ typedef struct trace_visits {
 
 typedef struct trace {
   const outside *segments;
-  picture shadow; /* the segments' bytes at the last comparison */
+  snapshot shadow; /* the segments' bytes at the last comparison */
   uint64_t blocks;
   pid_t child;
   uint32_t participant;

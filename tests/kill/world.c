@@ -7,7 +7,7 @@
 #include "../../csrc/object/batch.h"
 #include "../../csrc/object/read.h"
 #include "../../csrc/stripe/table.h"
-#include "picture.h"
+#include "snapshot.h"
 
 /* A stripe's first table grows at the sixth key, and the largest one in a slab at the 52nd. */
 const scenario scenarios[] = {

@@ -1,5 +1,5 @@
 /* The operations of the array crash scenarios, and their postconditions. */
-#include "array_story.h"
+#include "array_scenario.h"
 
 #include <inttypes.h>
 #include <stdio.h>
@@ -21,7 +21,7 @@
 #define AFTER 22u
 #define RESCUE 33u
 
-static dsm_array_geometry_shm geometry_of(const array_story *self, uint64_t segment_number) {
+static dsm_array_geometry_shm geometry_of(const array_scenario *self, uint64_t segment_number) {
   return (dsm_array_geometry_shm){.segment_number = segment_number,
                                   .data_bytes = PAGES * DSM_PAGE_BYTES,
                                   .item_bytes = 8,
@@ -42,7 +42,7 @@ static void fill_pages(const dsm_array *array, unsigned from, unsigned to, uint6
 }
 
 /* With raw, the elements are stored outside sessions, so the backups lag behind. */
-static dsm_status make(array_story *self, fixture *by) {
+static dsm_status make(array_scenario *self, fixture *by) {
   uint32_t entry;
   uint64_t segment_number;
   dsm_array array;
@@ -61,7 +61,7 @@ static dsm_status make(array_story *self, fixture *by) {
   return status;
 }
 
-bool array_story_open(fixture *by, dsm_array *array) {
+bool array_scenario_open(fixture *by, dsm_array *array) {
   uint32_t entry;
   uint64_t segment_number;
   dsm_status status = dsm_array_find(&by->call, NAME, 4, &entry, &segment_number);
@@ -81,11 +81,12 @@ static dsm_array_block block_of(const dsm_array *array, bool entire) {
 static void write_block(fixture *by, uint64_t value, bool restores) {
   dsm_array array;
   uint64_t pages;
-  if (!array_story_open(by, &array)) return;
+  if (!array_scenario_open(by, &array)) return;
   dsm_array_block block = block_of(&array, false);
   block.accepts_torn = value == RESCUE;
   dsm_status status = dsm_array_write_begin(&by->call, &array, &block);
-  if (status != DSM_OK) fprintf(stderr, "%s: begin: %s\n", fixture_story, dsm_status_name(status));
+  if (status != DSM_OK)
+    fprintf(stderr, "%s: begin: %s\n", fixture_scenario, dsm_status_name(status));
   fixture_require(status == DSM_OK, "the tiles are taken");
   fill_pages(&array, LOW_PAGE, HIGH_PAGE, value);
   if (restores)
@@ -95,10 +96,10 @@ static void write_block(fixture *by, uint64_t value, bool restores) {
   dsm_array_close(&array);
 }
 
-static void replace(array_story *self, fixture *by) {
+static void replace(array_scenario *self, fixture *by) {
   dsm_array old, new;
   uint64_t segment_number;
-  if (!array_story_open(by, &old)) return;
+  if (!array_scenario_open(by, &old)) return;
   uint32_t entry = old.entry;
   fixture_require(dsm_array_reserve(&by->call, entry, old.number, &segment_number) == DSM_OK,
                   "the entry is reserved");
@@ -122,15 +123,15 @@ static void replace(array_story *self, fixture *by) {
 }
 
 /* The block's value in a snapshot, or 0 if there is no array. */
-static uint64_t shown(array_story *self, fixture *by) {
+static uint64_t shown(array_scenario *self, fixture *by) {
   static uint64_t words[PAGES * DSM_PAGE_BYTES / 8];
   dsm_array array;
-  if (!array_story_open(by, &array)) return 0;
+  if (!array_scenario_open(by, &array)) return 0;
   dsm_status status = dsm_array_snapshot_try(&by->call, &array, 0, PAGES * DSM_PAGE_BYTES,
                                              (dsm_array_target){.start = words});
   dsm_array_close(&array);
   if (!self->undo && (status == DSM_TORN || status == DSM_LOCK_TIMEOUT)) return UINT64_MAX;
-  if (status != DSM_OK) fprintf(stderr, "%s: %s\n", fixture_story, dsm_status_name(status));
+  if (status != DSM_OK) fprintf(stderr, "%s: %s\n", fixture_scenario, dsm_status_name(status));
   fixture_require(status == DSM_OK, "a snapshot waits for nobody");
   uint64_t value = words[LOW_PAGE * DSM_PAGE_BYTES / 8];
   for (unsigned i = 0; i < PAGES * DSM_PAGE_BYTES / 8; i++) {
@@ -141,7 +142,7 @@ static uint64_t shown(array_story *self, fixture *by) {
   return value;
 }
 
-static bool allowed(const array_story *self, uint64_t value) {
+static bool allowed(const array_scenario *self, uint64_t value) {
   if (self->what == DEED_CREATE) return value == 0 || value == BEFORE;
   if (self->what == DEED_DELETE) return value == 0 || value == BEFORE;
   if (value == UINT64_MAX) return !self->undo;
@@ -149,12 +150,12 @@ static bool allowed(const array_story *self, uint64_t value) {
 }
 
 static void on_fault(void *context, const dsm_fault *problem) {
-  fprintf(stderr, "%s: %s (%" PRIu64 ", %" PRIu64 ")\n", fixture_story, problem->what,
+  fprintf(stderr, "%s: %s (%" PRIu64 ", %" PRIu64 ")\n", fixture_scenario, problem->what,
           problem->left, problem->right);
   ++*(unsigned *)context;
 }
 
-uint32_t array_story_verify(array_story *self, fixture *by, bool rescued) {
+uint32_t array_scenario_verify(array_scenario *self, fixture *by, bool rescued) {
   dsm_array array;
   unsigned problems = 0;
   uint64_t value = shown(self, by);
@@ -168,7 +169,7 @@ uint32_t array_story_verify(array_story *self, fixture *by, bool rescued) {
   if (self->what == DEED_CREATE && value == 0)
     fixture_require(make(self, by) == DSM_OK, "the name can be used again");
   write_block(by, RESCUE, false);
-  bool there = array_story_open(by, &array);
+  bool there = array_scenario_open(by, &array);
   fixture_require(!there || shown(self, by) == RESCUE, "the survivor's block is there");
   if (there) {
     dsm_check_report report = {0};
@@ -183,12 +184,12 @@ uint32_t array_story_verify(array_story *self, fixture *by, bool rescued) {
   return there ? copies : 0;
 }
 
-void array_story_begin(array_story *self, fixture *by) {
+void array_scenario_begin(array_scenario *self, fixture *by) {
   if (self->what == DEED_CREATE) return;
   fixture_require(make(self, by) == DSM_OK, "the array is made");
 }
 
-void array_story_act(array_story *self, fixture *by) {
+void array_scenario_act(array_scenario *self, fixture *by) {
   if (self->what == DEED_CREATE)
     make(self, by);
   else if (self->what == DEED_WRITE || self->what == DEED_RESTORE)
@@ -197,15 +198,15 @@ void array_story_act(array_story *self, fixture *by) {
     replace(self, by);
 }
 
-void array_story_recover(array_story *self, fixture *by) {
+void array_scenario_recover(array_scenario *self, fixture *by) {
   if (self->what == DEED_CREATE) make(self, by);
   write_block(by, RESCUE, false);
   fixture_retire_dead(by);
 }
 
-void array_story_end(fixture *by) {
+void array_scenario_end(fixture *by) {
   dsm_array array;
-  if (!array_story_open(by, &array)) return;
+  if (!array_scenario_open(by, &array)) return;
   uint32_t entry = array.entry;
   uint64_t segment_number;
   fixture_require(dsm_array_reserve(&by->call, entry, array.number, &segment_number) == DSM_OK,
@@ -215,7 +216,7 @@ void array_story_end(fixture *by) {
   dsm_array_close(&array);
 }
 
-bool array_story_take(unsigned number, array_story *out) {
+bool array_scenario_take(unsigned number, array_scenario *out) {
   unsigned at = 0;
   for (uint32_t replicas = 1; replicas <= 3; replicas++)
     for (deed what = DEED_CREATE; what < DEED_COUNT; what++)
@@ -223,13 +224,13 @@ bool array_story_take(unsigned number, array_story *out) {
         bool undo = kind < 2, raw = kind == 1;
         if ((raw && what != DEED_WRITE && what != DEED_RESTORE) || (!undo && what != DEED_WRITE))
           continue;
-        *out = (array_story){what, replicas, undo, raw};
+        *out = (array_scenario){what, replicas, undo, raw};
         if (at++ == number) return true;
       }
   return false;
 }
 
-const char *array_story_name(const array_story *self) {
+const char *array_scenario_name(const array_scenario *self) {
   static const char *const deeds[] = {"create", "write", "restore", "replace", "delete"};
   static char name[64];
   snprintf(name, sizeof name, "%s, replication %u, undo %d, raw %d", deeds[self->what],

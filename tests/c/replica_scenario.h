@@ -6,8 +6,8 @@
  * applied once. An interrupted change is either present or absent. No page is leaked once all keys
  * are deleted and the tombstones are collected.
  */
-#ifndef DSM_TESTS_REPLICA_STORY_H
-#define DSM_TESTS_REPLICA_STORY_H
+#ifndef DSM_TESTS_REPLICA_SCENARIO_H
+#define DSM_TESTS_REPLICA_SCENARIO_H
 
 #include "replica_fixture.h"
 
@@ -28,10 +28,11 @@ typedef struct replica_tally {
   uint64_t pending; /* seed of a later value that is not acknowledged */
 } replica_tally;
 
-replica_fixture replica_story_open(fixture *by, const replica_kind *kind);
+replica_fixture replica_scenario_open(fixture *by, const replica_kind *kind);
 /* Works at every replica, starting with `from`. */
-void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *by, unsigned from);
+void replica_scenario_work(const replica_kind *kind, replica_tally *self, fixture *by,
+                           unsigned from);
 /* Checks the postconditions. */
-void replica_story_verify(const replica_kind *kind, const replica_tally *self, fixture *by);
+void replica_scenario_verify(const replica_kind *kind, const replica_tally *self, fixture *by);
 
 #endif

@@ -1,11 +1,11 @@
-/* External access to a cluster's segments, and snapshots ("pictures") of their bytes.
+/* External access to a cluster's segments, and snapshots of their bytes.
  *
  * A snapshot holds every backed page of every segment. It can be restored into the original
  * segments or into those of another cluster. In the second case, only the cluster name differs from
  * the original. No process may change the segments while a snapshot is taken or restored.
  */
-#ifndef DSM_TESTS_KILL_PICTURE_H
-#define DSM_TESTS_KILL_PICTURE_H
+#ifndef DSM_TESTS_KILL_SNAPSHOT_H
+#define DSM_TESTS_KILL_SNAPSHOT_H
 
 #include "../../csrc/mem/space.h"
 
@@ -21,14 +21,14 @@ typedef struct outside {
   } segment[SEGMENTS_MAX];
 } outside;
 
-typedef struct picture {
+typedef struct snapshot {
   unsigned count;
   struct {
     uint64_t page_count, capacity;
     uint32_t *pages; /* ascending page numbers */
     uint8_t *bytes;  /* page_count pages */
   } segment[SEGMENTS_MAX];
-} picture;
+} snapshot;
 
 /* Ends the test with a message. It is for failures that only a full machine can cause. */
 _Noreturn void give_up(const char *format, ...);
@@ -42,14 +42,14 @@ void outside_unlink(const outside *self);
 /* The blocks of memory that the segments hold. Backing or releasing a page changes the count. */
 uint64_t outside_blocks(const outside *self);
 
-void picture_take(const outside *from, picture *out);
-void picture_lay(const picture *self, const outside *to);
-void picture_copy(const picture *self, picture *out);
-void picture_free(picture *self);
-/* Page `page` of a segment, or NULL if the picture does not hold it. */
-uint8_t *picture_page(const picture *self, unsigned segment, uint64_t page);
+void snapshot_take(const outside *from, snapshot *out);
+void snapshot_lay(const snapshot *self, const outside *to);
+void snapshot_copy(const snapshot *self, snapshot *out);
+void snapshot_free(snapshot *self);
+/* Page `page` of a segment, or NULL if the snapshot does not hold it. */
+uint8_t *snapshot_page(const snapshot *self, unsigned segment, uint64_t page);
 
-/* Gives the segments their own name after another cluster's picture was laid. */
+/* Gives the segments their own name after another cluster's snapshot was laid. */
 void outside_rename(const outside *self);
 /* Emulates the kernel's walk of a dead thread's robust list: marks its locks as "owner died". */
 unsigned outside_reap(const outside *self, uint32_t thread, const dsm_layout *layout,

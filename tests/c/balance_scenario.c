@@ -1,5 +1,5 @@
 /* The operations of the rebalance scenario, and its postconditions. */
-#include "balance_story.h"
+#include "balance_scenario.h"
 
 #include "../../csrc/node/balance.h"
 #include "../../csrc/node/node_lifecycle.h"
@@ -12,7 +12,7 @@ static uint64_t bytes_of(uint64_t key) {
   return key % 11 == 0 ? 6000 : 30 * (key % 9);
 }
 
-fixture balance_story_begin(const char *cluster, uint32_t replicas) {
+fixture balance_scenario_begin(const char *cluster, uint32_t replicas) {
   fixture_shape shape = {cluster, 3, replicas, BALANCE_STRIPES, 4u << 20};
   fixture owner = fixture_create(&shape);
   for (uint64_t key = 0; key < KEYS; key++)
@@ -20,7 +20,7 @@ fixture balance_story_begin(const char *cluster, uint32_t replicas) {
   return owner;
 }
 
-void balance_story_complete(fixture *by, bool writes) {
+void balance_scenario_complete(fixture *by, bool writes) {
   dsm_balancer balancer = {0};
   uint32_t pause = 0;
   dsm_balance_pace(by->call.space, 1ull << 40);
@@ -34,12 +34,12 @@ void balance_story_complete(fixture *by, bool writes) {
   }
 }
 
-void balance_story_act(fixture *by) {
+void balance_scenario_act(fixture *by) {
   unsigned node;
   fixture_require(dsm_node_add(&by->call, DSM_NODE_WEIGHT_ONE, &node) == DSM_OK, "add");
-  balance_story_complete(by, true);
+  balance_scenario_complete(by, true);
   fixture_require(dsm_node_drain(&by->call, 0) == DSM_OK, "drain");
-  balance_story_complete(by, true);
+  balance_scenario_complete(by, true);
 }
 
 static void require_shares(fixture *by, uint32_t replicas) {
@@ -69,9 +69,9 @@ static void require_shares(fixture *by, uint32_t replicas) {
                     "shares are even");
 }
 
-void balance_story_verify(fixture *by) {
+void balance_scenario_verify(fixture *by) {
   fixture_retire_dead(by);
-  balance_story_complete(by, false);
+  balance_scenario_complete(by, false);
   for (uint64_t key = 0; key < KEYS; key++) {
     item expected = {ITEM_VALUE, bytes_of(key), 100 + key};
     fixture_require(item_equal(fixture_get(by, key), expected), "the value is what was put");

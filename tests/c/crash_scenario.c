@@ -1,5 +1,5 @@
 /* Runs a scenario with kills of the victim and of the survivors. */
-#include "crash_story.h"
+#include "crash_scenario.h"
 
 #include <stdio.h>
 #include <string.h>
@@ -11,48 +11,48 @@ unsigned crash_deaths, crash_second_deaths;
 
 unsigned crash_each(unsigned from, unsigned stride, bool (*once)(void *context, unsigned at),
                     void *context) {
-  dsm_sim_picture *picture = dsm_sim_picture_take();
+  dsm_sim_snapshot *snapshot = dsm_sim_snapshot_take();
   unsigned count = 0;
   for (unsigned at = from; once(context, at); at += stride, count++)
-    dsm_sim_picture_restore(picture);
-  dsm_sim_picture_restore(picture);
-  dsm_sim_picture_free(picture);
+    dsm_sim_snapshot_restore(snapshot);
+  dsm_sim_snapshot_restore(snapshot);
+  dsm_sim_snapshot_free(snapshot);
   return count;
 }
 
 static void act(void *context) {
-  crash_story *self = context;
+  crash_scenario *self = context;
   self->act(self, &self->victim);
 }
 
 static void recover(void *context) {
-  crash_story *self = context;
+  crash_scenario *self = context;
   if (self->at % 2) fixture_retire_dead(&self->first);
   self->recover(self, &self->first);
 }
 
 static bool try_second_death(void *context, unsigned at) {
-  crash_story *self = context;
-  size_t story_length = strlen(fixture_story);
+  crash_scenario *self = context;
+  size_t scenario_length = strlen(fixture_scenario);
   dsm_sim_process_run(self->first_pid);
   bool left = crash_jump(at, recover, self);
-  snprintf(fixture_story + story_length, sizeof fixture_story - story_length, ", recovery %u %s",
-           at, crash_point_name());
+  snprintf(fixture_scenario + scenario_length, sizeof fixture_scenario - scenario_length,
+           ", recovery %u %s", at, crash_point_name());
   if (left) dsm_sim_process_kill(self->first_pid);
   dsm_sim_process_run(self->second_pid);
   self->verify_outcome(self, &self->second, true);
-  fixture_story[story_length] = 0;
+  fixture_scenario[scenario_length] = 0;
   return left;
 }
 
 static bool try_death(void *context, unsigned at) {
-  crash_story *self = context;
+  crash_scenario *self = context;
   uint32_t pid;
   self->at = at;
   self->victim = crash_attach(self->cluster, &pid);
   self->victim_slot = self->victim.call.space->participant;
   bool left = crash_jump(at, act, self);
-  snprintf(fixture_story, sizeof fixture_story, "%s, replication %u, point %u %s", self->name,
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%s, replication %u, point %u %s", self->name,
            self->replicas, at, crash_point_name());
   dsm_sim_process_kill(pid);
   fixture_abandon(&self->victim);
@@ -75,8 +75,9 @@ static void leave(fixture *by, uint32_t pid) {
   fixture_close(by, false);
 }
 
-void crash_story_describe(crash_story *self, fixture owner) {
-  snprintf(fixture_story, sizeof fixture_story, "%s, replication %u", self->name, self->replicas);
+void crash_scenario_describe(crash_scenario *self, fixture owner) {
+  snprintf(fixture_scenario, sizeof fixture_scenario, "%s, replication %u", self->name,
+           self->replicas);
   self->owner = owner;
   self->owner_pid = dsm_sim_process_pid();
   self->first = crash_attach(self->cluster, &self->first_pid);

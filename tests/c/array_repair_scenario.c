@@ -1,5 +1,5 @@
 /* The operations of the array repair scenario. */
-#include "array_repair_story.h"
+#include "array_repair_scenario.h"
 
 #include <stdio.h>
 
@@ -12,42 +12,42 @@
 
 #define TILE_PAGES 2u
 
-dsm_status array_repair_story_make(fixture *by, uint32_t replicas, bool undo) {
+dsm_status array_repair_scenario_make(fixture *by, uint32_t replicas, bool undo) {
   uint32_t entry;
   uint64_t segment_number;
   dsm_array array;
   dsm_call *call = &by->call;
   DSM_TRY(dsm_array_reserve_new(call, "grid", 4, &entry, &segment_number));
   dsm_array_geometry_shm geometry = {.segment_number = segment_number,
-                                     .data_bytes = STORY_WORDS * 8,
+                                     .data_bytes = SCENARIO_WORDS * 8,
                                      .item_bytes = 8,
                                      .tile_bytes = TILE_PAGES * DSM_PAGE_BYTES,
                                      .replicas = replicas,
                                      .undo = undo,
                                      .dimensions = 1,
                                      .description_bytes = 5,
-                                     .shape = {STORY_WORDS}};
+                                     .shape = {SCENARIO_WORDS}};
   DSM_TRY(dsm_array_create(call, &geometry, "'<u8'", &array));
   uint64_t *words = (uint64_t *)(void *)dsm_array_data(&array, 0);
-  for (unsigned i = 0; i < STORY_WORDS; i++) words[i] = STORY_BEFORE;
+  for (unsigned i = 0; i < SCENARIO_WORDS; i++) words[i] = SCENARIO_BEFORE;
   dsm_array_replicate(&array);
   dsm_array_close(&array);
   DSM_TRY(dsm_array_publish(call, entry, segment_number));
   return dsm_array_complete(call, entry);
 }
 
-dsm_status array_repair_story_find(fixture *by, uint32_t *entry, uint64_t *number) {
+dsm_status array_repair_scenario_find(fixture *by, uint32_t *entry, uint64_t *number) {
   dsm_status status = dsm_array_find(&by->call, "grid", 4, entry, number);
   fixture_require(status == DSM_OK, "the array has its name");
   return status;
 }
 
-dsm_status array_repair_story_open(fixture *by, dsm_array *array) {
+dsm_status array_repair_scenario_open(fixture *by, dsm_array *array) {
   uint32_t entry;
   uint64_t number;
   dsm_array_repaired done;
   for (unsigned tries = 0; tries < 3; tries++) {
-    array_repair_story_find(by, &entry, &number);
+    array_repair_scenario_find(by, &entry, &number);
     dsm_status status = dsm_array_open(&by->call, entry, number, array);
     if (status == DSM_OK && array->unnamed == 0) return DSM_OK;
     if (status == DSM_OK) dsm_array_close(array);
@@ -57,48 +57,48 @@ dsm_status array_repair_story_open(fixture *by, dsm_array *array) {
   return DSM_RETRY;
 }
 
-void array_repair_story_write(fixture *by, uint64_t value) {
+void array_repair_scenario_write(fixture *by, uint64_t value) {
   dsm_array array;
   uint64_t pages;
-  dsm_status status = array_repair_story_open(by, &array);
+  dsm_status status = array_repair_scenario_open(by, &array);
   fixture_require(status == DSM_OK, "the array can be opened");
-  dsm_array_block block = dsm_array_block_make(&array, 0, STORY_WORDS * 8);
+  dsm_array_block block = dsm_array_block_make(&array, 0, SCENARIO_WORDS * 8);
   status = dsm_array_write_begin(&by->call, &array, &block);
   fixture_require(status == DSM_OK, "the tiles are taken");
   uint64_t *words = (uint64_t *)(void *)dsm_array_data(&array, 0);
-  for (unsigned i = 0; i < STORY_WORDS; i++) {
+  for (unsigned i = 0; i < SCENARIO_WORDS; i++) {
     words[i] = value;
-    if (i % (STORY_WORDS / 2) == 5) DSM_CRASH_POINT("user.store");
+    if (i % (SCENARIO_WORDS / 2) == 5) DSM_CRASH_POINT("user.store");
   }
   status = dsm_array_write_publish(&by->call, &array, &block, &pages);
   fixture_require(status == DSM_OK, "the block is published");
   dsm_array_close(&array);
 }
 
-uint64_t array_repair_story_shown(fixture *by) {
-  static uint64_t words[STORY_WORDS];
+uint64_t array_repair_scenario_shown(fixture *by) {
+  static uint64_t words[SCENARIO_WORDS];
   dsm_array array;
-  dsm_status status = array_repair_story_open(by, &array);
+  dsm_status status = array_repair_scenario_open(by, &array);
   fixture_require(status == DSM_OK, "the array can be opened to be read");
-  status = dsm_array_snapshot_try(&by->call, &array, 0, STORY_WORDS * 8,
+  status = dsm_array_snapshot_try(&by->call, &array, 0, SCENARIO_WORDS * 8,
                                   (dsm_array_target){.start = words});
   dsm_array_close(&array);
   if (status == DSM_TORN) return 0;
   fixture_require(status == DSM_OK, "a snapshot waits for nobody");
-  for (unsigned i = 0; i < STORY_WORDS; i++)
+  for (unsigned i = 0; i < SCENARIO_WORDS; i++)
     fixture_require(words[i] == words[0], "the block is whole");
   return words[0];
 }
 
 static void on_fault(void *context, const dsm_fault *problem) {
   (void)context;
-  fprintf(stderr, "%s: %s\n", fixture_story, problem->what);
+  fprintf(stderr, "%s: %s\n", fixture_scenario, problem->what);
 }
 
-void array_repair_story_require_sound(fixture *by) {
+void array_repair_scenario_require_sound(fixture *by) {
   dsm_array array;
   dsm_check_report report = {0};
-  fixture_require(array_repair_story_open(by, &array) == DSM_OK, "it is open");
+  fixture_require(array_repair_scenario_open(by, &array) == DSM_OK, "it is open");
   dsm_array_check(&by->call, &array, false, on_fault, NULL, &report);
   fixture_require(report.problems == 0, "check finds nothing");
   dsm_array_close(&array);

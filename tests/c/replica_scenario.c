@@ -1,5 +1,5 @@
 /* The operations of the replicated region scenario, and their expected results. */
-#include "replica_story.h"
+#include "replica_scenario.h"
 
 #include "../../csrc/base/crash.h"
 #include "../../csrc/replica/tombstones.h"
@@ -40,13 +40,14 @@ static bool add_and_delete(replica_fixture *feed, unsigned replica) {
          replica_delete(feed, replica, SPENT) == DSM_OK;
 }
 
-replica_fixture replica_story_open(fixture *by, const replica_kind *kind) {
+replica_fixture replica_scenario_open(fixture *by, const replica_kind *kind) {
   return kind->uses_consensus ? replica_open_consensus(by)
                               : replica_open(by, kind->level, kind->conflict);
 }
 
-void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *by, unsigned from) {
-  replica_fixture feed = replica_story_open(by, kind);
+void replica_scenario_work(const replica_kind *kind, replica_tally *self, fixture *by,
+                           unsigned from) {
+  replica_fixture feed = replica_scenario_open(by, kind);
   uint64_t result;
   for (unsigned i = 0; i < REPLICAS; i++) {
     unsigned replica = (from + i) % REPLICAS;
@@ -71,9 +72,9 @@ void replica_story_work(const replica_kind *kind, replica_tally *self, fixture *
   collect(&feed);
 }
 
-void replica_story_verify(const replica_kind *kind, const replica_tally *self, fixture *by) {
+void replica_scenario_verify(const replica_kind *kind, const replica_tally *self, fixture *by) {
   fixture_retire_dead(by);
-  replica_fixture feed = replica_story_open(by, kind);
+  replica_fixture feed = replica_scenario_open(by, kind);
   replica_require_equal(&feed, KEYS);
   if (!kind->conflict) {
     uint64_t sum, before = replica_get(&feed, 0, SPENT).seed;

@@ -1,5 +1,5 @@
 /* The corruptions, repairs and postconditions of the repair scenario. */
-#include "repair_story.h"
+#include "repair_scenario.h"
 
 #include <stdio.h>
 #include <string.h>
@@ -9,7 +9,7 @@
 #include "../../csrc/object/check.h"
 #include "../../csrc/repair/repair.h"
 #include "../../csrc/stripe/stripe.h"
-#include "balance_story.h"
+#include "balance_scenario.h"
 #include "../../csrc/object/repair.h"
 
 #define KEYS 24u
@@ -70,7 +70,7 @@ static void flip_parts(fixture *by) {
     dsm_store_relaxed_u64(words[i], dsm_load_relaxed_u64(words[i]) ^ 1024);
 }
 
-const repair_story repair_stories[] = {
+const repair_scenario repair_scenarios[] = {
     {"table words", flip_tables, REPAIR_IN_PLACE, 3, 1},
     {"stripe_copies", zero_stripe_copies, REPAIR_IN_PLACE, 3, 1},
     {"objects and slots", flip_objects, REPAIR_IN_PLACE, 3, 2},
@@ -79,9 +79,9 @@ const repair_story repair_stories[] = {
     {"unlinked", unlink_it, REPAIR_REPLACE, 3, 1},
     {"an only node, unlinked", unlink_it, REPAIR_REPLACE, 1, 1},
 };
-const unsigned repair_story_count = sizeof repair_stories / sizeof *repair_stories;
+const unsigned repair_scenario_count = sizeof repair_scenarios / sizeof *repair_scenarios;
 
-fixture repair_story_begin(const repair_story *self, const char *cluster, uint32_t replicas) {
+fixture repair_scenario_begin(const repair_scenario *self, const char *cluster, uint32_t replicas) {
   fixture_shape shape = {cluster, self->nodes, replicas, REPAIR_STRIPES, 1u << 20};
   fixture owner = fixture_create(&shape);
   for (uint64_t number = 0; number < KEYS; number++)
@@ -100,14 +100,14 @@ static void replace(fixture *by) {
     dsm_status status = dsm_rebuild(call, node, loss);
     if (status == DSM_OK) continue;
     intact = false;
-    fprintf(stderr, "%s: rebuilding: %s, %s\n", fixture_story, dsm_status_name(status),
+    fprintf(stderr, "%s: rebuilding: %s, %s\n", fixture_scenario, dsm_status_name(status),
             call->fault.what);
   }
   if (intact) dsm_rebuild_remove_temporaries(call);
-  balance_story_complete(by, false);
+  balance_scenario_complete(by, false);
 }
 
-void repair_story_repair(const repair_story *self, fixture *by) {
+void repair_scenario_repair(const repair_scenario *self, fixture *by) {
   if (self->way == REPAIR_REPLACE) replace(by);
   if (self->way == REPAIR_TAKEOVER) dsm_takeover(&by->call, 0);
   for (uint32_t stripe = 0; self->way == REPAIR_IN_PLACE && stripe < REPAIR_STRIPES; stripe++)
@@ -132,11 +132,11 @@ static uint32_t nodes_up(fixture *by) {
   return up;
 }
 
-void repair_story_verify(const repair_story *self, fixture *by) {
+void repair_scenario_verify(const repair_scenario *self, fixture *by) {
   require_keys(by, "reads are right at once");
   /* Reaping the dead raises an epoch that was about to be raised, as service threads do at once. */
   fixture_retire_dead(by);
-  repair_story_repair(self, by);
+  repair_scenario_repair(self, by);
   dsm_check_report report;
   fixture_require(dsm_check(&by->call, true, NULL, NULL, &report) == DSM_OK, "check runs");
   require_keys(by, "nothing is lost");

@@ -3,12 +3,12 @@
  * The change applies to key 0. Keys 1 to `others` are in the same stripe and must never change.
  * Wherever a process dies, key 0 has its old or its new state at every replica.
  */
-#ifndef DSM_TESTS_STORY_H
-#define DSM_TESTS_STORY_H
+#ifndef DSM_TESTS_SCENARIO_H
+#define DSM_TESTS_SCENARIO_H
 
 #include "fixture.h"
 
-typedef struct story {
+typedef struct scenario {
   const char *name;
   item before, after;     /* of key 0 */
   uint64_t others;        /* keys that exist beside it … */
@@ -17,24 +17,24 @@ typedef struct story {
   unsigned stride;        /* of crash points, unless all rounds are asked for */
   void (*act)(fixture *); /* NULL: bring key 0 from before to after */
   bool pins;              /* the change ends holding or dropping pins */
-} story;
+} scenario;
 
-extern const story stories[];
-extern const unsigned story_count;
+extern const scenario scenarios[];
+extern const unsigned scenario_count;
 
 /* Creates a scenario's cluster "ctest-<suffix>", with one stripe, three nodes and the initial
  * keys. */
-fixture story_begin(const story *self, uint32_t replicas, const char *cluster);
+fixture scenario_begin(const scenario *self, uint32_t replicas, const char *cluster);
 /* Restores the initial keys. */
-void story_rewind(const story *self, fixture *by);
+void scenario_rewind(const scenario *self, fixture *by);
 /* The change itself. */
-void story_act(const story *self, fixture *by);
+void scenario_act(const scenario *self, fixture *by);
 /* Runs a change that may fail. Only for scenarios with a single operation. */
-dsm_status story_try(const story *self, fixture *by);
+dsm_status scenario_try(const scenario *self, fixture *by);
 /* Ends the test unless key 0 is `before`, `after` or a non-absent `also`, and is intact and equal
  * at all replicas. The other keys must be unchanged, and the stripe must be writable. */
-void story_verify(const story *self, fixture *by, const item *also);
+void scenario_verify(const scenario *self, fixture *by, const item *also);
 /* Everything is deleted: no page may be in use or in limbo, and check is clean. */
-void story_verify_empty(const story *self, fixture *by);
+void scenario_verify_empty(const scenario *self, fixture *by);
 
 #endif

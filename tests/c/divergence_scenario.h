@@ -1,12 +1,12 @@
 /* Replicas that have diverged, their repair, and the checks that must hold wherever it is killed.
  *
  * The last replica drops updates, and is then cut off for more writes than a log holds. Both sides
- * put, add and delete. The story is shared by the simulated kills and the real ones.
+ * put, add and delete. The scenario is shared by the simulated kills and the real ones.
  */
-#ifndef DSM_TESTS_DIVERGENCE_STORY_H
-#define DSM_TESTS_DIVERGENCE_STORY_H
+#ifndef DSM_TESTS_DIVERGENCE_SCENARIO_H
+#define DSM_TESTS_DIVERGENCE_SCENARIO_H
 
-#include "replica_story.h"
+#include "replica_scenario.h"
 
 /* Creates the divergence, and heals the links. */
 void divergence_create(const replica_kind *kind, fixture *by);

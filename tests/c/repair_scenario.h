@@ -5,8 +5,8 @@
  * every value that has a replica. It also reaches the same result: nothing is lost or leaked, and
  * the number of nodes is unchanged.
  */
-#ifndef DSM_TESTS_REPAIR_STORY_H
-#define DSM_TESTS_REPAIR_STORY_H
+#ifndef DSM_TESTS_REPAIR_SCENARIO_H
+#define DSM_TESTS_REPAIR_SCENARIO_H
 
 #include "fixture.h"
 
@@ -18,23 +18,23 @@ typedef enum repair_way {
   REPAIR_REPLACE,  /* a new segment, as the coordinator creates it */
 } repair_way;
 
-typedef struct repair_story {
+typedef struct repair_scenario {
   const char *name;
   void (*corruption)(fixture *by);
   repair_way way;
   uint32_t nodes;
   uint32_t replicas; /* fewest with which nothing is lost */
-} repair_story;
+} repair_scenario;
 
-extern const repair_story repair_stories[];
-extern const unsigned repair_story_count;
+extern const repair_scenario repair_scenarios[];
+extern const unsigned repair_scenario_count;
 
 /* Creates the cluster, with its keys in it. */
-fixture repair_story_begin(const repair_story *self, const char *cluster, uint32_t replicas);
+fixture repair_scenario_begin(const repair_scenario *self, const char *cluster, uint32_t replicas);
 /* Runs one round of the repair. */
-void repair_story_repair(const repair_story *self, fixture *by);
+void repair_scenario_repair(const repair_scenario *self, fixture *by);
 /* Ends the test unless a survivor without private state can read everything immediately and
  * complete the repair. */
-void repair_story_verify(const repair_story *self, fixture *by);
+void repair_scenario_verify(const repair_scenario *self, fixture *by);
 
 #endif

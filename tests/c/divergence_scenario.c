@@ -1,5 +1,5 @@
-/* The writes of the story, and their expected results. */
-#include "divergence_story.h"
+/* The writes of the scenario, and their expected results. */
+#include "divergence_scenario.h"
 
 #include <stdlib.h>
 
@@ -62,7 +62,7 @@ void divergence_require_exact_digests(replica_fixture *feed) {
 
 void divergence_create(const replica_kind *kind, fixture *by) {
   static const dsm_link cut = {.cut = true};
-  replica_fixture feed = replica_story_open(by, kind);
+  replica_fixture feed = replica_scenario_open(by, kind);
   put(&feed, 0, UNTOUCHED, 1, 64);
   put(&feed, 0, DROPPED_DELETE, 1, 64);
   put(&feed, 0, GONE, 1, 64);
@@ -92,7 +92,7 @@ void divergence_create(const replica_kind *kind, fixture *by) {
 }
 
 void divergence_repair(const replica_kind *kind, fixture *by) {
-  replica_fixture feed = replica_story_open(by, kind);
+  replica_fixture feed = replica_scenario_open(by, kind);
   for (int round = 0; replica_follow(&feed); round++)
     fixture_require(round < 10, "all replicas catch up");
   divergence_round(&feed, false);
@@ -112,7 +112,7 @@ static void check_clocks(replica_fixture *feed) {
 
 void divergence_check(const replica_kind *kind, fixture *by) {
   fixture_retire_dead(by);
-  replica_fixture feed = replica_story_open(by, kind);
+  replica_fixture feed = replica_scenario_open(by, kind);
   check_clocks(&feed);
   divergence_repair(kind, by);
   replica_require_equal(&feed, KEYS);

@@ -1,5 +1,5 @@
 /* The table of single-key scenarios, and the checks of their results. */
-#include "story.h"
+#include "scenario.h"
 
 #include <stdio.h>
 #include <stdlib.h>
@@ -20,7 +20,7 @@
 
 static void must_be(dsm_status status, dsm_status wanted, const char *what) {
   if (status == wanted) return;
-  fprintf(stderr, "%s: %s: %s\n", fixture_story, what, dsm_status_name(status));
+  fprintf(stderr, "%s: %s: %s\n", fixture_scenario, what, dsm_status_name(status));
   exit(1);
 }
 
@@ -51,7 +51,7 @@ static void act_attach(fixture *by) {
   dsm_cluster_unref(cluster);
 }
 
-const story stories[] = {
+const scenario scenarios[] = {
     {"first key of a stripe", ABSENT, NEW(64), 0, 0, 0, 1, NULL, false},
     {"new key", ABSENT, NEW(64), 3, 64, 0, 1, NULL, false},
     {"empty value", ABSENT, NEW(0), 3, 0, 0, 1, NULL, false},
@@ -78,7 +78,7 @@ const story stories[] = {
     {"open a region", OLD(64), OLD(64), 2, 64, 0, 1, act_region_open, false},
     {"attach and close", OLD(64), OLD(64), 2, 64, 0, 1, act_attach, false},
 };
-const unsigned story_count = sizeof stories / sizeof *stories;
+const unsigned scenario_count = sizeof scenarios / sizeof *scenarios;
 
 static dsm_status bring(fixture *by, item wanted) {
   int64_t result;
@@ -97,31 +97,31 @@ static dsm_status bring(fixture *by, item wanted) {
   return fixture_add(by, 0, (int64_t)(wanted.seed - present.seed), &result);
 }
 
-void story_rewind(const story *self, fixture *by) {
+void scenario_rewind(const scenario *self, fixture *by) {
   for (uint64_t key = 1; key <= self->others; key++)
     must_be(fixture_put(by, key, 100 + key, self->other_bytes), DSM_OK, "put beside");
   must_be(bring(by, self->before), DSM_OK, "go back");
 }
 
-fixture story_begin(const story *self, uint32_t replicas, const char *cluster) {
+fixture scenario_begin(const scenario *self, uint32_t replicas, const char *cluster) {
   fixture_shape shape = {cluster, 3, replicas, 1, self->node_bytes ? self->node_bytes : NODE_BYTES};
   fixture owner = fixture_create(&shape);
-  story_rewind(self, &owner);
+  scenario_rewind(self, &owner);
   return owner;
 }
 
-void story_act(const story *self, fixture *by) {
+void scenario_act(const scenario *self, fixture *by) {
   if (self->act)
     self->act(by);
   else
     must_be(bring(by, self->after), DSM_OK, "change");
 }
 
-dsm_status story_try(const story *self, fixture *by) {
+dsm_status scenario_try(const scenario *self, fixture *by) {
   return self->act ? DSM_USAGE : bring(by, self->after);
 }
 
-static item present_item(const story *self, fixture *by, const item *also) {
+static item present_item(const scenario *self, fixture *by, const item *also) {
   item present = fixture_get(by, 0);
   fixture_require(item_equal(present, self->before) || item_equal(present, self->after) ||
                       (also && item_equal(present, *also)),
@@ -129,7 +129,7 @@ static item present_item(const story *self, fixture *by, const item *also) {
   return present;
 }
 
-void story_verify(const story *self, fixture *by, const item *also) {
+void scenario_verify(const scenario *self, fixture *by, const item *also) {
   /* A read takes no lock and repairs nothing. The next read follows locking the stripe. */
   item unlocked = present_item(self, by, also);
   fixture_check_replicas(by, 0);
@@ -151,7 +151,7 @@ void story_verify(const story *self, fixture *by, const item *also) {
   fixture_require(item_equal(fixture_get(by, 0), fresh), "what is written afterwards is read");
 }
 
-void story_verify_empty(const story *self, fixture *by) {
+void scenario_verify_empty(const scenario *self, fixture *by) {
   dsm_status status = fixture_delete(by, 0);
   if (status != DSM_NOT_FOUND) must_be(status, DSM_OK, "delete the target");
   for (uint64_t key = 1; key <= self->others; key++)

@@ -1,5 +1,5 @@
 /* The scenarios for synchronization primitives, one per kind and operation. */
-#include "sync_story.h"
+#include "sync_scenario.h"
 
 #include <string.h>
 
@@ -11,7 +11,7 @@
 #include "../../csrc/sync/sync_limit.h"
 #include "../../csrc/sync/sync_semaphore.h"
 
-void (*sync_story_run_as)(uint32_t pid);
+void (*sync_scenario_run_as)(uint32_t pid);
 
 static void must(bool holds, const char *what) {
   fixture_require(holds, what);
@@ -100,7 +100,7 @@ static void verify_lowered(sync_world *world, fixture *by, const char *last) {
 
 static void prepare_first_arrives(sync_world *world) {
   uint32_t index;
-  sync_story_run_as(world->owner_pid);
+  sync_scenario_run_as(world->owner_pid);
   must(dsm_sync_barrier_arrive(&world->owner.call, &world->sync, false, &index, &world->number) ==
            DSM_RETRY,
        "the first to arrive waits");
@@ -164,9 +164,9 @@ static void verify_broken(sync_world *world, fixture *by, const char *last) {
 
 static void prepare_notified(sync_world *world) {
   uint32_t entry;
-  sync_story_run_as(world->victim_pid);
+  sync_scenario_run_as(world->victim_pid);
   must(dsm_sync_condition_enlist(&world->victim.call, &world->sync, &entry) == DSM_OK, "enlisted");
-  sync_story_run_as(world->owner_pid);
+  sync_scenario_run_as(world->owner_pid);
   must(dsm_sync_condition_enlist(&world->owner.call, &world->sync, &world->number) == DSM_OK,
        "enlisted");
   must(dsm_sync_condition_notify(&world->owner.call, &world->sync, 1) == DSM_OK, "notified");
@@ -191,7 +191,7 @@ static void act_notify(sync_world *world) {
 }
 
 static void prepare_enlisted(sync_world *world) {
-  sync_story_run_as(world->owner_pid);
+  sync_scenario_run_as(world->owner_pid);
   must(dsm_sync_condition_enlist(&world->owner.call, &world->sync, &world->number) == DSM_OK,
        "enlisted");
 }
@@ -199,7 +199,7 @@ static void prepare_enlisted(sync_world *world) {
 static void verify_notified(sync_world *world, fixture *by, const char *last) {
   dsm_status status = dsm_sync_condition_poll(&by->call, &world->sync, world->number);
   must(status == (is(last, "lock.taken") ? DSM_RETRY : DSM_OK), "notified or not");
-  sync_story_run_as(world->owner_pid);
+  sync_scenario_run_as(world->owner_pid);
   must(dsm_sync_condition_leave(&world->owner.call, &world->sync, world->number) == status,
        "who leaves is told the same");
 }
@@ -226,8 +226,8 @@ static dsm_status put(sync_world *world, fixture *by, uint8_t number) {
 }
 
 static void prepare_items(sync_world *world) {
-  sync_story_run_as(world->owner_pid);
-  for (uint8_t i = 0; i < STORY_ITEMS; i++)
+  sync_scenario_run_as(world->owner_pid);
+  for (uint8_t i = 0; i < SCENARIO_ITEMS; i++)
     must(put(world, &world->owner, i) == DSM_OK, "there is room");
 }
 
@@ -239,7 +239,7 @@ static dsm_status acknowledge(sync_world *world, fixture *by, const dsm_sync_ite
 static void advance_head(sync_world *world, uint32_t positions) {
   dsm_sync_item item;
   dsm_call *call = &world->owner.call;
-  sync_story_run_as(world->owner_pid);
+  sync_scenario_run_as(world->owner_pid);
   for (uint32_t i = 0; i < positions; i++) {
     must(put(world, &world->owner, 0) == DSM_OK, "there is room");
     must(dsm_sync_queue_get(call, &world->sync, &item) == DSM_OK, "got");
@@ -250,7 +250,7 @@ static void advance_head(sync_world *world, uint32_t positions) {
 }
 
 static void prepare_full_block(sync_world *world) {
-  advance_head(world, 64 - STORY_ITEMS);
+  advance_head(world, 64 - SCENARIO_ITEMS);
 }
 
 static void prepare_next_block(sync_world *world) {
@@ -259,7 +259,7 @@ static void prepare_next_block(sync_world *world) {
 
 /* Two blocks of claims are in use, by items that the owner has taken. */
 static void prepare_full_claims(sync_world *world) {
-  sync_story_run_as(world->owner_pid);
+  sync_scenario_run_as(world->owner_pid);
   for (uint32_t i = 0; i < 110; i++) {
     must(put(world, &world->owner, 0) == DSM_OK, "there is room");
     must(dsm_sync_queue_get(&world->owner.call, &world->sync, &world->open_items[i]) == DSM_OK,
@@ -279,7 +279,7 @@ static void act_close_last(sync_world *world) {
 }
 
 static void act_put(sync_world *world) {
-  must(put(world, &world->victim, STORY_ITEMS) == DSM_OK, "put");
+  must(put(world, &world->victim, SCENARIO_ITEMS) == DSM_OK, "put");
 }
 
 static void act_get(sync_world *world) {
@@ -340,18 +340,18 @@ static dsm_status put_long(sync_world *world, fixture *by, uint8_t number) {
 static void prepare_long(sync_world *world, uint32_t passed) {
   dsm_sync_item item;
   dsm_call *call = &world->owner.call;
-  sync_story_run_as(world->owner_pid);
+  sync_scenario_run_as(world->owner_pid);
   for (uint32_t i = 0; i < passed; i++) {
     must(put_long(world, &world->owner, 0) == DSM_OK, "there is room");
     must(dsm_sync_queue_get(call, &world->sync, &item) == DSM_OK, "got");
     must(dsm_sync_queue_done(call, &world->sync) == DSM_OK, "done");
   }
-  for (uint8_t i = 0; i < STORY_ITEMS; i++)
+  for (uint8_t i = 0; i < SCENARIO_ITEMS; i++)
     must(put_long(world, &world->owner, i) == DSM_OK, "there is room");
 }
 
 static void prepare_long_put(sync_world *world) {
-  prepare_long(world, 21 - STORY_ITEMS);
+  prepare_long(world, 21 - SCENARIO_ITEMS);
 }
 
 static void prepare_long_get(sync_world *world) {
@@ -359,7 +359,7 @@ static void prepare_long_get(sync_world *world) {
 }
 
 static void act_put_long(sync_world *world) {
-  must(put_long(world, &world->victim, STORY_ITEMS) == DSM_OK, "put");
+  must(put_long(world, &world->victim, SCENARIO_ITEMS) == DSM_OK, "put");
 }
 
 /* The queue holds the items from `first` to `end`, counts them exactly, and works on. */
@@ -382,29 +382,30 @@ static bool is_committed(const char *last) {
 }
 
 static void verify_long_put(sync_world *world, fixture *by, const char *last) {
-  expect_long(world, by, 0, STORY_ITEMS + is_committed(last));
+  expect_long(world, by, 0, SCENARIO_ITEMS + is_committed(last));
 }
 
 static void verify_long_got(sync_world *world, fixture *by, const char *last) {
-  expect_long(world, by, is_committed(last), STORY_ITEMS);
+  expect_long(world, by, is_committed(last), SCENARIO_ITEMS);
 }
 
 static void verify_put(sync_world *world, fixture *by, const char *last) {
   uint32_t times, end = take_all(world, by, 0, &times);
   bool before = last && !is(last, "lock.drop");
-  must(end == STORY_ITEMS + !before, "the item was put, or it was not");
+  must(end == SCENARIO_ITEMS + !before, "the item was put, or it was not");
 }
 
 static void verify_got(sync_world *world, fixture *by, const char *last) {
   uint32_t times;
   bool before = last && !is(last, "lock.drop");
-  must(take_all(world, by, !before, &times) == STORY_ITEMS, "one item at most went with the dead");
+  must(take_all(world, by, !before, &times) == SCENARIO_ITEMS,
+       "one item at most went with the dead");
 }
 
 static void verify_delivered_again(sync_world *world, fixture *by, const char *last) {
   uint32_t times;
   bool before = last && !is(last, "sync.queue.taken") && !is(last, "lock.drop");
-  must(take_all(world, by, 0, &times) == STORY_ITEMS, "no item is lost");
+  must(take_all(world, by, 0, &times) == SCENARIO_ITEMS, "no item is lost");
   must(times == (before ? 1 : 2), "the first one is known to be delivered again");
 }
 
@@ -413,16 +414,16 @@ static void verify_acknowledged(sync_world *world, fixture *by, const char *last
   uint32_t times;
   dsm_sync_queue_counts counts;
   must(dsm_sync_queue_count(&by->call, &world->sync, &counts) == DSM_OK, "counted");
-  bool gone = counts.waiting == STORY_ITEMS - 1;
+  bool gone = counts.waiting == SCENARIO_ITEMS - 1;
   if (!last || is(last, "sync.queue.completed")) must(gone, "what was acknowledged is done");
   if (is(last, "lock.taken") || is(last, "sync.queue.taken")) must(!gone, "what was not, is not");
-  must(take_all(world, by, gone, &times) == STORY_ITEMS, "no other item is lost");
+  must(take_all(world, by, gone, &times) == SCENARIO_ITEMS, "no other item is lost");
 }
 
 static void verify_all_there(sync_world *world, fixture *by, const char *last) {
   uint32_t times;
   (void)last;
-  must(take_all(world, by, 0, &times) == STORY_ITEMS, "no item is lost");
+  must(take_all(world, by, 0, &times) == SCENARIO_ITEMS, "no item is lost");
 }
 
 static void verify_open_claims(sync_world *world, fixture *by, const char *last) {
@@ -430,46 +431,47 @@ static void verify_open_claims(sync_world *world, fixture *by, const char *last)
   verify_all_there(world, by, last);
 }
 
-#define STORY(name, kind, a, b, prepare, act, verify_outcome)                                      \
+#define SCENARIO(name, kind, a, b, prepare, act, verify_outcome)                                   \
   { name, DSM_SYNC_##kind, {a, b}, prepare, act, verify_outcome }
 
-const sync_story sync_stories[] = {
-    STORY("lock is taken", LOCK, 0, 0, NULL, act_take, verify_taken),
-    STORY("lock is given back", LOCK, 0, 0, NULL, act_take_and_release, verify_released),
-    STORY("permit is taken", SEMAPHORE, 2, 0, NULL, act_acquire, verify_two_permits),
-    STORY("permits are added", SEMAPHORE, 2, 0, act_acquire, act_release_more,
-          verify_released_more),
-    STORY("limit is lowered", SEMAPHORE, 2, 0, act_acquire, act_lower_limit, verify_lowered),
-    STORY("last party arrives", BARRIER, 2, 0, prepare_first_arrives, act_arrive, verify_passed),
-    STORY("last party acts", BARRIER, 2, 0, prepare_first_arrives, act_begin, verify_not_passed),
-    STORY("its action is done", BARRIER, 2, 0, prepare_first_arrives, act_begin_and_pass,
-          verify_ended),
-    STORY("first party arrives", BARRIER, 2, 0, NULL, act_arrive, verify_broken),
-    STORY("notified one leaves", CONDITION, 0, 0, prepare_notified, act_leave, verify_passed_on),
-    STORY("one is notified", CONDITION, 0, 0, prepare_enlisted, act_notify, verify_notified),
-    STORY("event is set", EVENT, 0, 0, NULL, act_set, verify_set),
-    STORY("item is put", QUEUE, 4, 0, prepare_items, act_put, verify_put),
-    STORY("item is got", QUEUE, 4, 0, prepare_items, act_get, verify_got),
-    STORY("item is put, acknowledged queue", QUEUE, 4, 1, prepare_items, act_put, verify_put),
-    STORY("item is put into a new block", QUEUE, 4, 0, prepare_full_block, act_put, verify_put),
-    STORY("item is got from the next block", QUEUE, 4, 0, prepare_next_block, act_get, verify_got),
-    STORY("long item is put", QUEUE, 4, 0, prepare_long_put, act_put_long, verify_long_put),
-    STORY("long item is got", QUEUE, 4, 0, prepare_long_get, act_get, verify_long_got),
-    STORY("item is taken from the next block", QUEUE, 4, 1, prepare_next_block, act_get,
-          verify_delivered_again),
-    STORY("item is taken", QUEUE, 4, 1, prepare_items, act_get, verify_delivered_again),
-    STORY("item is acknowledged", QUEUE, 4, 1, prepare_items, act_get_and_acknowledge,
-          verify_acknowledged),
-    STORY("item is taken, all claims in use", QUEUE, 4, 1, prepare_full_claims, act_get,
-          verify_open_claims),
-    STORY("last claim is freed", QUEUE, 4, 1, prepare_last_claim, act_close_last,
-          verify_open_claims),
-    STORY("item is given back", QUEUE, 4, 1, prepare_items, act_get_and_give_back,
-          verify_all_there),
+const sync_scenario sync_scenarios[] = {
+    SCENARIO("lock is taken", LOCK, 0, 0, NULL, act_take, verify_taken),
+    SCENARIO("lock is given back", LOCK, 0, 0, NULL, act_take_and_release, verify_released),
+    SCENARIO("permit is taken", SEMAPHORE, 2, 0, NULL, act_acquire, verify_two_permits),
+    SCENARIO("permits are added", SEMAPHORE, 2, 0, act_acquire, act_release_more,
+             verify_released_more),
+    SCENARIO("limit is lowered", SEMAPHORE, 2, 0, act_acquire, act_lower_limit, verify_lowered),
+    SCENARIO("last party arrives", BARRIER, 2, 0, prepare_first_arrives, act_arrive, verify_passed),
+    SCENARIO("last party acts", BARRIER, 2, 0, prepare_first_arrives, act_begin, verify_not_passed),
+    SCENARIO("its action is done", BARRIER, 2, 0, prepare_first_arrives, act_begin_and_pass,
+             verify_ended),
+    SCENARIO("first party arrives", BARRIER, 2, 0, NULL, act_arrive, verify_broken),
+    SCENARIO("notified one leaves", CONDITION, 0, 0, prepare_notified, act_leave, verify_passed_on),
+    SCENARIO("one is notified", CONDITION, 0, 0, prepare_enlisted, act_notify, verify_notified),
+    SCENARIO("event is set", EVENT, 0, 0, NULL, act_set, verify_set),
+    SCENARIO("item is put", QUEUE, 4, 0, prepare_items, act_put, verify_put),
+    SCENARIO("item is got", QUEUE, 4, 0, prepare_items, act_get, verify_got),
+    SCENARIO("item is put, acknowledged queue", QUEUE, 4, 1, prepare_items, act_put, verify_put),
+    SCENARIO("item is put into a new block", QUEUE, 4, 0, prepare_full_block, act_put, verify_put),
+    SCENARIO("item is got from the next block", QUEUE, 4, 0, prepare_next_block, act_get,
+             verify_got),
+    SCENARIO("long item is put", QUEUE, 4, 0, prepare_long_put, act_put_long, verify_long_put),
+    SCENARIO("long item is got", QUEUE, 4, 0, prepare_long_get, act_get, verify_long_got),
+    SCENARIO("item is taken from the next block", QUEUE, 4, 1, prepare_next_block, act_get,
+             verify_delivered_again),
+    SCENARIO("item is taken", QUEUE, 4, 1, prepare_items, act_get, verify_delivered_again),
+    SCENARIO("item is acknowledged", QUEUE, 4, 1, prepare_items, act_get_and_acknowledge,
+             verify_acknowledged),
+    SCENARIO("item is taken, all claims in use", QUEUE, 4, 1, prepare_full_claims, act_get,
+             verify_open_claims),
+    SCENARIO("last claim is freed", QUEUE, 4, 1, prepare_last_claim, act_close_last,
+             verify_open_claims),
+    SCENARIO("item is given back", QUEUE, 4, 1, prepare_items, act_get_and_give_back,
+             verify_all_there),
 };
-const unsigned sync_story_count = sizeof sync_stories / sizeof *sync_stories;
+const unsigned sync_scenario_count = sizeof sync_scenarios / sizeof *sync_scenarios;
 
-dsm_sync sync_story_open(const sync_story *self, fixture *by) {
+dsm_sync sync_scenario_open(const sync_scenario *self, fixture *by) {
   dsm_sync sync;
   dsm_sync_request request = {.kind = self->kind, .name = "story", .name_bytes = 5};
   memcpy(request.settings, self->settings, sizeof self->settings);

@@ -1,6 +1,6 @@
 /* Segment snapshots. Backed pages are found with SEEK_DATA and released by punching holes. */
 #define _GNU_SOURCE
-#include "picture.h"
+#include "snapshot.h"
 
 #include <fcntl.h>
 #include <stdarg.h>
@@ -93,7 +93,7 @@ uint64_t outside_blocks(const outside *self) {
   return blocks;
 }
 
-static void append_page(picture *out, unsigned segment, uint32_t page, const uint8_t *bytes) {
+static void append_page(snapshot *out, unsigned segment, uint32_t page, const uint8_t *bytes) {
   uint64_t at = out->segment[segment].page_count++;
   if (at >= out->segment[segment].capacity) {
     uint64_t capacity = out->segment[segment].capacity ? out->segment[segment].capacity * 2 : 64;
@@ -106,7 +106,7 @@ static void append_page(picture *out, unsigned segment, uint32_t page, const uin
   memcpy(out->segment[segment].bytes + at * DSM_PAGE_BYTES, bytes, DSM_PAGE_BYTES);
 }
 
-void picture_take(const outside *from, picture *out) {
+void snapshot_take(const outside *from, snapshot *out) {
   out->count = from->count;
   for (unsigned i = 0; i < from->count; i++) {
     int descriptor = from->segment[i].descriptor;
@@ -126,8 +126,8 @@ static void punch(int descriptor, uint64_t start, uint64_t end) {
               (off_t)(end - start));
 }
 
-/* Releases the pages that the segment holds and the picture does not. */
-static void punch_others(const picture *self, const outside *to, unsigned segment) {
+/* Releases the pages that the segment holds and the snapshot does not. */
+static void punch_others(const snapshot *self, const outside *to, unsigned segment) {
   int descriptor = to->segment[segment].descriptor;
   off_t end = 0, start;
   uint64_t next = 0;
@@ -144,7 +144,7 @@ static void punch_others(const picture *self, const outside *to, unsigned segmen
   }
 }
 
-void picture_lay(const picture *self, const outside *to) {
+void snapshot_lay(const snapshot *self, const outside *to) {
   for (unsigned i = 0; i < self->count; i++) {
     punch_others(self, to, i);
     for (uint64_t at = 0; at < self->segment[i].page_count; at++)
@@ -153,7 +153,7 @@ void picture_lay(const picture *self, const outside *to) {
   }
 }
 
-void picture_copy(const picture *self, picture *out) {
+void snapshot_copy(const snapshot *self, snapshot *out) {
   out->count = self->count;
   for (unsigned i = 0; i < self->count; i++) {
     out->segment[i].page_count = 0;
@@ -162,15 +162,15 @@ void picture_copy(const picture *self, picture *out) {
   }
 }
 
-void picture_free(picture *self) {
+void snapshot_free(snapshot *self) {
   for (unsigned i = 0; i < SEGMENTS_MAX; i++) {
     free(self->segment[i].pages);
     free(self->segment[i].bytes);
   }
-  *self = (picture){0};
+  *self = (snapshot){0};
 }
 
-uint8_t *picture_page(const picture *self, unsigned segment, uint64_t page) {
+uint8_t *snapshot_page(const snapshot *self, unsigned segment, uint64_t page) {
   uint64_t low = 0, high = self->segment[segment].page_count;
   while (low < high) {
     uint64_t middle = (low + high) / 2;

@@ -5,27 +5,27 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* A copy of consecutive backed pages. Segments are sparse, so a picture lists only those. */
+/* A copy of consecutive backed pages. Segments are sparse, so a snapshot lists only those. */
 typedef struct saved_run {
   struct saved_run *next;
   uint64_t first, end;
   uint8_t bytes[];
 } saved_run;
 
-struct dsm_sim_picture {
+struct dsm_sim_snapshot {
   sim_world world;
   saved_run *runs[SIM_SEGMENTS_MAX]; /* in ascending order */
 };
 
 static sim_world *const world = &dsm__sim_world;
 
-dsm_sim_picture *dsm_sim_picture_take(void) {
-  dsm_sim_picture *picture = calloc(1, sizeof *picture);
-  DSM_ASSERT(picture);
-  picture->world = *world;
+dsm_sim_snapshot *dsm_sim_snapshot_take(void) {
+  dsm_sim_snapshot *snapshot = calloc(1, sizeof *snapshot);
+  DSM_ASSERT(snapshot);
+  snapshot->world = *world;
   for (unsigned i = 0; i < SIM_SEGMENTS_MAX; i++) {
     const sim_segment *segment = &world->segments[i];
-    saved_run **link = &picture->runs[i];
+    saved_run **link = &snapshot->runs[i];
     uint64_t first, end = 0;
     while (dsm__sim_next_run(segment, true, dsm__sim_pages(segment), &first, &end)) {
       saved_run *run = *link = malloc(sizeof *run + (end - first) * DSM_PAGE_BYTES);
@@ -35,7 +35,7 @@ dsm_sim_picture *dsm_sim_picture_take(void) {
       link = &run->next;
     }
   }
-  return picture;
+  return snapshot;
 }
 
 /* Puts the pages from `end` to `limit` into one state, and changes only those that differ. */
@@ -55,19 +55,19 @@ static void restore_pages(sim_segment *segment, const saved_run *run) {
   set_backed(segment, done, dsm__sim_pages(segment), false);
 }
 
-void dsm_sim_picture_restore(const dsm_sim_picture *picture) {
+void dsm_sim_snapshot_restore(const dsm_sim_snapshot *snapshot) {
   for (unsigned i = 0; i < SIM_SEGMENTS_MAX; i++) {
     sim_segment *segment = &world->segments[i];
     if (!segment->base) continue;
-    restore_pages(segment, picture->runs[i]);
+    restore_pages(segment, snapshot->runs[i]);
     sim_segment now = *segment;
-    *segment = picture->world.segments[i];
+    *segment = snapshot->world.segments[i];
     segment->base = now.base; /* a slot that was reserved since then stays reserved */
     segment->backed = now.backed;
     segment->bytes = now.bytes;
   }
   sim_world *to = world;
-  const sim_world *from = &picture->world;
+  const sim_world *from = &snapshot->world;
   memcpy(to->processes, from->processes, sizeof to->processes);
   memcpy(to->handles, from->handles, sizeof to->handles);
   to->running = from->running;
@@ -82,12 +82,12 @@ void dsm_sim_picture_restore(const dsm_sim_picture *picture) {
   to->fail_to = from->fail_to;
 }
 
-void dsm_sim_picture_free(dsm_sim_picture *picture) {
-  if (!picture) return;
+void dsm_sim_snapshot_free(dsm_sim_snapshot *snapshot) {
+  if (!snapshot) return;
   for (unsigned i = 0; i < SIM_SEGMENTS_MAX; i++)
-    for (saved_run *run = picture->runs[i], *next; run; run = next) {
+    for (saved_run *run = snapshot->runs[i], *next; run; run = next) {
       next = run->next;
       free(run);
     }
-  free(picture);
+  free(snapshot);
 }
