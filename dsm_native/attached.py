@@ -54,6 +54,7 @@ before_child_closes: list[Callable[[], None]] = []  # finish work at the exit of
 closing_last: set[int] = set()  # the pid of an actor, which closes after all exit handlers
 PRIVATE = ".private"  # the name suffix of clusters that managers and pools create
 MP_PRIVATE = ".mp" + PRIVATE  # the name suffix of the cluster that `mp.Manager` creates
+MP_STORE_FILE = ".memfd" + MP_PRIVATE  # if its data is outside /dev/shm (csrc/mem/store_file.h)
 
 
 def add(cluster: ClusterLike) -> None:

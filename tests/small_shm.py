@@ -45,3 +45,13 @@ def run_in_small_shm(
     assert result.returncode == 0, result.stderr
     assert result.stderr == "", result.stderr
     return result.stdout
+
+
+def run_in_small_memory(source: str, size: int = 64 * MIB) -> str:
+    """Runs the script on a machine that reports so little memory, which bounds `mp.Manager`."""
+    meminfo = f"MemTotal: {size // 1024} kB\\nMemAvailable: {16 << 20} kB\\n"
+    prelude = (
+        f"printf '{meminfo}' > /dev/shm/meminfo && mount --bind /dev/shm/meminfo /proc/meminfo && "
+        "rm /dev/shm/meminfo &&"
+    )
+    return run_in_small_shm(source, prelude=prelude)

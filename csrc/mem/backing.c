@@ -7,6 +7,7 @@
 #include "eviction.h"
 #include "recycling.h"
 #include "run.h"
+#include "store_file.h"
 
 #define PAGES_MIN 16u          /* shorter runs are not worth two system calls */
 #define BYTES_MIN (256u << 10) /* minimum to reclaim at a time */
@@ -21,7 +22,7 @@
 
 bool dsm_backing_prefault(dsm_space *space, const dsm_os_segment *segment, uint64_t offset,
                           uint64_t bytes) {
-  if (dsm_os_available_bytes() < bytes + AMPLE_BYTES) return false;
+  if (dsm_store_available_bytes(space) < bytes + AMPLE_BYTES) return false;
   if (dsm_os_monotonic_ns() >= dsm_load_relaxed_u64(&space->huge_pages_at_ns) &&
       !dsm_os_back_with_huge_pages(segment->base + offset, bytes))
     dsm_store_relaxed_u64(&space->huge_pages_at_ns, dsm_os_monotonic_ns() + HUGE_PAGE_RETRY_NS);
@@ -86,16 +87,16 @@ static bool can_release(const dsm_space *space, unsigned node) {
 uint64_t dsm_backing_release_free(dsm_call *call, unsigned node) {
   dsm_call own = dsm_call_make(call->space, 0);
   if (!dsm_os_segment_can_discard(&call->space->nodes[node]) &&
-      dsm_os_available_bytes() < call->space->layout.node_bytes)
+      dsm_store_available_bytes(call->space) < call->space->layout.node_bytes)
     return 0;
   uint64_t reserve = dsm_arena_reserve_pages(call->space) * DSM_ARENA_PAGE_BYTES;
-  own.uses_reserve = reserve && dsm_os_available_bytes() >= reserve + SPARE_BYTES;
+  own.uses_reserve = reserve && dsm_store_available_bytes(call->space) >= reserve + SPARE_BYTES;
   return release_runs(&own, node, UINT64_MAX, 1);
 }
 
 /* True if reclaiming could satisfy the request. A hopeless request must not strip the arenas. */
 static bool suffices(dsm_call *call, uint64_t bytes) {
-  uint64_t available = dsm_os_available_bytes();
+  uint64_t available = dsm_store_available_bytes(call->space);
   for (unsigned node = 0; node < call->space->node_count && available < bytes; node++) {
     dsm_call own = dsm_call_make(call->space, 0);
     dsm_arena_usage usage;
@@ -138,7 +139,8 @@ dsm_status dsm_backing_await_arenas(dsm_call *call) {
 bool dsm_backing_release_deferred(dsm_call *call) {
   dsm_space *space = call->space;
   if (call->evicting) return false;
-  if (dsm_recycling_has(space, DSM_RECYCLING_HELD) && dsm_os_available_bytes() < AMPLE_BYTES)
+  if (dsm_recycling_has(space, DSM_RECYCLING_HELD) &&
+      dsm_store_available_bytes(space) < AMPLE_BYTES)
     dsm_recycling_set(space, DSM_RECYCLING_SUSPENDED);
   if (!dsm_load_acquire_u32(&dsm_space_control(space)->releases_deferred) &&
       !dsm_recycling_has(space, DSM_RECYCLING_HELD | DSM_RECYCLING_SUSPENDED))
@@ -178,17 +180,17 @@ bool dsm_backing_finish_releases(dsm_call *call) {
 
 static dsm_status populate_reclaiming(dsm_call *call, const dsm_os_segment *segment,
                                       uint64_t offset, uint64_t bytes) {
-  dsm_status status = dsm_os_segment_populate(segment, offset, bytes);
+  dsm_status status = dsm_store_populate(call->space, segment, offset, bytes);
   for (int tries = 0; status == DSM_STORE_FULL && tries < TRIES; tries++) {
     if (dsm_backing_reclaim(call, bytes, -1) == 0) break;
-    status = dsm_os_segment_populate(segment, offset, bytes);
+    status = dsm_store_populate(call->space, segment, offset, bytes);
   }
   return status;
 }
 
 /* The bytes that the kernel lacks for a request. */
-static uint64_t shortfall(uint64_t bytes) {
-  uint64_t available = dsm_os_available_bytes();
+static uint64_t shortfall(const dsm_call *call, uint64_t bytes) {
+  uint64_t available = dsm_store_available_bytes(call->space);
   return bytes + SPARE_BYTES > available ? bytes + SPARE_BYTES - available : 0;
 }
 
@@ -198,7 +200,7 @@ dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, ui
   if (status == DSM_STORE_FULL && dsm_backing_finish_releases(call))
     status = populate_reclaiming(call, segment, offset, bytes);
   for (unsigned attempt = 0; status == DSM_STORE_FULL; attempt++) {
-    if ((status = dsm_evict_memory(call, -1, shortfall(bytes), attempt)) != DSM_OK) break;
+    if ((status = dsm_evict_memory(call, -1, shortfall(call, bytes), attempt)) != DSM_OK) break;
     status = populate_reclaiming(call, segment, offset, bytes);
   }
   /* Without anything to evict, the free memory may still be in an arena that was locked. */
@@ -212,10 +214,10 @@ dsm_status dsm_backing_acquire(dsm_call *call, const dsm_os_segment *segment, ui
 }
 
 void dsm_backing_prepare(dsm_call *call, uint64_t bytes) {
-  if (shortfall(bytes)) dsm_backing_finish_releases(call);
-  for (unsigned attempt = 0; shortfall(bytes); attempt++) {
+  if (shortfall(call, bytes)) dsm_backing_finish_releases(call);
+  for (unsigned attempt = 0; shortfall(call, bytes); attempt++) {
     for (int tries = 0; tries < TRIES && dsm_backing_reclaim(call, bytes, -1); tries++)
-      if (!shortfall(bytes)) return;
-    if (dsm_evict_memory(call, -1, shortfall(bytes), attempt) != DSM_OK) return;
+      if (!shortfall(call, bytes)) return;
+    if (dsm_evict_memory(call, -1, shortfall(call, bytes), attempt) != DSM_OK) return;
   }
 }

@@ -7,6 +7,7 @@
 #include "headers.h"
 #include "lock.h"
 #include "pin_table.h"
+#include "store_file.h"
 
 #define TABLE_SALT 0x4E4F4445ull
 #define STATE_BITS 3
@@ -168,9 +169,19 @@ static dsm_status open_named(dsm_call *call, const char *name, unsigned node,
   return status;
 }
 
+static dsm_status open_store_file(dsm_call *call, unsigned node, uint32_t segment_number,
+                                  dsm_os_segment *out) {
+  DSM_TRY(dsm_store_file_open(call->space, out));
+  dsm_status status = verify_segment(call, out, node, segment_number);
+  if (status != DSM_OK) dsm_os_segment_close(out);
+  return status;
+}
+
 static dsm_status open_segment(dsm_call *call, unsigned node, uint32_t segment_number,
                                dsm_os_segment *out) {
   char name[DSM_SEGMENT_NAME_BYTES];
+  if (dsm_store_file_used(&call->space->config))
+    return open_store_file(call, node, segment_number, out);
   dsm_space_segment_name(name, call->space, (int)node);
   dsm_status status = open_named(call, name, node, segment_number, out);
   if (status != DSM_RETRY) return status;

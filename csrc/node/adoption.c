@@ -3,9 +3,17 @@
 
 #include "../base/crash.h"
 #include "../mem/headers.h"
+#include "../mem/store_file.h"
 #include "lifetime.h"
 
 #define NO_NAMESPACE UINT64_MAX
+
+static dsm_status refuse(dsm_call *call) {
+  return dsm_fail(call, DSM_USAGE,
+                  "this process is in PID namespace {left}, but the cluster is in {right}; "
+                  "share one PID namespace",
+                  -1, -1, dsm_os_pid_namespace(), call->space->config.pid_namespace);
+}
 
 static dsm_status refuse_if_mapped(dsm_call *call) {
   char name[DSM_SEGMENT_NAME_BYTES];
@@ -15,11 +23,7 @@ static dsm_status refuse_if_mapped(dsm_call *call) {
     dsm_status status = dsm_os_segment_alone(name, &alone);
     if (status == DSM_NO_CLUSTER) continue;
     DSM_TRY(status);
-    if (!alone)
-      return dsm_fail(call, DSM_USAGE,
-                      "this process is in PID namespace {left}, but the cluster is in {right}; "
-                      "share one PID namespace",
-                      -1, -1, dsm_os_pid_namespace(), call->space->config.pid_namespace);
+    if (!alone) return refuse(call);
   }
   return DSM_OK;
 }
@@ -48,6 +52,7 @@ dsm_status dsm_adopt_cluster(dsm_call *call) {
   dsm_control_shm *control = dsm_space_control(space);
   dsm_config_shm config = space->config;
   bool alone;
+  if (dsm_store_file_used(&config)) return refuse(call); /* its holders are not visible here */
   DSM_TRY(dsm_lifetime_enter(call, &alone));
   if (control->config.pid_namespace != config.pid_namespace) return DSM_RETRY;
   DSM_TRY(refuse_if_mapped(call));

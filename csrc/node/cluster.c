@@ -7,6 +7,7 @@
 #include "../mem/lock.h"
 #include "../mem/user.h"
 #include "../object/decay.h"
+#include "../os/os_held_file.h"
 #include "../sync/sync.h"
 #include "adoption.h"
 #include "takeover.h"
@@ -22,6 +23,7 @@
 #define INSIDE (1ull << 32) /* unit of the references held by threads inside calls */
 #define FOLLOW_POLLS 60
 #define FOLLOW_PAUSE_US 50000u
+#define USER_CHANGE_POLLS 200 /* the guard polls for the change, and starts an interpreter */
 #define ATTACH_WAIT_MS 2000u
 #define UNLINK_WAIT_MS 200u
 
@@ -88,6 +90,25 @@ static dsm_status follow_with_retries(dsm_call *call) {
   return status == DSM_RETRY ? DSM_CORRUPT : status;
 }
 
+/* Continues after a search for the store file has failed. If root has just given the cluster to
+ * this user, the guard becomes accessible once it has switched too. */
+static dsm_status await_store_file(dsm_call *call, dsm_cluster *cluster, bool alone) {
+  const dsm_space *space = call->space;
+  bool is_given = space->user != dsm_os_user();
+  for (int polls = 0; polls < (is_given ? USER_CHANGE_POLLS : 0); polls++) {
+    dsm_os_pause(FOLLOW_PAUSE_US);
+    dsm_status status = dsm_nodes_follow(call);
+    if (status != DSM_NOT_FOUND) return status;
+  }
+  if (dsm_os_file_locked(&space->control, DSM_FILE_LOCK_KEEPING))
+    return dsm_os_held_file_fail_hidden();
+  if (alone) {
+    dsm_cluster_stop(cluster);
+    dsm_cluster_unlink_own(cluster);
+  }
+  return dsm_fail(call, DSM_NO_CLUSTER, "its memory has ended with its last process", -1, -1, 0, 0);
+}
+
 /* An incomplete control segment is still being created, or its creator was killed. */
 static dsm_status await_control(dsm_call *call, dsm_cluster *cluster, const char *name) {
   dsm_status status = check_control(call, cluster, name);
@@ -107,7 +128,8 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
     return dsm_fail(call, DSM_RETRY, "the cluster is being saved", -1, -1, 0, 0);
   if (state == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_NO_CLUSTER, "the cluster is stopping", -1, -1, 0, 0);
-  DSM_TRY(follow_with_retries(call));
+  dsm_status status = follow_with_retries(call);
+  DSM_TRY(status == DSM_NOT_FOUND ? await_store_file(call, cluster, alone) : status);
   if (dsm_lifetime_orphaned(cluster)) {
     dsm_cluster_stop(cluster);
     dsm_cluster_unlink_own(cluster);

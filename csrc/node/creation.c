@@ -6,6 +6,7 @@
 #include "../base/crash.h"
 #include "../mem/arena.h"
 #include "../mem/decision.h"
+#include "../mem/store_file.h"
 #include "../proto/hash_ring.h"
 #include "../stripe/stripe.h"
 #include "../transaction/commit_slot.h"
@@ -147,14 +148,11 @@ void dsm_cluster_reveal(dsm_cluster *cluster) {
 }
 
 static void configure(dsm_config_shm *config, const dsm_options *options) {
-  uint64_t bytes =
-      options->node_segment_bytes ? options->node_segment_bytes : dsm_os_capacity_bytes();
   *config = (dsm_config_shm){
       .cluster_id = dsm_os_random_u64(),
       .hash_seed = options->hash_seed ? options->hash_seed : dsm_os_random_u64(),
       .pid_namespace = dsm_os_pid_namespace(),
       .created_ns = dsm_os_realtime_ns(),
-      .node_segment_bytes = (bytes + DSM_PAGE_BYTES - 1) & ~(uint64_t)(DSM_PAGE_BYTES - 1),
       .node_count = options->node_count,
       .stripe_count = options->stripe_count,
       .replicas = options->replicas <= DSM_REPLICAS_MAX ? (uint8_t)options->replicas : 0,
@@ -169,6 +167,9 @@ static void configure(dsm_config_shm *config, const dsm_options *options) {
                                             .timeout_ms = TIMEOUT_MS,
                                             .recovery = DSM_ON_DEATH_TAKEOVER};
   strncpy(config->name, options->name, sizeof config->name - 1);
+  uint64_t bytes =
+      options->node_segment_bytes ? options->node_segment_bytes : dsm_store_capacity_bytes(config);
+  config->node_segment_bytes = (bytes + DSM_PAGE_BYTES - 1) & ~(uint64_t)(DSM_PAGE_BYTES - 1);
 }
 
 /* Removes the segments that this call created, and no others of the same name. */

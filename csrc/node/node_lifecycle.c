@@ -10,6 +10,7 @@
 #include "../mem/pin.h"
 #include "../mem/region_record.h"
 #include "../mem/backing.h"
+#include "../mem/store_file.h"
 #include "../mem/user.h"
 #include "../stripe/packing.h"
 #include "../stripe/route.h"
@@ -50,8 +51,10 @@ dsm_status dsm_node_make(dsm_call *call, unsigned node, uint32_t segment_number)
   char name[DSM_SEGMENT_NAME_BYTES];
   dsm_space_segment_name(name, space, (int)node);
   dsm_backing_prepare(call, DSM_PAGE_BYTES);
-  dsm_status status = dsm_os_segment_create(name, space->layout.node_bytes, DSM_CREATING_MAGIC,
-                                            false, &space->nodes[node]);
+  dsm_status status = dsm_store_file_used(&space->config)
+                          ? dsm_store_file_create(space, &space->nodes[node])
+                          : dsm_os_segment_create(name, space->layout.node_bytes,
+                                                  DSM_CREATING_MAGIC, false, &space->nodes[node]);
   DSM_TRY(store_full(call, status, node, DSM_PAGE_BYTES));
   dsm_user_share(space, &space->nodes[node]);
   space->segment_numbers[node] = segment_number;
@@ -87,6 +90,10 @@ static dsm_status create_next_segment(dsm_call *call, unsigned node, const dsm_n
   dsm_space *space = call->space;
   char name[DSM_SEGMENT_NAME_BYTES];
   *named = false;
+  if (dsm_store_file_used(&space->config))
+    return dsm_fail(call, DSM_USAGE,
+                    "the private cluster of a manager cannot add or replace a node", (int)node, -1,
+                    0, 0);
   /* A stopping cluster unlinks its segments under this lock, and would miss a later one. */
   if (dsm_load_acquire_u32(&dsm_space_control(space)->state) == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_CLOSED, "the cluster is stopping", (int)node, -1, 0, 0);

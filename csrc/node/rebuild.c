@@ -5,6 +5,7 @@
 #include "../mem/arena.h"
 #include "../mem/headers.h"
 #include "../mem/lock.h"
+#include "../mem/store_file.h"
 #include "../object/move.h"
 #include "../repair/repair.h"
 #include "node_lifecycle.h"
@@ -47,6 +48,7 @@ dsm_loss dsm_loss_detect(dsm_call *call, unsigned node, bool deep) {
       entry.state != DSM_NODE_UP || entry.segment_number != space->segment_numbers[node])
     return DSM_LOSS_NONE;
   if (is_corrupt(call, node, deep)) return DSM_LOSS_CORRUPT;
+  if (dsm_store_file_used(&space->config)) return DSM_LOSS_NONE; /* it never had a name */
   dsm_space_segment_name(name, space, (int)node);
   if (dsm_os_segment_named(name, &space->nodes[node]) == DSM_NO_CLUSTER) return DSM_LOSS_UNNAMED;
   return rebuild_requested(space, node) ? DSM_LOSS_REQUESTED : DSM_LOSS_NONE;

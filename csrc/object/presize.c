@@ -1,6 +1,7 @@
 /* Resizes the tables of all stripes, one stripe at a time. */
 #include "presize.h"
 
+#include "../mem/store_file.h"
 #include "../stripe/route.h"
 #include "../stripe/table_growth.h"
 #include "stripe_lock.h"
@@ -17,7 +18,7 @@ static bool has_ample_memory(dsm_space *space, uint64_t copies) {
       pages += usage.free_pages + usage.unbacked_pages;
   }
   uint64_t bytes = copies * AMPLE_BYTES_PER_KEY;
-  return pages * DSM_ARENA_PAGE_BYTES >= bytes && dsm_os_available_bytes() >= bytes;
+  return pages * DSM_ARENA_PAGE_BYTES >= bytes && dsm_store_available_bytes(space) >= bytes;
 }
 
 static dsm_status grow_table(dsm_call *call, unsigned node, uint32_t stripe, uint64_t keys) {

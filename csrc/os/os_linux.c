@@ -31,7 +31,7 @@ static int stat_open(int file, struct stat *out) {
   return dsm_os_check("fstat", fstat(file, out));
 }
 
-static dsm_status map_descriptor(int descriptor, uint64_t bytes, dsm_os_segment *out) {
+dsm_status dsm_os_linux_map_segment(int descriptor, uint64_t bytes, dsm_os_segment *out) {
   struct stat info;
   if (stat_open(descriptor, &info) < 0) return DSM_OS;
   uint8_t *base = dsm_os_map(descriptor, 0, bytes, true);
@@ -135,7 +135,7 @@ dsm_status dsm_os_segment_create(const char *name, uint64_t bytes, uint64_t mark
   while (status == DSM_RETRY);
   DSM_TRY(status);
   if (!exclusive && !reopen_by_name(name, &descriptor)) status = DSM_OS;
-  if (status == DSM_OK) status = map_descriptor(descriptor, bytes, out);
+  if (status == DSM_OK) status = dsm_os_linux_map_segment(descriptor, bytes, out);
   if (status == DSM_OK) return DSM_OK;
   int saved = errno;
   shm_unlink(name);
@@ -154,7 +154,7 @@ dsm_status dsm_os_segment_open(const char *name, dsm_os_segment *out) {
   if (status == DSM_OK)
     status = info.st_size < (off_t)DSM_PAGE_BYTES
                  ? DSM_CORRUPT
-                 : map_descriptor(descriptor, (uint64_t)info.st_size, out);
+                 : dsm_os_linux_map_segment(descriptor, (uint64_t)info.st_size, out);
   if (status != DSM_OK) close(descriptor);
   return status;
 }
@@ -198,7 +198,7 @@ static dsm_status borrow_descriptor(const char *path, dsm_os_segment *out) {
   if (lock_shared(descriptor) == 0 && stat_open(descriptor, &info) == 0)
     status = info.st_size < (off_t)DSM_PAGE_BYTES
                  ? DSM_NOT_FOUND
-                 : map_descriptor(descriptor, (uint64_t)info.st_size, out);
+                 : dsm_os_linux_map_segment(descriptor, (uint64_t)info.st_size, out);
   if (status != DSM_OK) close(descriptor);
   return status;
 }
@@ -258,9 +258,9 @@ dsm_status dsm_os_segment_unlink_own(const char *name, const dsm_os_segment *seg
 
 /* Whether the range fits, with a reserve for late readers of released memory. The kernel would kill
  * a reader for which it has no page. */
-static bool has_space(uint64_t bytes) {
+static bool has_space(int descriptor, uint64_t bytes) {
   struct statvfs info;
-  if (statvfs(SHM_FOLDER, &info) == 0 && info.f_blocks != 0) {
+  if (fstatvfs(descriptor, &info) == 0 && info.f_blocks != 0) { /* 0 for a memory file */
     uint64_t spare = (uint64_t)info.f_blocks * info.f_frsize / 64;
     if (spare > SHM_SPARE_BYTES_MAX) spare = SHM_SPARE_BYTES_MAX;
     if ((uint64_t)info.f_bavail * info.f_frsize < bytes + spare) return false;
@@ -280,7 +280,8 @@ dsm_status dsm_os_segment_populate(const dsm_os_segment *segment, uint64_t offse
   if (offset > segment->bytes || bytes > segment->bytes - offset) return DSM_USAGE;
   struct stat info;
   if (!ours(segment, &info)) return DSM_OS;
-  if (!has_space(bytes) && needs_space(segment, offset, bytes)) return DSM_STORE_FULL;
+  if (!has_space(segment->handle, bytes) && needs_space(segment, offset, bytes))
+    return DSM_STORE_FULL;
   int result;
   do result = posix_fallocate(segment->handle, (off_t)offset, (off_t)bytes);
   while (result == EINTR);

@@ -22,4 +22,7 @@ static inline bool ours(const dsm_os_segment *segment, struct stat *info) {
   return false;
 }
 
+/* Maps the first `bytes` of a file. After a failure, the caller still owns the descriptor. */
+dsm_status dsm_os_linux_map_segment(int descriptor, uint64_t bytes, dsm_os_segment *out);
+
 #endif

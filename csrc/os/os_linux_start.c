@@ -16,6 +16,7 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "os_held_file.h"
 #include "os_linux_file.h"
 
 #ifndef SYS_pidfd_send_signal
@@ -111,23 +112,31 @@ static void close_between(unsigned first, unsigned last) {
     close((int)descriptor);
 }
 
-/* Closes all descriptors but one, so that this works even if the parent has none free. */
-static void close_others(unsigned kept) {
-  if (kept > DSM_OS_LOCK_DESCRIPTOR) close_between(DSM_OS_LOCK_DESCRIPTOR, kept - 1);
-  close_between(kept + 1, ~0u);
+/* Closes all descriptors but two, so that this works even if the parent has none free. */
+static void close_others(int one, int other) {
+  const int kept[] = {one < other ? one : other, one < other ? other : one};
+  int first = DSM_OS_LOCK_DESCRIPTOR;
+  for (int i = 0; i < 2; i++) {
+    if (kept[i] > first) close_between((unsigned)first, (unsigned)kept[i] - 1);
+    if (kept[i] >= first) first = kept[i] + 1;
+  }
+  close_between((unsigned)first, ~0u);
 }
 
 /* The exit status of the clone is 0, NOT_NEEDED, or an error number that may have this bit. */
 #define OPEN_FAILED 128
 #define NOT_NEEDED 255
+#define HELD_DESCRIPTOR (DSM_OS_LOCK_DESCRIPTOR + 1)
 
 /* Runs in a single-threaded clone, so it may only make system calls. Returns the exit status. */
-static int lock_and_run(const program *next, int file, uint32_t number, const dsm_atomic_u32 *word,
-                        uint32_t expected) {
+static int lock_and_run(const program *next, int file, int held, uint32_t number,
+                        const dsm_atomic_u32 *word, uint32_t expected) {
   char path[32];
   pid_t pid;
   snprintf(path, sizeof path, "/proc/self/fd/%d", file);
-  close_others((unsigned)file);
+  close_others(file, held);
+  if (held >= 0 && (held = fcntl(held, F_DUPFD_CLOEXEC, HELD_DESCRIPTOR + 1)) < 0)
+    return OPEN_FAILED | errno;
   /* The lock belongs to the descriptor, not to the process. */
   int own = open(path, O_RDWR | O_CLOEXEC);
   if (own < 0) return OPEN_FAILED | errno;
@@ -138,6 +147,7 @@ static int lock_and_run(const program *next, int file, uint32_t number, const ds
   if (own == DSM_OS_LOCK_DESCRIPTOR ? fcntl(own, F_SETFD, 0) < 0
                                     : dup2(own, DSM_OS_LOCK_DESCRIPTOR) < 0)
     return OPEN_FAILED | errno;
+  if (held >= 0 && dup2(held, HELD_DESCRIPTOR) < 0) return OPEN_FAILED | errno;
   setsid();
   setrlimit(RLIMIT_LOCKS, &(struct rlimit){BACKGROUND_MARK, RLIM_INFINITY});
   return program_run(next, &pid);
@@ -156,15 +166,24 @@ static dsm_status await_clone(pid_t clone) {
 dsm_status dsm_os_process_release(const dsm_os_segment *segment, uint32_t number,
                                   const dsm_atomic_u32 *word, uint32_t expected,
                                   char *const *command, char *const *environment) {
+  return dsm_os_process_release_holding(segment, number, word, expected, NULL, command,
+                                        environment);
+}
+
+dsm_status dsm_os_process_release_holding(const dsm_os_segment *segment, uint32_t number,
+                                          const dsm_atomic_u32 *word, uint32_t expected,
+                                          const dsm_os_segment *held, char *const *command,
+                                          char *const *environment) {
   program next;
   sigset_t all, before;
   struct stat info;
+  int kept = held && ours(held, &info) ? held->handle : -1;
   if (!ours(segment, &info) || !program_open(&next, command, environment)) return DSM_OS;
   sigfillset(&all);
   pthread_sigmask(SIG_SETMASK, &all, &before);
   /* This clone sends no signal when it exits, and a wait for any child does not see it. */
   long between = syscall(SYS_clone, 0ul, NULL, NULL, NULL, NULL);
-  if (between == 0) _exit(lock_and_run(&next, segment->handle, number, word, expected));
+  if (between == 0) _exit(lock_and_run(&next, segment->handle, kept, number, word, expected));
   dsm_status status = between < 0 ? dsm_os_fail("clone") : await_clone((pid_t)between);
   pthread_sigmask(SIG_SETMASK, &before, NULL);
   program_close(&next);

@@ -4,6 +4,7 @@
 #include "../base/crash.h"
 #include "../base/sizes.h"
 #include "../mem/backing.h"
+#include "../mem/store_file.h"
 
 #define NEXT_BITS 24 /* a word: number of the record + 1 | next block */
 #define NEXT_MASK ((1u << NEXT_BITS) - 1)
@@ -53,7 +54,7 @@ static bool borrow(const dsm_space *space, const dsm_sync *sync, uint32_t block)
 
 static void discard(const dsm_space *space, uint64_t first, uint64_t count) {
   uint64_t origin = space->layout.sync_block_data - DSM_SYNC_BLOCK_BYTES;
-  dsm_os_segment_discard(&space->control, origin + first * DSM_SYNC_BLOCK_BYTES,
+  dsm_store_discard_sync(space, origin + first * DSM_SYNC_BLOCK_BYTES,
                          count * DSM_SYNC_BLOCK_BYTES);
 }
 

@@ -4,6 +4,7 @@
 #include <stdlib.h>
 
 #include "../base/crash.h"
+#include "../mem/store_file.h"
 #include "sync_record.h"
 
 #define LARGE_PAGES 256u
@@ -121,7 +122,7 @@ void dsm__sync_heap_free(const dsm_space *space, dsm_sync_shm *record) {
     extent =
         (page_range){record->heap_offset / DSM_PAGE_BYTES, record->heap_bytes / DSM_PAGE_BYTES};
   if (extent.pages && in_heap(space, extent))
-    dsm_os_segment_discard(&space->control, space->layout.sync_heap + extent.first * DSM_PAGE_BYTES,
+    dsm_store_discard_sync(space, space->layout.sync_heap + extent.first * DSM_PAGE_BYTES,
                            extent.pages * DSM_PAGE_BYTES);
   DSM_CRASH_POINT("sync.heap.discarded");
   record->heap_offset = record->heap_bytes = 0;

@@ -73,7 +73,8 @@ def explain_refusal(subject: str, needed_bytes: int) -> str:
 def _count_shared_bytes() -> int:
     """Return the size of this process's mappings of segments."""
     with contextlib.suppress(OSError):
-        return sum(one.size for one in list_mappings(" /dev/shm/"))
+        paths = " /dev/shm/", " /memfd:dsm-store-"
+        return sum(one.size for path in paths for one in list_mappings(path))
     return 0
 
 

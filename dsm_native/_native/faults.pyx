@@ -20,6 +20,9 @@ from dsm_native import exceptions
 cdef extern from "os/os_failure.h" nogil:
     const char *dsm_os_failed_call(int *number) noexcept
 
+cdef extern from "os/os_held_file.h" nogil:
+    uint64_t dsm_os_held_file_available_bytes() noexcept
+
 cdef dict STATES = {"T": "stopped", "t": "traced", "R": "running", "S": "sleeping",
                     "D": "in the kernel", "Z": "dead, not yet reaped", "?": "gone"}
 cdef uint64_t SPARE_BYTES = 2 << 20  # more than the core leaves free in /dev/shm
@@ -74,7 +77,10 @@ cdef str limit_text(uint64_t size, bint of_segment):
     # Describe the limit that refused `size` bytes. With `of_segment`, it may be segment_bytes.
     shm = os.statvfs("/dev/shm")
     free, available = shm.f_bavail * shm.f_frsize, dsm_os_available_bytes()
-    if of_segment and available >= size + SPARE_BYTES:
+    memory = dsm_os_held_file_available_bytes()
+    if memory < size + SPARE_BYTES:
+        limit = f"the memory of this machine or container, which has {memory:,} bytes left"
+    elif of_segment and available >= size + SPARE_BYTES:
         limit = "the cluster's segment_bytes"
     elif available + SPARE_BYTES < free:
         limit = f"the memory of this machine or container, which has {available:,} bytes left"

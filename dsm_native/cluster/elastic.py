@@ -89,6 +89,8 @@ class Elastic(Tasks):
         """
         remove_idle(self._handle)
         name = self._handle.name
+        if name.endswith(attached.MP_STORE_FILE):  # its node's segment has no name
+            return [control_of(name)]
         nodes = [node for node, entry in node_table(self._handle).items() if entry[0] != "leaving"]
         return [control_of(name), *(segment_of(name, node) for node in nodes)]
 

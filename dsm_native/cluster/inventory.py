@@ -17,7 +17,7 @@ from dsm_native._base.validation import OWN_REGIONS, SAVED_REGIONS
 from dsm_native._native.cluster.census import list_records, measure_objects
 from dsm_native._native.cluster.check import counters
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.cluster.members import sizes
+from dsm_native._native.cluster.members import measure_store_file, sizes
 from dsm_native.cache.contents import BOUNDS, ENTRIES, FAILURES, cache_names, cache_sizes, lookup
 from dsm_native.cache.reads import read_totals
 from dsm_native.checkpoints.schedule import describe_schedule
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from dsm_native.cluster.cluster import Cluster
 
 _REPLICA = re.compile(OWN_REGIONS + r"replica\.(\d+)\.\d+")  # with the number of its region
+_STORE_FILE = "store file"  # its key among the names of segments
 # The uses of hidden regions, by the starts of their names. The first match applies.
 _HIDDEN_USES = {
     "channels": ("channels",),
@@ -49,6 +50,8 @@ def take_inventory(cluster: Cluster) -> dict[str, Any]:
     """See `Cluster.stats`."""
     handle, regions = cluster._handle, cluster._all_regions()
     participants, files = handle.participants(), stale_segments.measure_files(handle.name)
+    if store_bytes := measure_store_file(handle):
+        files[_STORE_FILE] = store_bytes
     linger_s, records = sizes(handle)["linger"] / 1000, list_records(handle)
     stats = {
         "name": handle.name,
@@ -133,7 +136,8 @@ def _account_for_memory(
     }
     memory["queues"] += blocks
     memory["arrays"] = sum(files[one] for one in files if re.fullmatch(stale_segments.ARRAY, one))
-    memory["control"] = max(0, files.get(stale_segments.control_of(handle.name), 0) - blocks)
+    control = files.get(stale_segments.control_of(handle.name), 0)
+    memory["control"] = control if _STORE_FILE in files else max(0, control - blocks)
     rest = max(0, stats["shm_bytes"] - sum(memory.values()))
     for use, key in (("views", "limbo_bytes"), ("free", "free_bytes")):
         memory[use] = min(rest, sum(node[key] for node in stats["nodes"].values()))

@@ -30,6 +30,7 @@ from dsm_native._native.cluster.handle import FOREVER_MS, VISITOR, Handle
 from dsm_native._native.cluster.members import set_linger, sizes, watching
 from dsm_native._native.cluster.nodes import VIRTUAL_NODES, VIRTUAL_NODES_MAX, get_virtual_nodes
 from dsm_native._typing import Any
+from dsm_native.attached import MP_STORE_FILE
 from dsm_native.checkpoints.schedule import save_as_visitor
 from dsm_native.exceptions import ClusterExistsError, ClusterNotFoundError, DSMError, UsageError
 from dsm_native.health.log import WARNING, get_logger, log_setting
@@ -174,7 +175,7 @@ class ClusterSettings:
         from dsm_native.health.presets import pack_settings
 
         values = ClusterSettings(**_DEFAULTS)._values | self._values
-        nodes = self.nodes
+        nodes = 1 if name.endswith(MP_STORE_FILE) else self.nodes
         replicas = values.get("replication_factor", min(2, nodes))
         check_count("replication_factor", replicas, 1, min(REPLICAS_MAX, nodes))
         stale_segments.clean_expired()

@@ -6,6 +6,7 @@ All processes access them directly and concurrently. A killed process loses no c
 
 from __future__ import annotations
 
+import contextlib
 import operator
 import os
 import secrets
@@ -14,14 +15,16 @@ from typing import Any, cast
 
 from dsm_native._base.validation import check_name
 from dsm_native._native.parsing import Count, Duration
-from dsm_native.attached import PRIVATE, reattach
+from dsm_native.attached import MP_PRIVATE, MP_STORE_FILE, PRIVATE, reattach
 from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
+from dsm_native.exceptions import SystemCallError
 from dsm_native.managed.dicts import DictProxy
 from dsm_native.managed.lists import ListProxy
 from dsm_native.managed.proxy import managed_region
 from dsm_native.managed.sets import SetProxy
 from dsm_native.managed.values import ArrayProxy, NamespaceProxy, ValueProxy
+from dsm_native.nodes.launch import lacks_interpreter
 from dsm_native.pools.pool import Pool
 from dsm_native.sync import barriers, locks, queues
 
@@ -31,6 +34,15 @@ _RUN = secrets.token_hex(4)
 def new_name() -> str:
     """Return a name that no other primitive has."""
     return f"managed{secrets.token_hex(8)}"
+
+
+def _can_guard_hold_file() -> bool:
+    """Return whether any child could open a store file (csrc/mem/store_file.h) through the guard.
+
+    A child needs that if its parent has exited or changed its user. /proc hides the descriptors of
+    a guard whose real and effective ids differ.
+    """
+    return not lacks_interpreter() and (os.getuid(), os.getgid()) == (os.geteuid(), os.getegid())
 
 
 class Manager:
@@ -52,9 +64,15 @@ class Manager:
         if isinstance(cluster, str):
             cluster = cast(Cluster, reattach(check_name(cluster)))
         self._given = cluster
-        name = f"manager{os.getpid()}.{_RUN}{self._suffix}"
-        self._cluster = cluster or open_cluster(name, replication_factor=self._replicas)
+        self._cluster = cluster or self._open_private()
         self._region = managed_region(self._cluster._handle)
+
+    def _open_private(self) -> Cluster:
+        stem = f"manager{os.getpid()}.{_RUN}"
+        if self._suffix == MP_PRIVATE and _can_guard_hold_file():
+            with contextlib.suppress(SystemCallError):  # a sandbox may refuse the memory file
+                return open_cluster(stem + MP_STORE_FILE)
+        return open_cluster(stem + self._suffix, replication_factor=self._replicas)
 
     # The method names are those of `multiprocessing`.
     # ruff: noqa: N802

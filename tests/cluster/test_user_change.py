@@ -100,6 +100,26 @@ def run_as_root(source):
     assert (result.returncode, result.stderr) == (0, ""), result.stderr
 
 
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [("drop()", "pass"), ("pass", "drop()"), ("os.seteuid(USER)", "pass")],
+    ids=["before", "after", "effective"],
+)
+def test_another_program_uses_a_manager_whose_creator_has_changed_its_user(before, after):
+    run_as_root(f"""
+import pickle, dsm_native.mp as mp
+{before}
+with mp.Manager() as manager:
+    items = manager.list()
+    {after}
+    items.append(bytes(1 << 20))
+    manager._cluster.stats()  # returns once the files belong to the new user
+    source = "import pickle, sys; pickle.load(sys.stdin.buffer).append(2)"
+    subprocess.run([sys.executable, "-c", source], input=pickle.dumps(items), check=True)
+    assert items[1] == 2
+""")
+
+
 def test_tasks_of_a_dropped_worker_use_a_nearly_full_shared_memory():
     run_as_root("""
 subprocess.run(["mount", "-o", "remount,size=56m", "/dev/shm"], check=True)

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 from campaigns import choose_seed, length
 from processes import TIMEOUT_S, eventually, run
-from small_shm import run_in_small_shm
+from small_shm import run_in_small_memory
 
 import dsm_native as dsm
 from dsm_native import mp
@@ -473,7 +473,7 @@ with mp.Manager() as manager:
     items[1] = "new"
     print(items)
 """
-    assert run_in_small_shm(source) == "{0: 'old'}\n{1: 'new'}\n"
+    assert run_in_small_memory(source) == "{0: 'old'}\n{1: 'new'}\n"
 
 
 def test_dict_that_takes_half_of_the_store_can_be_overwritten():
@@ -486,7 +486,7 @@ with mp.Manager() as manager:
             items.update(dict.fromkeys(range(start, start + 500), letter * 900))
     print(items.values().count("b" * 900))
 """
-    assert run_in_small_shm(source) == "36000\n"
+    assert run_in_small_memory(source) == "36000\n"
 
 
 @pytest.mark.parametrize("size", [10, 500])
@@ -502,7 +502,7 @@ with mp.Manager() as manager:
         del items[key]
     print(len(items))
 """
-    assert run_in_small_shm(source) == "6000\n"
+    assert run_in_small_memory(source) == "6000\n"
 
 
 def test_signal_handler_can_change_the_dict_that_its_thread_is_changing():

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 from campaigns import choose_seed, length
-from small_shm import run_in_small_shm
+from small_shm import run_in_small_memory
 
 import dsm_native as dsm
 from dsm_native import mp
@@ -135,7 +135,7 @@ with mp.Manager() as manager:
     filler.extend(values)
     print(sorted(taken, key=int) == values == filler[:])
 """
-    assert run_in_small_shm(source) == "True\n"
+    assert run_in_small_memory(source) == "True\n"
 
 
 def raise_store_full():

@@ -27,6 +27,12 @@ EXCLUDED = {
     "kill": "it tests the release's own C programs",
     "litmus": "it tests the release's own C programs",
     "mutations": "it tests the release's own C sources",
+    "mp/test_manager.py::test_keys_can_be_removed_from_a_store_that_another_object_has_filled": (
+        "it fills a manager, which a small /dev/shm no longer limits"
+    ),
+    "mp/test_manager.py::test_update_that_does_not_fit_changes_nothing": (
+        "it fills a manager, which a small /dev/shm no longer limits"
+    ),
     "mp/test_mp_meaning.py::test_plain_import_still_loads_the_cluster": (
         "it expects an internal module in sys.modules before its first use"
     ),

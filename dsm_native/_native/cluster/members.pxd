@@ -17,17 +17,6 @@ cdef extern from "os/os.h" nogil:
 
 
 cdef extern from *:
-    """
-    static inline dsm_status dsm__guard(const dsm_space *space, uint32_t lock,
-                                        const char *const *command,
-                                        const char *const *environment) {
-      return dsm_os_process_release(&space->control, lock, &dsm_space_control(space)->state,
-                                    DSM_STATE_RUNNING, (char *const *)command,
-                                    (char *const *)environment);
-    }
-    """
-    dsm_status dsm__guard(const dsm_space *space, uint32_t lock, const char *const *command,
-                          const char *const *environment) noexcept nogil
     int DSM_OS_LOCK_DESCRIPTOR
 
 

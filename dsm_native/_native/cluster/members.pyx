@@ -33,6 +33,32 @@ cdef extern from "os/os.h" nogil:
     uint64_t dsm_os_available_bytes() noexcept
 
 
+cdef extern from * nogil:
+    """
+    #include "mem/store_file.h"
+    #include "os/os_held_file.h"
+
+    static const dsm_os_segment *dsm__store_file(const dsm_space *space) {
+      return dsm_store_file_used(&space->config) ? &space->nodes[0] : NULL;
+    }
+
+    static int dsm__store_descriptor(const dsm_space *space) {
+      return dsm__store_file(space) ? dsm__store_file(space)->handle : -1;
+    }
+
+    static dsm_status dsm__start_guard(const dsm_space *space, uint32_t lock,
+                                       const char *const *command,
+                                       const char *const *environment) {
+      return dsm_os_process_release_holding(
+          &space->control, lock, &dsm_space_control(space)->state, DSM_STATE_RUNNING,
+          dsm__store_file(space), (char *const *)command, (char *const *)environment);
+    }
+    """
+    int dsm__store_descriptor(const dsm_space *space) noexcept
+    dsm_status dsm__start_guard(const dsm_space *space, uint32_t lock, const char *const *command,
+                                const char *const *environment) noexcept
+
+
 cdef extern from "node/lifetime.h" nogil:
     void dsm_lifetime_init(const dsm_space *space, uint64_t linger_ms) noexcept
     void dsm_lifetime_withdraw(const dsm_cluster *cluster) noexcept
@@ -263,6 +289,13 @@ def available_bytes():
     return dsm_os_available_bytes()
 
 
+def measure_store_file(Handle handle):
+    """Return the bytes in the cluster's store file (csrc/mem/store_file.h), or 0 without one."""
+    handle_ready(handle)
+    cdef int descriptor = dsm__store_descriptor(handle.space)
+    return 0 if descriptor < 0 else os.fstat(descriptor).st_blocks * 512
+
+
 def areas(Handle handle):
     """Return the byte offset of each area of a node's segment, in order and with "end" last."""
     handle_ready(handle)
@@ -403,7 +436,7 @@ def start_guard(Handle handle, uint32_t lock, command, environment):
     try:
         settings = list_of(environment)
         with nogil:
-            dsm__guard(call.raw.space, lock, words, settings)
+            dsm__start_guard(call.raw.space, lock, words, settings)
     finally:
         free(words)
         free(settings)
