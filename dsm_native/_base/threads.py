@@ -146,6 +146,7 @@ class Thread(threading.Thread):
 
     Args:
         ends: Whether the thread exits on its own when its cluster is closed.
+        writes: Whether it may write data that a checkpoint holds, or run the program's code.
     """
 
     def __init__(
@@ -155,9 +156,11 @@ class Thread(threading.Thread):
         *,
         name: str | None = None,
         ends: bool = False,
+        writes: bool = True,
     ) -> None:
         super().__init__(target=target, args=args, name=name, daemon=True)
         self.ends_with_cluster = ends  # interpreter shutdown may wait for it
+        self.writes = writes
         self._native_id = 0
         self._pid = 0  # of the process that has started it
         self._bypasses_gevent = False

@@ -86,7 +86,7 @@ class CheckpointTimer:
         self._is_closed = False
         self.latest_error: BaseException | None = None
         self.taken = 0
-        self._thread = Thread(self._run, name="dsm-checkpoints", ends=True)
+        self._thread = Thread(self._run, name="dsm-checkpoints", ends=True, writes=False)
         self._thread.start()
 
     @property

@@ -10,13 +10,10 @@ from __future__ import annotations
 import fcntl
 import threading
 
-from dsm_native._base.threads import green
+from dsm_native._base.threads import Thread, green
 from dsm_native._base.unit import F_OFD_SETLK, FINISHED, file_lock, is_locked
 from dsm_native._lifetime import header
 from dsm_native._native.cluster.handle import VISITOR, Handle
-
-# The names of the package's threads that write no data and run no callback of the program.
-_READING_THREADS = ("dsm-checkpoints", "dsm-sigterm", "dsm log", "dsm relay", "dsm resident reaper")
 
 
 def attach_reader(name: str) -> Handle:
@@ -32,7 +29,7 @@ def attach_reader(name: str) -> Handle:
 def has_writing_threads(paused: threading.Thread | None = None) -> bool:
     """Return whether a greenlet, or any thread but the caller and `paused`, may still write."""
     others = {*threading.enumerate()} - {threading.current_thread(), paused}
-    return green() or any(not one.name.startswith(_READING_THREADS) for one in others)
+    return green() or any(not isinstance(one, Thread) or one.writes for one in others)
 
 
 def has_finished(handle: Handle, participant: int) -> bool:

@@ -115,7 +115,8 @@ def _send_heartbeats() -> None:
 
 
 def _start_listener() -> bool:
-    listener, thread = _state.get().listener, Thread(_listen, name="dsm-sigterm", ends=True)
+    listener = _state.get().listener
+    thread = Thread(_listen, name="dsm-sigterm", ends=True, writes=False)
     if listener.setdefault("thread", thread) is thread:
         members.prepare_sigterm()
         try:
@@ -170,7 +171,7 @@ def _listen() -> None:
         children: list[int] = []
         if exits := _must_exit():
             try:
-                Thread(_send_heartbeats, name="dsm-sigterm-heartbeat").start()
+                Thread(_send_heartbeats, name="dsm-sigterm-heartbeat", writes=False).start()
             except RuntimeError:  # no thread is available
                 members.dismiss_sigterm_watchdog()
         else:

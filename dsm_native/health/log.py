@@ -84,7 +84,8 @@ class _LogSubscription(Subscription):
     """
 
     _drains = True
-    _thread_name = "dsm log"  # checkpoints/visits.py relies on it
+    _thread_name = "dsm log"
+    _writes = False
 
     def __init__(
         self, handle: Handle, callback: Callable[[NodeEvent], object], finish: Callable[[], None]

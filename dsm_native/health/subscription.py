@@ -31,6 +31,7 @@ class Subscription:
 
     _drains = False  # whether `close` first delivers the events that have been recorded
     _thread_name = "dsm events"
+    _writes = True  # whether the callback may write to the cluster
 
     def __init__(
         self, handle: Handle, callback: Callable[[NodeEvent], object], since: Count | None
@@ -43,9 +44,8 @@ class Subscription:
         self._callback = callback
         self._reader = Reader(handle, since)
         self._pid = os.getpid()
-        self._thread = Thread(
-            self._deliver, name=f"{self._thread_name} of {handle.name}", ends=True
-        )
+        name = f"{self._thread_name} of {handle.name}"
+        self._thread = Thread(self._deliver, name=name, ends=True, writes=self._writes)
         self._thread.start()
 
     def _import_event_types(self) -> None:

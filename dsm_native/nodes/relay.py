@@ -166,7 +166,7 @@ class _Relay:
             listener.setblocking(True)
             _bind(listener, address)
             listener.listen(BACKLOG)
-            self._thread = Thread(self._run, (listener,), name="dsm relay")
+            self._thread = Thread(self._run, (listener,), name="dsm relay", writes=False)
             self._thread.start()
             failing.pop_all()
 

@@ -222,7 +222,8 @@ def start(
         follow_up = None  # the next round of upkeep tries again
         raise
     finally:
-        Thread(_reap, (handle, key, process[0], follow_up), name="dsm resident reaper").start()
+        arguments = handle, key, process[0], follow_up
+        Thread(_reap, arguments, name="dsm resident reaper", writes=False).start()
 
 
 def _spawn(handle: Handle, launch: Launch, key: str, record: Resident) -> int:

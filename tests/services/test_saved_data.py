@@ -163,7 +163,7 @@ def order():
     turns.wait()
     cluster["orders"] = 2
     turns.wait()
-threading.Thread(target=order, daemon=True).start()
+threading.Thread(target=order, name="dsm logger", daemon=True).start()
 """
     source = LINGERING + AFTER_SNAPSHOT + source + ENDINGS[ending]
     unit.start("-c", source, name, str(tmp_path)).wait(TIMEOUT_S)
