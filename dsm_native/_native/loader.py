@@ -22,7 +22,7 @@ _BINDINGS = {
     "tasks.": "call_queue completion item_pickles lending mailbox object_graph payload sigterm "
     "spool task_lock watch worker_channel worker_endpoint",
     "testing.": "detector paxos raft replicas two_phase",
-    "values.": "codec entries messages pickles record_codec view",
+    "values.": "codec entries hold messages pickles record_codec view",
 }
 MODULES = frozenset(
     f"dsm_native._native.{package}{name}"

@@ -14,6 +14,7 @@ from multiprocessing.context import BaseContext
 from multiprocessing.pool import Pool
 from typing import Any
 
+from dsm_native._base.per_process import PerProcess
 from dsm_native._base.standard_streams import fill_closed_streams
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.weak_set import WeakSet
@@ -31,10 +32,11 @@ from dsm_native.sync import locks
 # ruff: noqa: N802, D102
 
 _StandardManager: Any = managers.SyncManager
+_exit_hooks: PerProcess[dict[int, util.Finalize]] = PerProcess(dict)
 
 
 class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
-    """A `SyncManager` without a server process. Its objects end when it shuts down."""
+    """A `SyncManager` without a server process. An object ends with its last proxy."""
 
     _suffix = MP_PRIVATE
     _replicas = 1  # the cluster has no node that could fail
@@ -45,8 +47,7 @@ class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
         self._context, self._pid = context, os.getpid()
         self._pools: WeakSet[Pool] = WeakSet()
         self._owner = Owner.create(self._region)
-        arguments = self._owner.cluster_name, self._owner.number
-        self._at_exit = util.Finalize(None, _release_children, arguments, exitpriority=0)
+        self._at_exit = _register_exit_hook(self._owner)
         # Programs derive a worker's number from its name, and the standard server uses one up.
         context.Process()  # type: ignore[attr-defined]
 
@@ -57,10 +58,10 @@ class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
         return DictProxy._build(self._owner, items, more)
 
     def set(self, members: Iterable[Any] = (), /) -> SetProxy:
-        return SetProxy(self._owner, self.dict(dict.fromkeys(members))._number)
+        return self.dict(dict.fromkeys(members))._recast(SetProxy)
 
     def Namespace(self, **attributes: Any) -> NamespaceProxy:
-        return NamespaceProxy(self._owner, self.dict(attributes)._number)
+        return self.dict(attributes)._recast(NamespaceProxy)
 
     def Value(self, typecode: Any, value: Any, lock: Any = True) -> ValueProxy:
         proxy = ValueProxy._allocate(self._owner)
@@ -68,22 +69,22 @@ class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
         return proxy
 
     def Array(self, typecode: str, sequence: Iterable[Any], lock: Any = True) -> ArrayProxy:
-        return ArrayProxy(self._owner, self.list(array.array(typecode, sequence))._number, typecode)
+        return self.list(array.array(typecode, sequence))._recast(ArrayProxy, typecode)
 
     def Queue(self, maxsize: Count = 0) -> primitives.Queue:
         if isinstance(maxsize, float):  # the standard queue only compares it with its length
             maxsize = math.ceil(maxsize) if 0 < maxsize < math.inf else 0
         named = super().Queue(maxsize)
-        self._owner.adopt(primitives.Queue, named.name)
-        return primitives.Queue(self._owner, named.name, named.maxsize, False)
+        hold = self._owner.adopt(primitives.Queue, named.name)
+        return primitives.Queue(self._owner, hold, named.name, named.maxsize, False)
 
     JoinableQueue = Queue
 
     def Lock(self) -> primitives.Lock:
-        return primitives.Lock(self._owner, manager.new_name(), False)
+        return primitives.Lock(self._owner, None, manager.new_name(), False)
 
     def RLock(self) -> primitives.Lock:
-        return primitives.Lock(self._owner, manager.new_name(), True)
+        return primitives.Lock(self._owner, None, manager.new_name(), True)
 
     def Semaphore(self, value: Count = 1) -> semaphores.Semaphore:
         """Create a semaphore with `value` permits, which any process may release."""
@@ -94,12 +95,11 @@ class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
 
     def Condition(self, lock: locks.Lock | None = None) -> primitives.Condition:
         named = super().Condition(self.RLock() if lock is None else lock)
-        return primitives.Condition(self._owner, named.name, named.lock)
+        return primitives.Condition(self._owner, None, named.name, named.lock)
 
     def Event(self) -> primitives.Event:
-        event = primitives.Event(self._owner, manager.new_name())
-        self._owner.adopt(primitives.Event, event.name)
-        return event
+        name = manager.new_name()
+        return primitives.Event(self._owner, self._owner.adopt(primitives.Event, name), name)
 
     def Barrier(
         self,
@@ -108,7 +108,8 @@ class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
         timeout: Duration | None = None,
     ) -> primitives.Barrier:
         named = super().Barrier(parties, action, timeout)
-        return primitives.Barrier(self._owner, named.name, named.parties, action, timeout)
+        hold = self._owner.adopt(primitives.Barrier, named.name)
+        return primitives.Barrier(self._owner, hold, named.name, named.parties, action, timeout)
 
     def Pool(self, *args: Any, **kwargs: Any) -> Pool:  # type: ignore[override]
         """Create a pool with the arguments of `dsm_native.mp.Pool`.
@@ -140,6 +141,19 @@ class Manager(manager.Manager, _StandardManager):  # type: ignore[misc]
             super().shutdown()
 
 
+def _register_exit_hook(owner: Owner) -> util.Finalize:
+    """Register `_release_children`. Now and then, cancel that for the managers that have ended."""
+    hooks = _exit_hooks.get()
+    if len(hooks).bit_count() == 1:
+        for number, hook in hooks.copy().items():
+            if number not in owner.region:
+                hook.cancel()
+                hooks.pop(number, None)
+    arguments = owner.cluster_name, owner.number
+    hook = hooks[owner.number] = util.Finalize(None, _release_children, arguments, exitpriority=0)
+    return hook
+
+
 def _has_uncaught_exception() -> bool:
     """Return whether the script or the target of this `Process` has raised one."""
     error = sys.exception()  # it may also be one that the parent was handling at the fork
@@ -156,6 +170,7 @@ def _release_children(cluster_name: str, number: int) -> None:
     if multiprocessing.active_children():
         with contextlib.suppress(ClosedError):
             owner = find_owner(cluster_name, number)
+            owner.check()
             if _has_uncaught_exception():
                 owner.end()
             else:

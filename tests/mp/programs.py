@@ -20,6 +20,7 @@ import traceback
 import types
 from pathlib import Path
 
+import lifetime_programs
 import manager_programs
 
 TIME_LIMIT_S = 60
@@ -129,7 +130,7 @@ def with_callbacks(method, *args):
     return attempt(result.get), result.ready(), result.successful(), calls
 def show(function): print(view(attempt(function)), flush=True)
 """
-DEFINITIONS += manager_programs.DEFINITIONS
+DEFINITIONS += manager_programs.DEFINITIONS + lifetime_programs.DEFINITIONS
 ITEMS = [
     "n", "n / 3", "7 ** (20 * n)", "None", "'é' * n", "str(n) * 9000", "bytes([n]) * 70_000",
     "bytearray(n)", "[n]", "{'n': n, 'in': shared}", "shared", "(shared, shared)", "{n, 1}",
@@ -206,10 +207,10 @@ def generate_step(choose, calls, is_serial, has_state):
 
 
 def generate(seed):
-    """Return the main block of a program. Any 32 in a row have each kind with each start method."""
-    method = {0: "spawn", 1: "forkserver"}.get(seed // 2 % 16, "fork")
-    generate_lines = manager_programs.generate_lines if seed % 2 else generate_pool_lines
-    lines = generate_lines(random.Random(seed).choice, method)
+    """Return the main block of a program. Any 33 in a row have each kind with each start method."""
+    method = {0: "spawn", 1: "forkserver"}.get(seed // 3 % 11, "fork")
+    kinds = generate_pool_lines, manager_programs.generate_lines, lifetime_programs.generate_lines
+    lines = kinds[seed % 3](random.Random(seed).choice, method)
     return "\n    ".join(["if __name__ == '__main__':", "from time import sleep", *lines]) + "\n"
 
 

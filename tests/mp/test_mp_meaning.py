@@ -33,7 +33,7 @@ def pool():
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("part", range(length(1, 4)))
 def test_generated_programs_print_the_same(part):
-    count = length(32, 500)
+    count = length(33, 500)
     words = [sys.executable, Path(__file__).with_name("programs.py")]
     words += [str((choose_seed() + part) * count), str(count)]
     variables = environment(PYTHONWARNINGS="")

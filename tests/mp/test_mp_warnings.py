@@ -18,10 +18,8 @@ def test_bounded_map_that_is_never_read_warns(use, count, warns):
     assert read_log(f"with mp.ProcessPoolExecutor(1) as pool: {call}").count("not read") == warns
 
 
-@pytest.mark.parametrize(("ending", "warns"), [(".list().clear()", 1), (".shutdown()", 0), ("", 0)])
-def test_dropped_managers_warn(ending, warns):
-    source = f"[mp.Manager(){ending} for _ in range(6)]"
-    assert read_log(source).count("without a shutdown") == warns
+def test_dropped_managers_cause_no_warning():
+    assert read_log("[mp.Manager().list().clear() for _ in range(6)]") == ""
 
 
 def test_child_that_polls_a_manager_and_delays_the_exit_warns():

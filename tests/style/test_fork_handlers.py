@@ -20,6 +20,8 @@ HANDLERS = {
         "cache/maintenance.py",
         "cache/maintenance.py",
         "cluster/refusals.py",
+        "managed/owned/holds.py",
+        "managed/owned/holds.py",
         "stores.py",
     ],
     "the child must release a descriptor or mapping, even if it never calls the package": [

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 PIPES_MAX = 32  # the objects of further children stay open until this process closes the cluster
 
 
-class _PipeEnd:
+class PipeEnd:
     """A descriptor that the program may close and reuse, as daemons do."""
 
     def __init__(self, descriptor: int) -> None:
@@ -29,12 +29,19 @@ class _PipeEnd:
             return stat.S_ISFIFO(info.st_mode) and info.st_ino == self._inode
         return False
 
-    def has_no_writer(self) -> bool:
+    def read(self, size: int) -> bytes | None:
+        """Return the available bytes, b"" if the pipe has no writer, or else None."""
         with contextlib.suppress(OSError):
-            return self._is_ours() and not os.read(self._descriptor, 1)
-        return False
+            return os.read(self._descriptor, size) if self._is_ours() else None
+        return None
+
+    def write(self, message: bytes) -> None:
+        """Write a short message, unless the program has closed the descriptor."""
+        if self._is_ours():
+            os.write(self._descriptor, message)
 
     def close(self) -> None:
+        """Close the descriptor, unless the program has done that."""
         if self._is_ours():
             descriptor, self._descriptor = self._descriptor, -1
             os.close(descriptor)
@@ -46,15 +53,15 @@ class ForkHolds:
     KEY = "fork holds"  # in `Handle.kept`
 
     def __init__(self) -> None:
-        self._held: dict[_PipeEnd, frozenset[int]] = {}  # by read end
+        self._held: dict[PipeEnd, frozenset[int]] = {}  # by read end
         self._permanent: set[int] = set()
-        self._write_ends: list[tuple[int, _PipeEnd]] = []  # with the id of the forking thread
+        self._write_ends: list[tuple[int, PipeEnd]] = []  # with the id of the forking thread
 
     def add(self, records: Iterable[int]) -> None:
         """Hold the records for the child that this thread is about to fork."""
         if len(self._held) < PIPES_MAX:
             with contextlib.suppress(OSError):
-                read_end, write_end = map(_PipeEnd, os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK))
+                read_end, write_end = map(PipeEnd, os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK))
                 self._write_ends.append((threading.get_native_id(), write_end))
                 self._held[read_end] = frozenset(records)
                 return
@@ -71,7 +78,7 @@ class ForkHolds:
         """End the holds that no child needs any more, and return their records."""
         records: list[int] = []
         for read_end in self._held.copy():
-            if read_end.has_no_writer() and (held := self._held.pop(read_end, None)) is not None:
+            if read_end.read(1) == b"" and (held := self._held.pop(read_end, None)) is not None:
                 records += held
                 read_end.close()
         return records

@@ -34,7 +34,7 @@ cdef class PendingCall:
     cdef Py_ssize_t first_item, item_count
     cdef object value      # its error, unless a worker has sent the outcome
     cdef object message    # the encoded call unless it is in `block`, later the encoded outcome
-    cdef object held       # the shared memory to which the encoded call refers
+    cdef object held       # the shared memory and managed objects to which the call refers
     cdef Block block
     cdef uint64_t serial, size, held_bytes
     cdef uint64_t slowest_ns  # its running time, if no call so far took longer
@@ -301,7 +301,7 @@ cdef class OwnerEnd(QueueEnd):
             self.call_spool.discard_if_huge(&call.block)
             self.call_spool.free(call.block.offset)
         self.pending_bytes -= call.size
-        self.calls[call.slot] = call.message = call.held = None
+        self.calls[call.slot] = call.message = None
         self.free_slots.append(call.slot)
         return 0
 

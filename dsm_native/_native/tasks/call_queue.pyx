@@ -35,6 +35,7 @@ from weakref import getweakrefcount
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
 from dsm_native._native.tasks.spool import open_memory_file
+from dsm_native._native.values import hold
 from dsm_native.exceptions import CorruptError
 
 
@@ -126,6 +127,7 @@ cdef enum:
     TRIM_BYTES = 8 << 20  # of messages, after which an idle process also trims its heap
 
 cdef dict modules = sys.modules
+cdef list arrived = hold.arrived, borrowed = hold.borrowed
 cdef object job_counter = multiprocessing.pool.job_counter  # standard result objects use it too
 
 CALL, MAP, STARMAP, EACH = MODE_CALL, MODE_MAP, MODE_STARMAP, MODE_EACH
@@ -203,19 +205,23 @@ cdef object unpack(Spool spool, const dsm_record_shm *record, const void *payloa
 
 
 def dump_call(call):
-    """Return the message, the shared memory to retain during the call, and its new bytes."""
+    """Return the message, what to retain during the call, and the bytes of new shared memory."""
+    cdef list lent = []
     # A program without arrays of `share` or `zeros` starts sooner without that module.
     views = modules.get("dsm_native.arrays.shared_views")
     if views is not None and getattr(views, "are_present", bool)():
         held = []
-        message = dumps(call, partial(views.refer, held), False, views.check_buffer)
-        return message, held, views.count_new_bytes(held) if held else 0
-    return dumps(call), None, 0
+        message = dumps(call, partial(views.refer, held), False, views.check_buffer, lent)
+        return message, held + lent, views.count_new_bytes(held) if held else 0
+    return dumps(call, None, False, None, lent), lent or None, 0
 
 
 cpdef object decode(object message):
     """Return the value of a message."""
-    return loads(message) if type(message) is bytes else loads(message[0], message[1:])
+    value = loads(message) if type(message) is bytes else loads(message[0], message[1:])
+    if arrived:
+        del arrived[:]
+    return value
 
 
 include "../values/conversion.pxi"

@@ -2,6 +2,7 @@
 
 cdef enum:
     OWNER_CHECK_US = 250_000
+    BORROW_US = 1000  # without a call, after which a worker releases the proxies of its last one
     UNREAD_BYTES = 4 << 20  # of a worker's results, beyond which it waits if there are several
 
 
@@ -72,6 +73,7 @@ cdef class WorkerEnd(QueueEnd):
         cdef dsm_record_shm record
         cdef uint64_t payload[DSM_CALL_INLINE_BYTES >> 3]
         cdef uint64_t count = 0, idle_since = dsm_os_recent_ns()
+        cdef uint32_t wait_us
         cdef uint64_t moved_bytes = 0, spooled_ns = idle_since
         self.checked_ns = idle_since
         enter_phase(self.gauge, WAITING)
@@ -90,8 +92,11 @@ cdef class WorkerEnd(QueueEnd):
                 if moved_bytes != self.moved_bytes:
                     moved_bytes, spooled_ns = self.moved_bytes, idle_since
                 continue
+            if borrowed and (dsm_os_recent_ns() - idle_since) // 1000 >= BORROW_US:
+                del borrowed[:]
+            wait_us = BORROW_US if borrowed else OWNER_CHECK_US
             with nogil:
-                dsm_call_queue_wait_working(&self.queue, self.worker, OWNER_CHECK_US)
+                dsm_call_queue_wait_working(&self.queue, self.worker, wait_us)
             if (dsm_os_recent_ns() - spooled_ns) // 1000 > IDLE_US:
                 self.result_spool.trim()
                 self.trim_heap(self.moved_bytes)
@@ -116,6 +121,7 @@ cdef class WorkerEnd(QueueEnd):
 
     cdef int run(self, const dsm_record_shm *record, const void *payload) except -1:
         cdef int mode
+        cdef Py_ssize_t earlier_holds = len(borrowed)
         if record.codec == IN_SPOOL:
             self.moved_bytes += (<const Block *>payload).size
         try:
@@ -123,6 +129,8 @@ cdef class WorkerEnd(QueueEnd):
         except self.errors.caught as error:
             value = self.errors.for_task(self.errors.for_unreadable_message(error))
             return self.reply(False, value)
+        if earlier_holds:
+            del borrowed[:earlier_holds]
         if mode == MODE_FAIL:
             return self.reply(False, args)
         original = function

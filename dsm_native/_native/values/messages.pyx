@@ -15,9 +15,11 @@ import io
 import pickle
 import sys
 from contextvars import ContextVar
+from functools import partial
 from multiprocessing import reduction
 
 from dsm_native._native import upstream
+from dsm_native._native.values.hold import Hold, reduce_argument, reduce_result
 from dsm_native._native.values.indexes import index_reducers
 
 cdef enum:
@@ -141,7 +143,7 @@ cdef bytes pickle_customized(object value, object override, object check_buffer)
 
 
 cdef bytes pickle_value(object value, list buffers, object override, bint is_result,
-                        object check_buffer):
+                        object check_buffer, list lent):
     cdef Output output = Output.__new__(Output)
     cdef dict table = {}
     output.chunks, output.buffers = [], buffers
@@ -151,6 +153,8 @@ cdef bytes pickle_value(object value, list buffers, object override, bint is_res
         table.update(index_reducers())
     table.update(dispatch_table)
     table.update(reducers)
+    if (is_result or lent is not None) and Hold in table:
+        table[Hold] = reduce_result if is_result else partial(reduce_argument, lent)
     if "torch" in sys.modules:
         module = sys.modules.get("dsm_native.arrays.tensor_reducers")
         guard = getattr(module, "guard_reducers", None)
@@ -167,14 +171,16 @@ cdef bytes pickle_value(object value, list buffers, object override, bint is_res
     return b"".join(output.chunks)
 
 
-cpdef object dumps(object value, object override=None, bint is_result=False, check_buffer=None):
+cpdef object dumps(object value, object override=None, bint is_result=False, check_buffer=None,
+                   list lent=None):
     """Serialize a value as `ForkingPickler.dumps` does, and raise what that raises.
 
     The result is the stream, or a list of the stream and memoryviews of bytes. Those refer to the
     value's own memory, so the caller must copy them before the program can change the value.
     `override` is a `reducer_override` that gets the first chance at each array. `is_result` marks
     the result of a task, whose tensors on shared arrays are copied. With `override`,
-    `check_buffer` is called with each `PickleBuffer`, and must return True.
+    `check_buffer` is called with each `PickleBuffer`, and must return True. `lent` receives the
+    holds of managed objects, which the caller must retain until the message has been loaded.
     """
     global expects_shared_arrays
     cdef list buffers = []
@@ -185,7 +191,7 @@ cpdef object dumps(object value, object override=None, bint is_result=False, che
         stream = dump_message(value, reducers, PROTOCOL, buffers, BUFFER_BYTES_MIN)
     if stream is None or (override is not None and b"ndarray" in stream):
         buffers.clear()
-        stream = pickle_value(value, buffers, override, is_result, check_buffer)
+        stream = pickle_value(value, buffers, override, is_result, check_buffer, lent)
         if override is not None:
             expects_shared_arrays = b"arrays.shared_views" in stream
     return [stream, *[PickleBuffer(one).raw() for one in buffers]] if buffers else stream

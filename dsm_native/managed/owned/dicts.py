@@ -19,6 +19,7 @@ from dsm_native._native.values.entries import (
     unpack,
     unpack_all,
 )
+from dsm_native._native.values.hold import Hold
 from dsm_native.exceptions import DSMError
 from dsm_native.managed import dicts, sets, values
 from dsm_native.managed.addresses import address_of
@@ -53,8 +54,8 @@ def _insert_absent(now: Snapshot, batch: Batch) -> Any:
 class DictProxy(Stored, dicts.DictProxy, _StandardDict):  # type: ignore[misc]
     """A `dict` that processes share. Each method is atomic."""
 
-    def __init__(self, owner: Owner, number: int) -> None:
-        super().__init__(owner, number)
+    def __init__(self, owner: Owner, number: int, hold: Hold | None = None) -> None:
+        super().__init__(owner, number, hold)
         self._table = Table(owner, number)
 
     @classmethod
@@ -154,9 +155,9 @@ class SetProxy(Stored, sets.SetProxy, _StandardSet):  # type: ignore[misc]
 
     _members: DictProxy
 
-    def __init__(self, owner: Owner, number: int) -> None:
-        super().__init__(owner, number)
-        self._members = DictProxy(owner, number)
+    def __init__(self, owner: Owner, number: int, hold: Hold | None = None) -> None:
+        super().__init__(owner, number, hold)
+        self._members = self._recast(DictProxy)
 
     def _find_few(self, other: Any, is_operator: bool = False) -> set[Any] | None:
         """Return the intersection with a smaller collection, if lookups can determine it.
@@ -253,8 +254,8 @@ for _name in (
 class NamespaceProxy(Stored, values.NamespaceProxy, _StandardNamespace):  # type: ignore[misc]
     """Attributes that processes share. Names that start with an underscore stay local."""
 
-    def __init__(self, owner: Owner, number: int) -> None:
-        super().__init__(owner, number)
-        self._attributes = DictProxy(owner, number)
+    def __init__(self, owner: Owner, number: int, hold: Hold | None = None) -> None:
+        super().__init__(owner, number, hold)
+        self._attributes = self._recast(DictProxy)
 
     __str__ = values.NamespaceProxy.__str__

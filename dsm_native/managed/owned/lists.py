@@ -9,6 +9,7 @@ from multiprocessing import managers as standard
 from typing import Any, Self
 
 from dsm_native._native.values import entries as codec
+from dsm_native._native.values.hold import Hold
 from dsm_native._native.waiting import version_of
 from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.managed import lists, tree, values
@@ -36,8 +37,8 @@ class ListProxy(Stored, lists.ListProxy, _StandardList):  # type: ignore[misc]
     _is_inline = staticmethod(codec.is_inline)
     _load = staticmethod(codec.load_referent)
 
-    def __init__(self, owner: Owner, number: int) -> None:
-        super().__init__(owner, number)
+    def __init__(self, owner: Owner, number: int, hold: Hold | None = None) -> None:
+        super().__init__(owner, number, hold)
         self._tree = PackedTree(owner.region, number)
 
     @classmethod
@@ -195,12 +196,12 @@ class ListProxy(Stored, lists.ListProxy, _StandardList):  # type: ignore[misc]
 class ArrayProxy(Stored, values.ArrayProxy, _StandardArray):  # type: ignore[misc]
     """A shared `array.array` of fixed length."""
 
-    def __init__(self, owner: Owner, number: int, typecode: str) -> None:
-        super().__init__(owner, number)
-        self._typecode, self._items = typecode, ListProxy(owner, number)
+    def __init__(self, owner: Owner, number: int, hold: Hold, typecode: str) -> None:
+        super().__init__(owner, number, hold)
+        self._typecode, self._items = typecode, self._recast(ListProxy)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._owner, self._number, self._typecode)
+        return type(self), (self._owner, self._number, self._hold, self._typecode)
 
 
 class ValueProxy(Stored, values.ValueProxy, _StandardValue):  # type: ignore[misc]

@@ -1,10 +1,10 @@
-"""A manager as its objects see it in any process: whether it still runs, and what it must free.
+"""A manager as its objects see it in any process, and the base classes of their proxies.
 
-    number      the manager's state; the shutdown deletes it first
-    -number     a list of (class, identity) for each object that holds data
+The manager's state is stored under its number, and the shutdown deletes it first. A call of a proxy
+checks the state, at the latest when it misses its data. A wait checks it again after each slice.
 
-A call of a proxy checks the state, at the latest when it misses its data. A wait checks it again
-after each slice.
+Each proxy refers to an `Owner`, which has a hold on the manager (holds.py). A manager without a
+shutdown thus ends when no process can reach it or any of its objects.
 """
 
 from __future__ import annotations
@@ -19,37 +19,30 @@ from typing import Any, ClassVar, Self, TypeVar
 
 from dsm_native import attached
 from dsm_native._base.log import warn
-from dsm_native._base.per_process import PerProcess
 from dsm_native._base.stale_segments import FOLDER
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.members import sizes
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_value
-from dsm_native.exceptions import (
-    ClosedError,
-    ClusterNotFoundError,
-    DSMError,
-    LockTimeoutError,
-    StoreFullError,
-)
-from dsm_native.managed.lists import ListProxy
-from dsm_native.managed.owned import descriptors, stalemate
+from dsm_native._native.values.hold import Hold
+from dsm_native.exceptions import ClosedError, ClusterNotFoundError, DSMError
+from dsm_native.managed.owned import descriptors, holds, stalemate
 from dsm_native.managed.owned.bundles import Bundles, build_bundles
-from dsm_native.managed.proxy import Proxy, managed_region, new_number
+from dsm_native.managed.owned.holders import Holders, Key, find_holders
+from dsm_native.managed.proxy import Proxy, new_number
 from dsm_native.regions.region import DirectRegion
 from dsm_native.sync.locks import Lock
 
 SLICE_S = 0.2
 ABANDONED_WAIT_S = 5.0  # how long all children may wait, once the manager's process is exiting
-DROPPED_MAX = 3  # unreferenced managers, from which on a leak is likely
 LOCKS = 64  # which the dicts of one manager share
 AMPLE_BYTES = 256 << 20  # of a store in which medium values share objects
 AMPLE_BYTES_PER_ITEM = 16 << 10  # in addition
 RUNNING, ABANDONED = 1, 2
 
+Kind = TypeVar("Kind")
 Method = TypeVar("Method", bound=Callable[..., Any])
 _owners: weakref.WeakValueDictionary[int, Owner] = weakref.WeakValueDictionary()
-_running: PerProcess[set[int]] = PerProcess(set)  # the managers that this process has created
 
 
 class ManagerClosedError(ClosedError, EOFError, BrokenPipeError):
@@ -66,16 +59,17 @@ def _build_closed_error() -> ManagerClosedError:
 class Owner:
     """One process's reference to a manager."""
 
-    def __init__(self, region: DirectRegion, number: int) -> None:
-        self.region, self.number = region, number
-        self.cluster_name = region._handle.name
-        self.bundles = Bundles(region)
+    def __init__(self, holders: Holders, number: int, hold: Hold | None = None) -> None:
+        self.holders, self.number, self.hold = holders, number, hold
+        self.region, self.cluster_name = holders.objects, holders.cluster_name
+        self.bundles = Bundles(self.region)
         self._locks: dict[int, Lock] = {}
         self._abandoned_at = 0.0  # when this process first saw that state
-        _owners[number] = self
+        if hold is not None:
+            _owners[number] = self
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return find_owner, (self.cluster_name, self.number)
+        return find_owner, (self.cluster_name, self.number, self.hold)
 
     @functools.cached_property
     def store_bytes(self) -> int:
@@ -141,8 +135,15 @@ class Owner:
     # ---- the context of `entries.pack` -----------------------------------------------------------
 
     def list_reducers(self, tickets: list[descriptors.Ticket] | None = None) -> dict[type, Any]:
-        """Return the reducer that hands descriptors over. `tickets` collects single-use ones."""
-        return descriptors.list_reducers(self.cluster_name, self.number, tickets)
+        """Return the reducers of descriptors and proxies. `tickets` collects single-use ones."""
+        reducers = descriptors.list_reducers(self.cluster_name, self.number, tickets)
+        reducers[Owner], reducers[Hold] = self._reduce_nested, Hold.__reduce__
+        return reducers
+
+    def _reduce_nested(self, other: Owner) -> tuple[Any, ...]:
+        if other.number == self.number:  # the reader of the value has a hold on it
+            return _find_reader, (self.cluster_name, self.number)
+        return other.__reduce__()
 
     def publish(self, values: list[Any]) -> None:
         """Let the nodes of the program's other clusters find the script's classes in the values."""
@@ -155,21 +156,15 @@ class Owner:
     @classmethod
     def create(cls, region: DirectRegion) -> Self:
         """Record a new, running manager."""
-        owner = cls(region, -ListProxy._create(region)._number)
-        region.put(owner.number, RUNNING)
-        (running := _running.get()).add(owner.number)
-        if len(running) - len(_owners) >= DROPPED_MAX:
-            warn(
-                "several managers were dropped without a shutdown, and their objects stay in "
-                "/dev/shm until this process exits; use `with Manager() as manager:`",
-                once="dropped managers",
-            )
-        return owner
+        holders, number = find_holders(region._handle), new_number()
+        hold = holds.create_hold(holders, (number, number), cls)
+        region.put(number, RUNNING)
+        return cls(holders, number, hold)
 
-    def adopt(self, kind: type, identity: int | str) -> None:
-        """Have the shutdown call `kind._free(owner, identity)`."""
+    def adopt(self, kind: type[Owned], identity: int | str) -> Hold:
+        """Return the first hold on a new object, which `kind._free(owner, identity)` frees."""
         self.check()
-        ListProxy._at(self.region, -self.number).append((kind, identity))
+        return holds.create_hold(self.holders, (self.number, identity), kind)
 
     def abandon(self) -> None:
         """Record that the manager's process only waits for its children before it exits."""
@@ -178,28 +173,29 @@ class Owner:
 
     def end(self) -> None:
         """Make all calls and waits fail, and delete the objects."""
-        _running.get().discard(self.number)
-        self.region.delete(self.number)
+        self.region.pop(self.number, None)
         descriptors.stop(self.number)
-        objects = ListProxy._at(self.region, -self.number)
-        for kind, identity in objects:
-            # Its creation may have failed, or a stopped process may hold a lock.
-            with contextlib.suppress(KeyError, LockTimeoutError, StoreFullError):
-                kind._free(self, identity)
-        with contextlib.suppress(LockTimeoutError, StoreFullError):
-            objects.clear()
-            self.region.delete(-self.number)
+        self.holders.free_all(self.number)
+
+    @classmethod
+    def _delete(cls, holders: Holders, key: Key) -> None:
+        cls(holders, key[0]).end()
 
 
-def find_owner(cluster_name: str, number: int) -> Owner:
+def find_owner(cluster_name: str, number: int, hold: Hold | None = None) -> Owner:
     """Return this process's reference to a manager, and attach to its cluster if necessary."""
     known = _owners.get(number)
     if known is not None and not known.region._handle.closed:
         return known
     try:
-        return Owner(managed_region(attached.keep(attached.reattach(cluster_name))._handle), number)
+        return Owner(holds.attach_holders(cluster_name), number, hold)
     except (ClosedError, ClusterNotFoundError):
         raise _build_closed_error() from None
+
+
+def _find_reader(cluster_name: str, number: int) -> Owner:
+    hold = None if (known := _owners.get(number)) else holds.join(cluster_name, (number, number))
+    return known or find_owner(cluster_name, number, hold)
 
 
 def checked(method: Method) -> Method:
@@ -264,15 +260,25 @@ class Owned:
     def _callmethod(self, methodname: str, args: Any = (), kwds: Any = None) -> Any:
         return getattr(self, methodname)(*args, **(kwds or {}))
 
+    @classmethod
+    def _delete(cls, holders: Holders, key: Key) -> None:
+        cls._free(Owner(holders, key[0]), key[1])
+
+    @staticmethod
+    def _free(owner: Owner, identity: Any) -> None:
+        owner.region.delete(identity)
+
 
 class Stored(Owned, Proxy):
     """A proxy whose data is in the region."""
 
-    def __init__(self, owner: Owner, number: int) -> None:
-        vars(self).update(_owner=owner, _region=owner.region, _number=number)
+    _hold: Hold | None  # None only in a temporary proxy within the package
+
+    def __init__(self, owner: Owner, number: int, hold: Hold | None = None) -> None:
+        vars(self).update(_owner=owner, _region=owner.region, _number=number, _hold=hold)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._owner, self._number)
+        return type(self), (self._owner, self._number, self._hold)
 
     def __str__(self) -> str:
         try:
@@ -282,10 +288,9 @@ class Stored(Owned, Proxy):
 
     @classmethod
     def _allocate(cls, owner: Owner) -> Self:
-        proxy = cls(owner, new_number())
-        owner.adopt(cls, proxy._number)
-        return proxy
+        number = new_number()
+        return cls(owner, number, owner.adopt(cls, number))
 
-    @staticmethod
-    def _free(owner: Owner, number: int) -> None:
-        owner.region.delete(number)
+    def _recast(self, kind: Callable[..., Kind], *arguments: Any) -> Kind:
+        """Return a proxy of another class for the same object."""
+        return kind(self._owner, self._number, self._hold, *arguments)

@@ -16,6 +16,7 @@ from typing import Any
 from dsm_native._native.parsing import Duration
 from dsm_native._native.primitives.rendezvous import ConditionCore
 from dsm_native._native.values.entries import pack, unpack
+from dsm_native._native.values.hold import Hold
 from dsm_native.exceptions import DSMError, QueueEmptyError, QueueFullError
 from dsm_native.managed.owned.descriptors import Ticket
 from dsm_native.managed.owned.owner import SLICE_S, Owned, Owner
@@ -28,15 +29,18 @@ _put, _get, _acquire = queues.Queue.put, queues.Queue.get, locks.Lock.acquire
 
 
 class Primitive(Owned):
-    """A named primitive that belongs to a manager."""
+    """A named primitive that belongs to a manager.
 
-    def __init__(self, owner: Owner, *arguments: Any) -> None:
-        self._owner, self._arguments = owner, arguments
+    A lock or condition has no hold. The cluster frees it when no process has it open or locked.
+    """
+
+    def __init__(self, owner: Owner, hold: Hold | None, *arguments: Any) -> None:
+        self._owner, self._hold, self._arguments = owner, hold, arguments
         owner.check()
         super().__init__(owner.region._handle, *arguments)  # type: ignore[call-arg]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._owner, *self._arguments)
+        return type(self), (self._owner, self._hold, *self._arguments)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         return self
@@ -176,15 +180,19 @@ class Condition(Primitive, locks.Condition, standard.ConditionProxy):  # type: i
 
     _checked = "wait wait_async notify notify_all __exit__"
 
-    def __init__(self, owner: Owner, name: str, lock: locks.Lock) -> None:
-        super().__init__(owner, name, lock)
-        self._list = _Waiters(owner, name, lock._index)
+    def __init__(self, owner: Owner, hold: None, name: str, lock: locks.Lock) -> None:
+        super().__init__(owner, hold, name, lock)
+        self._list = _Waiters(owner, hold, name, lock._index)
 
 
 class Barrier(Primitive, barriers.Barrier, standard.BarrierProxy):  # type: ignore[misc]
     """A `threading.Barrier` that processes share."""
 
     _checked = "wait wait_async abort reset _state"
+
+    @staticmethod
+    def _free(owner: Owner, name: str) -> None:
+        barriers.Barrier(owner.region._handle, name, 1).delete()
 
     def _await_generation(self, generation: int, timeout: float | None) -> bool:
         wait = partial(super()._await_generation, generation)

@@ -18,6 +18,7 @@ from dsm_native._base.validation import check_count
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.primitives.lock import PERMITS_MAX
+from dsm_native._native.values.hold import Hold
 from dsm_native._native.waiting import process_alive, process_self, wait_version
 from dsm_native.exceptions import DSMError, UsageError, VersionConflictError
 from dsm_native.managed.owned.owner import Owner, Stored, checked, find_owner
@@ -53,19 +54,28 @@ class Semaphore(Stored, locks.Semaphore, _StandardAcquirer):  # type: ignore[mis
 
     name = ""  # hides the native attribute, which is read-only
 
-    def __init__(self, owner: Owner, number: int, bound: int | None = None) -> None:
-        super().__init__(owner, number)
+    def __init__(
+        self, owner: Owner, number: int, hold: Hold | None = None, bound: int | None = None
+    ) -> None:
+        super().__init__(owner, number, hold)
         self._bound, self.name = bound, f"managed{number:x}"
 
     @classmethod
     def _build(cls, owner: Owner, value: Count, is_bounded: bool) -> Semaphore:
         permits = check_count("value", value, 0, PERMITS_MAX)
-        number = cls._allocate(owner)._number
-        owner.region.put(number, (permits, {}))
-        return cls(owner, number, permits if is_bounded else None)
+        proxy = cls._allocate(owner)
+        owner.region.put(proxy._number, (permits, {}))
+        proxy._bound = permits if is_bounded else None
+        return proxy
+
+    @staticmethod
+    def _free(owner: Owner, number: int) -> None:
+        if holder := _holder.peek():
+            holder.semaphores.pop(number, None)
+        owner.region.delete(number)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._owner, self._number, self._bound)
+        return type(self), (self._owner, self._number, self._hold, self._bound)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Any:
         return self
