@@ -37,12 +37,13 @@ def can_confine() -> bool:
         return False
 
 
-def measure_script(source: str) -> float:
-    """Run a script under the limits, and return the peak of all its processes in MB."""
+def measure_script(source: str, is_confined: bool = True) -> float:
+    """Run a script, normally under the limits, and return the peak of all its processes in MB."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "script.py")
         path.write_text(source)
-        return peak_memory.measure_command(confine([sys.executable, str(path)]))
+        command = [sys.executable, str(path)]
+        return peak_memory.measure_command(confine(command) if is_confined else command)
 
 
 def declare_row(name: str, what: str) -> Target:
@@ -52,7 +53,11 @@ def declare_row(name: str, what: str) -> Target:
 
 
 def compare_scripts(
-    scripts: Mapping[str, str], quick: bool, imports: Mapping[str, str] = MP_IMPORTS
+    scripts: Mapping[str, str],
+    quick: bool,
+    imports: Mapping[str, str] = MP_IMPORTS,
+    *,
+    confines_standard: bool = True,
 ) -> Findings:
     """Run each script once with each import, and compare the peaks with the bound.
 
@@ -60,6 +65,7 @@ def compare_scripts(
         scripts: The source of each row's script. It may be indented, and can read `QUICK`.
         quick: The value of `QUICK`. A quick script should use small data.
         imports: The first lines of the script for "ours" and for "standard".
+        confines_standard: False if the standard scripts cannot run under the limits.
 
     Returns:
         A figure for each row, or the reason why it is missing.
@@ -73,7 +79,8 @@ def compare_scripts(
         peaks = {}
         try:
             for side, header in imports.items():
-                peaks[side] = [measure_script(f"{header}\n{body}")]
+                is_confined = confines_standard or side == "ours"
+                peaks[side] = [measure_script(f"{header}\n{body}", is_confined)]
         except subprocess.CalledProcessError as error:
             found.unmeasured[row] = f"the script exited with status {error.returncode} for {side}"
             continue

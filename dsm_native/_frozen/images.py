@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import os
 import sys
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -38,6 +39,7 @@ from dsm_native.arrays.references import Inheritance
 PRIVATE_BYTES_MAX = 4096
 _COPIED_PART_BYTES_MAX = 1 << 16  # of a part of a stored value, for each call
 _SHARED_PARTS_MAX = 64
+_COPIED_REPEAT_BYTES_MAX = 1 << 16  # a larger buffer is mapped
 _MOVED_BYTES = 1 << 23  # at a time, so that an image never exists twice
 _MAPPED_RATIO_MAX = 2048  # of a stored value to a tensor, for which all of that value is mapped
 _MAPPINGS_MAX = 16384  # a quarter of the default vm.max_map_count, at which even malloc fails
@@ -96,16 +98,17 @@ def map_privately(image: Image, part: memoryview) -> Any:
 
 def _try_mapping(image: Image, part: memoryview) -> memoryview | None:
     address, size = find_address(part), len(part)
-    extent = find_extent(address)
-    if extent is not None and extent.file.descriptor.is_open():
-        start = extent.index * extent.length + address - extent.address
+    if (place := _locate_in_file(part)) is not None:
+        extent, start = place
         skipped = start % mmap.PAGESIZE
         with contextlib.suppress(OSError):  # the process may have too many mappings
             file = extent.file.descriptor.number
             mapping: Any = SharedMapping(file, skipped + size, start - skipped, False)
             mapping.finalizer = extent
             return memoryview(mapping)[skipped:]
-    part = image.memory[address - find_address(image) :][:size].toreadonly()
+    if not 0 <= (offset := address - find_address(image)) < len(image.memory):
+        offset = address - find_address(image.memory)  # it was read before `map_stored`
+    part = image.memory[offset:][:size].toreadonly()
     if type(part.obj) is Image:
         return _try_mapping(part.obj, part)
     if type(part.obj) is PinnedBuffer:
@@ -115,6 +118,36 @@ def _try_mapping(image: Image, part: memoryview) -> memoryview | None:
             if type(own.obj) is not bytearray:
                 return own[offset_of(part) :][:size]
     return None
+
+
+def _locate_in_file(part: memoryview) -> tuple[Extent, int] | None:
+    """Return the extent of a range, and the offset of the range in the extent's open file."""
+    extent = find_extent(address := find_address(part))
+    if extent is None or not extent.file.descriptor.is_open():
+        return None
+    return extent, extent.index * extent.length + address - extent.address
+
+
+def map_stored(part: memoryview) -> memoryview:
+    """Return a private mapping of a range of a pinned value."""
+    own: memoryview = private(memoryview(part.obj))
+    return own[offset_of(part) :][: len(part)]
+
+
+def read_original(part: memoryview) -> bytes:
+    """Return the bytes of a range of `Image.memory`, without the private writes of this process."""
+    if (place := _locate_in_file(part)) is None:
+        return part.tobytes()
+    return os.pread(place[0].file.descriptor.number, len(part), place[1])
+
+
+def open_repeat(image: Image, part: memoryview) -> Any:
+    """Return a writable buffer with the original bytes of an array that is stored for several."""
+    is_large = len(part) > _COPIED_REPEAT_BYTES_MAX
+    if is_large and type(own := map_privately(image, part)) is memoryview:
+        return own
+    start = find_address(part) - find_address(image)
+    return bytearray(read_original(image.memory[start : start + len(part)]))
 
 
 def sort_matrices(value: Any) -> Any:
@@ -217,7 +250,7 @@ def _refer_to_image(image: Image) -> Any:
 
 
 def _open_in_file(extent: Extent, offset: int, size: int, path: str | None = None) -> Image:
-    extent.is_frozen = True
+    extent.mark_frozen()
     return open_image(extent.view(offset, size), type(extent.file) is not DiskFile, path)
 
 

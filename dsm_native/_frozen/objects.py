@@ -158,4 +158,5 @@ def move_arrays(splitter: Splitter) -> list[tuple[Any, int]]:
         buffers[index] = target.toreadonly()
         moved.append((weakref.ref(extent), size))
         offset += size + -size % ALIGNMENT
+    extent.mark_frozen()
     return moved

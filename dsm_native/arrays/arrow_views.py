@@ -46,5 +46,5 @@ def _is_frozen(array: Any) -> bool:
 def _open_buffer(extent: Extent, offset: int, size: int) -> Any:
     import pyarrow
 
-    extent.is_frozen = True
+    extent.mark_frozen()
     return pyarrow.py_buffer(extent.view(offset, size).toreadonly())

@@ -13,6 +13,8 @@ Only the creator of a file allocates from it, and no range is used twice. A view
 show another array. No function waits for a lock.
 
 A `DiskFile` makes a frozen file one extent, so that calls pass its parts in the same way.
+
+After `keep_writes_private`, a process maps each frozen extent copy-on-write, at the same address.
 """
 
 from __future__ import annotations
@@ -66,6 +68,7 @@ by_address: dict[int, weakref.ref[Extent]] = {}
 _strides: set[int] = set()
 # The `reducer_override` of each type of frozen container, once those are imported.
 reducers: dict[type, Callable[[Any], Any]] = {}
+_keeps_writes_private = False
 
 
 class MemoryFile:
@@ -123,7 +126,8 @@ class DiskFile(MemoryFile):
             raise OSError(errno.ENOMEM, "the file exceeds RLIMIT_DATA; raise `ulimit -d`")
         arguments = self.descriptor.number, self.extent_bytes, 0, False
         extent: Extent = call_system("mmap", Extent, *arguments)
-        extent.file, extent.index, extent.is_frozen = self, index, True
+        extent.file, extent.index = self, index
+        extent.is_frozen = extent.is_private = True
         _list_extent(extent)
         return extent
 
@@ -149,6 +153,7 @@ class Extent(SharedMapping):
     index: int
     unused: Iterator[int]  # the unused offsets, in the creator
     is_frozen = False  # whether it holds results of `freeze`, and then nothing else
+    is_private = False  # whether it is mapped copy-on-write
     is_sent = False  # whether a call of this process has referred to it
     loan: weakref.ref[Any] | None = None  # see `shared_views.count_new_bytes`
 
@@ -160,9 +165,33 @@ class Extent(SharedMapping):
         """Return the range of a read-only view, for a tensor (containers.py)."""
         return self.view(find_address(part) - self.address, len(part))
 
+    def mark_frozen(self) -> None:
+        """Record that the extent holds complete results of `freeze`."""
+        self.is_frozen = True
+        if _keeps_writes_private and not self.is_private:
+            try:
+                self._map_privately()
+            except OSError as error:
+                from dsm_native._base.log import warn
+
+                warn(
+                    "a loader's worker cannot map frozen data privately (%s), so an in-place "
+                    "transform changes it for all processes; check the limits of `ulimit -a`",
+                    error.strerror,
+                    once="shared frozen data",
+                )
+
+    def _map_privately(self) -> None:
+        if not (source := self.file.descriptor).is_open():
+            raise OSError(errno.EBADF, "its descriptor has been closed")
+        if self.file.is_packed:  # the pin of the old mapping ends with it
+            pin(source := self.file.reopen(), self.index)
+        source.map_privately_at(self.address, self.length, self.index * self.length)
+        self.is_private = True
+
     def has_private_writes(self, address: int, size: int) -> bool:
-        """Return whether a range is on a page of a `DiskFile` that this process has written."""
-        if type(self.file) is not DiskFile:
+        """Return whether a range is on a private page that this process has written."""
+        if not self.is_private:
             return False
         first, last = address // _PAGE_BYTES, (address + size - 1) // _PAGE_BYTES
         try:
@@ -175,6 +204,15 @@ class Extent(SharedMapping):
     def is_used_by_creator(self) -> bool:
         """Return whether the creator still has a view, or a child that has inherited one."""
         return self.file.descriptor.is_pinned_by_creator(self.index)
+
+
+def keep_writes_private() -> None:
+    """Map all present and future frozen extents copy-on-write. Call this before any thread runs."""
+    global _keeps_writes_private
+    _keeps_writes_private = True
+    for reference in by_address.copy().values():
+        if (extent := reference()) is not None and extent.is_frozen:
+            extent.mark_frozen()
 
 
 def call_system(name: str, function: Callable[..., Any], *arguments: object) -> Any:
@@ -294,6 +332,8 @@ class _Allocator:
         """Return an extent and the offset of an unused range."""
         slot = max(ALIGNMENT, 1 << (size - 1).bit_length())  # its unused pages take no memory
         extent = get_live(self._extents, (slot, is_frozen))
+        if is_frozen and _keeps_writes_private:
+            extent = None  # a write to a private mapping would not fill the file
         if extent and extent.file.descriptor.is_open() and (offset := next(extent.unused, 0)):
             return extent, offset
         doublings = max(0, len(mapped) - SINGLE_EXTENTS) // EXTENTS_STEP

@@ -95,8 +95,8 @@ def refer(held: list[Any], value: Any) -> Any:
                 once="negated tensor",
             )
             return NotImplemented
-        size = _count_spanned(value.shape, value.stride()) * value.element_size()
-        if extent.has_private_writes(address, size):  # the receiver would see the frozen file
+        size = count_spanned(value.shape, value.stride()) * value.element_size()
+        if extent.has_private_writes(address, size):  # the receiver would miss them
             return NotImplemented
         place = extent, address - extent.address, tuple(value.shape)
         flags = value.requires_grad, value.is_conj(), extent.is_frozen
@@ -109,7 +109,7 @@ def refer(held: list[Any], value: Any) -> Any:
     return _rebuild_as, (type(value), layout), state, None, None, set_attributes
 
 
-def _count_spanned(shape: Any, strides: Any) -> int:
+def count_spanned(shape: Any, strides: Any) -> int:
     """Return the number of elements from the first of a tensor to its last."""
     return 1 + sum((length - 1) * step for length, step in zip(shape, strides, strict=True))
 
@@ -307,7 +307,8 @@ def _rebuild_array(
     import numpy
 
     is_writable, is_frozen = flags
-    extent.is_frozen |= is_frozen
+    if is_frozen:
+        extent.mark_frozen()
     base: Any = view_read_only(extent) if is_frozen and not is_writable else extent
     array: Any = numpy.ndarray(shape, dtype, base, offset, strides or None)
     if not is_writable:
@@ -349,8 +350,9 @@ def _rebuild_tensor(
     import torch
 
     requires_grad, is_conjugate, is_frozen = flags
-    extent.is_frozen |= is_frozen
-    count = _count_spanned(shape, strides)
+    if is_frozen:
+        extent.mark_frozen()
+    count = count_spanned(shape, strides)
     flat = torch.frombuffer(extent, dtype=dtype, count=count, offset=offset)
     tensor = flat.as_strided(shape, strides)
     if is_conjugate:

@@ -8,6 +8,8 @@ import numpy as np
 import torch
 from torch.utils import data
 
+import dsm_native as dsm
+
 
 class Samples(data.Dataset):
     def __init__(self, notes):
@@ -31,3 +33,50 @@ class Stream(data.IterableDataset):
 def collate_oddly(samples):
     images = data.default_collate(samples)["image"]
     return images.mT, images.to_sparse(), torch.nn.Parameter(images[0]), len(samples)
+
+
+class Record:
+    def __init__(self, image):
+        self.image = image
+
+
+class Halving(data.Dataset):
+    """Halves one image of each source in place. A callable source is opened in the worker."""
+
+    def __init__(self, sources, counts):
+        self.sources, self.counts = sources, counts
+
+    def __len__(self):
+        return 3
+
+    def __getitem__(self, index):
+        torch.from_numpy(self.counts)[index] += 1
+        sample = {}
+        for name, source in self.sources.items():
+            if callable(source):
+                source = self.sources[name] = source()
+            sample[name] = halve(source, index)
+        return sample
+
+
+def find_image(source, index):
+    item = source[index]
+    return item["image"] if isinstance(item, dict) else getattr(item, "image", item)
+
+
+def halve(source, index):
+    image = torch.as_tensor(find_image(source, index)).div_(2)
+    return source[index] if isinstance(source[index], dict) else image  # a view is thawed later
+
+
+def view_images(name):
+    return dsm.open(name).region("images").view("all")
+
+
+class Labeled(torch.Tensor):
+    __slots__ = ("slot",)
+
+
+class Reducing(torch.Tensor):
+    def __reduce_ex__(self, protocol):
+        return dict, ({"inner": self.as_subclass(Labeled)},)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import cProfile
 import importlib.util
 
 import numpy as np
@@ -121,3 +122,147 @@ loader = Cleaning([1, 2], batch_size=None)
 print(*loader, *loader, loader.epochs)
 """)
     assert ended.stdout == "1 2 1 2 2\n", ended.stderr
+
+
+def test_only_containers_with_frozen_parts_are_copied():
+    from dsm_native.torch import DataLoader
+
+    box, tokens = dsm.freeze([1, 2]), [*range(100)]
+    pair = collections.namedtuple("Pair", "tokens box")(tokens, box)
+    sample = {"tokens": tokens, "spans": [(0, 1)], "mixed": [*tokens, (box,)], "pair": pair}
+    sample["cycle"] = cycle = [tokens]
+    cycle.append(cycle)
+    ((first, second),) = DataLoader([sample] * 2, 2, collate_fn=list)
+    assert first is second
+    assert [name for name in sample if first[name] is not sample[name]] == ["mixed", "pair"]
+    assert (type(first["mixed"][-1][0]), type(first["pair"].box)) == (list, list)
+    assert (type(first["pair"]), first["mixed"]) == (type(pair), [*tokens, ([1, 2],)])
+    assert type(sample["mixed"][-1][0]) is dsm.FrozenList
+
+
+def test_python_calls_do_not_grow_with_the_tokens():
+    from dsm_native.torch import DataLoader
+
+    def count_calls(length):
+        samples = [{"ids": [*range(length)], "spans": [(0, 1)] * length, "box": dsm.freeze([1])}]
+        with cProfile.Profile(builtins=False) as profile:
+            assert list(DataLoader(samples, collate_fn=len)) == [1]
+        return sum(entry.callcount for entry in profile.getstats())
+
+    count_calls(1)
+    assert count_calls(10_000) < count_calls(1) + 1000
+
+
+ELEMENTS = """
+import random, warnings, torch
+from dsm_native.torch import DataLoader
+from frozen.loader_data import Labeled, Reducing
+torch.set_num_threads(1)
+warnings.simplefilter("ignore")
+table = torch.arange(1_000_000.0).reshape(1000, 1000)
+views = [  # and the number of their distinct elements
+    (table[5], 1000), (table[:, 5], 1000), (table[:2].T, 2000), (table[5, 5], 1), (table[:0], 0),
+    (table[:, 5].expand(500, 1000), 1000), (table[0, 0].expand(100_000), 1),
+    (table[:, 5].unfold(0, 500, 1), 1000), (table[:, 2:5].unfold(0, 100, 2), 3000),
+    (table[:99, :99].unfold(0, 19, 2).unfold(1, 19, 2), 99 * 99),
+    (table.as_strided((300, 300), (2, 3), 7), 1496), (table[:100, ::2].T, 50_000),
+    (torch.view_as_complex(table[0].view(500, 2)).conj().expand(200, 500), 500),
+]
+def label(view):
+    view = view.as_subclass(Labeled)
+    view.title, view.slot = "title", "slot"
+    return view
+def derive(view):
+    return view.detach().requires_grad_().as_subclass(Labeled)
+def send(samples):
+    return [*DataLoader(samples, None, num_workers=1, multiprocessing_context="fork",
+                        collate_fn=lambda sample: sample)]
+for wrap in torch.as_tensor, torch.nn.Parameter, label, derive, lambda it: it.as_subclass(Reducing):
+    samples = [wrap(view) for view, _ in views]
+    for batch, sample, (view, count) in zip(send(samples), samples, views, strict=True):
+        if type(sample) is Reducing:
+            batch, sample = batch["inner"], sample.as_subclass(Labeled)
+        assert (type(batch), batch.requires_grad) == (type(sample), sample.requires_grad)
+        assert batch.equal(view) and not batch.is_shared()
+        assert batch.untyped_storage().nbytes() == count * view.element_size(), view.shape
+        assert wrap is not label or (batch.title, batch.slot) == ("title", "slot")
+
+draw = random.Random(1)
+samples = [
+    table.as_strided(draw.choices(range(1, 7), k=4), draw.choices(range(20), k=4), 3)
+    for _ in range(300)
+]
+for batch, sample in zip(send([*map(label, samples)]), samples, strict=True):
+    assert batch.equal(sample) and batch.untyped_storage().nbytes() <= sample.nbytes
+
+quantized = torch.quantize_per_tensor(table, 1, 0, torch.qint32)[5]
+lazy = torch.nn.UninitializedParameter()
+samples = [table[0, :2].expand(3, 2), quantized, table[0].clone().untyped_storage(), lazy]
+small, row, storage, still_lazy = send(samples)
+assert small.add_(1).tolist() == [[1, 2]] * 3
+assert row.equal(quantized) and row.untyped_storage().nbytes() == 4000
+assert torch.empty(0).set_(storage).equal(table[0]) and type(still_lazy) is type(lazy)
+
+del torch.TypedStorage
+assert send([table[1]])[0].equal(table[1])
+"""
+
+
+def test_a_batch_carries_only_its_own_elements():
+    ended = run(ELEMENTS)
+    assert ended.returncode == 0, ended.stderr
+
+
+def test_attributes_remain_the_objects_of_the_caller():
+    ended = run("""
+import copy, multiprocessing, pickle, pytest, torch
+from dsm_native.torch import DataLoader
+fork, samples = multiprocessing.get_context("fork"), [torch.ones(2)] * 2
+loader = DataLoader(samples, num_workers=1, collate_fn=torch.stack, worker_init_fn=int)
+assert loader.dataset is samples and loader.collate_fn is torch.stack
+assert loader.worker_init_fn is int
+assert loader.multiprocessing_context == None and not loader.multiprocessing_context
+assert DataLoader(samples, multiprocessing_context=loader.multiprocessing_context).num_workers == 0
+assert DataLoader(samples).multiprocessing_context is None
+assert multiprocessing.get_start_method(allow_none=True) is None
+with pytest.raises(ValueError, match="valid start method"):
+    loader.multiprocessing_context = "clone"
+loader.multiprocessing_context, loader.collate_fn = "fork", torch.cat
+context = loader.multiprocessing_context
+assert context == fork and isinstance(context, type(fork)) and context.get_start_method() == "fork"
+plain = torch.utils.data.DataLoader(samples, num_workers=1, collate_fn=torch.cat,
+                                    multiprocessing_context=context)
+for one in loader, plain:
+    for other in one, copy.deepcopy(one), pickle.loads(pickle.dumps(one)):
+        assert [(batch.shape, batch.is_shared()) for batch in other] == [((2,), False)] * 2
+""")
+    assert ended.returncode == 0, ended.stderr
+
+
+@pytest.mark.skipif(not importlib.util.find_spec("accelerate"), reason="needs accelerate")
+def test_a_loader_that_accelerate_has_prepared_runs_in_a_default_container():
+    source = """if True:
+        import os, resource
+        os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_DISABLE_TELEMETRY="1")
+        resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+        import logging, multiprocessing, accelerate, torch, dsm_native as dsm
+        from dsm_native.torch import DataLoader
+        logging.getLogger("accelerate").setLevel("ERROR")  # it warns of some kernels
+        multiprocessing.set_start_method("fork")
+        torch.set_num_threads(1)
+        images, box = dsm.freeze(torch.full((4, 5_000_000), 200.0)), dsm.freeze([1])
+        class Images:
+            def __len__(self):
+                return 4
+            def __getitem__(self, index):
+                return images[index].div_(2), box
+        def collate(samples):
+            samples[0][1].append(2)
+            return torch.utils.data.default_collate([image for image, _ in samples])
+        accelerator = accelerate.Accelerator(cpu=True)
+        loader = accelerator.prepare(DataLoader(Images(), 4, num_workers=1, collate_fn=collate))
+        assert not isinstance(loader, DataLoader)
+        for epoch in loader, accelerator.skip_first_batches(loader, 0):
+            assert [(batch.is_shared(), batch.max()) for batch in epoch] == [(False, 100)]
+    """
+    assert run_in_small_shm(source) == ""

@@ -10,6 +10,9 @@ from cpython.exc cimport PyErr_SetFromErrno
 from libc.stdint cimport uint64_t
 from libc.string cimport memset
 from posix.fcntl cimport F_RDLCK, F_UNLCK, F_WRLCK, fcntl, flock
+from posix.mman cimport (
+    MAP_FAILED, MAP_NORESERVE, MAP_PRIVATE, PROT_READ, PROT_WRITE, mmap, mremap, munmap,
+)
 from posix.stat cimport fstat, struct_stat
 from posix.unistd cimport close, pread, pwrite
 
@@ -26,6 +29,12 @@ cdef extern from "<fcntl.h>":
     enum:
         F_OFD_GETLK
         F_OFD_SETLK
+
+
+cdef extern from "<sys/mman.h>":
+    enum:
+        MREMAP_FIXED
+        MREMAP_MAYMOVE
 
 
 cdef extern from "<sys/prctl.h>":
@@ -84,6 +93,17 @@ cdef class OwnedDescriptor:
         if pread(self.number, &mark, 1, self.file.st_size - 1 - index) < 0:
             PyErr_SetFromErrno(OSError)
         return mark != 0
+
+    def map_privately_at(self, size_t address, size_t length, uint64_t offset):
+        """Replace a mapping of this file by a copy-on-write one. After an error, it is intact."""
+        cdef void *start = mmap(NULL, length, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_NORESERVE,
+                                self.number, offset)
+        if start == MAP_FAILED:
+            PyErr_SetFromErrno(OSError)
+        if mremap(start, length, length, MREMAP_MAYMOVE | MREMAP_FIXED,
+                  <void *>address) == MAP_FAILED:
+            munmap(start, length)  # it succeeds, and so leaves errno alone
+            PyErr_SetFromErrno(OSError)
 
     cpdef bint free_unless_pinned(self, long index, uint64_t length) noexcept:
         """Return an extent's memory to the system. Return False if it is still in use."""

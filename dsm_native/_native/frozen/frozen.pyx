@@ -13,6 +13,8 @@
 #   dict.pxi, list.pxi, set.pxi   the public types
 #   attributes.pxi   the containers of an object that is frozen with its attributes
 #   file.pxi     the images of frozen files
+#   samples.pxi  the views within the samples of a data loader
+#   private.pxi  the arrays of a process whose writes must stay private
 #
 # An image is complete before any view of it exists, so a kill leaves nothing to repair. Any number
 # of threads may read it. Stored pickles name `load_frozen` and `load_attribute`, which must keep
@@ -24,8 +26,11 @@ from cpython.exc cimport PyErr_CheckSignals
 from cpython.list cimport PyList_GET_ITEM, PyList_New, PyList_SET_ITEM, PyList_SetItem
 from cpython.memoryview cimport PyMemoryView_GET_BUFFER
 from cpython.number cimport PyIndex_Check, PyNumber_AsSsize_t, PyNumber_Multiply
-from cpython.object cimport Py_EQ, Py_NE, PyObject_RichCompare, PyObject_RichCompareBool
+from cpython.object cimport (
+    Py_EQ, Py_NE, PyObject_IsInstance, PyObject_RichCompare, PyObject_RichCompareBool,
+)
 from cpython.ref cimport Py_INCREF, PyObject
+from cpython.sequence cimport PySequence_Fast_GET_SIZE, PySequence_Fast_ITEMS
 from cpython.slice cimport PySlice_GetIndicesEx
 from cpython.tuple cimport PyTuple_New, PyTuple_SET_ITEM
 from dsm_native._native.core cimport (
@@ -47,8 +52,8 @@ import os
 import reprlib
 import sys
 from _pickle import PickleBuffer
-from collections import Counter, OrderedDict, UserString, abc, defaultdict
-from copy import deepcopy
+from collections import Counter, OrderedDict, UserDict, UserString, abc, defaultdict
+from copy import copy, deepcopy
 from enum import Enum, Flag
 from itertools import chain, filterfalse, islice
 from numbers import Number
@@ -59,6 +64,7 @@ from dsm_native._native.hooks import resolve
 from dsm_native._native.values.pickles import has_any
 from dsm_native._native.values.record_codec import load_with_buffers
 from dsm_native._native.values.script_names import frozen_names
+from dsm_native._native.values.view import PinnedBuffer
 from dsm_native.exceptions import (
     CorruptError, KeyTypeError, NestingTooDeepError, NewerFormatError, ValueTypeError,
 )
@@ -105,6 +111,9 @@ cdef extern from "Python.h":
     void dsm_mark_collections(object mapping, object sequence)
     PyObject *PyEval_GetGlobals()
     Py_ssize_t Py_REFCNT(object value)
+    void *Py_TYPE(PyObject *value)
+    int Py_EnterRecursiveCall(const char *where) except -1
+    void Py_LeaveRecursiveCall()
     bint PyUnicode_IS_COMPACT_ASCII(object text)
     Py_ssize_t PyUnicode_GET_LENGTH(object text)
     void *PyUnicode_DATA(object text)
@@ -126,6 +135,8 @@ include "list.pxi"
 include "set.pxi"
 include "attributes.pxi"
 include "file.pxi"
+include "samples.pxi"
+include "private.pxi"
 
 dsm_mark_collections(FrozenDict, FrozenList)
 abc.Mapping.register(FrozenDict)

@@ -34,6 +34,7 @@ cdef struct Row:
     bint is_repeated
 
 cdef bytes MAGIC = b"DSMFROZE"
+cdef bint keeps_writes_private = False  # private.pxi
 
 
 cdef int fail(str cause, str path=None) except -1:
@@ -73,6 +74,8 @@ cdef class Image:
     cdef public object shared_copy  # of a stored image, once a task has needed one
     cdef public object shared_parts  # the copies of its large parts until then (images.py)
     cdef ShapeCache shapes
+    cdef object private_memory  # to which `base` points instead of `memory` (private.pxi)
+    cdef bint is_changed  # whether a check has found a private write
 
     def __cinit__(self):
         self.shapes = ShapeCache.__new__(ShapeCache)
@@ -100,9 +103,11 @@ cdef class Image:
         return resolve("frozen_images").map_privately(self, part)
 
     cdef int verify_block(self, uint64_t block) except -1:
-        if hash_block(self.base, self.length, block, self.seed) != load(
-                self.base + self.length + 8 * block):
-            fail(f"block {block} does not match its checksum", self.path)
+        cdef uint64_t checksum = load(self.base + self.length + 8 * block)
+        if hash_block(self.base, self.length, block, self.seed) != checksum:
+            if not is_original_intact(self, block, checksum):
+                fail(f"block {block} does not match its checksum", self.path)
+            self.is_changed = True
         return 0
 
     cdef int verify_range(self, uint64_t start, uint64_t end) except -1:
@@ -207,7 +212,7 @@ cdef inline int open_keys(Image image, const Row *values, Row *keys) except -1:
 
 # A value of the codec.
 cdef struct StoredObject:
-    uint64_t start, length
+    uint64_t node, start, length
     uint8_t codec
 
 
@@ -220,6 +225,9 @@ cdef int open_object(Image image, uint64_t word, StoredObject *stored, bint is_c
     # As in `Region.view`, the elements of a large array are verified only when they are copied.
     cdef uint64_t offset = word >> TAG_BITS, verified
     cdef const uint8_t *head
+    if keeps_writes_private and image.private_memory is None:
+        leave_region(image)
+    stored.node = offset
     stored.codec = <uint8_t>read_varint(image, &offset)
     stored.length = read_varint(image, &offset)
     stored.start = align_elements(offset, stored.length) if stored.codec == CODEC_ARRAY else offset
@@ -250,4 +258,6 @@ cdef list open_buffers(Image image, const StoredObject *stored, bint is_copied):
         if is_copied or length <= VERIFIED_OBJECT_BYTES:
             span(image, start, length)
         buffers.append(memory[start:start + length])
+    if keeps_writes_private:
+        separate_repeats(image, stored, buffers)
     return buffers

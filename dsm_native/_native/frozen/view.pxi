@@ -170,7 +170,7 @@ cdef class View:
                 return reference
         if self.is_root():
             self.image.verify()  # or corruption would show only when the last good copy is gone
-            data = memoryview(self.image)
+            data = copy_changed(self.image) if self.image.is_changed else memoryview(self.image)
         else:
             writer = Writer(self.image.seed)
             writer.build(self, NO_STREAM)

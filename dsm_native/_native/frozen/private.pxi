@@ -1,0 +1,81 @@
+# Part of frozen.pyx: the arrays of a process whose writes must stay private.
+#
+# PyTorch writes to read-only arrays. Frozen files are always mapped copy-on-write, and a loader's
+# worker maps all images that way (arrays/memory_files.py). Such a write is no corruption. In a
+# worker, it reaches neither the region that stores the image nor an equal array.
+
+
+def keep_writes_private():
+    """Have all later reads in this process return arrays whose writes reach no other array."""
+    global keeps_writes_private
+    keeps_writes_private = True
+
+
+cdef int leave_region(Image image) except -1:
+    # Reads continue in a private mapping. The pinned bytes stay valid for earlier results.
+    if type(image.memory.obj) is PinnedBuffer:
+        memory = resolve("frozen_images").map_stored(image.memory)
+        with cython.critical_section(image):
+            if image.private_memory is None:
+                image.private_memory, image.base = memory, get_address(memory)
+    return 0
+
+
+@cython.final
+@cython.internal
+cdef class RepeatBuffer:
+    """Presents the private memory of one read as read-only, as an image does."""
+
+    cdef object memory
+
+    def __init__(self, memory):
+        self.memory = memoryview(memory)
+
+    def __getbuffer__(self, Py_buffer *buffer, int flags):
+        PyBuffer_FillInfo(buffer, self, <void *>get_address(self.memory), len(self.memory), 1,
+                          flags)
+
+    def dsm_make_writable(self, part):
+        """Return a writable view of the same bytes for a tensor (containers.py)."""
+        view = memoryview(part)
+        return self.memory[get_address(view) - get_address(self.memory):][:len(view)]
+
+
+cdef int separate_repeats(Image image, const StoredObject *stored, list buffers) except -1:
+    # The buffers that were written for an object directly precede its node. Any other one belongs
+    # to an earlier object. So does that of a large array, which otherwise is no pickle.
+    cdef const char *stream = <const char *>image.base + stored.start
+    cdef bint is_array = stored.length > 18 and memcmp(stream + 13, b"numpy", 5) == 0
+    cdef uint64_t end = stored.node, start, length, following = 0
+    cdef bint is_last = True
+    for index in reversed(range(len(buffers))):
+        view = buffers[index]
+        start, length = get_address(view) - image.base, len(view)
+        if (end == (start + length if is_last else align_elements(start + length, following))
+                and not (is_array and length >= SHARED_ARRAY_BYTES_MIN)):
+            end, following, is_last = start, length, False
+        elif length >= SHARED_BUFFER_BYTES_MIN:
+            own = resolve("frozen_images").open_repeat(image, view)
+            buffers[index] = memoryview(RepeatBuffer(own))
+    return 0
+
+
+cdef bint is_original_intact(Image image, uint64_t block, uint64_t checksum) except -1:
+    # Whether a block that fails its checksum was changed only in this process.
+    if image.path is None and not keeps_writes_private:
+        return False
+    cdef uint64_t start = block << BLOCK_BITS
+    cdef uint64_t length = min(image.length - start, <uint64_t>BLOCK_BYTES)
+    cdef bytes data = resolve("frozen_images").read_original(image.memory[start:start + length])
+    return dsm_hash64(<const char *>data, len(data), image.seed + block) == checksum
+
+
+cdef object copy_changed(Image image):
+    # Returns the bytes of a verified image, with checksums that cover the private writes.
+    cdef bytearray data = bytearray(image)
+    cdef uint8_t *base = <uint8_t *><char *>data
+    cdef uint64_t block, checksum
+    for block in range(count_blocks(image.length)):
+        checksum = hash_block(base, image.length, block, image.seed)
+        memcpy(base + image.length + 8 * block, &checksum, 8)
+    return memoryview(data).toreadonly()

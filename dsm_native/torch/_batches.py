@@ -1,0 +1,152 @@
+"""Sends the batches of a loader's workers as copies of their elements.
+
+PyTorch's own queue would move each complete storage to a file in /dev/shm.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import numpy
+import torch
+from torch.utils import data
+from torch.utils.data._utils.collate import collate_tensor_fn, default_collate_fn_map
+
+from dsm_native._native.upstream import wrap_loader_error
+from dsm_native._native.values import messages
+from dsm_native.arrays.shared_views import count_spanned, set_attributes
+from dsm_native.mp.queues import Queue
+
+# A plain tensor up to this size arrives without overlaps, so that every in-place operation works.
+_EXPANDED_BYTES_MAX = 1 << 18
+
+
+def stack_in_private_memory() -> None:
+    """Change PyTorch's documented table, which also reaches a `collate_fn` of the program."""
+    if default_collate_fn_map.get(torch.Tensor) is collate_tensor_fn:
+        default_collate_fn_map[torch.Tensor] = _stack
+
+
+def _is_dense(tensor: Any) -> bool:
+    return tensor.layout is torch.strided and not (tensor.is_nested or tensor.is_quantized)
+
+
+def _stack(batch: Any, *, collate_fn_map: Any = None) -> Any:
+    """As in PyTorch's workers, the result is contiguous and has the first sample's dtype."""
+    first = batch[0]
+    if not _is_dense(first):
+        return collate_tensor_fn(batch, collate_fn_map=collate_fn_map)
+    return torch.stack(batch, out=first.new_empty((len(batch), *first.shape)))
+
+
+class TensorQueue(Queue):
+    """A queue that copies the elements of CPU tensors, which an ordinary one would share."""
+
+    def put(self, obj: Any, block: bool = True, timeout: float | None = None) -> None:
+        """Append a copy of an item. A worker replaces an unpicklable batch by its error."""
+        try:
+            message: Any = messages.dumps(obj, _reduce)
+        except Exception:
+            if (worker := data.get_worker_info()) is None:
+                raise
+            error = wrap_loader_error(worker.id)
+            message = messages.dumps((obj[0], error), _reduce)
+        stream, *buffers = message if type(message) is list else [message]
+        super().put((stream, [numpy.frombuffer(one, "u1") for one in buffers]), block, timeout)
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+        """Remove and return the oldest item, whose tensors are private and writable."""
+        stream, buffers = super().get(block, timeout)
+        return messages.loads(stream, [numpy.require(one, requirements="W") for one in buffers])
+
+
+def _reduce(value: Any) -> Any:
+    if isinstance(value, torch.UntypedStorage):  # PyTorch reduces any other storage to one of these
+        elements = torch.empty(0, dtype=torch.uint8, device="cpu").set_(value.cpu()).numpy()
+        return _rebuild_storage, (elements, value.device)
+    if not isinstance(value, torch.Tensor) or not value.is_cpu:
+        return NotImplemented
+    if type(value) is torch.Tensor:
+        if not value.is_leaf:
+            return NotImplemented  # PyTorch's reducer raises the error
+        if _is_dense(value):
+            return _rebuild_tensor, _pack(value, _EXPANDED_BYTES_MAX)
+    return _detach_from_storage(value).__reduce_ex__(4)
+
+
+def _detach_from_storage(tensor: Any) -> Any:
+    """Return an equal tensor of the same class, whose own pickle holds no other elements."""
+    kind = type(tensor)
+    # The pickles of parameters, wrappers and sparse tensors consist of plain tensors.
+    if (
+        kind.__reduce_ex__ is torch.nn.Parameter.__reduce_ex__
+        or kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+        or torch.nn.parameter.is_lazy(tensor)
+        or tensor.layout is not torch.strided
+        or tensor.is_nested
+    ):
+        return tensor
+    plain = torch.Tensor.as_subclass(tensor, torch.Tensor)
+    own = plain.clone() if plain.is_quantized else _rebuild_tensor(*_pack(plain.detach(), 0))
+    twin = own.as_subclass(kind).requires_grad_(plain.requires_grad)
+    set_attributes(twin, object.__getstate__(tensor) or {})
+    return twin
+
+
+def _pack(tensor: Any, expanded_bytes_max: int) -> tuple[Any, ...]:
+    """Return the arguments of `_rebuild_tensor`."""
+    dense, strides = tensor.detach(), None
+    if not dense.is_contiguous() and dense.numel() * dense.element_size() > expanded_bytes_max:
+        dense, strides = _remove_overlaps(dense)
+    dense = dense.resolve_conj().resolve_neg()
+    if not dense.is_contiguous():
+        dense = dense.clone()  # which keeps a layout without gaps, such as channels-last
+    elements = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()
+    layout = tuple(tensor.shape), strides or dense.stride()
+    return elements, tensor.dtype, *layout, tensor.requires_grad
+
+
+def _remove_overlaps(tensor: Any) -> tuple[Any, tuple[int, ...] | None]:
+    """Return the distinct elements of an expanded or unfolded tensor, and its strides within them.
+
+    Any other tensor is returned as it is, without strides.
+    """
+    # Dimensions that step through one evenly spaced run of elements become a single dimension.
+    steps: list[int] = []
+    lengths: list[int] = []
+    runs: dict[int, int] = {}  # by dimension
+    shape, strides = tensor.shape, tensor.stride()
+    for dimension in sorted(range(len(shape)), key=strides.__getitem__):
+        if not (stride := strides[dimension]) or shape[dimension] == 1:
+            continue
+        for run, step in enumerate(steps):
+            if stride % step == 0 and stride // step <= lengths[run]:
+                lengths[run] += (shape[dimension] - 1) * (stride // step)
+                break
+        else:
+            run = len(steps)
+            steps.append(stride)
+            lengths.append(shape[dimension])
+        runs[dimension] = run
+    if steps:  # dilated windows form no such runs, but cover nearly all of their range
+        step = math.gcd(*steps)
+        length = (count_spanned(shape, strides) - 1) // step + 1
+        if length < math.prod(lengths):
+            steps, lengths, runs = [step], [length], dict.fromkeys(runs, 0)
+    if math.prod(lengths) == tensor.numel():
+        return tensor, None
+    inner = [0] * len(shape)
+    for dimension, run in runs.items():
+        inner[dimension] = strides[dimension] // steps[run] * math.prod(lengths[:run])
+    return tensor.as_strided(lengths[::-1], steps[::-1]).contiguous(), tuple(inner)
+
+
+def _rebuild_storage(elements: Any, device: Any) -> Any:
+    return torch.from_numpy(elements).to(device).untyped_storage()
+
+
+def _rebuild_tensor(elements: Any, dtype: Any, shape: Any, strides: Any, needs_grad: bool) -> Any:
+    tensor = torch.empty(0, dtype=dtype, device="cpu")
+    tensor.set_(torch.from_numpy(elements).untyped_storage(), 0, shape, strides)
+    return tensor.requires_grad_(needs_grad)
