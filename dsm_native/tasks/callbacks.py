@@ -36,7 +36,7 @@ class Calls:
         """Start the thread. Concurrent calls are safe, because a second thread is harmless."""
         if self._thread is None:
             thread_class = Thread if self._internal else partial(threading.Thread, daemon=True)
-            thread = thread_class(target=_run_calls, args=(self.calls,))
+            thread = thread_class(target=_run_calls, args=(self.calls,), name="dsm callbacks")
             thread.start()
             self._thread = thread
 
