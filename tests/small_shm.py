@@ -47,11 +47,15 @@ def run_in_small_shm(
     return result.stdout
 
 
-def run_in_small_memory(source: str, size: int = 64 * MIB) -> str:
-    """Runs the script on a machine that reports so little memory, which bounds `mp.Manager`."""
-    meminfo = f"MemTotal: {size // 1024} kB\\nMemAvailable: {16 << 20} kB\\n"
+def run_in_small_memory(source: str, total: int = 64 * MIB, available: int = 16 << 30) -> str:
+    """Runs the script on a machine that reports this memory, which bounds `mp.Manager`.
+
+    Log records are dropped, unless the script adds a handler.
+    """
+    meminfo = f"MemTotal: {total >> 10} kB\\nMemAvailable: {available >> 10} kB\\n"
     prelude = (
         f"printf '{meminfo}' > /dev/shm/meminfo && mount --bind /dev/shm/meminfo /proc/meminfo && "
         "rm /dev/shm/meminfo &&"
     )
-    return run_in_small_shm(source, prelude=prelude)
+    silence = "import logging; logging.getLogger('dsm_native').addHandler(logging.NullHandler())"
+    return run_in_small_shm(f"{silence}\n{source}", prelude=prelude)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from processes import await_exit, await_removal, environment, eventually, run, started, stop
-from small_shm import MIB, namespaces_refusal, run_in_small_shm
+from small_shm import MIB, namespaces_refusal, run_in_small_memory, run_in_small_shm
 
 import dsm_native as dsm
 from dsm_native import mp
@@ -100,6 +100,34 @@ with mp.Manager() as manager:
     assert manager._cluster.stats()["shm_bytes"] < full - 10_000_000
 """
     assert run_in_small_shm(source, 8 * MIB) == "True\n"
+
+
+def test_write_that_exceeds_the_memory_is_logged_even_if_no_result_is_read():
+    source = """
+import logging, sys, dsm_native.mp as mp
+logging.basicConfig(stream=sys.stdout, format="%(message)s")
+mp.set_start_method("fork")
+with mp.Manager() as manager:
+    items, table, tasks = manager.list(), manager.dict(), manager.Queue()
+    space, value = manager.Namespace(), manager.Value("i", 0)
+    writes = [
+        items.append, tasks.put, value.set, lambda large: items.extend([large]),
+        lambda large: table.update(key=large), lambda large: setattr(space, "frame", large),
+    ]
+    def write(index):
+        writes[index](bytes(20_000_000))
+    with mp.Pool(1, maxtasksperchild=1) as pool:
+        results = [pool.apply_async(write, (index,)) for index in range(len(writes))]
+        pool.close()
+        pool.join()
+    assert not any(result.successful() for result in results)
+    assert (len(items), len(table), tasks.qsize(), value.value) == (0, 0, 0, 0)
+"""
+    lines = run_in_small_memory(source, total=1 << 30, available=80 * MIB).splitlines()
+    assert len(lines) == 6
+    for line in lines:
+        assert line.startswith("a write to a managed object failed")
+        assert "the limit is the memory of this machine or container" in line
 
 
 def test_unrelated_process_uses_a_proxy_after_the_guard_was_killed():

@@ -74,8 +74,8 @@ class DictProxy(Stored, dicts.DictProxy, _StandardDict):  # type: ignore[misc]
             return Batch(
                 self._region, keys, entries, self._owner, self._table, address_of, new_number
             )
-        except DSMError:
-            self._owner.check()
+        except DSMError as error:
+            self._owner.report_failure(error)
             raise
 
     @checked

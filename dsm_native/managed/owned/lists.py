@@ -217,6 +217,10 @@ class ValueProxy(Stored, values.ValueProxy, _StandardValue):  # type: ignore[mis
 
     def set(self, value: Any) -> None:
         self._owner.check()
-        self._region.put(self._number, codec.pack(value, self._owner))
+        try:
+            self._region.put(self._number, codec.pack(value, self._owner))
+        except DSMError as error:
+            self._owner.report_failure(error)
+            raise
 
     _getvalue = get

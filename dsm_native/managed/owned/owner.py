@@ -25,7 +25,7 @@ from dsm_native._native.cluster.members import sizes
 from dsm_native._native.parsing import Duration, deadline_of
 from dsm_native._native.regions.mirror import encoded_value
 from dsm_native._native.values.hold import Hold
-from dsm_native.exceptions import ClosedError, ClusterNotFoundError, DSMError
+from dsm_native.exceptions import ClosedError, ClusterNotFoundError, DSMError, StoreFullError
 from dsm_native.managed.owned import descriptors, holds, stalemate
 from dsm_native.managed.owned.bundles import Bundles, build_bundles
 from dsm_native.managed.owned.holders import Holders, Key, find_holders
@@ -75,6 +75,8 @@ class Owner:
     def store_bytes(self) -> int:
         """The capacity of the store."""
         memory, segment = os.statvfs(FOLDER), int(sizes(self.region._handle)["segment_bytes"])
+        if self.cluster_name.endswith(attached.MP_STORE_FILE):
+            return segment
         return min(segment, memory.f_blocks * memory.f_frsize or segment)  # 0 means no limit
 
     def has_ample_space(self, items: int) -> bool:
@@ -98,6 +100,17 @@ class Owner:
         if state == ABANDONED:
             self._warn_of_long_exit()
         return state
+
+    def report_failure(self, error: Exception) -> None:
+        """Raise ManagerClosedError if a shutdown has made a call fail, or log a full store.
+
+        A standard manager that runs out of memory is killed, so the program notices it even if it
+        never reads the result of the task that failed.
+        """
+        self.check()
+        if isinstance(error, StoreFullError):
+            message = "a write to a managed object failed, and later failures are not logged: %s"
+            warn(message, str(error), once="full manager")
 
     def _warn_of_long_exit(self) -> None:
         self._abandoned_at = self._abandoned_at or time.monotonic()
@@ -206,8 +219,8 @@ def checked(method: Method) -> Method:
         self._owner.check()
         try:
             return method(self, *args, **kwargs)
-        except DSMError:
-            self._owner.check()
+        except DSMError as error:
+            self._owner.report_failure(error)
             raise
 
     return call  # type: ignore[return-value]
@@ -237,8 +250,8 @@ def _checked_async(method: Method) -> Method:
         try:
             async with asyncio.timeout(None) as limit:
                 return await method(self, *args, **kwargs)
-        except (DSMError, TimeoutError):
-            self._owner.check()
+        except (DSMError, TimeoutError) as error:
+            self._owner.report_failure(error)
             raise
         finally:
             timer.cancel()

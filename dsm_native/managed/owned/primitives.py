@@ -97,8 +97,8 @@ class Queue(Primitive, queues.Queue[Any], standard.BaseProxy):  # type: ignore[m
                     raise
                 self._await(partial(_put, self, entry), timeout)
             owner.check()  # a shutdown also creates space
-        except (DSMError, OSError, TypeError, PicklingError):  # these precede the put
-            owner.check()
+        except (DSMError, OSError, TypeError, PicklingError) as error:  # these precede the put
+            owner.report_failure(error)
             for ticket in tickets:
                 os.close(ticket.detach())
             raise

@@ -141,8 +141,8 @@ class Table:
                     result = OUTDATED
                     break
             return self._change_locked(operation, args, now, result)
-        except DSMError:
-            self.owner.check()
+        except DSMError as error:
+            self.owner.report_failure(error)
             raise
 
     def _open(self) -> Snapshot:
