@@ -222,3 +222,19 @@ with mp.Manager() as manager:
     print(manager.list([bytes(1 << 20)]).pop() == bytes(1 << 20))
 """
     assert run_in_small_shm(source) == "True\n"
+
+
+def test_queue_reuses_its_blocks_in_a_sandbox_that_cannot_punch_holes():
+    source = """
+import seccomp, dsm_native.mp as mp
+seccomp.refuse(*seccomp.GVISOR)
+with mp.Manager() as manager:
+    items, tasks = manager.list([bytes(12_000_000)]), manager.Queue()
+    for numbers in range(1000), range(1000, 2000):
+        for number in numbers:
+            tasks.put(number)
+        assert [tasks.get() for _ in numbers] == [*numbers]
+    manager._cluster.check()
+    print(items[0] == bytes(12_000_000))
+"""
+    assert run_in_small_shm(source, 8 * MIB) == "True\n"
