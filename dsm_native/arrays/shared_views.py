@@ -101,7 +101,7 @@ def refer(held: list[Any], value: Any) -> Any:
         place = extent, address - extent.address, tuple(value.shape)
         flags = value.requires_grad, value.is_conj(), extent.is_frozen
         arguments = type(value), *place, value.stride(), value.dtype, *flags
-        return _rebuild_tensor, arguments, value.__getstate__(), None, None, _set_tensor_state
+        return _rebuild_tensor, arguments, value.__getstate__(), None, None, set_tensor_state
     layout = _describe_layout(value, extent, address)
     if type(value) is numpy.ndarray:
         return _rebuild_array, layout
@@ -337,7 +337,8 @@ def set_attributes(value: Any, state: Any) -> None:
         setattr(value, name, item)
 
 
-def _set_tensor_state(tensor: Any, state: Any) -> None:
+def set_tensor_state(tensor: Any, state: Any) -> None:
+    """Apply a result of the tensor's `__getstate__`."""
     if type(tensor).__setstate__ is sys.modules["torch"].Tensor.__setstate__:
         set_attributes(tensor, state)
     else:

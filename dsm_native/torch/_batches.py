@@ -15,7 +15,7 @@ from torch.utils.data._utils.collate import collate_tensor_fn, default_collate_f
 
 from dsm_native._native.upstream import wrap_loader_error
 from dsm_native._native.values import messages
-from dsm_native.arrays.shared_views import count_spanned, set_attributes
+from dsm_native.arrays.shared_views import count_spanned, set_attributes, set_tensor_state
 from dsm_native.mp.queues import Queue
 
 # A plain tensor up to this size arrives without overlaps, so that every in-place operation works.
@@ -62,36 +62,39 @@ class TensorQueue(Queue):
 
 
 def _reduce(value: Any) -> Any:
-    if isinstance(value, torch.UntypedStorage):  # PyTorch reduces any other storage to one of these
-        elements = torch.empty(0, dtype=torch.uint8, device="cpu").set_(value.cpu()).numpy()
-        return _rebuild_storage, (elements, value.device)
+    if torch.is_storage(value):
+        return value.__reduce__()
     if not isinstance(value, torch.Tensor) or not value.is_cpu:
         return NotImplemented
-    if type(value) is torch.Tensor:
+    if (kind := type(value)) is torch.Tensor:
         if not value.is_leaf:
             return NotImplemented  # PyTorch's reducer raises the error
         if _is_dense(value):
             return _rebuild_tensor, _pack(value, _EXPANDED_BYTES_MAX)
-    return _detach_from_storage(value).__reduce_ex__(4)
+    if not _pickles_storage(value):
+        return value.__reduce_ex__(4)
+    plain = torch.Tensor.as_subclass(value, torch.Tensor)
+    if plain.is_quantized:
+        own = plain.clone()
+    elif kind.__reduce_ex__ is torch.Tensor.__reduce_ex__:
+        return _rebuild_subclass, (kind, _pack(plain, 0), value.__getstate__())
+    else:
+        own = _rebuild_tensor(*_pack(plain.detach(), 0))
+    # The class pickles itself, so it gets an equal tensor whose storage has no other elements.
+    twin = own.as_subclass(kind).requires_grad_(plain.requires_grad)
+    set_attributes(twin, object.__getstate__(value))
+    return twin.__reduce_ex__(4)
 
 
-def _detach_from_storage(tensor: Any) -> Any:
-    """Return an equal tensor of the same class, whose own pickle holds no other elements."""
-    kind = type(tensor)
-    # The pickles of parameters, wrappers and sparse tensors consist of plain tensors.
-    if (
-        kind.__reduce_ex__ is torch.nn.Parameter.__reduce_ex__
-        or kind.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+def _pickles_storage(tensor: Any) -> bool:
+    """Return False if the tensor's own pickle consists of plain tensors, or has no elements."""
+    return not (
+        type(tensor).__reduce_ex__ is torch.nn.Parameter.__reduce_ex__
+        or type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
         or torch.nn.parameter.is_lazy(tensor)
         or tensor.layout is not torch.strided
         or tensor.is_nested
-    ):
-        return tensor
-    plain = torch.Tensor.as_subclass(tensor, torch.Tensor)
-    own = plain.clone() if plain.is_quantized else _rebuild_tensor(*_pack(plain.detach(), 0))
-    twin = own.as_subclass(kind).requires_grad_(plain.requires_grad)
-    set_attributes(twin, object.__getstate__(tensor) or {})
-    return twin
+    )
 
 
 def _pack(tensor: Any, expanded_bytes_max: int) -> tuple[Any, ...]:
@@ -142,11 +145,16 @@ def _remove_overlaps(tensor: Any) -> tuple[Any, tuple[int, ...] | None]:
     return tensor.as_strided(lengths[::-1], steps[::-1]).contiguous(), tuple(inner)
 
 
-def _rebuild_storage(elements: Any, device: Any) -> Any:
-    return torch.from_numpy(elements).to(device).untyped_storage()
+def _rebuild_subclass(kind: type, packed: tuple[Any, ...], state: Any) -> Any:
+    *layout, needs_grad = packed
+    tensor = _rebuild_tensor(*layout).as_subclass(kind)
+    set_tensor_state(tensor.requires_grad_() if needs_grad else tensor, state)
+    return tensor
 
 
-def _rebuild_tensor(elements: Any, dtype: Any, shape: Any, strides: Any, needs_grad: bool) -> Any:
+def _rebuild_tensor(
+    elements: Any, dtype: Any, shape: Any, strides: Any, needs_grad: bool = False
+) -> Any:
     tensor = torch.empty(0, dtype=dtype, device="cpu")
     tensor.set_(torch.from_numpy(elements).untyped_storage(), 0, shape, strides)
     return tensor.requires_grad_(needs_grad)

@@ -79,4 +79,5 @@ class Labeled(torch.Tensor):
 
 class Reducing(torch.Tensor):
     def __reduce_ex__(self, protocol):
-        return dict, ({"inner": self.as_subclass(Labeled)},)
+        self.was_reduced = True
+        return super().__reduce_ex__(protocol)

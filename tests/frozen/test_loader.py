@@ -180,8 +180,7 @@ def send(samples):
 for wrap in torch.as_tensor, torch.nn.Parameter, label, derive, lambda it: it.as_subclass(Reducing):
     samples = [wrap(view) for view, _ in views]
     for batch, sample, (view, count) in zip(send(samples), samples, views, strict=True):
-        if type(sample) is Reducing:
-            batch, sample = batch["inner"], sample.as_subclass(Labeled)
+        assert type(sample) is not Reducing or batch.was_reduced
         assert (type(batch), batch.requires_grad) == (type(sample), sample.requires_grad)
         assert batch.equal(view) and not batch.is_shared()
         assert batch.untyped_storage().nbytes() == count * view.element_size(), view.shape
@@ -197,14 +196,16 @@ for batch, sample in zip(send([*map(label, samples)]), samples, strict=True):
 
 quantized = torch.quantize_per_tensor(table, 1, 0, torch.qint32)[5]
 lazy = torch.nn.UninitializedParameter()
-samples = [table[0, :2].expand(3, 2), quantized, table[0].clone().untyped_storage(), lazy]
-small, row, storage, still_lazy = send(samples)
+unsigned = table[:2].to(torch.uint16)[1]
+samples = table[0, :2].expand(3, 2), quantized, lazy, label(unsigned)
+small, row, still_lazy, labeled = send(samples)
 assert small.add_(1).tolist() == [[1, 2]] * 3
 assert row.equal(quantized) and row.untyped_storage().nbytes() == 4000
-assert torch.empty(0).set_(storage).equal(table[0]) and type(still_lazy) is type(lazy)
+assert not row.is_shared() and type(still_lazy) is type(lazy)
+assert labeled.tolist() == unsigned.tolist()
 
 del torch.TypedStorage
-assert send([table[1]])[0].equal(table[1])
+assert all(batch.equal(table[1]) for batch in send([table[1], label(table[1])]))
 """
 
 
