@@ -42,7 +42,8 @@ class Collator:
 class Context:
     """Stands for the caller's context or None, and compares equal to it.
 
-    It passes as an instance of that context's class, and has all of its attributes.
+    It passes as an instance of that context's class, and has all of its attributes. The pickle of a
+    rebuilt loader names this class, which must keep its module and name.
     """
 
     def __init__(self, context: Any) -> None:

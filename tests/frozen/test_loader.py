@@ -231,6 +231,7 @@ with pytest.raises(ValueError, match="valid start method"):
 loader.multiprocessing_context, loader.collate_fn = "fork", torch.cat
 context = loader.multiprocessing_context
 assert context == fork and isinstance(context, type(fork)) and context.get_start_method() == "fork"
+assert pickle.dumps(context, 0).startswith(b"cdsm_native.torch._workers\\nContext")  # permanent
 plain = torch.utils.data.DataLoader(samples, num_workers=1, collate_fn=torch.cat,
                                     multiprocessing_context=context)
 for one in loader, plain:

@@ -34,6 +34,8 @@ def reconstructors() -> Iterator[object]:
         source = file.read_text()
         if file.stem in TRANSIENT or "def __reduce" not in source:
             continue
+        if file.parent.name == "torch":  # which may be absent, so test_loader.py checks that path
+            continue
         parts = file.relative_to(PACKAGE.parent).with_suffix("").parts
         namespace = dict(vars(importlib.import_module(".".join(parts).removesuffix(".__init__"))))
         for function in ast.walk(ast.parse(source)):
