@@ -6,7 +6,8 @@ are freed. The standard library frees some reachable objects, so there the progr
 """
 
 DEFINITIONS = """
-import gc, os, time
+import gc, os, time, warnings
+warnings.filterwarnings("ignore", ".*fork", DeprecationWarning)  # its text has the pid
 IS_OURS, HELD, KEYS, PEERS = mp.__name__ == "dsm_native.mp", {}, {}, {}
 USES = {
     "list": lambda p: (p.append("x" * 300), len(p)),

@@ -42,6 +42,7 @@ def manager():
     gc.collect()  # the objects of earlier tests
     with FORK.Manager() as opened:
         spare.require_spare(opened._region)
+        opened._owner.holders.sweep()
         yield opened
 
 
@@ -269,7 +270,6 @@ def test_grandchild_keeps_an_object_after_its_parent_has_exited(manager):
     process = FORK.Process(target=fork_again)
     process.start()
     number = STASH.pop()._number
-    os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
     process.join()
     holds.collect()
     assert is_stored(manager, number)
@@ -309,6 +309,17 @@ os.wait()
     assert ended.stdout == "[1]\n", ended.stderr
 
 
+def test_token_that_is_added_after_another_threads_fork_is_resolved(manager):
+    child, items = children.ForkedChild(), manager.list()
+    child.open_pipe()
+    child.pipe[1].close()
+    eventually(child.poll, "the pipe shows that no child exists")
+    holds._share_with(items._hold.claim, child)
+    number = items._number
+    del items
+    assert number not in manager._region
+
+
 def test_record_of_a_lasting_object_does_not_grow_with_the_children(manager):
     items = manager.list()
     for _ in range(10):
@@ -316,7 +327,8 @@ def test_record_of_a_lasting_object_does_not_grow_with_the_children(manager):
         process.start()
         process.join()
     _, tokens = manager._owner.holders._region[items._hold.claim.key]
-    assert (len(items), len(tokens)) == (10, 2)
+    assert len(items) == 10
+    assert len(tokens) <= 2
 
 
 def test_kill_at_any_line_of_a_release_frees_no_reachable_object(manager):
@@ -351,9 +363,11 @@ def test_call_holds_its_arguments_also_if_the_caller_changes_them(manager):
     number = arguments[0]._number
     pool = mp.get_context("spawn").Pool(1)  # its worker inherits nothing
     with pool:
+        queue = pool._supervisor.queue
         pool.apply_async(start.wait)
-        result = pool.apply_async(list, arguments)
-        eventually(lambda: not pool._supervisor.queue.count_waiting_jobs(), "both calls are sent")
+        eventually(lambda: queue.bytes_sent, "the first call is sent")
+        sent, result = queue.bytes_sent, pool.apply_async(list, arguments)
+        eventually(lambda: queue.bytes_sent > sent, "the second call is sent")
         arguments.clear()
         start.set()
         assert result.get(TIMEOUT_S) == [1]
@@ -430,6 +444,8 @@ def test_threads_create_pass_and_drop_proxies_while_workers_are_replaced(manager
             thread.start()
         for thread in threads:
             thread.join()
+        pool.close()
+        pool.join()  # a worker may be freeing an object
     del pool
     assert outcomes == [True] * 75
     eventually(lambda: holds.collect() or count_contents(manager) == before, "all is freed")

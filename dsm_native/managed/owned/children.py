@@ -55,12 +55,14 @@ class ForkedChild(Child):
 
     Attributes:
         salt: The child's token for an object is that of its parent, XOR this number.
+        is_known: Whether `process` is final. A token that is added later is not polled.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.thread, self.salt = threading.get_ident(), int.from_bytes(urandom(7))
         self.pipe: list[PipeEnd] = []
+        self.is_known = False
 
     def open_pipe(self) -> None:
         """Prepare the report. Without a free descriptor, the tokens stay unresolved."""
@@ -80,7 +82,8 @@ class ForkedChild(Child):
         if self.pipe and (message := self.pipe[0].read(_PROCESS.size)) is not None:
             if len(message) == _PROCESS.size:
                 self.process = _PROCESS.unpack(message)
-            elif message:
+            self.is_known = self.process is not None or not message
+            if not self.is_known:
                 self.tokens.clear()
             self.close()
         return not self.pipe

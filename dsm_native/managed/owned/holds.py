@@ -254,8 +254,11 @@ _settling = PerHandle(lambda handle: True, close=lambda _: _settle())
 
 
 def _share_with(claim: Claim, child: ForkedChild) -> None:
+    holders, token = claim.holders, claim.token ^ child.salt
     try:
-        claim.add_token(claim.token ^ child.salt, child)
+        # Another thread's fork can be over by the time that the token is added.
+        if holders is not None and claim.add_token(token, child) and child.is_known:
+            holders.resolve(claim.key, token, child.process, process_alive)
     except DSMError:
         _retained.append(claim())
 
