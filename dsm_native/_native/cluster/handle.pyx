@@ -3,6 +3,7 @@
 # The handle holds one reference to the C cluster. Views hold others, so mappings outlive close().
 # Methods release the GIL only while they wait. Any number of threads may share a handle.
 cimport cython
+from cpython.pythread cimport PyThread_get_thread_ident
 from dsm_native._native.core cimport (
     DSM_ARENA_PAGE_BYTES, DSM_CORRUPT, DSM_LINGER_FOREVER, DSM_NODES_MAX, DSM_OK,
     dsm_space_slots, DSM_PARTICIPANT_DEAD, DSM_PARTICIPANT_FORKING, DSM_PARTICIPANT_NODE,
@@ -48,7 +49,7 @@ cdef extern from * nogil:
     #include "node/service.h"
     #define DSM__JOINED_MAX 256
     #define DSM__STOP_MS 30000u
-    #define DSM__RESTART_MS 5000u /* short, because its replacement waits; over `node.EXIT_S` */
+    #define DSM__RESTART_MS 5000u /* `KILL_S` of _lifetime/limits.py */
     static _Atomic(dsm_cluster *) dsm__joined[DSM__JOINED_MAX];
     static atomic_bool dsm__exiting;
 
@@ -89,6 +90,7 @@ cdef extern from * nogil:
     """
     void replace_joined "dsm__replace_joined"(dsm_cluster *before, dsm_cluster *after) noexcept
     void announce_exit "dsm__announce_exit"() noexcept
+    void send_last_heartbeat "dsm__send_last_heartbeat"(dsm_cluster *cluster) noexcept
     void leave_cluster "dsm__leave"(dsm_cluster *cluster) noexcept
 
 handles = WeakSet()  # those of this process that are open
@@ -142,6 +144,7 @@ cdef extern from "node/ending.h":
 
 
 cdef str RETAINED = "retained"  # in `Handle.kept`
+cdef str EXITING = "exiting"  # there too: the thread that has called `postpone_close`
 
 
 def find_user(str name):
@@ -309,8 +312,9 @@ cdef class Handle:
         handles.add(self)
 
     cdef int refuse(self) except -1:
-        if self.cluster != NULL and dsm_cluster_stopping(self.cluster) and RETAINED in self.kept:
-            return 0
+        if self.cluster != NULL and dsm_cluster_stopping(self.cluster):
+            if RETAINED in self.kept or self.kept.get(EXITING) == PyThread_get_thread_ident():
+                return 0
         if self.cluster == NULL or not dsm_cluster_running(self.cluster):
             hold_daemon()
         if self.cluster != NULL and (dsm_cluster_forked(self.cluster) or self.rejoining):
@@ -376,9 +380,25 @@ cdef class Handle:
         if FORK_HOLDS in self.kept:
             self.kept[FORK_HOLDS].finish_fork()
 
+    def postpone_close(self):
+        """Ignore `close` until `close_now`, and let this thread use the data even after a stop."""
+        self.kept[EXITING] = PyThread_get_thread_ident()
+
+    def close_now(self):
+        """Undo `postpone_close`, and close."""
+        self.kept.pop(EXITING, None)
+        self.close()
+
+    def stop_heartbeats(self):
+        """In an exiting node, leave it to the failure detector to limit the rest of the exit."""
+        cdef dsm_cluster *cluster = self.cluster
+        if cluster != NULL and not dsm_cluster_forked(cluster):
+            with nogil:
+                send_last_heartbeat(cluster)
+
     def close(self):
         """Leave the cluster. Existing views stay valid. Calling this again does nothing."""
-        if self.cluster == NULL:
+        if self.cluster == NULL or (EXITING in self.kept and not dsm_cluster_forked(self.cluster)):
             return
         stop_threads()  # so that none is between `handle_ready` and its use of the mappings
         cdef dsm_cluster *cluster = self.cluster

@@ -74,6 +74,12 @@ cdef class Mailbox:
         record.bytes = <uint32_t>PyBytes_GET_SIZE(payload)
         return dsm_mailbox_ring_append(ring, at, record, PyBytes_AS_STRING(payload))
 
+    def wake(self):
+        """Wake the node's threads that wait for a task or a subtask."""
+        handle_ready(self.handle)
+        dsm_wakeup_signal(&self.worker().wakeup)
+        dsm_wakeup_signal_second(&self.worker().wakeup)
+
     # ---- timing of a node's tasks --------------------------------------------------------------
 
     @cython.critical_section

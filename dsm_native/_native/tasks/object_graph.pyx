@@ -8,7 +8,7 @@
 cimport cython
 from cpython.dict cimport PyDict_Next
 from cpython.mem cimport PyMem_Calloc, PyMem_Free, PyMem_Realloc
-from cpython.object cimport Py_TYPE, PyObject
+from cpython.object cimport Py_TYPE, PyObject, PyObject_TypeCheck, PyTypeObject
 from dsm_native._native.free_threading cimport HAS_GIL
 from dsm_native._native.values.cpython_api cimport Class, PyBaseObject_Type, class_attribute
 
@@ -237,4 +237,19 @@ def find_within(rule_for, value, kind):
             if issubclass(type(part), kind):
                 matches.append(part)
         at += 1
+    return matches
+
+
+def select_instances(list values, tuple kinds):
+    """Return the values whose types derive from one of the classes. This runs no Python code."""
+    cdef list matches = []
+    cdef bint is_match = False
+    last_kind = None
+    for value in values:
+        if type(value) is not last_kind:
+            last_kind, is_match = type(value), False
+            for kind in kinds:
+                is_match |= PyObject_TypeCheck(value, <PyTypeObject *>kind)
+        if is_match:
+            matches.append(value)
     return matches
