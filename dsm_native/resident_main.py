@@ -15,7 +15,7 @@ from types import ModuleType
 
 from dsm_native._native.cluster.handle import VISITOR, Handle
 from dsm_native.attached import set_current
-from dsm_native.cluster.cluster import Cluster, _close_all
+from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import ClosedError, ClusterNotFoundError
 from dsm_native.nodes import output, subprocesses
 from dsm_native.nodes.stopping import drop_root, may_start
@@ -38,6 +38,7 @@ def _run_keeper(name: str, program: str, lock: int) -> None:
 
 
 def _run_actor(name: str, key: str, actor_id: str, launch: str) -> None:
+    from dsm_native._worker.exit import ActorExit
     from dsm_native.residents.actor_process import ActorProcess
 
     cluster = Cluster._of(Handle.attach(name, VISITOR), 10.0)
@@ -45,7 +46,12 @@ def _run_actor(name: str, key: str, actor_id: str, launch: str) -> None:
     drop_root(cluster._handle)
     subprocesses.bind_subprocesses()
     if may_start(cluster._handle, is_awaited=True):
-        ActorProcess(cluster._handle, key, actor_id).run(launch, _close_all)
+        actor = ActorProcess(cluster._handle, key, actor_id)
+        leaving = ActorExit(cluster, actor)
+        try:
+            actor.run(launch, leaving.limit)
+        finally:
+            leaving.run()
 
 
 def main(name: str, key: str, resident_id: str, directory: str, more: str = "") -> None:

@@ -1,21 +1,18 @@
-"""Shortens the time limits of a node's exit, for the tests that wait until one expires."""
+"""Changes the time limits of exits in the calling process."""
 
 from __future__ import annotations
 
-import sys
+from processes import TIMEOUT_S
+
+from dsm_native._lifetime import limits
 
 
-def shorten_limits(**seconds: float) -> None:
-    """Replace constants of node.py in the node that calls this.
+def set_limits(**seconds: float) -> None:
+    """Replace constants of _lifetime/limits.py, for a test that waits until one expires."""
+    assert seconds.keys() <= vars(limits).keys()
+    vars(limits).update(seconds)
 
-    That file runs as `__main__`, and the submitter's script takes over the name, so only the frames
-    of the node's threads lead to its globals.
-    """
-    for frame in sys._current_frames().values():
-        while frame is not None:
-            if frame.f_code.co_filename.endswith("dsm_native/node.py"):
-                assert all(frame.f_globals[name] > limit for name, limit in seconds.items())
-                frame.f_globals.update(seconds)
-                return
-            frame = frame.f_back
-    raise RuntimeError("cannot shorten the limits: this process is no node")
+
+def relax_limits() -> None:
+    """Let no limit expire on an overloaded machine."""
+    set_limits(**dict.fromkeys(["BUSY_S", "EXIT_S", "KILL_S", "REMOVED_EXIT_S"], TIMEOUT_S))

@@ -35,8 +35,6 @@ THREADS_MAX = 4096  # of a numeric library in one node
 OWN_REGIONS = "\0"  # the prefix of hidden regions
 SAVED_REGIONS = OWN_REGIONS + "+"  # the prefix of the hidden regions that checkpoints include
 START_TIMEOUT_S = 30.0  # for a node's process to be ready
-FILES_TIMEOUT_S = 10.0  # for a removed node to complete open files, which is slow in a large heap
-CACHES_TIMEOUT_S = 10.0  # before that, to save its write-back caches
 LOCK_TIMEOUT_MAX_S = 1e6  # eleven days, which fit the core's 32-bit milliseconds
 
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 SYMBOLS = {
     "atexit:_clear": "Pool does not fork.",
-    "atexit:_run_exitfuncs": "Pool does not fork, and an actor does not complete its files.",
+    "atexit:_run_exitfuncs": "Pool does not fork, and a worker runs exit handlers last.",
     "weakref:finalize._registry": "Pool does not fork.",
     "weakref:finalize._exitfunc": "Pool does not fork.",
     "threading:_shutdown": "Forked workers join threads last, and caches save without pools.",

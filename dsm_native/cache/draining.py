@@ -14,6 +14,7 @@ from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._base.threads import sleep
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._lifetime import limits
 from dsm_native._lifetime.header import has_owner
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
@@ -24,7 +25,7 @@ from dsm_native.regions.hidden import cached_region
 REQUESTS = OWN_REGIONS + "draining"  # the name of a cache -> ASKED or TAKEN; see `note_opening`
 ASKED, TAKEN = 1, 2
 ANSWER_S = 3.0  # each user of a cache checks at least once a second
-FLUSH_S = 10.0  # when the cluster is closed
+FLUSH_S = limits.CACHES_S  # when the cluster is closed
 _POLL_S = 0.01
 
 

@@ -14,6 +14,7 @@ import contextlib
 import fcntl
 import os
 
+from dsm_native._base.ending import release_workers
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import sleep
@@ -234,4 +235,5 @@ def end_as_visitor(name: str, inode: int) -> None:
     """
     with contextlib.closing(attach_reader(name)) as handle:
         if os.fstat(handle.descriptor).st_ino == inode:
+            release_workers(handle)
             end_cluster(handle, has_writers=True)

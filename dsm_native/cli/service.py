@@ -16,6 +16,7 @@ from typing import Any
 import psutil
 
 from dsm_native._base import other_releases
+from dsm_native._base.ending import release_workers
 from dsm_native._base.stale_segments import read_state, report_discarded
 from dsm_native._base.validation import START_TIMEOUT_S, check_name
 from dsm_native._lifetime import rules
@@ -149,6 +150,7 @@ def stop(name: str, checkpoint: bool = True) -> list[int]:
     nodes = [one["pid"] for one in alive if one["kind"] == "node"]
     STOPPED_PIDS.set(handle, {one["pid"] for one in alive})
     with awaiting_residents(handle, stops=True):
+        release_workers(handle)
         handle.stop()
         deadline = time.monotonic() + END_TIMEOUT_S
         while (left := [pid for pid in nodes if _runs(pid)]) and time.monotonic() < deadline:

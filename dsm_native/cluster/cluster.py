@@ -390,8 +390,11 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
         if scheduler is not None and not scheduler.foreign:
             scheduler.stop()
             self._log_unfinished(on_purpose=is_owner or not self._is_exiting)
-        if is_owner and not self._detached:
-            handle.stop()
+        try:
+            self._release_workers(stops=is_owner and not self._detached)
+        finally:
+            if is_owner and not self._detached:
+                handle.stop()
         if supervisor is not None and is_owner:
             supervisor.end_all(wait=not self._detached)
         if scheduler is not None and not scheduler.foreign:
@@ -511,6 +514,8 @@ def visit(name: str, *, writes: bool = True) -> Cluster:
 
 
 def _close_all() -> None:
+    if os.getpid() in attached.closing_last:
+        return
     end_with_interpreter()
     for cluster in [*_closing.copy(), *cast(list[Cluster], attached.clusters())]:
         if cluster._owner_pid == os.getpid() and not cluster._handle.closed:
@@ -528,8 +533,7 @@ def _finish_child() -> None:
         for finish in attached.before_child_closes:
             finish()
     finally:
-        if os.getpid() not in attached.closing_last:
-            _close_all()
+        _close_all()
 
 
 def _close_with_child() -> None:

@@ -23,6 +23,7 @@ from dsm_native._base.validation import (
     check_seconds,
     check_size,
 )
+from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_kill, signal_node, watching
@@ -152,9 +153,7 @@ class Elastic(Tasks):
             return entry is None or entry[2] != build
 
         if not self._wait_on_nodes(gone, timeout) and _is_exiting(handle, node):
-            from dsm_native.nodes.workers import REMOVAL_TIMEOUT_S
-
-            _wait(gone, REMOVAL_TIMEOUT_S)
+            _wait(gone, limits.REMOVAL_S)
         if not gone():
             state = node_state(handle, node)
             busy = "its tasks are still running, or it is saving their caches and files"

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import cache
 
 from dsm_native import attached
+from dsm_native._base import ending
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._base.validation import NODES_MAX, OWN_REGIONS, SAVED_REGIONS
@@ -69,6 +70,7 @@ class Saving(Residents):
     _saver_pids: frozenset[int] = frozenset()  # this process and its ancestors, if their exits save
     _is_saved = False  # whether the final checkpoint has succeeded
     _has_late_writers = False  # whether other threads could write during that checkpoint
+    _has_asked_workers = False  # whether they wait for this process to stop the cluster
     _visits = 0  # their count before the final checkpoint, or 0 if there was another client
 
     def _start_timer(self, interval: float, path: str, claim: Callable[[], bool]) -> None:
@@ -241,6 +243,22 @@ class Saving(Residents):
                     self._detached = True
                 self._log_failure(error)
 
+    def _release_workers(self, stops: bool) -> None:
+        """If the cluster ends now, let its workers release their objects, and save their writes."""
+        handle = self._handle
+        if handle.forked or not ending.has_holders(handle):
+            return
+        with contextlib.suppress(ClosedError, CorruptError):
+            has_schedule = schedule.has_schedule(handle)
+            if stops or ((self._is_saved or not has_schedule) and handle.begin_leaving()):
+                self._has_asked_workers = True
+                ending.release_workers(handle)
+                if self._is_saved:
+                    with self._save_lock.get():
+                        self._is_saved = self._save_or_log()
+                elif not stops:
+                    schedule.end_cluster(handle, has_writers=False)
+
     def _end_if_last(self, has_tasks: bool) -> None:
         """Just before closing, remove a saved cluster that has no other client and no `linger`."""
         handle = self._handle
@@ -255,6 +273,8 @@ class Saving(Residents):
     def _close_handle(self, handle: Handle) -> None:
         """Close the handle, which stops all writes, and save those since the final checkpoint."""
         is_due = self._is_saved and self._has_late_writers and not handle.closed
+        if self._has_asked_workers:
+            ending.withdraw(handle)
         handle.close()
         if is_due:
             # After a failure, the cluster stays unsaved, so the guard tries again.

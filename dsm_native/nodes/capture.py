@@ -75,7 +75,6 @@ class Capture:
         self._delivering = unpatched("_thread", "RLock")()
         self.lifeline: list[int] = []  # the shell waits until it is closed
         self.checked_at = 0.0  # no subprocess had been started by then
-        self._searched_at = 0.0
         pairs = os.pipe(), os.pipe()
         self._ends = [reading for reading, _ in pairs]
         self._files = dict(enumerate(map(os.fstat, self._ends), 1))  # until `hand_over`
@@ -112,18 +111,6 @@ class Capture:
             return not is_own and os.get_inheritable(number)
         except (OSError, KeyError):
             return False
-
-    def finds_filter(self) -> bool:
-        """Search for a subprocess that reads a pipe and writes to standard output."""
-        if not self.lifeline or time.monotonic() - self._searched_at < SPAWN_S:
-            return False
-        children, self._searched_at = _list_main_thread_children(), time.monotonic()
-        for pid in children:
-            with contextlib.suppress(OSError, KeyError):
-                source, target = (os.stat(f"/proc/{pid}/fd/{number}") for number in (0, 1))
-                if stat.S_ISFIFO(source.st_mode) and os.path.samestat(target, self._files[1]):
-                    return True
-        return False
 
     def _deliver_forever(self) -> None:
         poller = unpatched("select", "poll")()

@@ -29,11 +29,12 @@ import time
 
 if __package__:
     from dsm_native._base import unit
-    from dsm_native._lifetime import header, rules
+    from dsm_native._lifetime import header, limits, rules
     from dsm_native.nodes import user
 else:
     sys.path += [f"{os.path.dirname(__file__)}/../{one}" for one in ("nodes", "_base", "_lifetime")]
-    header, rules, unit, user = map(__import__, ("header", "rules", "unit", "user"))
+    header, limits, rules = map(__import__, ("header", "limits", "rules"))
+    unit, user = map(__import__, ("unit", "user"))
 
 KEEPING = header.KEEPING
 POLL_S = 0.25
@@ -44,7 +45,6 @@ FIRST_SAVE_S = 30.0  # after the last client
 NO_STARTS_S = 3.0  # after SIGTERM; a client that still waits for a call then gets its process
 NO_BACKGROUND_STARTS_S = 30.0
 STOP_S = 90.0  # systemd's timeout; clients that outlive it were not asked to stop
-EXIT_S = 10.0  # for the SIGTERM handlers of workers, whose writes belong in the checkpoint
 MISSED_S = 1.0  # a worker that started so shortly before the guard's signal may have got none
 
 
@@ -202,7 +202,7 @@ class Guard:
 
     def await_clients(self, began: float) -> bool:
         """Wait until the unit has no client. Return False if the unit continues instead."""
-        deadline, save_at = began + STOP_S, began + EXIT_S
+        deadline, save_at = began + STOP_S, began + limits.SIGTERM_S
         while starts := self.list_clients():
             now, is_draining = _read_clock(), min(starts) <= began
             if not is_draining:  # the service has been started again
@@ -215,13 +215,13 @@ class Guard:
             )
             if now > save_at:  # SIGKILL may come first
                 self.save()
-                save_at = _read_clock() + EXIT_S
+                save_at = _read_clock() + limits.SIGTERM_S
             time.sleep(STOP_POLL_S)
         return True
 
     def end_workers(self, began: float) -> None:
         """Pass the signal on to the workers that started too late for it, and wait for all."""
-        deadline, signaled = _read_clock() + EXIT_S, set()
+        deadline, signaled = _read_clock() + limits.SIGTERM_S, set()
         while _read_clock() < deadline:
             workers = unit.list_workers(self.descriptor, self.cluster, self.path)
             if not workers or self.list_clients():

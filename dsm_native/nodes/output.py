@@ -10,7 +10,6 @@ exited, any client that has the same output takes its place, such as the next wo
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import errno
 import functools
@@ -93,7 +92,6 @@ def _capture_descriptors() -> None:
     if _wrappers and _streams and not (_handles or _captures):
         with contextlib.suppress(OSError, RuntimeError):  # no descriptor or thread is available
             _captures.append(Capture(_deliver_captured, _close_stale_files))
-            atexit.register(close)
     for capture in _captures:
         capture.pipes.send_last_words_to(served().process)
         _borrow_ahead(served().process, _streams[1], _streams[2])
@@ -258,27 +256,14 @@ def flush() -> None:
             stream.flush()
         except Exception:  # a task has closed or detached it
             continue
-    if _captures and (_bypassed or _captures[0].lifeline):
-        _warn_of_stray_output(_captures[0])
-
-
-def _warn_of_stray_output(capture: Capture) -> None:
-    try:
-        if _bypassed:
+    if _bypassed:
+        with contextlib.suppress(MemoryError):
             warn(
                 "a task has redirected descriptor 1 or 2, but print() still writes to the "
                 "submitter; also use contextlib.redirect_stdout or redirect_stderr",
                 once=("redirected", served().process),
             )
             _bypassed.clear()
-        if capture.finds_filter():
-            warn(
-                "a subprocess with stdin=PIPE outlives its task; if it also outlives its worker, "
-                "its later standard output is lost; pass it a file or DEVNULL as stdout",
-                once=("filter", served().process),
-            )
-    except MemoryError:
-        pass
 
 
 def close() -> None:

@@ -13,15 +13,15 @@ import os
 import signal
 
 from dsm_native._base.threads import unpatched
+from dsm_native._lifetime import limits
 from dsm_native._native.forks import call_in_child
 from dsm_native.nodes.capture import is_captured
 from dsm_native.nodes.launch import interpreter
 from dsm_native.nodes.strays import kill_strays, release_strays, tag_descendants
 from dsm_native.shipping.script import served
 
-GRACE_S, STALL_S = 0.5, 30.0  # see grace.py
-
 _ends: list[int] = []
+_granted: list[bool] = []  # not empty once grace.py runs
 
 
 def bind_subprocesses() -> None:
@@ -51,7 +51,7 @@ def grant_grace_period() -> None:
     Subprocesses such as compressors and the resource tracker finish their work when their input
     ends. grace.py holds the pipe meanwhile. It reads from another one, which this exit closes.
     """
-    if not _ends:
+    if not _ends or _granted:
         return
     strays = release_strays()
     for pid in strays:
@@ -66,12 +66,14 @@ def grant_grace_period() -> None:
         actions += [(os.POSIX_SPAWN_DUP2, end, end) for end in _ends]
         reader = served().process if is_captured(2) else 0
         script = os.path.join(os.path.dirname(__file__), "grace.py")
-        words = [interpreter(), "-ISB", script, *map(str, (GRACE_S, STALL_S, reader, *strays))]
+        arguments = limits.SUBPROCESS_S, limits.FILTER_IDLE_S, reader, *strays
+        words = [interpreter(), "-ISB", script, *map(str, arguments)]
         try:
             unpatched("os", "posix_spawn")(words[0], words, os.environ, file_actions=actions)
         except OSError:  # cancel the kill, which would cut their output short
             for end in _ends:
                 fcntl.fcntl(end, fcntl.F_SETFL, 0)
+        _granted.append(True)
 
 
 def _close_in_child() -> None:

@@ -8,6 +8,7 @@ calls these methods, so Ctrl-C does not interrupt them.
 from __future__ import annotations
 
 from dsm_native._base.validation import START_TIMEOUT_S
+from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import report_exit, report_kill
@@ -19,7 +20,7 @@ from dsm_native.nodes.restart import find_ready_pids
 from dsm_native.nodes.status import NodeStatus
 from dsm_native.nodes.stopping import may_start
 from dsm_native.nodes.task_errors import NOT_REPLACED, Ended
-from dsm_native.nodes.workers import END_TIMEOUT_S, Worker
+from dsm_native.nodes.workers import Worker
 
 
 class Supervisor(NodeStatus):
@@ -47,7 +48,7 @@ class Supervisor(NodeStatus):
 
     def end_all(self, wait: bool) -> None:
         """Wait for the node processes to exit, or leave them running."""
-        deadline = time.monotonic() + END_TIMEOUT_S
+        deadline = time.monotonic() + limits.KILL_S
         for worker in self.workers:
             if wait:
                 worker.end(deadline)

@@ -16,16 +16,14 @@ import subprocess
 import threading
 
 from dsm_native._base.threads import importing
-from dsm_native._base.validation import CACHES_TIMEOUT_S, FILES_TIMEOUT_S, START_TIMEOUT_S
+from dsm_native._base.validation import START_TIMEOUT_S
+from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.nodes.launch import command, load_subprocess, start_process
 from dsm_native.nodes.lifetimes import TEMPLATE, environment_of
 from dsm_native.nodes.restart import Restarts, describe_exit
 from dsm_native.nodes.strays import kill_strays
-
-END_TIMEOUT_S = 5.0
-REMOVAL_TIMEOUT_S = CACHES_TIMEOUT_S + FILES_TIMEOUT_S + END_TIMEOUT_S
 
 
 class Worker:
@@ -117,7 +115,7 @@ class Worker:
 
     def dismissed_for_long(self) -> bool:
         """Kill a dismissed process that has not exited in time, and return whether it was."""
-        if not self.dismissed_at or time.monotonic() - self.dismissed_at < REMOVAL_TIMEOUT_S:
+        if not self.dismissed_at or time.monotonic() - self.dismissed_at < limits.REMOVAL_S:
             return False
         self._kill_overdue()
         return True

@@ -157,8 +157,6 @@ def _prepare(
     files: open_files.Positions,
 ) -> Run:
     from dsm_native import node
-    from dsm_native._native.tasks.worker_endpoint import flush_c_output
-    from dsm_native.nodes.open_files import close_own_files
 
     owner = os.getppid()
     upstream.reset_exit_handlers()
@@ -185,12 +183,7 @@ def _prepare(
         script.adopt(sys.modules["__main__"])
         script_globals.serve(snapshot)
         workers.inherit(owner, initializer)
-        try:
-            node.main([*arguments, str(descriptor)])
-        finally:
-            upstream.run_exit_handlers()
-            close_own_files()
-            flush_c_output()
+        node.main([*arguments, str(descriptor)])
 
     return run
 

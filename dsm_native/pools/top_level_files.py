@@ -1,7 +1,7 @@
 """The files that a worker has opened by running the script's top level.
 
 The parent and the other workers have run the same code, so an unflushed header is usually a
-duplicate. `complete_files` therefore skips such a file unless it was written again, and skips any
+duplicate. The exit therefore skips such a file unless it was written again, and skips any
 file in which it would overwrite the parent's data. Both cases get a warning. The interpreter still
 closes the files that it frees: those of imported modules, and all in a worker that ran no task.
 """

@@ -21,6 +21,7 @@ from dsm_native.shipping import libraries, script, script_globals
 from dsm_native.shipping.top_level import GuardedScript
 
 _started = False
+_arguments: list[object] = []  # of the initializer; their finalizers belong to the pool's owner
 # In a forked worker: the pid of the pool's owner, and the initializer with its arguments.
 _inherited: tuple[int, Callable[[], object] | None] | None = None
 
@@ -102,7 +103,8 @@ class Preparation:
                 with script_globals.initializing(initializer), exempting_segments():
                     initializer()
         elif self.function is not None:
-            by_name = script.top_level is not None
+            if by_name := script.top_level is not None:
+                _arguments.append(arguments)
             tracking = script_globals.initializing() if by_name else contextlib.nullcontext()
             with tracking, exempting_segments():
                 self.function(*arguments)

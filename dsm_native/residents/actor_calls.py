@@ -22,6 +22,7 @@ from typing import Any, NoReturn, TypeVar
 
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
+from dsm_native._base.ending import ACTORS, is_asked
 from dsm_native._base.per_process import PerHandle, PerProcess
 from dsm_native._base.threads import Thread, green
 from dsm_native._native import steady_time as time
@@ -274,7 +275,7 @@ class Link:
 
     def _find_error(self, record: Resident | None) -> DSMError | None:
         """Return the reason that the actor will run no more calls, if there is one."""
-        if record is None or record.id != self.id:
+        if record is None or record.id != self.id or is_asked(self._handle, ACTORS):
             return ClosedError(
                 f"cannot call the actor of {self.title}: it was stopped, or its creator has "
                 "exited; create it again with Cluster.actor"

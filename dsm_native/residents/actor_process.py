@@ -9,11 +9,8 @@ so that the unit's clients can finish their requests.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
-import gc
 import itertools
-import logging
 import math
 import os
 import pickle
@@ -22,20 +19,17 @@ from collections.abc import Callable
 from types import CoroutineType
 from typing import Any
 
-from dsm_native._base import unit
+from dsm_native._base import ending, unit
 from dsm_native._base.background import run_step
 from dsm_native._base.deadline import SLICE_S
-from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, control_of
-from dsm_native._base.startup import exit_handlers
-from dsm_native._base.threads import Thread, guarded
+from dsm_native._base.threads import Thread
+from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
-from dsm_native._native import upstream
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks import sigterm
 from dsm_native._native.values.pickles import get_pid
 from dsm_native._native.waiting import process_self
-from dsm_native.attached import closing_last
 from dsm_native.exceptions import (
     ClosedError,
     CorruptError,
@@ -43,13 +37,12 @@ from dsm_native.exceptions import (
     LockTimeoutError,
     QueueEmptyError,
 )
-from dsm_native.nodes import output, subprocesses
+from dsm_native.nodes import output
 from dsm_native.nodes.preparation import take_over
 from dsm_native.nodes.stopping import drop_root, may_start
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import (
     actor_code,
-    actor_files,
     actor_records,
     actor_updates,
     exits,
@@ -63,17 +56,18 @@ from dsm_native.residents.shared_parts import SharedParts
 from dsm_native.residents.storage import discard, use_headroom
 from dsm_native.shipping import definitions
 from dsm_native.sync.queues import Queue
-from dsm_native.tasks.nesting import end_at_once
 from dsm_native.tasks.outcomes import failure
 
 WATCH_INTERVAL_S = 0.1
 UPKEEP_ROUNDS = 5  # of the watching thread, between two rounds of upkeep
 NEXT_CALL_S = 0.5  # in a stop, for a request to send its next call
-LAST_CALL_S = 5.0  # after the unit's last client; the guard waits longer before it saves
 
 
 class ActorProcess:
     """Serves one actor until it is stopped."""
+
+    announce_exit = staticmethod(exits.announce_exit)
+    describe_kill = staticmethod(exits.describe_kill)
 
     def __init__(self, handle: Handle, key: str, actor_id: str) -> None:
         self._handle, self._key, self._id = handle, key, actor_id
@@ -84,25 +78,28 @@ class ActorProcess:
         self._parts = SharedParts(handle)
         self._is_cleanup_due = True  # the watching thread asks the main thread for it
         self._instance: Any = None
-        self._spared: list[Any] = []  # never freed, because the watching thread refers to it
         self._loop: Any = None  # runs the methods that are coroutine functions
         self._is_stopped = False
-        self._is_busy = True  # false in the steps of an exit that get `exits.EXIT_S`
         self._exit_at = math.inf  # set when a stopping unit has no client left
         self._module_names: set[str] = set()
         self._modules: actor_code.Modules = {}
 
-    def run(self, launch_key: str, close_clusters: Callable[[], None]) -> None:
-        """Construct the object and serve its calls, unless the record has another launch by now."""
-        if not registry.claim(self._handle, self._key, launch_key):
-            return
-        self._launch_key = launch_key
-        Thread(self._watch, name="dsm actor watch").start()
-        try:
+    def run(self, launch_key: str, limit_exit: Callable[[], None]) -> None:
+        """Construct the object and serve its calls, unless the record has another launch by now.
+
+        Args:
+            limit_exit: Runs in another thread once the process has to exit.
+        """
+        if registry.claim(self._handle, self._key, launch_key):
+            self._launch_key = launch_key
+            ending.set_holding(self._handle, ending.ACTORS, True)
+            Thread(self._watch, (limit_exit,), name="dsm actor watch").start()
             with contextlib.suppress(ClosedError):
                 self._serve_calls()
-        finally:
-            self._exit(close_clusters)
+
+    def drop_object(self) -> None:
+        """Release this process's reference to the actor's object."""
+        self._instance = None
 
     def _serve_calls(self) -> None:
         if not self._construct():
@@ -122,34 +119,6 @@ class ActorProcess:
                 continue
             self._serve(*messages.split(item))
             del item
-
-    def _exit(self, close_clusters: Callable[[], None]) -> None:
-        """Take the first steps of the interpreter's exit, and then complete the open files."""
-        if get_pid() != self._pid:  # a child that the constructor has forked
-            return
-        self._is_busy = False
-        exits.announce(exits.EXITING)
-        gc.disable()  # a collection could close a descriptor before its buffer
-        cls = type(self._instance)
-        if not self._handle.closed:  # see actor_files.py
-            self._instance = None
-        subprocesses.grant_grace_period()
-        if upstream.can_reset_exit_handlers():
-            self._is_busy = True  # until the threads are joined
-            atexit.register(setattr, self, "_is_busy", False)
-            exit_handlers.remove(close_clusters)  # a finalizer in a cycle may need the cluster
-            closing_last.add(self._pid)
-            upstream.run_exit_handlers()
-            logging.getLogger("dsm_native").propagate = False  # the log files are closed
-            if self._instance is None:
-                actor_files.collect_cycles()
-            guarded(close_clusters, what="an exit handler")
-            if self._instance is not None:
-                self._spared = actor_files.list_spared(self._instance)
-                self._instance = None
-            if actor_files.complete_files(cls, self._spared):
-                exits.announce(exits.FINISHED)
-        gc.enable()
 
     def _take_call(self, spinner: messages.Spinner) -> Any:
         """Return the next call with SIGTERM postponed, or raise QueueEmptyError."""
@@ -171,7 +140,7 @@ class ActorProcess:
         if self._exit_at == math.inf:
             pids = unit.list_attached(self._handle.descriptor)
             if all(unit.is_worker(pid, self._handle.name) for pid in pids):
-                self._exit_at = time.monotonic() + LAST_CALL_S
+                self._exit_at = time.monotonic() + limits.LAST_CALL_S
         elif time.monotonic() > self._exit_at:
             sigterm.terminate()
 
@@ -282,8 +251,12 @@ class ActorProcess:
     def _stop_if_unwanted(self) -> None:
         self._is_stopped = not self._is_wanted()
 
-    def _watch(self) -> None:
+    def _watch(self, limit_exit: Callable[[], None]) -> None:
         for rounds in itertools.count(1):
+            if ending.is_asked(self._handle, ending.ACTORS):
+                self._is_stopped = True
+                ending.await_stop(self._handle, ending.ACTORS)
+                break
             run_step(self._handle, "check the record of an actor", self._stop_if_unwanted)
             if self._is_stopped:
                 break
@@ -295,27 +268,7 @@ class ActorProcess:
                 run_step(self._handle, "forget the dead callers", self._forget_dead_callers)
                 upkeep.run(self._handle)
             time.sleep(WATCH_INTERVAL_S)
-        self._limit_exit()
-
-    def _limit_exit(self) -> None:
-        """Kill this process when its time is up, shortly after a waiting client would."""
-        began = idle_at = now = time.monotonic()
-        while now < min(began + exits.EXIT_S, idle_at + exits.BUSY_S) + WATCH_INTERVAL_S:
-            time.sleep(exits.POLL_S)
-            now = time.monotonic()
-            idle_at = idle_at if self._is_busy else now
-        with contextlib.suppress(RuntimeError):  # no thread can start
-            reporter = Thread(self._report_kill)  # the call may hold the lock of a log or stream
-            reporter.start()
-            reporter.join(exits.BUSY_S)
-        output.close()
-        end_at_once()
-
-    def _report_kill(self) -> None:
-        if text := exits.describe_kill(self._pid, is_exiting=not self._is_busy):
-            warn("%s", text)
-        with contextlib.suppress(Exception):
-            sys.stdout.flush()
+        limit_exit()
 
     def _forget_dead_callers(self) -> None:
         for caller in list(self._replies):

@@ -12,6 +12,7 @@ from _io import open  # noqa: A004 - tests replace the built-in name
 
 from dsm_native._base.log import warn
 from dsm_native._base.threads import importing, sleep
+from dsm_native._lifetime import limits
 from dsm_native._lifetime.proc import Stat
 from dsm_native._native import steady_time as time
 from dsm_native._native.waiting import process_alive
@@ -19,18 +20,15 @@ from dsm_native.nodes.status import Process
 from dsm_native.nodes.strays import kill_strays
 from dsm_native.residents import registry
 
-BUSY_S = 0.5  # for a running call or thread
-EXIT_S = 4.0  # for finalizers, exit handlers and open files, as in a node
 POLL_S = 0.005
 _KILL_S = 5.0  # for the kernel to end a killed process
 EXITING = "dsm actor exit"
-FINISHED = "dsm actor done"  # it only frees its memory, which a kill does faster
 
 
-def announce(state: str) -> None:
-    """Show other processes that this actor is EXITING or has FINISHED."""
+def announce_exit() -> None:
+    """Show other processes that this actor has left its last call."""
     with contextlib.suppress(OSError), open("/proc/self/comm", "w") as name:
-        name.write(state)
+        name.write(EXITING)
 
 
 def _read_state(pid: int) -> str:
@@ -55,7 +53,7 @@ def describe_kill(pid: int, is_exiting: bool) -> str:
 
 def _kill(process: Process, state: str) -> str:
     try:
-        return "" if state == FINISHED else describe_kill(process[0], state == EXITING)
+        return describe_kill(process[0], state == EXITING)
     except ImportError:  # the interpreter is exiting
         return ""
     finally:
@@ -65,15 +63,15 @@ def _kill(process: Process, state: str) -> str:
 def await_exit(processes: list[Process], busy_s: float | None = None) -> None:
     """Wait for residents that are no longer wanted. `busy_s` replaces BUSY_S."""
     began, warnings = time.monotonic(), dict[Process, str]()
-    limits = dict.fromkeys(processes, busy_s or BUSY_S)
+    allowed = dict.fromkeys(processes, busy_s or limits.BUSY_S)
     while alive := [one for one in processes if one[0] != os.getpid() and process_alive(*one)]:
         waited = time.monotonic() - began
         for process in alive:
             if (state := _read_state(process[0])) == EXITING:
-                limits[process] = min(waited + BUSY_S, EXIT_S)
-            if waited > limits[process] and process not in warnings:
+                allowed[process] = min(waited + limits.BUSY_S, limits.EXIT_S)
+            if waited > allowed[process] and process not in warnings:
                 warnings[process] = _kill(process, state)
-        if waited > EXIT_S + _KILL_S:
+        if waited > limits.EXIT_S + _KILL_S:
             break
         sleep(POLL_S)
     if processes:

@@ -25,6 +25,7 @@ from dsm_native.shipping import script
 
 ORIGIN = "__dsm_origin__"  # in copied globals: the id of the original globals
 SENT = "__dsm_sent__"  # in shared globals: the values last received, even if since rebound
+GIVEN = "__dsm_given__"  # in a task's other copied globals: the ids of the received values
 
 Globals = dict[str, Any]
 
@@ -259,6 +260,8 @@ def restore_before_calls(restore: Callable[[], None]) -> None:
 def take_globals(namespace: Globals, values: Globals) -> Globals:
     """Merge a function's values into its globals if they are shared. Return the unmerged values."""
     if _state.loading is None or SENT not in namespace:
+        if _state.loading is not None and ORIGIN in namespace:
+            namespace.setdefault(GIVEN, {}).update({name: id(values[name]) for name in values})
         return values
     _state.loading.update(namespace, values)
     _state.restorers.append(partial(_state.loading.update, namespace, values))

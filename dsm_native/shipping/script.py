@@ -21,6 +21,7 @@ _served: Script | None = None
 # On a pool's worker that is a fork or has run the script: the script's globals, a test for the
 # definitions that the parent has too, and the factory of the pickler extension for results.
 top_level: dict[str, Any] | None = None
+given: dict[str, int] = {}  # the ids of the values in `top_level` that the worker has not set
 is_inherited: Callable[[Any], bool] = lambda _definition: False  # noqa: E731
 result_extension: Callable[[], Any] | None = None
 
@@ -56,6 +57,11 @@ def adopt(module: ModuleType) -> None:
     global top_level
     top_level = vars(module)
     sys.modules.update(__main__=module, __mp_main__=module)
+
+
+def record_given() -> None:
+    """Note that the worker has set none of the current globals of the adopted script."""
+    given.update({name: id(value) for name, value in (top_level or {}).copy().items()})
 
 
 def resolve_missing_names(find: Callable[[str], Any]) -> None:

@@ -436,7 +436,7 @@ def _apply(bindings: list[_Binding]) -> None:
                 if _known.restores_originals:
                     _originals.setdefault(key, own)
                 if owner is None:
-                    _script_namespace()[name] = value
+                    _script_namespace()[name], script.given[name] = value, id(value)
                 else:
                     setattr(owner, name, value)
             _versions[key] = digest, changes
@@ -467,6 +467,7 @@ def serve(known: Known) -> None:
     global _known
     _known, script.result_extension = known, partial(ByName, known)
     script.is_inherited = known.has
+    script.record_given()
 
 
 @contextlib.contextmanager

@@ -32,6 +32,7 @@ from typing import Any, NoReturn
 
 from dsm_native._base.sockets import open_pair
 from dsm_native._base.threads import Thread
+from dsm_native._lifetime import limits
 from dsm_native._native import steady_time as time
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.tasks.mailbox import LOST, PICKLE
@@ -47,7 +48,6 @@ from dsm_native.tasks.nesting import ORPHAN_GRACE_S, Run, Subtasks
 
 POLL_S = 0.02  # between checks of the attempt
 IDLE_S = 5.0  # until an unused deputy exits
-EXIT_S = 4.0  # for its exit handlers
 _MESSAGE_BYTES = 5 << 15  # a task has four records
 _DONE, _LEAVING = "done", "leaving"
 
@@ -128,7 +128,7 @@ class Deputy:
     def end(self) -> str:
         """Ask the process to exit, and describe the exit."""
         self.link.send(None)
-        deadline = time.monotonic() + EXIT_S
+        deadline = time.monotonic() + limits.EXIT_S
         while not self.has_exited() and time.monotonic() < deadline:
             time.sleep(POLL_S / 10)
         self.warn_if_running()
@@ -268,7 +268,7 @@ class Deputies:
 
     def close(self) -> None:
         """Let the idle deputies exit in order, before the node does."""
-        deadline = time.monotonic() + EXIT_S
+        deadline = time.monotonic() + limits.EXIT_S
         while self._finishing and time.monotonic() < deadline:
             time.sleep(POLL_S / 10)
         for deputy in self._finishing.copy():
@@ -305,7 +305,7 @@ class Deputies:
                     is_doomed = is_doomed or not endpoint.has_sender(origin)
             except ClosedError:  # the program may close the cluster as soon as it has the reply
                 if deputy in self._finishing:
-                    if deputy.link.has_input(EXIT_S):
+                    if deputy.link.has_input(limits.EXIT_S):
                         continue
                     deputy.warn_if_running()
                 raise

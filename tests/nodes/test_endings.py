@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import datetime
 import os
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pytest
+from node_limits import set_limits
 from processes import (
     TIMEOUT_S,
     await_collection,
@@ -241,7 +241,7 @@ with dsm.Cluster({SMALL}, name={name!r}) as cluster:
 
 def outlive_the_cluster():
     """A task that keeps its node's process and threads alive after the cluster has stopped."""
-    sys.modules["__main__"].GRACE_S = TIMEOUT_S
+    set_limits(BUSY_S=TIMEOUT_S)
     dsm.current().counter("waiting").add(1)
     time.sleep(TIMEOUT_S)
 

@@ -45,15 +45,6 @@ dsm.open({name!r}, nodes=1).submit(task).result()
     assert ended.stderr.count(b"redirect_stdout") == 1
 
 
-def test_compressor_on_the_standard_output_is_reported(name):
-    ended = run(f"""
-def start():
-    os.compressor = subprocess.Popen(["gzip"], stdin=subprocess.PIPE)
-dsm.open({name!r}, nodes=1).submit(start).result()
-""")
-    assert ended.stderr.count(b"outlives its task") == 1
-
-
 def test_buffered_c_output_of_a_forked_pool_arrives_once():
     ended = run("""
 def write(text):

@@ -9,11 +9,12 @@ import subprocess
 import sys
 
 import pytest
+from node_limits import set_limits
 from processes import TIMEOUT_S, await_exit, eventually, run
 
 import dsm_native as dsm
 from dsm_native._native.cluster.members import decide_restart
-from dsm_native.nodes import strays, subprocesses
+from dsm_native.nodes import grace, strays
 
 
 def test_only_consecutive_failed_starts_cause_pauses_and_giving_up():
@@ -70,7 +71,7 @@ def test_node_exits_quietly_if_the_cluster_stops_during_its_start(name, step):
 @pytest.mark.parametrize("group", [None, 0])
 def test_subprocess_finishes_its_input_after_an_orderly_exit(name, tmp_path, group):
     def start_writer():
-        subprocesses.GRACE_S = 5  # for an overloaded machine
+        set_limits(SUBPROCESS_S=5)  # for an overloaded machine
         words = ["sh", "-c", f"cat; sleep 0.2; touch {tmp_path}/complete"]
         sys.writer = subprocess.Popen(words, stdin=subprocess.PIPE, process_group=group)
         return sys.writer.pid
@@ -84,6 +85,7 @@ def test_subprocess_finishes_its_input_after_an_orderly_exit(name, tmp_path, gro
 LEAVES_FILES_OPEN = """
 import atexit, gzip, subprocess, sys, time, dsm_native as dsm
 from dsm_native.tasks import deputies
+from node_limits import relax_limits
 def start(folder):
     global PIPED, PACKED
     PIPED = subprocess.Popen("cat", stdin=subprocess.PIPE, text=True)
@@ -96,20 +98,17 @@ def write(row):
     PIPED.stdin.write(row)
     PACKED.write(row)
 def work(cluster, folder):
-    deputies.EXIT_S = 50  # for an overloaded machine
+    relax_limits()
     sys.pool = cluster.executor(initializer=start, initargs=(folder,), task_timeout=1000)
     sys.pool.submit(write, "first ").result()
+relax_limits()
 with dsm.Cluster(1) as cluster:
-    if sys.argv[2] == "node":
-        work(cluster, sys.argv[1])
-    else:
-        cluster.submit(work, cluster, sys.argv[1]).result()
+    cluster.submit(work, cluster, sys.argv[1]).result()
 """
 
 
-@pytest.mark.parametrize("runner", ["node", "deputy"])
-def test_buffered_files_of_an_initializer_are_complete_after_the_exit(tmp_path, runner):
-    assert run(LEAVES_FILES_OPEN, str(tmp_path), runner).stdout == "first last"
+def test_deputy_that_has_just_replied_completes_its_files(tmp_path):
+    assert run(LEAVES_FILES_OPEN, str(tmp_path)).stdout == "first last"
     assert gzip.decompress((tmp_path / "rows.gz").read_bytes()) == b"first last"
 
 
@@ -144,7 +143,7 @@ def test_archives_in_globals_are_complete_after_their_finalizers(tmp_path, endin
 
 FINALIZER_IN_A_LIST = """
 import contextlib, gzip, os, sys, threading, time, dsm_native as dsm
-from node_limits import shorten_limits
+from node_limits import set_limits
 from processes import eventually
 class Writer:
     def __init__(self):
@@ -155,7 +154,7 @@ class Writer:
             if self.kind == "hangs":
                 threading.Event().wait()
             if self.kind == "outlasts the cluster":
-                threading.main_thread().join()
+                eventually(lambda: dsm.current().closed, "the cluster stops")
                 time.sleep(0.3)  # enough for a process that does not wait to exit
             file.write("row")
 def start():
@@ -163,7 +162,7 @@ def start():
     PLAIN, WRITERS = open(f"{sys.argv[1]}.txt", "w"), [Writer()]
     PLAIN.write("row")
     if sys.argv[2] == "hangs":
-        shorten_limits(FILES_TIMEOUT_S=3)
+        set_limits(REMOVED_EXIT_S=3)
 with dsm.Cluster(2, replication_factor=1, detection="relaxed") as cluster:
     pool = cluster.executor(initializer=start)
     pool.at(node=1).submit(int).result()
@@ -186,14 +185,13 @@ def test_a_removed_node_warns_if_it_cannot_complete_its_files(tmp_path):
 
 SLOW_EXIT = """
 import atexit, ctypes, gzip, os, resource, sys, threading, time, dsm_native as dsm
-from dsm_native.nodes import supervisor
-from node_limits import shorten_limits
+from node_limits import set_limits
 def start(path, delay):
     global PACKED
     if os.path.exists(path):  # this is the replacement
         return
     if delay in ("handler", "thread"):
-        shorten_limits(EXIT_S=0.5)
+        set_limits(EXIT_S=0.5)
     PACKED = gzip.open(path, "wt")
     PACKED.write("row")
     if delay == "no space":
@@ -214,8 +212,8 @@ with dsm.Cluster(1, detection=sys.argv[3]) as cluster:
     pool = cluster.executor(initializer=start, initargs=sys.argv[1:3], max_tasks_per_child=limit)
     pool.submit(int).result()
     pool.submit(int).result()
-    if sys.argv[2] == "held GIL":  # only the owner can end this node
-        supervisor.END_TIMEOUT_S = 2
+    if sys.argv[2] in ("handler", "held GIL"):
+        set_limits(EXIT_S=0.5, KILL_S=2 if sys.argv[2] == "held GIL" else 45)
 """
 
 
@@ -225,10 +223,15 @@ def test_failure_detector_spares_a_node_that_is_exiting(tmp_path, ending):
     assert gzip.decompress((tmp_path / "rows").read_bytes()) == b"row"
 
 
-@pytest.mark.parametrize("delay", ["handler", "thread", "daemon", "held GIL", "no space"])
+@pytest.mark.parametrize("delay", ["handler", "thread", "held GIL", "no space"])
 def test_warning_names_the_files_that_a_node_cannot_complete(tmp_path, delay):
     path = str(tmp_path / "rows")
     assert f"may be incomplete ({path!r})" in run(SLOW_EXIT, path, delay, "relaxed").stderr
+
+
+def test_archive_is_complete_although_a_daemon_thread_uses_its_globals(tmp_path):
+    assert run(SLOW_EXIT, str(tmp_path / "rows"), "daemon", "relaxed").stderr == ""
+    assert gzip.decompress((tmp_path / "rows").read_bytes()) == b"row"
 
 
 def test_node_that_does_not_exit_is_replaced_with_a_warning(tmp_path):
@@ -259,34 +262,28 @@ def test_worker_of_a_pool_completes_its_archives(tmp_path):
 
 
 HANDLER_HOLDS_ARCHIVE = """
-import atexit, gzip, sys, threading, dsm_native as dsm
-def write(path, hangs=False):
+import atexit, gzip, sys, threading, types, dsm_native as dsm
+def write(path):
     file = gzip.open(path, "wt")
     file.write("row")
     atexit.register(file.close)
-    if hangs:
-        atexit.register(threading.Event().wait)
+    atexit.register(threading.Event().wait)
 def delegate(path):
     from dsm_native.tasks import deputies
-    deputies.EXIT_S = 0.5  # well before the node's own limit, even on an overloaded machine
-    dsm.current().executor(task_timeout=1000).at(node=1).submit(write, path, True).result()
+    # Well before the node's own limit, even on an overloaded machine.
+    deputies.limits = types.SimpleNamespace(EXIT_S=0.5)
+    dsm.current().executor(task_timeout=1000).at(node=1).submit(write, path).result()
 with dsm.Cluster(2, replication_factor=1) as cluster:
-    cluster.submit(globals()[sys.argv[2]], sys.argv[1], node=1).result()
-    if sys.argv[3] == "removal":
+    cluster.submit(delegate, sys.argv[1], node=1).result()
+    if sys.argv[2] == "removal":
         cluster.remove_node(1)
 """
-
-
-def test_a_removed_node_closes_and_names_the_archives_of_exit_handlers(tmp_path):
-    path = tmp_path / "rows"
-    assert str(path) in run(HANDLER_HOLDS_ARCHIVE, str(path), "write", "removal").stderr
-    assert gzip.decompress(path.read_bytes()) == b"row"
 
 
 @pytest.mark.parametrize("ending", ["close", "removal"])
 def test_warning_names_the_files_of_a_deputy_that_does_not_exit(tmp_path, ending):
     path = str(tmp_path / "rows")
-    assert run(HANDLER_HOLDS_ARCHIVE, path, "delegate", ending).stderr.count(path) == 1
+    assert run(HANDLER_HOLDS_ARCHIVE, path, ending).stderr.count(path) == 1
 
 
 def test_child_that_a_stray_forks_during_its_release_is_released_too(monkeypatch):
@@ -299,16 +296,42 @@ def test_child_that_a_stray_forks_during_its_release_is_released_too(monkeypatch
         assert strays.release_strays() == released == [10, 11]
 
 
-def test_stalled_filter_is_killed_with_a_warning(capfd):
-    def start_filter():
-        subprocesses.STALL_S = 0.1
-        sys.filter = subprocess.Popen(["sleep", "1000"], stdin=subprocess.PIPE)
-        return sys.filter.pid
+SERVERS = {
+    "idle": "exec sleep 1000",
+    "wakes up": "while :; do echo tick >/dev/null; sleep 0.1; done",
+    "reads on": "while :; do read line; done",
+}
+STARTS_FILTER = """
+import subprocess, sys, dsm_native as dsm
+from node_limits import set_limits
+def start():
+    set_limits(FILTER_IDLE_S=float(sys.argv[2]))
+    streams = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL} if sys.argv[3:] else {}
+    sys.filter = subprocess.Popen(sys.argv[1], shell=True, stdin=subprocess.PIPE, **streams)
+    return sys.filter.pid
+with dsm.Cluster(1) as cluster:
+    print(cluster.submit(start).result())
+"""
 
-    with dsm.Cluster(1) as cluster:
-        pid = cluster.submit(start_filter).result(TIMEOUT_S)
-    await_exit(pid)
-    assert f"killing subprocess {pid} (sleep 1000)" in capfd.readouterr().err
+
+@pytest.mark.parametrize("server", SERVERS)
+def test_filter_that_ignores_the_end_of_its_input_is_killed_with_a_warning(server):
+    ended = run(STARTS_FILTER, SERVERS[server], "0.3")
+    await_exit(pid := int(ended.stdout))
+    assert f"killing subprocess {pid} (" in ended.stderr
+
+
+def test_wait_for_a_filter_does_not_hold_the_output_open():
+    pid = int(run(STARTS_FILTER, SERVERS["idle"], "1000", "no streams").stdout)
+    os.kill(pid, signal.SIGKILL)  # this raises if it has not outlived the output
+
+
+def test_only_computing_or_writing_counts_as_the_work_of_a_filter():
+    # Whether it is runnable, CPU ticks, bytes read, bytes written and reads, within a second.
+    working = [1, 0, 0, 0, 0], [0, 90, 0, 0, 0], [0, 0, 0, 4096, 0], [1, 90, 9000, 0, 9000]
+    idle = [0, 0, 0, 0, 0], [0, 1, 5000, 80, 9], [1, 90, 0, 0, 9000]
+    found = [grace._is_working([0] * 5, counts, 1.0) for counts in working + idle]
+    assert found == [True] * len(working) + [False] * len(idle)
 
 
 def test_stopping_a_busy_actor_kills_its_stray(name):

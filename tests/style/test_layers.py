@@ -61,8 +61,8 @@ PYTHON_ORDER = [
     "_checkout", "_typing", "_lifetime", "exceptions", "_native", "_base", "testing", "attached",
     "regions", "arrays", "_frozen",
     "sync", "checkpoints", "health", "shipping", "nodes", "tasks", "residents",
-    "stores", "cache", "etcd", "prometheus", "dashboard", "cluster", "node", "resident_main",
-    "_guard_actions", "pools", "managed", "mp", "scale",
+    "stores", "cache", "etcd", "prometheus", "dashboard", "cluster", "_worker", "node",
+    "resident_main", "_guard_actions", "pools", "managed", "mp", "scale",
     "joblib_backend", "multiprocessing", "django", "cachelib", "flask", "dogpile", "limits",
     "channels", "socketio", "torch", "chaos", "cli", "__main__", "__init__",
 ]  # fmt: skip

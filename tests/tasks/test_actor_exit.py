@@ -1,4 +1,4 @@
-"""An ending actor completes the files that it has left open, or a warning names them."""
+"""An ending actor finalizes its object and completes its files, or a warning names them."""
 
 import pytest
 from processes import run
@@ -6,10 +6,10 @@ from processes import run
 PROGRAM = """
 import atexit, gzip, logging.handlers, os, re, sys, threading, time, zipfile
 import dsm_native as dsm
-from dsm_native.residents import exits
+from dsm_native._lifetime import limits
 
 def set_limits():
-    exits.BUSY_S, exits.EXIT_S = {limits}
+    limits.BUSY_S, limits.EXIT_S = {limits}
 
 class Footer:
     def __init__(self, file):
@@ -73,9 +73,10 @@ def test_idle_actor_has_more_time_than_a_busy_one(run_writer):
     assert run_writer(start, limits=(2, 30)) == ("row", "")
 
 
-def test_stop_actor_runs_a_finalizer_in_a_cycle_before_its_file_closes(run_writer):
+@pytest.mark.parametrize("ending", ["owner", "stop_actor"])
+def test_finalizer_in_a_cycle_runs_before_its_file_closes(run_writer, ending):
     start = f"{GZIP}; self.footer, self.cycle = Footer(self.file), self"
-    assert run_writer(start, **ENDINGS["stop_actor"]) == ("rowend", "")
+    assert run_writer(start, **ENDINGS[ending]) == ("rowend", "")
 
 
 @pytest.mark.parametrize(
@@ -88,15 +89,9 @@ def test_stop_actor_runs_a_finalizer_in_a_cycle_before_its_file_closes(run_write
 def test_archive_stays_open_for_the_finalizer_of_a_module(run_writer, tmp_path, source):
     (tmp_path / "report.py").write_text(source)
     # The second reference keeps the file out of the collection that finalizes the module.
-    assert run_writer(f"{GZIP}; import report; report.file = exits.file = self.file")[0] == "rowend"
-
-
-def test_finalizer_that_does_not_run_gets_a_warning(run_writer):
-    start = "self.parts = [Footer(open('rows', 'w'))]; self.parts[0].file.write('row')"
-    text, log = run_writer(start, read="open('rows').read()")
-    assert text == "row"
-    assert "has not finalized its Footer" in log
-    assert "/rows')" in log
+    assert (
+        run_writer(f"{GZIP}; import report; report.file = limits.file = self.file")[0] == "rowend"
+    )
 
 
 @pytest.mark.parametrize("holder", ["Writer", "self"])
@@ -122,37 +117,30 @@ def test_actor_with_an_open_file_has_time_for_the_exit_handlers_of_c(run_writer)
     assert run_writer(start, limits=(2, 30), read="open('rows').read()") == ("row", "")
 
 
-def test_end_of_the_cluster_runs_only_the_finalizers_of_libraries(run_writer):
+def test_end_of_the_cluster_runs_the_finalizers_of_libraries_and_of_the_program(run_writer):
     start = """import shelve
         self.shelf = shelve.open('shelf', writeback=True)
         self.shelf['rows'] = []; self.shelf['rows'].append(1)
         self.footer = Footer(sys.stdout)"""
-    text, log = run_writer(start, read="__import__('shelve').open('shelf')['rows']")
-    assert text == "[1]"
-    assert "has not finalized its Footer," in log
+    assert run_writer(start, read="__import__('shelve').open('shelf')['rows']") == ("end[1]", "")
 
 
-@pytest.mark.parametrize(
-    "read", ["dsm.current().region('r').get", "lambda key: dsm.current()[key]"]
-)
-def test_installed_finalizer_that_uses_the_cluster_is_skipped(run_writer, tmp_path, read):
-    (tmp_path / "rows").write_text("saved")
-    (tmp_path / "site-packages").mkdir()
-    source = "class Saver:\n def __del__(self): open('rows', 'w').write(self.read('a'))"
-    (tmp_path / "site-packages/saving.py").write_text(source)
-    start = f"""sys.path.append('site-packages'); import saving
-        self.saver = saving.Saver(); self.saver.log = open('log', 'w'); self.saver.read = {read}"""
-    text, log = run_writer(start, read="open('rows').read()")
-    assert text == "saved"
-    assert "has not finalized its Saver" in log
+def test_thread_that_waits_for_the_stop_does_not_prevent_the_exit(run_writer):
+    start = f"""{GZIP}; self.footer, shared = Footer(self.file), dsm.current()
+        def wait():
+            while not shared.closed: time.sleep(0.01)
+        threading.Thread(target=wait).start()"""
+    assert run_writer(start, limits=(2, 30)) == ("rowend", "")
 
 
-def test_installed_finalizer_without_a_file_is_skipped(run_writer, tmp_path):
-    (tmp_path / "site-packages").mkdir()
-    (tmp_path / "site-packages/bars.py").write_text("class Bar:\n def __del__(self): print('ran')")
-    start = """sys.path.append('site-packages'); import bars
-        self.bar = bars.Bar(); self.bar.stream = sys.stderr"""
-    assert run_writer(start, read="") == ("", "")
+def test_finalizer_that_calls_an_ended_actor_gets_an_error(run_writer):
+    start = """other = dsm.current().actor(dict, name='other')
+        def call(_):
+            try:
+                while True: other.copy().result()
+            except dsm.ClosedError: print(dsm.current().closed)
+        Writer.__del__ = call"""
+    assert run_writer(start, read="") == ("False", "")
 
 
 @pytest.mark.parametrize("site", ["", "import multiprocessing.util"])
@@ -183,16 +171,6 @@ def test_many_archives_are_completed(run_writer):
     assert run_writer(start) == ("row", "")
 
 
-@pytest.mark.parametrize(
-    "call",
-    ["CDLL(None).fopen(b'rows', b'w')", "pythonapi.Py_IncRef(ctypes.py_object(open('rows', 'w')))"],
-)
-def test_stream_of_compiled_code_gets_a_warning(run_writer, call):
-    _, log = run_writer(f"import ctypes; ctypes.{call}", read="")
-    assert "native writer" in log
-    assert "/rows')" in log
-
-
 def test_database_and_unrelated_finalizers_get_no_warning(run_writer):
     start = """import asyncio, fcntl, os, sqlite3, subprocess
         fcntl.flock(os.open('lock', os.O_WRONLY | os.O_CREAT), fcntl.LOCK_EX)
@@ -201,12 +179,12 @@ def test_database_and_unrelated_finalizers_get_no_warning(run_writer):
     assert run_writer(start, read="") == ("", "")
 
 
-def test_later_output_does_not_overwrite_a_warning_in_a_file(tmp_path):
-    parts = {"cluster": "dsm.Cluster(1)", "end": "", "limits": (30, 30)}
-    parts |= {"start": "Writer.__del__ = lambda _: None", "read": "'later', file=sys.stderr"}
-    redirect = "import os; os.dup2(os.open('log', os.O_WRONLY | os.O_CREAT), 2)"
+def test_later_output_does_not_overwrite_that_of_a_finalizer_in_a_file(tmp_path):
+    parts = {"cluster": "dsm.Cluster(1)", "end": "", "limits": (30, 30), "read": "'later'"}
+    parts["start"] = "Writer.__del__ = lambda _: print('actor')"
+    redirect = "import os; os.dup2(os.open('log', os.O_WRONLY | os.O_CREAT), 1)"
     run(redirect + PROGRAM.format(**parts), cwd=tmp_path)
-    assert [line[:5] for line in (tmp_path / "log").read_text().splitlines()] == ["actor", "later"]
+    assert (tmp_path / "log").read_text().split() == ["actor", "later"]
 
 
 @pytest.mark.parametrize(

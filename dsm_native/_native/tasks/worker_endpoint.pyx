@@ -1,7 +1,7 @@
 # The node's end of all mailboxes: it claims, runs and answers tasks from any process.
 #
 # This module handles plain and pickled arguments and results. It passes large values, errors and
-# functions to dsm_native.node. Each result is published before the next task starts, so a kill
+# functions to _worker/runner.py. Each result is published before the next task starts, so a kill
 # loses at most the running task. Replies to a submitter that is stopped or busy are deferred, so
 # that it delays no other process.
 #
@@ -114,7 +114,7 @@ cdef class WorkerEndpoint(Mailbox):
     cdef readonly dict defined   # key → (codec, payload, key of the initializer or 0)
     cdef readonly dict set_up    # key of an initializer that has run → its error, or ""
     cdef readonly dict settings  # sender → (codec, payload) of its settings
-    cdef readonly object slow    # the object of dsm_native.node that handles uncommon cases
+    cdef readonly object slow    # the `TaskRunner` that handles uncommon cases
     cdef readonly object deferred_tasks   # tasks that arrived while a task was running
     cdef readonly list nested    # subtasks that have not started
     cdef readonly list deferred  # tasks that `slow.admit` has not let start, unclaimed

@@ -1,0 +1,129 @@
+"""Frees the objects that the program has created in a worker, and finds the files that remain.
+
+The interpreter would never free the script's globals, because the worker's threads refer to them.
+Those that came from the submitter or the script's top level stay, since their finalizers belong to
+that process. One walk over the heap finds the globals and the files. A fork has frozen what it has
+inherited, so the walk omits that.
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+import os
+import sys
+import threading
+import traceback
+import weakref
+from collections.abc import Callable
+from types import FunctionType, ModuleType
+from typing import Any
+
+from dsm_native._native.tasks.object_graph import select_instances
+from dsm_native.nodes import open_files
+from dsm_native.shipping import script
+from dsm_native.shipping.namespaces import GIVEN, SENT, Globals, Namespaces, globals_of
+
+
+def _find_globals(found: list[Any]) -> list[Globals]:
+    """Return the script's globals that the worker can have set, unless a thread is using them."""
+    scopes = [one.__globals__ for one in found if type(one) is FunctionType]
+    scopes += [names for one in found if type(one) is Namespaces for names in one.shared.values()]
+    own = {id(one): one for one in scopes if SENT in one or GIVEN in one}
+    if script.top_level is not None:
+        own[id(script.top_level)] = script.top_level
+    for thread, top in sys._current_frames().items():
+        for frame, _ in traceback.walk_stack(top) if thread != threading.get_ident() else ():
+            own.pop(id(frame.f_globals), None)
+    return [*own.values()]
+
+
+def _list_own_names(names: Globals) -> list[str]:
+    """Return the names that the worker has set: the script's finalizers first, then the newest."""
+
+    def lacks_finalizer(name: str) -> bool:
+        finalizer = getattr(type(names.get(name)), "__del__", None)
+        return getattr(finalizer, "__globals__", None) is not names
+
+    given = script.given if names is script.top_level else names.get(GIVEN, {})
+    given = given | {name: id(value) for name, value in names.get(SENT, {}).items()}
+    items = reversed(names.copy().items())
+    own = [name for name, value in items if name[:2] != "__" and id(value) != given.get(name)]
+    return sorted(own, key=lacks_finalizer)
+
+
+def _find_needed_names(names: Globals) -> set[str]:
+    """Return the globals that the methods of the script's classes with a finalizer may use."""
+    kinds = [one if issubclass(type(one), type) else type(one) for one in names.copy().values()]
+    bases = [base for kind in kinds if hasattr(kind, "__del__") for base in kind.__mro__]
+    waiting, needed = [one for base in bases for one in vars(base).values()], set[str]()
+    while waiting:
+        if type(one := waiting.pop()) is FunctionType and one.__globals__ is names:
+            waiting += map(names.get, globals_of(one.__code__) - needed)
+            needed |= globals_of(one.__code__)
+    return needed
+
+
+def _free_globals(scopes: list[Globals], must_collect: bool) -> None:
+    """Delete the worker's own globals. Those that a finalizer may use are last."""
+    first: list[tuple[Globals, str]] = []
+    last: list[tuple[Globals, str]] = []
+    for names in scopes:
+        own, needed = _list_own_names(names), _find_needed_names(names)
+        for name in own:
+            (last if name in needed else first).append((names, name))
+    for group in first, last:
+        for names, name in group:
+            names.pop(name, None)
+        if group or (must_collect and group is first):
+            gc.collect()
+
+
+def release_objects(spared: list[Any], is_fork: bool) -> list[Any]:
+    """Free the worker's globals and garbage. Return the files that are still open for writing.
+
+    No file is freed before the finalizers that may write to it. No collection frees one either,
+    because it could close a descriptor before its buffer.
+
+    Args:
+        spared: Receives the files that must never be freed.
+        is_fork: Whether the process has no exit handler that closes its log handlers.
+    """
+    archives = open_files.list_archive_types()
+    streams: Any = (io.IOBase.__base__, *archives)
+    handlers = (sys.modules["logging"].Handler,) if is_fork else ()
+    found = select_instances(gc.get_objects(), (FunctionType, Namespaces, *streams, *handlers))
+    files = [*filter(open_files.is_unfinished, select_instances(found, streams))]
+    logs, scopes = select_instances(found, handlers), _find_globals(found)
+    del found
+    # Freeing may use up the time. A pipe can block, so it is flushed later.
+    open_files.flush_files(one for one in files if os.path.isfile(open_files.get_descriptor(one)))
+    _free_globals(scopes, must_collect=not is_fork)
+    if logs:
+        sys.modules["logging"].shutdown([*map(weakref.ref, logs)])
+    spared += [one for one in files if type(one) not in archives and open_files.is_spared(one)]
+    references = [*map(weakref.ref, files)]
+    del files
+    return [file for one in references if (file := one()) is not None]
+
+
+class _Last:
+    def __init__(self, callback: Callable[[], None]) -> None:
+        self._callback = callback
+
+    def __del__(self) -> None:
+        self._callback()
+
+
+def call_after_modules(callback: Callable[[], None]) -> None:
+    """Call a function when the exiting interpreter has freed the globals of the program's modules.
+
+    The interpreter first collects the modules that nothing refers to. It then clears the others,
+    from the end of `sys.modules`. The callback needs Python's own modules and this package.
+    """
+    last: Any = ModuleType(f"{__name__}.last")
+    last.call = _Last(callback)
+    sys.modules[last.__name__] = vars(sys)["_dsm_last"] = last
+    needed = sys.stdlib_module_names | {"dsm_native"}
+    for name in [one for one in [*sys.modules] if str(one).partition(".")[0] not in needed]:
+        sys.modules[name] = sys.modules.pop(name)

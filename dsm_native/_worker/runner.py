@@ -1,0 +1,436 @@
+"""The part of a node or a deputy that loads functions, runs tasks and sends their replies."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import pickle
+import queue
+import sys
+import threading
+from collections import deque
+from typing import TYPE_CHECKING, Any
+
+from dsm_native._base import ending
+from dsm_native._base.log import warn
+from dsm_native._base.threads import Thread, importing
+from dsm_native._native import open_items
+from dsm_native._native import steady_time as time
+from dsm_native._native.cluster.handle import Handle
+from dsm_native._native.cluster.members import Reader, watching
+from dsm_native._native.tasks.item_pickles import ItemPickler
+from dsm_native._native.tasks.mailbox import ERROR, PICKLE, REFUSED, RESULT
+from dsm_native._native.tasks.worker_endpoint import WorkerEndpoint
+from dsm_native._worker.exit import flush_output, list_write_back_caches
+from dsm_native.attached import PRIVATE
+from dsm_native.cluster.residents import Caretaker
+from dsm_native.exceptions import ClosedError, CodeMismatchError, CorruptError, DSMError
+from dsm_native.health.failures import DEATHS, MISSED, event_of
+from dsm_native.nodes import output, releases
+from dsm_native.nodes.preparation import NodeEnvironment, take_over
+from dsm_native.shipping import script
+from dsm_native.shipping.namespaces import Namespaces
+from dsm_native.tasks import garbage, reuse
+from dsm_native.tasks.initializers import repeat_initializer
+from dsm_native.tasks.nesting import Subtasks
+from dsm_native.tasks.outcomes import failure, shorten_failure
+from dsm_native.tasks.payloads import CALLS, Payloads
+from dsm_native.tasks.spill import SpillFile
+
+if TYPE_CHECKING:
+    from dsm_native.tasks.deputies import Deputies, Main
+
+IDLE_SLICES = 20
+SEND_RETRY_S = 0.01  # between attempts to send answers to a sender that was stopped
+
+
+Origin = tuple[int, int, int, int]  # identifies a task in the endpoint's answers
+Reply = tuple[int, int, bytes]  # the kind of record, the codec and the payload
+
+
+class TaskRunner:
+    """Handles what the compiled endpoint does not: functions, large values, errors, settings."""
+
+    map_argument = staticmethod(reuse.map_argument)
+
+    def __init__(
+        self, handle: Handle, node: int, release: releases.Release, deputy: Main, relay: Any
+    ) -> None:
+        self.payloads = Payloads(handle)
+        self._release, self._deputy_main = release, deputy
+        self._is_holding = False  # whether a stop waits for this node to release its objects
+        self._environments: dict[int, tuple[Any, NodeEnvironment]] = {}  # by sender, decoded
+        # By participant slot, with their settings.
+        self._senders: dict[int, tuple[Any, Payloads]] = {}
+        self._events = Reader(handle)
+        self._caretaker = Caretaker(handle)
+        self._deputies: list[Deputies] = []  # the first one is used
+        self.endpoint = WorkerEndpoint(handle, node, self, relay)
+        self.subtasks = Subtasks(self.endpoint)
+        self._environment: tuple[int, bytes] | None = None  # the settings in effect
+        # Answers that did not fit into a mailbox.
+        self._late: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._starting_reply_thread = threading.Lock()
+        self._reply_thread: Thread | None = None
+        self._setting_up: dict[int, threading.RLock] = {}  # tasks run in several threads
+        # By key, in the order of their runs here or in a deputy: the definition and the seconds.
+        self.initializers: dict[int, tuple[Any, float]] = {}
+        self.due_initializers: deque[Any] = deque()  # in a deputy, those that its node has sent
+        self._repeated: list[Namespaces] = []  # their globals may own resources
+
+    def _environment_of(self, sender: int) -> NodeEnvironment:
+        settings, known = self.endpoint.settings[sender], self._environments.get(sender)
+        if known is None or known[0] is not settings:
+            known = self._environments[sender] = settings, self.payloads.decode(*settings)
+        return known[1]
+
+    def _find_mismatch(self, environment: NodeEnvironment, any_installation: bool = False) -> str:
+        """A pool's workers serve one program, and keep their state for as long as it runs."""
+        if environment.submitter.is_bundled and not getattr(sys, "frozen", False):
+            raise CodeMismatchError(
+                "cannot run the task: a node cannot import the code of a bundled program; run the "
+                "program with Python"
+            )
+        private = self.endpoint.handle.name.endswith(PRIVATE)
+        return "" if private else self._release.admit(environment, any_installation)
+
+    def admit(self, sender: int) -> bool:
+        """Return whether to claim a task of another sender. `serve` then reports any error."""
+        handle = self.endpoint.handle
+        if not self._is_holding:
+            self._is_holding = True
+            ending.set_holding(handle, ending.NODES, True)
+        in_main = threading.current_thread() is threading.main_thread()
+        with contextlib.suppress(Exception):
+            environment = self._environment_of(sender)
+            if in_main and self._release.must_wait(environment):
+                return False
+            if in_main and self._find_mismatch(environment):
+                from dsm_native.health.detection import unpacked
+
+                if unpacked(watching(handle))[1] != "none":
+                    releases.hand_over(handle.name, self.endpoint.node, environment)
+                    self.subtasks.leaving = True
+                    for cache in list_write_back_caches():
+                        cache._leave_saving_to_others()
+                    return False
+        return True
+
+    def serve(self, sender: int) -> None:
+        """Adopt the settings of the sender whose tasks run next."""
+        settings = self.endpoint.settings[sender]
+        environment = self._environment_of(sender)
+        if mismatch := self._find_mismatch(environment, any_installation=True):
+            raise CodeMismatchError(
+                f"cannot run the task on node {self.endpoint.node} of cluster "
+                f"{self.endpoint.handle.name!r}: {mismatch}. The node cannot restart while it runs "
+                "another task, with recovery='none', or if /dev/shm is full; submit the task "
+                "again, or restart the cluster"
+            )
+        if settings != self._environment:  # processes of one program usually have equal settings
+            flush_output()  # an unfinished line belongs to the previous sender
+            self._environment = None  # the next step may be interrupted
+            take_over(environment)
+            self._environment = settings
+        while self.due_initializers:  # an interrupted one stays due
+            owner, its_settings, (codec, payload, _), seconds = self.due_initializers[0]
+            self.endpoint.settings[owner] = its_settings
+            self._repeated.append(shared := Namespaces())
+            decode = self._payloads_of((owner, 0, 0, 0)).decode
+            repeat_initializer(
+                functools.partial(shared.initialize, decode, codec, payload), seconds
+            )
+            open_items.settle(False, False)
+            self.due_initializers.popleft()
+
+    def run(self, origin: Origin, codec: int, key: int, value: Any) -> None:
+        """Run a task whose function is new or whose arguments are not one small value."""
+        try:
+            refused = self.load(origin, key)
+            if refused:
+                self.endpoint.answer(origin, REFUSED, PICKLE, pickle.dumps(refused))
+                return
+            call = self.endpoint.functions[key]
+            if codec >= PICKLE:
+                value = self.decode(origin, key, codec, value)
+            self.endpoint.function_begins(origin)
+            if codec in CALLS:
+                args, kwargs = value
+                del value
+                result = call(*args, **kwargs)
+                del args, kwargs
+            else:
+                result = call(value)
+                del value
+        except BaseException as error:  # a task's SystemExit is reported like any exception
+            self.endpoint.returned()
+            self.fail(origin, error)
+        else:
+            self.endpoint.returned()
+            if not self.endpoint.answer_plain(origin, result):
+                self.answer(origin, result)
+
+    def delegate(self, origin: Origin, entry: Any, key: int) -> None:
+        """Have a deputy run a claimed task, and forward its replies."""
+        if not self._deputies:
+            with importing:  # most nodes never need one
+                from dsm_native.residents.terminations import forget_deputy
+                from dsm_native.tasks.deputies import Deputies
+
+            forget = functools.partial(forget_deputy, self.endpoint.handle)
+            self._deputies.append(Deputies(self.endpoint, self.subtasks, self._deputy_main, forget))
+        self._deputies[0].run(origin, entry, key)
+
+    def find_program(self, sender: int) -> str:
+        """Identify the program for which a sender works. A deputy reports any error."""
+        with contextlib.suppress(DSMError):
+            return self._environment_of(sender).submitter.token
+        return ""
+
+    def record_initializer(self, key: int, seconds: float) -> None:
+        """Note that an initializer has run, and forget those whose executors are gone."""
+        defined = self.endpoint.defined
+        for known, (definition, _) in self.initializers.copy().items():
+            if defined.get(known) is not definition:
+                self.initializers.pop(known, None)
+        if self.endpoint.relay is not None:
+            self.endpoint.relay([key, seconds])
+        elif current := defined.get(key):
+            self.initializers.setdefault(key, (current, seconds))
+
+    def settle_items(self, is_stopped: bool, has_failed: bool) -> None:
+        """Settle the queue items that this thread's task has left open."""
+        for name in open_items.settle(is_stopped, has_failed):
+            warn(
+                "a task has failed between get() and task_done() of queue %r, so its item stays "
+                "unfinished until the worker exits; use `with queue.take() as item:` to requeue "
+                "it, or call task_done() under `except Exception` to drop it",
+                name, once=("open item", name, script.served().process),
+            )  # fmt: skip
+        for entry in open_items.held.copy().values() if is_stopped else ():
+            warn(
+                "a task was interrupted while another thread of its worker has an open item of "
+                "queue %r, which that thread's next task_done() will acknowledge; use "
+                "`with queue.take() as item:` in threads that outlive their task",
+                entry[1].name, once=("item of a thread", entry[1].name, script.served().process),
+            )  # fmt: skip
+
+    def decode(self, origin: Origin, key: int, codec: int, payload: bytes) -> Any:
+        """Decode the arguments of the function with this key."""
+        decode, shared = self._payloads_of(origin).decode, self._namespaces(key)
+        return shared.load(decode, codec, payload) if shared else decode(codec, payload)
+
+    def load(self, origin: Origin, key: int) -> str:
+        """Load the function. Return the initializer's traceback if that failed, or else ''."""
+        if key in self.endpoint.functions:
+            return ""
+        payloads = self._payloads_of(origin)
+        codec, payload, setup = self.endpoint.defined[key]
+        if setup and setup not in self.endpoint.set_up:
+            with self._setting_up.setdefault(setup, threading.RLock()):
+                if setup not in self.endpoint.set_up:
+                    self.endpoint.set_up[setup] = self._initialize(setup, payloads)
+            self._setting_up.pop(setup, None)
+        if setup and self.endpoint.set_up[setup]:
+            return self.endpoint.set_up[setup]
+        shared = self._namespaces(key) or Namespaces()
+        self.endpoint.functions[key] = shared.load_function(payloads.decode, codec, payload)
+        return ""
+
+    def _namespaces(self, key: int) -> Any:
+        """Return the namespaces of the function's initializer, which are cached as its entry."""
+        setup = self.endpoint.defined[key][2]
+        return setup and self.endpoint.functions[setup]
+
+    def _initialize(self, setup: int, payloads: Payloads) -> str:
+        codec, payload, _ = self.endpoint.defined[setup]
+        started, timed_count = time.monotonic(), self.subtasks.timed_count
+        try:
+            shared: Any = Namespaces()
+            shared.initialize(payloads.decode, codec, payload)
+            # An initializer that uses nothing of the script does not affect how functions are
+            # loaded.
+            self.endpoint.functions[setup] = shared if shared.shared or shared.classes else None
+        except BaseException as error:
+            if isinstance(error, KeyboardInterrupt) and self.endpoint.unwanted():
+                raise  # it targets this task; the next one reruns the initializer
+            return failure(error)[1]
+        open_items.settle(False, False)  # its items belong to the worker, and not to the first task
+        if self.subtasks.timed_count == timed_count:  # or each deputy would need another one
+            self.record_initializer(setup, time.monotonic() - started)
+        return ""
+
+    def _payloads_of(self, origin: Origin) -> Payloads:
+        """Return the codec for a task's sender, which knows that sender's temporary file."""
+        sender = origin[0]
+        settings = self.endpoint.settings.get(sender)
+        known = self._senders.get(sender)
+        if known is None or known[0] is not settings:
+            payloads = Payloads(self.endpoint.handle, sender)
+            with contextlib.suppress(DSMError):  # large settings are deleted with their sender
+                if settings is not None and (spill := self.payloads.decode(*settings).spill):
+                    payloads.spill = SpillFile(*spill)
+            known = self._senders[sender] = settings, payloads
+        known[1].extension = script.result_extension
+        return known[1]
+
+    def answer(self, origin: Origin, result: Any) -> None:
+        """Send a result that is not a small plain value."""
+        self._send(origin, *self.encode_result(origin, result))
+
+    def fail(self, origin: Origin, error: BaseException) -> None:
+        """Send a task's exception."""
+        self._send(origin, *self.encode_failure(origin, error))
+
+    def _send(self, origin: Origin, kind: int, codec: int, payload: bytes) -> None:
+        if not self.endpoint.answer(origin, kind, codec, payload):
+            self.discard(codec, payload)
+
+    def encode_result(self, origin: Origin, result: Any) -> Reply:
+        """Return the reply for a result, or for the error that prevents sending it."""
+        try:
+            payload, codec, _ = self._payloads_of(origin).encode(result)
+        except BaseException as error:
+            return self.encode_failure(origin, error)
+        return RESULT, codec, payload
+
+    def encode_failure(self, origin: Origin, error: BaseException) -> Reply:
+        """Return the reply for a task's exception."""
+        if isinstance(error, ClosedError) and self.endpoint.handle.closed:
+            raise error
+        payloads, extension = self._payloads_of(origin), None
+        if payloads.extension is not None:
+            from dsm_native.shipping.script_globals import explain
+
+            explain(error)
+            extension = payloads.extension()
+        report = failure(error, extension)
+        try:
+            payload, codec, _ = payloads.encode(report)
+        except (DSMError, MemoryError):  # an error that fits into the mailbox needs no other space
+            return ERROR, PICKLE, pickle.dumps(shorten_failure(error, *report), 5)
+        return ERROR, codec, payload
+
+    def discard(self, codec: int, payload: bytes) -> None:
+        """Delete the stored buffers of a reply that has no receiver."""
+        self.payloads.drop(Payloads.keys_of(codec, payload))
+
+    def item_pickler(self, origin: Origin) -> ItemPickler:
+        """Return a pickler for the small results of a batch."""
+        return self._payloads_of(origin).item_pickler()
+
+    def answer_later(self, *answer: Any) -> None:
+        """Queue an answer until the mailbox has space, without blocking."""
+        self._late.put(answer)
+        with self._starting_reply_thread:  # a second thread would reorder the answers of a batch
+            if self._reply_thread is None:
+                self._reply_thread = Thread(self._send_late_replies)
+                self._reply_thread.start()
+
+    def _send_late_replies(self) -> None:
+        waiting: dict[Origin, deque[Any]] = {}
+        with contextlib.suppress(ClosedError):
+            while True:
+                with contextlib.suppress(queue.Empty):
+                    answer = self._late.get(timeout=SEND_RETRY_S if waiting else None)
+                    waiting.setdefault(answer[0], deque()).append(answer)
+                for origin, answers in [*waiting.items()]:
+                    while answers and self._try_reply(*answers[0]):
+                        answers.popleft()
+                    if not answers:
+                        del waiting[origin]
+
+    def _try_reply(self, origin: Origin, kind: int, codec: int, payload: Any) -> bool:
+        try:
+            status = self.endpoint.try_answer(origin, kind, codec, payload)
+        except CorruptError:  # the reader detects it too, and has this process replaced
+            return True
+        if status is False:
+            self.discard(codec, payload)
+        return status is not None
+
+    def check_processes(self) -> None:
+        """Start deleting the task data that killed processes have left, and tend residents."""
+        if self._is_holding and ending.is_asked(self.endpoint.handle, ending.NODES):
+            if self.endpoint.inside and self.endpoint.counts()[3]:  # the task may wait for the stop
+                ending.set_holding(self.endpoint.handle, ending.NODES, False)
+            self.subtasks.leaving = True
+            return
+        self._caretaker.start_if_due()
+        for deputies in self._deputies:
+            deputies.dismiss_idle()
+        dead = set()
+        while (entry := self._events.take()) is not None:
+            event = event_of(entry, self._events.next)
+            if event.kind in (MISSED, *DEATHS):
+                dead.add((-1 if event.node is None else 1 + event.node, event.incarnation))
+        if dead:  # it may wait for locks, which would delay the calling thread's other work
+            with contextlib.suppress(RuntimeError):  # the thread cannot be started
+                Thread(self._forget_dead, (dead,)).start()
+
+    def _forget_dead(self, dead: set[tuple[int, int]]) -> None:
+        with contextlib.suppress(DSMError):  # the next user of the slot deletes the data too
+            self.payloads.forget_dead(dead)
+
+    def end_fork(self) -> None:
+        """Exit a child that a task forked and that has returned from it. The parent answers."""
+        flush_output()
+        os._exit(0)
+
+    def work(self) -> None:
+        """Run tasks until the cluster stops or this process is to be replaced."""
+        step, wait, deferred = self.endpoint.step, self.endpoint.wait, self.endpoint.deferred
+        while not (self.subtasks.leaving and self.subtasks.idle):
+            try:
+                while not self.subtasks.leaving and step():
+                    pass
+                while self.subtasks.leaving and not self.subtasks.idle and step(True):
+                    pass  # the remaining tasks may wait for these
+                if deferred and not self.subtasks.leaving and not self._release.reserved:
+                    self.endpoint.deferred_tasks.extend(deferred)
+                    deferred.clear()
+                elif not wait(1 if self.subtasks.leaving or deferred else IDLE_SLICES):
+                    self._suspend_caches()
+                    garbage.collect_when_idle()
+                    garbage.collect_overdue(self._forget_exited_senders)
+            except KeyboardInterrupt:
+                pass  # it arrived after its task had finished
+
+    def stop_working(self) -> None:
+        """From another thread, make `work` return. The wake-up can be missed, so repeat this."""
+        self.subtasks.leaving = True
+        with contextlib.suppress(ClosedError):
+            self.endpoint.wake()
+
+    def forward_output(self) -> None:
+        """Send the output of tasks to their submitters from now on."""
+        output.forward()
+        self.endpoint.flush_output = output.flush
+
+    def close_deputies(self) -> None:
+        """Let the idle deputies exit in order, before the node does."""
+        for deputies in self._deputies:
+            deputies.close()
+
+    def warn_about_deputies(self) -> None:
+        """Name the files of deputies that an immediate exit may leave incomplete."""
+        for deputies in self._deputies:
+            deputies.warn_if_running()
+
+    def _forget_exited_senders(self) -> None:
+        """Drop the functions and initializers of processes that could not withdraw them."""
+        endpoint = self.endpoint
+        if self.subtasks.idle and not endpoint.deferred:
+            alive = {one["index"] for one in endpoint.handle.participants() if one["alive"]}
+            for key in [key for key in endpoint.functions if key >> 32 not in alive]:
+                del endpoint.functions[key]
+                endpoint.set_up.pop(key, None)
+
+    def _suspend_caches(self) -> None:
+        """Stop saving for a program that has exited. Its next release has other backing stores."""
+        caches = list_write_back_caches()
+        if caches and self.subtasks.idle and self._release.is_abandoned():
+            for cache in caches:
+                with contextlib.suppress(DSMError):
+                    cache._suspend()

@@ -1,0 +1,201 @@
+"""Each route by which a worker exits, and its effects. One program per route checks them all."""
+
+import gzip
+import subprocess
+import sys
+import zipfile
+from contextlib import suppress
+from typing import NamedTuple
+from unittest import mock
+
+import pytest
+from processes import TIMEOUT_S, await_exit, environment
+
+import dsm_native as dsm
+from dsm_native._lifetime import limits
+
+LIBRARY = """
+import gzip, pathlib
+class Batch:
+    def __init__(self, shared):
+        self.file, self.shared = gzip.open("module.gz", "wt"), shared
+    def __del__(self):
+        self.file.write(self.shared["word"])
+def save(key, value):
+    pathlib.Path(key).write_text(value)
+"""
+PROGRAM = """
+import atexit, gzip, os, signal, subprocess, sys, zipfile, dsm_native as dsm
+from dsm_native.cli.service import stop
+from node_limits import relax_limits
+from processes import await_exit
+name = sys.argv[1]
+
+class Effects:
+    def __init__(self):
+        import library
+        relax_limits()
+        self.shared, self.cycle = dsm.current().region("shared"), self
+        self.shared["word"] = "row"
+        library.batch = library.Batch(self.shared)
+        atexit.register(library.save, "handler", "row")
+        atexit.register(print, "row", end="")
+        self.text, Effects.zip = open("text", "w"), zipfile.ZipFile("zip", "w")
+        self.text.write("row")
+        self.zip.writestr("member", "row")
+        self.footer = gzip.open("footer.gz", "wt")
+        self.gzip = subprocess.Popen("gzip >piped.gz", shell=True, stdin=subprocess.PIPE)
+        self.gzip.stdin.write(b"row")
+        cache = dsm.current().cache("c", load=str, save=library.save, write="back", flush_delay=999)
+        cache["cache"] = "row"
+        library.save("pids", f"{{os.getpid()}} {{self.gzip.pid}}")
+
+    def __del__(self):
+        self.footer.write(self.shared["word"])
+        if not dsm.current().closed:
+            with dsm.current().lock("last"), open("cluster", "w") as file:
+                self.shared["last"] = "row"
+                file.write("row")
+
+def start():
+    global EFFECTS
+    if not os.path.exists("pids"):  # or this is a replacement
+        EFFECTS = Effects()
+
+def use_node(**settings):
+    sys.executor = dsm.attached.clusters()[0].executor(initializer=start, **settings)
+    sys.executor.at(node=0).submit(int).result()
+
+def use_deputy():
+    relax_limits()
+    use_node(task_timeout=1000)
+
+def use_pool(method, initializer=start, task=int):
+    pool = dsm.Pool(1, initializer, start_method=method)
+    pool.apply(task)
+    pool.close()
+    pool.join()
+
+def worker():
+    with open("pids") as file:
+        return int(file.read().split()[0])
+
+if __name__ == "__main__":
+    relax_limits()
+    {}
+"""
+OWN = "cluster = dsm.Cluster(1, name=name, detection='relaxed'); "
+OPEN = "cluster = dsm.open(name, nodes=1, detection='relaxed'); "
+SAVED = "cluster = dsm.open(name, nodes=1, data_dir='data'); "
+OWN_SAVED = "cluster = dsm.Cluster(1, checkpoint_interval=999, checkpoint_path=f'data/{name}'); "
+NODE, ACTOR = "use_node(); ", "actor = cluster.actor(Effects); "
+KILL = "os.kill(os.getpid(), signal.SIGKILL)"
+
+
+class Route(NamedTuple):
+    source: str
+    lacks: str = ""  # the effects that may be missing
+
+
+READERS = {
+    "handler": lambda folder: (folder / "handler").read_text(),
+    "text": lambda folder: (folder / "text").read_text(),
+    "zip": lambda folder: zipfile.Path(folder / "zip", "member").read_text(),
+    "finalizer": lambda folder: gzip.decompress((folder / "footer.gz").read_bytes()).decode(),
+    "cluster": lambda folder: (folder / "cluster").read_text(),
+    "module": lambda folder: gzip.decompress((folder / "module.gz").read_bytes()).decode(),
+    "cache": lambda folder: (folder / "cache").read_text(),
+    "subprocess": lambda folder: gzip.decompress((folder / "piped.gz").read_bytes()).decode(),
+    "output": lambda folder: (folder / "output").read_text(),
+}
+ALL = " ".join(READERS)
+ROUTES = {
+    "owner closes": Route(OWN_SAVED + NODE + "cluster.close()"),
+    "last client exits": Route(SAVED + NODE),
+    "dsm stop": Route(SAVED + NODE + "stop(name)"),
+    "owner is killed": Route(OWN + NODE + KILL, "cluster cache output"),
+    "client is killed": Route(OPEN + NODE + KILL, "output"),
+    "SIGTERM": Route(OPEN + NODE + "os.kill(worker(), 15); await_exit(worker())", ALL),
+    "removal": Route(OWN + NODE + "cluster.add_node(); cluster.remove_node(0)"),
+    "replacement": Route(OWN + "use_node(max_tasks_per_child=1); await_exit(worker())"),
+    "restart": Route(OPEN + NODE + "cluster.restart_nodes()"),
+    "deputy": Route(OWN + "cluster.submit(use_deputy).result(); cluster.close()"),
+    "forked deputy": Route("use_pool('fork', None, use_deputy)", "module"),
+    "forked pool": Route("use_pool('fork')", "module"),
+    "spawned pool": Route("use_pool('spawn')"),
+    "stop_actor": Route(OPEN + ACTOR + "cluster.stop_actor(actor)"),
+    "actor's owner closes": Route(OWN_SAVED + ACTOR + "cluster.close()"),
+    "actor's last client exits": Route(SAVED + ACTOR),
+    "actor's owner is killed": Route(OWN + ACTOR + KILL, "cluster cache output"),
+}
+
+
+def list_effects(folder):
+    found = set()
+    for effect, read in READERS.items():
+        with suppress(OSError, EOFError, zipfile.BadZipFile):
+            found |= {effect} if read(folder) == "row" else set()
+    return found
+
+
+@pytest.mark.parametrize("route", ROUTES)
+def test_effects_of_an_exit(name, tmp_path, route):
+    source, lacks = ROUTES[route]
+    (tmp_path / "library.py").write_text(LIBRARY)
+    (tmp_path / "job.py").write_text(PROGRAM.format(source))
+    with open(tmp_path / "output", "a") as output, open(tmp_path / "log", "a") as log:
+        words = [sys.executable, "job.py", name]
+        options = {"cwd": tmp_path, "stdout": output, "stderr": log, "timeout": 3 * TIMEOUT_S}
+        status = subprocess.run(words, env=environment(), check=False, **options).returncode
+    assert status == (-9 if KILL in source else 0), (tmp_path / "log").read_text()
+    if route == "client is killed":
+        with mock.patch.multiple(limits, BUSY_S=TIMEOUT_S, EXIT_S=TIMEOUT_S):
+            dsm.open(name).close()
+    await_exit(*map(int, (tmp_path / "pids").read_text().split()))
+    assert {*READERS} - list_effects(tmp_path) <= {*lacks.split()}
+    if route == "SIGTERM":  # it takes no step
+        assert list_effects(tmp_path) <= {"cache"}
+    else:
+        lines = (tmp_path / "log").read_text().splitlines()
+        assert [line for line in lines if "open the cache in the owner first" not in line] == []
+    if "'data" in source:
+        with dsm.open(name, data_dir=tmp_path / "data") as restored:
+            assert restored.region("shared")["last"] == "row"
+
+
+OWNERSHIP = """
+import json, sys, dsm_native as dsm
+class Report:
+    def __init__(self, path):
+        self.path, self.cycle = path, self
+    def __del__(self):
+        with open(self.path, "a") as file:
+            json.dump(read_counts(), file)
+def read_counts():
+    return COUNTS
+def start(argument):
+    global ARGUMENT
+    ARGUMENT = argument
+def task():
+    global REPORTS, COUNTS
+    REPORTS = [Report("own")]
+    COUNTS = {"sent": SENT.path}
+if __name__ == "__main__":
+    COUNTS, SENT = None, Report("sent")
+    if sys.argv[1] == "node":
+        with dsm.Cluster(1) as cluster:
+            (executor := cluster.executor()).submit(task).result()
+    else:
+        with dsm.Pool(1, start, (Report("argument"),), start_method=sys.argv[1]) as pool:
+            pool.apply(task)
+    del Report.__del__
+"""
+
+
+@pytest.mark.parametrize("worker", ["node", "fork", "spawn"])
+def test_worker_finalizes_only_its_own_objects_with_the_globals_that_they_use(tmp_path, worker):
+    (tmp_path / "job.py").write_text(OWNERSHIP)
+    words = [sys.executable, "job.py", worker]
+    ended = subprocess.run(words, cwd=tmp_path, env=environment(), check=True, capture_output=True)
+    assert (ended.stderr, (tmp_path / "own").read_text()) == (b"", '{"sent": "sent"}')
+    assert {path.name for path in tmp_path.iterdir()} == {"job.py", "own"}
