@@ -7,7 +7,8 @@ fallbacks. This module imports no optional package that the program has not impo
 These patches need no private name: `open` while a worker runs a script's top level, `os._exit` in a
 client, the pickler and resource tracker of `multiprocessing` on a node, and glibc's thresholds.
 
-Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself.
+Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself, and
+those that show a wait for a future. It gives a future with a large result the field `_dsm_claim`.
 It recognizes a dtype by the name of numpy's metaclass `_DTypeMeta`, and otherwise uses pickle.
 CPython's private C functions have no fallback, so a build fails without them. They are declared in
 free_threading.pxd, values/cpython_api.pxd and values/record_borrowing.pxi.
@@ -45,6 +46,10 @@ SYMBOLS = {
     "threading:Thread()._target": "More threads count as the program's, and prevent a fork.",
     "threading:_DummyThread": "A native thread that has called Python prevents a fork.",
     "threading:Event()._cond._lock": "A helper thread notifies the callers of `futures.wait`.",
+    "threading:Condition()._waiters": "A wait for futures does not lift the pace of results.",
+    "concurrent.futures:Future()._condition": "`Future.result` does not lift the pace of results.",
+    "concurrent.futures:Future()._waiters": "`futures.wait` does not lift the pace of results.",
+    "concurrent.futures:Future()._done_callbacks": "Results that callbacks store are not paced.",
     "importlib:_bootstrap": "Ctrl-C may interrupt a task's import, and pickling may import.",
     "importlib:_bootstrap._module_locks": (
         "`dsm_native.mp` imports more, and a fork does not wait for the imports of user threads."
@@ -70,6 +75,9 @@ SYMBOLS = {
     "multiprocessing.reduction:ForkingPickler._extra_reducers": "Sockets cannot be arguments.",
     "multiprocessing.reduction:_reduce_method": "Messages with methods go through pickle.",
     "multiprocessing.reduction:_reduce_partial": "Messages with partials go through pickle.",
+    "multiprocessing.resource_sharer:_resource_sharer": "A worker's unread tensors are unlimited.",
+    "multiprocessing.resource_sharer:_resource_sharer._key": "Its unread tensors are unlimited.",
+    "multiprocessing.resource_sharer:_resource_sharer._cache": "Unsent results leak descriptors.",
     "cloudpickle.cloudpickle:_find_imported_submodules": "A task must import its submodules.",
     "joblib._memmapping_reducer:ArrayMemmapForwardReducer": "Mapped arrays are copied.",
     "joblib._memmapping_reducer:TemporaryResourcesManager._clean_temporary_resources": (
@@ -334,6 +342,15 @@ CONSTANT_CLASSES = (
     "_collections._tuplegetter",
     "pathlib._local.PosixPath",
 )
+
+
+def close_shared_descriptors(last_key: int) -> None:
+    """Close the descriptors that pickles have named since the resource sharer had that key."""
+    entries = find("multiprocessing.resource_sharer:_resource_sharer._cache", {})
+    if find("multiprocessing.resource_sharer:_resource_sharer._key") is not None:
+        for key in list(entries):
+            if key > last_key and (entry := entries.pop(key, None)):
+                entry[1]()
 
 
 def is_unnamed_lock(value: Any) -> bool:

@@ -26,6 +26,7 @@ class Diagnosis:
     def stacks(self) -> str:
         """Return each worker's pid, function, item, seconds and Python stack as text.
 
+        A call of `submit` or `apply_async` has its number and arguments in place of an item.
         Another thread or a signal handler may call this. It sends a signal to each worker, and
         waits at most two seconds for the answers.
         """

@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import resource
 import sys
+import traceback
 from contextlib import suppress
 from multiprocessing import pool
 
 from dsm_native import exceptions
+
+
+class DescriptorError(OSError, RuntimeError, EOFError):
+    """A lack of descriptors. The standard pool fails with any of these types, by chance."""
+
+
+class UnsentDescriptorError(pool.MaybeEncodingError, EOFError):  # type: ignore[name-defined,misc]
+    """A worker's lack of descriptors for a result."""
 
 
 class PoolErrors:
@@ -21,10 +32,13 @@ class PoolErrors:
 
     def for_unsent_call(self, error: BaseException) -> BaseException:
         """Return the outcome of a call that cannot be pickled."""
-        return error
+        return add_note(error, self.explain_descriptors(error))
 
     def for_unsent_result(self, error: BaseException, value: object) -> object:
         """Return the outcome of a call whose result or exception cannot be pickled."""
+        if explanation := self.explain_descriptors(error):
+            # The `repr` of a tensor imports modules, which needs a descriptor.
+            return UnsentDescriptorError(f"{explanation} ({error!r})", type(value))
         return pool.MaybeEncodingError(error, value)  # type: ignore[attr-defined]
 
     def for_unreadable_message(self, error: BaseException) -> BaseException:
@@ -32,9 +46,35 @@ class PoolErrors:
         note = "dsm_native.mp could not unpickle a call, its result or its exception."
         if isinstance(error, EOFError | ConnectionError | FileNotFoundError):
             note += " The sender of a tensor or connection must live until it has been received."
-        with suppress(Exception):  # an exception's class may forbid new attributes
-            error.add_note(note)
-        return error
+        explanation = self.explain_descriptors(error)
+        if explanation and not isinstance(error, ConnectionError):
+            lack = DescriptorError(errno.EMFILE, f"{explanation} ({error!r})")
+            lack.__cause__ = error
+            return lack
+        return add_note(add_note(error, note), explanation)
+
+    def is_out_of_descriptors(self, error: BaseException) -> bool:
+        """Return whether an error shows that this process has no free descriptor."""
+        if isinstance(error, OSError):
+            return error.errno == errno.EMFILE
+        # PyTorch reports it only as text, and `multiprocessing` only as a missing descriptor.
+        signs = os.strerror(errno.EMFILE), "received 0 items of ancdata"
+        return type(error) is RuntimeError and any(sign in str(error) for sign in signs)
+
+    def explain_descriptors(self, error: BaseException) -> str:
+        """Return the cause and remedy if passing descriptors has failed, or else ""."""
+        if self.is_out_of_descriptors(error):
+            cause = f"process {os.getpid()} has run out of file descriptors"
+        elif isinstance(error, EOFError | ConnectionResetError) and _is_from_sharer(error):
+            cause = "its sender has run out of file descriptors, or has exited"
+        else:
+            return ""
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        return (
+            f"cannot pass a value between the processes of a pool: {cause}. Each tensor or "
+            f"connection that is passed holds one while it exists, and the limit is {limit}. "
+            "Pass numpy arrays (tensor.numpy()) instead, or raise the limit with `ulimit -n`."
+        )
 
     def for_lost_worker(self, message: str, pid: int, ending: str) -> BaseException:
         """Return the outcome of a call that has no attempt or no worker left."""
@@ -59,3 +99,18 @@ class PoolErrors:
     def report_callback(self, error: BaseException) -> None:
         """Report a callback's exception, which has no caller to reach."""
         sys.excepthook(type(error), error, error.__traceback__)
+
+
+def add_note(error: BaseException, note: str) -> BaseException:
+    """Add the note unless it is empty, and return the error."""
+    if note:
+        with suppress(Exception):  # an exception's class may forbid new attributes
+            error.add_note(note)
+    return error
+
+
+def _is_from_sharer(error: BaseException) -> bool:
+    modules = (
+        frame.f_globals.get("__name__") for frame, _ in traceback.walk_tb(error.__traceback__)
+    )
+    return "multiprocessing.resource_sharer" in modules

@@ -24,13 +24,13 @@ from dsm_native._base.log import warn
 from dsm_native._base.per_process import PerProcess
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
-from dsm_native._native.tasks.call_queue import CALL, EACH, FutureJob, Pacer
+from dsm_native._native.tasks.call_queue import CALL, EACH, FutureJob
 from dsm_native._native.weak_set import WeakSet
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.exceptions import WorkerLostError
 from dsm_native.mp.deaths import Death
 from dsm_native.mp.diagnosis import Diagnosis
-from dsm_native.mp.errors import PoolErrors
+from dsm_native.mp.errors import PoolErrors, add_note
 from dsm_native.mp.private_members import declare_absent
 from dsm_native.mp.streams import check_buffersize
 from dsm_native.mp.supervisor import Place, Supervisor
@@ -61,13 +61,14 @@ class _ExecutorErrors(PoolErrors):
 
     def for_unsent_call(self, error: BaseException) -> BaseException:
         self.unsent_calls += 1
-        return _attach_traceback(error, _format_traceback(error))
+        return _attach_traceback(super().for_unsent_call(error), _format_traceback(error))
 
     def for_unsent_result(self, error: BaseException, value: object) -> object:
-        return _RemoteError(error)
+        return _RemoteError(add_note(error, self.explain_descriptors(error)))
 
     def for_unreadable_message(self, error: BaseException) -> BaseException:
-        broken = BrokenProcessPool(f"cannot unpickle a call or its outcome: {error!r}")
+        lines = f"cannot unpickle a call or its outcome: {error!r}", self.explain_descriptors(error)
+        broken = BrokenProcessPool("\n".join(filter(None, lines)))
         return _attach_traceback(broken, _format_traceback(error))
 
     def for_lost_worker(self, message: str, pid: int, ending: str) -> BaseException:
@@ -213,26 +214,20 @@ upstream.call_before_threads_are_joined(_finish_work)
 class _ChunkFunction:
     """Applies a function to a chunk. `submit` unwraps it, so that a timeout covers one item."""
 
-    def __init__(self, function: Callable[..., Any], pacer: Pacer | None = None) -> None:
-        self.function, self.pacer = function, pacer
+    def __init__(self, function: Callable[..., Any], is_bounded: bool) -> None:
+        self.function, self.is_bounded = function, is_bounded
         self.next_item = 0
-
-    def __getstate__(self) -> dict[str, Any]:  # a subclass's `submit` may wrap it
-        return {**vars(self), "pacer": None}
 
     def __call__(self, chunk: Iterable[Any]) -> list[Any]:
         return [self.function(*args) for args in chunk]
 
 
-def _flatten(chunks: Iterable[list[Any]], pacer: Pacer) -> Iterator[Any]:
+def _flatten(chunks: Iterable[list[Any]]) -> Iterator[Any]:
     """Yield the items of the lists without retaining them."""
-    pacer.is_awaited = True
     for chunk in chunks:
-        pacer.release()
         chunk.reverse()
         for _ in range(len(chunk)):
             yield chunk.pop()
-        pacer.is_awaited = True
 
 
 def _map_bounded(
@@ -401,8 +396,9 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
                 self._grow()
             future = futures.Future()
             if type(fn) is _ChunkFunction:
-                job = FutureJob(future, EACH, fn.function, args[0], None, fn.next_item, fn.pacer)
-                fn.next_item += len(args[0])
+                chunk = args[0]
+                job = FutureJob(future, EACH, fn.function, chunk, None, fn.next_item, fn.is_bounded)
+                fn.next_item += len(chunk)
             else:
                 job = FutureJob(future, CALL, fn, args, kwargs or None)
             if not supervisor.queue.submit(job):
@@ -414,14 +410,14 @@ class ProcessPoolExecutor(futures.ProcessPoolExecutor, Diagnosis):
                 raise ValueError("chunksize must be >= 1.")
             calls = zip(*iterables, strict=False)
             chunks = iter(lambda: tuple(islice(calls, chunksize)), ())
-            pacer = Pacer()
-            if bound := check_buffersize(buffersize):
-                submissions = map(partial(self.submit, _ChunkFunction(fn)), chunks)
+            bound = check_buffersize(buffersize)
+            function = _ChunkFunction(fn, bound > 0)
+            if bound:
+                submissions = map(partial(self.submit, function), chunks)
                 results = _map_bounded(submissions, bound, timeout, **options)
             else:
-                function = _ChunkFunction(fn, pacer)
                 results = futures.Executor.map(self, function, chunks, timeout=timeout, **options)
-            return _flatten(results, pacer)
+            return _flatten(results)
 
         # Programs read these private members of the base class to end workers or show progress.
         @property

@@ -41,6 +41,8 @@ class WorkerReport:
         running: Running the program's functions.
         moving: Unpickling arguments and pickling results.
         waiting: Waiting for the parent to send a call or to accept a result.
+        cpu: The CPU time of all its threads in all of these phases, without its child processes.
+            If that is much less than `running`, its calls wait for a CPU, a device or a lock.
     """
 
     pid: int
@@ -49,6 +51,7 @@ class WorkerReport:
     running: float
     moving: float
     waiting: float
+    cpu: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -83,7 +86,7 @@ class PoolReport:
                 f"retries: {self.retries:,}   sent: {_format_size(self.bytes_sent)}   "
                 f"received: {_format_size(self.bytes_received)}",
                 f"slowest chunk: {self.slowest or 'none has finished'}",
-                f"{'worker':<7}{'calls':>11}{titles}",
+                f"{'worker':<7}{'calls':>11}{titles}{'CPU':>12}",
                 *map(_format_row, self.workers),
             ]
         )
@@ -93,7 +96,7 @@ def _format_row(worker: WorkerReport) -> str:
     times, bar = [getattr(worker, name) for name in _BAR_SYMBOLS], ""
     for count, symbol in enumerate(_BAR_SYMBOLS.values(), 1):
         bar = bar.ljust(round(_BAR_COLUMNS * sum(times[:count]) / (sum(times) or 1)), symbol)
-    columns = "".join(_format_time(seconds).rjust(12) for seconds in times)
+    columns = "".join(_format_time(seconds).rjust(12) for seconds in (*times, worker.cpu))
     return f"{worker.pid:<7}{worker.calls:>11,}{columns}  {bar}"
 
 
@@ -115,7 +118,8 @@ def measure_pool(queue: OwnerEnd, pids: list[int], deaths: int) -> PoolReport:
         gauge = WorkerGauge(queue, index)
         seconds = gauge.read_seconds()
         seconds["moving"] = seconds["loading"] + seconds["replying"]
-        workers.append(WorkerReport(pid, gauge.calls, *(seconds[name] for name in _BAR_SYMBOLS)))
+        times = {name: seconds[name] for name in _BAR_SYMBOLS}
+        workers.append(WorkerReport(pid, gauge.calls, **times, cpu=gauge.cpu_seconds))
     if queue.slowest is not None:
         function, first, count = queue.slowest
         items = None if first < 0 else range(first, first + count)

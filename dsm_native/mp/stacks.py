@@ -12,6 +12,7 @@ import re
 from dsm_native._base.threads import sleep
 from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.call_queue import OwnerEnd, WorkerGauge
+from dsm_native.mp.arguments import format_arguments
 
 ANSWER_SECONDS = 2.0  # for a worker to report its stack
 _WORKER_FILE = os.path.join(os.path.dirname(__file__), "worker.py")
@@ -66,13 +67,17 @@ def collect_stacks(queue: OwnerEnd, pids: dict[int, int]) -> str:
     """Return the text of `Pool.stacks` for the workers with these indexes and pids."""
     requests, texts = [], []
     for index, pid in pids.items():
-        gauge, call = WorkerGauge(queue, index), queue.find_call(index)
+        gauge = WorkerGauge(queue, index)
+        call, single = queue.find_call(index), queue.find_single_call(index)
         phase, seconds, _ = gauge.read_phase()
         title = f"worker {pid}: {describe_activity(gauge, call)}"
         if call and phase == "running" and call[2] > 1:
             title += f", {seconds:.1f} s into the chunk of {describe_items(*call[1:])}"
         else:
             title += f" for {seconds:.1f} s"
+        if call and single:
+            number, name, *request = single
+            title += f"\n  Call {number}: {name}({format_arguments(*request)})"
         requests.append((title, gauge, gauge.request_stack(pid)))
     deadline = time.monotonic() + ANSWER_SECONDS
     for title, gauge, version in requests:

@@ -144,7 +144,14 @@ class Supervisor:
             from dsm_native.mp.report import measure_pool  # dataclasses are slow to import
 
         self.queue.check_process()
+        self._record_cpu_times()
         return measure_pool(self.queue, [place.pid for place in self.places], self._deaths.count)
+
+    def _record_cpu_times(self) -> None:
+        # A worker records its own only between calls, and may be killed during a long one.
+        for place in self.places:
+            if place.process is not None:
+                place.gauge.record_cpu_time(place.pid)
 
     def collect_stacks(self) -> str:
         """Describe what each worker is doing."""
@@ -182,6 +189,7 @@ class Supervisor:
         if os.getpid() != self._pid:
             return
         self._stop()
+        self._record_cpu_times()
         deadline = time.monotonic() + EXIT_SECONDS
         idle = []
         for place in self.places:
@@ -233,6 +241,8 @@ class Supervisor:
             running = {place.process.sentinel: place for place in self.places if place.process}
             readable = _wait_readable([wakeup, *running], seconds)
             self._suspend_if_forked()
+            if readable or self.queue.jobs:
+                self._record_cpu_times()
             if wakeup in readable:
                 os.read(wakeup, 4096)
             if polls := time.monotonic() >= next_poll:

@@ -3,8 +3,12 @@
 import os
 import signal
 import time
+from concurrent.futures.process import BrokenProcessPool
 from functools import partial
+from multiprocessing.pool import MaybeEncodingError
+from pathlib import Path
 
+import numpy as np
 import pool_calls as calls
 import pytest
 import troubled_calls as troubled
@@ -12,6 +16,7 @@ from processes import TIMEOUT_S, eventually, run, stop
 
 import dsm_native as dsm
 from dsm_native import mp
+from dsm_native.mp.arguments import format_arguments
 
 FORK = mp.get_context("fork")
 KINDS = pytest.mark.parametrize("create", [FORK.Pool, FORK.ProcessPoolExecutor])
@@ -136,3 +141,104 @@ def test_report_measures_bytes_and_times_and_stays_after_the_end(create):
     assert worker.running >= report.slowest.seconds >= longest
     assert worker.starting >= 0.03
     assert "slowest chunk: sleep on items 0 to 1" in str(report)
+
+
+@KINDS
+def test_stacks_show_the_number_and_arguments_of_a_single_call(create):
+    gate = FORK.Event()
+    with create(1, initializer=troubled.set_gate, initargs=[gate]) as pool:
+        submit = getattr(pool, "submit", lambda f, *args, **named: pool.apply_async(f, args, named))
+        submit(int)
+        list(pool.map(abs, [1, 2]))
+        submit(partial(troubled.wait_at_gate, 7), "a\n%s{0}", troubled.Unprintable(), rows=[1.5])
+        try:
+            eventually(lambda: "running wait_at_gate for" in pool.stacks(), "the call has started")
+            line = pool.stacks().splitlines()[1]
+        finally:
+            gate.set()
+    assert line == r"  Call 1: wait_at_gate(7, 'a\n%s{0}', <Unprintable>, rows=[1.5])"
+
+
+def test_arguments_are_shortened_to_one_line():
+    cycle = [0]
+    cycle.append(cycle)
+    examples = {
+        "(1,), {'a': None}, [0, [0, <list>]]": [(1,), {"a": None}, cycle],
+        "PosixPath('in/a.csv'), 3, <ndarray of shape (2,)>": [
+            Path("in/a.csv"),
+            np.int8(3),
+            np.ones(2),
+        ],
+        f"b'{'x' * 120}'..., <int>": [b"x" * 10**6, 10**5000],
+        "0, 1, 2, 3, 4, 5, 6, 7, ...": list(range(10**5)),
+        "*<list_iterator>": iter([1]),
+    }
+    for text, args in examples.items():
+        assert format_arguments(print, args, None) == text
+    assert format_arguments(print, (), {"a\n": 1}) == r"a\n=1"
+    assert len(format_arguments(print, [["x" * 200] * 9] * 9, None)) < 700
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_report_counts_the_cpu_time_of_running_and_replaced_workers(method):
+    with mp.get_context(method).Pool(1, maxtasksperchild=1) as pool:
+        first = pool.apply(troubled.compute, [0.1])
+        assert pool.report().workers[0].cpu >= first
+        pool.apply_async(troubled.hang_at_seven, [7])
+        eventually(lambda: pool.report().workers[0].cpu > first + 0.2, "the running call counts")
+    assert pool.report().workers[0].cpu > first + 0.2
+    assert str(pool.report()).splitlines()[2].endswith("CPU")
+
+
+def test_sleeping_call_takes_no_cpu_time():
+    with FORK.Pool(1) as pool:
+        pool.apply(int)
+        [before] = pool.report().workers
+        pool.apply(time.sleep, [0.3])
+        [after] = pool.report().workers
+    assert after.cpu - before.cpu < (after.running - before.running) / 2
+
+
+@KINDS
+def test_worker_without_descriptors_explains_that_and_recovers(create):
+    expected = r"(?s)has run out of file descriptors.*numpy arrays.*ulimit -n"
+    with create(1, initializer=troubled.leave_descriptors, initargs=[40]) as pool:
+        for _ in range(3):
+            with pytest.raises((OSError, MaybeEncodingError), match=expected):
+                list(pool.map(troubled.share_descriptors, [100]))
+        assert list(pool.map(troubled.share_descriptors, [20])) == [[None] * 20]
+    assert pool.report().deaths == 0
+
+
+@pytest.mark.parametrize(
+    ("create", "kind"), [(FORK.Pool, EOFError), (FORK.ProcessPoolExecutor, BrokenProcessPool)]
+)
+def test_failed_transfer_of_a_descriptor_names_its_cause_in_the_message(create, kind):
+    with create(1) as pool, pytest.raises(kind) as caught:
+        list(pool.map(troubled.UnsendableDescriptor, [0]))
+    assert "its sender has run out of file descriptors" in str(caught.value)
+
+
+def test_program_that_retains_too_many_descriptors_gets_an_explanation():
+    ended = run("""
+import os, resource, dsm_native.mp as mp
+from multiprocessing import reduction
+class Held:
+    def __reduce__(self):
+        return getattr(reduction.DupFd(2), "detach"), ()
+def create(_):
+    return Held()
+with mp.get_context("fork").Pool(1) as pool:
+    resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+    try:
+        pool.map(create, range(80), 1)
+    except EOFError as error:
+        print(isinstance(error, RuntimeError), f"process {os.getpid()} has run out" in str(error))
+""")
+    assert ended.stdout == "True True\n", ended.stderr
+
+
+def test_worker_does_not_hoard_the_descriptors_of_unread_results():
+    with FORK.Pool(1, troubled.leave_descriptors, [700]) as pool:
+        pool.apply_async(int, callback=lambda _: time.sleep(0.3))  # the worker can run ahead
+        assert pool.map(troubled.share_descriptors, [10] * 80, 1) == [[None] * 10] * 80

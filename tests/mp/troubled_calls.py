@@ -7,6 +7,7 @@ import pickle
 import resource
 import signal
 import time
+from multiprocessing import reduction
 
 
 def crash_at_seven(number):
@@ -81,3 +82,54 @@ def log_and_interrupt(log):
 
 def has_folder(owner):
     return os.path.isdir(owner.name)
+
+
+gates = []
+
+
+def set_gate(event):
+    gates.append(event)
+
+
+def wait_at_gate(*args, **kwargs):
+    gates[0].wait()
+
+
+class Unprintable:
+    def __repr__(self):
+        raise AssertionError("the pool has called the program's __repr__")
+
+
+def compute(seconds):
+    """Use that much CPU time, and return the total of this process."""
+    end = time.process_time() + seconds
+    while time.process_time() < end:
+        pass
+    return end
+
+
+def leave_descriptors(count):
+    limit = len(os.listdir("/proc/self/fd")) + count
+    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
+
+
+def close_descriptor(duplicate):
+    os.close(duplicate.detach())
+
+
+class SharedDescriptor:
+    """Passes a descriptor as a tensor does, and is unpickled as None."""
+
+    def __reduce__(self):
+        return close_descriptor, (reduction.DupFd(2),)
+
+
+def share_descriptors(count):
+    return [SharedDescriptor() for _ in range(count)]
+
+
+class UnsendableDescriptor(SharedDescriptor):
+    """Makes its process fail to send it, as one with a single free descriptor does."""
+
+    def __init__(self, _):
+        reduction.send_handle = lambda *_: None

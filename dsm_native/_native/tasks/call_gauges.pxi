@@ -2,6 +2,8 @@
 #
 # A worker writes its gauge, and the owner does so between two of its processes. Readers take no
 # lock, so the times of a running worker can be off by its current step. Clocks are read per chunk.
+# The CPU time takes a system call, so a worker records it once in a few milliseconds, and the owner
+# also does so when it needs the value.
 
 cdef extern from "os/os_worker_signals.h" nogil:
     enum:
@@ -18,6 +20,10 @@ cdef extern from "os/os_worker_signals.h" nogil:
     int dsm_os_worker_signals_read(const dsm_os_worker_signals_shm *shared, uint32_t version,
                                    char *text)
 
+# The declaration in `posix.time` takes the pid as an object.
+cdef extern from "<time.h>" nogil:
+    int clock_getcpuclockid(pid_t pid, clockid_t *clock)
+
 cdef enum:
     ABSENT, STARTING, WAITING, LOADING, RUNNING, REPLYING, PHASE_COUNT
 
@@ -29,6 +35,7 @@ cdef struct Gauge:
     uint64_t phase, since_ns
     uint64_t calls, calls_before_chunk   # of the function, including the running one
     uint64_t spent_ns[<int>PHASE_COUNT]
+    uint64_t cpu_ns, earlier_cpu_ns      # of the current process, and of its predecessors
     dsm_os_worker_signals_shm signals
 
 
@@ -39,6 +46,12 @@ cdef inline uint64_t enter_phase(Gauge *gauge, uint64_t phase) noexcept:
     gauge.phase, gauge.since_ns = phase, now
     gauge.spent_ns[previous % PHASE_COUNT] += spent
     return spent
+
+
+cdef void record_cpu_time(Gauge *gauge, clockid_t clock) noexcept:
+    cdef timespec spent
+    if clock_gettime(clock, &spent) == 0:
+        gauge.cpu_ns = max(gauge.cpu_ns, <uint64_t>spent.tv_sec * 1_000_000_000 + spent.tv_nsec)
 
 
 cdef object name_function(object function):
@@ -68,7 +81,15 @@ cdef class WorkerGauge:
     def record_start(self):
         """Prepare for a new process."""
         memset(&self.gauge.signals, 0, sizeof(dsm_os_worker_signals_shm) - DSM_OS_STACK_BYTES)
+        self.gauge.earlier_cpu_ns += self.gauge.cpu_ns
+        self.gauge.cpu_ns = 0
         enter_phase(self.gauge, STARTING)
+
+    def record_cpu_time(self, int pid):
+        """Update the CPU time of the current process, unless that process is gone."""
+        cdef clockid_t clock
+        if clock_getcpuclockid(pid, &clock) == 0:
+            record_cpu_time(self.gauge, clock)
 
     def record_exit(self):
         """Stop the clock of a process that has exited."""
@@ -91,6 +112,11 @@ cdef class WorkerGauge:
     def calls(self):
         """The number of calls of a function that have started."""
         return self.gauge.calls
+
+    @property
+    def cpu_seconds(self):
+        """The recorded CPU time of all processes so far."""
+        return (self.gauge.earlier_cpu_ns + self.gauge.cpu_ns) / 1e9
 
     @property
     def is_interrupted(self):

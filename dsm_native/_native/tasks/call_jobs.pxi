@@ -25,7 +25,11 @@ cdef class Job:
     cdef object function, items
     cdef object failure           # an error that replaces the remaining calls
     cdef list waiters             # a held lock for each thread that waits without receiving
-    cdef Pacer pacer              # only for a stream without a bound
+    cdef Claim claim              # of the latest result, until it is stored or read
+    cdef uint64_t unclaimed       # the memory of the results that the program cannot reach yet
+    cdef int pace
+    cdef int sleepers             # the threads that wait for an outcome
+    cdef Py_ssize_t number        # of a single call among those of its pool
     cdef Py_ssize_t next_item     # the position in the input, or -1 for a single call
     cdef int mode
     cdef readonly Py_ssize_t _chunksize
@@ -69,6 +73,22 @@ cdef class Job:
     cdef bint has_outcome(self) except -1:
         return self.is_complete
 
+    cdef bint is_awaited(self) except -1:
+        # Whether a thread is blocked because it lacks an outcome.
+        return self.sleepers > 0
+
+    cdef bint is_next(self, Py_ssize_t index) except -1:
+        # Whether a thread that waits for the job needs the outcome of this call first.
+        return True
+
+    cdef bint exposes_result(self) except -1:
+        # Whether the program can reach the result that is accepted next.
+        return True
+
+    cdef bint calls_back(self) except -1:
+        # Whether a function of the program gets that result, and may store it anywhere.
+        return False
+
 
 cdef class CallJob(Job):
     """One call, with the interface of `multiprocessing.pool.AsyncResult`."""
@@ -79,12 +99,16 @@ cdef class CallJob(Job):
 
     def __init__(self, pool, function, args, kwargs, callback, error_callback):
         self.only_call, self.next_item = (MODE_CALL, function, args, kwargs), -1
+        self.pace = PACE_LARGE
         self.set_callbacks(pool, callback, error_callback)
 
     cdef int set_callbacks(self, pool, callback, error_callback) except -1:
         self._pool, self.callback, self.error_callback = pool, callback, error_callback
         self.has_callbacks = callback is not None or error_callback is not None
         return 0
+
+    cdef bint calls_back(self) except -1:
+        return self.callback is not None
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
         self._success, self._value = success, value
@@ -109,6 +133,10 @@ cdef class CallJob(Job):
         """Return the result or raise the call's exception. Wait at most `timeout` seconds."""
         if not self.is_complete and not self.owner.wait(self, timeout):
             raise multiprocessing.TimeoutError
+        if self.claim is not None:
+            with cython.critical_section(self.owner):
+                claim, self.claim = self.claim, None
+            del claim
         if self._success:
             return self._value
         raise self._value
@@ -127,8 +155,12 @@ cdef class MapJob(CallJob):
             self.is_complete = True
             return
         self._number_left = (length - 1) // chunksize + 1
+        self.pace = PACE_ALL
         self.set_items(mode, function, items, chunksize)
         self.set_callbacks(pool, callback, error_callback)
+
+    cdef bint exposes_result(self) except -1:
+        return self._number_left == 1
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
         self._number_left -= 1
@@ -160,8 +192,7 @@ cdef class StreamJob(Job):
                  Py_ssize_t bound):
         self._pool, self.outcomes, self.is_ordered, self.bound = pool, {}, is_ordered, bound
         self.set_items(MODE_CALL if chunksize == 1 else MODE_MAP, function, items, chunksize)
-        if not bound:
-            self.pacer = Pacer.__new__(Pacer)
+        self.pace = PACE_NONE if bound else PACE_ALL
 
     @property
     def _index(self):
@@ -192,7 +223,7 @@ cdef class StreamJob(Job):
         return 0
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
-        outcome = success, value
+        outcome, self.claim = (success, value, self.claim), None
         with cython.critical_section(self.owner):
             self.outcomes[index if self.is_ordered else self.accepted] = outcome
         return 0
@@ -200,6 +231,13 @@ cdef class StreamJob(Job):
     cdef bint has_outcome(self) except -1:
         with cython.critical_section(self.owner):
             return self.is_complete or self.position in self.outcomes
+
+    cdef bint is_awaited(self) except -1:
+        # The calls of a bounded stream do not follow those of all earlier jobs.
+        return self.sleepers > 0 and not self.bound and self.position not in self.outcomes
+
+    cdef bint is_next(self, Py_ssize_t index) except -1:
+        return index == self.position or not self.is_ordered
 
     cdef object read(self, timeout):
         while True:
@@ -211,13 +249,9 @@ cdef class StreamJob(Job):
                     break
                 if self.is_complete:
                     raise StopIteration
-            if self.pacer is not None:
-                self.pacer.is_awaited = True
             if not self.owner.wait(self, timeout):
                 raise multiprocessing.TimeoutError
-        if self.pacer is not None:
-            self.pacer.release()
-        success, value = <tuple>outcome
+        success, value, _ = <tuple>outcome
         if success:
             return value
         raise value
@@ -241,13 +275,13 @@ cdef class RelayJob(Job):
 
     cdef dict targets
     cdef object set_length
+    cdef object claims, condition  # of a standard iterator, which does not report its reads
 
     def __init__(self, tasks, set_length):
         self.items, self.set_length, self.targets = iter(tasks), set_length, {}
         self.is_lazy = self.has_callbacks = True
         if set_length is not None:
-            self.pacer = Pacer.__new__(Pacer)
-            self.pacer.is_awaited = True  # a standard iterator does not report its reads
+            self.pace, self.claims = PACE_ALL, deque()
 
     cdef tuple next_call(self):
         try:
@@ -268,12 +302,19 @@ cdef class RelayJob(Job):
         target = self.owner.jobs.get(key)
         if target is not None:
             target._set(position, (success, value))
-        cdef size_t unread = len(getattr(target, "_items", ()))
-        unread += len(getattr(target, "_unsorted", ()))
-        while self.pacer is not None and self.pacer.reads + unread <= self.accepted:
-            self.pacer.release()
-            self.pacer.is_awaited = True
+        if self.claim is not None:
+            self.claims.append(self.claim)
+            self.claim, self.condition = None, getattr(target, "_cond", None)
+            unread = len(getattr(target, "_items", ())) + len(getattr(target, "_unsorted", ()))
+            while len(self.claims) > unread:
+                self.claims.popleft()
         return 0
+
+    cdef bint is_awaited(self) except -1:
+        return has_sleeper(self.condition)
+
+    cdef bint is_next(self, Py_ssize_t index) except -1:
+        return False
 
     cdef int complete(self) except -1:
         if self.set_length is not None:
@@ -287,16 +328,29 @@ cdef class FutureJob(Job):
     cdef readonly object future
 
     def __init__(self, future, int mode, function, args, kwargs, Py_ssize_t first_item=-1,
-                 Pacer pacer=None):
+                 bint is_bounded=False):
         self.future, self.has_callbacks = future, True
-        self.next_item, self.pacer = first_item, pacer
+        self.next_item, self.pace = first_item, PACE_NONE if is_bounded else PACE_LARGE
         self.only_call = mode, function, args, kwargs
 
     cdef tuple next_call(self):
         call = Job.next_call(self)
         return call if call is not None and self.future.set_running_or_notify_cancel() else None
 
+    cdef bint is_awaited(self) except -1:
+        if has_sleeper(getattr(self.future, "_condition", None)):
+            return True
+        for waiter in tuple(getattr(self.future, "_waiters", ())):  # of `wait` and `as_completed`
+            if has_sleeper(getattr(getattr(waiter, "event", None), "_cond", None)):
+                return True
+        return False
+
+    cdef bint calls_back(self) except -1:
+        return bool(getattr(self.future, "_done_callbacks", None))
+
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
+        if self.claim is not None:  # a future holds its result even after it was read
+            self.future._dsm_claim, self.claim = self.claim, None
         if success:
             self.future.set_result(value)
         else:

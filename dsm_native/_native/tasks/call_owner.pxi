@@ -37,6 +37,7 @@ cdef class PendingCall:
     cdef object held       # the shared memory and managed objects to which the call refers
     cdef Block block
     cdef uint64_t serial, size, held_bytes
+    cdef uint64_t paced_size  # of its encoded outcome, if the pacer counts that
     cdef uint64_t slowest_ns  # its running time, if no call so far took longer
     cdef uint32_t slot
     cdef int losses
@@ -89,16 +90,17 @@ cdef class OwnerEnd(QueueEnd):
     cdef list result_spools, calls, free_slots, bounded_streams
     cdef object backlog, unposted, arrivals
     cdef PendingCall unencoded
+    cdef Pacer pacer
     cdef object feeder_lock
     cdef unsigned long sender, receiver  # the threads that have these roles, or 0
     cdef unsigned long feeder, collector
-    cdef uint64_t posted, pending_bytes
+    cdef uint64_t posted, pending_bytes, single_calls
     cdef uint64_t spooled_ns  # when a spool's message was last freed, or 0 after the next trim
     cdef Py_ssize_t dependents  # the jobs and threads that rely on the collector
     cdef int retries, pid
     cdef bint feeder_sleeps, is_stopped
     cdef bint is_pacing    # the next outcome is not yet due
-    cdef bint is_draining  # a thread waits for the end, so streams have no limits
+    cdef bint is_draining  # a thread waits for the end, so streams have no bounds
 
     def __init__(self, int descriptor, uint32_t workers, uint32_t slots, list result_spools,
                  errors, int retries):
@@ -108,7 +110,7 @@ cdef class OwnerEnd(QueueEnd):
         self.retries, self.pid = retries, getpid()
         self.jobs, self.calls, self.free_slots = {}, [None] * slots, list(range(slots))
         self.backlog, self.unposted, self.arrivals = deque(), deque(), deque()
-        self.bounded_streams = []
+        self.bounded_streams, self.pacer = [], Pacer.__new__(Pacer)
         self.feeder_lock = threading.Lock()
         self.feeder_lock.acquire()
 
@@ -143,6 +145,8 @@ cdef class OwnerEnd(QueueEnd):
 
     cdef int register(self, Job job) except -1:
         self.submitted += 1
+        job.number = self.single_calls
+        self.single_calls += job.next_item < 0
         job.owner, job._job = self, next(job_counter)
         self.jobs[job._job] = job
         return 0
@@ -396,6 +400,8 @@ cdef class OwnerEnd(QueueEnd):
         cdef dsm_call_outcome outcome
         cdef PendingCall call
         self.is_pacing = False
+        if self.pacer.witnesses:
+            self.pacer.sweep()
         while not self.is_stopped:
             if self.arrivals:
                 return self.arrivals[0]
@@ -421,10 +427,11 @@ cdef class OwnerEnd(QueueEnd):
             return self.post()
         if outcome.record.codec == IN_SPOOL:
             size = (<const Block *>outcome.payload).size
-        if call.job.pacer is not None and not self.is_draining:
-            self.is_pacing = not call.job.pacer.admit(size, self.queue.workers)
+        if call.job.pace == PACE_ALL or (call.job.pace == PACE_LARGE and size > SMALL_RESULT_BYTES):
+            self.is_pacing = not self.pacer.is_due(self, call, size)
             if self.is_pacing:
                 return 0
+            call.paced_size = size
         self.chunks += 1
         self.bytes_received += 0 if kind == DSM_CALL_LOST else size
         if gauge.slowest_serial == call.serial and gauge.slowest_ns >= self.slowest_ns:
@@ -452,7 +459,7 @@ cdef class OwnerEnd(QueueEnd):
                 break
             self.send(False)  # first, so that no worker idles while this thread decodes
             self.deliver(call, thread)
-            count += 1
+            count, call = count + 1, None  # a result that the program has dropped is freed now
             if dsm_os_recent_ns() != start:  # a timeout may have passed, or a loop needs the GIL
                 break
         return count
@@ -473,6 +480,8 @@ cdef class OwnerEnd(QueueEnd):
                     return 0
                 del self.arrivals[0]
             if call.index >= 0:
+                if call.paced_size and message is not None:
+                    self.count_result(job, message, value, call.paced_size)
                 try:
                     job.accept(call.index, success, value)
                 except BaseException as failure:
@@ -488,6 +497,14 @@ cdef class OwnerEnd(QueueEnd):
             raise interruption
         return 0
 
+    cdef void count_result(self, Job job, object message, object value, uint64_t size) noexcept:
+        # An error, which can only be a lack of memory, must not prevent the delivery.
+        job.unclaimed += estimate_memory(message, value, size)
+        if job.exposes_result():
+            job.claim, job.unclaimed = self.pacer.add(job.unclaimed), 0
+            if job.calls_back():
+                self.pacer.add_witness(job.claim, choose_part(message, value))
+
     cdef int complete(self, Job job) except -1:
         try:
             job.complete()
@@ -499,8 +516,10 @@ cdef class OwnerEnd(QueueEnd):
             if job.has_callbacks:
                 self.add_dependents(-1)
             self.wake_waiters(job)
-            if self.is_closed and not self.jobs:
-                dsm_call_queue_notify(&self.queue)
+            if not self.jobs:
+                self.pacer.restart()
+                if self.is_closed:
+                    dsm_call_queue_notify(&self.queue)
         job._pool = None
         return 0
 
@@ -536,6 +555,15 @@ cdef class OwnerEnd(QueueEnd):
 
     cdef bint wait(self, Job job, object timeout) except -1:
         # Returns whether the job has an outcome.
+        with cython.critical_section(self):
+            job.sleepers += 1
+        try:
+            return self.receive_until_outcome(job, timeout)
+        finally:
+            with cython.critical_section(self):
+                job.sleepers -= 1
+
+    cdef bint receive_until_outcome(self, Job job, object timeout) except -1:
         cdef unsigned long thread = PyThread_get_thread_ident()
         cdef double remaining = INFINITY if timeout is None else timeout
         cdef double deadline = dsm_os_monotonic_ns() * 1e-9 + remaining
@@ -604,6 +632,7 @@ cdef class OwnerEnd(QueueEnd):
                     self.stop_receiving(thread)
             with cython.critical_section(self):
                 if self.is_stopped or (self.is_closed and not self.jobs):
+                    self.pacer.restart()
                     return
                 self.post()
                 posted, wait_us = self.posted, FULL_RING_US if self.unposted else IDLE_US
@@ -646,6 +675,13 @@ cdef class OwnerEnd(QueueEnd):
         """Return the function's name, first item and item count of the worker's call, or None."""
         cdef PendingCall call = self.call_of(worker)
         return None if call is None else call.describe()
+
+    def find_single_call(self, uint32_t worker):
+        """Return the number, name, function, args and kwargs of a worker's single call, or None."""
+        cdef PendingCall call = self.call_of(worker)
+        if call is None or call.first_item >= 0:
+            return None
+        return (call.job.number, name_function(call.function), *call.request[1:])
 
     def forbid_retry(self, uint32_t worker):
         """Make the attempt of a dead worker the last one of its call."""
@@ -712,7 +748,7 @@ cdef class OwnerEnd(QueueEnd):
     @cython.critical_section
     def drain(self):
         """Lift the limits on unread results, because the program waits for all jobs."""
-        self.is_draining = True
+        self.is_draining, self.pacer.wait_ns = True, dsm_os_monotonic_ns()
         self.wake_bounded_streams()
 
     @cython.critical_section

@@ -6,9 +6,11 @@
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
+from cpython.list cimport PyList_GET_ITEM
 from cpython.mem cimport PyMem_Calloc, PyMem_Free
-from cpython.object cimport PyObject_GenericGetAttr
+from cpython.object cimport PyObject, PyObject_GenericGetAttr
 from cpython.pythread cimport PyThread_get_thread_ident
+from cpython.tuple cimport PyTuple_Check
 from dsm_native._native.core cimport (
     DSM_NOT_FOUND, DSM_OK, dsm_os_monotonic_ns, dsm_os_pause, dsm_os_recent_ns, dsm_status,
     uint8_t, uint32_t, uint64_t,
@@ -18,6 +20,8 @@ from dsm_native._native.values.messages cimport dumps, loads
 from libc.math cimport INFINITY
 from libc.string cimport memset
 from libcpp cimport bool as cbool
+from posix.time cimport CLOCK_PROCESS_CPUTIME_ID, clock_gettime, timespec
+from posix.types cimport clockid_t, pid_t
 from posix.unistd cimport _exit, getpid
 
 import faulthandler
@@ -30,7 +34,7 @@ from functools import partial
 from itertools import islice
 from multiprocessing.pool import mapstar, starmapstar
 from types import BuiltinFunctionType, FunctionType, MethodType
-from weakref import getweakrefcount
+from weakref import getweakrefcount, ref
 
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream

@@ -3,7 +3,9 @@
 cdef enum:
     OWNER_CHECK_US = 250_000
     BORROW_US = 1000  # without a call, after which a worker releases the proxies of its last one
+    CPU_TIME_US = 10_000  # between two records of the CPU time
     UNREAD_BYTES = 4 << 20  # of a worker's results, beyond which it waits if there are several
+    SHARING_BYTES = 16 << 10  # of its unread results that name descriptors, beyond which it waits
 
 
 @cython.final
@@ -21,10 +23,12 @@ cdef class WorkerEnd(QueueEnd):
     cdef Spool result_spool
     cdef object errors, wrap
     cdef object unread  # for each block of the spool: the end of its record, and its offset
+    cdef object sharing  # for each unread result with descriptors: the end of its record, its size
+    cdef object sharer   # the object of `multiprocessing` that holds those descriptors, or None
     cdef dsm_mailbox_ring_shm *ring
     cdef Gauge *gauge
     cdef object stack_file
-    cdef uint64_t serial, checked_ns, moved_bytes
+    cdef uint64_t serial, checked_ns, moved_bytes, sharing_bytes
     cdef uint32_t worker
 
     def __init__(self, int descriptor, uint32_t workers, uint32_t slots, uint32_t worker,
@@ -34,7 +38,7 @@ cdef class WorkerEnd(QueueEnd):
         self.attach(descriptor, workers, slots)
         self.worker, self.result_spool, self.errors, self.wrap = worker, result_spool, errors, wrap
         self.ring, self.unread = dsm_call_queue_outcomes(&self.queue, worker), deque()
-        self.gauge = &self.gauges[worker]
+        self.gauge, self.sharing = &self.gauges[worker], deque()
         result_spool.backed_end = result_spool.start + SPOOL_BYTES  # by an earlier process
         cdef uint64_t position = dsm_mailbox_ring_head(self.ring)
         while dsm_mailbox_ring_next(self.ring, &position, &record, &payload) == DSM_OK:
@@ -74,7 +78,7 @@ cdef class WorkerEnd(QueueEnd):
         cdef uint64_t payload[DSM_CALL_INLINE_BYTES >> 3]
         cdef uint64_t count = 0, idle_since = dsm_os_recent_ns()
         cdef uint32_t wait_us
-        cdef uint64_t moved_bytes = 0, spooled_ns = idle_since
+        cdef uint64_t moved_bytes = 0, spooled_ns = idle_since, recorded_ns = 0
         self.checked_ns = idle_since
         enter_phase(self.gauge, WAITING)
         dsm_call_queue_set_ready(&self.queue, self.worker)
@@ -89,6 +93,9 @@ cdef class WorkerEnd(QueueEnd):
                 enter_phase(self.gauge, LOADING)
                 self.run(&record, payload)
                 count, idle_since = count + 1, dsm_os_recent_ns()
+                if (idle_since - recorded_ns) // 1000 >= CPU_TIME_US:
+                    recorded_ns = idle_since
+                    record_cpu_time(self.gauge, CLOCK_PROCESS_CPUTIME_ID)
                 if moved_bytes != self.moved_bytes:
                     moved_bytes, spooled_ns = self.moved_bytes, idle_since
                 continue
@@ -100,12 +107,15 @@ cdef class WorkerEnd(QueueEnd):
             if (dsm_os_recent_ns() - spooled_ns) // 1000 > IDLE_US:
                 self.result_spool.trim()
                 self.trim_heap(self.moved_bytes)
+        record_cpu_time(self.gauge, CLOCK_PROCESS_CPUTIME_ID)
         enter_phase(self.gauge, ABSENT)
 
     cdef bint is_far_ahead(self) except -1:
         cdef uint64_t size = 0
         cdef Py_ssize_t index
         self.free_read_blocks()
+        if self.sharing_bytes > SHARING_BYTES:
+            return True
         for index in range(self.result_spool.count):
             size += self.result_spool.blocks[index].size
         return self.result_spool.count > 1 and size > UNREAD_BYTES
@@ -179,11 +189,14 @@ cdef class WorkerEnd(QueueEnd):
         if spent > self.gauge.slowest_ns:
             self.gauge.slowest_ns, self.gauge.slowest_serial = spent, self.serial
         self.free_read_blocks()
+        cdef uint64_t last_key = self.read_sharer_key()
         try:
             message = dumps(value, None, True)
             payload = pack(self.ring, self.result_spool, message, &block, &record)
         except self.errors.caught as error:
             success = False
+            if self.errors.is_out_of_descriptors(error):
+                upstream.close_shared_descriptors(last_key)  # no process will fetch them
             message = dumps(self.errors.for_unsent_result(error, value))
             payload = pack(self.ring, self.result_spool, message, &block, &record)
         record.kind, record.serial = DSM_CALL_RESULT if success else DSM_CALL_ERROR, self.serial
@@ -198,9 +211,22 @@ cdef class WorkerEnd(QueueEnd):
         if block.size:
             self.moved_bytes += block.size
             self.unread.append((dsm_mailbox_ring_tail(self.ring), block.offset))
+        if self.read_sharer_key() != last_key:
+            self.sharing.append((dsm_mailbox_ring_tail(self.ring), len(stream_of(message))))
+            self.sharing_bytes += len(stream_of(message))
         return 0
 
+    cdef uint64_t read_sharer_key(self) except? 0:
+        # Returns the number of descriptors that pickles of this process have named so far.
+        if self.sharer is None:
+            if "multiprocessing.resource_sharer" not in modules:
+                return 0
+            self.sharer = upstream.find("multiprocessing.resource_sharer:_resource_sharer")
+        return getattr(self.sharer, "_key", 0)
+
     cdef int free_read_blocks(self) except -1:
+        while self.sharing_bytes and self.sharing[0][0] <= dsm_mailbox_ring_head(self.ring):
+            self.sharing_bytes -= self.sharing.popleft()[1]
         while self.unread and self.unread[0][0] <= dsm_mailbox_ring_head(self.ring):
             dsm_fence_acquire()
             self.result_spool.free(self.unread.popleft()[1])

@@ -1,0 +1,142 @@
+"""Unread results of a pool are held back, and no way of waiting for them is."""
+
+import asyncio
+import operator
+import queue
+import threading
+import time
+import types
+import weakref
+from concurrent import futures
+
+import numpy as np
+import pytest
+from processes import TIMEOUT_S, eventually
+
+from dsm_native import mp
+
+FORK = mp.get_context("fork")
+SIZE, COUNT = 4 << 20, 24
+PACED_S = 0.25  # less than the 64 MiB beyond the allowance take
+
+
+@pytest.fixture
+def pool():
+    with FORK.Pool(2) as opened:
+        yield opened
+
+
+@pytest.fixture
+def executor():
+    with FORK.ProcessPoolExecutor(2) as opened:
+        yield opened
+
+
+def load(number):
+    return np.full(SIZE, number, "u1")
+
+
+def submit_all(executor):
+    return [executor.submit(load, number) for number in range(COUNT)]
+
+
+def apply_all(pool, function=load, **options):
+    return [pool.apply_async(function, [number], **options) for number in range(COUNT)]
+
+
+def load_in_a_row(number):
+    return number, {"text": "x" * SIZE}, None
+
+
+def store_parts(pool):
+    parts = []
+    apply_all(pool, load_in_a_row, callback=lambda row: parts.append(row[1]["text"]))
+    return parts
+
+
+def load_instance(number):
+    return types.SimpleNamespace(number=number, text="x" * SIZE)
+
+
+def store_instances(pool):
+    instances = []
+    apply_all(pool, load_instance, callback=instances.append)
+    return instances
+
+
+def store_from_futures(executor):
+    arrays = []
+    for number in range(COUNT):
+        executor.submit(load, number).add_done_callback(lambda done: arrays.append(done.result()))
+    return arrays
+
+
+HOLDERS = {
+    "submit": (FORK.ProcessPoolExecutor, submit_all),
+    "add_done_callback": (FORK.ProcessPoolExecutor, store_from_futures),
+    "apply_async": (FORK.Pool, apply_all),
+    "callback": (FORK.Pool, store_parts),
+    "callback with instances": (FORK.Pool, store_instances),
+    "map_async": (FORK.Pool, lambda pool: [pool.map_async(load, [n]) for n in range(COUNT)]),
+}
+
+
+@pytest.mark.parametrize("style", HOLDERS)
+def test_unread_results_arrive_slowly_but_completely(style):
+    create, start_calls = HOLDERS[style]
+    gate = FORK.Event()
+    with create(2, initializer=gate.wait) as pool:
+        held = start_calls(pool)
+        start = time.monotonic()
+        gate.set()
+        eventually(lambda: pool.report().chunks == len(held) == COUNT, "all results arrive")
+        assert time.monotonic() - start > PACED_S
+
+
+def test_futures_can_be_read_in_any_order(executor):
+    pending = submit_all(executor)
+    assert {type(future) for future in pending} == {futures.Future}
+    order = [COUNT // 2, *reversed(range(COUNT))]
+    assert [pending[number].result(TIMEOUT_S)[-1] for number in order] == order
+
+
+def test_wait_and_as_completed_get_results_that_the_program_retains(executor):
+    first, second = submit_all(executor), submit_all(executor)
+    assert not futures.wait(second[::2], TIMEOUT_S).not_done
+    arrived = [done.result()[0] for done in futures.as_completed(first + second, TIMEOUT_S)]
+    assert sorted(arrived) == sorted([*range(COUNT)] * 2)
+
+
+def test_shutdown_and_join_complete_unread_results(pool, executor):
+    pending, results = submit_all(executor), apply_all(pool)
+    executor.shutdown()
+    pool.close()
+    pool.join()
+    assert [future.result(0)[0] for future in pending] == [*range(COUNT)]
+    assert [result.get(0)[0] for result in results] == [*range(COUNT)]
+
+
+def test_thread_reads_from_callbacks_while_another_one_joins(pool):
+    arrays, seen = queue.SimpleQueue(), []
+    apply_all(pool, callback=arrays.put)
+    reader = threading.Thread(target=lambda: seen.extend(arrays.get()[0] for _ in range(COUNT)))
+    reader.start()
+    pool.close()
+    pool.join()
+    reader.join()
+    assert sorted(seen) == [*range(COUNT)]
+
+
+def test_event_loop_gathers_all_results(executor):
+    async def gather():
+        return await asyncio.gather(*map(asyncio.wrap_future, submit_all(executor)))
+
+    assert list(map(operator.itemgetter(0), asyncio.run(gather()))) == [*range(COUNT)]
+
+
+def test_pacing_does_not_keep_a_result_alive(pool):
+    references = []
+    pool.apply_async(time.sleep, [1000])
+    apply_all(pool, callback=lambda array: references.append(weakref.ref(array)))
+    eventually(lambda: len(references) == COUNT, "all callbacks have run")
+    eventually(lambda: not any(ref() is not None for ref in references), "the arrays are freed")
