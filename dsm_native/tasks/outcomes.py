@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
 _CALLERS = {
-    "node.py",
+    "runner.py",
     "worker_endpoint.pyx",
     "namespaces.py",
     "batch_run.pxi",
