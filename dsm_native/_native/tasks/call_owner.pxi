@@ -445,6 +445,7 @@ cdef class OwnerEnd(QueueEnd):
         if outcome.record.codec == IN_SPOOL:
             self.spooled_ns = dsm_os_recent_ns()
             spool.discard_if_huge(<const Block *>outcome.payload)
+        self.pacer.record_copy()
         self.arrivals.append(call)
         return 0
 

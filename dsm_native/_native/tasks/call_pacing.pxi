@@ -149,6 +149,7 @@ cdef class Pacer:
     cdef Py_ssize_t probe     # the witness that the last sweep has checked
     cdef uint64_t credit_ns   # that pauses have earned
     cdef uint64_t paused_ns   # when the next result was last held back, or 0
+    cdef uint64_t due_ns      # when a result became due at the pipe's pace, until it is copied
     cdef object awaited       # the key of the job that the last search has found, or None
     cdef uint64_t search_ns   # the earliest time of the next search
     cdef uint64_t wait_ns     # when the wait for that job or for all jobs was noticed
@@ -193,7 +194,7 @@ cdef class Pacer:
     cdef bint is_due(self, OwnerEnd owner, PendingCall call, uint64_t size) except -1:
         cdef uint64_t factor = self.choose_factor(owner, call)
         if not factor:
-            self.paused_ns = self.credit_ns = 0
+            self.paused_ns = self.credit_ns = self.due_ns = 0
             return True
         cdef uint64_t now = dsm_os_monotonic_ns(), pause = now - self.paused_ns
         cdef uint64_t cost = PACE_NS_PER_RESULT + size * PACE_NS_PER_BYTE
@@ -203,7 +204,14 @@ cdef class Pacer:
             self.paused_ns = now
             return False
         self.paused_ns, self.credit_ns = 0, min(self.credit_ns - cost, <uint64_t>LATE_NS)
+        self.due_ns = now if factor == 1 else 0
         return True
+
+    cdef void record_copy(self) noexcept:
+        # The time of a pipe includes the copy, so the next result waits that much less.
+        if self.due_ns:
+            self.credit_ns += dsm_os_monotonic_ns() - self.due_ns
+            self.due_ns = 0
 
     cdef int choose_factor(self, OwnerEnd owner, PendingCall call) except -1:
         # Returns the multiple of the pipe's time that the result waits, by the table above.
