@@ -86,6 +86,7 @@ class Exit:
         self._releasing = threading.Lock()
         self._files: list[Any] = []  # those that have outlived the program's objects
         self._spared: list[Any] = []  # never freed, because a thread refers to this object
+        self._shared_steps = self._run_handlers, self._release_objects, self._complete_files
 
     def _take(self, *steps: Step) -> None:
         if get_pid() == self._pid:  # a child that the program has forked must not write its buffers
@@ -96,6 +97,7 @@ class Exit:
 
     def _set_busy(self, is_busy: bool) -> None:
         self._is_busy = is_busy
+        self._handle.postpone_close(not is_busy)  # waiting for threads must end with the stop
         ending.set_releasing(self._handle, self._group, not is_busy)
 
     def _begin(self) -> None:
@@ -105,18 +107,13 @@ class Exit:
 
     def _run_handlers(self) -> None:
         """Join the program's threads, and run its exit handlers."""
-
-        def after_threads() -> None:
-            self._set_busy(False)
-            self._handle.postpone_close()
-
         self._set_busy(True)
         if upstream.can_reset_exit_handlers():
-            atexit.register(after_threads)
+            atexit.register(self._set_busy, False)  # it runs first, just after the threads
             upstream.run_exit_handlers()
             if (logging := upstream.find_imported("logging")) and not self._is_fork:
                 logging.getLogger("dsm_native").propagate = False  # the log files are closed
-        after_threads()
+        self._set_busy(False)
 
     def _release_objects(self) -> None:
         _save_caches()  # their backing stores may use the globals
@@ -148,7 +145,8 @@ class Exit:
 
         def finish() -> None:
             open_files.close_files(files, archives)
-            handle.close_now()
+            handle.postpone_close(False)
+            handle.close()
 
         try:
             attached.closing_last.discard(self._pid)
@@ -173,13 +171,7 @@ class DeputyExit(Exit):
 
     def run(self) -> None:
         """Take the steps."""
-        self._take(
-            self._begin,
-            self._run_handlers,
-            self._release_objects,
-            self._complete_files,
-            self._leave,
-        )
+        self._take(self._begin, *self._shared_steps, self._leave)
 
 
 class NodeExit(Exit):
@@ -195,24 +187,13 @@ class NodeExit(Exit):
         """Take the steps. The main thread calls this after its last task."""
         self._has_begun.set()
         resign = functools.partial(self._resign, has_failed)
-        first: list[Step] = []
-        last: list[Step] = [self._await_stop]
+        start_timer = functools.partial(_run_in_time, self._limit, 0)
+        steps = self._begin, start_timer, self._tasks.close_deputies, *self._shared_steps
         if self._is_removed or self._handle.closed or ending.is_asked(self._handle, self._group):
-            last.append(resign)
-        else:  # the failure detector limits the exit, and its replacement waits for that
+            self._take(*steps, self._await_stop, resign, self._leave)
+        else:  # its replacement waits, so the failure detector limits the exit too
             self._is_replaced = True
-            first += _save_caches, resign
-        self._take(
-            *first,
-            self._begin,
-            functools.partial(_run_in_time, self._limit, 0),
-            self._tasks.close_deputies,
-            self._run_handlers,
-            self._release_objects,
-            self._complete_files,
-            *last,
-            self._leave,
-        )
+            self._take(_save_caches, resign, *steps, self._await_stop, self._leave)
 
     def _resign(self, has_failed: bool) -> None:
         """Announce that this process serves no longer, and whether that is a failure."""
@@ -247,10 +228,8 @@ class NodeExit(Exit):
     def _start_removal(self) -> bool:
         """If this node was removed, save its caches and make the main thread exit."""
         with contextlib.suppress(ClosedError):
-            self._is_removed = node_state(self._handle, self._tasks.endpoint.node) in (
-                "leaving",
-                "",
-            )
+            state = node_state(self._handle, self._tasks.endpoint.node)
+            self._is_removed = state in ("leaving", "")
         if not self._is_removed:
             return False
         _run_in_time(_save_caches, limits.CACHES_S)
@@ -271,9 +250,8 @@ class NodeExit(Exit):
 
     def _limit(self) -> None:
         ending.await_stop(self._handle, self._group)
-        time.sleep(
-            self._find_time_left(limits.REMOVED_EXIT_S if self._is_removed else limits.EXIT_S)
-        )
+        limit = limits.REMOVED_EXIT_S if self._is_removed else limits.EXIT_S
+        time.sleep(self._find_time_left(limit))
         if self._is_replaced:
             self._warn()
             time.sleep(limits.REPLACED_EXIT_S - limits.EXIT_S)
@@ -318,12 +296,9 @@ class ActorExit(Exit):
         self._take(
             self._actor.announce_exit,
             self._begin,
-            *[self._actor.drop_object] * (not self._handle.closed),  # it could not use the data yet
-            self._run_handlers,
             self._actor.drop_object,
             gc.unfreeze,
-            self._release_objects,
-            self._complete_files,
+            *self._shared_steps,
             self._await_stop,
             self._leave,
         )

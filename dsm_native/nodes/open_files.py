@@ -96,9 +96,8 @@ def close_files(files: list[Any], archive_types: tuple[type, ...]) -> None:
         kind = type(file)
         if issubclass(kind, io.TextIOWrapper):
             return -3
-        if issubclass(kind, BUFFERED_TYPES):  # from Python 3.12, a GzipFile has one inside
-            raw: Any = type(file.raw)
-            return -2 if issubclass(raw, archive_types) else len(archive_types)
+        if issubclass(kind, BUFFERED_TYPES):  # it can be above an archive or below one
+            return -2 if issubclass(type(file.raw), archive_types) else len(archive_types)
         if issubclass(kind, io.RawIOBase):
             return len(archive_types) + 1
         return next((at for at, one in enumerate(archive_types) if issubclass(kind, one)), -1)

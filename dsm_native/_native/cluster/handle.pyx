@@ -380,14 +380,9 @@ cdef class Handle:
         if FORK_HOLDS in self.kept:
             self.kept[FORK_HOLDS].finish_fork()
 
-    def postpone_close(self):
-        """Ignore `close` until `close_now`, and let this thread use the data even after a stop."""
-        self.kept[EXITING] = PyThread_get_thread_ident()
-
-    def close_now(self):
-        """Undo `postpone_close`, and close."""
-        self.kept.pop(EXITING, None)
-        self.close()
+    def postpone_close(self, bint postpones):
+        """While this is on, ignore `close`, and let this thread use the data even after a stop."""
+        self.kept[EXITING] = PyThread_get_thread_ident() if postpones else None
 
     def stop_heartbeats(self):
         """In an exiting node, leave it to the failure detector to limit the rest of the exit."""
@@ -398,7 +393,7 @@ cdef class Handle:
 
     def close(self):
         """Leave the cluster. Existing views stay valid. Calling this again does nothing."""
-        if self.cluster == NULL or (EXITING in self.kept and not dsm_cluster_forked(self.cluster)):
+        if self.cluster == NULL or (self.kept.get(EXITING) and not self.forked):
             return
         stop_threads()  # so that none is between `handle_ready` and its use of the mappings
         cdef dsm_cluster *cluster = self.cluster
