@@ -104,7 +104,8 @@ static dsm_status seek(dsm_call *call, const dsm_sync *sync, queue_walk *walk,
     *cursor = (dsm_image_cursor){sync->check, walk->head};
     walk->block = 0;
   } else if (walk->block == 0 && cursor->position != walk->tail) {
-    for (uint64_t at = walk->head; at - walk->head < copied; at = (at | (DSM__QUEUE_SLOTS - 1)) + 1)
+    uint64_t slots = dsm__queue_block_slots(dsm__queue_slot_bits(call->space, sync));
+    for (uint64_t at = walk->head; at - walk->head < copied; at = (at | (slots - 1)) + 1)
       DSM_TRY(dsm__queue_following(call, sync, at, &walk->block, &slot));
   }
   return DSM_OK;

@@ -94,7 +94,7 @@ static dsm_status put_locked(dsm_call *call, const dsm_sync *sync, uint8_t codec
   DSM_CRASH_POINT("sync.queue.filled");
   dsm_sync_set(call->space, &words[DSM__QUEUE_TAIL], end);
   *more = !maxsize || used + 1 < maxsize;
-  if (length <= DSM_SYNC_SLOT_BYTES) return DSM_OK;
+  if (((end - tail) & POSITION_MASK) == 1) return DSM_OK;
   DSM_CRASH_POINT("sync.queue.committed");
   dsm_sync_set(call->space, &words[DSM__QUEUE_EXTRA_PUT], extra + end - tail - 1);
   return dsm__queue_follow_tail(call, sync, end);

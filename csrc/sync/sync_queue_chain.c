@@ -4,29 +4,34 @@
 #include "../base/crash.h"
 #include "sync_kind.h"
 
-#define SLOTS DSM__QUEUE_SLOTS
-#define TURN_BITS 20 /* an end is block | low bits of position / 64 */
+#define BLOCK_BITS 14
+#define TURN_BITS 20 /* an end is block | low bits of position / slots per block */
 #define TURN_MASK ((1u << TURN_BITS) - 1)
 #define SPARES_MAX 8u
 
-_Static_assert(SLOTS == 64, "positions are divided by shifting");
+_Static_assert(DSM_SYNC_BLOCK_BYTES == 1u << BLOCK_BITS, "positions are divided by shifting");
 _Static_assert(DSM__CLAIMS_PER_BLOCK <= 1u << DSM__CLAIM_BITS, "a claim's number fits");
 
-static uint64_t end_of(uint32_t block, uint64_t position) {
-  return (uint64_t)block << TURN_BITS | (position / SLOTS & TURN_MASK);
+/* `bits` is always the result of dsm__queue_slot_bits. */
+static uint64_t whole_blocks(uint64_t slots, unsigned bits) {
+  return slots >> (BLOCK_BITS - bits);
 }
 
-static bool is_for(uint64_t end, uint64_t position) {
-  return end >> TURN_BITS && (end & TURN_MASK) == (position / SLOTS & TURN_MASK);
+static uint64_t end_of(uint32_t block, uint64_t position, unsigned bits) {
+  return (uint64_t)block << TURN_BITS | (whole_blocks(position, bits) & TURN_MASK);
+}
+
+static bool is_for(uint64_t end, uint64_t position, unsigned bits) {
+  return end >> TURN_BITS && (end & TURN_MASK) == (whole_blocks(position, bits) & TURN_MASK);
 }
 
 static dsm_status slot_of(dsm_call *call, const dsm_sync *sync, uint64_t end, uint64_t position,
-                          dsm_sync_slot_shm **slot) {
+                          unsigned bits, dsm_sync_slot_shm **slot) {
   uint64_t block = end >> TURN_BITS;
   if (DSM_UNLIKELY(block == 0 || block > call->space->layout.sync_block_count))
     return dsm_sync_fail_corrupt(call, sync, "the queue's head or tail is corrupt");
-  *slot =
-      (dsm_sync_slot_shm *)(void *)dsm_sync_block(call->space, (uint32_t)block) + position % SLOTS;
+  uint64_t offset = (position << bits) % DSM_SYNC_BLOCK_BYTES;
+  *slot = (dsm_sync_slot_shm *)(void *)(dsm_sync_block(call->space, (uint32_t)block) + offset);
   return DSM_OK;
 }
 
@@ -75,7 +80,8 @@ static dsm_status trim(dsm_call *call, const dsm_sync *sync) {
   uint32_t block;
   DSM_TRY(dsm__queue_read(call, sync, &record->words[DSM__QUEUE_HEAD], &head));
   DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_TAIL], &tail));
-  uint64_t most = ((tail - head) & DSM_SEAL_VALUE_MASK) / SLOTS;
+  uint64_t most =
+      whole_blocks((tail - head) & DSM_SEAL_VALUE_MASK, dsm__queue_slot_bits(space, sync));
   if (most > DSM_SYNC_BLOCKS_AT_ONCE) most = DSM_SYNC_BLOCKS_AT_ONCE;
   if (most < SPARES_MAX) most = SPARES_MAX;
   for (;;) {
@@ -95,7 +101,7 @@ static dsm_status leave_first(dsm_call *call, const dsm_sync *sync, uint64_t hea
   if (next == 0) return dsm_sync_fail_corrupt(call, sync, "the queue's block chain is corrupt");
   dsm_sync_set(space, note, dsm_sync_note_make(old, 1));
   DSM_CRASH_POINT("sync.queue.leaving");
-  *end = end_of(next, head);
+  *end = end_of(next, head, dsm__queue_slot_bits(space, sync));
   dsm_sync_set(space, &sync->record->words[DSM__QUEUE_FIRST], *end);
   DSM_CRASH_POINT("sync.queue.left");
   DSM_TRY(keep(call, sync, old));
@@ -106,8 +112,9 @@ dsm_status dsm__queue_first(dsm_call *call, const dsm_sync *sync, uint64_t head,
                             dsm_sync_slot_shm **slot) {
   uint64_t end;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_FIRST], &end));
-  if (DSM_UNLIKELY(!is_for(end, head))) DSM_TRY(leave_first(call, sync, head, &end));
-  return slot_of(call, sync, end, head, slot);
+  unsigned bits = dsm__queue_slot_bits(call->space, sync);
+  if (DSM_UNLIKELY(!is_for(end, head, bits))) DSM_TRY(leave_first(call, sync, head, &end));
+  return slot_of(call, sync, end, head, bits, slot);
 }
 
 /* Appends blocks, or creates the first. It adds as many as the items fill, within limits. */
@@ -115,15 +122,16 @@ static dsm_status grow(dsm_call *call, const dsm_sync *sync, uint64_t items, uin
                        uint32_t last, uint32_t *block) {
   const dsm_space *space = call->space;
   dsm_sync_shm *record = sync->record;
-  uint32_t count =
-      items / SLOTS < DSM_SYNC_BLOCKS_AT_ONCE ? (uint32_t)(items / SLOTS) : DSM_SYNC_BLOCKS_AT_ONCE;
+  unsigned bits = dsm__queue_slot_bits(space, sync);
+  uint64_t filled = whole_blocks(items, bits);
+  uint32_t count = filled < DSM_SYNC_BLOCKS_AT_ONCE ? (uint32_t)filled : DSM_SYNC_BLOCKS_AT_ONCE;
   if (count == 0) count = 1;
   DSM_TRY(dsm_sync_blocks_take(call, sync, &record->far_words[DSM__QUEUE_NOTE], block, &count));
   DSM_CRASH_POINT("sync.queue.growing");
   if (last)
     dsm_sync_block_link(space, sync, last, *block);
   else
-    dsm_sync_set(space, &record->words[DSM__QUEUE_FIRST], end_of(*block, tail));
+    dsm_sync_set(space, &record->words[DSM__QUEUE_FIRST], end_of(*block, tail, bits));
   DSM_CRASH_POINT("sync.queue.grown");
   dsm_sync_set(space, &record->far_words[DSM__QUEUE_SPARES], count);
   dsm_sync_set(space, &record->far_words[DSM__QUEUE_NOTE], 0);
@@ -142,7 +150,7 @@ static dsm_status append(dsm_call *call, const dsm_sync *sync, uint64_t head, ui
   if (last) DSM_TRY(dsm_sync_block_next(call, sync, last, &next));
   if (next == 0) DSM_TRY(grow(call, sync, (tail - head) & DSM_SEAL_VALUE_MASK, tail, last, &next));
   DSM_TRY(dsm__queue_read(call, sync, &record->far_words[DSM__QUEUE_SPARES], &spares));
-  *end = end_of(next, tail);
+  *end = end_of(next, tail, dsm__queue_slot_bits(space, sync));
   dsm_sync_set(space, &record->far_words[DSM__QUEUE_LAST], *end);
   DSM_CRASH_POINT("sync.queue.appended");
   dsm_sync_set(space, &record->far_words[DSM__QUEUE_SPARES], spares - 1);
@@ -153,8 +161,9 @@ dsm_status dsm__queue_last(dsm_call *call, const dsm_sync *sync, uint64_t head, 
                            dsm_sync_slot_shm **slot) {
   uint64_t end;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_LAST], &end));
-  if (DSM_UNLIKELY(!is_for(end, tail))) DSM_TRY(append(call, sync, head, tail, &end));
-  return slot_of(call, sync, end, tail, slot);
+  unsigned bits = dsm__queue_slot_bits(call->space, sync);
+  if (DSM_UNLIKELY(!is_for(end, tail, bits))) DSM_TRY(append(call, sync, head, tail, &end));
+  return slot_of(call, sync, end, tail, bits, slot);
 }
 
 dsm_status dsm__queue_beyond_last(dsm_call *call, const dsm_sync *sync, uint64_t head,
@@ -166,27 +175,30 @@ dsm_status dsm__queue_beyond_last(dsm_call *call, const dsm_sync *sync, uint64_t
   DSM_TRY(dsm_sync_block_next(call, sync, last, &next));
   if (next == 0)
     DSM_TRY(grow(call, sync, (position - head) & DSM_SEAL_VALUE_MASK, position, last, &next));
-  return slot_of(call, sync, end_of(next, position), position, slot);
+  unsigned bits = dsm__queue_slot_bits(call->space, sync);
+  return slot_of(call, sync, end_of(next, position, bits), position, bits, slot);
 }
 
 dsm_status dsm__queue_follow_tail(dsm_call *call, const dsm_sync *sync, uint64_t tail) {
   uint64_t end, latest = (tail - 1) & DSM_SEAL_VALUE_MASK;
   DSM_TRY(dsm__queue_read(call, sync, &sync->record->far_words[DSM__QUEUE_LAST], &end));
-  /* The block is linked already, so this takes no memory. */
-  return is_for(end, latest - SLOTS) ? append(call, sync, latest, latest, &end) : DSM_OK;
+  unsigned bits = dsm__queue_slot_bits(call->space, sync);
+  if (!is_for(end, latest - dsm__queue_block_slots(bits), bits)) return DSM_OK;
+  return append(call, sync, latest, latest, &end); /* the block is linked, so it takes no memory */
 }
 
 dsm_status dsm__queue_following(dsm_call *call, const dsm_sync *sync, uint64_t position,
                                 uint32_t *block, dsm_sync_slot_shm **slot) {
+  unsigned bits = dsm__queue_slot_bits(call->space, sync);
   if (*block == 0) {
     uint64_t end;
     DSM_TRY(dsm__queue_read(call, sync, &sync->record->words[DSM__QUEUE_FIRST], &end));
     *block = (uint32_t)(end >> TURN_BITS);
-    if (!is_for(end, position)) DSM_TRY(dsm_sync_block_next(call, sync, *block, block));
-  } else if (position % SLOTS == 0) {
+    if (!is_for(end, position, bits)) DSM_TRY(dsm_sync_block_next(call, sync, *block, block));
+  } else if ((position & (dsm__queue_block_slots(bits) - 1)) == 0) {
     DSM_TRY(dsm_sync_block_next(call, sync, *block, block));
   }
-  return slot_of(call, sync, end_of(*block, position), position, slot);
+  return slot_of(call, sync, end_of(*block, position, bits), position, bits, slot);
 }
 
 dsm_status dsm__queue_chain_repair(dsm_call *call, const dsm_sync *sync) {

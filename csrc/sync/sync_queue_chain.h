@@ -2,7 +2,7 @@
  * Internal to sync_queue*.c.
  *
  *   I  the first block holds the head item or directly precedes it. The last block holds the newest
- *      item. `first` and `last` each give a block and the 64 positions that it covers
+ *      item. `first` and `last` each give a block and the positions that it covers
  *   I  an item may end in the block after `last`. `last` then advances right after the commit, or
  *      during repair
  *   I  blocks after the last are spares for future items. A queue keeps as many as its items fill,
@@ -15,6 +15,7 @@
 #define DSM_SYNC_SYNC_QUEUE_CHAIN_H
 
 #include "../mem/lock.h"
+#include "../mem/store_file.h"
 #include "sync_block.h"
 #include "sync_queue.h"
 
@@ -33,7 +34,8 @@
 #define DSM__QUEUE_EXTRA_PUT 6   /* derived: continuation slots before the tail */
 #define DSM__QUEUE_EXTRA_TAKEN 7 /* derived: continuation slots before the head */
 
-#define DSM__QUEUE_SLOTS (DSM_SYNC_BLOCK_BYTES / sizeof(dsm_sync_slot_shm)) /* per block */
+#define DSM__QUEUE_WIDE_BITS 8u   /* log2 of a slot's size */
+#define DSM__QUEUE_NARROW_BITS 6u /* the same for a slot with a shorter `bytes` */
 
 #define DSM__CLAIM_FREE 0u
 #define DSM__CLAIM_TAKEN 1u
@@ -46,6 +48,19 @@
 
 static inline bool dsm__queue_acknowledges(const dsm_sync *sync) {
   return sync->settings[DSM_SYNC_QUEUE_ACKNOWLEDGE];
+}
+
+/* The queues of mp.Manager have narrow slots, so that a small item takes about as much memory as
+ * its Python object. The format of every other cluster has wide slots. */
+static inline unsigned dsm__queue_slot_bits(const dsm_space *space, const dsm_sync *sync) {
+  bool is_narrow = space->config.node_count == 1 && !dsm__queue_acknowledges(sync) &&
+                   dsm_store_file_used(&space->config);
+  return is_narrow ? DSM__QUEUE_NARROW_BITS : DSM__QUEUE_WIDE_BITS;
+}
+
+/* The number of slots in a block, which is a power of two. */
+static inline uint64_t dsm__queue_block_slots(unsigned bits) {
+  return DSM_SYNC_BLOCK_BYTES >> bits;
 }
 
 static inline dsm_sync_claim_shm *dsm__queue_claim(const dsm_space *space, uint32_t claim) {

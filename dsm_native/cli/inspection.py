@@ -10,6 +10,7 @@ from typing import Any
 from dsm_native._base import other_releases, stale_segments
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import parse_path
+from dsm_native.attached import MP_STORE_FILE
 from dsm_native.cli.output import emit
 from dsm_native.cli.top import inventory_lines
 from dsm_native.cluster.cluster import visit
@@ -82,9 +83,10 @@ def stat(arguments: argparse.Namespace) -> int:
 
 
 def _stat_lines(stats: dict[str, Any], failures: list[Failure]) -> Iterator[str]:
+    place = "memory" if stats["name"].endswith(MP_STORE_FILE) else "/dev/shm"
     yield (
         f"cluster {stats['name']}: {stats['stripes']} stripes, replication factor "
-        f"{stats['replication_factor']}, {size(stats['shm_bytes'])} of /dev/shm, "
+        f"{stats['replication_factor']}, {size(stats['shm_bytes'])} of {place}, "
         f"{lifetime_text(stats)}"
     )
     if saving := stats["checkpoints"]:

@@ -1,9 +1,11 @@
 """The data of `mp.Manager` is in a memory file, which every process with a proxy can open."""
 
+import collections
 import contextlib
 import json
 import os
 import pickle
+import random
 import signal
 import subprocess
 import sys
@@ -97,9 +99,33 @@ with mp.Manager() as manager:
     assert free - os.statvfs("/dev/shm").f_bavail < 128
     full = manager._cluster.stats()["shm_bytes"]
     print([tasks.get() for _ in range(50_000)] == [*range(50_000)])
-    assert manager._cluster.stats()["shm_bytes"] < full - 10_000_000
+    assert manager._cluster.stats()["shm_bytes"] < full - 2_000_000
 """
     assert run_in_small_shm(source, 8 * MIB) == "True\n"
+
+
+def test_small_queue_item_takes_about_as_much_memory_as_its_object():
+    with mp.Manager() as manager:
+        tasks, before = manager.Queue(), manager._cluster.stats()["memory"]["queues"]
+        for number in range(50_000):
+            tasks.put(number)
+        assert manager._cluster.stats()["memory"]["queues"] - before < 50_000 * 100
+
+
+def test_queue_delivers_and_counts_items_of_every_length():
+    lengths = [*range(300), *range(300, 7600, 97), *range(7600, 7750)]
+    draw, pending = random.Random(0), collections.deque()
+    with mp.Manager() as manager:
+        tasks = manager.Queue()
+        for length in draw.sample(lengths, len(lengths)):
+            pending.append(draw.randbytes(length))
+            tasks.put(pending[-1])
+            if draw.random() < 0.4:
+                assert tasks.get_nowait() == pending.popleft()
+            assert tasks.qsize() == len(pending)
+        manager._cluster.check()
+        assert [tasks.get_nowait() for _ in pending] == list(pending)
+        assert tasks.empty()
 
 
 def test_write_that_exceeds_the_memory_is_logged_even_if_no_result_is_read():
@@ -192,6 +218,8 @@ def test_command_line_counts_the_data():
         assert stats["memory"]["manager"] >= len(items[0])
         assert all(Path("/dev/shm", one).exists() for one in manager._cluster.segments())
         manager._cluster.check()
+        summary = subprocess.check_output(command[:-1], env=environment()).splitlines()[0]
+        assert b" of memory, " in summary
 
 
 def test_process_in_another_pid_namespace_is_refused():
