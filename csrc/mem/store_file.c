@@ -75,7 +75,7 @@ dsm_status dsm_store_file_create(const dsm_space *space, dsm_os_segment *out) {
 }
 
 /* Guards, and forked children that have not used the cluster yet, have no slot. Only a search of
- * all processes finds them. */
+ * all processes finds them. The request to a guard comes last, because it waits for a reply. */
 dsm_status dsm_store_file_open(const dsm_space *space, dsm_os_segment *out) {
   char label[LABEL_BYTES];
   uint64_t bytes = space->layout.node_bytes;
@@ -87,6 +87,7 @@ dsm_status dsm_store_file_open(const dsm_space *space, dsm_os_segment *out) {
       status = dsm_os_held_file_open(label, process.pid, bytes, out);
   }
   if (status == DSM_NOT_FOUND) status = dsm_os_held_file_open(label, 0, bytes, out);
+  if (status == DSM_NOT_FOUND) status = dsm_os_held_file_request(&space->control, bytes, out);
   DSM_TRY(status);
   return map_overlay(space, out);
 }

@@ -23,7 +23,6 @@
 #define INSIDE (1ull << 32) /* unit of the references held by threads inside calls */
 #define FOLLOW_POLLS 60
 #define FOLLOW_PAUSE_US 50000u
-#define USER_CHANGE_POLLS 200 /* the guard polls for the change, and starts an interpreter */
 #define ATTACH_WAIT_MS 2000u
 #define UNLINK_WAIT_MS 200u
 
@@ -90,16 +89,9 @@ static dsm_status follow_with_retries(dsm_call *call) {
   return status == DSM_RETRY ? DSM_CORRUPT : status;
 }
 
-/* Continues after a search for the store file has failed. If root has just given the cluster to
- * this user, the guard becomes accessible once it has switched too. */
-static dsm_status await_store_file(dsm_call *call, dsm_cluster *cluster, bool alone) {
+/* No process has provided the store file. */
+static dsm_status fail_without_store_file(dsm_call *call, dsm_cluster *cluster, bool alone) {
   const dsm_space *space = call->space;
-  bool is_given = space->user != dsm_os_user();
-  for (int polls = 0; polls < (is_given ? USER_CHANGE_POLLS : 0); polls++) {
-    dsm_os_pause(FOLLOW_PAUSE_US);
-    dsm_status status = dsm_nodes_follow(call);
-    if (status != DSM_NOT_FOUND) return status;
-  }
   if (dsm_os_file_locked(&space->control, DSM_FILE_LOCK_KEEPING))
     return dsm_os_held_file_fail_hidden();
   if (alone) {
@@ -129,7 +121,7 @@ static dsm_status attach(dsm_call *call, dsm_cluster *cluster, const char *name,
   if (state == DSM_STATE_STOPPING)
     return dsm_fail(call, DSM_NO_CLUSTER, "the cluster is stopping", -1, -1, 0, 0);
   dsm_status status = follow_with_retries(call);
-  DSM_TRY(status == DSM_NOT_FOUND ? await_store_file(call, cluster, alone) : status);
+  DSM_TRY(status == DSM_NOT_FOUND ? fail_without_store_file(call, cluster, alone) : status);
   if (dsm_lifetime_orphaned(cluster)) {
     dsm_cluster_stop(cluster);
     dsm_cluster_unlink_own(cluster);

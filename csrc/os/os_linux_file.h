@@ -25,4 +25,7 @@ static inline bool ours(const dsm_os_segment *segment, struct stat *info) {
 /* Maps the first `bytes` of a file. After a failure, the caller still owns the descriptor. */
 dsm_status dsm_os_linux_map_segment(int descriptor, uint64_t bytes, dsm_os_segment *out);
 
+/* Returns a socket that listens for dsm_os_held_file_request, or -1. It only makes system calls. */
+int dsm_os_linux_listen_for_requests(const dsm_os_segment *segment);
+
 #endif

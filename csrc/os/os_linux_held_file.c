@@ -1,19 +1,23 @@
-/* Segments in memory files on Linux, which other processes open through /proc. */
+/* Segments in memory files on Linux, which other processes open through /proc or a socket. */
 #define _GNU_SOURCE
 #include "os_held_file.h"
 
 #include <dirent.h>
 #include <fcntl.h>
+#include <stddef.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/socket.h>
+#include <sys/un.h>
 #include <unistd.h>
 
 #include "os_linux_file.h"
 #include "os_linux_memory.h"
 
 #define TARGET_BYTES 128
+#define REPLY_TIMEOUT_S 30 /* the program may still be starting its interpreter */
 
 /* Takes ownership of the descriptor. */
 static dsm_status map_file(int descriptor, uint64_t bytes, dsm_os_segment *out) {
@@ -93,6 +97,73 @@ dsm_status dsm_os_held_file_open(const char *label, uint32_t pid, uint64_t bytes
   int descriptor = -1;
   snprintf(wanted, sizeof wanted, "/memfd:%s (deleted)", label);
   DSM_TRY(pid ? search_process(pid, wanted, &descriptor) : search_all(wanted, &descriptor));
+  return map_file(descriptor, bytes, out);
+}
+
+/* The address is abstract, so it ends with its socket. */
+static socklen_t format_address(const dsm_os_segment *segment, struct sockaddr_un *out) {
+  *out = (struct sockaddr_un){.sun_family = AF_UNIX};
+  int length = snprintf(out->sun_path + 1, sizeof out->sun_path - 1, "dsm_native.store%llx",
+                        (unsigned long long)segment->file);
+  return (socklen_t)(offsetof(struct sockaddr_un, sun_path) + 1 + (size_t)length);
+}
+
+int dsm_os_linux_listen_for_requests(const dsm_os_segment *segment) {
+  struct sockaddr_un address;
+  socklen_t length = format_address(segment, &address);
+  int listener = socket(AF_UNIX, SOCK_STREAM, 0);
+  if (listener < 0) return -1;
+  if (bind(listener, (struct sockaddr *)&address, length) == 0 && listen(listener, SOMAXCONN) == 0)
+    return listener;
+  close(listener);
+  return -1;
+}
+
+/* Any user can bind the address, so only root and the segment's owner count as holders. */
+static dsm_status connect_to_holder(int connection, const dsm_os_segment *segment) {
+  const struct timeval timeout = {.tv_sec = REPLY_TIMEOUT_S};
+  struct sockaddr_un address;
+  struct ucred peer;
+  struct stat info;
+  socklen_t length = format_address(segment, &address), peer_bytes = sizeof peer;
+  int result;
+  setsockopt(connection, SOL_SOCKET, SO_SNDTIMEO, &timeout, sizeof timeout);
+  setsockopt(connection, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
+  do result = connect(connection, (struct sockaddr *)&address, length);
+  while (result < 0 && errno == EINTR);
+  if (result < 0) return errno == ECONNREFUSED ? DSM_NOT_FOUND : classify_failure("connect");
+  if (getsockopt(connection, SOL_SOCKET, SO_PEERCRED, &peer, &peer_bytes) < 0)
+    return dsm_os_fail("getsockopt");
+  if (!ours(segment, &info)) return DSM_OS;
+  return peer.uid == 0 || peer.uid == info.st_uid ? DSM_OK : DSM_NOT_FOUND;
+}
+
+static dsm_status receive_descriptor(int connection, int *out) {
+  _Alignas(struct cmsghdr) char control[CMSG_SPACE(sizeof *out)];
+  char byte;
+  struct iovec part = {&byte, 1};
+  struct msghdr message = {
+      .msg_iov = &part, .msg_iovlen = 1, .msg_control = control, .msg_controllen = sizeof control};
+  ssize_t length;
+  do length = recvmsg(connection, &message, MSG_CMSG_CLOEXEC);
+  while (length < 0 && errno == EINTR);
+  if (length == 0 || (length < 0 && errno == ECONNRESET)) return DSM_NOT_FOUND; /* it has exited */
+  if (length < 0) return dsm_os_fail_with("recvmsg", errno == EAGAIN ? ETIMEDOUT : errno);
+  const struct cmsghdr *header = CMSG_FIRSTHDR(&message);
+  if (!header || header->cmsg_type != SCM_RIGHTS || header->cmsg_len < CMSG_LEN(sizeof *out))
+    return dsm_os_fail_with("recvmsg", EMFILE);
+  memcpy(out, CMSG_DATA(header), sizeof *out);
+  return DSM_OK;
+}
+
+dsm_status dsm_os_held_file_request(const dsm_os_segment *segment, uint64_t bytes,
+                                    dsm_os_segment *out) {
+  int descriptor = -1, connection = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+  if (connection < 0) return errno == EAFNOSUPPORT ? DSM_NOT_FOUND : classify_failure("socket");
+  dsm_status status = connect_to_holder(connection, segment);
+  if (status == DSM_OK) status = receive_descriptor(connection, &descriptor);
+  close(connection);
+  DSM_TRY(status);
   return map_file(descriptor, bytes, out);
 }
 

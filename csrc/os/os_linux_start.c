@@ -127,14 +127,23 @@ static void close_others(int one, int other) {
 #define OPEN_FAILED 128
 #define NOT_NEEDED 255
 #define HELD_DESCRIPTOR (DSM_OS_LOCK_DESCRIPTOR + 1)
+#define LISTENING_DESCRIPTOR (HELD_DESCRIPTOR + 1)
+
+/* The socket exists before the program does, so an early request waits instead of failing. */
+static void install_listener(const dsm_os_segment *segment) {
+  int listener = dsm_os_linux_listen_for_requests(segment);
+  if (listener < 0 || listener == LISTENING_DESCRIPTOR) return;
+  dup2(listener, LISTENING_DESCRIPTOR);
+  close(listener);
+}
 
 /* Runs in a single-threaded clone, so it may only make system calls. Returns the exit status. */
-static int lock_and_run(const program *next, int file, int held, uint32_t number,
-                        const dsm_atomic_u32 *word, uint32_t expected) {
+static int lock_and_run(const program *next, const dsm_os_segment *segment, int held,
+                        uint32_t number, const dsm_atomic_u32 *word, uint32_t expected) {
   char path[32];
   pid_t pid;
-  snprintf(path, sizeof path, "/proc/self/fd/%d", file);
-  close_others(file, held);
+  snprintf(path, sizeof path, "/proc/self/fd/%d", segment->handle);
+  close_others(segment->handle, held);
   if (held >= 0 && (held = fcntl(held, F_DUPFD_CLOEXEC, HELD_DESCRIPTOR + 1)) < 0)
     return OPEN_FAILED | errno;
   /* The lock belongs to the descriptor, not to the process. */
@@ -148,6 +157,7 @@ static int lock_and_run(const program *next, int file, int held, uint32_t number
                                     : dup2(own, DSM_OS_LOCK_DESCRIPTOR) < 0)
     return OPEN_FAILED | errno;
   if (held >= 0 && dup2(held, HELD_DESCRIPTOR) < 0) return OPEN_FAILED | errno;
+  if (held >= 0) install_listener(segment);
   setsid();
   setrlimit(RLIMIT_LOCKS, &(struct rlimit){BACKGROUND_MARK, RLIM_INFINITY});
   return program_run(next, &pid);
@@ -183,7 +193,7 @@ dsm_status dsm_os_process_release_holding(const dsm_os_segment *segment, uint32_
   pthread_sigmask(SIG_SETMASK, &all, &before);
   /* This clone sends no signal when it exits, and a wait for any child does not see it. */
   long between = syscall(SYS_clone, 0ul, NULL, NULL, NULL, NULL);
-  if (between == 0) _exit(lock_and_run(&next, segment->handle, kept, number, word, expected));
+  if (between == 0) _exit(lock_and_run(&next, segment, kept, number, word, expected));
   dsm_status status = between < 0 ? dsm_os_fail("clone") : await_clone((pid_t)between);
   pthread_sigmask(SIG_SETMASK, &before, NULL);
   program_close(&next);

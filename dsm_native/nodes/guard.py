@@ -14,6 +14,7 @@ clients, ends the workers that the signal has missed, saves the cluster and exit
 
 A guard that runs as root may be the last process that does. It therefore also responds when a
 worker has dropped root and requests the cluster's files (csrc/mem/user.h), and then drops root too.
+The guard of an `mp.Manager` also holds and serves its store file (store_server.py).
 
 The arguments are the control segment's descriptor, the seconds to wait after kills, the segment's
 path, and the command that runs _guard_actions.py. The linger time and the schedule's interval are
@@ -30,11 +31,11 @@ import time
 if __package__:
     from dsm_native._base import unit
     from dsm_native._lifetime import header, limits, rules
-    from dsm_native.nodes import user
+    from dsm_native.nodes import store_server, user
 else:
     sys.path += [f"{os.path.dirname(__file__)}/../{one}" for one in ("nodes", "_base", "_lifetime")]
     header, limits, rules = map(__import__, ("header", "limits", "rules"))
-    unit, user = map(__import__, ("unit", "user"))
+    store_server, unit, user = map(__import__, ("store_server", "unit", "user"))
 
 KEEPING = header.KEEPING
 POLL_S = 0.25
@@ -253,6 +254,10 @@ class Guard:
             time.sleep(POLL_S)
         return False
 
+    def serve_store_file(self) -> None:
+        """Answer the requests for a manager's store file."""
+        store_server.serve(self.descriptor)
+
     def serve_user_change(self) -> None:
         """Complete each pending request, until the files have another owner."""
         retry_at = 0.0
@@ -321,6 +326,8 @@ if __name__ == "__main__":
     guard.cluster = guard.path.rpartition("-")[2].replace("+", "-")
     guard.lock(header.GUARDED, fcntl.F_RDLCK)
     signal.signal(signal.SIGTERM, guard.terminate)
+    if store_server.has_listener(guard.descriptor):
+        guard.start_thread("serve_store_file")
     if os.geteuid() == 0:
         guard.start_thread("serve_user_change")
     if guard.await_charge():

@@ -13,6 +13,12 @@ dsm_status dsm_os_held_file_open(const char *label, uint32_t pid, uint64_t bytes
   return DSM_NOT_FOUND;
 }
 
+dsm_status dsm_os_held_file_request(const dsm_os_segment *segment, uint64_t bytes,
+                                    dsm_os_segment *out) {
+  (void)segment, (void)bytes, (void)out;
+  return DSM_NOT_FOUND;
+}
+
 dsm_status dsm_os_held_file_overlay(const dsm_os_segment *file, uint64_t offset, uint64_t bytes,
                                     uint8_t *start) {
   (void)file, (void)offset, (void)bytes, (void)start;

@@ -120,6 +120,45 @@ with mp.Manager() as manager:
 """)
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--bounding-set=-all,+dac_override",
+        "--reuid={USER} --regid={STRANGER} --clear-groups",
+    ],
+    ids=["fewer capabilities", "another group"],
+)
+def test_program_that_proc_denies_access_uses_a_manager(options):
+    run_as_root(f"""
+import pickle, dsm_native.mp as mp
+options = f"{options}".split()
+source = "import pickle, sys; pickle.load(sys.stdin.buffer).append(2)"
+user = subprocess.Popen(["setpriv", *options, sys.executable, "-c", source], stdin=subprocess.PIPE)
+if len(options) > 1:
+    drop()
+with mp.Manager() as manager:
+    items = manager.list([1])
+    user.communicate(pickle.dumps(items))
+    assert items[:] == [1, 2]
+""")
+
+
+def test_guard_sends_the_data_of_a_manager_only_to_its_user():
+    run_as_root("""
+import socket, dsm_native.mp as mp
+def request(user):
+    drop(user)
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(address)
+        assert len(socket.recv_fds(connection, 1, 1)[1]) == (user == 0)
+with mp.Manager() as manager:
+    control = os.stat("/dev/shm/" + manager._cluster.segments()[0])
+    address = f"\\0dsm_native.store{control.st_ino ^ control.st_dev << 40:x}"
+    in_child(lambda: request(STRANGER))
+    in_child(lambda: request(0))
+""")
+
+
 def test_tasks_of_a_dropped_worker_use_a_nearly_full_shared_memory():
     run_as_root("""
 subprocess.run(["mount", "-o", "remount,size=56m", "/dev/shm"], check=True)
