@@ -68,8 +68,8 @@ PROGRAMS = {
         def load(n):
             row = table[n]
             return row.as_subclass(Image), row.unfold(0, 2048, 1), row.expand(4096, -1)
-        batches = [*DataLoader(Samples(4 * SCALE, load), None, **WORKERS)][:2]
-        assert all(part.min() == 1 for batch in batches for part in batch)
+        loader = DataLoader(Samples(4 * SCALE, load), None, **WORKERS)
+        assert all(part[-1].min() == 1 for batch in loader for part in batch)
         """,
     ),
 }

@@ -18,8 +18,9 @@ from dsm_native._native.values import messages
 from dsm_native.arrays.shared_views import count_spanned, set_attributes, set_tensor_state
 from dsm_native.mp.queues import Queue
 
-# A plain tensor up to this size arrives without overlaps, so that every in-place operation works.
-_EXPANDED_BYTES_MAX = 1 << 18
+# The receiver expands the overlaps of a plain tensor up to this size, so that `view` and in-place
+# operations work. A loop holds two batches at a time, so larger ones could exhaust its memory.
+_EXPANDED_BYTES_MAX = 50_000_000
 
 
 def stack_in_private_memory() -> None:
@@ -70,20 +71,29 @@ def _reduce(value: Any) -> Any:
         if not value.is_leaf:
             return NotImplemented  # PyTorch's reducer raises the error
         if _is_dense(value):
-            return _rebuild_tensor, _pack(value, _EXPANDED_BYTES_MAX)
+            return _reduce_plain(value)
     if not _pickles_storage(value):
         return value.__reduce_ex__(4)
     plain = torch.Tensor.as_subclass(value, torch.Tensor)
     if plain.is_quantized:
         own = plain.clone()
     elif kind.__reduce_ex__ is torch.Tensor.__reduce_ex__:
-        return _rebuild_subclass, (kind, _pack(plain, 0), value.__getstate__())
+        return _rebuild_subclass, (kind, _pack(plain), value.__getstate__())
     else:
-        own = _rebuild_tensor(*_pack(plain.detach(), 0))
+        own = _rebuild_tensor(*_pack(plain.detach()))
     # The class pickles itself, so it gets an equal tensor whose storage has no other elements.
-    twin = own.as_subclass(kind).requires_grad_(plain.requires_grad)
+    twin = own.as_subclass(kind)
     set_attributes(twin, object.__getstate__(value))
+    if plain.requires_grad:
+        twin.requires_grad = True
     return twin.__reduce_ex__(4)
+
+
+def _reduce_plain(tensor: Any) -> Any:
+    packed = _pack(tensor)
+    if packed[0].nbytes < tensor.nbytes <= _EXPANDED_BYTES_MAX:
+        return _rebuild_expanded, (packed, torch.empty_like(tensor).stride())
+    return _rebuild_tensor, packed
 
 
 def _pickles_storage(tensor: Any) -> bool:
@@ -97,10 +107,10 @@ def _pickles_storage(tensor: Any) -> bool:
     )
 
 
-def _pack(tensor: Any, expanded_bytes_max: int) -> tuple[Any, ...]:
+def _pack(tensor: Any) -> tuple[Any, ...]:
     """Return the arguments of `_rebuild_tensor`."""
     dense, strides = tensor.detach(), None
-    if not dense.is_contiguous() and dense.numel() * dense.element_size() > expanded_bytes_max:
+    if not dense.is_contiguous():
         dense, strides = _remove_overlaps(dense)
     dense = dense.resolve_conj().resolve_neg()
     if not dense.is_contiguous():
@@ -148,8 +158,16 @@ def _remove_overlaps(tensor: Any) -> tuple[Any, tuple[int, ...] | None]:
 def _rebuild_subclass(kind: type, packed: tuple[Any, ...], state: Any) -> Any:
     *layout, needs_grad = packed
     tensor = _rebuild_tensor(*layout).as_subclass(kind)
-    set_tensor_state(tensor.requires_grad_() if needs_grad else tensor, state)
+    set_tensor_state(tensor, state)
+    if needs_grad:
+        tensor.requires_grad = True  # this calls `__torch_function__`, which may need the state
     return tensor
+
+
+def _rebuild_expanded(packed: tuple[Any, ...], strides: tuple[int, ...]) -> Any:
+    *layout, needs_grad = packed
+    source = _rebuild_tensor(*layout)
+    return source.new_empty_strided(source.shape, strides).copy_(source).requires_grad_(needs_grad)
 
 
 def _rebuild_tensor(

@@ -29,8 +29,6 @@ class Collator:
 
     def __call__(self, samples: Any) -> Any:
         """Return the batch."""
-        if self._is_in_worker:
-            stack_in_private_memory()
         frozen = upstream.find_imported("dsm_native._native.frozen.frozen")
         if frozen is not None:
             # Neither stacking nor a queue copies such a sample, and a tensor is never read-only.
@@ -113,4 +111,5 @@ def _run_worker(loop: Callable[..., None], /, *args: Any, **options: Any) -> Non
 
     memory_files.keep_writes_private()
     frozen.keep_writes_private()
+    stack_in_private_memory()  # a data set may collate its own batches
     loop(*args, **options)

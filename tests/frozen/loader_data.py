@@ -81,3 +81,19 @@ class Reducing(torch.Tensor):
     def __reduce_ex__(self, protocol):
         self.was_reduced = True
         return super().__reduce_ex__(protocol)
+
+
+class Propagating(torch.Tensor):
+    """Passes its title to the result of each operation."""
+
+    @classmethod
+    def __torch_function__(cls, function, types, args=(), kwargs=None):
+        result = super().__torch_function__(function, types, args, kwargs)
+        if isinstance(result, cls):
+            result.title = args[0].title
+        return result
+
+
+class PropagatingReducing(Propagating):
+    def __reduce_ex__(self, protocol):
+        return super().__reduce_ex__(protocol)

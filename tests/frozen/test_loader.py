@@ -76,6 +76,19 @@ def test_a_program_can_retain_every_batch_in_a_default_container():
     assert run_in_small_shm(source) == ""
 
 
+def test_a_data_set_can_collate_its_first_batch_in_a_default_container():
+    source = """if True:
+        import torch
+        from dsm_native.torch import DataLoader
+        class Batches(torch.utils.data.IterableDataset):
+            def __iter__(self):
+                yield torch.utils.data.default_collate([torch.ones(1_000_000)] * 20)
+        (batch,) = DataLoader(Batches(), None, num_workers=1, multiprocessing_context="fork")
+        assert batch.shape == (20, 1_000_000)
+    """
+    assert run_in_small_shm(source) == ""
+
+
 def test_a_write_to_an_unbatched_sample_leaves_the_frozen_array_unchanged():
     from dsm_native.torch import DataLoader
 
@@ -156,7 +169,7 @@ def test_python_calls_do_not_grow_with_the_tokens():
 ELEMENTS = """
 import random, warnings, torch
 from dsm_native.torch import DataLoader
-from frozen.loader_data import Labeled, Reducing
+from frozen.loader_data import Labeled, Propagating, PropagatingReducing, Reducing
 torch.set_num_threads(1)
 warnings.simplefilter("ignore")
 table = torch.arange(1_000_000.0).reshape(1000, 1000)
@@ -183,6 +196,7 @@ for wrap in torch.as_tensor, torch.nn.Parameter, label, derive, lambda it: it.as
         assert type(sample) is not Reducing or batch.was_reduced
         assert (type(batch), batch.requires_grad) == (type(sample), sample.requires_grad)
         assert batch.equal(view) and not batch.is_shared()
+        count = view.numel() if wrap in (torch.as_tensor, torch.nn.Parameter) else count
         assert batch.untyped_storage().nbytes() == count * view.element_size(), view.shape
         assert wrap is not label or (batch.title, batch.slot) == ("title", "slot")
 
@@ -197,12 +211,23 @@ for batch, sample in zip(send([*map(label, samples)]), samples, strict=True):
 quantized = torch.quantize_per_tensor(table, 1, 0, torch.qint32)[5]
 lazy = torch.nn.UninitializedParameter()
 unsigned = table[:2].to(torch.uint16)[1]
-samples = table[0, :2].expand(3, 2), quantized, lazy, label(unsigned)
-small, row, still_lazy, labeled = send(samples)
-assert small.add_(1).tolist() == [[1, 2]] * 3
+samples = table[0].expand(100_000, -1), quantized, lazy, label(unsigned)
+huge, row, still_lazy, labeled = send(samples)
+assert huge[-1].equal(table[0]) and huge.untyped_storage().nbytes() == 4000
 assert row.equal(quantized) and row.untyped_storage().nbytes() == 4000
 assert not row.is_shared() and type(still_lazy) is type(lazy)
 assert labeled.tolist() == unsigned.tolist()
+
+samples = [view for view, _ in views]
+for batch, view in zip(send(samples), samples, strict=True):
+    assert batch.stride() == view.clone().stride() or view.is_contiguous()
+    assert batch.add_(1).equal(view + 1)
+
+samples = [torch.ones(2).as_subclass(kind) for kind in (Propagating, PropagatingReducing) * 2]
+for index, sample in enumerate(samples):
+    sample.title, sample.requires_grad = "title", index < 2
+found = [(batch.title, batch.requires_grad) for batch in send(samples)]
+assert found == [("title", index < 2) for index in range(4)]
 
 del torch.TypedStorage
 assert all(batch.equal(table[1]) for batch in send([table[1], label(table[1])]))
