@@ -18,10 +18,6 @@ from dsm_native._native.values import messages
 from dsm_native.arrays.shared_views import count_spanned, set_attributes, set_tensor_state
 from dsm_native.mp.queues import Queue
 
-# The receiver expands the overlaps of a plain tensor up to this size, so that `view` and in-place
-# operations work. A loop holds two batches at a time, so larger ones could exhaust its memory.
-_EXPANDED_BYTES_MAX = 50_000_000
-
 
 def stack_in_private_memory() -> None:
     """Change PyTorch's documented table, which also reaches a `collate_fn` of the program."""
@@ -90,8 +86,9 @@ def _reduce(value: Any) -> Any:
 
 
 def _reduce_plain(tensor: Any) -> Any:
+    """The receiver expands any overlaps, so that `view` and in-place operations work."""
     packed = _pack(tensor)
-    if packed[0].nbytes < tensor.nbytes <= _EXPANDED_BYTES_MAX:
+    if packed[0].nbytes < tensor.nbytes:
         return _rebuild_expanded, (packed, torch.empty_like(tensor).stride())
     return _rebuild_tensor, packed
 

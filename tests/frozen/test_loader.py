@@ -211,9 +211,9 @@ for batch, sample in zip(send([*map(label, samples)]), samples, strict=True):
 quantized = torch.quantize_per_tensor(table, 1, 0, torch.qint32)[5]
 lazy = torch.nn.UninitializedParameter()
 unsigned = table[:2].to(torch.uint16)[1]
-samples = table[0].expand(100_000, -1), quantized, lazy, label(unsigned)
+samples = table[0].expand(20_000, -1), quantized, lazy, label(unsigned)
 huge, row, still_lazy, labeled = send(samples)
-assert huge[-1].equal(table[0]) and huge.untyped_storage().nbytes() == 4000
+assert huge.add_(1)[-1].equal(table[0] + 1)
 assert row.equal(quantized) and row.untyped_storage().nbytes() == 4000
 assert not row.is_shared() and type(still_lazy) is type(lazy)
 assert labeled.tolist() == unsigned.tolist()
