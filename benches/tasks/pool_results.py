@@ -1,8 +1,8 @@
 """Programs whose pool returns 20 MB results faster than they are read, in a default container.
 
 Each program's peak memory is compared with that of the standard pool or executor. A loop either
-sleeps or computes in Python, which also slows the standard pipe. Two more programs read nothing,
-and show the time that holding results back costs them.
+sleeps or computes in Python, which also slows the standard pipe. Further programs show the time
+that holding results back costs: two read nothing, and two hold each result until the next arrives.
 """
 
 import subprocess
@@ -19,7 +19,7 @@ IMPORTS = {
     "from concurrent.futures import ProcessPoolExecutor",
 }
 PRELUDE = """
-import queue, threading, time
+import asyncio, queue, threading, time
 from concurrent.futures import as_completed, wait
 SIZE, COUNT = (4000, 2) if QUICK else (20_000_000, 40)
 def load_bytes(number): return b"x" * SIZE
@@ -87,15 +87,32 @@ UNREAD = """
     with ProcessPoolExecutor(2) as executor:
         seen.extend(executor.submit(load_bytes, n) for n in range(COUNT))
         {}"""
-WAITS = {
-    "wait": "wait(seen)",
-    "polling": "while not all(future.done() for future in seen): time.sleep(0.01)",
+TIMED = {
+    "mp_unread_wait": UNREAD.format("wait(seen)"),
+    "mp_unread_polling": UNREAD.format("while not all(f.done() for f in seen): time.sleep(0.01)"),
+    "mp_held_asyncio": """
+    async def fetch(executor):
+        for n in range(COUNT // 2):
+            result = await asyncio.wrap_future(executor.submit(load_bytes, n))
+            seen.append(len(result))
+    async def fetch_all(executor): await asyncio.gather(fetch(executor), fetch(executor))
+    with ProcessPoolExecutor(2) as executor: asyncio.run(fetch_all(executor))""",
+    "mp_held_callback": """
+    results = queue.Queue()
+    with Pool(2) as pool:
+        for n in range(COUNT): pool.apply_async(load_bytes, [n], callback=results.put)
+        window = []
+        for n in range(COUNT):
+            window = [*window[-1:], results.get()]
+            seen.append(len(window[-1]))""",
 }
 
 TARGETS = (
     *(container.declare_row(f"mp_results_{row}", what) for row, (what, _) in PROGRAMS.items()),
     Target("mp_unread_wait", "futures.wait for 20 MB results / standard executor", 1, None),
     Target("mp_unread_polling", "polling for 20 MB results / standard executor", 1.5, None),
+    Target("mp_held_asyncio", "two coroutines await 20 MB results / standard executor", 1, None),
+    Target("mp_held_callback", "a window over 20 MB results of callbacks / standard pool", 1, None),
 )
 
 
@@ -108,10 +125,10 @@ def time_script(source: str) -> float:
 def measure(quick: bool) -> Findings:
     scripts = {f"mp_results_{row}": PRELUDE.format(body) for row, (_, body) in PROGRAMS.items()}
     found = container.compare_scripts(scripts, quick, IMPORTS)
-    for row, statement in WAITS.items():
+    for row, program in TIMED.items():
         start = "import multiprocessing\nmultiprocessing.set_start_method('fork')"
-        body = f"{start}\nQUICK = {quick}{PRELUDE.format(UNREAD.format(statement))}"
+        body = f"{start}\nQUICK = {quick}{PRELUDE.format(program)}"
         seconds = {side: [time_script(f"{header}\n{body}")] for side, header in IMPORTS.items()}
-        found.raw[f"mp_unread_{row}"] = seconds
-        found.figures[f"mp_unread_{row}"] = ratio(seconds["ours"], seconds["standard"])
+        found.raw[row] = seconds
+        found.figures[row] = ratio(seconds["ours"], seconds["standard"])
     return found

@@ -93,6 +93,18 @@ def test_unread_results_arrive_slowly_but_completely(style):
         assert time.monotonic() - start > PACED_S
 
 
+def test_results_that_replace_freed_ones_do_not_lift_the_pace(pool):
+    arrays, start = queue.SimpleQueue(), time.monotonic()
+    for number in range(COUNT + 4):
+        pool.apply_async(load, [number], callback=arrays.put)
+    held = []
+    for number in range(COUNT + 4):
+        held.append(arrays.get(timeout=TIMEOUT_S))
+        if 10 <= number < 14:
+            del held[0]
+    assert time.monotonic() - start > PACED_S
+
+
 def test_futures_can_be_read_in_any_order(executor):
     pending = submit_all(executor)
     assert {type(future) for future in pending} == {futures.Future}

@@ -11,6 +11,9 @@
 #   a later one, or all   at once, unless another thread is reading
 #   none                  at the pipe's pace, or more slowly while the program is reading
 #
+# A result that only replaces a released one is due at once, since the backlog has been that large
+# before. A loop that holds its last result while it waits for the next thus runs at full speed.
+#
 # Only the receiver uses a pacer. It takes no lock, which could suspend that of its queue, and it
 # runs no Python code. Any thread may release a claim.
 
@@ -147,7 +150,8 @@ cdef class Pacer:
     cdef Backlog backlog
     cdef object witnesses
     cdef Py_ssize_t probe     # the witness that the last sweep has checked
-    cdef uint64_t credit_ns   # that pauses have earned
+    cdef uint64_t limit       # the size of the backlog below which no result waits
+    cdef int64_t credit_ns    # that pauses have earned. A result that did not wait leaves a debt
     cdef uint64_t paused_ns   # when the next result was last held back, or 0
     cdef uint64_t due_ns      # when a result became due at the pipe's pace, until it is copied
     cdef object awaited       # the key of the job that the last search has found, or None
@@ -159,6 +163,7 @@ cdef class Pacer:
 
     cdef int restart(self) except -1:
         # The results so far no longer count.
+        self.limit = 0
         if self.backlog.added_count != self.backlog.released_count:
             self.backlog = Backlog.__new__(Backlog)
             self.witnesses.clear()
@@ -197,13 +202,17 @@ cdef class Pacer:
             self.paused_ns = self.credit_ns = self.due_ns = 0
             return True
         cdef uint64_t now = dsm_os_monotonic_ns(), pause = now - self.paused_ns
-        cdef uint64_t cost = PACE_NS_PER_RESULT + size * PACE_NS_PER_BYTE
+        cdef uint64_t unread = self.backlog.added_bytes - self.backlog.released_bytes
+        cdef int64_t cost = PACE_NS_PER_RESULT + size * PACE_NS_PER_BYTE
+        self.credit_ns = max(self.credit_ns, -cost)
         if self.paused_ns:
             self.credit_ns += pause // (LATE_FACTOR if pause > LATE_NS else factor)
-        if self.credit_ns < cost:
-            self.paused_ns = now
-            return False
-        self.paused_ns, self.credit_ns = 0, min(self.credit_ns - cost, <uint64_t>LATE_NS)
+        if unread >= self.limit:
+            if self.credit_ns < cost:
+                self.paused_ns = now
+                return False
+            self.limit = unread + size // 2 + 1  # the sizes of results vary
+        self.paused_ns, self.credit_ns = 0, min(self.credit_ns - cost, <int64_t>LATE_NS)
         self.due_ns = now if factor == 1 else 0
         return True
 
