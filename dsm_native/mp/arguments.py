@@ -60,7 +60,7 @@ def _format(value: Any, depth: int) -> str:
         return str(value)
     if kind is getattr(numpy, "ndarray", None):
         return f"<ndarray of shape {value.shape}>"
-    if depth and kind in _BRACKETS:
+    if depth and type(kind) is type and kind in _BRACKETS:  # a metaclass may forbid hashing
         texts = _format_items(value, depth - 1)
         if kind is dict:
             values = _format_items(value.values(), depth - 1)

@@ -242,3 +242,8 @@ def test_worker_does_not_hoard_the_descriptors_of_unread_results():
     with FORK.Pool(1, troubled.leave_descriptors, [700]) as pool:
         pool.apply_async(int, callback=lambda _: time.sleep(0.3))  # the worker can run ahead
         assert pool.map(troubled.share_descriptors, [10] * 80, 1) == [[None] * 10] * 80
+
+
+def test_argument_of_an_unhashable_class_is_shown_as_its_type():
+    kind = type("Comparable", (type,), {"__eq__": lambda left, right: left is right})("Row", (), {})
+    assert format_arguments(print, (kind(),), None) == "<Row>"
