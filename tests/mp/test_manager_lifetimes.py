@@ -55,8 +55,19 @@ def await_freeing(manager, number):
     eventually(lambda: holds.collect() or number not in manager._region, "the object is freed")
 
 
+def read_records(manager):
+    """Return the holders of the objects, without the records of forked children."""
+    return {key: record[1] for key, record in manager._owner.holders._region.items() if key[0]}
+
+
+def await_reports():
+    eventually(
+        lambda: holds.collect() or not any(c.pipe for c in holds._forked.values()), "reports"
+    )
+
+
 def count_contents(manager):
-    return len(manager._region), len(manager._owner.holders._region)
+    return len(manager._region), len(read_records(manager))
 
 
 def list_primitives(manager):
@@ -263,6 +274,7 @@ def test_grandchild_keeps_an_object_after_its_parent_has_exited(manager):
                 results.put(STASH.pop()[:])
             finally:
                 os._exit(0)
+        await_reports()
         os._exit(0)
 
     start, results = manager.Event(), manager.Queue()
@@ -309,26 +321,96 @@ os.wait()
     assert ended.stdout == "[1]\n", ended.stderr
 
 
-def test_token_that_is_added_after_another_threads_fork_is_resolved(manager):
-    child, items = children.ForkedChild(), manager.list()
+def test_fork_that_is_recorded_after_its_end_is_resolved(manager):
+    child = children.ForkedChild()
     child.open_pipe()
     child.pipe[1].close()
     eventually(child.poll, "the pipe shows that no child exists")
-    holds._share_with(items._hold.claim, child)
-    number = items._number
-    del items
-    assert number not in manager._region
+    holds._record_fork(manager._owner.holders, child)
+    assert child.salt not in manager._owner.holders.find_children()
 
 
-def test_record_of_a_lasting_object_does_not_grow_with_the_children(manager):
-    items = manager.list()
+def test_fork_changes_no_record_of_an_object(manager):
+    kept = [manager.list() for _ in range(10)]
+    before = read_records(manager)
+    with FORK.Pool(2) as pool:
+        pool.apply(int)
+        after = read_records(manager)
+    assert all(after[key] == before[key] for key in (items._hold.claim.key for items in kept))
+
+
+def test_child_holds_no_object_that_is_created_after_its_fork(manager):
+    with FORK.Pool(1):
+        await_freeing(manager, manager.list()._number)
+
+
+@pytest.mark.parametrize("fates", [*itertools.product(["drop", "retain"], repeat=2)])
+def test_grandchild_can_read_an_object_after_its_ancestors_were_killed(fates):
+    ended = run(f"""
+import os, signal, time
+import dsm_native.mp as mp
+from dsm_native._native.waiting import process_alive, process_self
+manager, (reader, writer), ancestors = mp.Manager(), os.pipe(), []
+if os.fork() == 0:
+    items = manager.list([1])
+    for fate in {fates}:
+        ancestors.append(process_self())
+        if os.fork():
+            if fate == "drop":
+                del items
+            os.kill(os.getpid(), signal.SIGKILL)
+    while any(process_alive(*ancestor) for ancestor in ancestors):
+        time.sleep(0.001)
+    manager._owner.holders.sweep()
+    os.write(1, str(items).encode())
+    os._exit(0)
+os.close(writer)
+os.read(reader, 1)
+""")
+    assert ended.stdout == "[1]", ended.stderr
+
+
+def test_descendants_of_a_killed_holder_keep_its_object_until_they_exit(manager):
+    def create_and_fork():
+        items = manager.list([1])
+        if os.fork() == 0:
+            try:
+                start.wait(TIMEOUT_S)
+                results.put(items[:])
+            finally:
+                os._exit(0)
+        await_reports()
+        results.put(items._number)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    start, results = manager.Event(), manager.Queue()
+    process = FORK.Process(target=create_and_fork)
+    process.start()
+    number = results.get(timeout=TIMEOUT_S)
+    process.join()
+    assert is_stored(manager, number)
+    start.set()
+    assert results.get(timeout=TIMEOUT_S) == [1]
+    await_freeing(manager, number)
+    records, prefix = manager._owner.holders._region, f"{process.pid}."
+    eventually(
+        lambda: holds.collect() or not any(str(key[1]).startswith(prefix) for key in records),
+        "the record of its children is deleted",
+    )
+
+
+def test_records_do_not_grow_with_the_children_that_have_exited(manager):
+    def count_children():
+        return len(manager._owner.holders.find_children()) + len(holds._forked)
+
+    items, before = manager.list(), count_children()
     for _ in range(10):
         process = FORK.Process(target=items.append, args=[1])
         process.start()
         process.join()
-    _, tokens = manager._owner.holders._region[items._hold.claim.key]
     assert len(items) == 10
-    assert len(tokens) <= 2
+    assert len(read_records(manager)[items._hold.claim.key]) == 1
+    assert count_children() <= before + 5
 
 
 def test_kill_at_any_line_of_a_release_frees_no_reachable_object(manager):

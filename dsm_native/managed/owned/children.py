@@ -7,6 +7,7 @@ need not attach to its cluster. Only one thread at a time may poll a child.
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import struct
 import threading
@@ -55,6 +56,7 @@ class ForkedChild(Child):
 
     Attributes:
         salt: The child's token for an object is that of its parent, XOR this number.
+        serial: The child has inherited the claims with lower serials. Infinite during the fork.
         is_known: Whether `process` is final. A token that is added later is not polled.
     """
 
@@ -62,7 +64,7 @@ class ForkedChild(Child):
         super().__init__()
         self.thread, self.salt = threading.get_ident(), int.from_bytes(urandom(7))
         self.pipe: list[PipeEnd] = []
-        self.is_known = False
+        self.serial, self.is_known = math.inf, False
 
     def open_pipe(self) -> None:
         """Prepare the report. Without a free descriptor, the tokens stay unresolved."""

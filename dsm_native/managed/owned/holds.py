@@ -4,7 +4,7 @@ The proxies of an object share a `Hold`, whose claim is one token. The token is 
 hold dies. On every way to another process, a token protects the object until the proxy is there:
 
     the way                       the token
-    a fork                        one that the parent adds for the child, before the fork
+    a fork                        the parent's, which it replaces with one for each child
     an argument of a new process  a ticket, which the child replaces with its own token
     a call of a pool of `mp`      the caller's, because the call retains the hold until it ends
     the result of such a call     a ticket, which the reader replaces
@@ -20,6 +20,8 @@ therefore takes no lock. A task belongs to the thread that has removed it from i
 
 from __future__ import annotations
 
+import itertools
+import math
 import os
 import sys
 import threading
@@ -48,24 +50,29 @@ SWEEP_PAUSE_S_PER_TOKEN = 0.0002  # in addition
 Reduction = tuple[Any, ...]
 
 _pid = os.getpid()  # of the process whose tokens the claims have
+_salt = 0  # the salts of the forks that have led to this process, combined by XOR
+_serials = itertools.count(1)  # order the claims and the ends of forks
+_first_serial = 0  # earlier claims are inherited
 _claims: dict[int, Claim] = {}  # by id, while they have a token
 _latest: dict[Key, Claim] = {}  # threads that race may each have a claim on one object
 _dropped: deque[Claim] = deque()
 _children: deque[Child] = deque()
 _forks: list[ForkedChild] = []  # in progress
+_forked: dict[int, ForkedChild] = {}  # by salt, while they or their descendants may be alive
 _spawned: weakref.WeakKeyDictionary[Any, SpawnedChild] = weakref.WeakKeyDictionary()
-_retained: list[Hold | None] = []  # for a child that has no token
+_retained: set[Hold | None] = set()  # for a child that could not be recorded
 _next_sweep = 0.0
 
 
 class Claim(weakref.ref[Hold]):
     """The token of one hold. `holders` is None if it has none, as for a pinned object."""
 
-    __slots__ = ("holders", "key", "token")
+    __slots__ = ("holders", "key", "serial", "token")
 
     holders: Holders | None
     key: Key
-    token: int
+    serial: int
+    token: int  # XOR `_salt`, so that a fork need not change it
 
     def forget(self) -> None:
         """Stop counting the hold."""
@@ -108,11 +115,12 @@ class Claim(weakref.ref[Hold]):
 def _build_hold(key: Key, holders: Holders | None = None, token: int = PINNED) -> Hold:
     hold = Hold()
     claim = hold.claim = Claim(hold, None if holders is None else _drop)
-    claim.holders, claim.key, claim.token = holders, key, token
+    claim.holders, claim.key, claim.token = holders, key, token ^ _salt
+    claim.serial = next(_serials)
     if holders is not None:
         _claims[id(claim)] = claim  # first, so that a fork finds the claim or is found here
         for child in _forks.copy():
-            _share_with(claim, child)
+            _record_fork(holders, child)
         _latest[key] = claim
     return hold
 
@@ -229,9 +237,31 @@ def _resolve(child: Child) -> bool:
 def _release(claim: Claim) -> bool:
     if (holders := claim.holders) is not None:
         with suppress(ClosedError, ClusterNotFoundError):
-            holders.remove(claim.key, claim.token)
+            _hand_over(holders, claim)
     claim.forget()
     return True
+
+
+def _hand_over(holders: Holders, claim: Claim) -> None:
+    """Replace the claim's token with one for each child that has inherited the hold."""
+    token = claim.token ^ _salt
+    younger = {salt: child for salt, child in _forked.copy().items() if child.serial > claim.serial}
+    children = holders.find_children() if younger else {}
+    successors = {token ^ salt: process for salt, process in children.items() if salt in younger}
+    holders.remove(claim.key, token, successors, claim.serial < _first_serial)
+    for successor, process in successors.items():
+        if process is None:
+            _resolve_later(holders, claim.key, successor, younger[successor ^ token])
+
+
+def _resolve_later(holders: Holders, key: Key, token: int, child: ForkedChild) -> None:
+    child.tokens.append((holders, key, token))
+    if child.is_known:  # another thread has polled it for the last time
+        holders.resolve(key, token, child.process, process_alive)
+
+
+def _list_holders() -> set[Holders]:
+    return {holders for claim in _claims.copy().values() if (holders := claim.holders) is not None}
 
 
 def collect() -> None:
@@ -240,9 +270,9 @@ def collect() -> None:
     _settle()
     if time.monotonic() >= _next_sweep and not _forks:
         count = 0
-        for holders in {claim.holders for claim in _claims.copy().values()}:
+        for holders in _list_holders():
             with suppress(DSMError):
-                count += holders.sweep() if holders else 0
+                count += holders.sweep()
         _next_sweep = time.monotonic() + SWEEP_PAUSE_S + count * SWEEP_PAUSE_S_PER_TOKEN
 
 
@@ -253,14 +283,28 @@ _settling = PerHandle(lambda handle: True, close=lambda _: _settle())
 # ---- forks ---------------------------------------------------------------------------------------
 
 
-def _share_with(claim: Claim, child: ForkedChild) -> None:
-    holders, token = claim.holders, claim.token ^ child.salt
+def _retain_all() -> None:
+    _retained.update(claim() for claim in _claims.copy().values())
+
+
+def _record_fork(holders: Holders, child: ForkedChild) -> None:
     try:
-        # Another thread's fork can be over by the time that the token is added.
-        if holders is not None and claim.add_token(token, child) and child.is_known:
-            holders.resolve(claim.key, token, child.process, process_alive)
+        _resolve_later(holders, holders.add_child(child.salt), child.salt, child)
+        _settling.get(holders.handle)
+    except (ClosedError, ClusterNotFoundError):
+        pass
     except DSMError:
-        _retained.append(claim())
+        _retain_all()
+
+
+def _forget_dead_children() -> None:
+    # A fork that ends after this line may be missing from the records that are read below.
+    ended = {salt for salt, child in _forked.copy().items() if child.serial < math.inf}
+    for holders in _list_holders() if ended else ():
+        with suppress(ClosedError, ClusterNotFoundError):
+            ended -= holders.find_children().keys()
+    for salt in ended:
+        _forked.pop(salt, None)
 
 
 def _prepare_fork() -> None:
@@ -268,17 +312,17 @@ def _prepare_fork() -> None:
     try:
         try:
             collect()
+            with suppress(DSMError):
+                _forget_dead_children()
         finally:
+            _forked[child.salt] = child
             _forks.append(child)
         if _claims:
             child.open_pipe()
-        for claim in _claims.copy().values():
-            if claim() is not None:
-                _share_with(claim, child)
-        for holders in {holders for holders, _, _ in child.tokens.copy()}:
-            _settling.get(holders.handle)
+        for holders in _list_holders():
+            _record_fork(holders, child)
     except BaseException:  # the fork takes place anyway
-        _retained.extend(claim() for claim in _claims.copy().values())
+        _retain_all()
         raise
 
 
@@ -292,23 +336,26 @@ def _finish_in_parent() -> None:
         if child.pipe:
             child.pipe[1].close()
             _children.append(child)
+        child.serial = next(_serials)
         _forks.remove(child)
         _settle()
 
 
 def _finish_in_child() -> None:
-    global _pid
+    global _pid, _salt, _first_serial
     if (own := _find_fork()) is not None:
         own.report()
     for child in *_forks, *_children:
         child.close()
     _forks.clear()
     _children.clear()
-    for claim in _claims.copy().values():
-        claim.token = new_number() if own is None else claim.token ^ own.salt
-        if own is None and claim.holders is not None:  # C code has bypassed `_prepare_fork`
+    _forked.clear()
+    _salt ^= (own or ForkedChild()).salt
+    _first_serial = next(_serials)
+    for claim in _claims.copy().values() if own is None else ():  # C code has bypassed the parent
+        if claim.holders is not None:
             with suppress(DSMError):
-                claim.holders.add(claim.key, claim.token, process_self())
+                claim.holders.add(claim.key, claim.token ^ _salt, process_self())
     _pid = os.getpid()
 
 
