@@ -5,16 +5,19 @@ is the kill. Its standard input ends when the worker has exited. The pids are th
 A warning goes to the standard error of the process READER, or to the worker's if that is 0.
 
 A filter is a subprocess that reads what the worker wrote, as a compressor does. The kill waits for
-all filters, until the subprocesses have been idle for IDLE_S in total. It waits GRACE_S for the
-others. The script runs without the package, so that it starts quickly.
+all filters, until the subprocesses have been idle for IDLE_S in total. That count starts again when
+a filter consumes input, or when a possible upload shows any activity. The kill waits GRACE_S for
+the others. The script runs without the package, so that it starts quickly.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import stat
 import sys
+import termios
 import time
 
 if __package__:
@@ -26,6 +29,7 @@ else:
 POLL_S = 0.05
 WORK_CPU_SHARE, WORK_BYTES = 0.1, 1024  # between two polls; a server that only wakes up has less
 EMPTY_READS_MAX = 100  # a process with more is spinning at the end of its input
+LISTENING = "0A"  # the state of a socket in /proc/net/tcp
 READS, WRITES = stat.S_IRUSR, stat.S_IWUSR  # in the mode of a link in /proc/PID/fd
 
 Counts = list[int]  # whether it is runnable, its CPU ticks, bytes read, bytes written and reads
@@ -94,6 +98,25 @@ def _find_filters(pids: list[int]) -> set[int]:
         filters |= more
 
 
+def _count_unread(pid: int) -> bytes:
+    """Return the encoded number of bytes in the pipe that is a process's standard input."""
+    with contextlib.suppress(OSError):
+        if stat.S_ISFIFO(os.stat(path := f"/proc/{pid}/fd/0").st_mode):
+            with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", 0) as pipe:
+                return fcntl.ioctl(pipe, termios.FIONREAD, bytes(4))
+    return bytes(4)
+
+
+def _may_upload(pids: list[int]) -> bool:
+    """Return whether the processes have a TCP connection, and accept none."""
+    own = {name for pid in pids for _, name, _ in list_files(pid, READS | WRITES)}
+    if not any(name.startswith("socket:") for name in own):
+        return False
+    table = _read_entry(os.getpid(), "net/tcp") + _read_entry(os.getpid(), "net/tcp6")
+    states = {row[3] for row in map(str.split, table.splitlines()) if f"socket:[{row[9]}]" in own}
+    return bool(states) and LISTENING not in states
+
+
 def _let_go_of_output() -> dict[int, str]:
     """Close the streams whose reader waits for their end, and return their names by number."""
     names = {}
@@ -140,14 +163,19 @@ def main(grace_s: float, idle_s: float, reader: int, strays: set[int]) -> None:
     exited_at = now = time.monotonic()
     counts, idle = _measure_subprocesses(strays), 0.0
     filters = _find_filters([*counts])
+    unread, may_upload = [*map(_count_unread, filters)], False
     while counts and now < exited_at + (limits.FILTER_S if filters & counts.keys() else grace_s):
-        is_late = idle > idle_s or (idle > limits.FILTER_IDLE_ON_OUTPUT_S and only_holds_output())
-        if is_late and filters & counts.keys():
+        is_late = idle > limits.FILTER_IDLE_ON_OUTPUT_S and not may_upload and only_holds_output()
+        if (is_late or idle > idle_s) and filters & counts.keys():
             break
         time.sleep(POLL_S if now < exited_at + grace_s else 5 * POLL_S)
         before, counts = counts, _measure_subprocesses(strays)
         now += (seconds := time.monotonic() - now)
-        if not any(_is_working(before.get(pid, [0] * 5), counts[pid], seconds) for pid in counts):
+        was_unread, unread = unread, [*map(_count_unread, filters)]
+        may_upload = _may_upload([*counts])
+        if unread != was_unread or (may_upload and counts != before):
+            idle = 0.0
+        elif not any(_is_working(before.get(pid, [0] * 5), counts[pid], seconds) for pid in counts):
             idle += seconds
     for pid in counts:
         if pid in filters or writes_file(pid):

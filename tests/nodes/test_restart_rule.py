@@ -5,8 +5,10 @@ from __future__ import annotations
 import gzip
 import os
 import signal
+import socket
 import subprocess
 import sys
+import types
 
 import pytest
 from node_limits import set_limits
@@ -332,6 +334,47 @@ def test_only_computing_or_writing_counts_as_the_work_of_a_filter():
     idle = [0, 0, 0, 0, 0], [0, 1, 5000, 80, 9], [1, 90, 0, 0, 9000]
     found = [grace._is_working([0] * 5, counts, 1.0) for counts in working + idle]
     assert found == [True] * len(working) + [False] * len(idle)
+
+
+@pytest.mark.parametrize("progress", ["_count_unread", "_may_upload", None])
+def test_slow_filter_is_not_killed_while_it_reads_or_uploads(monkeypatch, progress):
+    polls, killed = [], []
+
+    def measure(_strays):  # one small write per second, for 100 seconds
+        return {1: [0, 0, 0, len(polls), 0]} if len(polls) < 100 else {}
+
+    clock = types.SimpleNamespace(sleep=polls.append, monotonic=polls.__len__)
+    replacements = {
+        "time": clock,
+        "os": types.SimpleNamespace(read=lambda *_: b"", getpid=os.getpid, sysconf=os.sysconf),
+        "list_files": lambda *_: [],
+        "_let_go_of_output": dict,
+        "_measure_subprocesses": measure,
+        "_find_filters": set,
+        "_count_unread": lambda _: len(polls) * (progress == "_count_unread"),
+        "_may_upload": lambda _: progress == "_may_upload",
+        "_warn_of_kill": lambda pid, *_: killed.append(pid),
+    }
+    for attribute, value in replacements.items():
+        monkeypatch.setattr(grace, attribute, value)
+    grace.main(0.5, 30, 0, set())
+    assert killed == ([] if progress else [1])
+
+
+def test_unread_input_and_connections_of_a_filter_are_found():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+    ):
+        for sockets, may_upload in ([], False), ([client], True), ([client, server], False):
+            numbers = [one.fileno() for one in sockets]
+            with subprocess.Popen(
+                ["sleep", "100"], stdin=subprocess.PIPE, pass_fds=numbers
+            ) as child:
+                os.write(child.stdin.fileno(), b"row")
+                found = grace._count_unread(child.pid), grace._may_upload([child.pid])
+                child.kill()
+            assert found == ((3).to_bytes(4, sys.byteorder), may_upload)
 
 
 def test_stopping_a_busy_actor_kills_its_stray(name):
