@@ -67,6 +67,7 @@ SYMBOLS = {
         "A fork that has waited for the import of thread pools reports an unlocked lock."
     ),
     "logging:_lock": "A fork waits for a background import without releasing this lock.",
+    "logging:_handlerList": "A log handler that only an actor's object holds is not flushed.",
     "queue:_PySimpleQueue": "Under gevent, callbacks wait in a `queue.Queue`.",
     "subprocess:_args_from_interpreter_flags": "Nodes start without the interpreter's options.",
     "multiprocessing:current_process()._identity": "A pool's worker has only a name.",
@@ -236,6 +237,11 @@ def call_before_immediate_exit(callback: Callable[[], object]) -> None:
     _exit.__module__, _exit.__qualname__ = "os", "_exit"  # so that it is pickled by that name
     _exit.__doc__ = original.__doc__
     os._exit = _exit
+
+
+def list_log_handlers() -> list[Any]:
+    """Return the handlers that `logging` flushes at exit, unless they are freed before."""
+    return [reference() for reference in [*find("logging:_handlerList", ())]]
 
 
 def find_held_logging_lock() -> Any:

@@ -165,6 +165,8 @@ def wait_version(region, key, uint64_t newer_than, double seconds, bint once=Fal
         left = seconds - (dsm_os_monotonic_ns() - start) * 1e-9
         if left <= 0:
             return None
+        if slept:
+            handle.check_wait()
         wait_us = DSM_LOCK_SLICE_MS * 1000
         if left * 1e6 < wait_us:
             wait_us = <uint32_t>(left * 1e6) + 1

@@ -19,6 +19,7 @@ import os
 import select
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -37,7 +38,7 @@ from dsm_native._worker import objects
 from dsm_native.cluster.cluster import Cluster, _close_all
 from dsm_native.exceptions import ClosedError, DSMError
 from dsm_native.nodes import open_files, output, subprocesses
-from dsm_native.nodes.open_files import get_descriptor, is_spared
+from dsm_native.nodes.open_files import get_descriptor, is_spared, is_wrapped
 from dsm_native.tasks.nesting import end_at_once
 
 if TYPE_CHECKING:
@@ -85,6 +86,7 @@ class Exit:
         self._began_at = self._released_at = math.inf
         self._releasing = threading.Lock()
         self._files: list[Any] = []  # those that have outlived the program's objects
+        self._archives: list[weakref.ref[Any]] = []  # the open ones, retained or not
         self._spared: list[Any] = []  # never freed, because a thread refers to this object
         self._shared_steps = self._run_handlers, self._release_objects, self._complete_files
 
@@ -105,9 +107,19 @@ class Exit:
         self._set_busy(False)
         subprocesses.grant_grace_period()
 
+    def _close_for_threads(self) -> None:
+        """Close a cluster that continues, if the program's threads outlast their time."""
+        time.sleep(limits.BUSY_S)
+        if self._is_busy and not (
+            self._handle.closed or ending.is_asked(self._handle, self._group)
+        ):
+            self._cluster._shut_down()  # they may wait for ClosedError
+
     def _run_handlers(self) -> None:
         """Join the program's threads, and run its exit handlers."""
         self._set_busy(True)
+        if self._group == ending.NODES and sum(not one.daemon for one in threading.enumerate()) > 1:
+            _run_in_time(self._close_for_threads, 0)
         if upstream.can_reset_exit_handlers():
             atexit.register(self._set_busy, False)  # it runs first, just after the threads
             upstream.run_exit_handlers()
@@ -128,8 +140,10 @@ class Exit:
             open_files.close_files(self._files, archives)
         open_files.flush_files(self._files)
         left = [one for one in self._files if type(one) in archives and not is_spared(one)]
-        descriptors = set(map(get_descriptor, left))  # the same in all layers of a file
-        self._files = [one for one in self._files if get_descriptor(one) in descriptors]
+        self._archives = [*map(weakref.ref, left)]
+        descriptors = set(map(get_descriptor, left)) - {-1}  # the same in all layers of a file
+        layers = [one for one in self._files if get_descriptor(one) in descriptors]
+        self._files = [one for one in layers if not is_wrapped(one)]  # that needs its module
         flush_output()
         subprocesses.grant_grace_period()  # a handler or a finalizer may have started the first one
 
@@ -140,11 +154,11 @@ class Exit:
         ending.await_stop(self._handle, self._group)
 
     def _leave(self) -> None:
-        files, self._files = self._files, []
+        files, references, self._files = self._files, self._archives, []
         handle, archives = self._handle, open_files.list_archive_types()
 
         def finish() -> None:
-            open_files.close_files(files, archives)
+            open_files.close_files(files + [one() for one in references], archives)
             handle.postpone_close(False)
             handle.close()
 
@@ -254,6 +268,8 @@ class NodeExit(Exit):
         time.sleep(self._find_time_left(limit))
         if self._is_replaced:
             self._warn()
+            self._handle.postpone_close(False)
+            _run_in_time(self._cluster._shut_down, 0)  # a finalizer may wait for ClosedError
             time.sleep(limits.REPLACED_EXIT_S - limits.EXIT_S)
         self._give_up()
 
@@ -293,15 +309,21 @@ class ActorExit(Exit):
 
     def run(self) -> None:
         """Take the steps. The object's finalizer may be what stops its threads, so it is first."""
+        log_handlers = upstream.list_log_handlers()  # they must last until their exit handler
         self._take(
             self._actor.announce_exit,
             self._begin,
             self._actor.drop_object,
             gc.unfreeze,
-            *self._shared_steps,
+            self._run_handlers,
+            log_handlers.clear,
+            self._release_objects,
+            self._complete_files,
             self._await_stop,
             self._leave,
         )
+        if not self._archives:  # an earlier release would kill it soon after this
+            self._actor.announce_finish()
 
     def limit(self) -> None:
         """Kill this process when its time is up, shortly after a waiting client would."""
@@ -316,7 +338,7 @@ class ActorExit(Exit):
         end_at_once()
 
     def _report_kill(self) -> None:
-        if text := self._actor.describe_kill(self._pid, is_exiting=not self._is_busy):
+        if text := self._actor.describe_kill(is_exiting=not self._is_busy):
             warn("%s", text)
         with contextlib.suppress(Exception):
             sys.stdout.flush()

@@ -79,6 +79,18 @@ def _free_globals(scopes: list[Globals], must_collect: bool) -> None:
             gc.collect()
 
 
+def _close_wrapped(files: list[Any], scopes: list[Globals], archives: tuple[type, ...]) -> None:
+    """Close the script's archives that write through a library, while that library still works."""
+    if wrapped := [one for one in files if type(one) in archives and open_files.is_wrapped(one)]:
+        from dsm_native.shipping.sharing import list_within_at_exit  # most workers never need it
+
+        items = [item for names in scopes for item in names.copy().items()]
+        values = [value for name, value in items if name != "__builtins__"]
+        own = set(map(id, list_within_at_exit(values, archives)))
+        open_files.flush_files(files)
+        open_files.close_files([one for one in wrapped if id(one) in own], archives)
+
+
 def release_objects(spared: list[Any], is_fork: bool) -> list[Any]:
     """Free the worker's globals and garbage. Return the files that are still open for writing.
 
@@ -104,7 +116,10 @@ def release_objects(spared: list[Any], is_fork: bool) -> list[Any]:
     spared += [one for one in files if type(one) not in archives and open_files.is_spared(one)]
     references = [*map(weakref.ref, files)]
     del files
-    return [file for one in references if (file := one()) is not None]
+    files = [file for one in references if (file := one()) is not None]
+    if not is_fork:
+        _close_wrapped(files, scopes, archives)
+    return files
 
 
 class _Last:

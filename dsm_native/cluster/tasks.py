@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable, Iterable
 from operator import length_hint
 
+from dsm_native import attached
+from dsm_native._base import ending
 from dsm_native._base.per_process import declare_lock
 from dsm_native._base.threads import importing
 from dsm_native._base.validation import check_flag, check_seconds
@@ -277,6 +279,12 @@ class Tasks(Data):
         A separate thread creates it, because a signal handler may also need it during the wait.
         """
         scheduler = self._scheduler
+        is_exiting = attached.closing_last and os.getpid() in attached.closing_last
+        if is_exiting and (self._subtasks or ending.is_asked(self._handle, ending.NODES)):
+            raise ClosedError(
+                f"cannot run tasks on cluster {self.name!r}: this worker is exiting, and no other "
+                "may remain; submit them from a task or from the program"
+            )
         while self._handle.closed or not _is_usable(scheduler):
             if self._handle.closed:
                 raise ClosedError(f"cannot run tasks: cluster {self.name!r} is closed")

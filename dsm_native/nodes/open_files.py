@@ -25,6 +25,7 @@ _ARCHIVES = {  # only `close` completes these; an earlier one may write into a l
     "lzma": "LZMAFile",
     "compression.zstd": "ZstdFile",
 }
+_LAYERS = ("buffer", "raw", "fileobj", "fp", "_fp")  # the attributes with the file below a file
 exemptions: list[Callable[[Any], bool]] = []  # each selects files that the exit must skip
 
 
@@ -53,6 +54,16 @@ def get_descriptor(file: Any) -> int:
 def is_spared(file: Any) -> bool:
     """Return whether the exit must neither flush nor close a file."""
     return any(is_exempt(file) for is_exempt in exemptions)
+
+
+def is_wrapped(file: Any) -> bool:
+    """Return whether a file, or a layer below it, has a class from outside the standard library."""
+    with contextlib.suppress(Exception):
+        while str(type(file).__module__).partition(".")[0] in sys.stdlib_module_names:
+            if not (below := [getattr(file, name) for name in _LAYERS if hasattr(file, name)]):
+                return False
+            file = below[0]
+    return True
 
 
 def list_archive_types() -> tuple[type, ...]:

@@ -66,9 +66,6 @@ NEXT_CALL_S = 0.5  # in a stop, for a request to send its next call
 class ActorProcess:
     """Serves one actor until it is stopped."""
 
-    announce_exit = staticmethod(exits.announce_exit)
-    describe_kill = staticmethod(exits.describe_kill)
-
     def __init__(self, handle: Handle, key: str, actor_id: str) -> None:
         self._handle, self._key, self._id = handle, key, actor_id
         self._identity, self._pid = bytes.fromhex(actor_id), os.getpid()
@@ -100,6 +97,18 @@ class ActorProcess:
     def drop_object(self) -> None:
         """Release this process's reference to the actor's object."""
         self._instance = None
+
+    def announce_exit(self) -> None:
+        """Show other processes that this actor has left its last call."""
+        exits.announce(exits.EXITING)
+
+    def announce_finish(self) -> None:
+        """Show other processes that only the interpreter's own exit remains."""
+        exits.announce(exits.FINISHED)
+
+    def describe_kill(self, is_exiting: bool) -> str:
+        """Return the warning for a kill of this process, or ""."""
+        return exits.describe_kill(self._pid, exits.EXITING if is_exiting else "")
 
     def _serve_calls(self) -> None:
         if not self._construct():

@@ -23,12 +23,13 @@ from dsm_native.residents import registry
 POLL_S = 0.005
 _KILL_S = 5.0  # for the kernel to end a killed process
 EXITING = "dsm actor exit"
+FINISHED = "dsm actor done"  # only the interpreter's own exit remains
 
 
-def announce_exit() -> None:
-    """Show other processes that this actor has left its last call."""
+def announce(state: str) -> None:
+    """Show other processes that this actor is EXITING or has FINISHED."""
     with contextlib.suppress(OSError), open("/proc/self/comm", "w") as name:
-        name.write(EXITING)
+        name.write(state)
 
 
 def _read_state(pid: int) -> str:
@@ -37,13 +38,14 @@ def _read_state(pid: int) -> str:
     return ""
 
 
-def describe_kill(pid: int, is_exiting: bool) -> str:
-    """Return the warning for the kill of an actor, or "" if it is busy and writes no file."""
+def describe_kill(pid: int, state: str) -> str:
+    """Return the warning for the kill of an actor, or "" if it loses no file and no finalizer."""
     with importing:  # most clients never need it
         from dsm_native.nodes.open_files import describe_written_files
     files = describe_written_files(pid)
-    if not (files or is_exiting):
+    if not files and state != EXITING:
         return ""
+    is_exiting = state in (EXITING, FINISHED)
     cause = "ran out of time while it exited" if is_exiting else "still runs a call or a thread"
     return (
         f"actor {pid} {cause} and is killed, so its files may be incomplete{files}; "
@@ -53,7 +55,7 @@ def describe_kill(pid: int, is_exiting: bool) -> str:
 
 def _kill(process: Process, state: str) -> str:
     try:
-        return describe_kill(process[0], state == EXITING)
+        return describe_kill(process[0], state)
     except ImportError:  # the interpreter is exiting
         return ""
     finally:
@@ -67,7 +69,7 @@ def await_exit(processes: list[Process], busy_s: float | None = None) -> None:
     while alive := [one for one in processes if one[0] != os.getpid() and process_alive(*one)]:
         waited = time.monotonic() - began
         for process in alive:
-            if (state := _read_state(process[0])) == EXITING:
+            if (state := _read_state(process[0])) in (EXITING, FINISHED):
                 allowed[process] = min(waited + limits.BUSY_S, limits.EXIT_S)
             if waited > allowed[process] and process not in warnings:
                 warnings[process] = _kill(process, state)

@@ -140,4 +140,8 @@ def list_within(value: Any, kind: type | tuple[type, ...]) -> list[Any]:
     return find_within(_rule_for, value, kind)
 
 
-list_within_at_exit = list_within  # a running node of release 0.5.0 imports this at its exit
+def list_within_at_exit(value: Any, kinds: tuple[type, ...]) -> list[Any]:
+    """As `list_within`, but retain no class, which would prevent the finalizers of its module."""
+    found = list_within(value, kinds)
+    _rule_for_hashable.cache_clear()
+    return found

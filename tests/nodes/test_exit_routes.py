@@ -9,7 +9,7 @@ from typing import NamedTuple
 from unittest import mock
 
 import pytest
-from processes import TIMEOUT_S, await_exit, environment
+from processes import TIMEOUT_S, await_exit, environment, run
 
 import dsm_native as dsm
 from dsm_native._lifetime import limits
@@ -199,3 +199,81 @@ def test_worker_finalizes_only_its_own_objects_with_the_globals_that_they_use(tm
     ended = subprocess.run(words, cwd=tmp_path, env=environment(), check=True, capture_output=True)
     assert (ended.stderr, (tmp_path / "own").read_text()) == (b"", '{"sent": "sent"}')
     assert {path.name for path in tmp_path.iterdir()} == {"job.py", "own"}
+
+
+WRAPPER = """
+import os
+class Upload:
+    def __init__(self, path):
+        self.descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
+    def write(self, data):
+        return os.write(self.descriptor, data)
+    def flush(self):
+        pass
+class Waits:
+    def __init__(self, wait):
+        self.wait, self.log = wait, open("error", "wb", 0)
+    def __del__(self):
+        try:
+            self.wait()
+        except Exception as error:
+            self.log.write(type(error).__name__.encode())
+"""
+LEAVES_ARCHIVE = """
+import gzip, os, threading, dsm_native as dsm, library
+from functools import partial
+from dsm_native._native.waiting import wait_version
+from node_limits import relax_limits, set_limits
+from processes import await_exit
+FILES = []
+def poll():
+    while not dsm.current().closed:
+        threading.Event().wait(0.01)
+def start():
+    global OWN
+    relax_limits()
+    cluster = dsm.current()
+    FILES.append(file := gzip.open("plain.gz", "wb"))
+    file.write(b"row")
+    {}
+    return os.getpid()
+relax_limits()
+with dsm.Cluster(1, detection="relaxed") as cluster:
+    executor = cluster.executor(max_tasks_per_child={})
+    pid = executor.submit(start).result()
+    {}
+"""
+
+
+def leave_archive(folder, source, is_replaced=False):
+    (folder / "library.py").write_text(WRAPPER)
+    (folder / "holder.py").touch()
+    ending = (1, "await_exit(pid)") if is_replaced else (None, "")
+    ended = run(LEAVES_ARCHIVE.format(source, *ending), cwd=folder)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    assert gzip.decompress((folder / "plain.gz").read_bytes()) == b"row"
+
+
+@pytest.mark.parametrize("holder", ["FILES.append(file)", "import holder; holder.file = file"])
+def test_archive_is_closed_while_the_library_below_it_works(tmp_path, holder):
+    opens = "file = gzip.open(library.Upload('wrapped.gz'), 'wt'); file.write('row')"
+    leave_archive(tmp_path, f"{opens}; {holder}")
+    assert gzip.decompress((tmp_path / "wrapped.gz").read_bytes()) == b"row"
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "library.last = library.Waits(cluster.queue('empty').get)",
+        "library.last = library.Waits(partial(wait_version, cluster.region('r'), 'key', 0, 999))",
+        "OWN = library.Waits(lambda: cluster.submit(int).result())",
+    ],
+)
+def test_finalizer_that_no_process_would_serve_gets_closed_error(tmp_path, source):
+    leave_archive(tmp_path, source)
+    assert (tmp_path / "error").read_text() == "ClosedError"
+
+
+def test_replaced_node_closes_its_cluster_for_a_thread_that_waits_for_that(tmp_path):
+    source = "set_limits(BUSY_S=0.01); threading.Thread(target=poll).start()"
+    leave_archive(tmp_path, source, is_replaced=True)

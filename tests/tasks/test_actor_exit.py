@@ -68,6 +68,24 @@ def test_exit_handlers_and_logs_write_before_an_archive_is_closed(run_writer):
     assert run_writer(start) == ("row handler log", "")
 
 
+def test_log_handler_that_only_the_object_holds_is_flushed(run_writer):
+    start = """self.handler = logging.handlers.MemoryHandler(9, 99, logging.FileHandler('rows'))
+        self.handler.handle(logging.makeLogRecord({'msg': 'row', 'levelno': 10}))"""
+    assert run_writer(start, read="open('rows').read()") == ("row", "")
+
+
+def test_actor_without_files_gets_no_warning_if_its_interpreter_is_slow_to_exit(run_writer):
+    start = """sys.modules['slow'] = slow = type(sys)('slow')
+        exec('import time\\nclass Heap:\\n __del__ = lambda _: time.sleep(999)', vars(slow))
+        slow.heap = slow.Heap()"""
+    wait = """from dsm_native.residents import exits
+    def read_state(pid, read=exits._read_state):
+        limits.EXIT_S = 0 if (state := read(pid)) == exits.FINISHED else 30
+        return state
+    exits._read_state = read_state"""
+    assert run_writer(start, end=wait, read="") == ("", "")
+
+
 def test_idle_actor_has_more_time_than_a_busy_one(run_writer):
     start = f"{GZIP}; atexit.register(time.sleep, 2.5)"
     assert run_writer(start, limits=(2, 30)) == ("row", "")

@@ -384,6 +384,12 @@ cdef class Handle:
         """While this is on, ignore `close`, and let this thread use the data even after a stop."""
         self.kept[EXITING] = PyThread_get_thread_ident() if postpones else None
 
+    def check_wait(self):
+        """End a wait that `postpone_close` lets outlast the stop. No process may ever serve it."""
+        if self.closed and RETAINED not in self.kept:
+            if self.kept.get(EXITING) == PyThread_get_thread_ident():
+                raise ClosedError(f"cluster {self.name!r} has stopped")
+
     def stop_heartbeats(self):
         """In an exiting node, leave it to the failure detector to limit the rest of the exit."""
         cdef dsm_cluster *cluster = self.cluster

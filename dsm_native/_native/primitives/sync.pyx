@@ -333,17 +333,21 @@ cdef class SyncCore:
         cdef uint32_t limit = DSM_LOCK_SLICE_MS * 1000
         cdef uint64_t start = dsm_os_monotonic_ns()
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        cdef bint is_stalled
         if 0 <= seconds * 1e6 < limit:
             limit = <uint32_t>(seconds * 1e6) + 1
         dsm_cluster_enter(cluster)
         with nogil:
             dsm_sync_sleep(&cluster.space, &self.sync, which, prepared, limit)
-            if dsm_os_monotonic_ns() - start >= DSM_LOCK_SLICE_MS * 900000:
+            is_stalled = dsm_os_monotonic_ns() - start >= DSM_LOCK_SLICE_MS * 900000
+            if is_stalled:
                 # A holder that cannot be checked now is checked after the next slice.
                 dsm_sync_watch(&call, &self.sync)
             dsm_cluster_exit(cluster)
         try:
             PyErr_CheckSignals()
+            if is_stalled:
+                self.handle.check_wait()
         except BaseException:
             # This thread may have been the only one woken, so pass the wake-up on.
             if self.handle.cluster != NULL:

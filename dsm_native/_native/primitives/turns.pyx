@@ -82,6 +82,8 @@ cdef class Turn:
         if reported and self.is_attached():
             dsm_sync_report_wait(self.handle.space, awaited, 0)
         PyErr_CheckSignals()
+        if not self.is_first():  # the exiting interpreter may have frozen the threads ahead
+            self.handle.check_wait()
         return handle_ready(self.handle)
 
     cdef bint is_attached(self) noexcept:
