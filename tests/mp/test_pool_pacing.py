@@ -2,6 +2,7 @@
 
 import asyncio
 import operator
+import os
 import queue
 import threading
 import time
@@ -93,16 +94,45 @@ def test_unread_results_arrive_slowly_but_completely(style):
         assert time.monotonic() - start > PACED_S
 
 
-def test_results_that_replace_freed_ones_do_not_lift_the_pace(pool):
-    arrays, start = queue.SimpleQueue(), time.monotonic()
-    for number in range(COUNT + 4):
-        pool.apply_async(load, [number], callback=arrays.put)
-    held = []
-    for number in range(COUNT + 4):
-        held.append(arrays.get(timeout=TIMEOUT_S))
-        if 10 <= number < 14:
-            del held[0]
-    assert time.monotonic() - start > PACED_S
+def test_results_that_replace_freed_ones_do_not_lift_the_pace():
+    arrays, held, gate = queue.SimpleQueue(), [], FORK.Event()
+    with FORK.Pool(2, gate.wait) as pool:
+        for number in range(COUNT + 4):
+            pool.apply_async(load, [number], callback=arrays.put)
+        start = time.monotonic()
+        gate.set()
+        for number in range(COUNT + 4):
+            held.append(arrays.get(timeout=TIMEOUT_S))
+            if 10 <= number < 14:
+                del held[0]
+        assert time.monotonic() - start > PACED_S
+
+
+def apply_between_small_calls(pool):
+    results = []
+    for number in range(COUNT):
+        pool.apply_async(bytes, [2000])  # its result is freed on arrival
+        results.append(pool.apply_async(load, [number]))
+    return results
+
+
+@pytest.mark.parametrize(
+    "start_calls", [apply_between_small_calls, lambda pool: [pool.map_async(load, range(COUNT), 1)]]
+)
+def test_result_that_adds_to_the_backlog_does_not_pass_as_a_replacement(start_calls):
+    reader, writer = FORK.Pipe(False)
+    with reader, writer, FORK.Pool(1) as pool:
+        pool.apply_async(os.read, [reader.fileno(), 1])  # the count restarts in an idle pool
+        first = [pool.apply_async(load, [number]) for number in range(10)]
+        pool.apply_async(os.read, [reader.fileno(), 1])
+        later = start_calls(pool)
+        os.write(writer.fileno(), b"1")
+        eventually(first[-1].ready, "the first results arrive")
+        start = time.monotonic()
+        first[0].get()  # the program now counts as a reader for a second
+        os.write(writer.fileno(), b"2")
+        eventually(later[-1].ready, "all results arrive")
+        assert time.monotonic() - start > 0.9
 
 
 def test_futures_can_be_read_in_any_order(executor):

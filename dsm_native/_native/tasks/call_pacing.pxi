@@ -150,7 +150,7 @@ cdef class Pacer:
     cdef Backlog backlog
     cdef object witnesses
     cdef Py_ssize_t probe     # the witness that the last sweep has checked
-    cdef uint64_t limit       # the size of the backlog below which no result waits
+    cdef uint64_t limit       # the size to which the backlog may grow without a wait
     cdef int64_t credit_ns    # that pauses have earned. A result that did not wait leaves a debt
     cdef uint64_t paused_ns   # when the next result was last held back, or 0
     cdef uint64_t due_ns      # when a result became due at the pipe's pace, until it is copied
@@ -203,15 +203,16 @@ cdef class Pacer:
             return True
         cdef uint64_t now = dsm_os_monotonic_ns(), pause = now - self.paused_ns
         cdef uint64_t unread = self.backlog.added_bytes - self.backlog.released_bytes
+        unread += call.job.unclaimed  # the earlier chunks of a map
         cdef int64_t cost = PACE_NS_PER_RESULT + size * PACE_NS_PER_BYTE
         self.credit_ns = max(self.credit_ns, -cost)
         if self.paused_ns:
             self.credit_ns += pause // (LATE_FACTOR if pause > LATE_NS else factor)
-        if unread >= self.limit:
+        if unread + size // 2 >= self.limit:  # the sizes of results vary
             if self.credit_ns < cost:
                 self.paused_ns = now
                 return False
-            self.limit = unread + size // 2 + 1  # the sizes of results vary
+            self.limit = unread + size
         self.paused_ns, self.credit_ns = 0, min(self.credit_ns - cost, <int64_t>LATE_NS)
         self.due_ns = now if factor == 1 else 0
         return True
