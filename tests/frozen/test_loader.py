@@ -163,7 +163,7 @@ def test_python_calls_do_not_grow_with_the_tokens():
         return sum(entry.callcount for entry in profile.getstats())
 
     count_calls(1)
-    assert count_calls(10_000) < count_calls(1) + 1000
+    assert count_calls(100_000) < 50_000  # from Python 3.12, the calls of other threads count too
 
 
 ELEMENTS = """
