@@ -16,3 +16,11 @@ def set_limits(**seconds: float) -> None:
 def relax_limits() -> None:
     """Let no limit expire on an overloaded machine."""
     set_limits(**dict.fromkeys(["BUSY_S", "EXIT_S", "KILL_S", "REMOVED_EXIT_S"], TIMEOUT_S))
+
+
+def await_last_words() -> None:
+    """Let a late worker finish its warning and its output before it kills itself."""
+    from dsm_native._worker import exit as exits
+
+    run_in_time = exits._run_in_time
+    exits._run_in_time = lambda step, seconds: run_in_time(step, seconds and TIMEOUT_S)

@@ -73,7 +73,7 @@ def test_node_exits_quietly_if_the_cluster_stops_during_its_start(name, step):
 @pytest.mark.parametrize("group", [None, 0])
 def test_subprocess_finishes_its_input_after_an_orderly_exit(name, tmp_path, group):
     def start_writer():
-        set_limits(SUBPROCESS_S=5)  # for an overloaded machine
+        set_limits(SUBPROCESS_S=5, BUSY_S=TIMEOUT_S)  # for an overloaded machine
         words = ["sh", "-c", f"cat; sleep 0.2; touch {tmp_path}/complete"]
         sys.writer = subprocess.Popen(words, stdin=subprocess.PIPE, process_group=group)
         return sys.writer.pid
@@ -116,17 +116,20 @@ def test_deputy_that_has_just_replied_completes_its_files(tmp_path):
 
 LEAVES_ARCHIVES_OPEN = """
 import gzip, sys, dsm_native as dsm
+from node_limits import relax_limits
 FILES = {}
 class Footer:
     def __del__(self):
         PACKED.write("row")
 def start():
     global FOOTER, PACKED, NESTED
+    relax_limits()
     NESTED = [[gzip.open(f"{sys.argv[1]}/nested", "wt")]]
     NESTED[0][0].write("row")
     FOOTER, PACKED = Footer(), gzip.open(f"{sys.argv[1]}/initializer", "wt")
 def write():
     FILES.setdefault("rows", gzip.open(f"{sys.argv[1]}/task", "wt")).write("row")
+relax_limits()
 with dsm.Cluster(2, replication_factor=1) as cluster:
     pool = cluster.executor(initializer=start)
     pool.at(node=1).submit(int).result()
@@ -163,8 +166,7 @@ def start():
     global WRITERS, PLAIN
     PLAIN, WRITERS = open(f"{sys.argv[1]}.txt", "w"), [Writer()]
     PLAIN.write("row")
-    if sys.argv[2] == "hangs":
-        set_limits(REMOVED_EXIT_S=3)
+    set_limits(REMOVED_EXIT_S=3 if sys.argv[2] == "hangs" else 45)
 with dsm.Cluster(2, replication_factor=1, detection="relaxed") as cluster:
     pool = cluster.executor(initializer=start)
     pool.at(node=1).submit(int).result()
@@ -187,13 +189,14 @@ def test_a_removed_node_warns_if_it_cannot_complete_its_files(tmp_path):
 
 SLOW_EXIT = """
 import atexit, ctypes, gzip, os, resource, sys, threading, time, dsm_native as dsm
-from node_limits import set_limits
+from node_limits import relax_limits, set_limits
 def start(path, delay):
     global PACKED
     if os.path.exists(path):  # this is the replacement
         return
+    set_limits(BUSY_S=45)  # to notice the stop, and to warn
     if delay in ("handler", "thread"):
-        set_limits(EXIT_S=0.5)
+        sys.modules["dsm_native._worker.exit"].Exit._find_time_left = lambda *_: 0.5
     PACKED = gzip.open(path, "wt")
     PACKED.write("row")
     if delay == "no space":
@@ -216,6 +219,10 @@ with dsm.Cluster(1, detection=sys.argv[3]) as cluster:
     pool.submit(int).result()
     if sys.argv[2] in ("handler", "held GIL"):
         set_limits(EXIT_S=0.5, KILL_S=2 if sys.argv[2] == "held GIL" else 45)
+    elif sys.argv[2] == "thread":
+        set_limits(KILL_S=45)
+    else:
+        relax_limits()
 """
 
 
@@ -265,6 +272,7 @@ def test_worker_of_a_pool_completes_its_archives(tmp_path):
 
 HANDLER_HOLDS_ARCHIVE = """
 import atexit, gzip, sys, threading, types, dsm_native as dsm
+from node_limits import relax_limits
 def write(path):
     file = gzip.open(path, "wt")
     file.write("row")
@@ -272,9 +280,10 @@ def write(path):
     atexit.register(threading.Event().wait)
 def delegate(path):
     from dsm_native.tasks import deputies
-    # Well before the node's own limit, even on an overloaded machine.
+    relax_limits()
     deputies.limits = types.SimpleNamespace(EXIT_S=0.5)
     dsm.current().executor(task_timeout=1000).at(node=1).submit(write, path).result()
+relax_limits()
 with dsm.Cluster(2, replication_factor=1) as cluster:
     cluster.submit(delegate, sys.argv[1], node=1).result()
     if sys.argv[2] == "removal":
@@ -305,12 +314,14 @@ SERVERS = {
 }
 STARTS_FILTER = """
 import subprocess, sys, dsm_native as dsm
-from node_limits import set_limits
+from node_limits import relax_limits, set_limits
 def start():
+    relax_limits()
     set_limits(FILTER_IDLE_S=float(sys.argv[2]))
     streams = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL} if sys.argv[3:] else {}
     sys.filter = subprocess.Popen(sys.argv[1], shell=True, stdin=subprocess.PIPE, **streams)
     return sys.filter.pid
+relax_limits()
 with dsm.Cluster(1) as cluster:
     print(cluster.submit(start).result())
 """

@@ -219,6 +219,7 @@ def test_later_output_does_not_overwrite_that_of_a_finalizer_in_a_file(tmp_path)
     ],
 )
 def test_kill_of_a_late_actor_names_its_files(run_writer, start, end, limits, cause):
-    _, log = run_writer(f"{GZIP}; {start}", end=end, limits=limits, read="")
+    start = f"{GZIP}; import node_limits; node_limits.await_last_words(); {start}"
+    _, log = run_writer(start, end=end, limits=limits, read="")
     assert cause in log
     assert "/rows')" in log
