@@ -2,7 +2,7 @@
 
 A worker releases the program's objects while its cluster still works, completes its open files, and
 only then leaves. A process that stops the cluster first asks for that (_base/ending.py). After any
-other stop, the exiting thread can still use the data, but no checkpoint gets its writes.
+stop, the exiting thread can still read the data, but its writes raise ClosedError.
 
 The main thread takes the steps. Another thread or process kills a worker that exceeds the time
 limit (_lifetime/limits.py). A signal such as SIGTERM ends a worker without any step.

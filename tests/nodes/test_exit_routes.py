@@ -165,6 +165,7 @@ def test_effects_of_an_exit(name, tmp_path, route):
 
 OWNERSHIP = """
 import json, sys, dsm_native as dsm
+from node_limits import relax_limits
 class Report:
     def __init__(self, path):
         self.path, self.cycle = path, self
@@ -178,9 +179,11 @@ def start(argument):
     ARGUMENT = argument
 def task():
     global REPORTS, COUNTS
+    relax_limits()
     REPORTS = [Report("own")]
     COUNTS = {"sent": SENT.path}
 if __name__ == "__main__":
+    relax_limits()
     COUNTS, SENT = None, Report("sent")
     if sys.argv[1] == "node":
         with dsm.Cluster(1) as cluster:
@@ -277,3 +280,66 @@ def test_finalizer_that_no_process_would_serve_gets_closed_error(tmp_path, sourc
 def test_replaced_node_closes_its_cluster_for_a_thread_that_waits_for_that(tmp_path):
     source = "set_limits(BUSY_S=0.01); threading.Thread(target=poll).start()"
     leave_archive(tmp_path, source, is_replaced=True)
+
+
+LATE_WRITER = """
+import dsm_native as dsm
+from node_limits import relax_limits
+class Late:
+    def __init__(self):
+        relax_limits()
+        cluster, self.log = dsm.current(), open("log", "wb", 0)
+        region, ordered = cluster.region("r"), cluster.region("s", consistency="sequential")
+        cache, counter, queue = cluster.cache("c"), cluster.counter("n"), cluster.queue("q")
+        atomic, array = cluster.atomic("a"), cluster.array("v", 1, "int64")
+        for mapping in region, ordered, cache:
+            mapping["key"] = 1
+        counter.add(), queue.put(1), atomic.store(1), array.__setitem__(0, 1)
+        def access(block):
+            with block(slice(1)) as view:
+                return view[0]
+        def transact(writes):
+            with region.transaction() as transaction:
+                return transaction.put("key", 2) if writes else transaction["key"]
+        self.writes = [
+            *[lambda one=one: one.put("key", 2) for one in (region, ordered, cache)],
+            *[lambda one=one: one.put_many({"key": [2]}) for one in (region, ordered, cache)],
+            *[lambda one=one: one.add("key") for one in (region, ordered, cache)],
+            *[lambda one=one: one.delete("key") for one in (region, ordered, cache)],
+            counter.add, counter.reset, counter.delete, queue.get, lambda: queue.put(2),
+            lambda: atomic.store(2), lambda: atomic.fetch_add(1),
+            lambda: atomic.compare_exchange(1, 2), lambda: access(array.writing),
+            lambda: transact(True),
+        ]
+        self.reads = [
+            *[lambda one=one: one["key"] for one in (region, ordered, cache)],
+            counter.get, queue.qsize, atomic.load, lambda: access(array.reading),
+            lambda: transact(False),
+        ]
+    def __del__(self):
+        for call in self.writes + self.reads:
+            try:
+                self.log.write(b"%d " % (call() or 0))
+            except Exception as error:
+                self.log.write(f"{type(error).__name__} ".encode())
+"""
+LEAVES_LATE_WRITER = """
+import os, sys, dsm_native as dsm
+from node_limits import relax_limits
+def start():
+    import library
+    library.late = late = library.Late()
+    return os.getpid(), len(late.writes), len(late.reads)
+relax_limits()
+with dsm.open(sys.argv[1], nodes=1, data_dir="data") as cluster:
+    print(*cluster.submit(start).result())
+"""
+
+
+def test_finalizer_after_the_stop_reads_and_gets_closed_error_for_each_write(name, tmp_path):
+    (tmp_path / "library.py").write_text(LATE_WRITER)
+    ended = run(LEAVES_LATE_WRITER, name, cwd=tmp_path)
+    assert ended.stderr == ""
+    pid, writes, reads = map(int, ended.stdout.split())
+    await_exit(pid)
+    assert (tmp_path / "log").read_text().split() == ["ClosedError"] * writes + ["1"] * reads

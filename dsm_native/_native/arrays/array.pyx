@@ -28,6 +28,7 @@ from dsm_native._native.forks import call_in_child
 from dsm_native.exceptions import CorruptError, ForkedError, TornWriteError, UsageError
 
 include "../durations.pxi"
+include "../write_check.pxi"
 include "../greenlets.pxi"
 
 cdef enum:
@@ -216,7 +217,7 @@ cdef class ArrayMap:
         cdef dsm_call first_call = dsm_call_make(&self.cluster.space, 0)
         cdef dsm_call *call = &first_call
         try:
-            handle_ready(self.handle)
+            check_write(handle_ready(self.handle) and writes)
             if block.is_small():
                 status = block.lock_tiles(call)
             if status == DSM_LOCK_TIMEOUT:

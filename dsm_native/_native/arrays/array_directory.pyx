@@ -23,6 +23,8 @@ from dsm_native.exceptions import (
     CorruptError, LockTimeoutError, NoReplicasAvailableError, StoreFullError, UsageError,
 )
 
+include "../write_check.pxi"
+
 cdef double PAUSE_S = 0.001  # between polls while another process creates the array
 
 
@@ -181,6 +183,7 @@ cdef int publish_entry(ArrayMap map, uint32_t entry, uint64_t segment_number) ex
 
 def create_array(Handle handle, str name, asked, timeout=None):
     """Create a zero-filled array and return its mapping, or None if the name exists."""
+    check_write(handle_ready(handle))
     cdef ArrayMap created = ArrayMap.make(handle, name)
     cdef TimedCall timed_call = TimedCall(handle, timeout)
     cdef dsm_status status

@@ -56,6 +56,7 @@ from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import KeyTypeError, UsageError
 
 include "../durations.pxi"
+include "../write_check.pxi"
 include "../regions/repair_wait.pxi"
 
 
@@ -174,7 +175,7 @@ cdef class CacheCore(CacheMaintainer):
         cdef int64_t ttl_ns = self.duration("ttl", ttl, self.ttl_ns)
         cdef int64_t fresh_ns = self.duration("fresh", fresh, self.fresh_ns)
         if verdict == VACANT:
-            handle_ready(self.handle)
+            check_write(handle_ready(self.handle))
             _keep = self.encode(key, scratch, &encoded, False)
             holder = self.new_holder(DSM_HOLDER_LOAD)
             prepare(&request, DSM_CACHE_PUT_IF_VACANT, DSM_ANY_VERSION, parts)

@@ -122,12 +122,12 @@ cdef class CacheState:
     cdef inline int ready(self) except -1:
         # The pointer spares threads the reference count of their common handle.
         cdef PyObject *handle = <PyObject *>self.handle
-        handle_ready(<Handle>handle)
+        cdef int is_read_only = handle_ready(<Handle>handle)
         if self._idle or self.user != self.handle.space.participant:
             self._start()
             handle_ready(self.handle)
             self._idle, self.user = False, self.handle.space.participant
-        return 0
+        return is_read_only
 
     cdef inline object encode(self, object key, unsigned char *scratch, dsm_key *out, bint sought):
         cdef PyObject *handle = <PyObject *>self.handle

@@ -128,7 +128,7 @@ cdef class CacheWriter(CacheReader):
         cdef uint32_t expected = 1 << DSM_WRONG_TYPE
         cdef int status
         prepare(&request, DSM_CACHE_PUT, condition_of(if_version), NULL)
-        self.ready()
+        check_write(self.ready())
         if self._writes_through or (request.if_version == 0 and self._loader is not None):
             return self._put_checked(key, value, ttl,
                                      None if if_version is None else request.if_version, timeout)
@@ -188,7 +188,7 @@ cdef class CacheWriter(CacheReader):
         cdef unsigned char scratch[8]
         cdef int overflow = 0, status
         cdef int64_t ttl_ns = self.duration("ttl", ttl, self.ttl_ns)
-        self.ready()
+        check_write(self.ready())
         prepare(&request,
                 DSM_CACHE_ADD if create and self._loader is None else DSM_CACHE_ADD_IF_PRESENT,
                 DSM_ANY_VERSION, NULL)
@@ -265,7 +265,7 @@ cdef class CacheWriter(CacheReader):
         prepare(&request, DSM_CACHE_PUT, condition_of(if_version), NULL)
         request.trailer.flags = dirty * DSM_ENTRY_DIRTY
         copy_times(&request.trailer, times)
-        self.ready()
+        check_write(self.ready())
         self.write_value(key, value, &request, timeout, 0)
         return request.version
 
@@ -273,7 +273,7 @@ cdef class CacheWriter(CacheReader):
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
         cdef dsm_part parts[DSM_CACHE_EXTRA_PARTS]
-        handle_ready(self.handle)
+        check_write(handle_ready(self.handle))
         _keep = self.encode(key, scratch, &encoded, request.operation == DSM_CACHE_DELETE)
         request.parts = parts
         self.write(&encoded, request, key, timeout, 0)

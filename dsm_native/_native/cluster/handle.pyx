@@ -312,9 +312,10 @@ cdef class Handle:
         handles.add(self)
 
     cdef int refuse(self) except -1:
+        # Raises unless the caller may continue. Returns 1 if it may only read (write_check.pxi).
         if self.cluster != NULL and dsm_cluster_stopping(self.cluster):
             if RETAINED in self.kept or self.kept.get(EXITING) == PyThread_get_thread_ident():
-                return 0
+                return RETAINED not in self.kept
         if self.cluster == NULL or not dsm_cluster_running(self.cluster):
             hold_daemon()
         if self.cluster != NULL and (dsm_cluster_forked(self.cluster) or self.rejoining):
@@ -381,7 +382,7 @@ cdef class Handle:
             self.kept[FORK_HOLDS].finish_fork()
 
     def postpone_close(self, bint postpones):
-        """While this is on, ignore `close`, and let this thread use the data even after a stop."""
+        """While this is on, ignore `close`, and let this thread read the data even after a stop."""
         self.kept[EXITING] = PyThread_get_thread_ident() if postpones else None
 
     def check_wait(self):

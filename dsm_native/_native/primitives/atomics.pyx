@@ -21,6 +21,8 @@ from dsm_native._native.regions.mapping_arguments import choose_amount
 from dsm_native._native.parsing import as_choice
 from dsm_native.exceptions import UsageError
 
+include "../write_check.pxi"
+
 cdef object ONE = mapping_arguments.ONE
 
 cdef extern from "sync/sync_pause.h" nogil:
@@ -104,7 +106,7 @@ cdef class CounterCore(SyncCore):
             raise UsageError(
                 f"cannot add {difference!r} to counter {self.name!r}: the amount must be a signed "
                 "64-bit int")
-        core_ready(self)
+        check_write(core_ready(self))
         dsm_sync_await_pause(self.handle.space, &self.sync)
         cdef dsm_call call = dsm_call_make(self.handle.space, 0)
         cdef dsm_status status = dsm_sync_counter_add(&call, &self.sync, difference, &result)
@@ -134,7 +136,7 @@ cdef class CounterCore(SyncCore):
             raise UsageError(
                 f"cannot reset counter {self.name!r} to {value!r}: the value must be a signed "
                 "64-bit int")
-        core_ready(self)
+        check_write(core_ready(self))
         dsm_sync_await_pause(self.handle.space, &self.sync)
         return dsm_sync_counter_exchange(&self.sync, value)
 
@@ -190,10 +192,10 @@ cdef class AtomicCore(SyncCore):
         """The name of the element type."""
         return DTYPES[self.dtype_number]
 
-    cdef void *at(self, object index) except NULL:
+    cdef void *at(self, object index, bint writes) except NULL:
         cdef uint64_t flat = 0
         cdef object number
-        core_ready(self)
+        check_write(core_ready(self) and writes)
         if not isinstance(index, tuple):
             index = (index,)
         if len(index) != len(self.shape):
@@ -270,7 +272,7 @@ cdef class AtomicCore(SyncCore):
             The element's value.
         """
         cdef dsm_order chosen = self.order_of(order, "load", True, False)
-        cdef void *word = self.at(index)
+        cdef void *word = self.at(index, False)
         if self.wide:
             return self.value_of(dsm_load_u64(<dsm_atomic_u64 *>word, chosen))
         return self.value_of(dsm_load_u32(<dsm_atomic_u32 *>word, chosen))
@@ -285,7 +287,7 @@ cdef class AtomicCore(SyncCore):
         """
         cdef dsm_order chosen = self.order_of(order, "store", False, True)
         cdef uint64_t bits = self.bits_of(value)
-        cdef void *word = self.at(index)
+        cdef void *word = self.at(index, True)
         dsm_sync_await_pause(self.handle.space, &self.sync)
         if self.wide:
             dsm_store_u64(<dsm_atomic_u64 *>word, bits, chosen)
@@ -299,7 +301,7 @@ cdef class AtomicCore(SyncCore):
                 f"{what} needs an integer dtype, but atomic {self.name!r} holds {self.dtype}; use "
                 "compare_exchange()")
         cdef uint64_t bits = self.bits_of(value)
-        cdef void *word = self.at(index)
+        cdef void *word = self.at(index, True)
         dsm_sync_await_pause(self.handle.space, &self.sync)
         return self.value_of(change(word, self.wide, kind, bits, chosen))
 
@@ -403,7 +405,7 @@ cdef class AtomicCore(SyncCore):
         cdef dsm_order bad = self.order_of(failure, "a failed compare_exchange", True, False)
         cdef uint64_t before = self.bits_of(expected), after = self.bits_of(desired)
         cdef uint32_t half = <uint32_t>before
-        cdef void *word = self.at(index)
+        cdef void *word = self.at(index, True)
         cdef bint same
         dsm_sync_await_pause(self.handle.space, &self.sync)
         if self.wide:

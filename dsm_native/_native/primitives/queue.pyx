@@ -40,6 +40,7 @@ from dsm_native.exceptions import (
 
 include "backlog.pxi"
 include "../durations.pxi"
+include "../write_check.pxi"
 
 
 cdef extern from "sync/sync_queue.h" nogil:
@@ -164,7 +165,7 @@ cdef class QueueCore(SyncCore):
         cdef dsm_value value
         cdef unsigned char record[RECORD_BYTES_MAX]
         cdef double limit = limit_of(block, timeout)
-        core_ready(self)
+        check_write(core_ready(self))
         item = self.attach_session(item)
         keep = encode_plain(item, &plain)
         if keep is NotImplemented:
@@ -294,6 +295,7 @@ cdef class QueueCore(SyncCore):
 
     cdef object get_item(self, dsm_sync_item *item, double limit):
         cdef Attempt what
+        check_write(core_ready(self))
         what.action = GET
         what.item = item
         if limit != 0:

@@ -24,6 +24,7 @@ from dsm_native._native.hooks import resolve
 from dsm_native.exceptions import UsageError
 
 include "../durations.pxi"
+include "../write_check.pxi"
 include "../greenlets.pxi"
 
 cdef extern from "sync/sync_names.h" nogil:
@@ -234,6 +235,7 @@ cdef class SyncCore:
         of them drops it. Without `delete`, a name is released once no process has it open and it
         holds no item, owner or set flag.
         """
+        check_write(core_ready(self))
         cdef Call call = Call(self.handle)
         cdef dsm_status status
         with nogil:

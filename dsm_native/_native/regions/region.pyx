@@ -34,6 +34,7 @@ from dsm_native._native.parsing import as_integer
 from dsm_native.exceptions import DSMError, UsageError, ValueTypeError
 
 include "../durations.pxi"
+include "../write_check.pxi"
 include "repair_wait.pxi"
 
 
@@ -237,7 +238,7 @@ cdef class RegionCore(RegionReader):
                         object timeout) except 0:
         cdef dsm_key encoded
         cdef unsigned char scratch[8]
-        region_ready(self)
+        check_write(region_ready(self))
         if not encode_ascii_key(key, self.handle.space, self.index, &encoded):
             _keep = encode_own_key(self, key, scratch, &encoded)
         return self.store_encoded(&encoded, key, value, if_version, timeout, False)
@@ -360,7 +361,7 @@ cdef class RegionCore(RegionReader):
             dsm_ahead_extents(&encoded[i].ahead, space, self.index)
         try:
             for i in range(count):
-                region_ready(self)
+                check_write(region_ready(self))
                 self.store_encoded(&encoded[i].key, keys[first + i], values[first + i],
                                    DSM_ANY_VERSION, timeout, True)
                 stored = True
@@ -420,7 +421,7 @@ cdef class RegionCore(RegionReader):
             seconds_of(timeout)
         if consistency is not None:
             level_of(consistency)
-        region_ready(self)
+        check_write(region_ready(self))
         _keep = encode_own_sought_key(self, key, scratch, &encoded)
         change.kind = OP_DELETE
         change.prefetched = False
@@ -470,7 +471,7 @@ cdef class RegionCore(RegionReader):
             raise ValueTypeError(f"add() takes an int, not {type(difference).__qualname__}")
         if not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(f"cannot add {difference}: it does not fit a signed 64-bit counter")
-        region_ready(self)
+        check_write(region_ready(self))
         _keep = encode_own_key(self, key, scratch, &encoded)
         change.kind = OP_ADD
         change.prefetched = False

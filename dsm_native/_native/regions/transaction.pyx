@@ -36,6 +36,7 @@ from dsm_native.exceptions import (
 )
 
 include "../durations.pxi"
+include "../write_check.pxi"
 
 cdef enum:
     FEW_READS = 256  # revalidated one by one; further reads are revalidated by stripe
@@ -135,7 +136,7 @@ cdef class TransactionCore:
             raise ForkedError(
                 "cannot use the transaction: it belongs to the parent process; start a new one"
             )
-        handle_ready(self.handle)
+        cdef int is_read_only = handle_ready(self.handle)
         if self.state != "open":
             raise UsageError(
                 f"cannot use the transaction: it has ended ({self.state}); start a new one"
@@ -146,7 +147,7 @@ cdef class TransactionCore:
                 "cannot use the transaction: it belongs to another thread; start one in each "
                 "thread"
             )
-        return 0
+        return is_read_only
 
     cdef int abort(self, Access access, uint64_t found) except -1:
         expected = access.raw.expected
@@ -351,7 +352,7 @@ cdef class TransactionCore:
         cdef dsm_access **raw
         if self.state == "aborted":
             raise self.error
-        self.ready()
+        cdef bint is_read_only = self.ready()
         total = <uint32_t>len(self.touched)
         raw = <dsm_access **>PyMem_Malloc((total + 1) * sizeof(void *))
         if raw == NULL:
@@ -361,6 +362,7 @@ cdef class TransactionCore:
                 # Skip keys that were neither read nor written.
                 if access.raw.kind == DSM_ACCESS_READ and access.raw.expected == DSM_ANY_VERSION:
                     continue
+                check_write(is_read_only and access.raw.kind != DSM_ACCESS_READ)
                 raw[count] = &access.raw
                 count += 1
                 if access.raw.kind == DSM_ACCESS_PUT:

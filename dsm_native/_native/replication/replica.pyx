@@ -43,6 +43,7 @@ from dsm_native.exceptions import (
 )
 
 include "../durations.pxi"
+include "../write_check.pxi"
 
 cdef extern from "replica/oplog.h" nogil:
     bint dsm_op_is_awaited(const dsm_group *group, const dsm_op *record) noexcept
@@ -285,7 +286,7 @@ cdef class ReplicaCore(ReplicaReader):
         try:
             describe(&record, DSM_OP_PUT, parts, count, <uint8_t>codec, 0)
             _windows = fill_parts(buffers, parts, &record.value.length)
-            region_ready(self)
+            check_write(region_ready(self))
             _keep = encode_own_key(self, key, scratch, &record.key)
             self.condition(&record, if_version)
             return self.submit_at(&record, consistency, key, timeout)
@@ -324,7 +325,7 @@ cdef class ReplicaCore(ReplicaReader):
             else:
                 buffers, codec = encode_object(value, self.allow_pickle)
             return self.put_parts(key, buffers, codec, if_version, timeout, consistency)
-        region_ready(self)
+        check_write(region_ready(self))
         _keep = encode_own_key(self, key, scratch, &record.key)
         parts[0] = plain.parts[0]
         describe(&record, DSM_OP_PUT, parts, 1, plain.codec, plain.length)
@@ -366,7 +367,7 @@ cdef class ReplicaCore(ReplicaReader):
     cdef object delete_at_home(self, key, if_version, timeout, consistency):
         cdef dsm_op record
         cdef unsigned char scratch[8]
-        region_ready(self)
+        check_write(region_ready(self))
         _keep = encode_own_sought_key(self, key, scratch, &record.key)
         describe(&record, DSM_OP_DELETE, NULL, 0, 0, 0)
         self.condition(&record, if_version)
@@ -406,7 +407,7 @@ cdef class ReplicaCore(ReplicaReader):
             difference = amount
         if not -(1 << 63) <= difference < 1 << 63:
             raise UsageError(f"cannot add {difference}: it does not fit a signed 64-bit counter")
-        region_ready(self)
+        check_write(region_ready(self))
         _keep = encode_own_key(self, key, scratch, &record.key)
         describe(&record, DSM_OP_ADD, parts, 0, 0, 0)
         record.flags = 0
@@ -520,6 +521,7 @@ cdef class ReplicaCore(ReplicaReader):
         parts[0].length = <uint64_t>len(writes)
         describe(&record, DSM_OP_TRANSACTION, parts, 1, CODEC_BYTES, parts[0].length)
         record.argument = number
+        check_write(region_ready(self))
         home_ready(self)
         record.seen[DSM_PREPARED_COORDINATOR] = dsm_sync_party_self(self.handle.space)
         record.seen[DSM_PREPARED_WORDS] = words | <uint64_t>place << 16
