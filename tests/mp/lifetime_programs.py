@@ -37,6 +37,8 @@ def await_true(condition):
     while IS_OURS and not condition():
         if time.monotonic() > deadline: return False
         time.sleep(0.001)
+        # Without the GIL, an object from an idle thread dies only in the next collection.
+        if "t" in sys.abiflags: gc.collect()
     return True
 def drop(name, is_in_cycle):
     claim = HELD[name]._hold.claim if IS_OURS else None

@@ -252,14 +252,12 @@ def test_forked_child_cannot_disturb_its_parents_pool():
         assert (child.exitcode, pool.apply(int)) == (0, 0)
 
 
-def test_idle_pool_returns_its_memory_and_an_ended_one_its_descriptors():
+def test_idle_pool_returns_its_memory():
     gc.collect()
-    before, descriptors = calls.measure_memory_files(), set(os.listdir("/proc/self/fd"))
+    before = calls.measure_memory_files()
     with FORK.Pool(2) as pool:
         assert pool.apply(np.negative, [np.ones(4 << 20)]).sum() == -4 << 20
         eventually(lambda: calls.measure_memory_files() < before + (1 << 20), "memory is returned")
-    del pool
-    assert set(os.listdir("/proc/self/fd")) <= descriptors
 
 
 def test_replacement_does_not_overwrite_unread_results(tmp_path):
@@ -331,13 +329,22 @@ def test_program_can_abort_an_executor_by_ending_its_workers(method):
             assert future.cancelled() or type(future.exception(TIMEOUT_S)) is BrokenProcessPool
 
 
-@pytest.mark.parametrize("count", [0, 1])
-def test_executor_holds_no_descriptor_after_shutdown(count):
-    before = os.listdir("/proc/self/fd")
-    with FORK.ProcessPoolExecutor(2) as executor:
+def test_ended_pool_or_executor_holds_no_descriptor():
+    """This needs a new process, because a fork also opens descriptors for other tests' managers."""
+    ended = run("""
+import os, dsm_native.mp as mp
+context, before = mp.get_context("fork"), os.listdir("/proc/self/fd")
+for count in 0, 1:
+    with context.ProcessPoolExecutor(2) as executor:
         assert list(executor.map(abs, [-1] * count)) == [1] * count
     executor.shutdown()
-    assert len(os.listdir("/proc/self/fd")) <= len(before)
+    assert os.listdir("/proc/self/fd") == before
+with context.Pool(2) as pool:
+    assert len(pool.apply(bytes, [32 << 20])) == 32 << 20
+del pool
+assert os.listdir("/proc/self/fd") == before
+""")
+    assert (ended.returncode, ended.stderr) == (0, "")
 
 
 def test_many_workers_fit_a_file_size_limit():
