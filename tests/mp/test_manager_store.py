@@ -12,11 +12,21 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import await_exit, await_removal, environment, eventually, run, started, stop
+from processes import (
+    await_exit,
+    await_removal,
+    environment,
+    eventually,
+    run,
+    segments_of,
+    started,
+    stop,
+)
 from small_shm import MIB, namespaces_refusal, run_in_small_memory, run_in_small_shm
 
 import dsm_native as dsm
 from dsm_native import mp
+from dsm_native._native.cluster.members import clear
 
 CREATOR = """
 import pickle, sys, dsm_native.mp as mp
@@ -49,6 +59,11 @@ def list_holders(label):
     return [pid for pid in pids if label in list_store_files(pid)]
 
 
+def remove_abandoned(name):
+    """Its guard would wait for a minute if the sweep of a parallel test noticed it first."""
+    eventually(lambda: not segments_of(name) or clear(name), "no process uses the cluster")
+
+
 @contextlib.contextmanager
 def start_creator():
     """Yield the creator, the guard's pid, the cluster's name and the pickle of two proxies."""
@@ -58,6 +73,8 @@ def start_creator():
         eventually(lambda: len(list_holders(label)) == 2, "the creator and its guard hold the file")
         (guard,) = {*list_holders(label)} - {creator.pid}
         yield creator, guard, name, proxies
+    if creator.returncode:
+        remove_abandoned(name)
     await_removal(name)
     eventually(lambda: not list_holders(label), "the file is freed")
 
@@ -199,7 +216,7 @@ os._exit(0)
 """
     *output, name = run(source).stdout.split()
     assert output == ["1", "2", "first", "second", "2"]
-    await_removal(name)
+    remove_abandoned(name)
 
 
 def test_subprocess_does_not_inherit_the_file():
