@@ -2,7 +2,8 @@
 
 The parent has its own array of that name, and neither sees the other's writes. A worker compares
 such arrays with their state after the import when it exits. A worker of `mp`, which its pool may
-kill, also does so after its first call of each function.
+kill, also does so after its first call of each function. A node, which may outlive the program,
+does so when it first becomes idle.
 
 An array of `zeros` gets no memory before its first use. If the import leaves it untouched, any
 later read or write is a mistake. A filled array may be a constant table, so only a change counts.
@@ -78,8 +79,11 @@ def start_watches() -> None:
             watch.state = watch.read_state()
 
 
-def check_function(function: Any) -> None:
-    """Log the warning if a task has used an array. Only its first call pays for checksums."""
+def check_function(function: Any = None) -> None:
+    """Log the warning if a task has used an array. Only its first call pays for checksums.
+
+    None stands for all the tasks whose functions the caller does not know.
+    """
     while type(function) in (partial, MethodType):
         function = function.func if type(function) is partial else function.__func__
     code = function.__code__ if type(function) is FunctionType else type(function)

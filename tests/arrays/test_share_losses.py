@@ -250,7 +250,7 @@ def test_only_a_lossy_conversion_logs_a_warning(caplog, monkeypatch):
 
 
 SCRIPT = """
-import concurrent.futures, multiprocessing, os, sys, dsm_native as dsm
+import concurrent.futures, logging, multiprocessing, os, sys, dsm_native as dsm
 from dsm_native import mp
 out, table, flags = dsm.zeros(4), dsm.zeros(4), dsm.share([False])
 table[:] = 5
@@ -275,6 +275,15 @@ def write_and_fail(name):
     globals()[name][0] = 0
     raise ValueError
 
+def fill_and_mark_warning(path):
+    logging.getLogger("dsm_native").addFilter(lambda record: os.mkdir(path) or True)
+    fill(1)
+
+def await_warning(cluster, job):
+    from processes import eventually
+    cluster.submit(job.fill_and_mark_warning, path := __file__ + ".warned").result()
+    eventually(lambda: os.path.exists(path), "the running node warns")
+
 if __name__ == "__main__":
     spawn, standard = mp.get_context("spawn"), multiprocessing.get_context("spawn")
     {}
@@ -288,6 +297,7 @@ PROGRAMS = {
     "spawned process": "spawn.Process(target=fill, args=[1]).start()",
     "process": "mp.get_context('forkserver').Process(target=fill, args=[1]).start()",
     "node": "import job\n    with dsm.Cluster(1) as cluster: cluster.map(job.fill, [1, 2])",
+    "idle node": "import job\n    with dsm.Cluster(1) as cluster: await_warning(cluster, job)",
     "older pool": "with dsm.Pool(1) as p: import job; p.map(job.fill, [1, 2])",
     "standard reader": "p = standard.Pool(1); out[:] = 1; p.map(read, [1]); p.close(); p.join()",
     "zero": "with spawn.Pool(1) as p: p.apply_async(write_and_fail, ['out']).wait()",
