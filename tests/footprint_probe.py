@@ -8,6 +8,7 @@ change is a column and a name, as in the table of docs/caveats.md. A detail may 
 
 import atexit
 import contextlib
+import copyreg
 import ctypes
 import gc
 import importlib
@@ -15,15 +16,18 @@ import json
 import logging
 import multiprocessing
 import os
+import random
 import re
 import resource
 import signal
+import socket
 import sys
 import threading
 import warnings
 import weakref
 from _signal import getsignal  # the package may wrap it
 from functools import partial
+from multiprocessing.reduction import ForkingPickler
 
 import psutil
 
@@ -130,6 +134,11 @@ def is_ours(value):
     return code is not None and f"{os.sep}dsm_native{os.sep}" in code.co_filename
 
 
+def list_foreign_reducers(table):
+    """Return the entries that change how the classes of other packages are pickled."""
+    return {kind: one for kind, one in table.items() if not describe(kind).startswith("dsm_native")}
+
+
 def read_signal_masks():
     with open("/proc/thread-self/status") as status:
         return [int(mask, 16) for mask in re.findall(r"Sig(?:Blk|Ign|Cgt):\s*(\w+)", status.read())]
@@ -154,7 +163,15 @@ def read_settings():
         if state and any(state):
             found[f"logger {key}"] = state
     os.umask(umask := os.umask(0o22))
+    signal.set_wakeup_fd(wakeup := signal.set_wakeup_fd(-1))
     return found | {
+        "copyreg.pickle": list_foreign_reducers(copyreg.dispatch_table),
+        "ForkingPickler.register": list_foreign_reducers(ForkingPickler._extra_reducers),
+        "logging.lastResort": logging.lastResort,
+        "random.seed": random.getstate(),
+        "socket.setdefaulttimeout": socket.getdefaulttimeout(),
+        "signal.set_wakeup_fd": wakeup,
+        "os.nice": os.nice(0),
         "gc": (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count() > 0, [*gc.callbacks]),
         "sys.settrace": (sys.gettrace(), sys.getprofile()),
         "threading.settrace": (threading.gettrace(), threading.getprofile()),

@@ -99,6 +99,11 @@ PLANTED = {
     "os.environ['MODE']": "os.environ['MODE'] = 'fast'",
     "RLIMIT_CPU": "resource.setrlimit(resource.RLIMIT_CPU, (999, 999))",
     "gc": "gc.freeze()",
+    "copyreg.pickle": "copyreg.pickle(numpy.ndarray, print)",
+    "ForkingPickler.register": "multiprocessing.reduction.register(numpy.ndarray, print)",
+    "random.seed": "random.random()",
+    "socket.setdefaulttimeout": "socket.setdefaulttimeout(999)",
+    "signal.set_wakeup_fd": "signal.set_wakeup_fd(os.pipe2(os.O_NONBLOCK)[1])",
     "sys.stderr": "sys.stderr = io.StringIO()",
     "logger dsm_native": "logging.getLogger('dsm_native').addHandler(logging.NullHandler())",
 }
