@@ -22,6 +22,7 @@ from multiprocessing import util
 from types import CodeType, FrameType, FunctionType, MethodType
 
 from dsm_native._base.log import warn
+from dsm_native._native import upstream
 from dsm_native._native.tasks.payload import checksum
 from dsm_native._typing import Any
 
@@ -131,3 +132,4 @@ def _check_at_exit(_owner: object = None) -> None:
 
 
 util.register_after_fork(_Watch, _check_at_exit)  # a starting process clears its finalizers
+upstream.call_before_pool_results(check_function)  # a standard pool terminates its workers

@@ -289,6 +289,8 @@ if __name__ == "__main__":
     {}
 """
 PROGRAMS = {
+    "standard pool": "with standard.Pool(1) as p: p.map(fill, [1, 2])",
+    "correct standard": "with standard.Pool(1, adopt, [out]) as p: p.map(fill, [1, 2])",
     "standard executor": "with concurrent.futures.ProcessPoolExecutor(1, standard) as p: "
     "p.submit(fill, 1)",
     "pool": "with mp.get_context('forkserver').Pool(1) as p: p.map(fill, [1, 2])",
