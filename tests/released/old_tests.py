@@ -20,8 +20,8 @@ from pathlib import Path
 import history
 
 FOLDER = history.HERE.parents[1] / "build/old_tests"
-# Directories, files and single tests ("file::test"), under tests/. The entry of a single test holds
-# for one release, so remove it when the next release is recorded.
+# Directories, files, tests ("file::test") and cases ("file::test[case]"), under tests/. The entry
+# of a test or a case holds for one release, so remove it when the next release is recorded.
 EXCLUDED = {
     "fuzz": "it feeds internal formats to the readers",
     "kill": "it tests the release's own C programs",
@@ -36,6 +36,16 @@ EXCLUDED = {
     "mp/test_mp_meaning.py::test_plain_import_still_loads_the_cluster": (
         "it expects an internal module in sys.modules before its first use"
     ),
+    "mp/test_mp_warnings.py::test_dropped_managers_warn[.list().clear()-1]": (
+        "it expects a warning about managers that are now freed"
+    ),
+    "nodes/test_output_losses.py::test_compressor_on_the_standard_output_is_reported": (
+        "it expects a warning that was removed with its search of a worker's children"
+    ),
+    "nodes/test_restart_rule.py::test_a_removed_node_runs_the_finalizers_inside_containers"
+    "[outlasts the cluster]": "its finalizer joins the main thread, which now runs the finalizers",
+    "nodes/test_restart_rule.py::test_warning_names_the_files_that_a_node_cannot_complete"
+    "[daemon]": "it expects a warning about a file that is now completed",
     "others": "it runs the suites of other projects, as `make others` does",
     "protocols": "it needs the release's compiled test bindings",
     "released": "this checkout checks the same fixtures",
@@ -220,6 +230,7 @@ def main(arguments: list[str]) -> int:
     files = prepare(history.releases()[-1])
     number, count = map(int, os.environ.pop("DSM_SHARD", "1/1").split("/"))
     pytest = [sys.executable, "-m", "pytest", "-q", *files[number - 1 :: count]]
+    pytest += [f"--deselect=tests/{case}" for case in EXCLUDED if case.endswith("]")]
     workers = ["-n", str(len(os.sched_getaffinity(0)) + 1), "--dist", "worksteal"]
     environment = {name: value for name, value in os.environ.items() if name != "DSM_LONG"}
     statuses = [
