@@ -40,6 +40,9 @@ def test_waiters_copy_nothing(cluster, monkeypatch, traced, kind):
     monkeypatch.setattr(loading, "await_change", wait)
     cache = cluster.cache("models", load=load, load_timeout=600)
     with ThreadPoolExecutor(3) as threads:
+        # Without the GIL, a new thread allocates a counter for each function of the process.
+        list(threads.map(threading.Barrier(3).wait, [60] * 3))
+        tracemalloc.clear_traces()
         views = [*threads.map(cache.view, [kind] * 3)]
     assert tracemalloc.get_traced_memory()[1] < SIZE
     assert loads == [kind]
