@@ -18,8 +18,14 @@ cdef extern from "Python.h":
     static PyGILState_STATE dsm__gil_before;
     static int (*dsm__catch_up)(void *);
 
+    /* From Python 3.13, the waiters of locks are linked through their stacks, which the child's new
+     * threads reuse. This function forgets them. It only writes to memory. */
+    PyAPI_FUNC(void) _PyParkingLot_AfterFork(void) __attribute__((weak));
+
     static void dsm__notice_fork(void) {
-      if (!dsm__is_announced && Py_IsInitialized()) Py_AddPendingCall(dsm__catch_up, NULL);
+      if (dsm__is_announced || !Py_IsInitialized()) return;
+      if (_PyParkingLot_AfterFork) _PyParkingLot_AfterFork();
+      Py_AddPendingCall(dsm__catch_up, NULL);
     }
 
     /* A fork below Python code is not the server's. A child would lose further interpreters. */

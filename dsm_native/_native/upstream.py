@@ -11,7 +11,8 @@ Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zonei
 those that show a wait for a future. It gives a future with a large result the field `_dsm_claim`.
 It recognizes a dtype by the name of numpy's metaclass `_DTypeMeta`, and otherwise uses pickle.
 CPython's private C functions have no fallback, so a build fails without them. They are declared in
-free_threading.pxd, values/cpython_api.pxd and values/record_borrowing.pxi.
+free_threading.pxd, values/cpython_api.pxd and values/record_borrowing.pxi. The exception is
+`_PyParkingLot_AfterFork`, which forks.pyx calls only if it exists.
 
 Other modules may use the underscored names that Python documents or exports, such as `_thread`,
 `sys._getframe` and `asyncio._get_running_loop`, and may import the modules in `C_MODULES`.
