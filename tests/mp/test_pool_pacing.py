@@ -12,7 +12,7 @@ from concurrent import futures
 
 import numpy as np
 import pytest
-from processes import TIMEOUT_S, eventually
+from processes import TIMEOUT_S, eventually, eventually_freed
 
 from dsm_native import mp
 
@@ -181,4 +181,4 @@ def test_pacing_does_not_keep_a_result_alive(pool):
     pool.apply_async(time.sleep, [1000])
     apply_all(pool, callback=lambda array: references.append(weakref.ref(array)))
     eventually(lambda: len(references) == COUNT, "all callbacks have run")
-    eventually(lambda: not any(ref() is not None for ref in references), "the arrays are freed")
+    eventually_freed(lambda: all(ref() is None for ref in references), "the arrays are freed")
