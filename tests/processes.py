@@ -94,20 +94,6 @@ def eventually(condition: Callable[[], object], what: str, timeout_s: float = TI
         time.sleep(0.01)
 
 
-def eventually_freed(condition: Callable[[], object], what: str) -> None:
-    """Wait for the effect of dropping objects that another thread has created.
-
-    Without the GIL, such an object lives until that thread runs again, or until a collection.
-    """
-
-    def holds() -> object:
-        if FREE_THREADED:
-            gc.collect()
-        return condition()
-
-    eventually(holds, what)
-
-
 def await_idle(*pids: int) -> None:
     """Wait for half a second in which these processes together use less than 3% of one CPU."""
 

@@ -12,7 +12,7 @@ from multiprocessing import util
 from pathlib import Path
 
 import pytest
-from processes import TIMEOUT_S, eventually, eventually_freed, run
+from processes import TIMEOUT_S, eventually, run
 
 from dsm_native import mp
 from dsm_native._native.primitives.sync import named_objects
@@ -52,9 +52,7 @@ def is_stored(manager, number):
 
 
 def await_freeing(manager, number):
-    eventually_freed(
-        lambda: holds.collect() or number not in manager._region, "the object is freed"
-    )
+    eventually(lambda: holds.collect() or number not in manager._region, "the object is freed")
 
 
 def read_records(manager):
@@ -303,7 +301,7 @@ def test_child_with_children_and_objects_of_its_own_leaves_nothing(manager):
     process.start()
     process.join(TIMEOUT_S)
     del items
-    eventually_freed(lambda: holds.collect() or count_contents(manager) == before, "all is freed")
+    eventually(lambda: holds.collect() or count_contents(manager) == before, "all is freed")
 
 
 def test_object_that_is_created_during_a_fork_is_held_for_the_child():
@@ -532,4 +530,4 @@ def test_threads_create_pass_and_drop_proxies_while_workers_are_replaced(manager
         pool.join()  # a worker may be freeing an object
     del pool
     assert outcomes == [True] * 75
-    eventually_freed(lambda: holds.collect() or count_contents(manager) == before, "all is freed")
+    eventually(lambda: holds.collect() or count_contents(manager) == before, "all is freed")

@@ -12,7 +12,7 @@ from concurrent import futures
 
 import numpy as np
 import pytest
-from processes import TIMEOUT_S, eventually, eventually_freed
+from processes import TIMEOUT_S, eventually
 
 from dsm_native import mp
 
@@ -176,9 +176,16 @@ def test_event_loop_gathers_all_results(executor):
     assert list(map(operator.itemgetter(0), asyncio.run(gather()))) == [*range(COUNT)]
 
 
+def test_results_that_a_stream_has_yielded_are_freed(pool):
+    stream = pool.imap(load, range(4))
+    eventually(lambda: pool.report().chunks == 4, "the collector has received all results")
+    references = [*map(weakref.ref, stream)]
+    eventually(lambda: all(ref() is None for ref in references), "the arrays are freed")
+
+
 def test_pacing_does_not_keep_a_result_alive(pool):
     references = []
     pool.apply_async(time.sleep, [1000])
     apply_all(pool, callback=lambda array: references.append(weakref.ref(array)))
     eventually(lambda: len(references) == COUNT, "all callbacks have run")
-    eventually_freed(lambda: all(ref() is None for ref in references), "the arrays are freed")
+    eventually(lambda: not any(ref() is not None for ref in references), "the arrays are freed")

@@ -23,6 +23,16 @@ cdef enum:
     FULL_RING_US = 1000
     GREENLET_POLL_US = 2000
 
+cdef object run_bytecode = None if HAS_GIL else eval("lambda: None", {})
+
+
+cdef inline int free_dropped_objects() except -1:
+    # Without the GIL, an object that another thread has dropped lives until its creator runs
+    # bytecode. Finalizers and signal handlers may run here.
+    if not HAS_GIL:
+        run_bytecode()
+    return 0
+
 
 @cython.final
 @cython.internal
@@ -187,6 +197,8 @@ cdef class OwnerEnd(QueueEnd):
             self.sender = thread
         try:
             while True:
+                if is_feeder:
+                    free_dropped_objects()
                 with cython.critical_section(self):
                     if self.sender != thread or not self.can_send():
                         return 0
@@ -364,6 +376,7 @@ cdef class OwnerEnd(QueueEnd):
         lock = threading.Lock()
         lock.acquire()
         while not job.is_exhausted and not self.is_stopped and self.is_original[0]:
+            free_dropped_objects()
             with cython.critical_section(self):
                 must_wait = not self.can_feed(job)
                 job.feeder_lock = lock if must_wait else None
@@ -587,6 +600,7 @@ cdef class OwnerEnd(QueueEnd):
                 finally:
                     self.stop_receiving(thread)
                 PyErr_CheckSignals()
+                free_dropped_objects()
             elif remaining > 0:
                 self.follow(job, remaining)
             remaining = deadline - dsm_os_monotonic_ns() * 1e-9
@@ -625,6 +639,7 @@ cdef class OwnerEnd(QueueEnd):
         cdef bint is_woken, is_idle
         self.collector = thread
         while self.is_original[0]:  # a greenlet also continues in a forked child
+            free_dropped_objects()
             notices = dsm_call_queue_notices(&self.queue)
             if self.start_receiving(thread, True):
                 try:

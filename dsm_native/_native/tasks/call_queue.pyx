@@ -15,6 +15,7 @@ from dsm_native._native.core cimport (
     DSM_NOT_FOUND, DSM_OK, dsm_os_monotonic_ns, dsm_os_pause, dsm_os_recent_ns, dsm_status,
     uint8_t, uint32_t, uint64_t,
 )
+from dsm_native._native.free_threading cimport HAS_GIL
 from dsm_native._native.tasks.spool cimport Block, Spool
 from dsm_native._native.values.messages cimport dumps, loads
 from libc.math cimport INFINITY
