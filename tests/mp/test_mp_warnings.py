@@ -113,7 +113,7 @@ class Slow(io.FileIO):
             forked.wait()
         return super().write(data)
 def start_printing():
-    threading.Thread(target=print, args=["thread"]).start()
+    threading.Thread(target=print, args=["thread"], daemon=False).start()
     entered.wait()
 sys.stdout = io.TextIOWrapper(io.BufferedWriter(Slow(2, "w", False)), line_buffering=True)
 with mp.Pool(1, retries=0) as pool:
