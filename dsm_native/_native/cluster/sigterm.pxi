@@ -264,8 +264,8 @@ def dismiss_sigterm_watchdog():
 def exit_after(list children):
     """Pause all Python threads, wait for these child processes, and take the default action."""
     cdef int pid
+    stop_threads()  # this waits for long native calls, so the watchdog must still run
     dsm__term_dismiss()
-    stop_threads()
     for pid in children:
         while waitpid(pid, NULL, 0) < 0 and errno == EINTR:
             pass
