@@ -24,7 +24,7 @@ def use_cluster():
 
 def use_pools():
     import dsm_native.mp
-    for module in (dsm, dsm.mp):
+    for module in (dsm, dsm.mp.get_context("fork")):
         with module.Pool(1) as pool:
             assert pool.map(double, [1, 2]) == [2, 4]
 """
