@@ -514,8 +514,12 @@ cdef class Handle:
         self.detached = True
 
     def unlink(self):
-        if self.cluster != NULL and not dsm_ending_is_retained(self.cluster):
-            dsm_cluster_unlink_own(self.cluster)
+        cdef dsm_cluster *cluster = self.cluster
+        if cluster != NULL and not dsm_ending_is_retained(cluster):
+            dsm_cluster_enter(cluster)
+            with nogil:  # all workers wait for one lock, and threads that want the GIL poll for it
+                dsm_cluster_unlink_own(cluster)
+                dsm_cluster_exit(cluster)
 
     def open_region(self, str name, uint32_t replicas, bint allow_pickle, bint match):
         """Open or create a region, and return (index, replicas, allow_pickle)."""
