@@ -65,6 +65,22 @@ def sleeping_until(module: Any, condition: Callable[[], object]) -> Any:
     return mock.patch.object(module, "time", SimpleNamespace(**vars(time) | {"sleep": sleep}))
 
 
+class CancelsAfterFirstStart:
+    """CPython's test assumes that a worker starts a call before the last one is submitted."""
+
+    def test_cancel_futures(self):
+        from processes import eventually
+
+        def submit_first(*arguments):
+            del self.executor.submit
+            future = self.executor.submit(*arguments)
+            eventually(lambda: future.running() or future.done(), "the first call starts")
+            return future
+
+        self.executor.submit = submit_first
+        super().test_cancel_futures()
+
+
 def name() -> str:
     return f"other{next(_serial)}"
 

@@ -67,7 +67,7 @@ class AsCompletedTest(theirs.AsCompletedTests, OnNodes):
     pass
 
 
-class ShutdownTest(theirs.ExecutorShutdownTest, OnNodes):
+class ShutdownTest(ours.CancelsAfterFirstStart, theirs.ExecutorShutdownTest, OnNodes):
     pass
 
 

@@ -97,6 +97,7 @@ CASES = {
 }
 for title, name in EXECUTOR_CASES.items():
     CASES[title] = names[name], Executors, names["BaseTestCase"]
+CASES["Shutdown"] = ours.CancelsAfterFirstStart, *CASES["Shutdown"]
 
 # CI runs the first method. The others start thousands of interpreters.
 for method in METHODS[:1] if SAMPLED else METHODS:
