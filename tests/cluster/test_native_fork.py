@@ -6,11 +6,18 @@ import pytest
 from processes import run
 
 PARENT = """
-import ctypes, os, sys, time, dsm_native as dsm
+import ctypes, os, pathlib, sys, time, dsm_native as dsm
 cluster = dsm.open(sys.argv[1], 1, stripes=16, data_dir=sys.argv[2], checkpoint_interval=3600)
 libc = ctypes.PyDLL(None)
 
+def others_sleep():
+    threads = set(os.listdir("/proc/self/task")) - {str(os.getpid())}
+    stats = [pathlib.Path(f"/proc/self/task/{thread}/stat").read_text() for thread in threads]
+    return all(stat.rpartition(") ")[2][0] == "S" for stat in stats)
+
 def fork():
+    while "t" in sys.abiflags and not others_sleep():  # the child would wait for them to pause
+        time.sleep(0.01)
     sys.setswitchinterval(3600)  # a request for the GIL would block the child forever
     pid = libc.fork()
     sys.setswitchinterval(0.005)
