@@ -22,7 +22,7 @@ from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import actor_records, ledger, registry, shared_parts
 from dsm_native.sync import queues
 
-TIMEOUT_S = 120
+TIMEOUT_S = 120  # two intervals of the sweep that deletes what a killed submitter has left
 VICTIMS = ("submitter", "node", "keeper", "actor")
 
 SUBMITTER = """
@@ -102,6 +102,6 @@ def test_random_kills_lose_no_accepted_task_and_leave_nothing(name):
         cluster.stop_actor(journal)
         eventually(lambda: not residents_of(name), "the keeper leaves")
         with contextlib.suppress(AssertionError):  # the next line shows what is left
-            eventually(lambda: not leftovers(cluster._handle), "the nodes clean up")
+            eventually(lambda: not leftovers(cluster._handle), "the nodes clean up", TIMEOUT_S)
         assert leftovers(cluster._handle) == []
         assert {task_id: cluster.task(task_id).result(0) for task_id in results} == results
