@@ -1,9 +1,8 @@
 """Warns when a worker uses an array that it has created again by importing a module.
 
 The parent has its own array of that name, and neither sees the other's writes. A worker compares
-such arrays with their state after the import when it exits. A worker of `mp`, which its pool may
-kill, also does so after its first call of each function. A node, which may outlive the program,
-does so when it first becomes idle.
+such arrays with their state after the import when it exits. A pool may kill its worker, which
+therefore also compares before each result. A node may outlive the program, and compares when idle.
 
 An array of `zeros` gets no memory before its first use. If the import leaves it untouched, any
 later read or write is a mistake. A filled array may be a constant table, so only a change counts.
@@ -14,6 +13,7 @@ Only a worker with such an array imports this module. Any thread may call these 
 from __future__ import annotations
 
 import dis
+import math
 import os
 import sys
 import weakref
@@ -27,6 +27,8 @@ from dsm_native._native.tasks.payload import checksum
 from dsm_native._typing import Any
 
 _UNTOUCHED = -1
+_REPEATED_BYTES = 1 << 16  # the most that a repeated check reads
+_ARRAY_BYTES_MIN = 1 << 12  # charged for the system calls of a tiny array
 
 
 class _Watch:
@@ -34,6 +36,7 @@ class _Watch:
 
     def __init__(self, array: Any, place: str) -> None:
         self.array, self.place = weakref.ref(array), place
+        self.size = max(array.nbytes, _ARRAY_BYTES_MIN)
         self.state: int | None = None  # after the import
 
     def read_state(self) -> int | None:
@@ -81,7 +84,7 @@ def start_watches() -> None:
 
 
 def check_function(function: Any = None) -> None:
-    """Log the warning if a task has used an array. Only its first call pays for checksums.
+    """Log the warning if a task has used an array. Only its first call reads large arrays.
 
     None stands for all the tasks whose functions the caller does not know.
     """
@@ -90,7 +93,7 @@ def check_function(function: Any = None) -> None:
     code = function.__code__ if type(function) is FunctionType else type(function)
     if code not in _checked and type(function) is FunctionType:
         _check_globals(function)
-    _check_arrays(has_checksums=code not in _checked)
+    _check_arrays(_REPEATED_BYTES if code in _checked else math.inf)
     _checked.add(code)
 
 
@@ -109,11 +112,13 @@ def _list_globals(code: CodeType) -> set[str]:
     return names.union(*(_list_globals(one) for one in code.co_consts if type(one) is CodeType))
 
 
-def _check_arrays(has_checksums: bool = True) -> None:
+def _check_arrays(bytes_left: float = math.inf) -> None:
     for watch in _watches.copy():
-        is_due = watch.state is not None and (has_checksums or watch.state == _UNTOUCHED)
-        if is_due and watch.read_state() not in (None, watch.state):
-            _report(watch)
+        size = 0 if watch.state == _UNTOUCHED else watch.size
+        if watch.state is not None and size <= bytes_left:
+            bytes_left -= size
+            if watch.read_state() not in (None, watch.state):
+                _report(watch)
 
 
 def _report(watch: _Watch) -> None:

@@ -275,6 +275,10 @@ def write_and_fail(name):
     globals()[name][0] = 0
     raise ValueError
 
+def write_late(index):
+    if index == 90:
+        table[0] = 0
+
 def fill_and_mark_warning(path):
     logging.getLogger("dsm_native").addFilter(lambda record: os.mkdir(path) or True)
     fill(1)
@@ -290,6 +294,8 @@ if __name__ == "__main__":
 """
 PROGRAMS = {
     "standard pool": "with standard.Pool(1) as p: p.map(fill, [1, 2])",
+    "late in a standard pool": "with standard.Pool(1) as p: p.map(write_late, range(100))",
+    "late in a pool": "with spawn.Pool(1) as p: p.map(write_late, range(100))",
     "correct standard": "with standard.Pool(1, adopt, [out]) as p: p.map(fill, [1, 2])",
     "standard executor": "with concurrent.futures.ProcessPoolExecutor(1, standard) as p: "
     "p.submit(fill, 1)",
