@@ -278,6 +278,7 @@ def write_and_fail(name):
 def write_late(index):
     if index == 90:
         table[0] = 0
+        multiprocessing.util.Finalize(None, os._exit, [0], exitpriority=1)  # as if terminated
 
 def fill_and_mark_warning(path):
     logging.getLogger("dsm_native").addFilter(lambda record: os.mkdir(path) or True)
