@@ -102,7 +102,7 @@ bool dsm_os_mutex_repair(dsm_os_mutex_shm *mutex) {
   uint32_t holder = sound ? seen & FUTEX_TID_MASK : (uint32_t)real->__data.__owner & FUTEX_TID_MASK;
   bool idle = sound ? seen == 0 || seen & FUTEX_OWNER_DIED : seen != 0;
   if (holder ? dsm_os_thread_exists(holder) : idle) return false;
-  /* A sound mutex gets here if its holder has just unlocked it and exited. The swap then fails. */
+  /* If the holder of a sound mutex has just unlocked it and exited, the swap fails. */
   if (!sound) real->__data.__kind = kind;
   return dsm_cas_acq_rel_u32(word, &seen, (seen & FUTEX_WAITERS) | FUTEX_OWNER_DIED);
 #else
