@@ -19,7 +19,8 @@
 #define DSM_LINK_VALUE_BITS 56
 #define DSM_LINK_VALUE_MASK ((1ull << DSM_LINK_VALUE_BITS) - 1)
 
-/* The factor is odd and has no long run of zero bits, so a single bit flip changes the check. */
+/* The factor is odd and has no long run of zero bits, so every bit of the value affects the check.
+ * Eight check bits still miss some single flips, so the lists also compare neighboring links. */
 #define DSM_SEAL_FACTOR 0x9E3779B97F4A7C15ull
 
 static inline uint64_t dsm__seal_mix(uint64_t value, uint64_t salt) {

@@ -193,7 +193,8 @@ static bool verify_slab(dsm_verify *verify, unsigned node, const dsm_verify_grou
                                      node, slab.fit, best);
 }
 
-/* Checks that the slab lists have exactly as many entries as there are slabs marked as listed. */
+/* Checks that the slab lists have exactly as many entries as there are slabs marked as listed. A
+ * repair rebuilds the lists only if this fails, so it checks every link that a write may follow. */
 static bool verify_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
   const dsm_stripe_copy_shm *copy =
       dsm_space_stripe_copy(verify->call->space, node, verify->stripe);
@@ -201,7 +202,7 @@ static bool verify_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
   uint64_t listed = 0;
   for (unsigned list = 0; list < DSM_FIT_COUNT; list++) {
     uint64_t page = dsm_log_get_sealed(&log, node + 1, &copy->partial[list]);
-    for (; page && log.status == DSM_OK; listed++) {
+    for (uint64_t previous = 0; page && log.status == DSM_OK; listed++) {
       if (listed > hanging)
         return dsm_verify_problem(verify, "the slab lists have too many entries", node, listed,
                                   hanging);
@@ -209,6 +210,8 @@ static bool verify_lists(dsm_verify *verify, unsigned node, uint64_t hanging) {
       if (!dsm_slab_read(&log, node, verify->stripe, page, &slab)) break;
       if (slab.fit != list)
         return dsm_verify_problem(verify, "a slab is in the wrong list", node, slab.fit, list);
+      dsm_slab_expect_previous(&log, node, page, previous);
+      previous = page;
       page = dsm_slab_next(&log, node, page);
     }
   }

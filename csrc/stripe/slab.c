@@ -137,6 +137,10 @@ uint64_t dsm_slab_next(dsm_log *log, unsigned node, uint64_t page) {
   return link_get(log, node, page) >> 28;
 }
 
+void dsm_slab_expect_previous(dsm_log *log, unsigned node, uint64_t page, uint64_t previous) {
+  expect(log, node, link_get(log, node, page) & PAGE_MASK, previous);
+}
+
 /* The log's copy of a slab, read at first use. Corruption gives NULL and a failed log. */
 static dsm_slab *touch(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page) {
   for (unsigned i = 0; i < log->touched_count; i++)

@@ -54,6 +54,8 @@ void dsm_slab_retire(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page
 bool dsm_slab_read(dsm_log *log, unsigned node, uint32_t stripe, uint64_t page, dsm_slab *out);
 /* The next slab in the same list, or 0. */
 uint64_t dsm_slab_next(dsm_log *log, unsigned node, uint64_t page);
+/* Fails the log unless the slab links back to `previous`, which is 0 for the first of a list. */
+void dsm_slab_expect_previous(dsm_log *log, unsigned node, uint64_t page, uint64_t previous);
 /* Logs the slab's bitmap, and its move to the list `wanted` if it is in another one. */
 void dsm_slab_update(dsm_log *log, unsigned node, uint32_t stripe, const dsm_slab *slab,
                      unsigned wanted);

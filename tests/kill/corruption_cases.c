@@ -2,6 +2,7 @@
 #include <string.h>
 
 #include "../../csrc/mem/arena.h"
+#include "../../csrc/object/check.h"
 #include "../../csrc/object/scan.h"
 #include "../../csrc/stripe/stripe.h"
 #include "corruption_cases.h"
@@ -178,6 +179,31 @@ static const char *zeroed_control(corruption_world *world, dsm_call *call) {
   return wrong;
 }
 
+/* Restores the image, and flips a bit of a slab's link in a way that its eight check bits miss. */
+static void flip_link(corruption_world *world, const corruption_range *header, unsigned bit) {
+  snapshot_lay(&world->images[0].bytes, &world->segments);
+  dsm_slab_shm *slab = (void *)(world->segments.segment[header->segment].base + header->offset);
+  uint64_t value = (dsm_load_relaxed_u64(&slab->link) & DSM_LINK_VALUE_MASK) ^ 1ull << bit;
+  dsm_locator locator =
+      dsm_locator_make(header->segment, header->offset + offsetof(dsm_slab_shm, link));
+  dsm_store_relaxed_u64(&slab->link, dsm_link_seal(value, locator));
+}
+
+/* A wrong link with a valid check: deletes, which take every slab off its list, still succeed. */
+static const char *link_of_a_slab(corruption_world *world, dsm_call *call) {
+  static const unsigned bits[] = {0, 2, 27, 28, 30, 55}; /* of `previous`, then of `next` */
+  for (uint64_t i = 0; i < world->images[0].areas[AREA_SLAB].count; i++)
+    for (size_t j = 0; j < sizeof bits / sizeof *bits; j++) {
+      dsm_check_report report;
+      flip_link(world, &world->images[0].areas[AREA_SLAB].ranges[i], bits[j]);
+      for (uint32_t key = 0; key < CORRUPTION_KEYS; key++)
+        if (remove_key(world, call, key) != DSM_OK) return "a delete was refused";
+      if (dsm_check(call, false, NULL, NULL, &report) != DSM_OK || report.problems)
+        return "the deletes left a problem";
+    }
+  return NULL;
+}
+
 const corruption_case corruption_cases[] = {
     {"a zeroed slot", zeroed_slot},
     {"the flags of an object", flag_of_a_neighbour},
@@ -187,5 +213,6 @@ const corruption_case corruption_cases[] = {
     {"the region of an object", region_of_a_key},
     {"the codec of a counter", codec_of_a_counter},
     {"a control header that is zero", zeroed_control},
+    {"the link of a slab", link_of_a_slab},
 };
 const unsigned corruption_case_count = sizeof corruption_cases / sizeof *corruption_cases;
