@@ -42,14 +42,16 @@ class _Watch:
     def read_state(self) -> int | None:
         """Return a checksum or _UNTOUCHED. Return None for an array that needs no check."""
         array = self.array()
-        # A worker may share the array with its own workers, or close all descriptors.
-        if array is None or array.base.is_sent or not array.base.file.descriptor.is_open():
+        if array is None or array.base.is_sent:  # a worker may share it with its own workers
             return None
-        if not os.fstat(array.base.file.descriptor.number).st_blocks:
-            return _UNTOUCHED
-        if self.state == _UNTOUCHED:
-            return 0  # a checksum would give memory to all of it
-        array.base.prefault(0, array.nbytes)  # for huge pages, which `zeros` has skipped
+        if self.state in (None, _UNTOUCHED):
+            if not array.base.file.descriptor.is_open():  # the program has closed all descriptors
+                return None
+            if not os.fstat(array.base.file.descriptor.number).st_blocks:
+                return _UNTOUCHED
+            if self.state == _UNTOUCHED:
+                return 0  # a checksum would give memory to all of it
+            array.base.prefault(0, array.nbytes)  # for huge pages, which `zeros` has skipped
         return checksum(memoryview(array.ravel("K").view("u1")))
 
 
