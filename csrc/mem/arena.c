@@ -365,9 +365,12 @@ static dsm_status free_locked(dsm_call *call, unsigned node, uint32_t stripe, bo
   if (log.status != DSM_OK || page == 0) return log.status;
   dsm_run run;
   DSM_TRY(dsm_run_read(call, node, page, &run));
-  if (run.kind < DSM_RUN_SLAB || run.kind > DSM_RUN_COLD || run.stripe != stripe)
+  bool is_used = run.kind >= DSM_RUN_SLAB && run.kind <= DSM_RUN_COLD;
+  if (DSM_UNLIKELY(!is_used || run.stripe != stripe)) {
+    if (is_used) dsm_run_invalidate_owner(call->space, node, page);
     return dsm_fail(call, DSM_CORRUPT, "the released run does not belong to this stripe", (int)node,
                     stripe, run.kind, run.stripe);
+  }
   dsm_log_set_sealed(&log, node + 1, source, 0);
   if (run.kind == DSM_RUN_VALUE && pinned) {
     dsm_run_set(&log, node, page, DSM_RUN_LIMBO, run.pages);

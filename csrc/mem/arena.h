@@ -72,6 +72,10 @@ dsm_status dsm_arena_rebuild(dsm_call *call, unsigned node);
 
 /* Reads the head of a run. Returns DSM_CORRUPT if it is corrupt or extends beyond the segment. */
 dsm_status dsm_run_read(dsm_call *call, unsigned node, uint64_t page, dsm_run *out);
+/* Makes the owner word of a run fail its check. Call it if a stripe holds a run that names another
+ * one, which the word's eight check bits can miss. The segment is then replaced, as for any other
+ * corruption of the page map. */
+void dsm_run_invalidate_owner(const dsm_space *space, unsigned node, uint64_t page);
 /* Like dsm_run_read, but takes the arena's lock. Use it for a run that may be changing owners,
  * because an unlocked read could see the new kind together with the old stripe. */
 dsm_status dsm_arena_read_run(dsm_call *call, unsigned node, uint64_t page, dsm_run *out);

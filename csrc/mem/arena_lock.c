@@ -85,6 +85,12 @@ dsm_status dsm_run_read(dsm_call *call, unsigned node, uint64_t page, dsm_run *o
   return DSM_OK;
 }
 
+void dsm_run_invalidate_owner(const dsm_space *space, unsigned node, uint64_t page) {
+  dsm_atomic_u64 *link = &dsm_space_page(space, node, page)->link;
+  uint64_t valid = dsm_link_seal(0, dsm_space_locator(space, node + 1, link));
+  dsm_store_release_u64(link, valid ^ ~DSM_LINK_VALUE_MASK);
+}
+
 dsm_status dsm_arena_read_run(dsm_call *call, unsigned node, uint64_t page, dsm_run *out) {
   DSM_TRY(dsm__arena_lock(call, node));
   dsm_status status = dsm_run_read(call, node, page, out);

@@ -18,6 +18,7 @@ static dsm_status check_stripe(dsm_verify *verify, uint32_t stripe) {
   dsm_status status = dsm_stripe_take(verify->call, stripe, &verify->route);
   if (status == DSM_CORRUPT) {
     dsm_verify_fault(verify);
+    verify->lacks_marks = true;
     return DSM_OK;
   }
   DSM_TRY(status);
@@ -28,8 +29,9 @@ static dsm_status check_stripe(dsm_verify *verify, uint32_t stripe) {
     /* Verify again, to mark the pages that the repair moved and to get the new counts. */
     verify->report->objects = objects;
     verify->report->value_bytes = value_bytes;
-    dsm_verify_repaired(verify, unsound);
+    dsm_verify_repaired(verify, &unsound);
   }
+  verify->lacks_marks |= unsound != 0;
   dsm_stripe_drop(verify->call, stripe, &verify->route);
   return verify->starved ? DSM_OS : DSM_OK;
 }
@@ -58,6 +60,14 @@ static void suspect(void *context, uint64_t page, const dsm_run *run) {
   self->runs[self->count++].stripe = run->stripe;
 }
 
+/* Locking a stripe releases the runs that it has reserved or retired. If corruption prevents that,
+ * a later holder releases them, so freeing one now would free it twice. */
+static bool may_free(const dsm_verify *verify) {
+  const dsm_lock_shm *lock = dsm_space_lock(verify->call->space, verify->stripe);
+  return verify->repair && !verify->lacks_marks &&
+         !(dsm_load_relaxed_u32(&lock->pending) & (DSM_PENDING_RELEASE | DSM_PENDING_EXTENTS));
+}
+
 static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page, uint32_t stripe) {
   verify->stripe = stripe;
   if (stripe >= verify->call->space->stripe_count) {
@@ -70,6 +80,7 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
   uint32_t unsound;
   dsm_verify_reporting reporting = dsm_verify_suspend_reports(verify);
   dsm_verify_stripe(verify, &unsound);
+  verify->lacks_marks |= unsound != 0;
   dsm_verify_resume_reports(verify, &reporting);
   /* Outside the route, no one else releases the runs that a mover left while the arena was busy. */
   if (dsm_leftovers_read(verify->call->space, stripe) >> node & 1)
@@ -79,7 +90,7 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
       dsm_arena_read_run(verify->call, node, page, &run) == DSM_OK && run.stripe == stripe &&
       run.kind >= DSM_RUN_SLAB && run.kind <= DSM_RUN_COLD) {
     dsm_verify_problem(verify, "an allocated run is not referenced", node, page, run.pages);
-    if (verify->repair && dsm_repair_leak(verify, node, page))
+    if (may_free(verify) && dsm_repair_leak(verify, node, page))
       dsm_verify_report_repair(verify, "freed leaked memory", (int)node, stripe);
   }
   dsm_stripe_drop(verify->call, stripe, &verify->route);

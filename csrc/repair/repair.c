@@ -33,12 +33,12 @@ bool dsm_verify_stripe(dsm_verify *verify, uint32_t *unsound) {
   return dsm_verify_replicas(verify) && leftovers && *unsound == 0;
 }
 
-bool dsm_verify_repaired(dsm_verify *verify, uint32_t unsound) {
+bool dsm_verify_repaired(dsm_verify *verify, uint32_t *unsound) {
   dsm_check_callback *on_fault = verify->on_fault;
-  dsm_repair_stripe(verify, unsound);
+  dsm_repair_stripe(verify, *unsound);
   uint64_t problems = verify->report->problems;
   verify->on_fault = NULL;
-  bool sound = dsm_verify_stripe(verify, &unsound);
+  bool sound = dsm_verify_stripe(verify, unsound);
   verify->on_fault = on_fault;
   verify->report->problems = problems;
   sound &= !verify->starved;
@@ -67,7 +67,7 @@ dsm_status dsm_stripe_repair_measuring(dsm_call *call, uint32_t stripe, dsm_rout
     dsm_fetch_and_acq_rel_u32(&dsm_space_lock(call->space, stripe)->pending,
                               ~DSM_PENDING_CORRUPTION);
   else
-    sound = dsm_verify_repaired(&verify, unsound);
+    sound = dsm_verify_repaired(&verify, &unsound);
   free(verify.extents);
   free(verify.regions);
   *shortage = verify.shortage;

@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "../base/crash.h"
+#include "../stripe/losses.h"
 #include "../stripe/pending_extent.h"
 #include "../stripe/route.h"
 #include "../stripe/stripe.h"
@@ -268,6 +269,10 @@ static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_or
   dsm_verify_reporting reporting = dsm_verify_suspend_reports(verify);
   bool sound = dsm_verify_copy(verify, node);
   dsm_verify_resume_reports(verify, &reporting);
+  if (verify->foreign_page) {
+    dsm_run_invalidate_owner(space, node, verify->foreign_page);
+    dsm_repair_request_arenas(space);
+  }
   if (sound && orphan_count == 0) return false;
   for (uint64_t i = 0; i < orphan_count; i++)
     if (!orphans[i].aligned) dsm_verify_remember(verify, orphans[i].offset, orphans[i].bytes);

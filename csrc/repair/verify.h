@@ -30,6 +30,10 @@ typedef struct dsm_verify {
   dsm_verify_region *regions; /* the creator frees this array and `extents` */
   uint32_t region_count;
   dsm_fault shortage; /* if `what` is set: the allocation that a repair could not make */
+  /* A stripe copy has stayed invalid, so a run without a mark may be in use and is not freed. */
+  bool lacks_marks;
+  /* The last run that the verified copy refers to but whose owner is another stripe, or 0. */
+  uint64_t foreign_page;
   /* The stripe being verified. */
   uint32_t stripe;
   dsm_route route;
@@ -95,9 +99,9 @@ bool dsm_verify_replicas(dsm_verify *verify);
 /* Rereads the region settings, then verifies all stripe copies and compares them. *unsound gets a
  * bit per replica whose stripe copy is invalid. */
 bool dsm_verify_stripe(dsm_verify *verify, uint32_t *unsound);
-/* Repairs the stripe and verifies it again. True if it is then valid. DSM_PENDING_CORRUPTION is set
- * during the repair, and stays set if the repair fails. */
-bool dsm_verify_repaired(dsm_verify *verify, uint32_t unsound);
+/* Repairs the stripe, verifies it again and updates *unsound. True if it is then valid.
+ * DSM_PENDING_CORRUPTION is set during the repair, and stays set if the repair fails. */
+bool dsm_verify_repaired(dsm_verify *verify, uint32_t *unsound);
 
 /* Collect the small extents that the stripe copy refers to, and then sort them by offset. */
 void dsm_verify_remember(dsm_verify *verify, uint64_t offset, uint64_t bytes);

@@ -51,6 +51,7 @@ static bool mark_run(dsm_verify *verify, unsigned node, uint64_t page, dsm_run_k
                      uint64_t pages) {
   dsm_run run;
   if (dsm_run_read(verify->call, node, page, &run) != DSM_OK) return dsm_verify_fault(verify);
+  if (run.kind == kind && run.stripe != verify->stripe) verify->foreign_page = page;
   if (run.kind != kind || run.stripe != verify->stripe)
     return dsm_verify_problem(verify, "the page map has a different kind or owner for the run",
                               node, run.kind, run.stripe);
@@ -250,7 +251,7 @@ static bool verify_words(dsm_verify *verify, unsigned node) {
 }
 
 bool dsm_verify_copy(dsm_verify *verify, unsigned node) {
-  verify->extent_count = 0;
+  verify->extent_count = verify->foreign_page = 0;
   bool words = verify_words(verify, node);
   if (!verify->shallow && dsm_fill_checksum_locked(verify->call, node, verify->stripe) != DSM_OK)
     return dsm_verify_fault(verify);

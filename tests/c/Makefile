@@ -38,9 +38,9 @@ HEADERS := $(wildcard $(ROOT)/csrc/*/*.h *.h)
 TESTS := $(or $(ONLY),$(patsubst %.c,%,$(wildcard test_*.c)))
 SIM_TESTS := $(filter test_sim_%,$(TESTS))
 LINUX_TESTS := $(filter-out test_sim_%,$(TESTS))
-SLOW_TESTS := test_membership $(filter test_crash_%,$(TESTS)) $(addprefix test_sim_,crash \
-  array_crash array_repair create decay_crash full move_crash repair replica_crash sync \
-  transaction_crash)
+SLOW_TESTS := test_membership test_run_owner $(filter test_crash_%,$(TESTS)) \
+  $(addprefix test_sim_,crash array_crash array_repair create decay_crash full move_crash repair \
+  replica_crash sync transaction_crash)
 QUICK_TESTS := $(filter-out $(SLOW_TESTS),$(TESTS))
 THREAD_TESTS := $(filter test_thread_%,$(TESTS))
 
