@@ -16,6 +16,9 @@ dsm_status dsm_arena_valid(dsm_call *call, unsigned node,
     if (status == DSM_OK && run.kind == DSM_RUN_TAIL)
       status =
           dsm_fail(call, DSM_CORRUPT, "a run starts with a tail entry", (int)node, -1, page, 0);
+    if (status == DSM_OK && run.stripe >= call->space->stripe_count)
+      status = dsm_fail(call, DSM_CORRUPT, "an allocated run belongs to no stripe", (int)node, -1,
+                        page, run.stripe);
     if (status != DSM_OK) break;
     if (run.pages > 1) {
       dsm_run tail;

@@ -70,10 +70,6 @@ static bool may_free(const dsm_verify *verify) {
 
 static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page, uint32_t stripe) {
   verify->stripe = stripe;
-  if (stripe >= verify->call->space->stripe_count) {
-    dsm_verify_problem(verify, "an allocated run belongs to no stripe", node, page, stripe);
-    return DSM_OK;
-  }
   dsm_status status = dsm_stripe_take(verify->call, stripe, &verify->route);
   if (status == DSM_CORRUPT) return DSM_OK; /* reported by the walk over the stripes */
   DSM_TRY(status);
@@ -82,15 +78,14 @@ static dsm_status check_suspect(dsm_verify *verify, unsigned node, uint64_t page
   dsm_verify_stripe(verify, &unsound);
   verify->lacks_marks |= unsound != 0;
   dsm_verify_resume_reports(verify, &reporting);
-  /* Outside the route, no one else releases the runs that a mover left while the arena was busy. */
-  if (dsm_leftovers_read(verify->call->space, stripe) >> node & 1)
-    status = dsm_stripe_release_reserved(verify->call, stripe, node);
+  /* Outside the route, no one else releases the runs that a mover or an earlier check has left. */
+  status = dsm_stripe_release_reserved(verify->call, stripe, node);
   dsm_run run;
   if (status != DSM_LOCK_TIMEOUT && !verify->starved && !dsm_verify_marked(verify, node, page) &&
       dsm_arena_read_run(verify->call, node, page, &run) == DSM_OK && run.stripe == stripe &&
       run.kind >= DSM_RUN_SLAB && run.kind <= DSM_RUN_COLD) {
     dsm_verify_problem(verify, "an allocated run is not referenced", node, page, run.pages);
-    if (may_free(verify) && dsm_repair_leak(verify, node, page))
+    if (status == DSM_OK && may_free(verify) && dsm_repair_leak(verify, node, page))
       dsm_verify_report_repair(verify, "freed leaked memory", (int)node, stripe);
   }
   dsm_stripe_drop(verify->call, stripe, &verify->route);

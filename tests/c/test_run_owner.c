@@ -5,10 +5,14 @@
 #include "../../csrc/mem/arena.h"
 #include "../../csrc/node/rebuild.h"
 #include "../../csrc/object/check.h"
+#include "../../csrc/object/stripe_lock.h"
 #include "check_main.h"
 #include "fixture.h"
 
 #define KEYS 800u
+
+/* The check bits detect a flip, or miss one that names another stripe or none. */
+typedef enum flip { FLIP_DETECTED, FLIP_TO_OTHER, FLIP_TO_NONE, FLIP_COUNT } flip;
 
 typedef struct search {
   dsm_run_kind kind;
@@ -25,14 +29,15 @@ static uint64_t bytes_of(uint64_t number) {
   return number % 50 == 49 ? 9000 : 100;
 }
 
-static void flip_owner(fixture *by, search wanted, bool is_missed) {
+static void flip_owner(fixture *by, search wanted, flip how) {
   dsm_space *space = by->call.space;
   fixture_require(dsm_arena_valid(&by->call, 0, find_run, &wanted) == DSM_OK && wanted.page,
                   "there is such a run");
   dsm_atomic_u64 *word = &dsm_space_page(space, 0, wanted.page)->link;
-  uint64_t other = (dsm_load_relaxed_u64(word) & DSM_LINK_VALUE_MASK) ^ 1;
+  uint64_t owner = dsm_load_relaxed_u64(word) & DSM_LINK_VALUE_MASK;
+  uint64_t other = owner ^ (how == FLIP_TO_NONE ? 1u << 20 : 1);
   uint64_t sealed = dsm_link_seal(other, dsm_space_locator(space, 1, word));
-  dsm_store_relaxed_u64(word, is_missed ? sealed : sealed ^ 1ull << 60);
+  dsm_store_relaxed_u64(word, how == FLIP_DETECTED ? sealed ^ 1ull << 60 : sealed);
 }
 
 /* A failed release at node 0 defers those at node 1. The check must leave them to their stripe. */
@@ -62,15 +67,15 @@ static void require_keys(fixture *by, const bool *is_stored) {
   }
 }
 
-static void try_flip(uint32_t replicas, search wanted, bool is_missed, bool is_released) {
+static void try_flip(uint32_t replicas, search wanted, flip how, bool is_released) {
   fixture_shape shape = {"ctest-run-owner", 2, replicas, 4, 4u << 20};
-  snprintf(fixture_scenario, sizeof fixture_scenario, "replication %u, %s run of kind %d, %s%s",
-           replicas, wanted.wants_last ? "last" : "first", wanted.kind,
-           is_missed ? "missed" : "detected", is_released ? ", released" : "");
+  snprintf(fixture_scenario, sizeof fixture_scenario,
+           "replication %u, %s run of kind %d, flip %d%s", replicas,
+           wanted.wants_last ? "last" : "first", wanted.kind, how, is_released ? ", released" : "");
   fixture owner = fixture_create(&shape);
   for (uint64_t number = 0; number < KEYS; number++)
     fixture_require(fixture_put(&owner, number, number, bytes_of(number)) == DSM_OK, "put");
-  flip_owner(&owner, wanted, is_missed);
+  flip_owner(&owner, wanted, how);
   if (is_released) { /* by the writes, before any check has seen it */
     for (uint64_t number = 0; number < KEYS; number++) fixture_delete(&owner, number);
   }
@@ -93,11 +98,30 @@ static void try_flip(uint32_t replicas, search wanted, bool is_missed, bool is_r
   fixture_close(&owner, true);
 }
 
+static void test_a_leak_that_a_killed_check_has_retired_is_freed_once(void) {
+  static const fixture_shape shape = {"ctest-run-owner", 2, 1, 4, 4u << 20};
+  fixture owner = fixture_create(&shape);
+  dsm_call *call = &owner.call;
+  dsm_route route;
+  const uint32_t stripe = 0;
+  CHECK_EQUAL(dsm_stripe_take(call, stripe, &route), DSM_OK);
+  unsigned outside = 1 - route.nodes[0]; /* locking the stripe releases nothing there */
+  dsm_stripe_copy_shm *copy = dsm_space_stripe_copy(call->space, outside, stripe);
+  CHECK_EQUAL(dsm_arena_take(call, outside, stripe, DSM_RUN_VALUE, 9, &copy->retire[0]), DSM_OK);
+  dsm_stripe_drop(call, stripe, &route);
+  repair(&owner);
+  for (unsigned i = 0; i < DSM_RETIRE_MAX; i++)
+    CHECK_EQUAL(dsm_load_relaxed_u64(&copy->retire[i]) & DSM_SEAL_VALUE_MASK, 0);
+  fixture_check_clean(&owner);
+  fixture_close(&owner, true);
+}
+
 int main(void) {
   static const dsm_run_kind kinds[] = {DSM_RUN_SLAB, DSM_RUN_VALUE, DSM_RUN_TABLE};
   for (uint32_t replicas = 1; replicas <= 2; replicas++)
     for (unsigned i = 0; i < sizeof kinds / sizeof *kinds; i++)
-      for (unsigned way = 0; way < 8; way++)
-        try_flip(replicas, (search){.kind = kinds[i], .wants_last = way & 1}, way & 2, way & 4);
+      for (unsigned way = 0; way < 4 * FLIP_COUNT; way++)
+        try_flip(replicas, (search){.kind = kinds[i], .wants_last = way & 1}, way / 4, way & 2);
+  test_a_leak_that_a_killed_check_has_retired_is_freed_once();
   return check_result("run_owner");
 }

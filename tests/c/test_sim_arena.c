@@ -175,9 +175,15 @@ static void test_only_the_owner_frees_a_run(void) {
   uint64_t page = holder_page(0);
   dsm_atomic_u64 *other = holder_word(WORDS); /* of the next stripe */
   uint64_t before = dsm_load_relaxed_u64(other);
+  dsm_atomic_u64 *owner = &dsm_space_page(self.call.space, NODE, page)->link;
+  uint64_t valid = dsm_load_relaxed_u64(owner);
   dsm_store_relaxed_u64(other, dsm_seal(page, dsm_space_locator(self.call.space, NODE + 1, other)));
   CHECK_EQUAL(dsm_arena_free(&self.call, NODE, 1, other), DSM_CORRUPT);
   dsm_store_relaxed_u64(other, before);
+  /* The owner word may be the wrong one, so it is invalidated. Nothing else has changed. */
+  CHECK_EQUAL(dsm_arena_valid(&self.call, NODE, NULL, NULL), DSM_CORRUPT);
+  dsm_store_relaxed_u64(owner, valid);
+  compare_all();
   /* A page inside a run, or a free page, cannot be freed. */
   dsm_store_relaxed_u64(other,
                         dsm_seal(page + 2, dsm_space_locator(self.call.space, NODE + 1, other)));
