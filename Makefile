@@ -9,7 +9,7 @@ SOURCES := $(wildcard csrc/*/*.[ch] dsm_native/_native/*.p[yx]* dsm_native/_nati
 	tests/protocols/*.pyx) setup.py scripts/translate.py scripts/bindings_prelude.h
 PYTEST = $(BIN)/python -m pytest -q -rsfE -n $(WORKERS) --dist worksteal -m "not sweep"
 # These tests must run alone.
-SWEEP = $(BIN)/python -m pytest -q -rsfE -m sweep $$(grep -rl --include="test_*.py" mark.sweep tests)
+SWEEP = $(BIN)/python -m pytest -q -rsfE -m sweep $(or $(1),$$(grep -rl --include="test_*.py" mark.sweep tests))
 # The kill tests single-step the library of the package itself.
 CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.implementation.cache_tag)')/libdsm_core.a
 KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
@@ -69,10 +69,12 @@ test: build $(VENV)/test
 	$(if $(filter-out 1/%,$(DSM_SHARD)),,$(KILL) put)
 	$(PYTEST) $(CORE_TESTS)
 
-## Everyday: check: Run lint, types and every Python test file, without root
+# pytest exits with 5 if it selects no test, which one of the two runs may do.
+## Everyday: check: Run lint, types and every Python test file, without root; ARGS goes to pytest
 check: build lint types
 	export DSM_SAMPLED=1; \
-	  $(PYTEST) --deselect tests/style/test_stubs.py; status=$$?; $(SWEEP) && exit $$status
+	  $(PYTEST) --deselect tests/style/test_stubs.py $(ARGS); parallel=$$?; \
+	  $(call SWEEP,$(ARGS)); case $$parallel,$$? in 0,0 | 0,5 | 5,0) ;; *) exit 1 ;; esac
 
 # The report follows even if tests fail, because measuring changes timing and imports.
 COVERAGE = DSM_CHECKOUT="$(CURDIR)" $(BIN)/python -m coverage $(1) --rcfile=tests/coverage.ini
@@ -117,9 +119,9 @@ test-newest:
 test-all: test test-rest test-releases ctest kill
 
 CAMPAIGN = $(BIN)/python scripts/campaign.py
-## Long tests: test-long: Run the parts of all long tests that have not passed yet (hours)
+## Long tests: test-long: Run the long tests, failed and oldest parts first, for hours or for MINUTES
 test-long: build $(VENV)/bench
-	$(CAMPAIGN) $(LONG_PARTS) $(if $(AGAIN),--again)
+	$(CAMPAIGN) $(LONG_PARTS) $(if $(AGAIN),--again) $(if $(MINUTES),--minutes $(MINUTES))
 
 ## Long tests: test-campaigns: Run the Python tests that are marked long at full length
 test-campaigns: build $(VENV)/bench

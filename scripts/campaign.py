@@ -1,9 +1,9 @@
 """Runs the long tests part by part, and records the commit and the result of each.
 
-A pass holds until the next release is recorded or the part's command changes. The pass of a strict
-part also ends when one of its inputs changes. A rerun skips the parts whose pass holds, so it
-continues where the last run stopped. The record is replaced atomically after each part. An
-interrupted part leaves no result. Run this from the root of the checkout.
+A run takes the failed parts first, then those that a release still needs, and then the oldest. It
+skips a part that has passed with the current inputs, so it continues where the last run stopped.
+The record is replaced atomically after each part. An interrupted part leaves no result. Run this
+from the root of the checkout.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import fcntl
 import functools
 import hashlib
 import json
+import math
 import os
 import re
 import subprocess
@@ -22,10 +23,12 @@ import time
 from pathlib import Path
 from typing import Any
 
-from campaign_parts import Part, Parts, list_parts
+from campaign_parts import Part, Parts, Rule, list_parts
 
 RECORD = Path("tests/long_results.jsonl")
 PART_SECONDS_MAX = 600
+STATES = ("FAILED", "NEEDED", "not run", "older", "passed")  # in the order in which they run
+BLOCKING = STATES[:2]
 # Build products, caches, editors' files and the record itself are no inputs.
 NO_INPUT = re.compile(
     r"/(\.|__pycache__/)|(\.o|\.so|~)$|^(dsm_native|tests/protocols)/.*\.c$|^tests/long_results\."
@@ -63,30 +66,32 @@ def record_result(result: Result) -> None:
         draft.replace(RECORD)
 
 
-def list_changes(result: Result, part: Part) -> dict[str, bool]:
-    """Return each change since a result was recorded, and whether it outdates the result."""
-    changes = {}
-    if result["releases"] != count_releases():
-        changes["before the last release"] = True
-    if result["command"] != part.command:
-        changes["command changed"] = True
-    if result["inputs"] != hash_inputs(part.inputs):
-        changes["inputs changed"] = part.strict
-    return changes
+def list_changes(result: Result, part: Part) -> list[str]:
+    """Return the reasons why the part might now have another result."""
+    changes = {
+        "command changed": result["command"] != part.command,
+        "inputs changed": result["inputs"] != hash_inputs(part.inputs),
+    }
+    return [change for change, applies in changes.items() if applies]
 
 
 def describe_state(result: Result | None, part: Part) -> str:
-    if result is None:
-        return "not run"
-    if any(list_changes(result, part).values()):
-        return "outdated"
-    return "passed" if result["passed"] else "FAILED"
+    if result and not result["passed"]:
+        return "FAILED"
+    if result and not list_changes(result, part):
+        return "passed"
+    if part.rule is Rule.ROTATION:
+        return "older" if result else "not run"
+    if result and part.rule is Rule.PER_RELEASE:
+        is_recent = (result["releases"], result["command"]) == (count_releases(), part.command)
+        return "older" if is_recent else "NEEDED"
+    return "NEEDED"
 
 
 def describe_result(result: Result, part: Part) -> str:
-    days = (datetime.date.today() - datetime.date.fromisoformat(result["date"])).days
+    days = (datetime.date.today() - datetime.date.fromisoformat(result["date"][:10])).days
     notes = [f"{days} day{'s' * (days != 1)} old", *list_changes(result, part)]
-    if result["s"] > PART_SECONDS_MAX:
+    if result["s"] > PART_SECONDS_MAX and part.rule is not Rule.STRICT:
         notes.append("too long: split this part")
     return f"{result['commit']} {result['s']:5} s  {', '.join(notes)}"
 
@@ -95,7 +100,7 @@ def run_part(name: str, part: Part) -> None:
     print(f"== {name}: {part.command}", flush=True)
     tested = {
         "commit": subprocess.getoutput("git rev-parse --short HEAD 2>/dev/null"),
-        "date": datetime.date.today().isoformat(),
+        "date": datetime.datetime.now().isoformat(timespec="seconds"),
         "releases": count_releases(),
         "inputs": hash_inputs(part.inputs),
     }
@@ -109,36 +114,57 @@ def run_part(name: str, part: Part) -> None:
     record_result({"part": name, "passed": passed, **tested, "s": seconds, "command": part.command})
 
 
-def report(parts: Parts) -> bool:
-    """Print the state of each part, and return whether all have a pass that holds."""
+def run_parts(parts: Parts, states: tuple[str, ...], minutes: float) -> None:
+    """Run the parts in these states, the most urgent first.
+
+    After the first one, a part starts only if its last duration fits into the remaining time.
+    """
+    results, deadline, is_first = read_results(), time.monotonic() + minutes * 60, True
+
+    def rank(name: str) -> tuple[int, str]:
+        result = results.get(name)
+        return STATES.index(describe_state(result, parts[name])), result["date"] if result else ""
+
     hash_inputs.cache_clear()
-    results, passes, older = read_results(), 0, 0
+    for name in sorted(parts, key=rank):
+        result = read_results().get(name)
+        fits = is_first or time.monotonic() + (result["s"] if result else 0) < deadline
+        if fits and describe_state(result, parts[name]) in states:
+            run_part(name, parts[name])
+            hash_inputs.cache_clear()  # the files may have changed meanwhile
+            is_first = False
+
+
+def report(parts: Parts) -> list[str]:
+    """Print the state of each part, and return the states."""
+    hash_inputs.cache_clear()
+    results, states = read_results(), []
     for name, part in parts.items():
         result = results.get(name)
-        state = describe_state(result, part)
-        print(f"{state:9}{name:48}{describe_result(result, part) if result else ''}".rstrip())
-        if result and state == "passed":
-            passes += 1
-            older += bool(list_changes(result, part))
-    print(f"{passes} of {len(parts)} parts have passed, {older} of them with older inputs")
-    return passes == len(parts)
+        states.append(describe_state(result, part))
+        print(f"{states[-1]:9}{name:48}{describe_result(result, part) if result else ''}".rstrip())
+    counts = ", ".join(f"{states.count(state)} {state}" for state in STATES if state in states)
+    print(f"{len(parts)} parts: {counts}")
+    return states
 
 
 def main(arguments: list[str], parts: Parts) -> int:
     parser = argparse.ArgumentParser(description="Run the long tests, and record their results.")
     parser.add_argument("names", nargs="*", help="parts, or groups such as crash/step")
     parser.add_argument("--again", action="store_true", help="also run the parts that have passed")
-    parser.add_argument("--check", action="store_true", help="only list the recorded results")
+    parser.add_argument("--check", action="store_true", help="fail if a part blocks a release")
+    parser.add_argument("--needed", action="store_true", help="run only the parts that block one")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="the time budget")
     options = parser.parse_intermixed_args(arguments)
     chosen = {} if options.names else parts
     for group in options.names:
         members = {name: parts[name] for name in parts if f"{name}/".startswith(f"{group}/")}
         chosen |= members or parser.error(f"no part is named {group}; --check lists them")
-    for name, part in () if options.check else chosen.items():
-        hash_inputs.cache_clear()  # a run takes hours, during which the files may change
-        if options.again or describe_state(read_results().get(name), part) != "passed":
-            run_part(name, part)
-    return 0 if report(chosen) else 1
+    if not options.check:
+        states = STATES if options.again else BLOCKING if options.needed else STATES[:-1]
+        run_parts(chosen, states, options.minutes)
+    is_partial = options.minutes < math.inf and not options.check
+    return int(bool({*report(chosen)} & ({"FAILED"} if is_partial else {*BLOCKING})))
 
 
 if __name__ == "__main__":

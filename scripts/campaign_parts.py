@@ -1,17 +1,17 @@
 """The parts of `make crash` and `make test-long`, each with its command and inputs.
 
-Each part takes less than ten minutes on two cores. Split one that outgrows that.
+Each part but `ci` takes less than ten minutes on two cores. Split one that outgrows that.
 """
 
 from __future__ import annotations
 
+import enum
 import re
 import runpy
 from pathlib import Path
 from typing import NamedTuple
 
 PYTEST = "python -m pytest -q -rsfE --timeout 900"
-PYTHONS = ("3.11", "3.12", "3.13", "3.14", "3.14t", "3.15")
 # The number of parts for each file whose long tests do not fit into one.
 LONG_SHARDS = {"test_full_store": 4, "test_mp_meaning": 4, "test_upgrade_steps": 3}
 LONG_SHARDS |= {"test_benches": 3}
@@ -20,12 +20,21 @@ C_TESTS = ("csrc", "tests/c")
 KILL_TESTS = ("csrc", "tests/kill", "setup.py")  # they link the library that setup.py compiles
 PACKAGE = ("csrc", "dsm_native", "dsm_native_pytest.py", "pyproject.toml", "setup.py")
 PYTHON_TESTS = (*PACKAGE, "scripts/bindings_prelude.h", "scripts/translate.py", "tests")
+CI_INPUTS = (*PACKAGE, ".ci", "MANIFEST.in", "Makefile", "examples", "scripts", "tests")
+
+
+class Rule(enum.Enum):
+    """The pass that a release needs. A recorded failure blocks it under every rule."""
+
+    STRICT = "with the released inputs"
+    PER_RELEASE = "since the last release, or with the released inputs"
+    ROTATION = "none"
 
 
 class Part(NamedTuple):
     command: str
     inputs: tuple[str, ...] = PYTHON_TESTS  # the files and directories that decide the result
-    strict: bool = False  # whether a release needs a pass with exactly the current inputs
+    rule: Rule = Rule.ROTATION
 
 
 Parts = dict[str, Part]
@@ -45,7 +54,9 @@ def list_c_crash_parts() -> Parts:
     parts = {}
     for path in sorted(Path("tests/c").glob("test_*crash*.c")):
         command = f"make -C tests/c crash ONLY={path.stem}"
-        parts[f"points/{path.stem.removeprefix('test_')}"] = Part(command, C_TESTS, strict=True)
+        parts[f"points/{path.stem.removeprefix('test_')}"] = Part(
+            command, C_TESTS, Rule.PER_RELEASE
+        )
     scenarios = re.findall(r'^ +\{"(.+?)",', Path("tests/kill/world.c").read_text(), re.M)
     commands = {
         "step/" + re.sub(r"\W+", "-", name): f"make kill-step ARGS='--only \"{name}\"'"
@@ -54,7 +65,9 @@ def list_c_crash_parts() -> Parts:
     commands["step/cache"] = "make kill-step_cache"
     for number in range(1, 5):
         commands[f"corruption/{number}"] = "make kill-corruption ARGS='--count 25000'"
-    return parts | {name: Part(line, KILL_TESTS, strict=True) for name, line in commands.items()}
+    return parts | {
+        name: Part(line, KILL_TESTS, Rule.PER_RELEASE) for name, line in commands.items()
+    }
 
 
 def list_python_crash_parts() -> Parts:
@@ -70,8 +83,9 @@ def list_python_crash_parts() -> Parts:
 
 
 def list_c_parts() -> Parts:
-    parts = {target: Part(f"make {target}", C_TESTS) for target in ("ctest", "tsan")}
-    parts["kill"] = Part("make kill", KILL_TESTS, strict=True)
+    parts = {"ctest": Part("make ctest", C_TESTS)}
+    parts["tsan"] = Part("make tsan", C_TESTS, Rule.PER_RELEASE)
+    parts["kill"] = Part("make kill", KILL_TESTS, Rule.PER_RELEASE)
     programs = sorted(path.stem for path in Path("tests/c").glob("test_*.c"))
     for start in range(4):
         command = f"make asan ONLY='{' '.join(programs[start::4])}'"
@@ -89,13 +103,13 @@ def list_c_parts() -> Parts:
 
 
 def list_python_parts() -> Parts:
-    parts = {"test": Part("make test", strict=True)}
-    parts |= split_tests("test-rest", Part("make test-rest", strict=True), 8)
+    parts = {"test": Part("make test")}
+    parts |= split_tests("test-rest", Part("make test-rest"), 8)
     for target in ("test-releases", "memcheck", "sim", "fuzz", "others", "test-lowest"):
         parts[target] = Part(f"make {target}")
     for level in ("sequential", "causal", "eventual"):
         parts[f"levels/{level}"] = Part(f"make levels LEVELS={level}")
-    parts |= split_tests("test-old", Part("make test-old"), 3)
+    parts |= split_tests("test-old", Part("make test-old", rule=Rule.PER_RELEASE), 3)
     for area in runpy.run_path("tests/mutations/areas.py")["AREAS"]:
         command = f"python tests/mutations/plant.py --area {area}"
         if area == "engine":
@@ -108,14 +122,14 @@ def list_python_parts() -> Parts:
             part = Part(f"DSM_LONG=1 {PYTEST} -m long {path}")
             name = f"campaigns/{path.stem.removeprefix('test_')}"
             parts |= split_tests(name, part, LONG_SHARDS.get(path.stem, 1))
-    for version in PYTHONS:
-        parts[f"wheel/{version}"] = Part(f"make -j1 wheel test-wheel PYTHONS={version}")
-    for version in ("3.15", "3.14t"):
-        parts |= split_tests(f"newest/{version}", Part(f".ci/packages suite {version}"), 10)
+    for version, rule in (("3.15", Rule.ROTATION), ("3.14t", Rule.PER_RELEASE)):
+        part = Part(f".ci/packages suite {version}", rule=rule)
+        parts |= split_tests(f"newest/{version}", part, 10)
     return parts
 
 
 def list_parts() -> Parts:
     crash = list_c_crash_parts() | list_python_crash_parts()
     parts = {f"crash/{name}": part for name, part in crash.items()}
+    parts["ci"] = Part(".ci/run", CI_INPUTS, Rule.STRICT)
     return parts | list_c_parts() | list_python_parts()

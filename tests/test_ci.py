@@ -109,6 +109,31 @@ def test_an_unknown_job_or_shard_is_refused_before_any_work(job, shard, run_ci):
     assert run_ci(job, DSM_SHARD=shard) == (2, {}, [])
 
 
+@pytest.mark.parametrize("is_tracked", [False, True])
+@pytest.mark.parametrize(
+    ("path", "jobs"),
+    [("dsm_native/a.py", JOBS[:3]), ("csrc/a/b.h", JOBS), ("a/b.pxd", JOBS), ("setup.py", JOBS)],
+)
+def test_since_skips_the_native_jobs_unless_their_files_changed(
+    path, jobs, is_tracked, run_ci, tmp_path
+):
+    def git(*arguments):
+        identity = ["-c", "user.name=test", "-c", "user.email=test@localhost"]
+        subprocess.run(["git", *identity, *arguments], cwd=tmp_path, check=True)
+
+    (tmp_path / ".ci/git").unlink()
+    git("init", "-q")
+    git("add", ".")
+    git("commit", "-qm", "Start")
+    (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+    (tmp_path / path).touch()
+    if is_tracked:
+        git("add", path)
+    status, results, _ = run_ci("--since", "HEAD")
+    assert (status, list(results)) == (0, ["setup", *jobs, "leftovers"])
+    assert run_ci("--since", "missing") == run_ci("--since") == (2, {}, [])
+
+
 def test_the_workflow_runs_every_job_and_shard():
     workflow = (ROOT / ".github/workflows/ci.yml").read_text()
     entries = re.findall(r"\{job: (\w+)(?:, shard: (\d+)/(\d+))?\}", workflow)

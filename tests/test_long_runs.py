@@ -12,12 +12,12 @@ from processes import ROOT, environment
 
 sys.path.append(str(ROOT / "scripts"))
 import campaign  # noqa: E402
-from campaign_parts import C_TESTS, Part, list_parts  # noqa: E402
+from campaign_parts import C_TESTS, CI_INPUTS, Part, Rule, list_parts  # noqa: E402
 
 PARTS = {
-    "crash/a": Part("echo a >>log", C_TESTS, strict=True),
+    "crash/a": Part("echo a >>log", C_TESTS, Rule.PER_RELEASE),
     "crash/b": Part("echo b >>log; test -e fixed"),
-    "c": Part("echo c >>log", strict=True),
+    "c": Part("echo c >>log", CI_INPUTS, Rule.STRICT),
 }
 
 
@@ -41,7 +41,7 @@ def run(tmp_path, monkeypatch):
 @pytest.fixture
 def all_passed(run):
     Path("fixed").touch()
-    assert run() == (0, ["a", "b", "c"])
+    assert run() == (0, ["a", "c", "b"])
 
 
 def test_a_rerun_repeats_only_the_parts_without_a_pass(run):
@@ -56,13 +56,15 @@ def test_a_rerun_repeats_only_the_parts_without_a_pass(run):
 @pytest.mark.parametrize(
     ("path", "outdated"),
     [
-        ("csrc/base/word.h", ["a", "c"]),
-        ("tests/c/test_crash.c", ["a", "c"]),
+        ("csrc/base/word.h", ["c"]),
+        ("tests/c/test_crash.c", ["c"]),
         ("dsm_native/__init__.py", ["c"]),
         ("dsm_native/_native/regions/region.pyx", ["c"]),
         ("tests/regions/test_region.py", ["c"]),
         ("setup.py", ["c"]),
-        ("tests/released/1.0/surface.txt", ["a", "b", "c"]),
+        ("tests/released/1.0/surface.txt", ["c"]),
+        ("examples/bank.py", ["c"]),
+        (".ci/run", ["c"]),
         ("docs/index.md", []),
         ("dsm_native/_native/regions/region.c", []),
         ("dsm_native/_native/_library.so", []),
@@ -72,7 +74,31 @@ def test_a_rerun_repeats_only_the_parts_without_a_pass(run):
 def test_a_changed_file_outdates_only_the_passes_that_need_it(path, outdated, run, all_passed):
     write(path)
     assert run("--check") == (int(bool(outdated)), [])
-    assert run() == (0, outdated)
+    assert run("--needed") == (0, outdated)
+
+
+def test_a_release_needs_a_new_pass_of_a_required_part_whose_inputs_changed(run, all_passed):
+    write("tests/released/1.0/surface.txt")
+    write("csrc/base/word.h")
+    assert run("crash", "--check") == (1, [])
+    assert run("crash", "--needed") == (0, ["a"])
+
+
+def test_a_part_in_rotation_that_never_ran_blocks_no_release(run):
+    assert run("--needed") == (0, ["a", "c"])
+    assert run("--check") == (0, [])
+
+
+def test_a_time_budget_goes_to_failed_parts_and_then_to_the_oldest(run, monkeypatch):
+    records = {"new": (2022, 1), "long": (2020, 9999), "old": (2021, 1), "failed": (2023, 1)}
+    for name, (year, seconds) in records.items():
+        monkeypatch.setitem(PARTS, name, Part(f"echo {name} >>log"))
+        run(name)
+        changes = {"date": f"{year}-01-01", "s": seconds, "passed": name != "failed"}
+        campaign.record_result(campaign.read_results()[name] | changes)
+    write("setup.py")
+    assert run(*records, "--minutes", "60") == (0, ["failed", "old", "new"])
+    assert run(*records, "--minutes", "60") == (0, ["long"])
 
 
 def test_a_pass_with_older_inputs_is_listed_with_its_age(run, all_passed, capsys):
@@ -85,34 +111,35 @@ def test_a_pass_with_older_inputs_is_listed_with_its_age(run, all_passed, capsys
     days, _, notes = line.partition(" s  ")[2].partition(" ")
     assert (datetime.date.today() - datetime.date(2020, 1, 1)).days - int(days) in (0, 1)
     assert notes == "days old, inputs changed"
-    assert total == "2 of 2 parts have passed, 1 of them with older inputs"
+    assert total == "2 parts: 1 older, 1 passed"
 
 
 def test_a_failure_stays_after_its_inputs_change(run):
     assert run("crash/b") == (1, ["b"])
     write("dsm_native/__init__.py")
+    write("tests/released/1.0/surface.txt")
     assert run("crash/b", "--check") == (1, [])
 
 
 def test_inputs_that_change_during_a_part_outdate_its_pass(run, monkeypatch):
-    monkeypatch.setitem(PARTS, "c", Part("echo c >>log; echo >>setup.py", strict=True))
+    monkeypatch.setitem(PARTS, "c", Part("echo c >>log; echo >>setup.py", rule=Rule.STRICT))
     assert run("c") == (1, ["c"])
 
 
-def test_the_python_suite_and_the_c_crash_tests_are_strict(monkeypatch):
+def test_only_ci_is_strict_and_few_parts_are_needed_for_each_release(monkeypatch):
     monkeypatch.chdir(ROOT)
     parts = list_parts()
     assert all(Path(path).exists() for part in parts.values() for path in part.inputs)
-    suite = [part for name, part in parts.items() if name.split("/")[0] in ("test", "test-rest")]
-    assert {(part.strict, "dsm_native" in part.inputs) for part in suite} == {(True, True)}
-    crashes = [parts[name] for name in parts if name.startswith(("crash/points", "crash/step"))]
-    assert {(part.strict, "dsm_native" in part.inputs) for part in crashes} == {(True, False)}
+    assert [name for name, part in parts.items() if part.rule is Rule.STRICT] == ["ci"]
+    needed = ("crash/points", "crash/step", "crash/corruption", "kill", "tsan", "test-old")
+    for name, part in parts.items():
+        assert (part.rule is Rule.PER_RELEASE) == name.startswith((*needed, "newest/3.14t"))
     assert all("csrc" in part.inputs for part in parts.values())
 
 
 def test_a_changed_command_outdates_a_pass(run, monkeypatch):
     assert run("c") == (0, ["c"])
-    monkeypatch.setitem(PARTS, "c", Part("echo d >>log"))
+    monkeypatch.setitem(PARTS, "c", PARTS["c"]._replace(command="echo d >>log"))
     assert run("c", "--check") == (1, [])
     assert run("c") == (0, ["d"])
 

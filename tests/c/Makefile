@@ -33,7 +33,6 @@ CORE := $(filter-out $(NOT_CORE),$(wildcard $(ROOT)/csrc/*/*.c))
 LINUX := $(wildcard $(ROOT)/csrc/os/os_linux*.c)
 SIM := $(wildcard os_sim*.c)
 SUPPORT := $(filter-out $(wildcard test_*.c) $(SIM),$(wildcard *.c))
-HEADERS := $(wildcard $(ROOT)/csrc/*/*.h *.h)
 # ONLY chooses programs, as in `make asan ONLY=test_hash`.
 TESTS := $(or $(ONLY),$(patsubst %.c,%,$(wildcard test_*.c)))
 SIM_TESTS := $(filter test_sim_%,$(TESTS))
@@ -64,12 +63,12 @@ JOBS ?= $(shell for kind in compilers test-workers; do \
 
 define flavour
 $(OUT)/$(1)/core/replica/%.o: FLAGS_$(1) += -include crash_stores.h
-$(OUT)/$(1)/core/%.o: $(ROOT)/csrc/%.c $(HEADERS)
+$(OUT)/$(1)/core/%.o: $(ROOT)/csrc/%.c Makefile
 	@mkdir -p $$(@D)
-	@$(2) $(CORE_FLAGS) $$(FLAGS_$(1)) -c $$< -o $$@
-$(OUT)/$(1)/%.o: %.c $(HEADERS)
+	@$(2) $(CORE_FLAGS) $$(FLAGS_$(1)) -MMD -MP -c $$< -o $$@
+$(OUT)/$(1)/%.o: %.c Makefile
 	@mkdir -p $$(@D)
-	@$(2) $(CORE_FLAGS) $$(FLAGS_$(1)) -c $$< -o $$@
+	@$(2) $(CORE_FLAGS) $$(FLAGS_$(1)) -MMD -MP -c $$< -o $$@
 $(OUT)/$(1)/libcore.a: $(patsubst $(ROOT)/csrc/%.c,$(OUT)/$(1)/core/%.o,$(CORE))
 	@rm -f $$@ && ar rcs $$@ $$^
 $(OUT)/$(1)/liblinux.a: $(patsubst $(ROOT)/csrc/%.c,$(OUT)/$(1)/core/%.o,$(LINUX))
@@ -92,6 +91,7 @@ $(eval $(call flavour,asan,$(CC)))
 $(eval $(call flavour,tsan,$(TSAN_CC)))
 $(eval $(call flavour,arm,$(CROSS_CC)))
 .SECONDARY:
+-include $(wildcard $(OUT)/*/*.d $(OUT)/*/core/*/*.d)
 
 ctest: $(addprefix $(OUT)/ctest/,$(TESTS))
 	$(call run,ctest,$(TESTS))

@@ -6,7 +6,6 @@
 
 BUILD ?= ../../build/kill
 CORE := $(sort $(wildcard ../../csrc/*/*.c))
-CORE_HEADERS := $(wildcard ../../csrc/*/*.h)
 WARN := -std=gnu11 -Wall -Wextra -Werror
 RELEASE := $(WARN) -O3 -DNDEBUG -g
 DEBUG_FLAGS ?= -g
@@ -55,9 +54,9 @@ $(BUILD)/can_step: can_step.c
 	@mkdir -p $(@D)
 	$(CC) $(WARN) $< -o $@
 
-$(BUILD)/release/%.o: ../../csrc/%.c $(CORE_HEADERS)
+$(BUILD)/release/%.o: ../../csrc/%.c Makefile
 	@mkdir -p $(@D)
-	$(CC) $(RELEASE) -c $< -o $@
+	$(CC) $(RELEASE) -MMD -MP -c $< -o $@
 
 $(BUILD)/step: $(STEP) $(wildcard *.h) $(CORE_RELEASE)
 	@mkdir -p $(@D)
@@ -67,12 +66,14 @@ $(BUILD)/step_cache: step_cache.c trace.c snapshot.c $(wildcard *.h) $(CORE_RELE
 	@mkdir -p $(@D)
 	$(CC) $(RELEASE) $(filter %.c,$^) $(CORE_RELEASE) -o $@ -lpthread -lm
 
-$(BUILD)/sanitized/%.o: ../../csrc/%.c $(CORE_HEADERS)
+$(BUILD)/sanitized/%.o: ../../csrc/%.c Makefile
 	@mkdir -p $(@D)
-	$(CC) $(SANITIZE) -DDSM_CRASH_POINTS -c $< -o $@
+	$(CC) $(SANITIZE) -DDSM_CRASH_POINTS -MMD -MP -c $< -o $@
 
 $(BUILD)/corruption: $(CORRUPTION) $(wildcard *.h) $(CORE_SANITIZED)
 	$(CC) $(SANITIZE) -DDSM_CRASH_POINTS $(CORRUPTION) $(CORE_SANITIZED) $(WRAP) -o $@ -lpthread -lm
+
+-include $(wildcard $(BUILD)/*/*/*.d)
 
 clean:
 	rm -rf $(BUILD)
