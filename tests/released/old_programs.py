@@ -33,7 +33,10 @@ CHANGED_OUTPUT = {
 # depends on how soon that happens.
 COUNT_DEAD_NODES = ("7b70fde:examples/bank.py", "7b70fde:examples/heat.py")
 # This one kills a worker, and its release logs the retry.
-LOGGED = {"9cbdc7d1:examples/one_copy.py": r"dsm_native\.mp: worker \d+ died .*SIGKILL.*\n"}
+LOGGED = {
+    f"{release}:examples/one_copy.py": r"dsm_native\.mp: worker \d+ died .*SIGKILL.*\n"
+    for release in ("9cbdc7d1", "0179574e")
+}
 # Some pages exit without waiting for a task. The task ends as it always did, and that is logged.
 UNFINISHED_TASKS = re.compile(r"^cluster .*: \d+ unfinished tasks end with their .*\n", re.M)
 STARTS_SERVERS = re.compile(r"^\s*(from|import) (dask|distributed|ray)\b", re.M)
