@@ -14,7 +14,10 @@ NUMBERS = {  # on x86-64 and on aarch64
     "linkat": (265, 37), "lseek": (8, 62), "madvise": (28, 233), "memfd_create": (319, 279),
     "mmap": (9, 222), "openat": (257, 56), "prlimit": (302, 261), "pwrite": (18, 68),
     "renameat2": (316, 276), "pidfd_send_signal": (424, 424), "pidfd_open": (434, 434),
-    "clone3": (435, 435), "close_range": (436, 436),
+    "clone3": (435, 435), "close_range": (436, 436), "pidfd_getfd": (438, 438),
+    "fchown": (93, 55), "fchownat": (260, 54), "sched_setaffinity": (203, 122),
+    "sched_setattr": (314, 274), "sched_getattr": (315, 275), "sched_setscheduler": (144, 119),
+    "setpriority": (141, 140), "setrlimit": (160, 164), "ioprio_set": (251, 30),
 }  # fmt: skip
 LOAD, JUMP_IF_EQUAL, AND, RETURN = 0x20, 0x15, 0x54, 0x06
 ALLOW, FAIL, KILL = 0x7FFF0000, 0x50000, 0x80000000

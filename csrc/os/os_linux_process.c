@@ -11,16 +11,14 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/random.h>
-#include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
 #include "../base/check.h"
 #include "os_failure.h"
+#include "os_filter.h"
+#include "os_linux_call_numbers.h"
 
-#ifndef SYS_pidfd_open
-#define SYS_pidfd_open 434
-#endif
 #define PROMPT_TURN_NS 100000u /* the shortest time slice that the kernel grants */
 
 #ifndef PIDFD_THREAD
@@ -106,8 +104,14 @@ uint64_t dsm_os_pid_namespace(void) {
   return strtoull(link + strlen("pid:["), NULL, 10);
 }
 
+static int open_pidfd(uint32_t pid, unsigned flags) {
+  if (dsm_os_may_call(DSM_OS_CALL_PIDFD)) return (int)syscall(SYS_pidfd_open, (pid_t)pid, flags);
+  errno = ENOSYS;
+  return -1;
+}
+
 int dsm_os_pidfd_open(uint32_t pid) {
-  return (int)syscall(SYS_pidfd_open, (pid_t)pid, 0u);
+  return open_pidfd(pid, 0);
 }
 
 int dsm_os_process_watch(const dsm_os_process *process) {
@@ -133,6 +137,7 @@ typedef struct schedule {
  * running thread may preempt it. No privilege is needed. */
 void dsm_os_thread_prompt(void) {
   schedule own = {.size = sizeof own};
+  if (!dsm_os_may_call(DSM_OS_CALL_TIME_SLICE)) return;
   if (syscall(SYS_sched_getattr, 0, &own, sizeof own, 0u) != 0 || own.policy != SCHED_OTHER) return;
   own.size = sizeof own;
   own.flags = 0;
@@ -153,7 +158,7 @@ bool dsm_os_thread_exists(uint32_t number) {
 
 int dsm_os_thread_watch(const dsm_os_process *process, uint32_t thread) {
   char path[48];
-  int descriptor = (int)syscall(SYS_pidfd_open, (pid_t)thread, (unsigned)PIDFD_THREAD);
+  int descriptor = open_pidfd(thread, PIDFD_THREAD);
   if (descriptor < 0) return -1;
   /* As with processes, the id may have been reused. */
   snprintf(path, sizeof path, "/proc/%u/task/%u", process->pid, thread);
@@ -204,6 +209,7 @@ void dsm_os_processor_leave(void) {
   if (here >= CPU_SETSIZE || sched_getaffinity(0, sizeof allowed, &allowed) < 0) return;
   others = allowed;
   CPU_CLR(here, &others);
-  if (CPU_COUNT(&others) == 0 || sched_setaffinity(0, sizeof others, &others) < 0) return;
+  if (CPU_COUNT(&others) == 0 || !dsm_os_may_call(DSM_OS_CALL_AFFINITY)) return;
+  if (sched_setaffinity(0, sizeof others, &others) < 0) return;
   sched_setaffinity(0, sizeof allowed, &allowed);
 }

@@ -12,19 +12,14 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/resource.h>
-#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include "os_filter.h"
 #include "os_held_file.h"
+#include "os_linux_call_numbers.h"
 #include "os_linux_file.h"
 
-#ifndef SYS_pidfd_send_signal
-#define SYS_pidfd_send_signal 424
-#endif
-#ifndef SYS_close_range
-#define SYS_close_range 436
-#endif
 #define CLOSED_ONE_BY_ONE_MAX 65536u       /* the limit can be a billion */
 #define BACKGROUND_MARK (0x64736ull << 44) /* dsm_native/nodes/process_tags.py */
 
@@ -104,7 +99,8 @@ dsm_status dsm_os_process_start(char *const *command, char *const *environment,
 
 /* Before Linux 5.9, and in some sandboxes, descriptors are closed one by one. */
 static void close_between(unsigned first, unsigned last) {
-  if (syscall(SYS_close_range, first, last, 0u) == 0) return;
+  if (dsm_os_may_call(DSM_OS_CALL_CLOSE_RANGE) && syscall(SYS_close_range, first, last, 0u) == 0)
+    return;
   struct rlimit limit;
   unsigned end = CLOSED_ONE_BY_ONE_MAX;
   if (getrlimit(RLIMIT_NOFILE, &limit) == 0 && limit.rlim_max < end) end = (unsigned)limit.rlim_max;

@@ -10,6 +10,7 @@
 #include <unistd.h>
 
 #include "os.h"
+#include "os_filter.h"
 #include "os_linux_file.h"
 
 #define SEMAPHORE_PREFIX "sem."
@@ -67,7 +68,8 @@ bool dsm_os_segment_owner(const dsm_os_segment *segment, unsigned *user) {
 
 void dsm_os_segment_chown(const dsm_os_segment *segment, unsigned user) {
   struct stat info;
-  if (ours(segment, &info)) (void)!fchown(segment->handle, user, (gid_t)-1);
+  if (ours(segment, &info) && dsm_os_may_call(DSM_OS_CALL_CHOWN))
+    (void)!fchown(segment->handle, user, (gid_t)-1);
 }
 
 /* Any user can create names in the directory, so links are not followed and the open file is
@@ -82,6 +84,7 @@ static void chown_entry(int folder, const char *name, unsigned user) {
 }
 
 void dsm_os_segments_chown(const char *name, unsigned user) {
+  if (!dsm_os_may_call(DSM_OS_CALL_CHOWN)) return;
   const char *stem = name + 1;
   size_t length = strlen(stem), skipped = strlen(SEMAPHORE_PREFIX);
   DIR *folder = opendir(SHM_FOLDER);

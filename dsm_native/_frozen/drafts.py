@@ -18,6 +18,7 @@ from collections.abc import Iterator
 
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._base.threads import sleep
+from dsm_native._native.arrays.files import may_chown
 from dsm_native.exceptions import UsageError
 
 _NAME_BYTES_MAX = 240
@@ -40,11 +41,13 @@ class Draft:
 
     def __init__(self, descriptor: int, path: str, target: str) -> None:
         self.descriptor, self.path, self._target = descriptor, path, target
-        self._mode = os.fstat(descriptor).st_mode & 0o666
+        new = os.fstat(descriptor)
+        self._mode = new.st_mode & 0o666
         with contextlib.suppress(OSError):  # there is no old file, or this user is not in its group
             old = os.stat(target)
             self._mode = old.st_mode & 0o666
-            os.fchown(descriptor, -1, old.st_gid)
+            if old.st_gid != new.st_gid and may_chown():
+                os.fchown(descriptor, -1, old.st_gid)
         self._set_mode(self._mode | 0o600)  # a private file stays private
 
     def _set_mode(self, mode: int) -> None:

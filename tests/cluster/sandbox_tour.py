@@ -97,10 +97,24 @@ def visit_queue(_):
     assert queue.get(timeout=30) == bytes(1 << 20)
 
 
+def visit_manager(_):
+    with mp.Manager() as manager, mp.Pool(1, memory_limit="1G") as pool:
+        shared = manager.dict(a=1)
+        assert pool.apply(len, (shared,)) == 1
+
+
+def visit_frozen(folder):
+    for version in (1, 2):
+        dsm.save_frozen(folder / "table", [version])
+    assert list(dsm.open_frozen(folder / "table")) == [2]
+
+
+PARTS = ("data", "tasks", "standby", "pools", "queue", "manager", "frozen")
+
 if __name__ == "__main__":
     logging.getLogger("dsm_native").addFilter(lambda record: "die_once" not in record.getMessage())
-    for visit in (visit_data, visit_tasks, visit_standby, visit_pools, visit_queue):
+    for part in sys.argv[1:] or PARTS:
         with tempfile.TemporaryDirectory() as scratch:
-            visit(Path(scratch))
-        print(visit.__name__.removeprefix("visit_"))
+            globals()[f"visit_{part}"](Path(scratch))
+        print(part)
         sys.stdout.flush()

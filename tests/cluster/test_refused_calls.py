@@ -20,7 +20,7 @@ def test_every_part_works_with_the_calls_of_gvisor():
     words = ["-Wignore", str(Path(__file__).with_name("sandbox_tour.py"))]
     source = f"refuse(*GVISOR); os.execv(sys.executable, [sys.executable, *{words}])"
     output = run_in_small_shm(IMPORTS + source, 256 * MIB)
-    assert output.split() == ["data", "tasks", "standby", "pools", "queue"]
+    assert output.split() == ["data", "tasks", "standby", "pools", "queue", "manager", "frozen"]
 
 
 def test_the_temporary_name_of_a_killed_creator_is_swept():

@@ -17,6 +17,11 @@ from posix.stat cimport fstat, struct_stat
 from posix.unistd cimport close, pread, pwrite
 
 
+cdef extern from "os/os_filter.h" nogil:
+    enum: DSM_OS_CALL_CHOWN
+    bint dsm_os_may_call(int call) noexcept
+
+
 cdef extern from "os/os_linux_memory.h" nogil:
     uint64_t dsm_os_linux_memory_available(uint64_t wanted) noexcept
 
@@ -157,3 +162,8 @@ def find_address(array):
 def read_available_bytes(uint64_t wanted):
     """Return the free memory of the machine and control groups. It is exact below `wanted`."""
     return dsm_os_linux_memory_available(wanted)
+
+
+def may_chown():
+    """Return whether this thread's seccomp filter lets it survive `fchown` and `fchownat`."""
+    return dsm_os_may_call(DSM_OS_CALL_CHOWN)
