@@ -15,7 +15,7 @@ CORE_LIBRARY = build/objects-$(shell $(BIN)/python -c 'import sys; print(sys.imp
 KILL = $(MAKE) -C tests/kill CORE_RELEASE=../../$(CORE_LIBRARY)
 
 .PHONY: help build demo check coverage test test-container test-unconfined test-rest test-releases test-old test-lowest test-newest test-all test-long \
-	test-campaigns test-pythons arm others bench microbench wheel test-wheel \
+	test-campaigns test-guest test-pythons arm others bench microbench wheel test-wheel \
 	wheels tools docs lint types ctest asan brief-programs brief-sim brief-linux tsan \
 	memcheck kill kill-programs crash levels sim mutations litmus fuzz cross release release-fixtures clean
 
@@ -126,6 +126,10 @@ test-long: build $(VENV)/bench
 ## Long tests: test-campaigns: Run the Python tests that are marked long at full length
 test-campaigns: build $(VENV)/bench
 	$(CAMPAIGN) campaigns $(if $(AGAIN),--again)
+
+## Long tests: test-guest: Run services under real systemd, Docker and memory limits in qemu (needs root)
+test-guest: build
+	GUEST_PYTHON="$(if $(filter /%,$(BIN)),,$(CURDIR)/)$(BIN)/python" $(MAKE) -k -C tests/guest
 
 ## Packages: test-pythons: Build and test a wheel for every supported Python
 test-pythons:

@@ -122,6 +122,9 @@ def list_python_parts() -> Parts:
             part = Part(f"DSM_LONG=1 {PYTEST} -m long {path}")
             name = f"campaigns/{path.stem.removeprefix('test_')}"
             parts |= split_tests(name, part, LONG_SHARDS.get(path.stem, 1))
+    for path in sorted(Path("tests/guest/scenarios").glob("*.sh")):
+        command = f"make test-guest GUEST_TESTS={path.stem}"
+        parts[f"guest/{path.stem}"] = Part(command, (*PYTHON_TESTS, "examples/shop.service"))
     for version, rule in (("3.15", Rule.ROTATION), ("3.14t", Rule.PER_RELEASE)):
         part = Part(f".ci/packages suite {version}", rule=rule)
         parts |= split_tests(f"newest/{version}", part, 10)
