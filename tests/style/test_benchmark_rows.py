@@ -68,7 +68,7 @@ def public_methods():
             names |= {
                 f"{name_of(kind)}.{name}"
                 for name in (vars(base) if base.__module__ != "builtins" else ())
-                if (name in SPECIAL or name[0] != "_") and is_function(getattr(kind, name))
+                if (name in SPECIAL or name[0] != "_") and is_function(getattr(kind, name, None))
             }
     return names
 

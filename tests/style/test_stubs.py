@@ -23,6 +23,7 @@ ADDED = [
     r".*\.Frozen\w+\.(__i(add|and|mul|or|sub|xor)__|__(set|del)item__|\w*update|pop(item)?)",
     r".*\.Frozen\w+\.(add|append|clear|discard|extend|insert|remove|reverse|setdefault|sort)",
     r".*\.FrozenDict\.move_to_end",
+    r".*\.FrozenDict\.default_factory",  # only an instance has it
 ]
 
 

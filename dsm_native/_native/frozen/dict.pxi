@@ -20,6 +20,9 @@ cdef class SubclassMember:
 
     def __get__(self, view, kind):
         if view is None:
+            if isinstance(self.member, property):
+                # `dataclasses` of Python 3.12 would treat each view as a defaultdict.
+                raise AttributeError(f"type object 'FrozenDict' has no attribute {self.name!r}")
             return self.member
         if view.__class__ not in self.kinds:
             raise AttributeError(f"cannot use {self.name}: this FrozenDict does not stand for a "
@@ -196,6 +199,8 @@ cdef class _DictPart:
         return iterate(self.get_view(), self.kind, -1)
 
     def __repr__(self):
+        if self.view is not None and is_small(self.view):
+            return str(self)
         return f"{type(self).__name__}({self.view!r})"
 
     def __str__(self):

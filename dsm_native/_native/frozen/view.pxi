@@ -1,6 +1,7 @@
 # Part of frozen.pyx: what the three public types have in common.
 
 cdef enum:
+    COMPLETE_ITEMS_MAX = 1000  # `repr` abbreviates a view with more, counting nested ones
     SHOWN_ITEMS = 6
 
 
@@ -22,6 +23,24 @@ cdef str short_repr(object value):
     formatter = _ShortRepr()
     formatter.maxlevel, formatter.maxtuple = 2, 4
     return formatter.repr(value)
+
+
+cdef bint is_small(View view) except -1:
+    cdef uint64_t word, count = view.length
+    cdef Row row
+    if view.image is None or count > COMPLETE_ITEMS_MAX:
+        return False
+    cdef list pending = [view.word_at(place) for place in range(view.length)]
+    while pending:
+        word = pending.pop()
+        if word & TAG_MASK >= TUPLE:
+            open_row(view.image, word >> TAG_BITS, &row)
+            count += row.count
+            if count > COMPLETE_ITEMS_MAX:
+                return False
+            for index in range(row.count):
+                pending.append(row_word(view.image, &row, index))
+    return True
 
 
 cdef bint is_called_from(str prefix) except -1:
@@ -119,6 +138,12 @@ cdef class View:
         return self.length
 
     def __repr__(self):
+        # A built-in container uses this for its own text.
+        if is_small(self):
+            try:
+                return repr(decode_view(self, True))
+            except RecursionError:
+                pass
         return f"{type(self).__name__}({short_repr(self) if self.length else ''})"
 
     def __str__(self):
