@@ -15,6 +15,7 @@ import json
 import operator
 import pathlib
 import pickle
+import pprint
 import sys
 import threading
 import tracemalloc
@@ -291,6 +292,44 @@ def test_views_suit_other_code():
         case {"rows": [[first, _], *_]}:
             pass
     assert first == 1
+
+
+@pytest.mark.parametrize(
+    "plain",
+    [
+        {f"field {n}": ["long " * 99, (n, [{1: {2}}]), Box(n)] for n in range(9)},
+        collections.Counter("abb"),
+        [*range(1000)],
+        frozenset({1}),
+        set(),
+        [],
+    ],
+)
+def test_text_of_a_small_view_is_that_of_the_original(plain):
+    table = dsm.freeze([plain] * 2000)
+    assert f"{[table[0]]}" == f"{[plain]}"
+    assert pprint.pformat(table[0]) == repr(plain)
+    assert repr(table).endswith("... 2,000 items])")
+
+
+def test_abbreviation_counts_nested_items_and_only_those_of_a_slice():
+    table = dsm.freeze([{"row": (0,) * 500}] * 2)
+    assert "..." in repr(table)
+    assert repr(table[1:]) == repr([{"row": (0,) * 500}])
+    assert repr(table[0].keys()) == "dict_keys(['row'])"
+
+
+def test_dropped_views_of_a_page_have_distinct_ids():
+    table = dsm.freeze([{"id": 1}, [2], {3}] * 1300)
+    for _ in range(3):
+        assert len({id(record) for record in table}) == len(table)
+
+
+def test_dataclass_with_a_frozen_record_is_converted():
+    box = Box(dsm.freeze({"price": 3}))
+    assert dataclasses.asdict(box) == {"content": {"price": 3}}
+    assert dataclasses.astuple(box) == ({"price": 3},)
+    assert not hasattr(dsm.FrozenDict, "default_factory")  # Python 3.12 tests this
 
 
 def test_an_instance_is_private_at_each_read(caplog):

@@ -11,6 +11,7 @@
 #   writer.pxi   objects to words
 #   view.pxi     what the public types have in common
 #   dict.pxi, list.pxi, set.pxi   the public types
+#   addresses.pxi    the delayed reuse of their addresses
 #   attributes.pxi   the containers of an object that is frozen with its attributes
 #   file.pxi     the images of frozen files
 #   samples.pxi  the views within the samples of a data loader
@@ -133,6 +134,7 @@ include "view.pxi"
 include "dict.pxi"
 include "list.pxi"
 include "set.pxi"
+include "addresses.pxi"
 include "attributes.pxi"
 include "file.pxi"
 include "samples.pxi"
