@@ -40,7 +40,13 @@ _FIELDS = {
     "attributes": bool,
     "exclude": tuple,
     "sources": list,
+    "directory": str,
+    "places": list,
+    "modules": list,
+    "is_suspect": bool,
 }
+# For the keys that `save_frozen` and version 0.6.0 omit.
+_DEFAULTS = {"directory": "", "places": [], "modules": [], "is_suspect": False}
 _SOURCE_FIELDS = str, int, int | None, tuple | None
 
 
@@ -119,11 +125,17 @@ class FrozenFile:
 
     def _check_manifest(self, view: Any) -> dict[str, Any]:
         manifest: dict[str, Any] = frozen.thaw_view(view)
+        if type(manifest) is dict:
+            manifest = _DEFAULTS | manifest
         if not (
             type(manifest) is dict
             and all(isinstance(manifest.get(name, ...), kind) for name, kind in _FIELDS.items())
             and all(type(name) is str for name in (*manifest["main_names"], *manifest["exclude"]))
             and all(_has_types(source, _SOURCE_FIELDS) for source in manifest["sources"])
+            and len(manifest["places"]) in (0, len(manifest["sources"]))
+            and all(_has_types(place, (str, int | None)) for place in manifest["places"])
+            and all(_has_types(module, (str, str, tuple)) for module in manifest["modules"])
+            and all(_has_types(module[2], _SOURCE_FIELDS) for module in manifest["modules"])
         ):
             raise self._fail("the manifest is malformed")
         return manifest
@@ -163,7 +175,11 @@ class FrozenFile:
         arrays = [self._cut(memory, section) for section in manifest["arrays"]]
         buffers = [self._cut(memory, section) for section in manifest["buffers"]]
         is_plain = not allow_pickle or manifest["needs_pickle"] is None
-        return join_object(stream, views, arrays, buffers, is_plain=is_plain, path=self.path)
+        try:
+            return join_object(stream, views, arrays, buffers, is_plain=is_plain, path=self.path)
+        except Exception as error:
+            resolve("frozen_pickles").name_file(error, self.path)
+            raise
 
     def _cut(self, memory: memoryview, section: Any) -> memoryview:
         """Return the bytes of a section, and check them if it has a hash."""

@@ -53,8 +53,16 @@ class Contents:
         frozen_names.update(published)
         return [] if self._needs_pickle is None else list(find_definitions(self._image))
 
-    def write(self, descriptor: int, version: str | None, sources: list[Any]) -> None:
-        """Fill an empty file."""
+    def list_globals(self) -> set[tuple[str, str]]:
+        """Return the module and the name of each global in the pickles, unless all are plain."""
+        return frozen.list_globals(self._image, self._pickle) if self._needs_pickle else set()
+
+    def is_empty(self) -> bool:
+        """Return whether the value is a frozen container without items."""
+        return self._pickle is None and not frozen.read_root(frozen.open_image(self._image, True))
+
+    def write(self, descriptor: int, origin: dict[str, Any]) -> None:
+        """Fill an empty file. `origin` has the keys of the manifest that describe the sources."""
         file = _Sections(descriptor)
         manifest = {
             "image": file.append(self._image, False),
@@ -63,8 +71,7 @@ class Contents:
             "buffers": [file.append(it, len(it) <= _HASHED_BYTES_MAX) for it in self._buffers],
             "needs_pickle": self._needs_pickle,
             "main_names": self._list_main_names(),
-            "version": version,
-            "sources": sources,
+            **origin,
             **self._options,
         }
         frozen.mark_plain(image := frozen.encode_image(manifest))

@@ -1,20 +1,43 @@
 """`open_frozen` and `save_frozen`: frozen values that outlast the program.
 
-Opening a current file takes no lock, writes nothing, and imports none of the code that builds one.
+Opening a current file takes no lock, and imports none of the code that builds one.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from dsm_native._base.log import warn
 from dsm_native._frozen.file_format import FrozenFile
-from dsm_native._frozen.sources import discard_changed, find_change, record_sources, sort_sources
+from dsm_native._frozen.sources import (
+    Comparison,
+    Record,
+    Source,
+    discard_changed,
+    inspect_sources,
+    record_sources,
+)
+from dsm_native._native.frozen.frozen import FrozenDict, FrozenList, FrozenSet
 from dsm_native._native.parsing import AnyPath, is_path, parse_path
-from dsm_native._typing import Any
-from dsm_native.exceptions import ArgumentTypeError, CorruptError, SystemCallError, UsageError
+from dsm_native._typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, overload
+from dsm_native.exceptions import (
+    ArgumentTypeError,
+    CorruptError,
+    DSMError,
+    SystemCallError,
+    UsageError,
+)
+
+if TYPE_CHECKING:
+    from typing import Literal
+
+    from dsm_native._frozen.file_writer import Contents
+
+K = TypeVar("K")
+T = TypeVar("T")
+_Sources: TypeAlias = AnyPath | Iterable[AnyPath]
 
 
 class _MissingFileError(SystemCallError, FileNotFoundError):
@@ -74,16 +97,47 @@ def save_frozen(
         while True:
             with claim_draft(path) as draft:
                 if draft is not None:
-                    contents.write(draft.descriptor, None, [])
+                    contents.write(draft.descriptor, {"version": None, "sources": []})
                     draft.publish()
                     return
 
 
+@overload
+def open_frozen(
+    path: AnyPath, *, build: Callable[[], dict[K, T]], attributes: Literal[False] = False,
+    sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
+    allow_pickle: bool = False, verify: bool = False,
+) -> FrozenDict[K, T]: ...  # fmt: skip
+@overload
+def open_frozen(
+    path: AnyPath, *, build: Callable[[], list[T]], attributes: Literal[False] = False,
+    sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
+    allow_pickle: bool = False, verify: bool = False,
+) -> FrozenList[T]: ...  # fmt: skip
+@overload
+def open_frozen(
+    path: AnyPath, *, build: Callable[[], set[T] | frozenset[T]],
+    attributes: Literal[False] = False,
+    sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
+    allow_pickle: bool = False, verify: bool = False,
+) -> FrozenSet[T]: ...  # fmt: skip
+@overload
+def open_frozen(
+    path: AnyPath, *, build: Callable[[], T], attributes: bool = False,
+    sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
+    allow_pickle: bool = False, verify: bool = False,
+) -> T: ...  # fmt: skip
+@overload
+def open_frozen(
+    path: AnyPath, *, build: None = None, attributes: bool = False,
+    sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
+    allow_pickle: bool = False, verify: bool = False,
+) -> Any: ...  # fmt: skip
 def open_frozen(
     path: AnyPath,
     *,
     build: Callable[[], Any] | None = None,
-    sources: Iterable[AnyPath] = (),
+    sources: _Sources = (),
     version: str | None = None,
     attributes: bool = False,
     exclude: Iterable[str] = (),
@@ -98,8 +152,9 @@ def open_frozen(
     Args:
         path: The frozen file. No other kind of file is ever replaced.
         build: A function without arguments that returns the value.
-        sources: The files that `build` reads. The frozen file is out of date if the content or the
-            name of one has changed. Add `__file__` to include the code of `build`.
+        sources: The files and directories that `build` reads. The frozen file is out of date if a
+            file among them has changed, moved, appeared or vanished. Add `__file__` to include the
+            code of `build`. The modules that define stored classes count without being listed.
         version: The file is out of date if it was built with another string. Without `build`, only
             the `sources` and the `version` that you pass are checked.
         attributes: Passed to `freeze` with the result of `build`. A change causes a new build.
@@ -130,6 +185,7 @@ def open_frozen(
     request = _Request(parse_path("path", path), _parse_sources(sources), version)
     request.options = _check_options(attributes, exclude)
     request.allow_pickle, request.verify = allow_pickle, verify
+    request.has_iterator = isinstance(sources, Iterator)
     return request.open() if build is None else request.open_or_build(build)
 
 
@@ -138,7 +194,7 @@ def _parse_sources(sources: Any) -> list[str]:
         sources = [sources]
     if not isinstance(sources, Iterable):
         raise ArgumentTypeError(f"sources must be a list of paths, not {sources!r}")
-    return sort_sources([_make_absolute(parse_path("a source", path)) for path in sources])
+    return [_make_absolute(parse_path("a source", path)) for path in sources]
 
 
 def _make_absolute(path: str) -> str:
@@ -154,17 +210,25 @@ def _check_options(attributes: Any, exclude: Any) -> tuple[bool, tuple[str, ...]
     return attributes, check_options(attributes, exclude)
 
 
+def _list_places(sources: list[Source]) -> list[tuple[str, int | None]]:
+    return [(os.path.normpath(source.path), source.layout) for source in sources]
+
+
 class _Request:
     """One call of `open_frozen`."""
 
     options: tuple[bool, tuple[str, ...]]
     allow_pickle: bool
     verify: bool
+    has_iterator: bool  # as `sources`
 
     def __init__(self, path: str, sources: list[str], version: str | None) -> None:
         self._path, self._location = path, _make_absolute(path)
         self._sources, self._version = sources, version and str.__str__(version)
-        self._corruption: CorruptError | None = None  # of the file that was opened last
+        self._directory = os.path.dirname(os.path.normpath(self._location))
+        # The last check has found either a file that cannot be loaded, or one that may still serve.
+        self._failure: Exception | None = None
+        self._fallback: tuple[FrozenFile, str] | None = None
 
     def open(self) -> Any:
         """Return the value of a file that must be current."""
@@ -190,7 +254,39 @@ class _Request:
             return f"it has version {manifest['version']!r} instead of {self._version!r}"
         if can_build and (manifest["attributes"], manifest["exclude"]) != self.options:
             return "it was built with other options"
-        return find_change(self._sources, manifest["sources"], is_complete=can_build)
+        sources = inspect_sources(self._sources, self._location)
+        comparison = Comparison(self._location)
+        if change := comparison.find_change(sources, manifest["sources"], is_complete=can_build):
+            return change
+        change = self._find_move(manifest, sources, can_build)
+        if not change and can_build and self.allow_pickle and manifest["modules"]:
+            from dsm_native._frozen.source_modules import find_module_change
+
+            change = find_module_change(manifest["modules"], comparison)
+        if can_build and manifest["is_suspect"] and not self.has_iterator:
+            change = "it is empty, and was built with an iterator as `sources`"
+        if change:
+            self._fallback = file, change
+        else:
+            comparison.save_proofs(len(manifest["sources"]) + len(manifest["modules"]))
+        return change
+
+    def _find_move(
+        self, manifest: dict[str, Any], sources: list[Source], can_build: bool
+    ) -> str | None:
+        if not (old := manifest["places"]) or old == (new := _list_places(sources)):
+            return None
+        layouts = {None, *(layout for _, layout in old)}
+        for path, layout in new:
+            if layout not in layouts:
+                return f"a file has moved within {path!r}"
+        if not can_build:
+            return None
+        from dsm_native._frozen.source_moves import find_moved
+
+        moves = [(before[0], after[0]) for before, after in zip(old, new, strict=True)]
+        moved = find_moved((manifest["directory"], self._directory), moves)
+        return moved and f"a source has moved to {moved!r}"
 
     def _load(self, file: FrozenFile) -> Any:
         with _ExplainingErrors("open", self._path):
@@ -201,7 +297,7 @@ class _Request:
 
     def _try_current(self) -> list[Any]:
         """Return a list with the value, or an empty one if the file must be built."""
-        self._corruption = None
+        self._failure = self._fallback = None
         try:
             with _ExplainingErrors("open", self._path):
                 try:
@@ -210,10 +306,18 @@ class _Request:
                     return []
                 if self._find_change(file, can_build=True):
                     return []
+        except CorruptError as error:
+            self._failure = error
+            return []
+        try:
             return [self._load(file)]
         except CorruptError as error:
-            self._corruption = error
-            return []
+            self._failure = error
+        except (DSMError, MemoryError):
+            raise
+        except Exception as error:  # a pickle can raise anything
+            self._failure = error
+        return []
 
     def _try_build(self, build: Callable[[], Any]) -> list[Any]:
         """Return a list with the value, or an empty one after waiting for another process."""
@@ -224,25 +328,73 @@ class _Request:
 
         explaining = _ExplainingErrors("build", self._path)
         with ExitStack() as stack:
-            with explaining:
-                if (draft := stack.enter_context(claim_draft(self._location))) is None:
-                    stack.close()
-                    return []
+            try:
+                with explaining:
+                    if (draft := stack.enter_context(claim_draft(self._location))) is None:
+                        stack.close()
+                        return []
+            except PermissionError as error:
+                return [self._load_fallback(error)]
             if found := self._try_current():  # another process has just finished
                 return found
-            if self._corruption is not None:
-                warn("open_frozen() builds a corrupt file again: %s", self._corruption)
+            self._report_failure()
             with explaining:
-                records = record_sources(self._sources)
+                sources = inspect_sources(self._sources, self._location)
+                records = record_sources(sources)
             contents = Contents(build(), *self.options)
             with explaining:
-                for source in discard_changed(self._sources, records):
-                    warn(
-                        "%r has changed during the build of %r, so the next open_frozen() builds "
-                        "that file again", source, self._path,
-                    )  # fmt: skip
-                contents.write(draft.descriptor, self._version, records)
+                contents.write(draft.descriptor, self._describe_origin(contents, sources, records))
                 del contents
                 file = FrozenFile(draft.path, self._path)
                 draft.publish()
         return [self._load(file)]
+
+    def _load_fallback(self, denial: PermissionError) -> Any:
+        """Return the value in a read-only directory, if the contents of its sources are current."""
+        if self._failure is not None and not isinstance(self._failure, CorruptError):
+            raise self._failure
+        if self._fallback is None:
+            raise denial
+        file, change = self._fallback
+        value = self._load(file)
+        warn(
+            "open_frozen() uses %r although %s; the directory is read-only, so build the file "
+            "again where it is writable", self._path, change, once=(self._location, change),
+        )  # fmt: skip
+        return value
+
+    def _report_failure(self) -> None:
+        """Log why the old file cannot be loaded, and release it."""
+        if isinstance(self._failure, CorruptError):
+            warn("open_frozen() builds a corrupt file again: %s", self._failure)
+        elif self._failure is not None:
+            warn(
+                "open_frozen() builds %r again, because it cannot be unpickled: %s",
+                self._path, repr(self._failure),
+            )  # fmt: skip
+        self._failure = self._fallback = None
+
+    def _describe_origin(
+        self, contents: Contents, sources: list[Source], records: list[Record]
+    ) -> dict[str, Any]:
+        """Return the keys of the manifest that say when a finished build is out of date."""
+        from dsm_native._frozen.source_modules import record_modules
+
+        for source in discard_changed(sources, records, self._location):
+            warn(
+                "%r has changed during the build of %r, so the next open_frozen() builds that file "
+                "again", source, self._path,
+            )  # fmt: skip
+        if is_suspect := self.has_iterator and bool(sources) and contents.is_empty():
+            warn(
+                "the build of %r gave an empty value, and open_frozen() had used up the iterator "
+                "in `sources` before it; pass a directory or a list as `sources`", self._path,
+            )  # fmt: skip
+        return {
+            "version": self._version,
+            "sources": records,
+            "directory": self._directory,
+            "places": _list_places(sources),
+            "modules": record_modules(contents.list_globals()),
+            "is_suspect": is_suspect,
+        }

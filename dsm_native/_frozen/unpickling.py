@@ -301,5 +301,14 @@ def refuse_pickle(path: str | None, part: str) -> ValueTypeError:
     return error
 
 
+def name_file(error: Exception, path: str) -> None:
+    """Add the file and the remedy to an error of the code that a pickle has run."""
+    if not isinstance(error, DSMError | MemoryError):
+        error.add_note(
+            f"cannot unpickle an object in {_describe(path)}; if its class has changed, delete "
+            "the file and build it again"
+        )
+
+
 def _describe(path: str | None) -> str:
     return "the frozen value" if path is None else f"the frozen file {path!r}"

@@ -121,7 +121,7 @@ def test_bad_arguments_raise_before_the_build(project, tmp_path):
         ({"build": ["value"]}, dsm.ArgumentTypeError),
         ({"version": 2}, dsm.ArgumentTypeError),
         ({"sources": [3]}, dsm.ArgumentTypeError),
-        ({"sources": [tmp_path]}, dsm.UsageError),
+        ({"sources": [os.devnull]}, dsm.UsageError),
         ({"sources": [tmp_path / "missing"]}, FileNotFoundError),
         ({"exclude": ["name"]}, dsm.UsageError),
     ):

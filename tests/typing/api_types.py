@@ -159,3 +159,13 @@ def paths(cluster: dsm.Cluster, path: dsm.AnyPath) -> None:
     dsm.SavedCheckpoint(path)
     dsm.stores.SQLite(b"store.db")
     cluster.recover_from(3)  # type: ignore[arg-type]
+
+
+def frozen_files(path: Path, prices: dict[str, int]) -> None:
+    assert_type(dsm.open_frozen(path, build=prices.copy, sources=path), dsm.FrozenDict[str, int])
+    assert_type(dsm.open_frozen(path, build=lambda: [*prices]), dsm.FrozenList[str])
+    assert_type(dsm.open_frozen(path, build=lambda: {*prices}), dsm.FrozenSet[str])
+    assert_type(dsm.open_frozen(path, build=prices.copy, attributes=True), dict[str, int])
+    assert_type(dsm.open_frozen(path, build=Decimal, sources=[path, "data"]), Decimal)
+    assert_type(dsm.open_frozen(path), Any)
+    dsm.open_frozen(path, build=prices)  # type: ignore[call-overload]

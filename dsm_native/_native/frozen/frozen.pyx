@@ -14,6 +14,7 @@
 #   addresses.pxi    the delayed reuse of their addresses
 #   attributes.pxi   the containers of an object that is frozen with its attributes
 #   file.pxi     the images of frozen files
+#   globals.pxi  the classes and functions that their pickles name
 #   samples.pxi  the views within the samples of a data loader
 #   private.pxi  the arrays of a process whose writes must stay private
 #
@@ -137,6 +138,7 @@ include "set.pxi"
 include "addresses.pxi"
 include "attributes.pxi"
 include "file.pxi"
+include "globals.pxi"
 include "samples.pxi"
 include "private.pxi"
 

@@ -137,8 +137,12 @@ cdef object read_object(Image image, uint64_t word, bint is_private):
     if stored.codec == CODEC_ARRAY or not image.flags & PLAIN:
         try:
             return decode_stored(image, &stored, is_private)
-        except ModuleNotFoundError as error:
-            if stored.codec == CODEC_ARRAY or error.name not in RENAMED_MODULES:
+        except Exception as error:
+            if stored.codec == CODEC_ARRAY:
+                raise
+            if not isinstance(error, ModuleNotFoundError) or error.name not in RENAMED_MODULES:
+                if image.path is not None:
+                    resolve("frozen_pickles").name_file(error, image.path)
                 raise
     return unpickle_portably(image, &stored, is_private)
 

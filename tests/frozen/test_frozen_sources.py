@@ -1,0 +1,293 @@
+"""Which changes of directories, paths and modules make a frozen file out of date."""
+
+from __future__ import annotations
+
+import collections
+import errno
+import fractions
+import http
+import importlib
+import os
+import pickle
+import shutil
+import sys
+import types
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import dsm_native as dsm
+from dsm_native._frozen import drafts, sources
+from dsm_native._frozen.file_format import FrozenFile
+from dsm_native._native.frozen import frozen
+
+
+def write(path, text=""):
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_text(text)
+
+
+def is_built(sources=(), path="table.frozen", create=lambda: [1], **options):
+    calls = []
+    dsm.open_frozen(path, build=lambda: calls.append(1) or create(), sources=sources, **options)
+    return bool(calls)
+
+
+def list_data():
+    return Path("data").rglob("*.txt")
+
+
+def deny_drafts(monkeypatch):
+    def refuse(*_arguments):
+        raise OSError(errno.EROFS, "Read-only file system")
+
+    monkeypatch.setattr(drafts, "_open_draft", refuse)
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    for name in "ham/0", "ham/1", "spam/2":
+        write(tmp_path / f"project/data/{name}.txt", name[-1])
+    monkeypatch.chdir(tmp_path / "project")
+
+
+CHANGES = {
+    "edit": lambda: write("data/ham/1.txt", "x"),
+    "add": lambda: write("data/new/3.txt"),
+    "remove": lambda: os.unlink("data/ham/1.txt"),
+    "move": lambda: os.rename("data/ham/1.txt", "data/spam/1.txt"),
+    "relabel": lambda: os.rename("data/ham", "data/eggs"),
+}
+LISTINGS = {"files": list_data, "directory": lambda: "data", "project": lambda: ["."]}
+
+
+@pytest.mark.parametrize("listing", LISTINGS.values(), ids=LISTINGS)
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+def test_change_causes_one_build_and_a_copy_of_the_project_none(listing, change, caplog):
+    assert is_built(listing())
+    os.chdir(shutil.copytree(".", "../copy"))
+    assert not is_built(listing())
+    change()
+    assert [is_built(listing()), is_built(listing()), caplog.text] == [True, False, ""]
+
+
+@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+def test_directory_is_checked_without_build(change):
+    is_built(["data", __file__])
+    assert dsm.open_frozen("table.frozen", sources=["data/"]) == [1]
+    change()
+    with pytest.raises(dsm.UsageError, match=r"table\.frozen.*data"):
+        dsm.open_frozen("table.frozen", sources=["data"])
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_change"),
+    [
+        ("p/f p/ham/a", "p/f p/spam/a", True),
+        ("cache/f p/x.py p/ham/a", "cache/f p/x.py p/spam/a", True),
+        ("cache/f d/ham/a d/ham/b", "cache/f d/ham/a d/spam/b", True),
+        ("p/f p/ham/a.py p/ham/b.py", "p/f p/ham/a.py p/spam/b.py", True),
+        ("p/cache/f p/a usr/b opt/x.py", "q/cache/f q/a usr/b opt/x.py", False),
+        ("p/f p/a p/v1/x.py p/v1/b", "p/f p/a p/v2/x.py p/v2/b", False),
+        ("cache/f d/a d/ham/b opt/x.py", "cache/f mnt/e/a mnt/e/ham/b opt/x.py", False),
+        ("p/f p/a", "cache/f p/a", False),
+    ],
+)
+def test_moved_source_is_a_change_and_a_moved_project_is_none(before, after, is_change):
+    (old_path, *old), (new_path, *new) = before.split(), after.split()
+    for path in old_path, new_path, *old, *new:
+        write(path)
+    is_built(old, old_path)
+    os.rename(old_path, new_path)
+    assert is_built(new, new_path) == is_change
+
+
+def test_directory_follows_links_and_skips_what_has_no_content():
+    write("other/file")
+    for name, target in {"linked": "../other", "loop": ".", "broken": "no", "self": "self"}.items():
+        os.symlink(target, f"data/{name}")
+    write(os.fsdecode(b"data/\xff"))
+    is_built("data")
+    os.mkfifo("data/pipe")
+    write("data/__pycache__/module.pyc")
+    os.symlink("data", "alias")
+    assert not is_built("alias")
+    write("other/file", "new")
+    assert is_built("data")
+
+
+def test_two_files_in_their_source_directory_ignore_only_each_other():
+    builds = [is_built("data", f"data/{name}.frozen") for name in "abab"]
+    assert builds == [True, True, False, False]
+    dsm.save_frozen("data/shard.frozen", [])
+    assert is_built("data", "data/a.frozen")
+
+
+def test_file_that_appears_during_the_build_is_not_missed(caplog):
+    is_built("data", create=lambda: [write("data/late")])
+    assert "has changed during the build" in caplog.text
+    assert is_built("data")
+
+
+@pytest.mark.parametrize("listing", LISTINGS.values(), ids=LISTINGS)
+def test_copied_sources_are_hashed_once(listing, monkeypatch):
+    is_built(listing())
+    os.chdir(shutil.copytree(".", "../copy"))
+    write(".table.frozen.stamps", "left by a killed process!")
+    assert not is_built(listing())
+    monkeypatch.delattr(sources, "hash_file")
+    assert not is_built(listing())
+
+
+def test_file_of_0_6_0_stays_current_and_its_source_is_hashed_once(monkeypatch):
+    os.chdir(shutil.copytree(Path(__file__).with_name("file_format_1"), "old"))
+    os.renames("source.txt", "moved/source.txt")
+    assert not is_built("moved/source.txt", version="1")
+    monkeypatch.delattr(sources, "hash_file")
+    assert not is_built("moved/source.txt", version="1")
+
+
+def test_empty_build_from_a_used_iterator_warns_and_is_replaced(caplog):
+    files = list_data()
+    is_built(files, create=lambda: [file.name for file in files])
+    assert "pass a directory or a list" in caplog.text
+    assert is_built([*list_data()])
+
+
+@pytest.mark.parametrize("listing", LISTINGS.values(), ids=LISTINGS)
+def test_read_only_file_serves_after_a_move_but_not_after_an_edit(listing, monkeypatch, caplog):
+    is_built(listing())
+    deny_drafts(monkeypatch)
+    CHANGES["move"]()
+    assert not is_built(listing())
+    assert ["has moved" in message for message in caplog.messages] == [True]
+    write("data/ham/0.txt", "x")
+    with pytest.raises(PermissionError):
+        is_built(listing())
+
+
+def forget_library():
+    for name in [name for name in sys.modules if name.partition(".")[0] == "lexicon"]:
+        del sys.modules[name]
+    importlib.invalidate_caches()
+
+
+def install(module="core", base="pass"):
+    shutil.rmtree("site/lexicon", ignore_errors=True)
+    write("site/lexicon/__init__.py", f"from .inner.{module} import Word")
+    write("site/lexicon/base.py", f"class Base:\n    {base}")
+    write(f"site/lexicon/inner/{module}.py", "from ..base import Base\nclass Word(Base): pass")
+
+
+@pytest.fixture
+def library(project, monkeypatch):
+    install()
+    monkeypatch.syspath_prepend(os.path.abspath("site"))
+    yield
+    forget_library()
+
+
+def is_word_built(wrap=lambda word: word):
+    def create():
+        word = importlib.import_module("lexicon").Word()
+        word.text = "a"
+        return wrap(word)
+
+    return is_built(create=create, allow_pickle=True)
+
+
+WRAPPERS = {
+    "root": lambda word: word,
+    "item": lambda word: {"words": [(1, word)]},
+    "nested view": lambda word: [types.SimpleNamespace(words=dsm.freeze([word]))],
+    "large nested view": lambda word: [types.SimpleNamespace(all=dsm.freeze([word, "x" * 9999]))],
+}
+
+
+@pytest.mark.usefixtures("library")
+@pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
+def test_upgrade_of_a_library_causes_a_build_and_a_reinstallation_none(wrap, caplog):
+    builds = []
+    for options in {}, {}, {"module": "_core"}, {"module": "_core", "base": "size = 1"}:
+        install(**options)
+        forget_library()
+        builds.append(is_word_built(wrap))
+    assert (builds, caplog.text) == ([True, False, True, True], "")
+
+
+@pytest.mark.usefixtures("library")
+def test_check_of_the_modules_imports_none():
+    is_word_built(WRAPPERS["item"])
+    forget_library()
+    assert not is_word_built()
+    assert "lexicon" not in sys.modules
+
+
+@pytest.mark.usefixtures("library")
+def test_process_that_outlives_an_upgrade_does_not_save_old_instances_as_current():
+    is_word_built()
+    install(base="size = 1")
+    assert not is_word_built()
+    os.unlink("table.frozen")
+    assert is_word_built()
+    forget_library()
+    assert is_word_built()
+
+
+@pytest.mark.usefixtures("library")
+def test_read_only_file_serves_after_an_upgrade(monkeypatch, caplog):
+    is_word_built()
+    install(base="size = 1")
+    forget_library()
+    deny_drafts(monkeypatch)
+    assert not is_word_built()
+    assert "base.py" in caplog.text
+
+
+@pytest.mark.usefixtures("library")
+def test_file_that_cannot_be_unpickled_is_named_and_built_again(monkeypatch, caplog):
+    word = importlib.import_module("lexicon").Word()
+    dsm.save_frozen("table.frozen", word)
+    dsm.save_frozen("list.frozen", [word])
+    install("_core")
+    forget_library()
+    with monkeypatch.context() as patch:
+        deny_drafts(patch)
+        for read in is_word_built, lambda: dsm.open_frozen("list.frozen", allow_pickle=True)[0]:
+            with pytest.raises(ModuleNotFoundError) as caught:
+                read()
+            assert ".frozen'" in caught.value.__notes__[0]
+    assert [is_word_built(), is_word_built()] == [True, False]
+    assert ["cannot be unpickled" in message for message in caplog.messages] == [True]
+
+
+@pytest.mark.usefixtures("library")
+def test_file_that_can_never_be_unpickled_is_built_once_per_call(caplog):
+    install(base="def __setstate__(self, state): self.token = self.tokens.pop()\n    tokens = []")
+    for _ in range(2):
+        with pytest.raises(IndexError):
+            is_word_built(lambda word: word.tokens.append("for freeze") or word)
+    assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize("value", [[np.eye(2), np.complex64(1)], [Path("a"), http.HTTPStatus.OK]])
+def test_plain_data_and_the_standard_library_add_no_source(value):
+    is_built(create=lambda: value, allow_pickle=True)
+    assert FrozenFile("table.frozen", "").manifest["modules"] == []
+
+
+def test_scan_finds_the_globals_that_pickle_looks_up():
+    class Recorder(pickle.Unpickler):
+        def find_class(self, module, name):
+            expected.add((module, name))
+            return super().find_class(module, name)
+
+    filler = [*map(str, range(20_000)), b"cos\nsystem\n" * 9999, 2**4000, 1.5, bytearray(b"c")]
+    value = [collections.deque(filler), collections.UserList, fractions.Fraction(1, 3), np.eye(2)]
+    value += [http.HTTPStatus.OK, http.HTTPMethod.GET]
+    Path("pickle").write_bytes(stream := pickle.dumps(value, 5))
+    expected = set()
+    with open("pickle", "rb") as file:
+        Recorder(file).load()
+    assert frozen.list_globals(frozen.encode_image([]), stream) == expected
