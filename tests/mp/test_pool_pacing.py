@@ -1,14 +1,15 @@
-"""Unread results of a pool are held back, and no way of waiting for them is."""
+"""A pool delays the results that pile up, and every way of waiting still gets them."""
 
 import asyncio
 import operator
-import os
 import queue
+import subprocess
+import sys
 import threading
 import time
-import types
 import weakref
 from concurrent import futures
+from functools import partial
 
 import numpy as np
 import pytest
@@ -18,7 +19,7 @@ from dsm_native import mp
 
 FORK = mp.get_context("fork")
 SIZE, COUNT = 4 << 20, 24
-PACED_S = 0.25  # less than the 64 MiB beyond the allowance take
+GATES = []  # forked workers inherit them
 
 
 @pytest.fixture
@@ -41,98 +42,106 @@ def submit_all(executor):
     return [executor.submit(load, number) for number in range(COUNT)]
 
 
-def apply_all(pool, function=load, **options):
-    return [pool.apply_async(function, [number], **options) for number in range(COUNT)]
+def apply_all(pool, **options):
+    return [pool.apply_async(load, [number], **options) for number in range(COUNT)]
 
 
-def load_in_a_row(number):
-    return number, {"text": "x" * SIZE}, None
-
-
-def store_parts(pool):
-    parts = []
-    apply_all(pool, load_in_a_row, callback=lambda row: parts.append(row[1]["text"]))
-    return parts
-
-
-def load_instance(number):
-    return types.SimpleNamespace(number=number, text="x" * SIZE)
-
-
-def store_instances(pool):
-    instances = []
-    apply_all(pool, load_instance, callback=instances.append)
-    return instances
-
-
-def store_from_futures(executor):
-    arrays = []
-    for number in range(COUNT):
-        executor.submit(load, number).add_done_callback(lambda done: arrays.append(done.result()))
-    return arrays
-
-
+# A new process has no free memory in its heap, which results could fill without growing it.
+UNREAD = """
+import sys, time
+from dsm_native import mp
+fork, held, size = mp.get_context("fork"), [], 1 << 20
+gate = fork.Event()
+with fork.{kind}(2, initializer=gate.wait) as pool:
+    for _ in range(50):
+        {call}
+    sys.setswitchinterval(0.005)
+    start = time.monotonic()
+    gate.set()
+    while not ({is_complete}):
+        pass
+    print(time.monotonic() - start)
+"""
 HOLDERS = {
-    "submit": (FORK.ProcessPoolExecutor, submit_all),
-    "add_done_callback": (FORK.ProcessPoolExecutor, store_from_futures),
-    "apply_async": (FORK.Pool, apply_all),
-    "callback": (FORK.Pool, store_parts),
-    "callback with instances": (FORK.Pool, store_instances),
-    "map_async": (FORK.Pool, lambda pool: [pool.map_async(load, [n]) for n in range(COUNT)]),
+    "submit": ("held.append(pool.submit(bytes, size))", "held[-1].done()"),
+    "add_done_callback": (
+        "pool.submit(bytes, size).add_done_callback(lambda done: held.append(done.result()))",
+        "len(held) == 50",
+    ),
+    "apply_async": ("held.append(pool.apply_async(bytes, [size]))", "held[-1].ready()"),
+    "callback": ("pool.apply_async(bytes, [size], callback=held.append)", "len(held) == 50"),
+    "map_async": ("held.append(pool.map_async(bytes, [size]))", "held[-1].ready()"),
 }
 
 
+@pytest.mark.skipif("t" in sys.abiflags, reason="without the GIL, computing does not slow a pipe")
 @pytest.mark.parametrize("style", HOLDERS)
-def test_unread_results_arrive_slowly_but_completely(style):
-    create, start_calls = HOLDERS[style]
-    gate = FORK.Event()
-    with create(2, initializer=gate.wait) as pool:
-        held = start_calls(pool)
-        start = time.monotonic()
-        gate.set()
-        eventually(lambda: pool.report().chunks == len(held) == COUNT, "all results arrive")
-        assert time.monotonic() - start > PACED_S
+def test_unread_results_arrive_slowly_but_completely_while_the_program_computes(style):
+    call, is_complete = HOLDERS[style]
+    kind = "ProcessPoolExecutor" if "submit" in call else "Pool"
+    source = UNREAD.format(kind=kind, call=call, is_complete=is_complete)
+    output = subprocess.check_output([sys.executable, "-c", source], timeout=TIMEOUT_S)
+    assert float(output) > 0.4  # about seven switches for each MiB beyond the allowance
 
 
-def test_results_that_replace_freed_ones_do_not_lift_the_pace():
-    arrays, held, gate = queue.SimpleQueue(), [], FORK.Event()
-    with FORK.Pool(2, gate.wait) as pool:
-        for number in range(COUNT + 4):
-            pool.apply_async(load, [number], callback=arrays.put)
-        start = time.monotonic()
-        gate.set()
-        for number in range(COUNT + 4):
-            held.append(arrays.get(timeout=TIMEOUT_S))
-            if 10 <= number < 14:
-                del held[0]
-        assert time.monotonic() - start > PACED_S
+@pytest.fixture
+def gates():
+    GATES[:] = FORK.Event(), FORK.Event()
+    yield GATES
+    GATES.clear()
 
 
-def apply_between_small_calls(pool):
-    results = []
-    for number in range(COUNT):
-        pool.apply_async(bytes, [2000])  # its result is freed on arrival
-        results.append(pool.apply_async(load, [number]))
-    return results
+def wait_at_gate(number):
+    GATES[number].wait()
+    return bytes(20_000)
 
 
-@pytest.mark.parametrize(
-    "start_calls", [apply_between_small_calls, lambda pool: [pool.map_async(load, range(COUNT), 1)]]
-)
-def test_result_that_adds_to_the_backlog_does_not_pass_as_a_replacement(start_calls):
-    reader, writer = FORK.Pipe(False)
-    with reader, writer, FORK.Pool(1) as pool:
-        pool.apply_async(os.read, [reader.fileno(), 1])  # the count restarts in an idle pool
-        first = [pool.apply_async(load, [number]) for number in range(10)]
-        pool.apply_async(os.read, [reader.fileno(), 1])
-        later = start_calls(pool)
-        os.write(writer.fileno(), b"1")
+def test_backlog_does_not_grow_after_a_late_read(gates):
+    size = 40 << 20
+    with FORK.Pool(1) as pool:
+        pool.apply_async(wait_at_gate, [0])  # the count restarts in an idle pool
+        first = [pool.apply_async(bytes, [size]) for _ in range(2)]
+        pool.apply_async(wait_at_gate, [1])
+        later = [pool.apply_async(bytes, [size]) for _ in range(2)]
+        gates[0].set()
         eventually(first[-1].ready, "the first results arrive")
         start = time.monotonic()
-        first[0].get()  # the program now counts as a reader for a second
-        os.write(writer.fileno(), b"2")
+        first[0].get()
+        gates[1].set()
         eventually(later[-1].ready, "all results arrive")
-        assert time.monotonic() - start > 0.9
+        assert time.monotonic() - start > size / 200e6
+
+
+def load_and_open_gate(number):
+    if number == 12:
+        GATES[0].set()
+    return load(number)
+
+
+def test_small_result_overtakes_a_delayed_one(gates):
+    def overtakes():  # a pause of the machine can end the delay first
+        gates[0].clear()
+        counts = queue.SimpleQueue()
+        with FORK.Pool(2) as pool:
+            pool.apply_async(wait_at_gate, [0], callback=lambda _: counts.put(pool.report().chunks))
+            stream = pool.imap(load_and_open_gate, range(16))
+            earlier = counts.get(timeout=TIMEOUT_S) - 1
+            assert [array[-1] for array in stream] == [*range(16)]
+        assert counts.empty()
+        return earlier < 12
+
+    eventually(overtakes, "the small result arrives before one that was ready earlier")
+
+
+@pytest.mark.parametrize(("workers", "arrange"), [(1, list), (3, sorted)])
+def test_mixed_sizes_arrive_once_and_in_the_order_of_a_single_worker(workers, arrange):
+    sizes, numbers = [SIZE, 10, 20_000] * COUNT, []
+    with FORK.Pool(workers, maxtasksperchild=10) as pool:
+        apply = partial(pool.apply_async, np.full, callback=lambda array: numbers.append(array[-1]))
+        results = [apply([size, number, "u1"]) for number, size in enumerate(sizes)]
+        eventually(lambda: all(result.ready() for result in results), "all results arrive")
+    assert arrange(numbers) == [*range(len(sizes))]
+    assert [len(result.get()) for result in results] == sizes
 
 
 def test_futures_can_be_read_in_any_order(executor):

@@ -39,6 +39,15 @@ EXCLUDED = {
     "mp/test_mp_warnings.py::test_dropped_managers_warn[.list().clear()-1]": (
         "it expects a warning about managers that are now freed"
     ),
+    "mp/test_pool_pacing.py::test_unread_results_arrive_slowly_but_completely": (
+        "it expects a longer delay than that of the standard pool"
+    ),
+    "mp/test_pool_pacing.py::test_results_that_replace_freed_ones_do_not_lift_the_pace": (
+        "it expects a longer delay than that of the standard pool"
+    ),
+    "mp/test_pool_pacing.py::test_result_that_adds_to_the_backlog_does_not_pass_as_a_replacement": (
+        "it expects a longer delay than that of the standard pool"
+    ),
     "nodes/test_output_losses.py::test_compressor_on_the_standard_output_is_reported": (
         "it expects a warning that was removed with its search of a worker's children"
     ),

@@ -26,9 +26,11 @@ cdef class Job:
     cdef object failure           # an error that replaces the remaining calls
     cdef list waiters             # a held lock for each thread that waits without receiving
     cdef Claim claim              # of the latest result, until it is stored or read
-    cdef uint64_t unclaimed       # the memory of the results that the program cannot reach yet
+    cdef int64_t unclaimed        # the memory of the results that the program cannot reach yet
+    cdef int64_t unclaimed_size   # their encoded size
     cdef int pace
     cdef int sleepers             # the threads that wait for an outcome
+    cdef uint64_t place           # among all jobs of its pool, from 1
     cdef Py_ssize_t number        # of a single call among those of its pool
     cdef Py_ssize_t next_item     # the position in the input, or -1 for a single call
     cdef int mode
@@ -36,6 +38,8 @@ cdef class Job:
     cdef Py_ssize_t sent, accepted
     cdef bint is_lazy             # only the feeder may iterate
     cdef bint has_callbacks       # only the collector may deliver
+    cdef bint may_pass_on         # a callback may store the result anywhere
+    cdef bint is_iterated         # an iterator yields the results
     cdef bint is_exhausted, is_complete
 
     cdef int set_items(self, int mode, function, items, Py_ssize_t chunksize) except -1:
@@ -73,21 +77,16 @@ cdef class Job:
     cdef bint has_outcome(self) except -1:
         return self.is_complete
 
-    cdef bint is_awaited(self) except -1:
-        # Whether a thread is blocked because it lacks an outcome.
+    cdef bint is_awaited(self, Py_ssize_t index) except -1:
+        # Whether a thread is known to be blocked until this call has an outcome.
         return self.sleepers > 0
 
-    cdef bint is_next(self, Py_ssize_t index) except -1:
-        # Whether a thread that waits for the job needs the outcome of this call first.
-        return True
+    cdef bint counts_result(self, uint64_t size) noexcept:
+        return self.pace == PACE_ALL or (self.pace == PACE_LARGE and size > SMALL_RESULT_BYTES)
 
     cdef bint exposes_result(self) except -1:
         # Whether the program can reach the result that is accepted next.
         return True
-
-    cdef bint calls_back(self) except -1:
-        # Whether a function of the program gets that result, and may store it anywhere.
-        return False
 
 
 cdef class CallJob(Job):
@@ -105,10 +104,8 @@ cdef class CallJob(Job):
     cdef int set_callbacks(self, pool, callback, error_callback) except -1:
         self._pool, self.callback, self.error_callback = pool, callback, error_callback
         self.has_callbacks = callback is not None or error_callback is not None
+        self.may_pass_on = callback is not None
         return 0
-
-    cdef bint calls_back(self) except -1:
-        return self.callback is not None
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
         self._success, self._value = success, value
@@ -192,7 +189,7 @@ cdef class StreamJob(Job):
                  Py_ssize_t bound):
         self._pool, self.outcomes, self.is_ordered, self.bound = pool, {}, is_ordered, bound
         self.set_items(MODE_CALL if chunksize == 1 else MODE_MAP, function, items, chunksize)
-        self.pace = PACE_NONE if bound else PACE_ALL
+        self.pace, self.is_iterated = PACE_NONE if bound else PACE_ALL, True
 
     @property
     def _index(self):
@@ -232,12 +229,10 @@ cdef class StreamJob(Job):
         with cython.critical_section(self.owner):
             return self.is_complete or self.position in self.outcomes
 
-    cdef bint is_awaited(self) except -1:
-        # The calls of a bounded stream do not follow those of all earlier jobs.
-        return self.sleepers > 0 and not self.bound and self.position not in self.outcomes
-
-    cdef bint is_next(self, Py_ssize_t index) except -1:
-        return index == self.position or not self.is_ordered
+    cdef bint is_awaited(self, Py_ssize_t index) except -1:
+        if not self.sleepers or (self.is_ordered and index != self.position):
+            return False
+        return self.position not in self.outcomes
 
     cdef object read(self, timeout):
         while True:
@@ -275,13 +270,13 @@ cdef class RelayJob(Job):
 
     cdef dict targets
     cdef object set_length
-    cdef object claims, condition  # of a standard iterator, which does not report its reads
+    cdef object claims  # of a standard iterator, which does not report its reads
 
     def __init__(self, tasks, set_length):
         self.items, self.set_length, self.targets = iter(tasks), set_length, {}
         self.is_lazy = self.has_callbacks = True
         if set_length is not None:
-            self.pace, self.claims = PACE_ALL, deque()
+            self.pace, self.claims, self.is_iterated = PACE_ALL, deque(), True
 
     cdef tuple next_call(self):
         try:
@@ -304,17 +299,11 @@ cdef class RelayJob(Job):
             target._set(position, (success, value))
         if self.claim is not None:
             self.claims.append(self.claim)
-            self.claim, self.condition = None, getattr(target, "_cond", None)
+            self.claim = None
             unread = len(getattr(target, "_items", ())) + len(getattr(target, "_unsorted", ()))
             while len(self.claims) > unread:
                 self.claims.popleft()
         return 0
-
-    cdef bint is_awaited(self) except -1:
-        return has_sleeper(self.condition)
-
-    cdef bint is_next(self, Py_ssize_t index) except -1:
-        return False
 
     cdef int complete(self) except -1:
         if self.set_length is not None:
@@ -331,22 +320,12 @@ cdef class FutureJob(Job):
                  bint is_bounded=False):
         self.future, self.has_callbacks = future, True
         self.next_item, self.pace = first_item, PACE_NONE if is_bounded else PACE_LARGE
+        self.is_iterated, self.may_pass_on = first_item >= 0, first_item < 0
         self.only_call = mode, function, args, kwargs
 
     cdef tuple next_call(self):
         call = Job.next_call(self)
         return call if call is not None and self.future.set_running_or_notify_cancel() else None
-
-    cdef bint is_awaited(self) except -1:
-        if has_sleeper(getattr(self.future, "_condition", None)):
-            return True
-        for waiter in tuple(getattr(self.future, "_waiters", ())):  # of `wait` and `as_completed`
-            if has_sleeper(getattr(getattr(waiter, "event", None), "_cond", None)):
-                return True
-        return False
-
-    cdef bint calls_back(self) except -1:
-        return bool(getattr(self.future, "_done_callbacks", None))
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
         if self.claim is not None:  # a future holds its result even after it was read

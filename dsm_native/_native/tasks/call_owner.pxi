@@ -66,6 +66,12 @@ cdef bytes stream_of(object message):
     return message if type(message) is bytes else message[0]
 
 
+cdef inline uint64_t measure_outcome(const dsm_call_outcome *outcome) noexcept:
+    if outcome.record.codec == IN_SPOOL:
+        return (<const Block *>outcome.payload).size
+    return outcome.record.bytes
+
+
 cdef bint is_bare_data(tuple items) except -1:
     # Whether freeing the items releases nothing but their memory.
     ndarray = getattr(sys.modules.get("numpy"), "ndarray", None)
@@ -101,6 +107,8 @@ cdef class OwnerEnd(QueueEnd):
     cdef object backlog, unposted, arrivals
     cdef PendingCall unencoded
     cdef Pacer pacer
+    cdef uint64_t latest_request  # the place of the last job that does not continue a map
+    cdef uint64_t awaited_place   # of the job for which a thread has last started to wait, or 0
     cdef object feeder_lock
     cdef unsigned long sender, receiver  # the threads that have these roles, or 0
     cdef unsigned long feeder, collector
@@ -155,6 +163,9 @@ cdef class OwnerEnd(QueueEnd):
 
     cdef int register(self, Job job) except -1:
         self.submitted += 1
+        job.place = self.submitted
+        if job.next_item <= 0:
+            self.latest_request = job.place
         job.number = self.single_calls
         self.single_calls += job.next_item < 0
         job.owner, job._job = self, next(job_counter)
@@ -413,8 +424,6 @@ cdef class OwnerEnd(QueueEnd):
         cdef dsm_call_outcome outcome
         cdef PendingCall call
         self.is_pacing = False
-        if self.pacer.witnesses:
-            self.pacer.sweep()
         while not self.is_stopped:
             if self.arrivals:
                 return self.arrivals[0]
@@ -422,28 +431,67 @@ cdef class OwnerEnd(QueueEnd):
                 break
             call = self.calls[outcome.record.serial % self.queue.slots]
             if call is not None and call.serial == outcome.record.serial:
+                if not self.is_due(call, &outcome):
+                    self.is_pacing = not self.overtake(call.job, measure_outcome(&outcome))
+                    return None if self.is_pacing else self.arrivals[0]
                 self.admit(call, &outcome)
-                if self.is_pacing:
-                    break
             dsm_call_queue_consume(&self.queue, &outcome)
         return None
+
+    cdef bint is_due(self, PendingCall call, const dsm_call_outcome *outcome) except -1:
+        cdef Job job = call.job
+        cdef uint64_t size = measure_outcome(outcome)
+        if not job.counts_result(size):
+            return True
+        if job.is_awaited(call.index):
+            self.pacer.debt_ns = 0
+            return True
+        return self.pacer.is_due(job, size, self.is_draining or job.place < self.awaited_place)
+
+    cdef bint overtake(self, Job delayed, uint64_t delayed_size) except -1:
+        # Admits one outcome that is awaited, or much smaller or older than the delayed one. Its
+        # record stays in the ring, and no longer matches a call. A single worker retains its order.
+        cdef dsm_call_outcome outcome
+        cdef dsm_record_shm *record = &outcome.record
+        cdef PendingCall call
+        cdef uint32_t worker
+        cdef uint64_t position
+        for worker in range(self.queue.workers if self.queue.workers > 1 else 0):
+            ring = dsm_call_queue_outcomes(&self.queue, worker)
+            outcome.worker, position = worker, dsm_mailbox_ring_head(ring)
+            while is_found(dsm_mailbox_ring_next(ring, &position, record, &outcome.payload)):
+                call = self.calls[record.serial % self.queue.slots]
+                if call is None or call.serial != record.serial:
+                    continue
+                if record.kind != DSM_CALL_RESULT and record.kind != DSM_CALL_ERROR:
+                    break
+                if (call.job.is_awaited(call.index)
+                        or measure_outcome(&outcome) * SMALL_FACTOR <= delayed_size
+                        or call.job.place + 2 * self.queue.workers < delayed.place):
+                    self.admit(call, &outcome)
+                    return True
+        return False
+
+    cdef int pause(self, uint32_t wait_us) except -1:
+        cdef uint64_t woken_ns
+        with nogil:
+            dsm_os_pause(min(wait_us, <uint32_t>PAUSE_NS // 2000))
+            woken_ns = dsm_os_monotonic_ns()
+        with cython.critical_section(self):
+            self.pacer.repay(woken_ns)
+        return 0
 
     cdef int admit(self, PendingCall call, const dsm_call_outcome *outcome) except -1:
         cdef uint8_t kind = outcome.record.kind
         cdef Spool spool = self.result_spools[outcome.worker]
         cdef Gauge *gauge = &self.gauges[outcome.worker]
-        cdef uint64_t size = outcome.record.bytes
+        cdef uint64_t size = measure_outcome(outcome)
         if kind == DSM_CALL_UNSTARTED or (kind == DSM_CALL_LOST and call.losses < self.retries):
             call.losses += kind == DSM_CALL_LOST
             self.retried += kind == DSM_CALL_LOST
             self.unposted.append(call)
             return self.post()
-        if outcome.record.codec == IN_SPOOL:
-            size = (<const Block *>outcome.payload).size
-        if call.job.pace == PACE_ALL or (call.job.pace == PACE_LARGE and size > SMALL_RESULT_BYTES):
-            self.is_pacing = not self.pacer.is_due(self, call, size)
-            if self.is_pacing:
-                return 0
+        if call.job.counts_result(size):
             call.paced_size = size
         self.chunks += 1
         self.bytes_received += 0 if kind == DSM_CALL_LOST else size
@@ -458,7 +506,6 @@ cdef class OwnerEnd(QueueEnd):
         if outcome.record.codec == IN_SPOOL:
             self.spooled_ns = dsm_os_recent_ns()
             spool.discard_if_huge(<const Block *>outcome.payload)
-        self.pacer.record_copy()
         self.arrivals.append(call)
         return 0
 
@@ -514,10 +561,15 @@ cdef class OwnerEnd(QueueEnd):
     cdef void count_result(self, Job job, object message, object value, uint64_t size) noexcept:
         # An error, which can only be a lack of memory, must not prevent the delivery.
         job.unclaimed += estimate_memory(message, value, size)
-        if job.exposes_result():
-            job.claim, job.unclaimed = self.pacer.add(job.unclaimed), 0
-            if job.calls_back():
-                self.pacer.add_witness(job.claim, choose_part(message, value))
+        job.unclaimed_size += size
+        if not job.exposes_result():
+            return
+        with cython.critical_section(self):
+            is_last = job.is_iterated and job.place >= self.latest_request
+            claim = self.pacer.add(job.unclaimed_size, job.unclaimed, is_last, self.queue.workers)
+            if job.may_pass_on and len(self.jobs) > self.queue.workers:  # or no call can be delayed
+                self.pacer.charge_process(job.unclaimed_size)
+        job.claim, job.unclaimed, job.unclaimed_size = claim, 0, 0
 
     cdef int complete(self, Job job) except -1:
         try:
@@ -531,7 +583,8 @@ cdef class OwnerEnd(QueueEnd):
                 self.add_dependents(-1)
             self.wake_waiters(job)
             if not self.jobs:
-                self.pacer.restart()
+                if self.pacer.added:
+                    self.pacer = Pacer.__new__(Pacer)
                 if self.is_closed:
                     dsm_call_queue_notify(&self.queue)
         job._pool = None
@@ -571,11 +624,15 @@ cdef class OwnerEnd(QueueEnd):
         # Returns whether the job has an outcome.
         with cython.critical_section(self):
             job.sleepers += 1
+            if job.pace != PACE_NONE:  # a bounded stream does not follow all earlier jobs
+                self.awaited_place = job.place
         try:
             return self.receive_until_outcome(job, timeout)
         finally:
             with cython.critical_section(self):
                 job.sleepers -= 1
+                if self.awaited_place == job.place:
+                    self.awaited_place = 0
 
     cdef bint receive_until_outcome(self, Job job, object timeout) except -1:
         cdef unsigned long thread = PyThread_get_thread_ident()
@@ -591,10 +648,10 @@ cdef class OwnerEnd(QueueEnd):
                 try:
                     if not self.receive(thread, job) and remaining > 0 and not job.has_outcome():
                         wait_us = <uint32_t>min(remaining * 1e6 + 1, <double>SIGNAL_CHECK_US)
-                        with nogil:
-                            if self.is_pacing:
-                                dsm_os_pause(min(wait_us, <uint32_t>PACE_PAUSE_US))
-                            else:
+                        if self.is_pacing:
+                            self.pause(wait_us)
+                        else:
+                            with nogil:
                                 dsm_call_queue_wait_leading(&self.queue, notices, wait_us)
                         self.receive(thread, job)
                 finally:
@@ -648,17 +705,16 @@ cdef class OwnerEnd(QueueEnd):
                     self.stop_receiving(thread)
             with cython.critical_section(self):
                 if self.is_stopped or (self.is_closed and not self.jobs):
-                    self.pacer.restart()
                     return
                 self.post()
                 posted, wait_us = self.posted, FULL_RING_US if self.unposted else IDLE_US
             if self.has_greenlets:
                 time.sleep(GREENLET_POLL_US * 1e-6)
+                self.pacer.repay(dsm_os_monotonic_ns())
                 is_woken = len(self.jobs) > 0 or not self.is_original[0]
             elif self.is_pacing:
                 is_woken = True
-                with nogil:
-                    dsm_os_pause(PACE_PAUSE_US)
+                self.pause(wait_us)
             else:
                 with nogil:
                     is_woken = dsm_call_queue_wait_collecting(&self.queue, notices, wait_us)
@@ -764,7 +820,7 @@ cdef class OwnerEnd(QueueEnd):
     @cython.critical_section
     def drain(self):
         """Lift the limits on unread results, because the program waits for all jobs."""
-        self.is_draining, self.pacer.wait_ns = True, dsm_os_monotonic_ns()
+        self.is_draining = True
         self.wake_bounded_streams()
 
     @cython.critical_section
