@@ -30,6 +30,7 @@ from typing import Any
 
 from dsm_native._base.per_process import HandleSlot, PerProcess
 from dsm_native._base.threads import sleep
+from dsm_native._base.unit import F_OFD_SETLK, file_lock, is_locked
 from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut, Extents, History
 from dsm_native._native.checkpoints.frames import hash64
@@ -65,6 +66,7 @@ GENERATIONS = 2
 LOCK_POLL_S = 0.005
 CHAIN_FILES = 16  # a full checkpoint follows this many files, or deltas of half its size
 MERGED_CHAIN_FILES = 8  # the next delta replaces the last ones of this many
+_WRITER = 1 << 34  # a lock on the directory itself, above those of occupancy.py
 MANIFEST_BYTES_MAX = 1 << 20
 MANIFEST = re.compile(r"(\d{8,})\.json")
 CHECKPOINT_FILE = re.compile(r"\d{8,}\.(?:full|delta|json|json\.new)")
@@ -187,6 +189,23 @@ def path_of(source: Any) -> str:
 
 
 @contextlib.contextmanager
+def _trying_lock(path: str, descriptor: int) -> Iterator[bool]:
+    """Yield whether the file `lock` was free. A second lock distinguishes writers from backups."""
+    with contextlib.ExitStack() as releasing:  # explicitly: a forked child shares the descriptors
+        with contextlib.suppress(OSError):  # not every file system locks directories
+            folder = os.open(path, os.O_DIRECTORY)
+            releasing.callback(os.close, folder)
+            file_lock(folder, F_OFD_SETLK, fcntl.F_RDLCK, _WRITER)
+            releasing.callback(file_lock, folder, F_OFD_SETLK, fcntl.F_UNLCK, _WRITER)
+        releasing.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
+        is_free = False
+        with contextlib.suppress(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            is_free = True
+        yield is_free
+
+
+@contextlib.contextmanager
 def locked(path: str, deadline: float) -> Iterator[None]:
     """Lock the directory against all other writers. The kernel releases the lock after a kill."""
     descriptor = os.open(
@@ -194,21 +213,43 @@ def locked(path: str, deadline: float) -> Iterator[None]:
     )
     try:
         while True:
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if time.monotonic() >= deadline:
-                    raise LockTimeoutError(
-                        f"checkpoint timed out: another checkpoint is being written to {path}; "
-                        "retry later, or pass a longer timeout"
-                        + describe_holders(os.path.join(path, "lock"))
-                    ) from None
+            with _trying_lock(path, descriptor) as is_free:
+                if is_free:
+                    yield
+                    return
+            if time.monotonic() >= deadline:
+                raise LockTimeoutError(
+                    f"checkpoint timed out: another checkpoint is being written to {path}; "
+                    "retry later, or pass a longer timeout"
+                    + describe_holders(os.path.join(path, "lock"))
+                )
             sleep(LOCK_POLL_S)
-        yield
     finally:
-        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child shares the descriptor
         os.close(descriptor)
+
+
+def has_writer(path: str) -> bool:
+    """Return whether a process may be inside `locked`."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as opened:
+        folder = os.open(path, os.O_DIRECTORY)
+        opened.callback(os.close, folder)
+        return is_locked(folder, _WRITER)
+    return os.path.isdir(path)
+
+
+def is_locked_by_backup(path: str) -> bool:
+    """Return whether the directory's lock has a holder that writes no checkpoint."""
+    with contextlib.suppress(OSError), open(os.path.join(path, "lock"), "r+b", 0) as file:
+        without_writer = 0
+        for _ in range(5):  # a writer may have just finished, or be trying the lock too
+            with _trying_lock(path, file.fileno()) as is_free:
+                if is_free:
+                    return False
+            without_writer += not has_writer(path)
+            if without_writer == 3:
+                return True
+            sleep(LOCK_POLL_S / 10)
+    return False
 
 
 def valid_manifests(path: str) -> Iterator[Manifest]:

@@ -84,6 +84,12 @@ def restores_from(handle: Handle, path: str) -> bool:
     return path in (_read(handle, _COPIES) or ())
 
 
+def list_directories(handle: Handle) -> list[str]:
+    """Return the directories that get the scheduled checkpoints."""
+    stored = read_schedule(handle)
+    return [stored[1], *(_read(handle, _COPIES) or ())] if stored else []
+
+
 def has_other_clients(handle: Handle) -> bool:
     """Return whether another handle keeps the cluster alive."""
     return is_locked(handle.descriptor, header.KEEPING)

@@ -7,13 +7,15 @@ all attached processes held the lock when it started. A kill can only leave the 
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import threading
 
 from dsm_native._base.threads import Thread, green
-from dsm_native._base.unit import F_OFD_SETLK, FINISHED, file_lock, is_locked
-from dsm_native._lifetime import header
+from dsm_native._base.unit import F_OFD_SETLK, FINISHED, SAVERS, file_lock, is_locked
+from dsm_native._lifetime import header, proc
 from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native.exceptions import DSMError
 
 
 def attach_reader(name: str) -> Handle:
@@ -53,3 +55,19 @@ def mark_saved(handle: Handle, visits: int) -> None:
     """After a successful save, record the result of `count_finished_visits`."""
     if visits:
         header.write(handle.descriptor, "saved_visits", visits)
+
+
+def promise_save(handle: Handle, will_save: bool) -> None:
+    """Declare whether this process will start another checkpoint before it exits."""
+    kind = fcntl.F_RDLCK if will_save else fcntl.F_UNLCK
+    with contextlib.suppress(DSMError, OSError):  # the cluster has stopped meanwhile
+        file_lock(handle.descriptor, F_OFD_SETLK, kind, SAVERS + handle.participant)
+
+
+def list_savers(handle: Handle) -> list[tuple[int, int]]:
+    """Return the start time and pid of each other process that has promised a save."""
+    return [
+        (ticks, pid)
+        for slot, (kind, _, pid, ticks) in enumerate(header.read_slots(handle.descriptor))
+        if kind and is_locked(handle.descriptor, SAVERS + slot) and proc.read_start(pid) == ticks
+    ]

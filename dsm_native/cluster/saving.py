@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 
 from dsm_native import attached
 from dsm_native._base import ending
@@ -18,15 +19,15 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import set_linger
 from dsm_native._typing import TYPE_CHECKING, Any, cast, defer_imports
 from dsm_native.checkpoints import schedule
-from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
+from dsm_native.checkpoints.final import SaveLock
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.visits import (
     attach_reader,
     count_finished_visits,
     finish_writing,
-    has_finished,
     has_writing_threads,
     mark_saved,
+    promise_save,
 )
 from dsm_native.cluster.residents import Residents, has_residents
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError
@@ -43,6 +44,7 @@ _NAMES_MAX = 8
 # The descriptors that keep other containers out. A PerHandle would close before the last save.
 _directory_locks: PerProcess[dict[Handle, int | None]] = PerProcess(dict)
 _protected: dict[Handle, Saving] = {}  # those that `os._exit` saves; a forked child inherits them
+_exiting_threads = PerProcess(set[int])  # a signal handler can call `os._exit` again
 
 
 @cache
@@ -52,7 +54,8 @@ def _watch_immediate_exit() -> None:
 
 def _save_all_at_immediate_exit() -> None:
     """Save before `os._exit`. In a container, the guard may be killed a moment later."""
-    if attached.own() is None:
+    if attached.own() is None and threading.get_ident() not in _exiting_threads.get():
+        _exiting_threads.get().add(threading.get_ident())
         for handle, cluster in _protected.copy().items():
             if not handle.closed and not handle.forked:
                 cluster._save_at_immediate_exit(handle)
@@ -109,9 +112,13 @@ class Saving(Residents):
         processes = upstream.find_imported("multiprocessing")
         is_worker = processes is not None and processes.parent_process() is not None
         if attached.own() is None and (has_settings or not is_worker):  # a pool ends its workers
-            from dsm_native.cluster import sigterm
+            from dsm_native.cluster import (
+                immediate_exit,  # noqa: F401 - or each forked child would import it
+                sigterm,
+            )
 
             self._saver_pids |= {os.getpid()}
+            promise_save(handle, True)
             sigterm.register(handle, self._save_abruptly)
             _protected[handle] = self
             _watch_immediate_exit()
@@ -130,28 +137,32 @@ class Saving(Residents):
         return restores or not header.has_owner(handle.descriptor)
 
     def _save_at_immediate_exit(self, handle: Handle) -> None:
-        """Save, unless the process that has passed this cluster on will do so when it leaves."""
+        """Save, unless another client will do so. See immediate_exit.py."""
         from dsm_native.checkpoints.directory import is_caller_writing
+        from dsm_native.cluster.immediate_exit import save_unless_blocked, will_client_save
 
+        promise_save(handle, False)  # first, so that two exits cannot rely on each other
         if is_caller_writing() or self._save_lock.get().is_holder_suspended:
             return
-        ancestors = self._saver_pids - {os.getpid()}
         with contextlib.suppress(DSMError):  # the cluster has stopped meanwhile
             if is_finished := not has_writing_threads():
                 finish_writing(handle)
-            if not any(
-                one["alive"] and one["pid"] in ancestors and not has_finished(handle, one["index"])
-                for one in handle.participants()
-            ):
-                retry_if_interrupted(self._save_and_mark, handle, is_finished)
+            timer = self._timer
+            private = [timer.path] if timer and self._is_private(timer.path) else []
+            has_own_directory = private and self._saver_pids == {os.getpid()}
+            if has_own_directory or not will_client_save(handle, self._saver_pids):
+                save = partial(self._save_and_mark, handle, is_finished)
+                save_unless_blocked(handle, schedule.list_directories(handle) + private, save)
 
     def _save_and_mark(self, handle: Handle, is_finished: bool) -> None:
-        finished_visits = count_finished_visits(handle) if is_finished else 0
-        if self._save_abruptly(is_exiting=True):
-            mark_saved(handle, finished_visits)
+        with contextlib.suppress(DSMError):  # the cluster has stopped meanwhile
+            finished_visits = count_finished_visits(handle) if is_finished else 0
+            if self._save_abruptly(is_exiting=True):
+                mark_saved(handle, finished_visits)
 
     def _save_abruptly(self, is_exiting: bool) -> bool:
         """Save without closing the cluster. Return whether that has succeeded."""
+        promise_save(self._handle, False)  # SIGKILL may follow
         self._report_omissions()
         if is_exiting and (timer := self._timer) is not None:
             timer.stop()
@@ -207,6 +218,7 @@ class Saving(Residents):
             timer = self._timer if is_owner or self._saves_without_owner else None
             finished_visits = 0
             if schedule.has_schedule(handle):
+                promise_save(handle, False)
                 self._has_late_writers = has_writing_threads()
                 if not self._has_late_writers:
                     finish_writing(handle)
