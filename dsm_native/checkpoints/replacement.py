@@ -6,6 +6,9 @@ directory was replaced if its newest checkpoint is neither that one nor a later 
 While no process uses the cluster, the directory is the data: a save then goes to `set-aside/`, and
 the next opener restores the directory (cluster/leftovers.py). While the cluster is in use, the
 directory's checkpoints move to `set-aside/` instead.
+
+A backup arrives file by file, in any order and without the lock. An unused cluster therefore adds
+only to a directory that has its latest checkpoint in full, and fills an empty one by renaming.
 """
 
 from __future__ import annotations
@@ -13,10 +16,13 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import shutil
 from _io import open  # noqa: A004 - tests replace the built-in name
 
+from dsm_native._base.log import warn
 from dsm_native._base.unit import file_lock
 from dsm_native._lifetime import header
+from dsm_native._native import steady_time as time
 from dsm_native._native.checkpoints.checkpoint import Cut
 from dsm_native._native.checkpoints.frames import FRAME_HEAD_BYTES, frame_head
 from dsm_native._native.cluster.handle import Handle
@@ -24,13 +30,18 @@ from dsm_native.checkpoints.directory import (
     create_directory,
     is_current,
     read_manifest,
+    sync_directory,
+    write_generation,
 )
-from dsm_native.checkpoints.latest import is_schedule_directory, read_latest
-from dsm_native.checkpoints.listing import is_empty
+from dsm_native.checkpoints.frames import FrameReader, begin_of
+from dsm_native.checkpoints.latest import Latest, is_schedule_directory, read_latest, write_latest
+from dsm_native.checkpoints.listing import is_empty, list_checkpoints, list_files
 from dsm_native.checkpoints.ownership import SET_ASIDE, read_newest
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.set_aside import has_unrestored, set_all_aside, set_strays_aside
 from dsm_native.exceptions import CorruptError
+
+_DRAFT = "checkpoint.new"  # the subdirectory in which `fill_empty` writes
 
 
 def is_used(descriptor: int) -> bool:
@@ -88,14 +99,79 @@ def is_replaced(handle: Handle, cut: Cut, path: str) -> bool:
     return bool(read_newest(path).get("taken_at", saved_at) < saved_at - 0.001)
 
 
+def may_get_backup(handle: Handle, path: str) -> bool:
+    """Return whether this is the directory of an unused cluster, which an operator may replace."""
+    return not is_used(handle.descriptor) and is_schedule_directory(handle.descriptor, path)
+
+
+def is_in_place(descriptor: int, path: str) -> bool:
+    """Return whether the directory has all files of the checkpoint that the cluster expects."""
+    is_complete = read_newest(path).get("number", 0) >= read_latest(descriptor).number
+    return is_complete and is_as_left(descriptor, path)
+
+
+def is_vacant(descriptor: int, path: str) -> bool:
+    """Return whether the directory has at most the remains of a killed first checkpoint."""
+    latest, names = read_latest(descriptor), list_files(path)
+    if not names or not is_empty(path):
+        return not names
+    with (
+        contextlib.suppress(CorruptError, OSError),
+        open(os.path.join(path, min(names)), "rb") as file,
+    ):
+        first = begin_of(FrameReader(file.read, file.name))
+        if first["cluster"] == read_cluster(descriptor):
+            return bool(first["monotonic"] > latest.written_at)
+    if latest.file:
+        return False
+    changed_ns = os.stat(os.path.join(path, min(names))).st_ctime_ns
+    return changed_ns < header.read(descriptor, "config.created_ns") or not _has_data(path, names)
+
+
+def _has_data(path: str, names: set[str]) -> bool:
+    return any(os.path.getsize(os.path.join(path, name)) for name in names)
+
+
+def fill_empty(handle: Handle, cut: Cut, path: str, is_final: bool) -> bool:
+    """Inside `writing`, save to a vacant directory. Return False if a backup arrives first."""
+    descriptor, draft = handle.descriptor, os.path.join(path, _DRAFT)
+    shutil.rmtree(draft, ignore_errors=True)  # from a killed attempt
+    create_directory(draft)
+    try:
+        manifest, _ = write_generation(handle, cut, draft, True, is_final)
+        if not is_vacant(descriptor, path):
+            return False
+        (entry,) = manifest.files
+        os.rename(os.path.join(draft, entry.name), os.path.join(path, entry.name))
+        os.rename(*(os.path.join(one, f"{manifest.number:08d}.json") for one in (draft, path)))
+        write_latest(descriptor, Latest(manifest.number, int(entry.file, 16), time.monotonic()))
+        sync_directory(path)
+    finally:
+        shutil.rmtree(draft, ignore_errors=True)
+    return True
+
+
+def _is_partial(descriptor: int, path: str) -> bool:
+    """Return whether the directory has only a part of a checkpoint, or of the latest one."""
+    if read_latest(descriptor).file:
+        return not is_in_place(descriptor, path)
+    return not read_newest(path) and not any(one.found for one in list_checkpoints(path))
+
+
 def choose_target(handle: Handle, cut: Cut, path: str, restores: bool) -> str:
     """Inside `writing`, return the directory in which a scheduled checkpoint harms no backup."""
     descriptor = handle.descriptor
-    is_data = restores and not is_used(descriptor) and is_schedule_directory(descriptor, path)
-    if is_data and is_replaced(handle, cut, path):
-        target = name_own_set(descriptor, path)
-        create_directory(target)
-        return target
+    if restores and may_get_backup(handle, path):
+        target, is_other = name_own_set(descriptor, path), is_replaced(handle, cut, path)
+        if is_other or _is_partial(descriptor, path):
+            if not is_other:
+                warn(
+                    "%s has an incomplete checkpoint, so cluster %r is saved to %s; unless a "
+                    "backup is being unpacked there, put that directory in its place",
+                    path, handle.name, target,
+                )  # fmt: skip
+            create_directory(target)
+            return target
     protect_backup(handle, path)
     return path
 
@@ -112,5 +188,5 @@ def protect_backup(handle: Handle, path: str) -> None:
     if is_schedule_directory(descriptor, path) and read_latest(descriptor).file:
         if is_as_left(descriptor, path):
             set_strays_aside(handle, path)
-        elif not is_empty(path):
+        elif not is_vacant(descriptor, path):
             set_all_aside(handle, path)

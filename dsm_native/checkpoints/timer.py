@@ -18,6 +18,7 @@ from dsm_native._base.background import record_failure, record_success
 from dsm_native._base.threads import Thread, unpatched
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
+from dsm_native.checkpoints.channel_names import saving_names
 from dsm_native.checkpoints.directory import (
     is_current,
     read_header,
@@ -26,7 +27,13 @@ from dsm_native.checkpoints.directory import (
     writing,
 )
 from dsm_native.checkpoints.ownership import divert_if_superseded, pass_to_user
-from dsm_native.checkpoints.replacement import choose_target
+from dsm_native.checkpoints.replacement import (
+    choose_target,
+    fill_empty,
+    is_in_place,
+    is_vacant,
+    may_get_backup,
+)
 from dsm_native.checkpoints.set_aside import sweep_own
 from dsm_native.exceptions import ClosedError, CorruptError
 
@@ -46,19 +53,35 @@ def save(handle: Handle, path: str, *, final: bool = False, restores: bool = Fal
     """
     requested_at, path = time.monotonic(), divert_if_superseded(handle, path)
     timeout = max(FINAL_TIMEOUT_S, handle.lock_timeout) if final else None
+    while not _try_to_save(handle, path, requested_at, timeout, restores):
+        pass
+
+
+def _try_to_save(
+    handle: Handle, path: str, requested_at: float, timeout: float | None, restores: bool
+) -> bool:
+    """Return False if a backup has arrived meanwhile. Only a final save has a `timeout`."""
+    final = timeout is not None
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
+        is_unused = restores and may_get_backup(handle, path)
+        fills = is_unused and is_vacant(handle.descriptor, path)
+        is_own = not is_unused or fills or is_in_place(handle.descriptor, path)
+        if restores and finishing.enter_context(saving_names(handle, path, final and is_own)):
+            requested_at = time.monotonic()
         finishing.callback(pass_to_user, handle, path)
+        if fills:
+            return fill_empty(handle, cut, path, final)
         if (target := choose_target(handle, cut, path, restores)) != path:
             finishing.callback(pass_to_user, handle, path := target)
         with contextlib.suppress(CorruptError, OSError):
             last = next(valid_manifests(path), None)
             is_own = last is not None and last.cluster == f"{cut.identity[0]:016x}"
             if last and is_own and read_header(path, last)["monotonic"] > requested_at:
-                return
-        if is_current(handle, cut, path, final):
-            return
-        manifest, _ = write_generation(handle, cut, path, False, final)
-        sweep_own(handle, path, manifest)
+                return True
+        if not is_current(handle, cut, path, final):
+            manifest, _ = write_generation(handle, cut, path, False, final)
+            sweep_own(handle, path, manifest)
+    return True
 
 
 class CheckpointTimer:

@@ -41,7 +41,7 @@ from dsm_native.exceptions import (
     LayoutError,
     NodeLostError,
 )
-from dsm_native.nodes.lifetimes import ensure_nodes
+from dsm_native.nodes.lifetimes import ensure_nodes, resume_if_held
 
 POLL_S = 0.02
 END_TIMEOUT_S = 5.0
@@ -68,6 +68,7 @@ def start(
     with join(*shape, **options) as cluster:
         if not foreground:
             keep_until_stopped(cluster._handle)
+        resume_if_held(cluster._handle)
         if nodes is not None:
             _wait_for_nodes(cluster, signals)
         ready(name)

@@ -43,7 +43,7 @@ from dsm_native.cluster.elastic import PACE_MAX, Elastic
 from dsm_native.cluster.maintenance import Maintenance
 from dsm_native.cluster.named import NamedObjects
 from dsm_native.cluster.refusals import Refusals
-from dsm_native.cluster.residents import awaiting_residents
+from dsm_native.cluster.residents import awaiting_residents, leave_held_tasks, watch_held_tasks
 from dsm_native.cluster.saving import Saving
 from dsm_native.cluster.settings import ClusterSettings, default_node_count
 from dsm_native.cluster.tasks import Tasks
@@ -372,6 +372,7 @@ class Cluster(NamedObjects, Elastic, Tasks, Saving, Maintenance):
             if dashboard is not None:
                 finishing.callback(dashboard.close)
             self._end_caches()
+            leave_held_tasks(self._handle)
             if is_owner and not self._detached and self._has_detached_tasks():
                 self._detached = self._handle.hand_over()
             if self._filler is not None and is_owner:
@@ -493,6 +494,7 @@ def attach(name: str | Cluster, *, lock_timeout: Duration = 10.0) -> Cluster:
     cluster = Cluster._of(handle, lock_timeout)
     unlinking.watch(handle)
     cluster._protect(has_settings=False)
+    watch_held_tasks(handle)
     return cluster
 
 

@@ -14,6 +14,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import nodes_due
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
+from dsm_native.checkpoints.scope import has_held_tasks
 from dsm_native.cluster.state import ClusterState
 from dsm_native.exceptions import ClosedError, DSMError
 
@@ -46,6 +47,23 @@ def resume_residents(handle: Handle) -> None:
             from dsm_native.residents.upkeep import hand_over
 
             hand_over(handle)
+        watch_held_tasks(handle)
+
+
+def watch_held_tasks(handle: Handle) -> None:
+    """In a new client, arrange that the detached tasks of an earlier run start later."""
+    if has_held_tasks(handle):
+        from dsm_native.residents.resumption import schedule_resumption
+
+        schedule_resumption(handle)
+
+
+def leave_held_tasks(handle: Handle) -> None:
+    """In a client that leaves, start the tasks of an earlier run that cannot wait for another."""
+    if not handle.forked and has_held_tasks(handle):
+        from dsm_native.residents.resumption import resume_before_leaving
+
+        resume_before_leaving(handle)
 
 
 @contextlib.contextmanager

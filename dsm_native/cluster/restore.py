@@ -53,9 +53,10 @@ from dsm_native.cluster import Cluster
 from dsm_native.cluster.residents import has_residents
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 from dsm_native.health.detection import Detection
+from dsm_native.nodes.lifetimes import resume_if_held
 from dsm_native.regions.consensus import warn_if_fragile
 from dsm_native.regions.kinds import choose_nodes
-from dsm_native.sync.channels import continue_numbering
+from dsm_native.sync.channel_numbers import continue_numbering, resume_names
 
 _CLOCKS = ("taken_at", "monotonic")
 STREAMED_BYTES_MIN = 1 << 20  # a smaller value is assembled in private memory first
@@ -95,7 +96,7 @@ class Loader:
             self._shift = (time.monotonic() - monotonic) - (time.time() - taken_at)
             self._saved_at = taken_at
 
-    def fill(self, handle: Handle) -> None:
+    def fill(self, handle: Handle, has_channel_names: bool = False) -> None:
         """Load the complete checkpoint, or raise an exception."""
         self._handle = handle
         record_source(handle, self._readers[0].file)
@@ -129,6 +130,7 @@ class Loader:
             resume_caches(handle, self._shift, self.header["format"], self._caches.keys())
         if self.header["format"] >= 3:
             self._resume_work(self._readers[0])
+        resume_names(handle, has_channel_names and not self._losses)
         for stripe, unnamed in self._losses.items():  # or lost keys would appear to be absent
             self._reloader.mark_losses(stripe, unnamed)
 
@@ -364,7 +366,7 @@ def _restore_one(
         if factor is None and as_integer(count):
             factor = min(header["replicas"], parse_count("nodes", count))
         options = {"virtual_nodes": header["virtual_nodes"], **options}
-        return Cluster(
+        cluster = Cluster(
             count,
             factor,
             name,
@@ -373,6 +375,8 @@ def _restore_one(
             _fill=loader.fill,
             **options,
         )
+    resume_if_held(cluster._handle)  # its nodes have their variables already
+    return cluster
 
 
 @public

@@ -18,6 +18,7 @@ from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.chain import describe_time, opened
+from dsm_native.checkpoints.channel_names import are_names_saved
 from dsm_native.checkpoints.directory import Manifest, commit, locked
 from dsm_native.checkpoints.latest import Latest, write_latest
 from dsm_native.checkpoints.listing import Listed, is_empty, list_checkpoints, list_files
@@ -42,6 +43,7 @@ def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle
     path = request.choose_source(target)
     _require_directory(path)
     files = list_files(path)
+    errors: list[Exception] = []
 
     def create(loader: Loader | None = None, listed: Listed | None = None, file: int = 0) -> Handle:
         def fill(handle: Handle) -> None:
@@ -52,7 +54,8 @@ def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle
                     "give each cluster its own checkpoint_path"
                 )
             if loader and listed:
-                loader.fill(handle)
+                is_newest = path == target and not errors and not listed.found
+                loader.fill(handle, is_newest and are_names_saved(path))
                 if listed.found and path == target:
                     _commit_found(handle, path, listed.found, loader.header["format"] >= 3)
                 write_latest(handle.descriptor, Latest(listed.number, file))
@@ -72,7 +75,6 @@ def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle
 
     if is_empty(path):
         return create()
-    errors: list[Exception] = []
     for skip, listed in enumerate(list_checkpoints(path)):
         with _collecting_corruption(errors), opened(path, skip) as readers:
             handle = create(loader := Loader(readers), listed, readers[0].file)

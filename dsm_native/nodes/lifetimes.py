@@ -16,6 +16,7 @@ from dsm_native import attached
 from dsm_native._base.log import warn
 from dsm_native._base.per_process import HandleSlot, PerHandle, PerProcess
 from dsm_native._base.stale_segments import FOLDER, control_of
+from dsm_native._base.threads import importing
 from dsm_native._base.unit import GUARD, find_unit
 from dsm_native._lifetime.header import LINGER_MAX_S as LINGER_MAX_S
 from dsm_native._native import steady_time as time
@@ -34,7 +35,7 @@ from dsm_native._native.cluster.nodes import node_table, worker_table
 from dsm_native._native.hooks import resolve
 from dsm_native._typing import Any
 from dsm_native.checkpoints.schedule import has_schedule
-from dsm_native.checkpoints.scope import DETACHED_TASKS
+from dsm_native.checkpoints.scope import DETACHED_TASKS, has_held_tasks
 from dsm_native.exceptions import DSMError, NodeLostError
 from dsm_native.nodes.launch import (
     command,
@@ -156,15 +157,24 @@ def leave_soon() -> None:
 def revive(handle: Handle) -> None:
     """Restart the nodes of an ownerless cluster if it had nodes and all were killed.
 
-    First, the detached tasks of an earlier deployment get this process's environment.
+    If it has detached tasks of an earlier run, the nodes start when those are resumed instead.
     """
     if not nodes_due(handle):
         return
     with contextlib.suppress(DSMError):  # a full or corrupt cluster must still open
         if DETACHED_TASKS in handle.region_numbers() and not lacks_interpreter():
-            resolve("saved tasks").adopt_stopped_tasks(handle)
-    if any(entry["kind"] == "node" for entry in handle.participants()):
+            resolve("saved tasks").load_resumption().hold_stopped_tasks(handle)
+    had_nodes = any(entry["kind"] == "node" for entry in handle.participants())
+    if had_nodes and not has_held_tasks(handle):
         request_nodes(handle)
+
+
+def resume_if_held(handle: Handle) -> None:
+    """Start the detached tasks of an earlier run, if any wait (residents/resumption.py)."""
+    if has_held_tasks(handle):
+        with importing:
+            resumption = resolve("saved tasks").load_resumption()
+        resumption.resume_held_tasks(handle)
 
 
 def build_action_command(name: str) -> list[str]:

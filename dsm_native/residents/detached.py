@@ -45,7 +45,8 @@ from dsm_native.residents.keeper_records import (
     revive_keepers,
 )
 from dsm_native.residents.ledger import Call, Ledger, find_ledger, new_id, open_ledger, program_of
-from dsm_native.residents.programs import Program, describe_program, publish_launch
+from dsm_native.residents.programs import Program, describe_program, publish_launch, record_command
+from dsm_native.residents.resumption import resume_held_tasks
 from dsm_native.residents.shared_parts import Part
 from dsm_native.shipping.definitions import renew
 from dsm_native.shipping.namespaces import name_of
@@ -153,6 +154,8 @@ def find_task(handle: Handle, task_id: str, *, watch: bool = True) -> DetachedFu
         raise KeyNotFoundError(task_id)
     future: DetachedFuture[Any] = DetachedFuture(handle, str.__str__(task_id))
     future._poll(strict=True)
+    if watch:
+        resume_held_tasks(handle)
     if watch and future._state == "PENDING":
         future._watch()
     return future
@@ -195,6 +198,7 @@ class _Watcher:
                     return
             if time.monotonic() >= check_at:
                 check_at = time.monotonic() + CHECK_INTERVAL_S
+                resume_held_tasks(self.ledger.handle)
                 revive_keepers(self.ledger)
             if not self._added:
                 self._finished.wait()
@@ -373,6 +377,9 @@ class DetachedExecutor(futures.Executor):
             digest = hashlib.blake2b(ascii(identity).encode(), digest_size=PROGRAM_DIGITS // 2)
             program = describe_program(environment, make_absolute(""))
             data = registry.describe_launch(handle.name, environment, is_nested=False)
+            resume_held_tasks(handle)
+            if attached.own() is None:
+                record_command(handle, digest.hexdigest())
             launch = self._launch = environment, digest.hexdigest(), program, data
         publish_launch(handle, *launch[1:])
         return launch[1]

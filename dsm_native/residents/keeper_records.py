@@ -13,6 +13,7 @@ from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
 from dsm_native._native import steady_time as time
 from dsm_native._native.waiting import process_alive, process_state
+from dsm_native.checkpoints.scope import HELD_PROGRAMS, has_held_tasks
 from dsm_native.exceptions import DSMError, StoreFullError, WorkerLostError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents import registry
@@ -53,6 +54,8 @@ def ensure_keeper(ledger: Ledger, program: str, is_awaited: bool = False) -> Non
         with contextlib.suppress(ProcessLookupError):
             os.kill(record.process[0], signal.SIGCONT)
     if state in "RSDT" or process_alive(*record.process) or _is_idle(ledger, program):
+        return
+    if has_held_tasks(handle) and program in cached_region(handle, HELD_PROGRAMS):
         return
     if not registry.may_restart(handle, record, is_awaited):
         return

@@ -1,7 +1,7 @@
 """Separates what belongs to a program's detached tasks from what belongs to one deployment.
 
 A launch (registry.py) has its submitter's interpreter and environment variables, so no checkpoint
-holds it. Checkpoints hold a `Program` instead. After a restart, the process that opens the cluster
+holds it. Checkpoints hold a `Program` instead. After a restart, the process that resumes the tasks
 combines that with its own interpreter, packages and variables.
 """
 
@@ -10,6 +10,8 @@ from __future__ import annotations
 import os
 import pickle
 import re
+import sys
+import zlib
 from typing import NamedTuple
 
 from dsm_native._base.validation import OWN_REGIONS
@@ -19,9 +21,10 @@ from dsm_native.nodes.launch import PACKAGE_PARENT, make_absolute
 from dsm_native.nodes.preparation import NodeEnvironment, describe_environment, describe_submitter
 from dsm_native.regions.hidden import cached_region
 from dsm_native.residents.registry import LAUNCHES, describe_launch
-from dsm_native.shipping.script import Script
+from dsm_native.shipping.script import Script, served
 
 PROGRAMS = OWN_REGIONS + "detached programs"  # a program's digest -> the pickled tuple of a Program
+COMMAND = "command:"  # in PROGRAMS, before a digest -> the checksum of the submitter's arguments
 # The standard library and installed packages, of any interpreter.
 _INSTALLED = re.compile(r"/(site|dist)-packages(/|$)|/lib\w*/python3[.\d]+t?(\.zip$|/|$)")
 
@@ -60,6 +63,36 @@ def publish_launch(handle: Handle, digest: str, program: Program, launch: bytes)
         if programs.get(digest) != data:
             programs.put(digest, data)
         launches.put(digest, launch)
+
+
+def retain_program(handle: Handle, digest: str) -> None:
+    """Store the program of a launch of release 0.5.0, so that later checkpoints have it."""
+    data = cached_region(handle, LAUNCHES).get(digest)
+    if data is not None and read_program(handle, digest) is None:
+        launch = pickle.loads(data)
+        program = describe_program(launch.environment, launch.directory)
+        cached_region(handle, PROGRAMS).put(digest, pickle.dumps(tuple(program), 5))
+
+
+def _hash_arguments() -> int:
+    return zlib.crc32(ascii(getattr(sys, "argv", [])[1:]).encode())  # they may contain secrets
+
+
+def record_command(handle: Handle, digest: str) -> None:
+    """Record this process's arguments for `is_own_command`."""
+    cached_region(handle, PROGRAMS).put(COMMAND + digest, _hash_arguments())
+
+
+def is_own_script(handle: Handle, digest: str) -> bool:
+    """Return whether this process runs a program's script, which a deploy may have moved."""
+    program, own = read_program(handle, digest), os.path.basename(served().name)
+    return program is not None and os.path.basename(program.script) == own
+
+
+def is_own_command(handle: Handle, digest: str) -> bool:
+    """Return whether this process has the script file and arguments of a program's submitter."""
+    has_arguments = cached_region(handle, PROGRAMS).get(COMMAND + digest) == _hash_arguments()
+    return has_arguments and bool(served().name) and is_own_script(handle, digest)
 
 
 def is_submitter_alive(handle: Handle, digest: str) -> bool:

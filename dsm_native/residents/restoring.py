@@ -2,21 +2,22 @@
 
 The checkpoint has the ledger as of one instant, which is what killing all processes would leave.
 Its references to those processes and to the monotonic clock are replaced after the restore.
+
+After an upgrade in place, a process of an earlier release may import this module to save. Newer
+names are therefore imported only in the functions that need them.
 """
 
 from __future__ import annotations
 
 import contextlib
+from types import ModuleType
 
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.waiting import process_alive
 from dsm_native.checkpoints.schedule import STOPPED_PIDS
 from dsm_native.exceptions import KeyNotFoundError
 from dsm_native.regions.hidden import cached_region
-from dsm_native.residents import registry
 from dsm_native.residents.ledger import QUEUED, Ledger, Pending, find_ledger, program_of
-from dsm_native.residents.programs import PROGRAMS, adopt_program, is_submitter_alive
-from dsm_native.residents.registry import KEEPER, LAUNCHES, NO_PROCESS
+from dsm_native.residents.registry import LAUNCHES, NO_PROCESS
 from dsm_native.residents.shared_parts import SharedParts
 
 
@@ -39,13 +40,16 @@ def list_excused(handle: Handle, is_final: bool) -> dict[str, int]:
 
 
 def resume_tasks(handle: Handle, excused: dict[str, int], shift: float) -> None:
-    """Queue the unfinished tasks of a restored cluster, and delete the data of its actors.
+    """Hold the unfinished tasks of a restored cluster, and delete the data of its actors.
 
     Args:
         handle: The cluster, which no other process uses yet.
         excused: The result of `list_excused` in the saved cluster.
         shift: Seconds to add to the saved times of the monotonic clock.
     """
+    from dsm_native.residents.programs import COMMAND, PROGRAMS
+    from dsm_native.residents.resumption import hold_program
+
     waiting = set()
     if (ledger := find_ledger(handle)) is not None:
         for task_id in list(ledger.states):
@@ -64,17 +68,15 @@ def resume_tasks(handle: Handle, excused: dict[str, int], shift: float) -> None:
     for holder in set(parts.holders) - waiting:
         parts.release(holder)
     for name in {LAUNCHES, PROGRAMS} & handle.region_numbers().keys():
-        for key in set(region := cached_region(handle, name)) - programs:
-            del region[key]
+        for key in list(region := cached_region(handle, name)):
+            if key.removeprefix(COMMAND) not in programs:
+                del region[key]
     for program in programs:
-        adopt_program(handle, program)
+        hold_program(handle, program)
 
 
-def adopt_stopped_tasks(handle: Handle) -> None:
-    """In an opener that finds no node, take over the tasks whose processes have all exited."""
-    if (ledger := find_ledger(handle)) is not None:
-        for program in set(map(program_of, ledger.unfinished())):
-            keeper, _ = registry.read(handle, KEEPER + program)
-            has_keeper = keeper is not None and process_alive(*keeper.process)
-            if not has_keeper and not is_submitter_alive(handle, program):
-                adopt_program(handle, program)
+def load_resumption() -> ModuleType:
+    """Return the module that decides when the tasks start, for the lower layers."""
+    from dsm_native.residents import resumption
+
+    return resumption

@@ -3,9 +3,8 @@
 csrc/channel/channel.h describes how messages are stored. Each reader has a private position, so a
 slow, stopped or killed reader delays no other process.
 
-Checkpoints hold no messages, so the stored numbers start at 1 after each restart. A restarted
-cluster adds an offset to the numbers that programs see. The offset comes from the wall clock, and
-grows faster than any channel's numbers, so a position from before the restart is below it.
+Checkpoints hold no messages, so the stored numbers start at 1 after each restart. A channel may
+then add an offset to the numbers that programs see (channel_numbers.py).
 """
 
 from __future__ import annotations
@@ -20,26 +19,24 @@ from dsm_native._base.awaiting import give_way
 from dsm_native._base.deadline import time_left
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import Thread
-from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name, check_seconds
+from dsm_native._base.validation import check_count, check_object_name, check_seconds
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, deadline_of
 from dsm_native._native.primitives.channel import HISTORY, SWEEP_S, ChannelCore, sweep
 from dsm_native._native.primitives.sync_limit import set_limit
 from dsm_native.attached import reattach_object
-from dsm_native.exceptions import DSMError, LimitError, StoreFullError, UsageError
+from dsm_native.exceptions import DSMError, UsageError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.sync import waiting
-from dsm_native.sync.atomics import Counter
+from dsm_native.sync.channel_numbers import MESSAGES, find_offset
+from dsm_native.sync.channel_numbers import POSITION_MAX as POSITION_MAX
+from dsm_native.sync.channel_sign import report_new_channel
 
-REGION = OWN_REGIONS + "channels"
+REGION = MESSAGES
 HISTORY_MAX = 1 << 30
 NUMBER_MAX = (1 << 44) - 1  # of a message, and of the milliseconds of a ttl
-POSITION_MAX = (1 << 63) - 1  # with the offset
 
-_OFFSET = OWN_REGIONS + "channel offset"  # a counter, which is 0 in a new cluster
-_OFFSET_EPOCH_S = 1_600_000_000
-_OFFSET_PER_S = 4_000_000  # JavaScript holds the positions exactly until the year 2091
 _LOOK_BACK = 10_000  # a program may subtract this much from a position; a restart takes longer
 _NONE = object()
 
@@ -165,25 +162,6 @@ def _start_sweeper(handle: Handle) -> None:
         _sweeper.set(handle, _Sweeper(handle))
 
 
-def continue_numbering(handle: Handle, saved_at: float) -> None:
-    """Number the messages of a restored cluster above all that were sent before it."""
-    seconds = max(time.time(), saved_at, _OFFSET_EPOCH_S + 1) - _OFFSET_EPOCH_S
-    Counter(handle, _OFFSET).reset(int(min(seconds * _OFFSET_PER_S, POSITION_MAX // 2)))
-
-
-_offset: HandleSlot[int] = HandleSlot()
-
-
-def _read_offset(handle: Handle) -> int:
-    if (offset := _offset.peek(handle)) is None:
-        try:
-            offset = Counter(handle, _OFFSET).get()
-        except (LimitError, StoreFullError):  # so the counter does not exist
-            offset = 0
-        _offset.set(handle, offset)
-    return offset
-
-
 def parse_history(history: Count | None) -> int | None:
     """Return the `history` setting as an int, or None if it is omitted."""
     return None if history is None else check_count("history", history, 1, HISTORY_MAX)
@@ -213,5 +191,7 @@ def open_public_channel(
 ) -> Channel:
     """Return a reader for a program, whose numbers are not reused after a restart."""
     channel = open_channel(handle, name, history, ttl_ms)
-    channel._offset = _read_offset(handle)
+    channel._offset = find_offset(handle, channel.name)
+    if not channel.position:  # it starts at 1, and has no message yet
+        report_new_channel(handle)
     return channel

@@ -72,6 +72,7 @@ from dsm_native._native.tasks.worker_channel import (
 )
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.exceptions import ClosedError, CorruptError, DSMError, ForkedError
+from dsm_native.nodes.lifetimes import resume_if_held
 from dsm_native.nodes.preparation import NodeEnvironment, Watch, current_environment
 from dsm_native.nodes.task_errors import Ended, given_up, lost
 from dsm_native.regions.region import Region
@@ -373,6 +374,8 @@ class Scheduler:
         if not watch.is_due(function.number):
             return
         environment = watch.take_changes(function.number)
+        if environment:  # as at the first submission
+            resume_if_held(self._handle)
         open_channels = [
             channel for channel in self.channels if environment and channel.incarnation
         ]

@@ -195,6 +195,39 @@ def test_guard_does_not_save_into_a_backup(backed_up, name):
     assert (backed_up.order(), backed_up.read_set_aside()) == (2, [5])
 
 
+@pytest.mark.parametrize("is_latest", [False, True])
+@pytest.mark.parametrize("sizes", [{"full": 0}, {"full": 600}, {"json": None, "full": 600}])
+def test_guard_does_not_save_into_a_half_unpacked_backup(service, name, sizes, is_latest):
+    service.order()
+    service.back_up()
+    if not is_latest:
+        service.order()
+    service.kill_after_order()
+    shutil.rmtree(service.path)
+    service.path.mkdir()
+    for kind, size in sizes.items():
+        file = service.backup / f"00000001.{kind}"
+        (service.path / file.name).write_bytes(file.read_bytes()[:size])
+    unpacked = read_files(service.path)
+    schedule.save_as_visitor(name)
+    assert read_files(service.path) == unpacked
+    shutil.copytree(service.backup, service.path, dirs_exist_ok=True)
+    assert (service.read_set_aside(), service.order()) == ([3 - is_latest], 2 + is_latest)
+
+
+def test_backup_that_arrives_during_the_save_of_the_guard_stays(backed_up, name, monkeypatch):
+    def unpack_and_write(*arguments):
+        monkeypatch.setattr(directory, "write_checkpoint", checkpoint.write_checkpoint)
+        shutil.copytree(backed_up.backup, backed_up.path, dirs_exist_ok=True)
+        return checkpoint.write_checkpoint(*arguments)
+
+    shutil.rmtree(backed_up.path)
+    monkeypatch.setattr(directory, "write_checkpoint", unpack_and_write)
+    schedule.save_as_visitor(name)
+    assert read_files(backed_up.path) == read_files(backed_up.backup)
+    assert (backed_up.order(), backed_up.read_set_aside()) == (2, [4])
+
+
 def test_backup_wins_over_a_save_that_recreated_the_missing_directory(service, name):
     assert [service.order() for _ in range(6)][-1] == 6
     service.back_up()

@@ -6,7 +6,7 @@ import pickle
 import sys
 
 import pytest
-from processes import TIMEOUT_S
+from processes import TIMEOUT_S, eventually
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
@@ -91,6 +91,77 @@ print(*{cluster.submit(os.getcwd).result() for _ in range(20)})
     service = unit.start("-c", SERVICE + source, name, data, cwd=new, DATABASE_URL="new")
     assert service.wait(TIMEOUT_S) == 0
     unit.expect(f"{old if directory == 'stays' else new} {new}\n")
+
+
+APP = """
+import os, sys, time, dsm_native as dsm
+from dsm_native.checkpoints.scope import has_held_tasks
+from dsm_native.residents import resumption
+resumption.OWN_DELAY_S = resumption.OTHER_DELAY_S = 3600
+exec(os.environ["BEFORE"])
+cluster = dsm.open(sys.argv[1], stripes=16, linger=600, data_dir="data")
+jobs = cluster.executor(detach=True)
+os.environ.setdefault("DATABASE_URL", "set after open")
+def job():
+    while os.environ["DATABASE_URL"] == "old":
+        time.sleep(0.01)
+    with open("result", "w") as file:
+        file.write(os.environ["DATABASE_URL"])
+def await_job():
+    while not os.path.exists("result"):
+        time.sleep(0.01)
+exec(os.environ["AFTER"])
+"""
+
+
+@pytest.fixture
+def run_app(unit, name, tmp_path):
+    """Runs a script on the cluster of `app.py`, which was killed with an unfinished job."""
+
+    def run(script, after, before="", **variables):
+        (tmp_path / script).write_text(APP)
+        child = unit.start(script, name, cwd=tmp_path, BEFORE=before, AFTER=after, **variables)
+        assert child.wait(TIMEOUT_S) == 0
+
+    run("app.py", "cluster['job'] = jobs.submit(job).id", DATABASE_URL="old")
+    unit.kill()
+    return run
+
+
+def read_result(folder):
+    file = folder / "result"
+    eventually(lambda: file.exists() and file.read_text(), "the job has run")
+    return file.read_text()
+
+
+@pytest.mark.parametrize(
+    ("memory", "use"),
+    [
+        ("is lost", "cluster.task(cluster['job'])"),
+        ("is lost", "cluster.submit(abs, 1).result()"),
+        ("stays", "jobs.submit(abs, 1)"),
+    ],
+)
+def test_saved_job_waits_for_the_first_use_of_tasks(run_app, name, tmp_path, memory, use):
+    if memory == "is lost":
+        main(["stop", name, "--no-checkpoint"])
+    run_app("migrate.py", "assert has_held_tasks(cluster._handle)", DATABASE_URL="wrong")
+    run_app("app.py", f"{use}; await_job()")
+    assert read_result(tmp_path) == "set after open"
+
+
+@pytest.mark.parametrize(
+    ("script", "after", "before"),
+    [
+        ("app.py", "await_job()", "resumption.OWN_DELAY_S = 0"),
+        ("other.py", "await_job()", "resumption.OTHER_DELAY_S = 0"),
+        ("app.py", "", ""),
+    ],
+)
+def test_opener_without_tasks_strands_no_job(run_app, name, tmp_path, script, after, before):
+    main(["stop", name, "--no-checkpoint"])
+    run_app(script, after, before, DATABASE_URL="new")
+    assert read_result(tmp_path) == "new"
 
 
 def test_adopted_program_keeps_its_own_paths_and_no_installation(name, tmp_path):
