@@ -251,7 +251,7 @@ dsm_status dsm_node_weigh(dsm_call *call, unsigned node, uint32_t weight) {
 static dsm_status unnamed(dsm_call *call, unsigned node) {
   for (uint32_t stripe = 0; stripe < call->space->stripe_count; stripe++) {
     dsm_route route;
-    DSM_TRY(dsm_stripe_take_as_mover(call, stripe, 0, &route));
+    DSM_TRY(dsm_stripe_take_as_mover(call, stripe, 0, false, &route));
     dsm_stripe_drop(call, stripe, &route);
     if (dsm_route_contains(&route, node))
       return dsm_fail(call, DSM_RETRY, "a stripe is still routed to the node", (int)node, stripe,

@@ -31,7 +31,7 @@ static dsm_status check_stripe(dsm_verify *verify, uint32_t stripe) {
     verify->report->value_bytes = value_bytes;
     dsm_verify_repaired(verify, &unsound);
   }
-  verify->lacks_marks |= unsound != 0;
+  verify->lacks_marks |= unsound != 0 || verify->has_orphans;
   dsm_stripe_drop(verify->call, stripe, &verify->route);
   return verify->starved ? DSM_OS : DSM_OK;
 }

@@ -236,13 +236,17 @@ static dsm_status tidy(dsm_call *call, dsm_move *self, const dsm_route *route, b
   return DSM_OK;
 }
 
+static bool needs_repair(const dsm_call *call, const dsm_move *self) {
+  return dsm_load_relaxed_u32(&dsm_space_lock(call->space, self->stripe)->pending) &
+         DSM_PENDING_CORRUPTION;
+}
+
 /* Unless nodes are lost, locking a stripe repairs it. A remaining mark means that the repair
  * failed. */
 static dsm_status check_repaired(dsm_call *call, const dsm_move *self, const dsm_route *route) {
-  uint32_t pending = dsm_load_relaxed_u32(&dsm_space_lock(call->space, self->stripe)->pending);
-  if (self->lost || self->salvages || !(pending & DSM_PENDING_CORRUPTION)) return DSM_OK;
+  if (self->lost || self->salvages || !needs_repair(call, self)) return DSM_OK;
   return dsm_fail(call, DSM_CORRUPT, "the stripe has not been repaired yet", route->nodes[0],
-                  self->stripe, pending, 0);
+                  self->stripe, 0, 0);
 }
 
 static dsm_status step(dsm_call *call, dsm_move *self, const dsm_route *route, bool *done) {
@@ -254,6 +258,8 @@ static dsm_status step(dsm_call *call, dsm_move *self, const dsm_route *route, b
   DSM_TRY(prepare_targets(call, self, route));
   if (lacks_any(self, route)) DSM_TRY(fill(call, self, route, &ready));
   if (!ready) return DSM_OK;
+  if (self->salvages && needs_repair(call, self))
+    DSM_TRY(dsm_stripe_copy_orphans(call, self->stripe, self->source, self->nodes, self->count));
   DSM_TRY(publish(call, self, route));
   self->published = true;
   return DSM_OK;
@@ -262,7 +268,7 @@ static dsm_status step(dsm_call *call, dsm_move *self, const dsm_route *route, b
 static dsm_status try_step(dsm_call *call, dsm_move *self, bool *done) {
   dsm_route route;
   *done = false;
-  DSM_TRY(dsm_stripe_take_as_mover(call, self->stripe, self->lost, &route));
+  DSM_TRY(dsm_stripe_take_as_mover(call, self->stripe, self->lost, self->salvages, &route));
   dsm_status status = step(call, self, &route, done);
   dsm_fault fault = call->fault;
   if (status == DSM_CORRUPT) dsm_repair_request(call->space, self->stripe);

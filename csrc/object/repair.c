@@ -9,10 +9,12 @@
 dsm_status dsm_stripe_repair(dsm_call *call, uint32_t stripe) {
   for (unsigned attempt = 0;; attempt++) {
     dsm_route route;
+    dsm_repair_outcome outcome;
     dsm_call evicting = *call;
     /* Marking the stripe and locking it would also repair it, but would not return the outcome. */
     DSM_TRY(dsm_stripe_take(call, stripe, &route));
-    dsm_status status = dsm_stripe_repair_measuring(call, stripe, &route, &evicting.fault);
+    dsm_status status = dsm_stripe_repair_measuring(call, stripe, &route, &outcome);
+    evicting.fault = outcome.shortage;
     dsm_stripe_drop(call, stripe, &route);
     if (status != DSM_CORRUPT || !evicting.fault.what || !dsm_evict_for_fault(&evicting, attempt))
       return status;

@@ -16,6 +16,9 @@
 /* Work that the next holder must do first. */
 #define PENDING_WORK (RESERVED | DSM_PENDING_CORRUPTION)
 
+/* A caller that salvages moves the stripe off a broken segment, so it accepts a failed repair. */
+typedef enum purpose { TO_CHANGE, TO_RECYCLE, TO_SALVAGE } purpose;
+
 static dsm_status release_reserved(dsm_call *call, uint32_t stripe, const dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   if (DSM_UNLIKELY(dsm_load_relaxed_u32(&lock->pending) & DSM_PENDING_EXTENTS)) {
@@ -113,7 +116,7 @@ static inline dsm_status read_route(dsm_call *call, uint32_t stripe, uint64_t lo
 /* Takes a stripe whose repair failed. Completes its intent, or discards it if it is corrupt, and
  * then repairs from the replicas. A caller that skips lost nodes defers that repair until they have
  * left the route. */
-static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t lost,
+static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t lost, purpose why,
                                    dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   DSM_TRY(take_with_all_nodes(call, lock));
@@ -124,6 +127,7 @@ static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t los
       dsm_fetch_or_acq_rel_u32(&lock->pending, DSM_PENDING_CORRUPTION | DSM_PENDING_EXTENTS);
     DSM_CRASH_POINT("stripe.given up");
     if (!lost) status = dsm_stripe_repair_locked(call, stripe, route);
+    if (status == DSM_CORRUPT && why == TO_SALVAGE) status = DSM_OK;
   }
   if (status != DSM_OK) {
     dsm_lock_drop(lock);
@@ -136,8 +140,8 @@ static dsm_status take_quarantined(dsm_call *call, uint32_t stripe, uint64_t los
 
 /* Does the work that `pending` requests, with the lock held. A caller that skips lost nodes defers
  * repairs from replicas until those nodes have left the route. */
-static dsm_status do_pending_work(dsm_call *call, uint32_t stripe, uint64_t lost, dsm_route *route,
-                                  bool must_repair) {
+static dsm_status do_pending_work(dsm_call *call, uint32_t stripe, uint64_t lost, purpose why,
+                                  dsm_route *route, bool must_repair) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   dsm_route surviving = without(route, lost);
   DSM_TRY(dsm_nodes_require_mapped(call));
@@ -148,9 +152,11 @@ static dsm_status do_pending_work(dsm_call *call, uint32_t stripe, uint64_t lost
     return status;
   if (status == DSM_CORRUPT)
     dsm_intent_complete(call, dsm_space_intent(call->space, stripe), stripe);
-  status = dsm_stripe_repair_locked(call, stripe, route);
+  dsm_repair_outcome outcome;
+  status = dsm_stripe_repair_measuring(call, stripe, route, &outcome);
+  if (status == DSM_CORRUPT && why == TO_SALVAGE) return DSM_OK;
   /* Unrepairable corruption that only a reader marked fails just the accesses that meet it. */
-  return status == DSM_CORRUPT && !must_repair ? DSM_OK : status;
+  return status == DSM_CORRUPT && !must_repair && !outcome.has_orphans ? DSM_OK : status;
 }
 
 /* Whether the only pending work is the release of reserved runs. */
@@ -167,27 +173,28 @@ static bool has_only_reservations(dsm_call *call, uint32_t stripe, const dsm_rou
 
 /* Inlined, so that the common path has no code for lost nodes. */
 __attribute__((always_inline)) static inline dsm_status
-take(dsm_call *call, uint32_t stripe, uint64_t lost, bool recycles, dsm_route *route) {
+take(dsm_call *call, uint32_t stripe, uint64_t lost, purpose why, dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
   bool must_repair;
   dsm_status status = dsm_lock_take(call, lock, &must_repair);
   if (DSM_LIKELY(status == DSM_OK) && DSM_UNLIKELY(behind(call->space)))
     status = take_current(call, lock, &must_repair);
   if (DSM_UNLIKELY(status != DSM_OK)) {
-    if (status == DSM_CORRUPT) status = take_quarantined(call, stripe, lost, route);
+    if (status == DSM_CORRUPT) status = take_quarantined(call, stripe, lost, why, route);
     if (status != DSM_OK) call->fault.stripe = stripe;
     return status;
   }
   status = read_route(call, stripe, lost, route);
   if (DSM_UNLIKELY(must_repair)) {
-    if (status == DSM_OK) status = do_pending_work(call, stripe, lost, route, true);
+    if (status == DSM_OK) status = do_pending_work(call, stripe, lost, why, route, true);
     dsm_lock_repaired(lock, status);
     /* The repair may have published a change of any key, and the unlock names only the caller's. */
     if (dsm_load_seq_cst_u32(&lock->pending) & DSM_PENDING_NOTIFY)
       dsm_change_notify(call->space, stripe);
   } else if (DSM_UNLIKELY(dsm_load_relaxed_u32(&lock->pending) & PENDING_WORK) &&
-             status == DSM_OK && !(recycles && has_only_reservations(call, stripe, route))) {
-    status = do_pending_work(call, stripe, lost, route, false);
+             status == DSM_OK &&
+             !(why == TO_RECYCLE && has_only_reservations(call, stripe, route))) {
+    status = do_pending_work(call, stripe, lost, why, route, false);
   }
   if (DSM_UNLIKELY(status != DSM_OK)) {
     if (call->fault.stripe < 0) call->fault.stripe = stripe;
@@ -198,13 +205,13 @@ take(dsm_call *call, uint32_t stripe, uint64_t lost, bool recycles, dsm_route *r
 }
 
 dsm_status dsm_stripe_take(dsm_call *call, uint32_t stripe, dsm_route *route) {
-  dsm_status status = take(call, stripe, 0, false, route);
+  dsm_status status = take(call, stripe, 0, TO_CHANGE, route);
   if (DSM_LIKELY(status != DSM_OS) || !dsm_nodes_catch_up(call)) return status;
   return dsm_stripe_take(call, stripe, route); /* a missing node is now mapped */
 }
 
 dsm_status dsm_stripe_take_recycling(dsm_call *call, uint32_t stripe, dsm_route *route) {
-  dsm_status status = take(call, stripe, 0, true, route);
+  dsm_status status = take(call, stripe, 0, TO_RECYCLE, route);
   return DSM_LIKELY(status != DSM_OS) ? status : dsm_stripe_take(call, stripe, route);
 }
 
@@ -216,17 +223,18 @@ static void give_way(dsm_lock_shm *lock) {
   dsm_fetch_and_acq_rel_u32(&lock->pending, ~DSM_PENDING_MOVER);
 }
 
-dsm_status dsm_stripe_take_as_mover(dsm_call *call, uint32_t stripe, uint64_t lost,
+dsm_status dsm_stripe_take_as_mover(dsm_call *call, uint32_t stripe, uint64_t lost, bool salvages,
                                     dsm_route *route) {
   dsm_lock_shm *lock = dsm_space_lock(call->space, stripe);
+  purpose why = salvages ? TO_SALVAGE : TO_CHANGE;
   dsm_call quick = *call;
   quick.wait_ms = 0;
-  dsm_status status = take(&quick, stripe, lost, false, route);
+  dsm_status status = take(&quick, stripe, lost, why, route);
   if (status == DSM_LOCK_TIMEOUT) {
     dsm_fetch_or_acq_rel_u32(&lock->pending, DSM_PENDING_MOVER);
     DSM_CRASH_POINT("stripe.turn");
     quick.wait_ms = call->wait_ms;
-    status = take(&quick, stripe, lost, false, route);
+    status = take(&quick, stripe, lost, why, route);
     dsm_fetch_and_acq_rel_u32(&lock->pending, ~DSM_PENDING_MOVER);
   }
   call->fault = quick.fault;

@@ -12,8 +12,9 @@
 /* Takes the stripe's lock and reads its route. Blocks as dsm_lock_take. */
 dsm_status dsm_stripe_take(dsm_call *call, uint32_t stripe, dsm_route *route);
 /* Like dsm_stripe_take, but frequent lock holders yield to this caller. `lost` has a bit per node
- * of the route that must not be touched and may be absent. */
-dsm_status dsm_stripe_take_as_mover(dsm_call *call, uint32_t stripe, uint64_t lost,
+ * of the route that must not be touched and may be absent. A caller that `salvages` also gets a
+ * stripe whose repair has failed. */
+dsm_status dsm_stripe_take_as_mover(dsm_call *call, uint32_t stripe, uint64_t lost, bool salvages,
                                     dsm_route *route);
 void dsm_stripe_drop_despite(dsm_call *call, uint32_t stripe, uint64_t lost,
                              const dsm_route *route);

@@ -11,6 +11,9 @@
  *      half-repaired table, and the next lock holder restarts the repair of a dead process. Repair
  *      is idempotent
  *   I  a valid object is never overwritten or freed before another copy has taken its place
+ *   I  an intact object is not counted as lost because its table cannot grow. It stays an *orphan*
+ *      until there is memory or the stripe moves. Only that move may lock the stripe meanwhile, so
+ *      no change can mistake the key for absent
  */
 #ifndef DSM_REPAIR_REPAIR_H
 #define DSM_REPAIR_REPAIR_H
@@ -21,9 +24,20 @@
  * Returns DSM_CORRUPT if it cannot be repaired in place. DSM_OS means that this process lacks
  * memory or a node's segment, so another must repair it. */
 dsm_status dsm_stripe_repair_locked(dsm_call *call, uint32_t stripe, dsm_route *route);
-/* Like dsm_stripe_repair_locked. If the store was too full, *shortage is the allocation's fault.
- * Otherwise its `what` is NULL. */
+
+/* Why a repair failed. */
+typedef struct dsm_repair_outcome {
+  dsm_fault shortage; /* if `what` is set: the allocation for which the store was too full */
+  bool has_orphans;
+} dsm_repair_outcome;
+
+/* Like dsm_stripe_repair_locked, and fills in the outcome. */
 dsm_status dsm_stripe_repair_measuring(dsm_call *call, uint32_t stripe, dsm_route *route,
-                                       dsm_fault *shortage);
+                                       dsm_repair_outcome *outcome);
+
+/* Copies the orphans at `source` to the nodes of the stripe's next route. Needs the stripe's lock.
+ * A kill leaves only leftovers of the move. */
+dsm_status dsm_stripe_copy_orphans(dsm_call *call, uint32_t stripe, unsigned source,
+                                   const uint8_t *nodes, uint32_t node_count);
 
 #endif

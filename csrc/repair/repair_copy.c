@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "../base/crash.h"
+#include "../mem/cache_directory.h"
 #include "../stripe/losses.h"
 #include "../stripe/pending_extent.h"
 #include "../stripe/route.h"
@@ -296,6 +297,16 @@ static bool rebuild_slabs(dsm_verify *verify, unsigned node, const dsm_repair_or
   return true;
 }
 
+/* True if giving up this orphan would lose data. */
+static bool is_irreplaceable(dsm_verify *verify, unsigned node, const dsm_repair_orphan *orphan) {
+  dsm_found found;
+  if (dsm_table_find(verify->call, node, verify->stripe, &orphan->key, &found) == DSM_OK &&
+      found.offset)
+    return false;
+  return !dsm_region_is_disposable(verify->call->space, orphan->key.region) &&
+         !elsewhere(verify, node, &orphan->key, orphan->version);
+}
+
 bool dsm_repair_copy(dsm_repair *repair, uint32_t replica) {
   dsm_verify *verify = repair->verify;
   dsm_space *space = verify->call->space;
@@ -316,7 +327,10 @@ bool dsm_repair_copy(dsm_repair *repair, uint32_t replica) {
     free_empty_slabs(repair, node);
   }
   for (uint64_t i = 0; i < count; i++) {
-    if (verify->starved || !dsm_repair_attach(verify, node, &orphans[i])) continue;
+    if (verify->starved || !dsm_repair_attach(verify, node, &orphans[i])) {
+      verify->has_orphans |= is_irreplaceable(verify, node, &orphans[i]);
+      continue;
+    }
     repaired = true;
     if (repair->unknown > unknown) repair->unknown--;
   }

@@ -129,6 +129,7 @@ void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
   dsm_atomic_u32 *pending = &dsm_space_lock(space, verify->stripe)->pending;
   dsm_repair repair = {.verify = verify};
   bool repaired = false;
+  verify->has_orphans = false;
   repair.resumed = dsm_load_relaxed_u32(pending) & DSM_PENDING_CORRUPTION;
   dsm_fetch_or_acq_rel_u32(pending, DSM_PENDING_CORRUPTION);
   DSM_CRASH_POINT("repair.begun");
@@ -136,7 +137,7 @@ void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
     /* A stripe copy left by a killed repair may look valid, but lack objects not yet restored. */
     if (unsound >> i & 1 || repair.resumed) repaired |= dsm_repair_copy(&repair, i);
   DSM_CRASH_POINT("repair.stripe_copies");
-  bool complete = !verify->starved;
+  bool complete = !verify->starved && !verify->has_orphans;
   for (uint32_t from = 0; from < verify->route.count; from++)
     for (uint32_t to = 0; to < verify->route.count; to++)
       if (from != to) repaired |= refill(verify, from, to, &complete);
@@ -144,6 +145,7 @@ void dsm_repair_stripe(dsm_verify *verify, uint32_t unsound) {
   if (complete) mark_lost(verify, &repair);
   if (complete) repaired |= recount_regions(verify, &repair);
   forget_keys(&repair);
+  if (verify->has_orphans && !verify->shortage.what) dsm_repair_request_arenas(space);
   if (repaired) {
     dsm_verify_report_repair(verify, "repaired the stripe from its replicas", -1, verify->stripe);
     /* Restored objects may have old versions, so a move that compares versions must restart. */

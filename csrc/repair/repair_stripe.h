@@ -1,6 +1,4 @@
-/* The state that the steps of one stripe repair share. Internal to repair_stripe.c, repair_copy.c
- * and repair_orphans.c.
- */
+/* The state that the steps of one stripe repair share. Internal to this directory. */
 #ifndef DSM_REPAIR_REPAIR_STRIPE_H
 #define DSM_REPAIR_REPAIR_STRIPE_H
 

@@ -32,6 +32,8 @@ typedef struct dsm_verify {
   dsm_fault shortage; /* if `what` is set: the allocation that a repair could not make */
   /* A stripe copy has stayed invalid, so a run without a mark may be in use and is not freed. */
   bool lacks_marks;
+  /* The last repair found the only replica of an object, but could not give it a slot. */
+  bool has_orphans;
   /* The last run that the verified copy refers to but whose owner is another stripe, or 0. */
   uint64_t foreign_page;
   /* The stripe being verified. */
