@@ -74,6 +74,8 @@ from dsm_native.exceptions import (
 )
 
 if TYPE_CHECKING:
+    from dsm_native import exceptions as exceptions
+    from dsm_native import mp as mp
     from dsm_native import scale as scale
     from dsm_native import stores
     from dsm_native._base.stale_segments import clean
@@ -361,7 +363,7 @@ def _import_core() -> None:
             globals().setdefault(name, getattr(_import(module), name))
 
 
-def __getattr__(name: str) -> Any:
+def _load_name(name: str) -> Any:
     current = _aliases.CLASSES.get(name, name)
     for module, is_core, names in _EXPORTS:
         if current in names.split():
@@ -373,9 +375,14 @@ def __getattr__(name: str) -> Any:
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+    __getattr__ = _load_name
+
+
 def __dir__() -> list[str]:
     imported = {"TYPE_CHECKING", "Any", "annotations", "importlib", "os"}
-    return sorted({*globals(), *__all__} - imported)
+    exported = (name for module, _, names in _EXPORTS if module for name in names.split())
+    return sorted({*globals(), *__all__, *exported, "mp", "scale"} - imported)
 
 
 # The exit and fork handlers of these modules must precede those that the program registers later.

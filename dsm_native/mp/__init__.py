@@ -16,6 +16,24 @@ from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.mp.context import ModuleContext
 
 if TYPE_CHECKING:
+    from multiprocessing import connection as connection
+    from multiprocessing import dummy as dummy
+    from multiprocessing import forkserver as forkserver
+    from multiprocessing import heap as heap
+    from multiprocessing import managers as managers
+    from multiprocessing import process as process
+    from multiprocessing import reduction as reduction
+    from multiprocessing import resource_sharer as resource_sharer
+    from multiprocessing import resource_tracker as resource_tracker
+    from multiprocessing import shared_memory as shared_memory
+    from multiprocessing import sharedctypes as sharedctypes
+    from multiprocessing import spawn as spawn
+    from multiprocessing import synchronize as synchronize
+    from multiprocessing import util as util
+
+    from dsm_native.mp import context as context
+    from dsm_native.mp import pool as pool
+    from dsm_native.mp import queues as queues
     from dsm_native.mp.executor import ProcessPoolExecutor as ProcessPoolExecutor
 else:
     __all__ = [*multiprocessing.__all__, "ProcessPoolExecutor"]
@@ -34,12 +52,16 @@ if "multiprocessing.forkserver" in sys.modules:
     importlib.import_module(f"{__name__}.worker")
 
 
-def __getattr__(name: str) -> Any:
+def _load_name(name: str) -> Any:
     if name == "ProcessPoolExecutor":  # a script that needs only a pool starts sooner without it
         return importlib.import_module(f"{__name__}.executor").ProcessPoolExecutor
     if name.startswith("_"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return _import_submodule(name) or getattr(multiprocessing, name)
+
+
+if not TYPE_CHECKING:  # a type checker would accept every misspelled name
+    __getattr__ = _load_name
 
 
 def __dir__() -> list[str]:
