@@ -18,14 +18,14 @@ HARDENED = (
     "fchown fchownat ioprio_set pidfd_getfd sched_setaffinity sched_setattr sched_setscheduler "
     "setpriority setrlimit"
 )
-# An old list of allowed calls lacks these.
+# An old list of allowed calls lacks these. Python's own `subprocess` may need them.
 RECENT = "close_range pidfd_getfd pidfd_open pidfd_send_signal sched_getattr"
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
 @pytest.mark.parametrize(
     ("calls", "parts"),
-    [(HARDENED, "data tasks pools manager frozen"), (RECENT, "data manager")],
+    [(HARDENED, "data tasks pools manager frozen"), (RECENT, "data")],
     ids=["hardened", "recent"],
 )
 def test_parts_work_if_optional_calls_kill(calls, parts):

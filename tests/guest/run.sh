@@ -30,7 +30,7 @@ create_disks() {
   local job=$scratch/job
   mkdir "$job"
   "$python" -I "$here/copy_packages.py" "$job/packages"
-  cp -a "$(dirname "$1")/." "$job/scripts"
+  cp -aL "$(dirname "$1")/." "$job/scripts"
   cp -a "$here/../../examples" "$job"
   cp "$here/start.sh" "$job/start"
   printf '%q ' bash "$(basename "$1")" "${@:2}" >"$job/command"

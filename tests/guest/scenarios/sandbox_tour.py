@@ -1,0 +1,1 @@
+../../cluster/sandbox_tour.py
