@@ -15,8 +15,13 @@ mkdir /run/dumps
 echo '|/usr/bin/touch /run/dumps/%e' >/proc/sys/kernel/core_pattern
 echo 16 >/proc/sys/kernel/core_pipe_limit
 
-run_hardened python3 "$PWD/sandbox_tour.py"
-run_hardened -p ProcSubset=pid python3 "$PWD/sandbox_tour.py" tasks manager
+expect "a program without arrays needs no further call" 1 run_hardened python3 -c '
+import dsm_native as dsm
+print(dsm.open("plain", data_dir="/tmp/data").submit(abs, -1).result())'
+
+tour=(-p SystemCallFilter=mbind python3 "$PWD/sandbox_tour.py")  # for the OpenBLAS of numpy
+run_hardened "${tour[@]}"
+run_hardened -p ProcSubset=pid "${tour[@]}" tasks manager
 run_hardened nice true || true
 eventually test -e /run/dumps/nice
 expect "the filter killed nice, and no process of ours dumped core" nice ls /run/dumps
