@@ -13,8 +13,9 @@ import threading
 
 from dsm_native._base.threads import Thread, green
 from dsm_native._base.unit import F_OFD_SETLK, FINISHED, SAVERS, file_lock, is_locked
-from dsm_native._lifetime import header, proc
+from dsm_native._lifetime import header
 from dsm_native._native.cluster.handle import VISITOR, Handle
+from dsm_native._native.waiting import process_alive
 from dsm_native.exceptions import DSMError
 
 
@@ -69,5 +70,5 @@ def list_savers(handle: Handle) -> list[tuple[int, int]]:
     return [
         (ticks, pid)
         for slot, (kind, _, pid, ticks) in enumerate(header.read_slots(handle.descriptor))
-        if kind and is_locked(handle.descriptor, SAVERS + slot) and proc.read_start(pid) == ticks
+        if kind and is_locked(handle.descriptor, SAVERS + slot) and process_alive(pid, ticks)
     ]
