@@ -2,6 +2,8 @@
 #include "headroom.h"
 
 #include "../mem/backing.h"
+#include "../mem/eviction.h"
+#include "../os/os_budget.h"
 #include "../stripe/slab_geometry.h"
 #include "compaction.h"
 #include "make_space.h"
@@ -15,16 +17,40 @@
 #define CREDIT_BYTES_MIN (256 * DSM_KIB)
 #define CREDIT_BYTES_MAX (64 * DSM_MIB)
 #define EVICTION_FACTOR 4u /* a put evicts at most this many times its size by policy */
+#define CULPRIT_SHARE 8u   /* of a memory limit; smaller caches are not blamed for reaching it */
+
+/* The bytes that the memory limits leave to a cache. The kernel cannot evict entries for a large
+ * request, so a cache whose bound would let it fill a small limit leaves more than the margin. */
+static uint64_t measure_allowance(const dsm_os_budget *budget, dsm_bound bound, uint64_t cached) {
+  uint64_t allowance = dsm_min(budget->available, budget->below_high);
+  if (bound.kind == DSM_BOUND_BYTES && bound.limit <= budget->limit / 2) return allowance;
+  uint64_t spare = dsm_min(2 * cached, DSM_MARGIN_BYTES_MAX);
+  return dsm_min(allowance, budget->free - dsm_min(budget->free, spare));
+}
+
+/* Whether the caches without a bound take half of a memory limit, or have filled the rest of it. */
+static bool crowds_limit(const dsm_os_budget *budget, const dsm_survey *survey, bool is_reached) {
+  return dsm_min(survey->unbounded, budget->shared) >=
+         budget->ceiling / (is_reached ? CULPRIT_SHARE : 2);
+}
 
 /* Asks the kernel how much memory is left, and decides whether the next puts must evict. Returns
  * the bytes that may be put before the next review. */
-static uint64_t review(dsm_call *call, dsm_cache *cache, dsm_survey *survey, uint64_t bytes) {
+static uint64_t review(dsm_call *call, dsm_cache *cache, dsm_survey *survey,
+                       const dsm_admission *put) {
   dsm_pressure *state = &cache->pressure;
   dsm_survey_caches(call->space, survey);
   uint64_t headroom = dsm_min(survey->bytes / HEADROOM_SHARE, HEADROOM_BYTES_MAX);
-  uint64_t kernel = dsm_survey_kernel_bytes(),
-           growth = dsm_min(kernel, survey->least_unbacked * survey->nodes);
-  bool tight = survey->yielding && growth < headroom + bytes * cache->replicas;
+  uint64_t needed = headroom + put->bytes * cache->replicas;
+  dsm_os_budget budget = dsm_os_budget_read();
+  dsm_bound bound = dsm_cache_bound(call->space, cache);
+  uint64_t allowance = measure_allowance(&budget, bound, survey->bytes);
+  *put->needs_bound = bound.kind == DSM_BOUND_NONE &&
+                      crowds_limit(&budget, survey, allowance < needed + DSM_KERNEL_SPARE_BYTES);
+  uint64_t kernel = dsm_min(allowance, budget.shm_free);
+  kernel -= dsm_min(kernel, DSM_KERNEL_SPARE_BYTES);
+  uint64_t growth = dsm_min(kernel, survey->least_unbacked * survey->nodes);
+  bool tight = survey->yielding && growth < needed;
   /* Semaphores and new files need memory that no arena holds. */
   if (kernel < headroom / 2 && survey->free > headroom / 4) {
     dsm_call own = dsm_call_make(call->space, 0);
@@ -49,7 +75,7 @@ static void renew_credit(dsm_call *call, dsm_cache *cache, const dsm_admission *
   uint64_t left = dsm_load_relaxed_u64(&state->until_review), credit = CREDIT_BYTES_MIN;
   if (dsm_survey_arenas(call->space, &survey)) {
     left += dsm_load_relaxed_u64(&state->credit);
-    left = left < bytes ? review(call, cache, &survey, bytes) : left - bytes;
+    left = left < bytes ? review(call, cache, &survey, put) : left - bytes;
     credit = dsm_min(left, dsm_cache_compact(call, cache, &survey, put->hash, bytes));
     dsm_store_relaxed_u64(&state->until_review, left - credit);
   }
@@ -125,4 +151,20 @@ void dsm_cache_admit(dsm_call *call, dsm_cache *cache, const dsm_admission *put)
     for (uint32_t i = 0; i < route.count && i < cache->replicas; i++)
       prepare_node(&self, cache, route.nodes[i], put);
   if (other_spare) dsm_ticket_free(space, &other, other_spare);
+}
+
+bool dsm_cache_relieve_group(dsm_call *call, uint64_t bytes, uint64_t charged) {
+  dsm_survey survey;
+  if (!dsm_survey_arenas(call->space, &survey)) return false;
+  dsm_survey_caches(call->space, &survey);
+  /* Entries that another group pays for would be evicted in vain. */
+  uint64_t other_data = survey.used - dsm_min(survey.used, survey.bytes);
+  uint64_t most = dsm_min(survey.bytes + survey.free, charged - dsm_min(charged, other_data));
+  uint64_t wanted = dsm_min(bytes, most), released = 0;
+  for (unsigned attempt = 0; released < wanted; attempt++) {
+    released += dsm_backing_reclaim(call, wanted - released, -1);
+    if (released < wanted && dsm_evict_memory(call, -1, wanted - released, attempt) != DSM_OK)
+      break;
+  }
+  return most >= bytes;
 }

@@ -19,9 +19,10 @@
 /* A put that is about to allocate. */
 typedef struct dsm_admission {
   uint64_t hash;
-  uint64_t bytes;  /* of the object */
-  bool adds;       /* the key is new, and no entry was evicted for the bound */
-  uint32_t *spare; /* as for dsm_cache_evict_for */
+  uint64_t bytes;    /* of the object */
+  bool adds;         /* the key is new, and no entry was evicted for the bound */
+  uint32_t *spare;   /* as for dsm_cache_evict_for */
+  bool *needs_bound; /* out: as in dsm_cache_request */
 } dsm_admission;
 
 /* Returns whether the put needs dsm_cache_admit. If not, spends this process's credit. */
@@ -35,5 +36,9 @@ static inline bool dsm_cache_spend(dsm_cache *cache, uint64_t bytes) {
 
 /* Frees space for the put as described above. It never fails, as the put may succeed anyway. */
 void dsm_cache_admit(dsm_call *call, dsm_cache *cache, const dsm_admission *put);
+
+/* Evicts entries and returns about `bytes` to the kernel, to relieve a control group to which
+ * `charged` bytes of shared memory are charged. Returns false if the caches cannot give so much. */
+bool dsm_cache_relieve_group(dsm_call *call, uint64_t bytes, uint64_t charged);
 
 #endif

@@ -351,7 +351,7 @@ static dsm_status admit(writer *self, dsm_call *call, dsm_cache *cache, const ds
   dsm_bound bound = dsm_cache_bound(space, cache);
   if (dsm_bound_weight(bound, request->length) > bound.limit) return DSM_OK;
   dsm_admission put = {key->hash, bytes, !self->needed && guess_adds(space, key, request),
-                       &self->spare};
+                       &self->spare, &self->request->needs_bound};
   dsm_cache_admit(call, cache, &put);
   return DSM_OK;
 }

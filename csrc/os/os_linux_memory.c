@@ -1,14 +1,21 @@
 /* Reads the free memory of the machine and the limits and state of control groups.
  *
- * A cgroup kills a process that exceeds its limit, so the engine refuses an allocation first. The
- * limit may be set at any level of a version 1 or version 2 hierarchy. The kernel counts page cache
- * as used but reclaims it on demand, so the pages on the file lists count as free here. Shared
- * memory is on the anonymous lists, and counts as used.
+ * A limit may be set at any level of a version 1 or version 2 hierarchy (os_budget.h). The kernel's
+ * usage includes memory that it reclaims on demand, which counts as free here:
+ *
+ *   active_file, inactive_file  page cache, also if dirty, and pages after MADV_FREE. Shared memory
+ *                               and locked pages are on other lists
+ *   slab_reclaimable            cached names and inodes. Version 1 does not report them
+ *
+ * Swap does not extend a hard limit, or caches would grow until their hits came from the disk.
  */
 #define _GNU_SOURCE
 #include "os_linux_memory.h"
 
+#include "../base/sizes.h"
 #include "os.h"
+#include "os_budget.h"
+#include "os_linux_file.h"
 
 #include <fcntl.h>
 #include <stdbool.h>
@@ -16,23 +23,41 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/resource.h>
+#include <sys/statvfs.h>
 #include <unistd.h>
 
-#define SPARE_BYTES (64ull << 20) /* never allocated, as a margin before the OOM killer */
-#define NO_LIMIT (1ull << 62)     /* version 1 shows "unlimited" as a number above this */
+#define NO_LIMIT (1ull << 62) /* version 1 shows "unlimited" as a number above this */
 #define TEXT_BYTES 4096
+#define LEAST_MARGIN_SHARE 16u /* of a hard limit */
+#define FULL_MARGIN_SHARE 4u
+#define HIGH_MARGIN_SHARE 8u
+/* The kernel's index of shared pages is listed as reclaimable slab, but stays as long as they do.
+ * It takes less than this share of them. */
+#define INDEX_SHARE 256u
 
 typedef struct hierarchy {
   const char *marker; /* precedes the group's path in /proc/self/cgroup */
-  const char *mount, *limit, *usage, *active_file, *inactive_file;
+  const char *mount, *limit, *usage, *active_file, *inactive_file, *shared;
+  bool is_unified; /* version 2 */
 } hierarchy;
 
 static const hierarchy HIERARCHIES[] = {
     {"\n0::", "/sys/fs/cgroup", "memory.max", "memory.current", "\nactive_file ",
-     "\ninactive_file "},
+     "\ninactive_file ", "\nshmem ", true},
     {":memory:", "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes",
-     "\ntotal_active_file ", "\ntotal_inactive_file "},
+     "\ntotal_active_file ", "\ntotal_inactive_file ", "\ntotal_shmem ", false},
 };
+
+/* One reading of the budget. */
+typedef struct reading {
+  dsm_os_budget budget;
+  uint64_t wanted;                /* as for dsm_os_linux_memory_available */
+  bool is_complete;               /* otherwise only `available` is needed */
+  uint64_t swap_total, swap_free; /* of the machine */
+  const char *groups;             /* the text of /proc/self/cgroup */
+} reading;
+
+static _Thread_local bool is_margin_lent;
 
 /* Reads the start of a file. A line feed is put first, so that every line follows one. */
 static bool read_text(const char *path, char text[TEXT_BYTES]) {
@@ -62,61 +87,151 @@ static bool read_group_file(const hierarchy *kind, const char *group, const char
   return read_text(path, text);
 }
 
-static uint64_t available_in_group(const hierarchy *kind, const char *group, uint64_t wanted) {
+/* Returns UINT64_MAX if the file is missing or sets no limit. */
+static uint64_t read_number(const hierarchy *kind, const char *group, const char *name) {
   char text[TEXT_BYTES];
-  if (!read_group_file(kind, group, kind->limit, text)) return UINT64_MAX;
-  uint64_t limit = number_after(text, "", NO_LIMIT);
-  if (limit >= NO_LIMIT || !read_group_file(kind, group, kind->usage, text)) return UINT64_MAX;
-  uint64_t used = number_after(text, "", 0);
-  /* The kernel is slow to produce memory.stat, so it is read only when the answer needs it. */
-  if ((used >= limit || limit - used < wanted) &&
-      read_group_file(kind, group, "memory.stat", text)) {
-    uint64_t cache =
-        number_after(text, kind->active_file, 0) + number_after(text, kind->inactive_file, 0);
-    used -= cache < used ? cache : used;
-  }
-  return limit > used ? limit - used : 0;
+  if (!read_group_file(kind, group, name, text)) return UINT64_MAX;
+  uint64_t number = number_after(text, "", NO_LIMIT);
+  return number < NO_LIMIT ? number : UINT64_MAX;
 }
 
-/* The minimum over the process's group and its ancestors. In a container the path may not exist,
- * and the container's own group is the root. */
-static uint64_t available_in_hierarchy(const hierarchy *kind, const char *groups, uint64_t wanted) {
+/* In a container the path may not exist, and the container's own group is the root. */
+static bool find_group(const hierarchy *kind, const char *groups, char group[TEXT_BYTES]) {
   const char *line = strstr(groups, kind->marker);
-  if (!line) return UINT64_MAX;
+  if (!line) return false;
   line += strlen(kind->marker);
-  char group[TEXT_BYTES];
   size_t length = strcspn(line, "\n");
-  snprintf(group, sizeof group, "%.*s", length > 1 ? (int)length : 0, line);
-  uint64_t least = UINT64_MAX;
-  for (;;) {
-    uint64_t available = available_in_group(kind, group, wanted);
-    if (available < least) least = available;
-    char *slash = strrchr(group, '/');
-    if (!slash) return least;
-    *slash = 0;
-  }
+  snprintf(group, TEXT_BYTES, "%.*s", length > 1 ? (int)length : 0, line);
+  return true;
 }
 
-static uint64_t machine_bytes(const char *label) {
+static bool move_to_parent(char *group) {
+  char *slash = strrchr(group, '/');
+  if (slash) *slash = 0;
+  return slash != NULL;
+}
+
+static uint64_t subtract(uint64_t from, uint64_t amount) {
+  return from - dsm_min(from, amount);
+}
+
+static void lower(uint64_t *field, uint64_t value) {
+  *field = dsm_min(*field, value);
+}
+
+/* Returns the bytes by which `shared` can grow. Saving and reading data take private memory, so the
+ * margin equals the shared memory after that growth, within two shares of the limit. */
+static uint64_t apply_hard_limit(dsm_os_budget *budget, uint64_t limit, uint64_t free,
+                                 uint64_t shared) {
+  uint64_t least = dsm_min(limit / LEAST_MARGIN_SHARE, DSM_MARGIN_BYTES_MAX);
+  uint64_t full = dsm_min(limit / FULL_MARGIN_SHARE, DSM_MARGIN_BYTES_MAX);
+  uint64_t margin = dsm_min(dsm_max(free / 2 + shared / 2, least), full);
+  uint64_t available = subtract(free, is_margin_lent ? margin / 2 : margin);
+  lower(&budget->free, free);
+  lower(&budget->available, available);
+  return available;
+}
+
+/* The bytes that the kernel can still swap out for the process's group of version 2. */
+static uint64_t measure_swap_left(const reading *self, const hierarchy *kind) {
+  char text[TEXT_BYTES], group[TEXT_BYTES];
+  uint64_t left = self->swap_free;
+  if (!left || !find_group(kind, self->groups, group) ||
+      (read_text("/proc/sys/vm/swappiness", text) && !number_after(text, "", 1)))
+    return 0;
+  do {
+    uint64_t limit = read_number(kind, group, "memory.swap.max");
+    if (limit != UINT64_MAX)
+      lower(&left, subtract(limit, read_number(kind, group, "memory.swap.current")));
+  } while (move_to_parent(group));
+  return left;
+}
+
+static void apply_high_limit(dsm_os_budget *budget, uint64_t high, uint64_t used, uint64_t swap) {
+  uint64_t margin = dsm_min(high / HIGH_MARGIN_SHARE, DSM_MARGIN_BYTES_MAX);
+  lower(&budget->high, high);
+  if (!swap) lower(&budget->ceiling, high);
+  lower(&budget->below_high, subtract(high + swap, used + margin));
+  budget->excess = dsm_max(budget->excess, subtract(used + margin, high + swap));
+}
+
+/* Version 1 has a second hard limit, on memory and swap together. */
+static uint64_t measure_unused_with_swap(const hierarchy *kind, const char *group) {
+  uint64_t limit = read_number(kind, group, "memory.memsw.limit_in_bytes");
+  if (limit == UINT64_MAX) return limit;
+  return subtract(limit, read_number(kind, group, "memory.memsw.usage_in_bytes"));
+}
+
+static void read_group(reading *self, const hierarchy *kind, const char *group) {
   char text[TEXT_BYTES];
-  uint64_t kib = read_text("/proc/meminfo", text) ? number_after(text, label, NO_LIMIT) : NO_LIMIT;
-  return kib == NO_LIMIT ? UINT64_MAX : kib * 1024;
+  dsm_os_budget *budget = &self->budget;
+  uint64_t limit = read_number(kind, group, kind->limit), high = UINT64_MAX;
+  if (self->is_complete && kind->is_unified) high = read_number(kind, group, "memory.high");
+  if (dsm_min(limit, high) == UINT64_MAX) return;
+  uint64_t used = read_number(kind, group, kind->usage), shared = used;
+  if (used == UINT64_MAX) return;
+  if (self->swap_total && !kind->is_unified)
+    used = dsm_max(used, subtract(limit, measure_unused_with_swap(kind, group)));
+  /* The kernel is slow to produce memory.stat, so it is read only when the answer needs it. */
+  if (subtract(limit, used + DSM_MARGIN_BYTES_MAX) < self->wanted &&
+      read_group_file(kind, group, "memory.stat", text)) {
+    shared = number_after(text, kind->shared, shared);
+    uint64_t slab = subtract(number_after(text, "\nslab_reclaimable ", 0), shared / INDEX_SHARE);
+    used = subtract(used, slab + number_after(text, kind->active_file, 0) +
+                              number_after(text, kind->inactive_file, 0));
+  }
+  lower(&budget->shared, shared);
+  if (high < limit) apply_high_limit(budget, high, used, measure_swap_left(self, kind));
+  if (limit == UINT64_MAX) return;
+  lower(&budget->limit, limit);
+  lower(&budget->ceiling, limit);
+  lower(&budget->capacity, shared + apply_hard_limit(budget, limit, subtract(limit, used), shared));
+}
+
+static uint64_t machine_bytes(const char *text, const char *label, uint64_t absent) {
+  uint64_t kib = number_after(text, label, NO_LIMIT);
+  return kib == NO_LIMIT ? absent : kib * 1024;
+}
+
+static dsm_os_budget read_budget(uint64_t wanted, bool is_complete) {
+  char text[TEXT_BYTES], group[TEXT_BYTES];
+  reading self = {DSM_OS_BUDGET_UNLIMITED, wanted, is_complete, 0, 0, text};
+  if (read_text("/proc/meminfo", text)) {
+    self.budget.machine = machine_bytes(text, "MemTotal:", UINT64_MAX);
+    self.swap_total = machine_bytes(text, "SwapTotal:", 0);
+    self.swap_free = machine_bytes(text, "SwapFree:", 0);
+    apply_hard_limit(&self.budget, self.budget.machine,
+                     machine_bytes(text, "MemAvailable:", UINT64_MAX),
+                     machine_bytes(text, "Shmem:", UINT64_MAX));
+  }
+  if (!read_text("/proc/self/cgroup", text)) return self.budget;
+  for (size_t i = 0; i < sizeof HIERARCHIES / sizeof *HIERARCHIES; i++) {
+    if (!find_group(&HIERARCHIES[i], text, group)) continue;
+    do read_group(&self, &HIERARCHIES[i], group);
+    while (move_to_parent(group));
+  }
+  return self.budget;
+}
+
+dsm_os_budget dsm_os_budget_read(void) {
+  struct statvfs info;
+  dsm_os_budget budget = read_budget(UINT64_MAX, true);
+  if (statvfs(SHM_FOLDER, &info) == 0) budget.shm_free = (uint64_t)info.f_bavail * info.f_frsize;
+  return budget;
+}
+
+void dsm_os_budget_lend_margin(bool is_lent) {
+  is_margin_lent = is_lent;
 }
 
 uint64_t dsm_os_linux_memory_available(uint64_t wanted) {
-  char groups[TEXT_BYTES];
-  uint64_t least = machine_bytes("MemAvailable:");
-  wanted = wanted < NO_LIMIT ? wanted + SPARE_BYTES : UINT64_MAX;
-  if (read_text("/proc/self/cgroup", groups))
-    for (size_t i = 0; i < sizeof HIERARCHIES / sizeof *HIERARCHIES; i++) {
-      uint64_t available = available_in_hierarchy(&HIERARCHIES[i], groups, wanted);
-      if (available < least) least = available;
-    }
-  return least > SPARE_BYTES ? least - SPARE_BYTES : 0;
+  return read_budget(wanted, false).available;
 }
 
 uint64_t dsm_os_linux_memory_total(void) {
-  return machine_bytes("MemTotal:");
+  char text[TEXT_BYTES];
+  return read_text("/proc/meminfo", text) ? machine_bytes(text, "MemTotal:", UINT64_MAX)
+                                          : UINT64_MAX;
 }
 
 uint64_t dsm_os_address_space_left(void) {
@@ -132,11 +247,8 @@ uint64_t dsm_os_address_space_left(void) {
 static bool group_reports(const hierarchy *kind, const char *groups, const char *name,
                           const char *wanted) {
   char group[TEXT_BYTES], text[TEXT_BYTES];
-  const char *line = strstr(groups, kind->marker);
-  if (!line) return false;
-  line += strlen(kind->marker);
-  snprintf(group, sizeof group, "%.*s", (int)strcspn(line, "\n"), line);
-  return read_group_file(kind, group, name, text) && strstr(text, wanted);
+  return find_group(kind, groups, group) && read_group_file(kind, group, name, text) &&
+         strstr(text, wanted);
 }
 
 bool dsm_os_process_paused(const dsm_os_process *process) {

@@ -15,7 +15,10 @@ def cpu_quota() -> int | None:
 
 
 def memory_limit() -> int | None:
-    """Return the tightest limit at any level in bytes, or None without one."""
+    """Return the tightest limit at any level in bytes, or None without one.
+
+    This serves the build, which cannot use the native `Budget` yet.
+    """
     settings = _read_settings("memory", ["memory.max"], ["memory.limit_in_bytes"])
     return min((numbers[0] for numbers in settings), default=None)
 

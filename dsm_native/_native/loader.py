@@ -14,7 +14,7 @@ _BINDINGS = {
     "arrays.": "array array_directory array_notifier files pages",
     "caches.": "cache",
     "checkpoints.": "checkpoint frames reload",
-    "cluster.": "census check handle members nodes ring",
+    "cluster.": "budget census check handle members nodes ring",
     "frozen.": "frozen",
     "primitives.": "atomics channel fifo listener lock queue rendezvous sync sync_limit turns",
     "regions.": "key_lock mirror reader region series transaction",

@@ -31,9 +31,11 @@ def open_chain(stack: ExitStack, listed: Listed) -> list[tuple[IO[bytes], str, C
     """Open a checkpoint's files on the stack. Return (file, path, entry) for each, newest first."""
     files: list[tuple[IO[bytes], str, ChainFile]] = []
     try:
-        for entry in reversed((listed.found or read_manifest(listed.path)).files):
+        entries = (listed.found or read_manifest(listed.path)).files
+        for entry in reversed(entries):
             name = os.path.join(os.path.dirname(listed.path), entry.name)
-            file = open(name, "rb", buffering=BUFFER_BYTES)  # noqa: SIM115
+            # The buffers stay until the restore ends, and count against a memory limit.
+            file = open(name, "rb", buffering=BUFFER_BYTES // len(entries))  # noqa: SIM115
             stack.callback(file.close)
             files.append((file, name, entry))
             size = os.fstat(file.fileno()).st_size

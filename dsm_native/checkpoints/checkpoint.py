@@ -39,6 +39,14 @@ from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.exceptions import LockTimeoutError, ReplicaBehindError
 from dsm_native.regions.consensus_transaction import DECISIONS, held
 
+try:
+    from dsm_native.checkpoints.sizing import review_need
+except ImportError:  # a running process of release 0.6.0 must still save after an upgrade in place
+
+    def review_need(handle: Handle) -> int:
+        """Report the size as unknown."""
+        return 0
+
 
 @public
 @dataclass(frozen=True)
@@ -218,6 +226,7 @@ def _build_header(
         "before": f"{before.file:016x}" if before else "",
         "taken_at": time.time(),
         "monotonic": time.monotonic(),
+        "memory_bytes": review_need(handle),
     }
 
 

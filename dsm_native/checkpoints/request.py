@@ -25,6 +25,7 @@ from dsm_native.checkpoints.set_aside import (
     is_from_same_data,
     set_strays_aside,
 )
+from dsm_native.checkpoints.sizing import IS_RESTORER
 from dsm_native.exceptions import LockTimeoutError, UsageError
 
 DATA_DIR_INTERVAL_S = 5.0
@@ -110,6 +111,8 @@ class SavingRequest(NamedTuple):
         if is_new:
             self._claim(path)
         self.occupy(handle, path)
+        if self.restores:
+            IS_RESTORER.set(handle, True)
         first = schedule.store_schedule(handle, (self.interval, path), self.restores)
         if not schedule.is_same_directory(first, path):
             self.check(handle)  # another opener may have won just now

@@ -49,6 +49,7 @@ from dsm_native.checkpoints.live_objects import LiveObjects
 from dsm_native.checkpoints.losses import read_losses
 from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.checkpoints.set_aside import record_source
+from dsm_native.checkpoints.sizing import explaining_misfit
 from dsm_native.cluster import Cluster
 from dsm_native.cluster.residents import has_residents
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
@@ -98,6 +99,10 @@ class Loader:
 
     def fill(self, handle: Handle, has_channel_names: bool = False) -> None:
         """Load the complete checkpoint, or raise an exception."""
+        with explaining_misfit(handle, self.header, [reader.name for reader in self._readers]):
+            self._load_files(handle, has_channel_names)
+
+    def _load_files(self, handle: Handle, has_channel_names: bool) -> None:
         self._handle = handle
         record_source(handle, self._readers[0].file)
         if self.header.get("name") == handle.name:  # under another name, it is a new cluster
@@ -311,6 +316,7 @@ def restore(
     Raises:
         CorruptError: If the checkpoint is corrupt. The message names the file and the offset.
         NewerFormatError: If a newer release wrote the checkpoint.
+        StoreFullError: If the data does not fit. The message gives its size and the limit.
         UsageError: If a setting is invalid, or the directory holds no checkpoint.
     """
     keywords = {

@@ -16,6 +16,7 @@ from typing import Any
 
 from dsm_native._base.log import warn
 from dsm_native._native import steady_time as time
+from dsm_native._native.cluster.budget import UNLIMITED, Budget, lend_margin
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.chain import describe_time, opened
 from dsm_native.checkpoints.channel_names import are_names_saved
@@ -28,7 +29,7 @@ from dsm_native.checkpoints.schedule import record_checkpoint
 from dsm_native.cluster.cluster import fill_hidden
 from dsm_native.cluster.restore import Loader
 from dsm_native.cluster.settings import ClusterSettings
-from dsm_native.exceptions import ClusterExistsError, CorruptError, UsageError
+from dsm_native.exceptions import ClusterExistsError, CorruptError, StoreFullError, UsageError
 from dsm_native.health.log import INFO, get_logger
 
 
@@ -38,7 +39,23 @@ def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle
     Raises:
         ClusterExistsError: If another process was first. The caller must try again.
         CorruptError: If the directory has checkpoints, but none can be read.
+        StoreFullError: If the data does not fit.
     """
+    try:
+        return _create_from_newest(request, settings)
+    except StoreFullError:
+        if Budget().limit == UNLIMITED:
+            raise
+    # A service that has filled its memory limit must start again, and loading takes memory too.
+    # The first attempt leaves the margin alone, because cache entries would fill it.
+    try:
+        lend_margin(True)
+        return _create_from_newest(request, settings)
+    finally:
+        lend_margin(False)
+
+
+def _create_from_newest(request: SavingRequest, settings: ClusterSettings) -> Handle:
     name, target = request.name, request.choose_directory()
     path = request.choose_source(target)
     _require_directory(path)

@@ -22,6 +22,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._typing import TYPE_CHECKING, Any
 from dsm_native.exceptions import DSMError
 from dsm_native.health.subscription import Subscription
+from dsm_native.health.throttling import HAS_HIGH_LIMIT, avert_throttling
 from dsm_native.health.unlinking import report_unlinked
 
 if TYPE_CHECKING:
@@ -80,7 +81,7 @@ def log_setting(cluster: str, setting: str, old: object, new: object) -> None:
 class _LogSubscription(Subscription):
     """Skips events, and the modules that describe them, in a program that does not log.
 
-    Its thread also watches the name of the control segment.
+    Its thread also watches the name of the control segment, and `memory.high`.
     """
 
     _drains = True
@@ -91,6 +92,7 @@ class _LogSubscription(Subscription):
         self, handle: Handle, callback: Callable[[NodeEvent], object], finish: Callable[[], None]
     ) -> None:
         self._finish = finish
+        self._handle = weakref.ref(handle)
         self._name = handle.name
         self._control = os.fsencode(f"/{control_of(handle.name)}")
         super().__init__(handle, callback, None)
@@ -107,7 +109,9 @@ class _LogSubscription(Subscription):
         reader = self._reader
         if reader.unlinked:
             return reader.wait()
-        running = reader.wait(self._control)
+        running = reader.wait(self._control, HAS_HIGH_LIMIT)
+        if HAS_HIGH_LIMIT and (handle := self._handle()) is not None:
+            avert_throttling(handle)
         if running and reader.unlinked:  # an orderly stop comes before the unlinking
             report_unlinked(self._name)
         return running

@@ -3,7 +3,7 @@
 A process that created or opened the cluster checks this in its event log's thread (log.py). This
 module covers the processes without that thread: those that called `attach`, and forked children
 once they use the cluster. One thread polls all their clusters, and exits after the last is closed.
-Like the event log's thread, it also returns the cluster's idle memory to the system.
+Like the event log's thread, it also releases idle memory and watches `memory.high`.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import ON_REJOIN, Handle
 from dsm_native._native.cluster.members import release_idle_memory
 from dsm_native.exceptions import DSMError
+from dsm_native.health.throttling import HAS_HIGH_LIMIT, avert_throttling
 
 POLL_S = 0.5
 _control_file: HandleSlot[tuple[str, int]] = HandleSlot()  # its path and inode
@@ -77,6 +78,8 @@ def _check(handle: Handle | None) -> bool:
     if inode >= 0 and inode == original:
         with contextlib.suppress(DSMError):  # the cluster may be stopping
             release_idle_memory(handle)
+        if HAS_HIGH_LIMIT:
+            avert_throttling(handle)
         return True
     report_unlinked(handle.name)
     return False

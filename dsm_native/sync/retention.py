@@ -13,6 +13,7 @@ from typing import Any
 
 from dsm_native._base.stale_segments import FOLDER
 from dsm_native._base.validation import OWN_REGIONS, check_size
+from dsm_native._native.cluster.budget import Budget
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import sizes
 from dsm_native._native.parsing import Size
@@ -31,7 +32,7 @@ def parse_max_bytes(size: Size | None) -> int | None:
 
 def _compute_default(handle: Handle) -> int:
     memory, segment = os.statvfs(FOLDER), int(sizes(handle)["segment_bytes"])
-    store = min(memory.f_blocks * memory.f_frsize or segment, segment)
+    store = min(memory.f_blocks * memory.f_frsize or segment, segment, Budget().ceiling)
     return store // handle.replicas // _STORE_SHARE
 
 

@@ -22,9 +22,9 @@ from collections.abc import Callable
 from itertools import filterfalse
 from typing import Any
 
-from dsm_native._base import cgroups
 from dsm_native._base.stale_segments import FOLDER, control_of
 from dsm_native._native import steady_time as time
+from dsm_native._native.cluster.budget import Budget
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.tasks.mailbox import ARRAY, PICKLE, SEEN, SPLIT_PICKLE
 from dsm_native._native.tasks.payload import (
@@ -328,5 +328,5 @@ def _freeze(parts: list[Any]) -> Any:
 
 @functools.cache
 def _memory_bytes() -> int:
-    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min(physical, cgroups.memory_limit() or physical)
+    budget = Budget()
+    return min(budget.machine, budget.ceiling)

@@ -1,6 +1,7 @@
 /* The simulated kernel: segments, their names and their memory budget. */
 #define _GNU_SOURCE
 #include "../../csrc/base/sizes.h"
+#include "../../csrc/os/os_budget.h"
 #include "os_sim_world.h"
 
 #include <stdlib.h>
@@ -348,6 +349,12 @@ dsm_status dsm_os_segment_sweep(const char *name, bool *removed) {
 
 uint64_t dsm_os_available_bytes(void) {
   return world->available_bytes;
+}
+
+dsm_os_budget dsm_os_budget_read(void) {
+  dsm_os_budget budget = DSM_OS_BUDGET_UNLIMITED;
+  budget.shm_free = world->available_bytes;
+  return budget;
 }
 
 uint64_t dsm_os_capacity_bytes(void) {

@@ -22,6 +22,7 @@ FORBIDDEN_NAMES = re.compile(r"(?:^|_)(?:util|utils|helper|helpers|common|misc)(
 PROCESS_STATE = ("os_linux_fork_flag.c", "os_linux_failure.c")
 PROCESS_STATE += ("os_linux_worker_signals.c",)  # a signal handler can reach no other state
 PROCESS_STATE += ("os_linux_filter.c",)  # a seccomp filter belongs to no cluster
+PROCESS_STATE += ("os_linux_memory.c",)  # a thread's margin, which is like a resource limit
 PROMISES = "|".join(("TO" + "DO", "FIX" + "ME", "X" + "XX", "HA" + "CK"))
 
 

@@ -68,6 +68,8 @@ cdef class CacheWriter(CacheReader):
                          else "invalidate", key)
         if request.backlog_ms > self._backlog_limit_ms:
             self._save_backlog(timeout, False)
+        if request.needs_bound:
+            self._warn_of_missing_bound()
         return 0
 
     cdef int write_value(self, object key, object value, dsm_cache_request *request,

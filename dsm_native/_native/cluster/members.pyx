@@ -191,10 +191,11 @@ cdef class Reader:
             wake_sleepers(&dsm_space_events(&self.cluster.space).wakeup, 0x7FFFFFFF)
 
     @cython.critical_section
-    def wait(self, bytes control=None):
+    def wait(self, bytes control=None, bint is_brief=False):
         """Sleep until the next event. Return False once the cluster has stopped or `over` is set.
 
         If `control` is the name of the control segment, also return when that has been unlinked.
+        With `is_brief`, return after one slice of the wait at the latest.
         """
         cdef const char *name = NULL
         cdef uint32_t slices = 0
@@ -216,9 +217,11 @@ cdef class Reader:
                     dsm_user_serve_request(&cluster.space)
                     releasing = dsm_decay_step(&cluster.space)
                 slices += 1
-                if (name != NULL and slices % SLICES_PER_NAME_CHECK == 0
+                if (name != NULL and (is_brief or slices % SLICES_PER_NAME_CHECK == 0)
                         and control_is_unlinked(&cluster.space, name)):
                     self.unlinked = True
+                    break
+                if is_brief and not releasing:
                     break
             running = dsm_cluster_running(cluster)
             dsm_cluster_exit(cluster)

@@ -1,0 +1,235 @@
+"""The memory budget, on the kernel's files as recorded in the guest of `make test-guest`.
+
+`record_files` in tests/guest/scenarios/memory_programs.py has written cgroups/, on Linux 6.1 with
+swap and `MemoryMax=128M`. The numbers stay the same while a test allocates.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from processes import environment
+
+import dsm_native as dsm
+from dsm_native.checkpoints import checkpoint
+
+MIB = 1 << 20
+PRELUDE = """
+import sys, dsm_native as dsm
+from dsm_native._native.cluster.budget import Budget
+MIB = 1 << 20
+def open_cluster(**settings):
+    return dsm.open(sys.argv[1], nodes=1, replication_factor=1, stripes=16, **settings)
+"""
+
+
+class Group:
+    """An editable copy of a recording, which a program sees in place of the kernel's files."""
+
+    def __init__(self, root, name, version):
+        if subprocess.run(["unshare", "-m", "true"], capture_output=True).returncode:
+            pytest.skip("needs a mount namespace")
+        self.root, self.name = root, name
+        recording = Path(__file__).with_name("cgroups") / f"v{version}.txt"
+        for section in recording.read_text().split("==> /")[1:]:
+            path, _, text = section.partition("\n")
+            (root / path).parent.mkdir(parents=True, exist_ok=True)
+            (root / path).write_text(text)
+        self.folder = next(root.rglob("limited.service"))
+
+    def replace(self, pattern, text, path):
+        path = self.root / path
+        path.write_text(re.sub(pattern, text, path.read_text()))
+
+    def set(self, file, mebibytes):
+        (self.folder / file).write_text(f"{mebibytes * MIB}\n")
+
+    def use(self, private, shared, slab=0):
+        self.set("memory.current", private + shared + slab)
+        sizes = {"shmem": shared, "slab_reclaimable": slab, "active_file": 0, "inactive_file": 0}
+        for field, size in sizes.items():
+            self.replace(rf"\n{field} \d+", f"\n{field} {size * MIB}", self.folder / "memory.stat")
+
+    def run(self, source):
+        """Return the program's output, and its lines of standard error."""
+        paths = ["sys/fs/cgroup", "proc/meminfo", "proc/sys/vm/swappiness", "proc/self/cgroup"]
+        shell = "".join(f"mount --bind {one} /{one.replace('self', '$$')};" for one in paths)
+        command = [sys.executable, "-c", PRELUDE + source, self.name]
+        result = subprocess.run(
+            ["unshare", "-m", "sh", "-ec", shell + 'exec "$@"', "sh", *command],
+            cwd=self.root, env=environment(), capture_output=True, text=True, timeout=100,
+        )  # fmt: skip
+        assert result.returncode == 0, result.stderr
+        return result.stdout.strip(), result.stderr.splitlines()
+
+    def read_budget(self, field):
+        return int(self.run(f"print(Budget().{field} // MIB)")[0])
+
+
+@pytest.fixture
+def group(tmp_path, name):
+    return Group(tmp_path, name, 2)
+
+
+@pytest.fixture
+def throttled(group):
+    group.set("memory.max", 1024)
+    group.set("memory.high", 64)
+    group.set("memory.swap.max", 0)
+    return group
+
+
+def test_page_cache_and_cached_names_are_free(group):
+    assert group.read_budget("available") == 58
+
+
+def test_version_1_also_limits_memory_and_swap_together(tmp_path, name):
+    group = Group(tmp_path, name, 1)
+    assert group.read_budget("available") == 30
+    group.set("memory.memsw.limit_in_bytes", 256)
+    group.set("memory.memsw.usage_in_bytes", 236)
+    assert group.read_budget("available") == 8
+
+
+@pytest.mark.parametrize(
+    ("limit", "private", "shared", "available"),
+    [(128, 116, 0, 4), (128, 70, 0, 29), (128, 20, 60, 16), (128, 20, 90, 0), (1024, 900, 0, 60)],
+)
+def test_margin_follows_the_limit_and_the_shared_memory(group, limit, private, shared, available):
+    group.set("memory.max", limit)
+    group.use(private, shared)
+    assert group.read_budget("available") == available
+
+
+def test_kernel_index_of_shared_pages_is_not_free(group):
+    group.set("memory.max", 65536)
+    group.use(128, 65200, slab=144)
+    assert group.read_budget("available") == 0
+
+
+def test_manager_starts_with_70_of_128_mib_in_use(group):
+    group.use(70, 0)
+    source = "from dsm_native import mp; print(mp.Manager().dict(a=1))"
+    assert group.run(source) == ("{'a': 1}", [])
+
+
+@pytest.mark.parametrize("obstacle", ["parent", "machine", "swappiness"])
+def test_only_usable_swap_extends_the_high_limit(throttled, obstacle):
+    throttled.use(20, 20)
+    throttled.set("memory.swap.max", 100)
+    assert throttled.read_budget("below_high") == 116
+    if obstacle == "parent":
+        throttled.set("../memory.swap.max", 10)
+        throttled.set("../memory.swap.current", 10)
+    elif obstacle == "machine":
+        throttled.replace(r"SwapFree: +\d+", "SwapFree: 0", "proc/meminfo")
+    else:
+        throttled.replace(r"\d+", "0", "proc/sys/vm/swappiness")
+    assert throttled.read_budget("below_high") == 16
+
+
+def fill_cache(entries, bound=""):
+    return f"""
+pages = open_cluster().cache("pages", {bound})
+for number in range({entries}):
+    pages[number] = bytes(100_000)
+print(len(pages))
+"""
+
+
+def test_cache_puts_evict_at_the_high_limit(throttled):
+    throttled.use(34, 20)
+    output, warnings = throttled.run(fill_cache(300, "max_bytes='40M'"))
+    assert 0 < int(output) < 200
+    assert not warnings
+
+
+def test_other_writes_succeed_at_the_high_limit_with_one_warning(throttled):
+    throttled.use(30, 40)
+    _, [warning] = throttled.run("with open_cluster() as cluster: cluster[0] = bytes(MIB)")
+    assert "(MemoryHigh) of 64 MiB" in warning
+
+
+@pytest.mark.parametrize("shared", [0, 20])
+def test_idle_cache_yields_at_the_high_limit_only_to_its_own_group(throttled, name, shared):
+    throttled.use(58 - shared, shared)
+    with dsm.open(name, nodes=1, replication_factor=1, stripes=16) as cluster:
+        pages = cluster.cache("pages")
+        pages.update(dict.fromkeys(range(150), bytes(100_000)))
+        throttled.run("open_cluster().close()")
+        assert (len(pages) < 150) == bool(shared)
+
+
+@pytest.mark.parametrize(
+    ("entries", "bound", "count"), [(600, "", 0), (800, "", 1), (800, "maxsize=800", 0)]
+)
+def test_cache_without_a_bound_warns_once_at_half_of_the_limit(group, entries, bound, count):
+    group.use(0, 70)
+    group.set("memory.current", 20)
+    output, warnings = group.run(fill_cache(entries, bound))
+    assert int(output) == entries
+    assert ["'pages'" in line and "max_bytes" in line for line in warnings] == [True] * count
+
+
+@pytest.mark.parametrize(
+    ("settings", "shared", "store", "count"),
+    [
+        ("data_dir='data'", 0, "region", 1),
+        ("data_dir='data'", 24, "region", 0),
+        ("data_dir='data'", 0, "cache", 0),
+        ("", 0, "region", 0),
+    ],
+)
+def test_service_warns_of_data_that_it_could_not_load(group, name, settings, shared, store, count):
+    group.use(100 - 2 * shared, shared)
+    with dsm.open(
+        name,
+        nodes=1,
+        replication_factor=1,
+        stripes=16,
+        data_dir=group.root / "data",
+        checkpoint_interval=600,
+    ) as cluster:
+        getattr(cluster, store)("orders").update(dict.fromkeys(range(20), bytes(MIB)))
+        _, warnings = group.run(f"with open_cluster({settings}) as cluster: cluster[0] = 0")
+    assert ["memory limit of 128 MiB" in line for line in warnings] == [True] * count
+
+
+@pytest.mark.parametrize("is_size_recorded", [True, False])
+def test_start_borrows_from_the_margin_or_names_its_need(
+    group, name, monkeypatch, is_size_recorded
+):
+    def read_files():
+        return {path: path.read_bytes() for path in data.rglob("*") if path.is_file()}
+
+    if not is_size_recorded:
+        monkeypatch.setattr(checkpoint, "review_need", lambda _: None)
+    data = group.root / "data"
+    with dsm.open(name, nodes=1, replication_factor=1, stripes=16, data_dir=data) as cluster:
+        cluster[0] = bytes(20 * MIB)
+    saved = read_files()
+    source = """
+try:
+    print(len(open_cluster(data_dir="data")[0]) // MIB, Budget().available // MIB)
+except dsm.StoreFullError as error:
+    print(error)
+"""
+    group.use(110, 0)
+    assert re.search(r"needs about 2[0-3] MiB.*the memory limit, 128 MiB", group.run(source)[0])
+    assert read_files() == saved
+    group.use(96, 0)
+    assert group.run(source)[0] == "20 16"
+
+
+def test_default_bound_of_the_message_adapters_follows_the_limit(group):
+    group.set("memory.max", 48)
+    group.use(10, 0)
+    source = """
+from dsm_native.sync.retention import Retention
+print(Retention(open_cluster().channel("events"), None).max_bytes // MIB)
+"""
+    assert group.run(source) == ("12", [])
