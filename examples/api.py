@@ -24,7 +24,7 @@ PORT = 8765
 app = FastAPI()
 
 
-@dsm.memoize("articles", ttl=300)
+@dsm.memoize("articles", ttl=300, max_bytes="64M")
 async def article(name):
     dsm.open("api").default.add("queries")
     await asyncio.sleep(0.2)  # the database
@@ -34,7 +34,7 @@ async def article(name):
 @app.get("/articles/{name}")
 async def show(name: str, client: str = "somebody"):
     cluster = dsm.open("api")  # each worker joins it
-    if cluster.cache("requests").add(client, ttl=60) > ALLOWED:
+    if cluster.cache("requests", max_bytes="16M").add(client, ttl=60) > ALLOWED:
         raise HTTPException(429, "too many requests")
     return {**await article(name), "visits": cluster.default.add("visits")}
 

@@ -11,7 +11,7 @@ import time
 import dsm_native as dsm
 
 
-@dsm.memoize("prices", ttl=300)
+@dsm.memoize("prices", ttl=300, max_bytes="64M")
 def price(article):
     cluster = dsm.open("example.prices")
     if cluster.default.add("queries") == 1:
