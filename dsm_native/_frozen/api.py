@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Any, Literal, TypeVar, overload
 
 from dsm_native._base.threads import importing
+from dsm_native._frozen.build_files import BuildFile
 from dsm_native._frozen.images import move_to_file
 from dsm_native._frozen.objects import freeze_object
 from dsm_native._native.frozen.frozen import (
@@ -61,17 +62,25 @@ def freeze(value: Any, *, attributes: bool = False, exclude: Iterable[str] = ())
         MemoryError: If the copy exceeds the available memory.
         UsageError: If `exclude` names no attribute in the value, or `attributes` is False.
     """
-    names = check_options(attributes, exclude)
-    if attributes and (names or not isinstance(value, View)):
-        return _freeze_attributes(value, names)
+    return freeze_for(None, value, attributes, check_options(attributes, exclude))
+
+
+def freeze_for(
+    draft: BuildFile | None, value: Any, attributes: bool, exclude: tuple[str, ...]
+) -> Any:
+    """Freeze a value. A result that is only saved into a draft takes no shared memory."""
+    if attributes and (exclude or not isinstance(value, View)):
+        return _freeze_attributes(value, exclude, draft)
     if isinstance(value, View):
+        if draft:
+            return value
         place, is_root = locate_view(value)
         return open_view(move_to_file(place[0]), *place[1:]) if is_root else freeze_value(value)
     if type(value) is tuple:
-        return _freeze_items(value)
+        return _freeze_items(value, draft)
     if type(value) in _WRITTEN_TYPES:
-        return freeze_value(value)
-    return freeze_object(value)
+        return value if draft else freeze_value(value)
+    return freeze_object(value, draft)
 
 
 def check_options(attributes: bool, exclude: Iterable[str]) -> tuple[str, ...]:
@@ -92,12 +101,12 @@ def check_options(attributes: bool, exclude: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted({*map(str, names)}))
 
 
-def _freeze_attributes(value: Any, exclude: tuple[str, ...]) -> Any:
+def _freeze_attributes(value: Any, exclude: tuple[str, ...], draft: BuildFile | None) -> Any:
     with importing:
         from dsm_native._frozen.attributes import AttributeFreezer
 
-    freezer = AttributeFreezer(exclude)
-    result = freeze_object(value, freezer.copy)
+    freezer = AttributeFreezer(exclude, draft)
+    result = freeze_object(value, draft, freezer.copy)
     if freezer.unknown:
         raise UsageError(
             f"cannot freeze the {type(value).__name__}: no instance in it has the attribute "
@@ -106,11 +115,12 @@ def _freeze_attributes(value: Any, exclude: tuple[str, ...]) -> Any:
     return result
 
 
-def _freeze_items(items: tuple[Any, ...]) -> tuple[Any, ...]:
+def _freeze_items(items: tuple[Any, ...], draft: BuildFile | None) -> tuple[Any, ...]:
     """Freeze each item as if it were passed alone, with at most two allocations."""
     objects = {index: item for index, item in enumerate(items) if type(item) not in _WRITTEN_TYPES}
-    others = freeze_value(tuple(None if index in objects else it for index, it in enumerate(items)))
-    frozen = dict(zip(objects, freeze_object(tuple(objects.values())), strict=True))
+    written = tuple(None if index in objects else item for index, item in enumerate(items))
+    others = freeze_value(written, False, draft)
+    frozen = dict(zip(objects, freeze_object(tuple(objects.values()), draft), strict=True))
     return tuple(frozen.get(index, item) for index, item in enumerate(others))
 
 

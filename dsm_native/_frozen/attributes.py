@@ -20,6 +20,7 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
+from dsm_native._frozen.build_files import BuildFile
 from dsm_native._frozen.objects import Copy, Joiner, Splitter, copy_object, move_arrays
 from dsm_native._frozen.plain import PlainValues
 from dsm_native._native.frozen.frozen import (
@@ -57,8 +58,8 @@ class AttributeFreezer:
     Each table of objects has their `id` as the key, and keeps them alive.
     """
 
-    def __init__(self, exclude: Iterable[str]) -> None:
-        self.exclude = frozenset(exclude)
+    def __init__(self, exclude: Iterable[str], draft: BuildFile | None) -> None:
+        self.exclude, self._draft = frozenset(exclude), draft
         self.unknown = set(self.exclude)  # the names that no instance has had so far
         self.plain = PlainValues()
         self.private: dict[int, Any] = {}  # containers that must not be views, or parts of one
@@ -70,7 +71,7 @@ class AttributeFreezer:
         for _ in range(_ATTEMPTS_MAX):
             selector = _Selector(self)
             if type(value) in _VIEWED_TYPES and selector.count_items(value) >= LARGE_ITEMS_MIN:
-                return Copy(freeze_value(value, True), 0, [])
+                return Copy(freeze_value(value, True, self._draft), 0, [])
             if (result := self._attempt(selector, value)) is not None:
                 return result
         raise TypeError("its pickling methods refuse too many views, so pass exclude")
@@ -88,7 +89,9 @@ class AttributeFreezer:
         views: dict[int, View] = {}
         if containers:
             candidates = pickler.copied | self.private
-            parts, created = freeze_containers([*containers.values()], [*candidates.values()])
+            parts, created = freeze_containers(
+                [*containers.values()], [*candidates.values()], self._draft
+            )
             if any(id(part) in self.private for part in parts):
                 return None
             views = dict(zip([*containers, *map(id, parts)], created, strict=True))
@@ -98,7 +101,7 @@ class AttributeFreezer:
                 pickler.dump(value)
         pickled_bytes = pickler.file.tell()
         pickler.dump([holding.instance for holding in holdings])  # the memo has them
-        moved = move_arrays(pickler)
+        moved = move_arrays(pickler, self._draft)
         try:
             result, copies = pickler.load_all(views)
         except (MemoryError, SystemCallError):

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-import os
+import mmap
 from typing import Any
 
-from dsm_native._frozen.api import freeze
+from dsm_native._frozen.api import freeze_for
+from dsm_native._frozen.build_files import BuildFile
+from dsm_native._frozen.build_options import BuildOptions
 from dsm_native._frozen.definitions import find_definitions
 from dsm_native._frozen.file_format import FORMAT, HEADER, HEADER_BYTES, MAGIC, hash_file
 from dsm_native._frozen.file_objects import join_object, split_object
+from dsm_native._frozen.streams import open_stream
 from dsm_native._frozen.unpickling import check_complete
 from dsm_native._native.frozen import frozen
 from dsm_native._native.values.script_names import frozen_names, published
@@ -21,25 +24,42 @@ _VIEWED_TYPES = frozen.NATIVE_TYPES - {tuple, str, bytes, int, float, bool, type
 
 
 class Contents:
-    """The sections of a file for one value. They no longer refer to the original."""
+    """Writes the image of a value into an empty draft, and holds the other sections."""
 
-    def __init__(self, value: Any, attributes: bool, exclude: tuple[str, ...]) -> None:
-        self._options = {"attributes": attributes, "exclude": exclude}
+    def __init__(self, draft: BuildFile, value: Any, options: BuildOptions) -> None:
+        self._draft, self._options = draft, options
         self._pickle: bytes | None = None
         self._arrays: list[memoryview] = []
         self._buffers: list[memoryview] = []
-        if attributes or type(value) not in _VIEWED_TYPES:  # a container is written directly
-            value = freeze(value, attributes=attributes, exclude=exclude)
-            if not isinstance(value, frozen.View):
-                split = split_object(value, keeps_writable=bool(exclude))
-                self._pickle, value, self._arrays, self._buffers = split
-        self._image = frozen.encode_image(value)
-        self._needs_pickle = self._find_instance()
+        if options.stream is not None:
+            with open_stream(value, options.stream, options.progress) as (items, stream):
+                self._write_image(items, stream, None)
+            return
+        value = freeze_for(draft, value, options.attributes, options.exclude)
+        if isinstance(value, frozen.View):
+            self._write_image(value, None, _choose_base([value]))
+        elif type(value) in _VIEWED_TYPES and not options.attributes:
+            self._write_image(value, None, None)
+        else:
+            split = split_object(value, keeps_writable=bool(options.exclude))
+            self._pickle, views, self._arrays, self._buffers = split
+            self._write_image(views, None, _choose_base(views))
 
-    def _find_instance(self) -> str | None:
+    def _write_image(self, value: Any, stream: type | None, base: frozen.Image | None) -> None:
+        length, has_pickles = frozen.write_image(self._draft, _IMAGE_OFFSET, value, stream, base)
+        self._image, self._end = self._draft.map(_IMAGE_OFFSET, length), _IMAGE_OFFSET + length
+        is_plain = not has_pickles
+        if base is not None and base.is_plain:
+            frozen.check_plain(self._image, False)  # a false flag is an error
+            is_plain = True
+        self._needs_pickle = self._find_instance(is_plain, is_stream=stream is not None)
+
+    def _find_instance(self, is_plain: bool, is_stream: bool) -> str | None:
         """Name a part that the restricted reader refuses. Without one, mark the image as plain."""
         try:
-            frozen.mark_plain(self._image)
+            if not is_plain:
+                frozen.check_plain(self._image, is_stream)
+            frozen.mark_plain(self._draft, _IMAGE_OFFSET, self._image)
             if self._pickle is not None:
                 views = frozen.read_root(frozen.open_image(self._image, True))
                 parts = views, self._arrays, self._buffers
@@ -61,40 +81,39 @@ class Contents:
         """Return whether the value is a frozen container without items."""
         return self._pickle is None and not frozen.read_root(frozen.open_image(self._image, True))
 
-    def write(self, descriptor: int, origin: dict[str, Any]) -> None:
-        """Fill an empty file. `origin` has the keys of the manifest that describe the sources."""
-        file = _Sections(descriptor)
+    def finish(self, origin: dict[str, Any]) -> None:
+        """Write the other sections, a manifest that includes `origin`, and the header."""
         manifest = {
-            "image": file.append(self._image, False),
-            "pickle": None if self._pickle is None else file.append(self._pickle, True),
-            "arrays": [file.append(it, len(it) <= _HASHED_BYTES_MAX) for it in self._arrays],
-            "buffers": [file.append(it, len(it) <= _HASHED_BYTES_MAX) for it in self._buffers],
+            "image": (_IMAGE_OFFSET, len(self._image), None),
+            "pickle": None if self._pickle is None else self._append(self._pickle, True),
+            "arrays": [self._append(it, len(it) <= _HASHED_BYTES_MAX) for it in self._arrays],
+            "buffers": [self._append(it, len(it) <= _HASHED_BYTES_MAX) for it in self._buffers],
             "needs_pickle": self._needs_pickle,
             "main_names": self._list_main_names(),
             **origin,
-            **self._options,
+            **self._options.describe(),
         }
-        frozen.mark_plain(image := frozen.encode_image(manifest))
-        start, length, _ = file.append(image, False)
-        code = hash_file(descriptor, HEADER_BYTES)
+        start, length, _ = self._append(image := frozen.encode_image(manifest), False)
+        frozen.mark_plain(self._draft, start, image)
+        code = hash_file(self._draft.fileno(), HEADER_BYTES)
         header = HEADER.pack(MAGIC, FORMAT, start + length, start, code)
-        _write_all(descriptor, header + frozen.hash_bytes(header).to_bytes(8, "little"), 0)
+        self._draft.write(header + frozen.hash_bytes(header).to_bytes(8, "little"), 0)
 
-
-class _Sections:
-    def __init__(self, descriptor: int) -> None:
-        self._descriptor, self._end = descriptor, _IMAGE_OFFSET
-
-    def append(self, data: bytes | memoryview, is_hashed: bool) -> tuple[int, int, int | None]:
+    def _append(self, data: bytes | memoryview, is_hashed: bool) -> tuple[int, int, int | None]:
         """Write a section, and return its entry in the manifest."""
         start = self._end + -self._end % _ALIGNMENT
-        _write_all(self._descriptor, data, start)
+        self._draft.write(data, start)
         self._end = start + len(data)
         return start, len(data), frozen.hash_bytes(data) if is_hashed else None
 
 
-def _write_all(descriptor: int, data: bytes | memoryview, offset: int) -> None:
-    rest = memoryview(data)
-    while rest:
-        count = os.pwrite(descriptor, rest, offset)
-        rest, offset = rest[count:], offset + count
+def _choose_base(views: list[frozen.View]) -> frozen.Image | None:
+    """Return the largest image that the views need completely, so that its bytes can be copied."""
+    images = []
+    for view in views:
+        (image, *_), is_root = frozen.locate_view(view)
+        is_scratch = type(image.memory.obj) is mmap.mmap  # `freeze_for` has just written it
+        # The pickles of a plain image are not trusted, so its copy must be plain too.
+        if (is_root or is_scratch) and (len(views) == 1 or not image.is_plain):
+            images.append(image)
+    return max(images, key=lambda image: len(image.memory), default=None)

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from dsm_native._base.log import warn
+from dsm_native._frozen.build_options import BuildOptions
 from dsm_native._frozen.file_format import FrozenFile
 from dsm_native._frozen.sources import (
     Comparison,
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 K = TypeVar("K")
 T = TypeVar("T")
 _Sources: TypeAlias = AnyPath | Iterable[AnyPath]
+_Progress: TypeAlias = bool | Callable[[int], object] | None
 
 
 class _MissingFileError(SystemCallError, FileNotFoundError):
@@ -70,7 +72,13 @@ class _ExplainingErrors:
 
 
 def save_frozen(
-    path: AnyPath, value: Any, *, attributes: bool = False, exclude: Iterable[str] = ()
+    path: AnyPath,
+    value: Any,
+    *,
+    attributes: bool = False,
+    exclude: Iterable[str] = (),
+    stream: type | None = None,
+    progress: _Progress = False,
 ) -> None:
     """Freeze a value into a file, which `open_frozen` maps.
 
@@ -82,56 +90,90 @@ def save_frozen(
         value: Anything that `freeze` accepts, or a result of it. It stays unchanged.
         attributes: Passed to `freeze`.
         exclude: Passed to `freeze`.
+        stream: `dict`, `list` or `set`. The value is then an iterable, and the file holds what
+            `FrozenDict`, `FrozenList` or `FrozenSet` makes of it. Each item is written when it is
+            produced, so the file may exceed the memory.
+        progress: True to show a bar for the items of a stream, or a function to call with 1 for
+            each of them.
 
     Raises:
         KeyTypeError: If a key has an unsupported type.
         ValueTypeError: If a container contains itself, or a part cannot be pickled.
+        UsageError: If `stream` is combined with `attributes`, or its value is not iterable.
         SystemCallError: If the file cannot be written. An earlier file stays intact.
     """
+    from contextlib import ExitStack
+
+    from dsm_native._frozen.build_files import BuildFile
     from dsm_native._frozen.drafts import claim_draft
     from dsm_native._frozen.file_writer import Contents
 
-    path = parse_path("path", path)
-    contents = Contents(value, *_check_options(attributes, exclude))
-    with _ExplainingErrors("save", path):
-        while True:
-            with claim_draft(path) as draft:
-                if draft is not None:
-                    contents.write(draft.descriptor, {"version": None, "sources": []})
-                    draft.publish()
-                    return
+    path, options = parse_path("path", path), BuildOptions(attributes, exclude, stream, progress)
+    explaining = _ExplainingErrors("save", path)
+    with ExitStack() as stack:
+        with explaining:
+            while (draft := stack.enter_context(claim_draft(path))) is None:
+                stack.close()
+        output = BuildFile(os.path.dirname(draft.path), explaining, draft.descriptor)
+        contents = Contents(output, value, options)
+        with explaining:
+            contents.finish({"version": None, "sources": []})
+            draft.publish()
 
 
 @overload
 def open_frozen(
+    path: AnyPath, *, build: Callable[[], Mapping[K, T] | Iterable[tuple[K, T]]],
+    stream: type[dict[Any, Any]], sources: _Sources = (), version: str | None = None,
+    allow_pickle: bool = False, verify: bool = False, progress: _Progress = False,
+) -> FrozenDict[K, T]: ...  # fmt: skip
+@overload
+def open_frozen(
+    path: AnyPath, *, build: Callable[[], Iterable[T]],
+    stream: type[list[Any]], sources: _Sources = (), version: str | None = None,
+    allow_pickle: bool = False, verify: bool = False, progress: _Progress = False,
+) -> FrozenList[T]: ...  # fmt: skip
+@overload
+def open_frozen(
+    path: AnyPath, *, build: Callable[[], Iterable[T]],
+    stream: type[set[Any]], sources: _Sources = (), version: str | None = None,
+    allow_pickle: bool = False, verify: bool = False, progress: _Progress = False,
+) -> FrozenSet[T]: ...  # fmt: skip
+@overload
+def open_frozen(
     path: AnyPath, *, build: Callable[[], dict[K, T]], attributes: Literal[False] = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
-    allow_pickle: bool = False, verify: bool = False,
+    allow_pickle: bool = False, verify: bool = False, stream: None = None,
+    progress: _Progress = False,
 ) -> FrozenDict[K, T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], list[T]], attributes: Literal[False] = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
-    allow_pickle: bool = False, verify: bool = False,
+    allow_pickle: bool = False, verify: bool = False, stream: None = None,
+    progress: _Progress = False,
 ) -> FrozenList[T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], set[T] | frozenset[T]],
     attributes: Literal[False] = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
-    allow_pickle: bool = False, verify: bool = False,
+    allow_pickle: bool = False, verify: bool = False, stream: None = None,
+    progress: _Progress = False,
 ) -> FrozenSet[T]: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: Callable[[], T], attributes: bool = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
-    allow_pickle: bool = False, verify: bool = False,
+    allow_pickle: bool = False, verify: bool = False, stream: None = None,
+    progress: _Progress = False,
 ) -> T: ...  # fmt: skip
 @overload
 def open_frozen(
     path: AnyPath, *, build: None = None, attributes: bool = False,
     sources: _Sources = (), version: str | None = None, exclude: Iterable[str] = (),
-    allow_pickle: bool = False, verify: bool = False,
+    allow_pickle: bool = False, verify: bool = False, stream: type | None = None,
+    progress: _Progress = False,
 ) -> Any: ...  # fmt: skip
 def open_frozen(
     path: AnyPath,
@@ -143,6 +185,8 @@ def open_frozen(
     exclude: Iterable[str] = (),
     allow_pickle: bool = False,
     verify: bool = False,
+    stream: type | None = None,
+    progress: _Progress = False,
 ) -> Any:
     """Map a frozen file, and return what `freeze` gives for its value.
 
@@ -163,6 +207,9 @@ def open_frozen(
             containers and scalars, numeric arrays, dates, `Decimal` and `UUID` do not need it.
         verify: Whether to check all bytes first. Otherwise each block is checked at its first read,
             except for the elements of large arrays.
+        stream: `dict`, `list` or `set`, if `build` returns an iterable of the items. As with
+            `save_frozen`, the file may then exceed the memory. A change causes a new build.
+        progress: True to show a bar during a streamed build, or a function as for `save_frozen`.
 
     Returns:
         A `FrozenDict`, `FrozenList` or `FrozenSet`, or an object of the value's own type.
@@ -183,7 +230,7 @@ def open_frozen(
     if version is not None and not isinstance(version, str):
         raise ArgumentTypeError(f"version must be a str or None, not {version!r}")
     request = _Request(parse_path("path", path), _parse_sources(sources), version)
-    request.options = _check_options(attributes, exclude)
+    request.options = BuildOptions(attributes, exclude, stream, progress)
     request.allow_pickle, request.verify = allow_pickle, verify
     request.has_iterator = isinstance(sources, Iterator)
     return request.open() if build is None else request.open_or_build(build)
@@ -202,14 +249,6 @@ def _make_absolute(path: str) -> str:
     return path if os.path.isabs(path) else os.path.join(os.getcwd(), path)
 
 
-def _check_options(attributes: Any, exclude: Any) -> tuple[bool, tuple[str, ...]]:
-    if attributes is False and type(exclude) is tuple and not exclude:
-        return False, ()
-    from dsm_native._frozen.api import check_options
-
-    return attributes, check_options(attributes, exclude)
-
-
 def _list_places(sources: list[Source]) -> list[tuple[str, int | None]]:
     return [(os.path.normpath(source.path), source.layout) for source in sources]
 
@@ -217,7 +256,7 @@ def _list_places(sources: list[Source]) -> list[tuple[str, int | None]]:
 class _Request:
     """One call of `open_frozen`."""
 
-    options: tuple[bool, tuple[str, ...]]
+    options: BuildOptions
     allow_pickle: bool
     verify: bool
     has_iterator: bool  # as `sources`
@@ -252,7 +291,7 @@ class _Request:
         manifest = file.manifest
         if manifest["version"] != self._version and (can_build or self._version is not None):
             return f"it has version {manifest['version']!r} instead of {self._version!r}"
-        if can_build and (manifest["attributes"], manifest["exclude"]) != self.options:
+        if can_build and not self.options.match(manifest):
             return "it was built with other options"
         sources = inspect_sources(self._sources, self._location)
         comparison = Comparison(self._location)
@@ -323,6 +362,8 @@ class _Request:
         """Return a list with the value, or an empty one after waiting for another process."""
         from contextlib import ExitStack
 
+        from dsm_native._frozen.build_files import BuildFile
+        from dsm_native._frozen.build_memory import read_private_bytes, release_growth
         from dsm_native._frozen.drafts import claim_draft
         from dsm_native._frozen.file_writer import Contents
 
@@ -341,12 +382,15 @@ class _Request:
             with explaining:
                 sources = inspect_sources(self._sources, self._location)
                 records = record_sources(sources)
-            contents = Contents(build(), *self.options)
+            output = BuildFile(os.path.dirname(draft.path), explaining, draft.descriptor)
+            bytes_before = read_private_bytes()
+            contents = Contents(output, build(), self.options)
             with explaining:
-                contents.write(draft.descriptor, self._describe_origin(contents, sources, records))
+                contents.finish(self._describe_origin(contents, sources, records))
                 del contents
                 file = FrozenFile(draft.path, self._path)
                 draft.publish()
+        release_growth(bytes_before)
         return [self._load(file)]
 
     def _load_fallback(self, denial: PermissionError) -> Any:

@@ -16,6 +16,7 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 from dsm_native._base.log import warn
+from dsm_native._frozen.build_files import BuildFile
 from dsm_native._native import containers, upstream
 from dsm_native._native.frozen.frozen import View
 from dsm_native.arrays.memory_files import ALIGNMENT, allocate
@@ -23,6 +24,8 @@ from dsm_native.arrays.shared_views import extend_process_start, set_attributes,
 from dsm_native.exceptions import NestingTooDeepError, SystemCallError, ValueTypeError
 
 COPIED_BYTES_WARNING = 1 << 20
+
+Owners = list[tuple[Any, int]]  # a weak reference to the owner of each array, and its size
 
 
 def prepare(value: Any) -> Any:
@@ -44,7 +47,7 @@ class Copy(NamedTuple):
 
     value: Any
     pickled_bytes: int
-    moved: list[tuple[Any, int]]  # the result of `move_arrays`
+    moved: Owners
     image_bytes: int = 0
 
 
@@ -89,11 +92,16 @@ class Joiner(pickle.Unpickler):
         return self.parts.__getitem__ if found is _Part else found
 
 
-def freeze_object(value: Any, copy_with_views: Callable[[Any], Copy] | None = None) -> Any:
+def freeze_object(
+    value: Any, draft: BuildFile | None, copy_with_views: Callable[[Any], Copy] | None = None
+) -> Any:
     """Return the frozen copy, and log a warning if most of it remains private."""
     name = type(value).__name__
     try:
-        copy = copy_with_views(value) if copy_with_views else copy_object(value, moves_arrays=True)
+        if copy_with_views:
+            copy = copy_with_views(value)
+        else:
+            copy = copy_object(value, moves_arrays=True, draft=draft)
     except (MemoryError, SystemCallError):
         raise
     except Exception as error:
@@ -121,19 +129,43 @@ def freeze_object(value: Any, copy_with_views: Callable[[Any], Copy] | None = No
     return result
 
 
-def copy_object(value: Any, *, moves_arrays: bool) -> Copy:
-    """Return a copy that has the same arrays, or copies of them in a memory file."""
+def copy_object(value: Any, *, moves_arrays: bool, draft: BuildFile | None = None) -> Copy:
+    """Return a copy that has the same arrays, or those of `move_arrays`."""
     splitter = Splitter(file := io.BytesIO())
     splitter.dump(value)
-    moved = move_arrays(splitter) if moves_arrays else []
+    moved = move_arrays(splitter, draft) if moves_arrays else []
     file.seek(0)
     joiner = Joiner(file, buffers=splitter.buffers)
     joiner.parts = splitter.parts
     return Copy(joiner.load(), file.tell(), moved)
 
 
-def move_arrays(splitter: Splitter) -> list[tuple[Any, int]]:
-    """Replace the arrays and buffers by copies. Return the weak owner and the size of each."""
+def _protect_arrays(splitter: Splitter, draft: BuildFile) -> Owners:
+    """Use read-only views of the arrays. A tensor needs a writable buffer, so those go to disk."""
+    owners: Owners = []
+    for index in splitter.arrays:
+        numpy, source = sys.modules["numpy"], splitter.parts[index]
+        order = "F" if source.flags.fnc else "C"
+        elements = source.ravel(order).view("u1") if source.nbytes else b"\0"
+        base = numpy.frombuffer(memoryview(elements).toreadonly(), "u1")
+        splitter.parts[index] = numpy.ndarray(source.shape, source.dtype, base, order=order)
+        owners.append((weakref.ref(base), source.nbytes))
+    if splitter.buffers:
+        file, places, end = draft.create_scratch(), [], 0
+        for buffer in splitter.buffers:
+            file.write(data := buffer.raw(), end)
+            places.append((end, len(data)))
+            end += len(data) + -len(data) % ALIGNMENT
+        extent = file.map_extent(end or 1)
+        splitter.buffers[:] = [extent.view(*place).toreadonly() for place in places]
+        owners.append((weakref.ref(extent), end))
+    return owners
+
+
+def move_arrays(splitter: Splitter, draft: BuildFile | None) -> Owners:
+    """Replace the arrays and buffers by read-only ones, which are shared unless they are saved."""
+    if draft is not None:
+        return _protect_arrays(splitter, draft)
     parts, buffers = splitter.parts, splitter.buffers
     sizes = [parts[index].nbytes for index in splitter.arrays]
     sizes += [buffer.raw().nbytes for buffer in buffers]
@@ -143,7 +175,7 @@ def move_arrays(splitter: Splitter) -> list[tuple[Any, int]]:
 
     extend_process_start()
     extent, offset = allocate(sum(size + -size % ALIGNMENT for size in sizes) or 1, is_frozen=True)
-    moved: list[tuple[Any, int]] = []
+    moved: Owners = []
     for index in splitter.arrays:
         source = parts[index]
         layout: Any = extent, offset, None, "F" if source.flags.fnc else "C"

@@ -167,5 +167,8 @@ def frozen_files(path: Path, prices: dict[str, int]) -> None:
     assert_type(dsm.open_frozen(path, build=lambda: {*prices}), dsm.FrozenSet[str])
     assert_type(dsm.open_frozen(path, build=prices.copy, attributes=True), dict[str, int])
     assert_type(dsm.open_frozen(path, build=Decimal, sources=[path, "data"]), Decimal)
+    assert_type(dsm.open_frozen(path, build=prices.items, stream=dict), dsm.FrozenDict[str, int])
+    assert_type(dsm.open_frozen(path, build=prices.values, stream=list), dsm.FrozenList[int])
+    assert_type(dsm.open_frozen(path, build=prices.keys, stream=set), dsm.FrozenSet[str])
     assert_type(dsm.open_frozen(path), Any)
     dsm.open_frozen(path, build=prices)  # type: ignore[call-overload]

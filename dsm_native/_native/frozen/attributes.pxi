@@ -89,13 +89,13 @@ cdef inline bint can_store_class(object items) except -1:
     return not ((kind is Counter or kind is OrderedDict) and vars(items))
 
 
-def freeze_containers(list containers not None, list candidates not None):
-    """Write containers into one image.
+def freeze_containers(list containers not None, list candidates not None, draft=None):
+    """Write containers into one image, which is placed as that of `freeze_value` is.
 
     Returns the candidates that are among them or their parts, and a view of each container and
     then of each such candidate.
     """
-    cdef Writer writer = Writer()
+    cdef Writer writer = Writer(None, draft and draft.create_scratch())
     cdef uint64_t word
     cdef list found = []
     writer.keep_classes()

@@ -4,6 +4,9 @@
 # The flag for that selects this reader, so a false flag cannot make a read run code. It stays with
 # each copy of the complete image. A copy of a part has no flag, and gets new pickles.
 
+cdef extern from "os/os_heap.h" nogil:
+    void dsm_os_heap_trim() noexcept
+
 # Only some versions of numpy have the first three, and only some programs have the last.
 cdef tuple RENAMED_MODULES = ("numpy._core", "numpy._core.multiarray", "numpy._core.numeric",
                               "__mp_main__")
@@ -28,14 +31,21 @@ cdef object read_verified(Image image, uint64_t word):
     return read_object(image, word, False)
 
 
-cdef int read_pickles(Image image, const Row *row, WordMap seen) except -1:
-    # Reads each pickle within a row. The writer has limited the depth.
+cdef int read_pickles(Image image, const Row *row, WordMap seen, bint is_stream,
+                      int depth) except -1:
+    # Reads each pickle within a row. The items of a stream have no common rows.
     cdef uint64_t index, word
     cdef uint64_t *place
     cdef StoredObject stored
     cdef Row inner
     cdef View view
+    if depth > NESTING_MAX + 1:
+        fail("containers are nested too deeply")
     for index in range(row.count):
+        if is_stream:
+            seen.clear()
+        if index & 0xFFF == 0xFFF:
+            PyErr_CheckSignals()
         word = row_word(image, row, index)
         if word & TAG_MASK == OBJECT:
             open_object(image, word, &stored, False)
@@ -48,11 +58,11 @@ cdef int read_pickles(Image image, const Row *row, WordMap seen) except -1:
                 if place[0]:
                     continue
                 place[0] = 1
-            read_pickles(image, &inner, seen)
+            read_pickles(image, &inner, seen, False, depth + 1)
             if word & TAG_MASK >= DICT:
                 view = read(image, word)
                 if view.table.offset != inner.offset:
-                    read_pickles(image, &view.table, seen)
+                    read_pickles(image, &view.table, seen, False, depth + 1)
     return 0
 
 
@@ -63,25 +73,45 @@ def encode_image(value):
     return memoryview(writer.out.memory)[:writer.out.used]
 
 
-def mark_plain(data):
-    """Mark the image of a container as plain, in a result of `encode_image`.
+def write_image(file, uint64_t start, value, stream=None, Image base=None):
+    """Write an image at an offset of a `BuildFile`.
 
-    Raises ValueTypeError and changes nothing if the image is not plain.
+    With `stream`, the value is an iterable. All of `base` is copied, for the views that use it.
+    Returns the length, and whether the image may hold a pickle.
     """
+    cdef Writer writer = Writer(None, file, start)
+    if base is not None:
+        writer.start_from(base)
+    writer.build(value, {None: NO_STREAM, dict: DICT, list: LIST, set: SET}[stream])
+    return writer.out.used, writer.has_pickles
+
+
+def check_plain(data, bint is_stream):
+    """Raise ValueTypeError unless the new image of a container is plain."""
     cdef Image image = open_image(data, True)
     cdef View root = read_root(image)
     cdef WordMap seen = WordMap()
-    cdef Header *header = <Header *>image.base
-    if image.memory.readonly:
-        raise BufferError("cannot mark a read-only image")
     image.flags |= PLAIN
-    read_pickles(image, &root.row, seen)
+    read_pickles(image, &root.row, seen, is_stream, 0)
     if root.word & TAG_MASK >= DICT and root.table.offset != root.row.offset:
-        read_pickles(image, &root.table, seen)
-    header.flags = image.flags
+        read_pickles(image, &root.table, seen, is_stream, 0)
+
+
+def mark_plain(file, uint64_t start, data):
+    """Set the flag of the image at an offset of a `BuildFile`, given the image's bytes."""
+    cdef bytearray block = bytearray(data[:BLOCK_BYTES])
+    cdef Header *header = <Header *><char *>block
+    header.flags |= PLAIN
     header.checksum = dsm_hash64(header, HEADER_BYTES - 8, 0)
-    cdef uint64_t checksum = hash_block(image.base, image.length, 0, image.seed)
-    memcpy(<uint8_t *>image.base + image.length, &checksum, 8)
+    cdef object checksum = hash_block(<uint8_t *>header, header.body_bytes, 0, header.seed)
+    file.write(block[:HEADER_BYTES], start)
+    file.write(checksum.to_bytes(8, "little"), start + header.body_bytes)
+
+
+def trim_heap():
+    """Return the free pages of the C heap to the kernel."""
+    with nogil:
+        dsm_os_heap_trim()
 
 
 def read_root(Image image not None):

@@ -7,6 +7,7 @@
 #   shapes.pxi   a cache of the keys of small dicts
 #   keys.pxi     the hash of keys, and lookups
 #   scratch.pxi  the writer's temporary memory
+#   window.pxi, sorter.pxi, spills.pxi   what replaces that memory while a file is written
 #   objects.pxi  instances and arrays to nodes
 #   writer.pxi   objects to words
 #   view.pxi     what the public types have in common
@@ -22,11 +23,11 @@
 # of threads may read it. Stored pickles name `load_frozen` and `load_attribute`, which must keep
 # their module and names.
 cimport cython
-from cpython.buffer cimport PyBuffer_FillInfo
+from cpython.buffer cimport PyBUF_WRITE, PyBuffer_FillInfo
 from cpython.dict cimport PyDict_Copy, PyDict_Keys
 from cpython.exc cimport PyErr_CheckSignals
 from cpython.list cimport PyList_GET_ITEM, PyList_New, PyList_SET_ITEM, PyList_SetItem
-from cpython.memoryview cimport PyMemoryView_GET_BUFFER
+from cpython.memoryview cimport PyMemoryView_FromMemory, PyMemoryView_GET_BUFFER
 from cpython.number cimport PyIndex_Check, PyNumber_AsSsize_t, PyNumber_Multiply
 from cpython.object cimport (
     Py_EQ, Py_NE, PyObject_IsInstance, PyObject_RichCompare, PyObject_RichCompareBool,
@@ -45,6 +46,7 @@ from dsm_native._native.values.codec cimport (
 )
 from dsm_native._native.values.pickles cimport pickled_parts, unpickled
 from dsm_native._native.values.record_codec cimport NESTING_MAX, decode_record, is_record
+from libc.errno cimport errno
 from libc.stdlib cimport calloc, free
 from libc.string cimport memcmp, memcpy, memset
 
@@ -68,7 +70,7 @@ from dsm_native._native.values.record_codec import load_with_buffers
 from dsm_native._native.values.script_names import frozen_names
 from dsm_native._native.values.view import PinnedBuffer
 from dsm_native.exceptions import (
-    CorruptError, KeyTypeError, NestingTooDeepError, NewerFormatError, ValueTypeError,
+    CorruptError, KeyTypeError, NestingTooDeepError, NewerFormatError, UsageError, ValueTypeError,
 )
 
 
@@ -119,9 +121,12 @@ cdef extern from "Python.h":
     bint PyUnicode_IS_COMPACT_ASCII(object text)
     Py_ssize_t PyUnicode_GET_LENGTH(object text)
     void *PyUnicode_DATA(object text)
+    bint PyUnicode_IS_COMPACT(object text)
+    uint32_t PyUnicode_READ_CHAR(object text, Py_ssize_t index)
     object PyUnicode_DecodeUTF8(const char *text, Py_ssize_t length, const char *errors)
     long long PyLong_AsLongLongAndOverflow(object number, int *overflow)
     int count_leading_zeros "__builtin_clzll"(uint64_t word)
+    int count_ones "__builtin_popcountll"(uint64_t word)
     void prefetch "__builtin_prefetch"(const void *address)
 
 include "image.pxi"
@@ -129,8 +134,11 @@ include "reader.pxi"
 include "shapes.pxi"
 include "keys.pxi"
 include "scratch.pxi"
+include "sorter.pxi"
+include "window.pxi"
 include "objects.pxi"
 include "writer.pxi"
+include "spills.pxi"
 include "view.pxi"
 include "dict.pxi"
 include "list.pxi"
@@ -159,9 +167,12 @@ NATIVE_TYPES = CONTAINER_TYPES | {
 }
 
 
-def freeze_value(value, bint keeps_classes=False):
-    """Write a value into a new image, and return what a read of it gives."""
-    cdef Writer writer = Writer()
+def freeze_value(value, bint keeps_classes=False, draft=None):
+    """Write a value into a new image, and return what a read of it gives.
+
+    The image is in shared memory, or in a scratch file beside the `draft` of a frozen file.
+    """
+    cdef Writer writer = Writer(None, draft and draft.create_scratch())
     if keeps_classes:
         writer.keep_classes()
     cdef Image image = writer.build(value, NO_STREAM).place()

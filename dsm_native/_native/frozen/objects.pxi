@@ -9,6 +9,7 @@ cdef enum:
     COPIED_BYTES_WARNING = 1 << 18
     REPEATED_BYTES_WARNING = 1 << 12  # per instance
     PICKLED_BYTES_CHECKED = 1 << 23
+    STREAMED_BUFFERS_MAX = 1 << 16  # that a stream to a file remembers
 
 
 cdef inline const uint8_t *get_address(object view) noexcept:
@@ -36,12 +37,15 @@ cdef class ObjectWriter:
     cdef dict sources  # offset -> the view that keeps that address valid
     cdef object previous  # the last instance with a long pickle
     cdef uint64_t previous_bytes, pickled_bytes, checked_bytes
+    cdef bint has_pickles
 
     def __init__(self, Scratch out):
         self.out, self.offsets, self.repeats, self.sources = out, WordMap(), {}, {}
 
     cdef inline void forget_identities(self) noexcept:
         self.previous = None
+        if self.offsets.count > STREAMED_BUFFERS_MAX and self.out.window is not None:
+            self.offsets.clear()
         if self.repeats:
             self.repeats.clear()
             self.sources.clear()
@@ -99,12 +103,12 @@ cdef class ObjectWriter:
         self.out.append_varint(length)
         if codec == CODEC_ARRAY:
             self.align(length)
+        else:
+            self.has_pickles = True
         return start << TAG_BITS | OBJECT
 
     cdef inline int align(self, uint64_t length) except -1:
-        self.out.reserve(length + 64)
-        self.out.used = align_elements(self.out.used, length)
-        return 0
+        return self.out.skip_to(align_elements(self.out.used, length))
 
     cdef uint64_t write_buffer(self, object view) except 0:
         # Returns the offset.

@@ -2,15 +2,28 @@
 
 cdef enum:
     MAPPED_BYTES_MIN = 1 << 18
+    UNCHECKED_BYTES_MAX = 1 << 23  # the fixed buffers of a file's writer displace cached pages
     HUGE_PAGE_BYTES = 1 << 21
     MAP_ENTRIES_MIN = 32
+    PIECE_BYTES = 1 << 16  # a multiple of every page size
 
 
 cdef int check_memory(uint64_t size) except -1:
     # The kernel would grant the memory, and kill a process when it is used.
-    if size >= MAPPED_BYTES_MIN and read_available_bytes(2 * size) < size + min(size, 1 << 25):
+    if read_available_bytes(2 * size) < size + min(size, 1 << 25):
         raise MemoryError("cannot freeze the value: it exceeds the available memory; freeze less")
     return 0
+
+
+cdef inline unsigned encode_varint(uint8_t *place, uint64_t number) noexcept:
+    # Returns the length.
+    cdef unsigned index = 0
+    while number >= 128:
+        place[index] = <uint8_t>(number | 128)
+        index += 1
+        number >>= 7
+    place[index] = <uint8_t>number
+    return index + 1
 
 
 @cython.final
@@ -21,6 +34,7 @@ cdef class Scratch:
     cdef object memory
     cdef uint8_t *base
     cdef uint64_t used, capacity
+    cdef Window window  # if the buffer continues in a file
 
     cdef inline uint8_t *reserve(self, uint64_t size) except NULL:
         # Returns the first unused byte. Earlier pointers become invalid.
@@ -31,11 +45,14 @@ cdef class Scratch:
     cdef int grow(self, uint64_t needed) except -1:
         cdef uint64_t size = needed + min(needed + 512, <uint64_t>1 << 24)
         previous = self.memory
+        if self.window is not None and size >= PIECE_BYTES:
+            return self.window.move(self, needed)
         if size < MAPPED_BYTES_MIN:
             self.memory = bytearray(size)
         else:
             size += -size & (HUGE_PAGE_BYTES - 1)
-            check_memory(size - self.capacity)
+            if size > UNCHECKED_BYTES_MAX:
+                check_memory(size - self.capacity)
             self.remap(size)
         with memoryview(self.memory) as view:
             if self.memory is not previous and self.used:
@@ -59,8 +76,27 @@ cdef class Scratch:
         return 0
 
     cdef inline int append(self, const void *data, uint64_t size) except -1:
+        while size > PIECE_BYTES and self.window is not None:
+            memcpy(self.reserve(PIECE_BYTES), data, PIECE_BYTES)
+            self.used += PIECE_BYTES
+            data, size = <const uint8_t *>data + PIECE_BYTES, size - PIECE_BYTES
         memcpy(self.reserve(size), data, size)
         self.used += size
+        return 0
+
+    cdef inline int skip_to(self, uint64_t offset) except -1:
+        self.reserve(offset - self.used)
+        self.used = offset
+        return 0
+
+    cdef inline int set_bits(self, uint64_t offset, const void *bits, uint64_t size) except -1:
+        # The only way to change used bytes that may be in a file.
+        cdef uint64_t index
+        for index in range(size):
+            if self.window is not None and offset + index < self.window.written:
+                self.window.defer(offset + index, (<const uint8_t *>bits)[index])
+            else:
+                self.base[offset + index] |= (<const uint8_t *>bits)[index]
         return 0
 
     cdef inline int push(self, uint64_t word) except -1:
@@ -68,12 +104,7 @@ cdef class Scratch:
 
     cdef inline int append_varint(self, uint64_t number) except -1:
         cdef uint8_t *place = self.reserve(10)
-        while number >= 128:
-            place[0] = <uint8_t>(number | 128)
-            place += 1
-            number >>= 7
-        place[0] = <uint8_t>number
-        self.used = place + 1 - self.base
+        self.used += encode_varint(place, number)
         return 0
 
 
@@ -116,6 +147,10 @@ cdef class WordMap:
     cdef inline void clear(self) noexcept:
         if self.capacity > MAP_ENTRIES_MIN:
             self.capacity = 0
-        elif self.count:
+        self.reset()
+
+    cdef inline void reset(self) noexcept:
+        # Unlike `clear`, this retains a large capacity.
+        if self.count:
             memset(self.entries.base, 0, 16 * self.capacity)
         self.count = 0

@@ -3,7 +3,8 @@
 # The words of an unfinished container wait on a stack, and its row follows its parts. Three things
 # are stored once: an object with several references (`seen`), a recent equal string (`strings`),
 # and the keys of similar dicts (`shapes`). A stream may change an object between two items, so
-# `seen` then lasts for one item.
+# `seen` then lasts for one item. With a file, the image goes there while it grows (window.pxi), and
+# so does the stack of a large container (spills.pxi).
 
 cdef enum:
     NO_STREAM = 0
@@ -16,6 +17,47 @@ cdef enum:
 
 cdef struct Entry:
     uint64_t code, key, value
+
+cdef uint64_t FLAGGED = <uint64_t>1 << 63  # in `seen`, for a row that has its REPEATED flag
+
+
+cdef inline uint64_t make_relative(uint64_t word, uint64_t row) noexcept:
+    if word & TAG_MASK < FLOAT:
+        return word
+    return (row - (word >> TAG_BITS)) << TAG_BITS | word & TAG_MASK
+
+
+cdef inline uint64_t strip_sign(uint64_t word) noexcept:
+    return word ^ <uint64_t>(<int64_t>word >> 63)
+
+
+cdef inline unsigned choose_width(uint64_t bits) noexcept:
+    return ((64 - count_leading_zeros(bits)) >> 3) + 1
+
+
+cdef inline unsigned encode_utf8(uint8_t *place, uint32_t point) noexcept:
+    # Returns the length. A surrogate is encoded as any other code point.
+    if point < 0x80:
+        place[0] = <uint8_t>point
+        return 1
+    cdef int index, length = 2 if point < 0x800 else 3 if point < 0x10000 else 4
+    for index in range(length - 1, 0, -1):
+        place[index] = 0x80 | point & 0x3F
+        point >>= 6
+    place[0] = <uint8_t>(0xF00 >> length | point)
+    return length
+
+
+cdef int check_key_count(uint64_t count) except -1:
+    if count > KEYS_MAX:
+        raise MemoryError(f"cannot freeze more than {KEYS_MAX:,} keys together; split them")
+    return 0
+
+
+cdef object read_written(Image written, Scratch out, uint64_t word):
+    # Returns a copy of a part of an unfinished image.
+    written.base, written.length = out.base, out.used + PADDING_BYTES
+    return create_decoder(written, True).decode(word, 0)
 
 
 cdef int find_dict_class(object mapping) except -2:
@@ -38,20 +80,37 @@ cdef class Writer:
     cdef list path  # from a part that has failed up to the root
     cdef dict shapes
     cdef uint64_t seed, version, shape_keys, steps
-    cdef bint drops_default
+    cdef uint64_t batch_bytes  # of one container on the stack
+    cdef int64_t position  # of the current item in a stream of keys, or -1
+    cdef Image base  # whose nodes are the first of this image, at the same offsets
+    cdef bint drops_default, has_pickles
     cdef bint keeps_classes  # of an OrderedDict and a defaultdict
     cdef bint has_one_view  # otherwise the views may overlap, and any container can be repeated
     cdef int depth
     cdef object error  # raised by the writer itself, and not by a stream
 
-    def __init__(self, seed=None):
+    def __init__(self, seed=None, file=None, uint64_t start=0):
         self.out, self.stack, self.seen = Scratch(), Scratch(), WordMap()
         self.retained, self.path, self.shapes = [], [], {}
         self.seed = int.from_bytes(os.urandom(8), "little") if seed is None else seed
         self.objects, self.version = ObjectWriter(self.out), FORMAT_VERSION
+        self.batch_bytes, self.position = <uint64_t>-1, -1
+        if file is not None:
+            self.batch_bytes = file.batch_bytes
+            self.out.window = Window(file, start, self.batch_bytes)
         self.stack.reserve(0)
-        self.out.reserve(HEADER_BYTES)
-        self.out.used = HEADER_BYTES
+        self.out.skip_to(HEADER_BYTES)
+
+    cdef int start_from(self, Image image) except -1:
+        # The views of this image then need neither a traversal nor memory.
+        cdef uint64_t offset = HEADER_BYTES, size
+        while offset + PADDING_BYTES < image.length:
+            size = min(image.length - PADDING_BYTES - offset, <uint64_t>PIECE_BYTES)
+            self.out.append(span(image, offset, size), size)
+            offset += size
+        self.base, self.seed, self.version = image, image.seed, (<const Header *>image.base).version
+        self.objects.has_pickles = True
+        return 0
 
     cdef void keep_classes(self) noexcept:
         self.keeps_classes, self.version = True, ATTRIBUTES_VERSION
@@ -73,27 +132,40 @@ cdef class Writer:
             steps = [f"[{short_repr(step)}]" for step in reversed(self.path)]
             if len(steps) > 24:
                 steps[16:len(steps) - 4] = ["..."]
-            raise type(error)(f"cannot freeze value{''.join(steps)}: {error}") from error.__cause__
+            message = f"cannot freeze value{''.join(steps)}: {error}"
+            if self.position >= 0:
+                message += f" (item {self.position} of the stream)"
+            raise type(error)(message) from error.__cause__
         if self.drops_default:
             resolve("frozen_images").warn_dropped_default()
         return self.finish(root)
 
     cdef Writer finish(self, uint64_t root):
         cdef Header header
+        cdef Window window = self.out.window
         memset(&header, 0, HEADER_BYTES)
+        self.has_pickles = self.objects.has_pickles
         self.stack = self.seen = self.retained = self.shapes = self.objects = None
-        self.out.reserve(PADDING_BYTES)
-        self.out.used += PADDING_BYTES
+        self.out.skip_to(self.out.used + PADDING_BYTES)
         memcpy(header.magic, <char *>MAGIC, 8)
         header.version, header.body_bytes, header.seed = self.version, self.out.used, self.seed
         header.root = root
         header.checksum = dsm_hash64(&header, HEADER_BYTES - 8, 0)
-        memcpy(self.out.base, &header, HEADER_BYTES)
+        self.out.set_bits(0, &header, HEADER_BYTES)
+        if window is not None:
+            window.settle()
         for block in range(count_blocks(header.body_bytes)):
             self.out.push(hash_block(self.out.base, header.body_bytes, block, self.seed))
+            if window is not None and block % (HUGE_PAGE_BYTES >> BLOCK_BITS) == 0:
+                window.release(False)
+                PyErr_CheckSignals()
+        if window is not None:
+            window.write(self.out, self.out.used)
         return self
 
     cdef Image place(self):
+        if self.out.window is not None:
+            return open_image(self.out.window.file.map(0, self.out.used), True)
         return resolve("frozen_images").place(self.out.memory, self.out.used)
 
     cdef object refusal(self, object error):
@@ -126,15 +198,17 @@ cdef class Writer:
     cdef uint64_t recall(self, const void *address) except? 15:
         # Returns the word of a part that is written already. After 0, the caller must set one.
         cdef uint64_t *place = self.seen.find(<uint64_t>address)
+        cdef uint8_t flag = REPEATED
         if place[0] == UNFINISHED:
             raise self.refusal(ValueTypeError(
                 "this container contains itself; replace the cycle by a key or an index"))
         if place[0] == 0:
             place[0] = UNFINISHED
             return 0
-        if place[0] & TAG_MASK >= TUPLE:
-            self.out.base[place[0] >> TAG_BITS] |= REPEATED
-        return place[0]
+        if place[0] & TAG_MASK >= TUPLE and not place[0] & FLAGGED:
+            self.out.set_bits(place[0] >> TAG_BITS, &flag, 1)
+            place[0] |= FLAGGED
+        return place[0] & ~FLAGGED
 
     cdef uint64_t write_node(self, object value) except 0:
         cdef double real
@@ -142,7 +216,7 @@ cdef class Writer:
         if type(value) is str:
             if PyUnicode_IS_COMPACT_ASCII(value):
                 return self.write_string(PyUnicode_DATA(value), PyUnicode_GET_LENGTH(value), TEXT)
-            return self.write_bytes((<str>value).encode("utf-8", "surrogatepass"), TEXT)
+            return self.write_text(<str>value)
         if type(value) is float:
             real = value
             self.out.append(&real, 8)
@@ -199,24 +273,35 @@ cdef class Writer:
     cdef inline uint64_t write_bytes(self, bytes data, unsigned tag) except 0:
         return self.write_string(<char *>data, len(data), tag)
 
+    cdef uint64_t write_text(self, str text) except 0:
+        # For a short string, creating a bytes object takes longer than encoding it.
+        cdef Py_ssize_t index, length = PyUnicode_GET_LENGTH(text)
+        if length > SHORT_STRING_BYTES or not PyUnicode_IS_COMPACT(text):
+            return self.write_bytes(text.encode("utf-8", "surrogatepass"), TEXT)
+        cdef uint8_t *data = self.stack.reserve(4 * length)
+        cdef uint64_t size = 0
+        for index in range(length):
+            size += encode_utf8(data + size, PyUnicode_READ_CHAR(text, index))
+        return self.write_string(data, size, TEXT)
+
     cdef uint64_t write_string(self, const void *data, uint64_t length, unsigned tag) except 0:
-        cdef uint64_t start = self.out.used, code, size
+        cdef uint8_t head[10]
+        cdef uint64_t start = self.out.used, head_bytes = encode_varint(head, length), code
         cdef uint64_t *recent
-        self.out.append_varint(length)
-        self.out.append(data, length)
-        if self.strings is None:
-            if self.out.used < BLOCK_BYTES:
-                return start << TAG_BITS | tag
+        if self.strings is None and start + head_bytes + length >= BLOCK_BYTES:
             self.strings = Scratch()
             self.strings.reserve(16 * STRING_SLOTS)
-        code, size = dsm_hash64(data, length, self.seed), self.out.used - start
-        recent = <uint64_t *>self.strings.base + 2 * (code & (STRING_SLOTS - 1))
-        if recent[0] == code and not memcmp(self.out.base + recent[1], self.out.base + start, size):
-            memset(self.out.base + start, 0, size)
-            self.out.used = start
-        else:
+        if self.strings is not None:
+            code = dsm_hash64(data, length, self.seed)
+            recent = <uint64_t *>self.strings.base + 2 * (code & (STRING_SLOTS - 1))
+            if (recent[0] == code and recent[1]
+                    and not memcmp(self.out.base + recent[1], head, head_bytes)
+                    and not memcmp(self.out.base + recent[1] + head_bytes, data, length)):
+                return recent[1] << TAG_BITS | tag
             recent[0], recent[1] = code, start
-        return recent[1] << TAG_BITS | tag
+        self.out.append_varint(length)
+        self.out.append(data, length)
+        return start << TAG_BITS | tag
 
     cdef uint64_t write_object(self, object value) except 0:
         try:
@@ -235,12 +320,9 @@ cdef class Writer:
         # Returns the offset. The words are overwritten.
         cdef uint64_t start = self.out.used, bits = TAG_MASK, word, index
         for index in range(count):
-            word = words[index * stride]
-            if word & TAG_MASK >= FLOAT:
-                word = (start - (word >> TAG_BITS)) << TAG_BITS | word & TAG_MASK
-                words[index * stride] = word
-            bits |= word ^ <uint64_t>(<int64_t>word >> 63)
-        cdef unsigned width = ((64 - count_leading_zeros(bits)) >> 3) + 1
+            words[index * stride] = word = make_relative(words[index * stride], start)
+            bits |= strip_sign(word)
+        cdef unsigned width = choose_width(bits)
         self.out.append_varint(count << 4 | (width - 1))
         cdef uint8_t *place = self.out.reserve(count * width)
         for index in range(count):
@@ -254,12 +336,25 @@ cdef class Writer:
         self.stack.used = mark
         return self.write_row(<uint64_t *>(self.stack.base + mark), count, 1)
 
+    cdef inline bint has_batch(self, uint64_t mark) noexcept:
+        return self.stack.used - mark + 2 * sizeof(Entry) > self.batch_bytes
+
+    cdef SpilledRow spill_words(self, uint64_t mark, SpilledRow row):
+        if row is None:
+            row = SpilledRow(self.out.window.file)
+        row.extend(<uint64_t *>(self.stack.base + mark), (self.stack.used - mark) >> 3, 1)
+        self.stack.used = mark
+        return row
+
     cdef uint64_t write_sequence(self, object items, unsigned tag, bint is_stream) except 0:
         cdef uint64_t mark = self.stack.used, index = 0
+        cdef SpilledRow spilled = None
         try:
             for item in items:
                 self.stack.push(self.write(item))
                 index += 1
+                if self.has_batch(mark):
+                    spilled = self.spill_words(mark, spilled)
                 if is_stream:
                     self.end_stream_item()
         except Exception:
@@ -267,11 +362,13 @@ cdef class Writer:
             raise
         if tag == TUPLE and index > COPIED_BYTES_WARNING >> 3:
             resolve("frozen_images").warn_decoded(tuple)
+        if spilled is not None:
+            return self.spill_words(mark, spilled).write(self.out, None, None) << TAG_BITS | tag
         return self.pop_row(mark) << TAG_BITS | tag
 
     cdef inline int end_stream_item(self) except -1:
         self.objects.forget_identities()
-        if self.seen.count:
+        if self.retained:
             self.seen.clear()
             del self.retained[:]
         return self.allow_interrupt()
@@ -288,8 +385,7 @@ cdef class Writer:
         # Writes the keys and slots of the entries above `mark`, and returns the offset.
         cdef Entry *entries = <Entry *>(self.stack.base + mark)
         cdef uint64_t count = (self.stack.used - mark) // sizeof(Entry), index, place
-        if count > KEYS_MAX:
-            raise MemoryError(f"cannot freeze more than {KEYS_MAX:,} keys together; split them")
+        check_key_count(count)
         cdef uint64_t start = self.write_row(&entries.key, count, 3), slots = count_slots(count)
         cdef uint8_t *table = self.out.reserve(4 * slots)
         cdef uint32_t slot, mask = index_mask(count)
@@ -312,8 +408,22 @@ cdef class Writer:
         self.out.append_varint(table)
         return start
 
+    cdef SpilledTable spill_entries(self, uint64_t mark, SpilledTable table, unsigned tag,
+                                    bint is_stream=False):
+        if table is None:
+            table = SpilledTable(self.out, is_dict_tag(tag), is_stream)
+        table.extend(<Entry *>(self.stack.base + mark), (self.stack.used - mark) // sizeof(Entry))
+        self.stack.used = mark
+        return table
+
+    cdef uint64_t pop_entries(self, uint64_t mark, SpilledTable spilled, unsigned tag) except 0:
+        if spilled is not None:
+            return self.spill_entries(mark, spilled, tag).write()
+        return self.pop_dict(mark) if is_dict_tag(tag) else self.pop_table(mark)
+
     cdef uint64_t write_keys(self, object keys) except 0:
         cdef uint64_t mark = self.stack.used
+        cdef SpilledTable spilled = None
         cdef Entry entry
         for key in keys:
             try:
@@ -322,7 +432,9 @@ cdef class Writer:
                 self.path.append(key)
                 raise
             self.stack.append(&entry, sizeof(Entry))
-        return self.pop_table(mark)
+            if self.has_batch(mark):
+                spilled = self.spill_entries(mark, spilled, SET)
+        return self.pop_entries(mark, spilled, SET)
 
     cdef uint64_t write_shape(self, list keys) except 0:
         # Returns the offset of a table with exactly these keys, which may exist already.
@@ -351,6 +463,7 @@ cdef class Writer:
         cdef uint64_t mark = self.stack.used, table = 0, start
         cdef Py_ssize_t index = 0
         cdef list keys = None
+        cdef SpilledTable spilled = None
         cdef Entry entry
         if len(mapping) <= SHAPE_KEYS_MAX:
             keys = PyDict_Keys(mapping)
@@ -363,6 +476,8 @@ cdef class Writer:
                     entry.key = self.write(key)
                     entry.value = self.write(value)
                     self.stack.append(&entry, sizeof(Entry))
+                    if self.has_batch(mark):
+                        spilled = self.spill_entries(mark, spilled, tag)
                 elif index < len(keys) and key is keys[index]:
                     self.stack.push(self.write(value))
                     index += 1
@@ -370,7 +485,7 @@ cdef class Writer:
             self.path.append(key)
             raise
         if keys is None:
-            return self.pop_dict(mark) << TAG_BITS | tag
+            return self.pop_entries(mark, spilled, tag) << TAG_BITS | tag
         if index != len(keys):
             raise RuntimeError("dictionary keys changed during iteration")
         start = self.pop_row(mark)
@@ -392,9 +507,18 @@ cdef class Writer:
         # As in a dict, a repeated key retains its first position and gets its last value.
         cdef WordMap positions = WordMap()
         cdef Image written = Image.__new__(Image)
+        cdef SpilledTable spilled = None
         cdef uint64_t index, word
         for item in items:
-            key, value = item if tag == DICT else (item, None)
+            self.position += 1
+            try:
+                key, value = item if tag == DICT else (item, None)
+            except (TypeError, ValueError) as error:
+                if hasattr(item, "__next__"):  # the error may be its own
+                    raise
+                kind = ValueTypeError if isinstance(error, TypeError) else UsageError
+                raise kind(f"cannot freeze item {self.position} of the stream: {short_repr(item)} "
+                           "is no pair; yield a key and a value for a dict") from error
             try:
                 index = self.insert_key(key, positions, written)
                 word = self.write(value)
@@ -403,17 +527,23 @@ cdef class Writer:
                 raise
             (<Entry *>self.stack.base)[index].value = word
             self.end_stream_item()
-        return (self.pop_dict(0) if tag == DICT else self.pop_table(0)) << TAG_BITS | tag
+            if self.has_batch(0):
+                spilled = self.spill_entries(0, spilled, tag, True)
+                positions.reset()
+        positions = None
+        return self.pop_entries(0, spilled, tag) << TAG_BITS | tag
 
     cdef int64_t insert_key(self, object key, WordMap positions, Image written) except -1:
         cdef Entry entry = Entry(self.hash_new_key(key), 0, 0)
         cdef uint64_t code = entry.code | 1
-        hash(key)  # raises as a dict does
+        try:
+            hash(key)
+        except TypeError as error:
+            raise self.refusal(KeyTypeError(f"{error}; use a hashable key")) from None
         cdef uint64_t *position = positions.find(code)
-        written.base, written.length = self.out.base, self.out.used + PADDING_BYTES
         while position[0]:
             entry.key = (<Entry *>self.stack.base)[position[0] - 1].key
-            if create_decoder(written, True).decode(entry.key, 0) == key:
+            if read_written(written, self.out, entry.key) == key:
                 return position[0] - 1
             code += 2
             position = positions.find(code)
@@ -449,6 +579,8 @@ cdef class Writer:
         cdef const char *data = NULL
         cdef const uint8_t *node
         cdef Row row
+        if image is self.base:
+            return word
         if tag == TEXT or tag == BYTES or tag == LONG:
             data = read_string(image, word, &length)
         elif TUPLE <= tag <= OTHER_DICT:
