@@ -28,6 +28,7 @@ PROOFS = {
         r"restart: builds: 0, answer: .*'price': 5.*",
         r"changed source: builds: 1, answer: .*'price': 6.*",
     ],
+    "frozen_stream": [r"200,000 papers; the oldest citation goes back 47 years"],
     "hash_ring": [
         r"a fourth server takes 2\d% of the keys",
         r"every moved key went to: {'d'}",
