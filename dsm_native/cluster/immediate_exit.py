@@ -2,7 +2,7 @@
 
 The kernel kills all processes of a container when its main process exits, including the guard. So a
 client leaves its writes only to an older client, and otherwise saves if no lock prevents that. Only
-a process that no other can save for waits for locks.
+a process that may be the last one able to save waits for locks.
 
 A separate thread saves, because the caller may hold a lock that the checkpoint needs. Exiting
 during that save has the effect of a kill, which a checkpoint survives at any step.
@@ -14,16 +14,17 @@ import contextlib
 import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable, Collection
+from time import CLOCK_BOOTTIME, clock_gettime
 
 from dsm_native._base.log import warn
-from dsm_native._base.threads import Thread
+from dsm_native._base.threads import Thread, sleep
 from dsm_native._base.unit import GUARD, UNITS, is_locked
 from dsm_native._lifetime import header, proc
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.array_directory import array_names, find_array
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints import timer
-from dsm_native.checkpoints.directory import has_writer, is_locked_by_backup
+from dsm_native.checkpoints.directory import LOCK_POLL_S, has_writer, is_locked_by_backup
 from dsm_native.checkpoints.final import retry_if_interrupted
 from dsm_native.checkpoints.visits import list_savers
 from dsm_native.exceptions import LockTimeoutError, UsageError
@@ -37,13 +38,19 @@ _WRAPPERS = {
 }  # fmt: skip
 
 
+def _is_wrapper(pid: int) -> bool:
+    """Check the command's first word, which for a script of any name is its interpreter."""
+    with open(f"/proc/{pid}/cmdline", "rb") as file:
+        program = os.fsdecode(file.read().partition(b"\0")[0])
+    return not _WRAPPERS.isdisjoint([os.path.basename(program), proc.Stat(pid).name])
+
+
 def ends_container(pid: int) -> bool:
     """Return whether a process is PID 1, or has only shells and other wrappers above it."""
     with contextlib.suppress(OSError):  # an ancestor is hidden, or in another PID namespace
         while pid != 1:
             pid = proc.Stat(pid).parent
-            name = proc.Stat(pid).name
-            if name not in _WRAPPERS and not name.endswith(".sh"):
+            if not _is_wrapper(pid):
                 return False
         return True
     return False
@@ -78,6 +85,24 @@ def _drop_own_lock(path: str) -> bool:
     return had_lock
 
 
+def _await_backup(handle: Handle, path: str) -> None:
+    """In the last client below a container's main process, wait at most as long as it has run.
+
+    This process cannot know whether its parent exits next, which would kill the guard. The bound
+    lets a long-lived worker save at a shutdown, while a worker that forks for each job continues.
+    """
+    if ends_container(os.getppid()) and not list_savers(handle):
+        deadline = time.monotonic() + min(_read_age(), timer.FINAL_TIMEOUT_S)
+        while time.monotonic() < deadline and is_locked_by_backup(path):
+            sleep(LOCK_POLL_S)
+
+
+def _read_age() -> float:
+    """Return the seconds since this process started."""
+    started_at = (proc.read_start(os.getpid()) or 0) / os.sysconf("SC_CLK_TCK")
+    return clock_gettime(CLOCK_BOOTTIME) - started_at
+
+
 def _is_array_held(handle: Handle, is_last: bool) -> bool:
     """Return whether a block of an array is open that this exit does not wait for."""
     try:
@@ -109,6 +134,8 @@ def _await_save(handle: Handle, paths: list[str], saver: Thread, is_last: bool) 
 def _try_to_save(handle: Handle, paths: list[str], save: Callable[[], None], is_last: bool) -> bool:
     for path in filter(is_locked_by_backup, paths):
         had_lock = _drop_own_lock(path)  # if it stays locked, its holder may wait for this exit
+        if not had_lock and not is_last:
+            _await_backup(handle, path)
         if (had_lock or not is_last) and is_locked_by_backup(path):
             return False
     saver = Thread(save, name="dsm-exit", writes=False)

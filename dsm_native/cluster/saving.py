@@ -19,7 +19,7 @@ from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.cluster.members import set_linger
 from dsm_native._typing import TYPE_CHECKING, Any, cast, defer_imports
 from dsm_native.checkpoints import schedule
-from dsm_native.checkpoints.final import SaveLock
+from dsm_native.checkpoints.final import SaveLock, retry_if_interrupted
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.visits import (
     attach_reader,
@@ -58,7 +58,7 @@ def _save_all_at_immediate_exit() -> None:
         _exiting_threads.get().add(threading.get_ident())
         for handle, cluster in _protected.copy().items():
             if not handle.closed and not handle.forked:
-                cluster._save_at_immediate_exit(handle)
+                retry_if_interrupted(cluster._save_at_immediate_exit, handle)
 
 
 class Saving(Residents):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import os
+import subprocess
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +17,7 @@ from dsm_native.checkpoints import directory, schedule
 from dsm_native.cluster import immediate_exit
 
 JOB = """
-import fcntl, os, sys, threading, time, dsm_native as dsm
+import fcntl, os, signal, sys, threading, time, dsm_native as dsm
 from dsm_native.checkpoints import timer
 from dsm_native.cluster import immediate_exit
 name, folder, main = sys.argv[1:]
@@ -69,9 +71,10 @@ def read_orders(path):
         return saved.find("default", "orders").value
 
 
-def test_exit_during_a_backup_leaves_its_writes_to_the_guard(start, unit, name, tmp_path):
+@pytest.mark.parametrize("main", ["none", "parent"])
+def test_exit_during_a_backup_leaves_its_writes_to_the_guard(start, unit, name, tmp_path, main):
     with backing_up(tmp_path / name):
-        assert start().wait(TIMEOUT_S) == 7
+        assert start(main=main).wait(TIMEOUT_S) == 7
     schedule.save_as_visitor(name)
     assert (read_orders(tmp_path / name), unit.log) == (1, "")
 
@@ -105,6 +108,33 @@ def test_exit_waits_for_a_writer_and_that_of_a_container_for_a_backup(
     assert read_orders(path) == 1
 
 
+OLD_WORKER = """
+immediate_exit._read_age = lambda: 3600
+immediate_exit.sleep = lambda _: (os.write(1, b"waiting\\n"), time.sleep(0.05))
+signal.signal(signal.SIGTERM, lambda *_: sys.exit(os.write(1, b"interrupted\\n")))
+"""
+
+
+def test_old_child_of_a_container_waits_for_a_backup_despite_a_signal(start, unit, name, tmp_path):
+    with backing_up(tmp_path / name):
+        job = start(OLD_WORKER, "parent")
+        unit.expect("waiting")
+        job.terminate()
+        unit.expect("interrupted\nwaiting")
+    assert job.wait(TIMEOUT_S) == 7
+    assert read_orders(tmp_path / name) == 1
+
+
+def test_shell_script_of_any_name_is_a_wrapper(tmp_path):
+    script = tmp_path / "docker-entrypoint.sh"  # the kernel truncates this name
+    script.write_text("#!/bin/sh\necho; read line")
+    script.chmod(0o700)
+    with subprocess.Popen(script, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
+        shell.stdout.readline()
+        assert immediate_exit._is_wrapper(shell.pid)
+    assert not immediate_exit._is_wrapper(os.getpid())
+
+
 def test_main_process_of_a_container_saves_despite_its_own_lock(start, name, tmp_path):
     assert start(OWN_LOCKS["directory"], "self").wait(TIMEOUT_S) == 7
     assert read_orders(tmp_path / name) == 1
@@ -115,6 +145,8 @@ def test_main_process_of_a_container_saves_despite_its_own_lock(start, name, tmp
 )
 def test_container_ends_with_the_process_below_its_wrappers(monkeypatch, ancestors, ends):
     names = [*ancestors.split(), "python"]
-    proc = SimpleNamespace(Stat=lambda pid: SimpleNamespace(parent=pid - 1, name=names[pid - 1]))
+    proc = SimpleNamespace(Stat=lambda pid: SimpleNamespace(parent=pid - 1))
+    wrappers = immediate_exit._WRAPPERS
+    monkeypatch.setattr(immediate_exit, "_is_wrapper", lambda pid: names[pid - 1] in wrappers)
     monkeypatch.setattr(immediate_exit, "proc", proc)
     assert immediate_exit.ends_container(len(names)) == ends
