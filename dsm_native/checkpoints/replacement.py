@@ -8,7 +8,7 @@ the next opener restores the directory (cluster/leftovers.py). While the cluster
 directory's checkpoints move to `set-aside/` instead.
 
 A backup arrives file by file, in any order and without the lock. An unused cluster therefore adds
-only to a directory that has its latest checkpoint in full, and fills an empty one by renaming.
+only to its original directory or to a complete copy, and fills an empty one by renaming.
 """
 
 from __future__ import annotations
@@ -151,10 +151,21 @@ def fill_empty(handle: Handle, cut: Cut, path: str, is_final: bool) -> bool:
     return True
 
 
+def _is_original(descriptor: int, path: str) -> bool:
+    """Return whether a file predates the cluster's last save. No unpacked or copied one does."""
+    saved_at = header.read(descriptor, "config.created_ns") / 1e9
+    if written_at := read_latest(descriptor).written_at:
+        saved_at = time.time() - (time.monotonic() - written_at)
+    with contextlib.suppress(OSError):
+        files = (os.stat(os.path.join(path, name)) for name in list_files(path))
+        return has_latest(descriptor, path) and any(one.st_ctime < saved_at for one in files)
+    return False
+
+
 def _is_partial(descriptor: int, path: str) -> bool:
-    """Return whether the directory has only a part of a checkpoint, or of the latest one."""
+    """Return whether the directory has only a part of a backup."""
     if read_latest(descriptor).file:
-        return not is_in_place(descriptor, path)
+        return not is_in_place(descriptor, path) and not _is_original(descriptor, path)
     return not read_newest(path) and not any(one.found for one in list_checkpoints(path))
 
 

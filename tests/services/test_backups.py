@@ -215,6 +215,16 @@ def test_guard_does_not_save_into_a_half_unpacked_backup(service, name, sizes, i
     assert (service.read_set_aside(), service.order()) == ([3 - is_latest], 2 + is_latest)
 
 
+@pytest.mark.parametrize("corrupt", [os.remove, partial(os.truncate, length=600)])
+def test_guard_repairs_its_own_corrupt_directory(service, name, corrupt):
+    service.order()
+    service.kill_after_order()
+    corrupt(service.path / "00000001.full")
+    schedule.save_as_visitor(name)
+    service.reboot()
+    assert service.order() == 3
+
+
 def test_backup_that_arrives_during_the_save_of_the_guard_stays(backed_up, name, monkeypatch):
     def unpack_and_write(*arguments):
         monkeypatch.setattr(directory, "write_checkpoint", checkpoint.write_checkpoint)
