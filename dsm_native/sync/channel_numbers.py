@@ -24,8 +24,8 @@ MESSAGES = OWN_REGIONS + "channels"
 POSITION_MAX = (1 << 63) - 1  # with the offset
 UNUSED_NAMES_MAX = 100_000
 
-# name -> whether it existed earlier, its ttl in ms, and since when it is unused or 0
-_NAMES = SAVED_REGIONS + "channel names"
+_CURRENT = SAVED_REGIONS + "channel names"  # of this run: name -> its ttl in ms
+_EARLIER = SAVED_REGIONS + "earlier channels"  # name -> that ttl, and since when it is unused
 _OFFSET = OWN_REGIONS + "channel offset"  # a counter, which is 0 in a new cluster
 _STATE = OWN_REGIONS + "channel names"  # a counter of a restored cluster, with one of these values
 _UNKNOWN, _KNOWN, _REOPENED = range(3)  # the last: unknown, but the program uses channels again
@@ -51,17 +51,19 @@ def continue_numbering(handle: Handle, saved_at: float) -> None:
 def resume_names(handle: Handle, are_complete: bool) -> None:
     """In a restored cluster, mark the saved names as earlier ones, and forget the expired ones."""
     with contextlib.suppress(DSMError):  # all names then get the offset
-        if _NAMES in handle.region_numbers():
-            names, now, unused = cached_region(handle, _NAMES), time.time(), []
-            for name, (_, ttl_ms, since) in list(names._iter_items()):
-                if not since:
-                    names[name] = True, ttl_ms, now
-                elif ttl_ms and now > since + ttl_ms / 1000:
-                    del names[name]
-                else:
+        if _CURRENT in handle.region_numbers():
+            current, earlier = cached_region(handle, _CURRENT), cached_region(handle, _EARLIER)
+            ttls, now, unused = dict(current._iter_items()), time.time(), []
+            for name, (ttl_ms, since) in list(earlier._iter_items()):
+                if ttl_ms and now > since + ttl_ms / 1000:
+                    del earlier[name]
+                elif name not in ttls:
                     unused.append((since, name))
             for _, name in heapq.nsmallest(len(unused) - UNUSED_NAMES_MAX, unused):
-                del names[name]
+                del earlier[name]
+            for name, ttl_ms in ttls.items():
+                earlier[name] = ttl_ms, now
+                del current[name]
         if are_complete:
             Counter(handle, _STATE).reset(_KNOWN)
 
@@ -78,8 +80,8 @@ def find_offset(handle: Handle, name: str) -> int:
     if state != _KNOWN:
         return offset
     with contextlib.suppress(DSMError):  # a lost name may be an earlier one
-        entry = _NAMES in handle.region_numbers() and cached_region(handle, _NAMES).get(name)
-        return offset if entry and entry[0] else 0
+        if _EARLIER not in handle.region_numbers() or name not in cached_region(handle, _EARLIER):
+            return 0
     return offset
 
 
@@ -95,14 +97,13 @@ def store_names(handle: Handle) -> bool:
     if MESSAGES not in handle.region_numbers():
         return False
     ttls = {name: state[3] for _, _, name, state in list_records(handle) if state}
-    if not ttls and _NAMES not in handle.region_numbers():
+    if not ttls and _CURRENT not in handle.region_numbers():
         return False
-    names = cached_region(handle, _NAMES)
-    stored = dict(names._iter_items())
-    wanted = {name: entry for name, entry in stored.items() if entry[0]}
-    wanted |= {name: (name in wanted, ttl_ms, 0) for name, ttl_ms in ttls.items()}
-    for name in stored.keys() - wanted.keys():
-        del names[name]
-    for name, entry in wanted.items() - stored.items():
-        names[name] = entry
-    return wanted != stored
+    current = cached_region(handle, _CURRENT)
+    if (stored := dict(current._iter_items())) == ttls:
+        return False
+    for name in stored.keys() - ttls.keys():
+        del current[name]
+    for name, ttl_ms in ttls.items() - stored.items():
+        current[name] = ttl_ms
+    return True
