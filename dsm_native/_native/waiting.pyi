@@ -4,6 +4,9 @@ from typing_extensions import disjoint_base
 
 from dsm_native._native.cluster.handle import Handle
 
+NO_WAIT: float
+busy_lines: dict[Any, Any]
+
 @disjoint_base
 class Call:
     def __init__(self, handle: Handle, wait_ms: int | None = None) -> None: ...

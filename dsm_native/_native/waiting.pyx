@@ -19,6 +19,13 @@ include "durations.pxi"
 include "greenlets.pxi"
 
 
+# The timeout of an attempt in an event loop. Any other, even 0, waits for one slice.
+NO_WAIT = 1e-300
+cdef double no_wait = NO_WAIT
+# The calls that coroutines have moved to threads. regions/call_threads.py owns it, but is slow to
+# import.
+busy_lines = {}
+
 cdef dict known_self = {}  # this process's pid -> the result of `process_self`
 
 
@@ -77,7 +84,7 @@ cdef class TimedCall(Call):
         self.handle = handle
         self.limit = handle.lock_timeout if timeout is None else timeout_seconds(timeout)
         self.start = dsm_os_monotonic_ns()
-        self.enter(DSM_LOCK_SLICE_MS)
+        self.enter(0 if self.limit == no_wait else DSM_LOCK_SLICE_MS)
 
     cdef double passed(self) noexcept:
         return (dsm_os_monotonic_ns() - self.start) * 1e-9

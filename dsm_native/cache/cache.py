@@ -21,6 +21,7 @@ from dsm_native._native.regions.mapping_arguments import iterate_pairs
 from dsm_native._native.regions.prefixes import Prefix
 from dsm_native._native.regions.reader import adopt_native_methods
 from dsm_native._native.values.codec import copy_as_stored
+from dsm_native._native.waiting import NO_WAIT, busy_lines
 from dsm_native._typing import defer_imports
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup
@@ -36,7 +37,15 @@ from dsm_native.exceptions import (
     ValueTypeError,
     VersionConflictError,
 )
-from dsm_native.regions.region import _MISSING, Key, Region, Value, write_each
+from dsm_native.regions.region import (
+    _MISSING,
+    MUST_WAIT,
+    Key,
+    Region,
+    Value,
+    check_write_timeout,
+    write_each,
+)
 from dsm_native.regions.transaction import pause
 
 if TYPE_CHECKING:
@@ -117,13 +126,18 @@ class Cache(CacheBase, Region[Key, Value]):
 
     # ---- reading --------------------------------------------------------------------------------
 
-    async def get_async(self, key: Key, default: Any = None) -> Value | Any:
+    async def get_async(
+        self, key: Key, default: Any = None, *, consistency: str | None = None
+    ) -> Value | Any:
         """Return the value of a key like `get`, without blocking the event loop while it loads.
 
         Args:
             key: The key of the entry.
             default: The result if neither the cache nor its backing store has the key.
+            consistency: Validated, but every read of a cache is strong.
         """
+        if consistency is not None:
+            check_level(consistency)
         if not self._storage.loads:
             return self.get(key, default)
         value = self._cached(key)
@@ -200,6 +214,16 @@ class Cache(CacheBase, Region[Key, Value]):
         if value is NO_VALUE:
             raise KeyNotFoundError(key)
         return value, version
+
+    async def _get_versioned_async(self, key: Key) -> tuple[Value, int]:
+        if not self._storage.loads:
+            return self.get_versioned(key)
+        entry = self._entry(key)
+        if not self._usable(entry) or self._has_expired(entry):
+            return cast("tuple[Value, int]", await beside(self.get_versioned, key))
+        if entry.value is NO_VALUE:
+            raise KeyNotFoundError(key)
+        return entry.value, entry.version
 
     def view(self, key: Key, *, consistency: str | None = None) -> Any:
         """Return a value in place, as `Region.view` does. A missing value is loaded first.
@@ -412,7 +436,7 @@ class Cache(CacheBase, Region[Key, Value]):
             error._in_batch(stored)
             raise
 
-    async def put_async(
+    async def put_async(  # type: ignore[override]
         self,
         key: Key,
         value: Value,
@@ -422,7 +446,7 @@ class Cache(CacheBase, Region[Key, Value]):
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Store a value like `put`, without blocking the event loop on the backing store.
+        """Store a value like `put`, without blocking the event loop.
 
         Args:
             key: The key of the entry.
@@ -438,13 +462,29 @@ class Cache(CacheBase, Region[Key, Value]):
         Raises:
             VersionConflictError: If `if_version` does not match.
         """
-        put = partial(
-            self.put, ttl=ttl, if_version=if_version, timeout=timeout, consistency=consistency
+        if timeout is not None:
+            timeout = check_write_timeout(timeout)
+        uses_store = self._storage.saves or (
+            self._storage.loads and if_version == 0 and not self._is_settled(key)
         )
-        if not self._storage.saves:
-            return put(key, value)
+        if not uses_store and not (busy_lines and self._has_write_in_thread(key)):
+            try:
+                return self.put(
+                    key,
+                    value,
+                    ttl=ttl,
+                    if_version=if_version,
+                    timeout=NO_WAIT,
+                    consistency=consistency,
+                )
+            except MUST_WAIT:
+                pass
+        options = {"ttl": ttl, "if_version": if_version, "consistency": consistency}
+        if not uses_store:
+            return await self._put_in_thread(key, value, timeout, **options)
         # Other coroutines may reuse the value before the thread reads it.
-        return int(await beside(put, key, copy_as_stored(value, self.allow_pickle)))
+        value = copy_as_stored(value, self.allow_pickle)
+        return int(await beside(self.put, key, value, timeout=timeout, **options))
 
     def apply(
         self,
@@ -553,7 +593,7 @@ class Cache(CacheBase, Region[Key, Value]):
             )
         if if_version is not None:
             return self._delete(key, check_count("if_version", if_version, 0, 1 << 44), timeout)
-        self._cancel_load(key)
+        self._cancel_load(key, timeout)
         return until_unchanged(partial(self._delete, key, None, timeout))
 
     def _delete(self, key: Any, if_version: Count | None, timeout: float | None) -> int:
@@ -580,7 +620,7 @@ class Cache(CacheBase, Region[Key, Value]):
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Remove a value like `delete`, without blocking the event loop on the backing store.
+        """Remove a value like `delete`, without blocking the event loop.
 
         Args:
             key: The key of the entry.
@@ -596,24 +636,32 @@ class Cache(CacheBase, Region[Key, Value]):
             VersionConflictError: If `if_version` does not match.
             UsageError: If the cache has `save=` but no `delete=`.
         """
-        delete = partial(
-            self.delete, if_version=if_version, timeout=timeout, consistency=consistency
+        limit = None if timeout is None else check_lock_timeout(timeout, "timeout")
+        delete = partial(self.delete, key, if_version=if_version, consistency=consistency)
+        if self._storage.saves:
+            return int(await beside(delete, timeout=limit))
+        if not (busy_lines and self._has_write_in_thread(key)):
+            try:
+                return delete(timeout=NO_WAIT)
+            except MUST_WAIT:
+                pass
+        return await self._get_threads().run(
+            lambda left: delete(timeout=left), limit, self._name_line(key)
         )
-        return int(await beside(delete, key)) if self._storage.saves else delete(key)
 
     def pop(self, key: Key, *default: Any, **options: Any) -> Value | Any:
         """Remove a key and return its value, as `Region.pop` does. See also `delete`."""
         self._cancel_load(key)
         return super().pop(key, *default, **options)
 
-    def _cancel_load(self, key: Any) -> None:
+    def _cancel_load(self, key: Any, timeout: float | None = None) -> None:
         """Drop an entry that has no value: a placeholder, or the note that there is none."""
 
         def attempt() -> None:
             entry = self._entry(key)
             has_value = entry.state == PRESENT and self._usable(entry)
             if entry.version and not has_value and not writers_of(entry):
-                drop(self, key, entry)
+                drop(self, key, entry, timeout)
 
         if not self._storage.saves:  # otherwise the backing store changes only through the cache
             until_unchanged(attempt)

@@ -45,11 +45,12 @@ from dsm_native.etcd.queue import EtcdQueue, open_queue
 from dsm_native.etcd.queue_waits import QueueWatcher
 from dsm_native.etcd.receipts import Receipts
 from dsm_native.etcd.region import EtcdRegion
-from dsm_native.exceptions import ClosedError, UsageError
+from dsm_native.exceptions import ClosedError, UnreachableError, UsageError
 from dsm_native.regions.region import Region
 from dsm_native.regions.transaction import RETRIES
 
 if TYPE_CHECKING:
+    from dsm_native.regions.call_threads import CallThreads
     from dsm_native.tasks.executor import ClusterExecutor
     from dsm_native.tasks.future import TaskFuture
 else:
@@ -122,6 +123,7 @@ class Application:
         self._allow_pickle = access.allow_pickle
         self._reentrant_locks: set[str] = set()
         self._held_locks = PerProcess(lambda: threading.local())
+        self._call_threads = PerProcess(partial(_create_threads, self.url, timeout_s))
         self._open_host = open_host
         self._host: Any = None
         self._follower: Follower | None = None
@@ -508,6 +510,8 @@ class Application:
         self._leases.close()
         self._receipts.get().close()
         self._gateway.closed = True
+        if (threads := self._call_threads.peek()) is not None:
+            threads.close()
         with self._sharing.get():
             shared = list(self._shared.get().values())
         for each in shared:
@@ -559,6 +563,12 @@ class EtcdSession:
 
     def __exit__(self, *exception: object) -> None:
         pass
+
+
+def _create_threads(url: str, timeout_s: float) -> CallThreads:
+    from dsm_native.regions.call_threads import CallThreads  # it imports asyncio
+
+    return CallThreads(redact(url), timeout_s, UnreachableError)
 
 
 @pickled_as("dsm_native.backends.application")

@@ -252,3 +252,17 @@ class EtcdLock(Taken):
     def __reduce__(self) -> tuple[Any, ...]:
         # Earlier releases can unpickle a lock that is not reentrant.
         return EtcdLock, (self._region, self._key, *([True] if self.reentrant else []))
+
+
+class LockHold:
+    """The calling thread's hold of a lock, which another thread can pass as `while_held`."""
+
+    def __init__(self, lock: EtcdLock) -> None:
+        self._lock, self._etcd_key, self.fence = lock, lock._etcd_key, lock.fence
+        self._comparison = lock._condition()
+
+    def _condition(self) -> dict[str, Any]:
+        return self._comparison
+
+    def __repr__(self) -> str:
+        return repr(self._lock)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
+from dsm_native._base.validation import check_level
 from dsm_native._native.regions.mirror import MirrorReader
 from dsm_native.etcd.region import EtcdRegion
 from dsm_native.regions.region import Region
@@ -33,6 +35,10 @@ class NearRegion(MirrorReader, StampedWait, EtcdRegion):
     @property
     def _place(self) -> str:
         return "on this host"
+
+    def _try_prepare_read(self, key: Any, consistency: str | None) -> bool:
+        level = check_level(consistency) or self._level
+        return level != "strong" and not self._lags(level == "eventual")
 
     def _await_copy(self, level: str | None, seconds: float | None) -> None:
         region = self if level is None else self._at_level(level)

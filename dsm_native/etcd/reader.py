@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import ItemsView, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
+from dsm_native._base.validation import check_level
 from dsm_native._native.parsing import Duration
 from dsm_native._native.regions.pending_writes import complete_pending
 from dsm_native._native.regions.prefixes import Prefix
+from dsm_native._native.regions.reader import RegionReader
 from dsm_native._typing import defer_imports
 from dsm_native.etcd.expiry import read_unexpired, remove_overdue
 from dsm_native.etcd.gateway import CompactedError
@@ -29,6 +31,7 @@ from dsm_native.regions.region import Key, Region, Value
 
 if TYPE_CHECKING:
     from dsm_native.etcd.application import Application
+    from dsm_native.regions.call_threads import CallThreads
 else:
     defer_imports(globals(), "Application")
 
@@ -120,6 +123,34 @@ class EtcdReader(Region[Key, Value]):
             return self._at_level(consistency).get(key, default)
         pair = self._find(key)
         return default if pair is None else self._decode_value(pair)
+
+    if TYPE_CHECKING:
+
+        @overload
+        async def get_async(self, key: Key, *, consistency: str | None = None) -> Value | None: ...
+        @overload
+        async def get_async(
+            self, key: Key, default: T, *, consistency: str | None = None
+        ) -> Value | T: ...
+
+    async def get_async(
+        self, key: Key, default: Any = None, *, consistency: str | None = None
+    ) -> Any:
+        """Return a key's value without blocking the event loop. See `Region.get_async`."""
+        level = check_level(consistency) or self.consistency
+        replica = self._application._replica_regions.get(
+            (self._region_name, level, self._allow_pickle)
+        )
+        if (
+            replica is not None
+            and not replica._handle.closed
+            and replica._try_prepare_read(key, None)
+        ):
+            return RegionReader.get(replica, key, default)
+        return await self._get_in_thread(key, default, consistency)
+
+    def _get_threads(self) -> CallThreads:
+        return self._application._call_threads.get()
 
     def get_versioned(self, key: Key, *, consistency: str | None = None) -> tuple[Value, int]:
         """Return the value of a key and its version, which is an etcd revision.

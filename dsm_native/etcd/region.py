@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -40,7 +41,7 @@ from dsm_native.etcd.keyspace import (
     version_condition,
     versions_of,
 )
-from dsm_native.etcd.lock import EtcdLock
+from dsm_native.etcd.lock import EtcdLock, LockHold
 from dsm_native.etcd.reader import EtcdReader
 from dsm_native.etcd.transaction import EtcdTransaction
 from dsm_native.exceptions import (
@@ -189,6 +190,31 @@ class EtcdRegion(EtcdReader[Key, Value]):
             except GoneError:  # a short TTL has passed while a member did not reply
                 if not seconds_left(deadline):
                     raise
+
+    async def put_async(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
+        ttl: Duration | None = None,
+        while_held: EtcdLock | None = None,
+        consistency: str | None = None,
+    ) -> None:
+        """Store a value without blocking the event loop. It has the arguments and errors of `put`.
+
+        The loop's thread must hold the lock `while_held`. A canceled write may still take effect.
+        """
+        await self._put_in_thread(
+            key,
+            value,
+            timeout,
+            if_version=if_version,
+            ttl=ttl,
+            while_held=None if while_held is None else LockHold(while_held),
+            consistency=consistency,
+        )
 
     def __setitem__(self, key: Key, value: Value) -> None:
         self.put(key, value)
@@ -416,16 +442,17 @@ class EtcdRegion(EtcdReader[Key, Value]):
         consistency: str | None = None,
     ) -> tuple[Any, int]:
         """Wait for a newer value like `wait`, without blocking the event loop."""
-        import asyncio  # imported on demand
-
         deadline = None if timeout is None else self._application._gateway.deadline_after(timeout)
-        newer_than = await asyncio.to_thread(self._version_to_exceed, key, newer_than, timeout)
-        replica = await asyncio.to_thread(
-            self._application._open_replica, self._region_name, allow_pickle=self._allow_pickle
+        threads, open_replica = self._get_threads(), self._application._open_replica
+        base = await threads.run(
+            lambda _: self._version_to_exceed(key, newer_than, timeout), math.inf
+        )
+        replica = await threads.run(
+            lambda _: open_replica(self._region_name, allow_pickle=self._allow_pickle), math.inf
         )
         return await replica.wait_async(
             key,
-            newer_than=newer_than,
+            newer_than=base,
             timeout=deadline and seconds_left(deadline),
             consistency=consistency,
         )

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
-from dsm_native._base.validation import SAVED_REGIONS
+from dsm_native._base.validation import SAVED_REGIONS, check_level
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, optional_timeout, parse_count, parse_seconds
@@ -28,6 +28,7 @@ from dsm_native.exceptions import (
     LockTimeoutError,
     StoreFullError,
     TransactionAbortedError,
+    UnreachableError,
     UsageError,
     VersionConflictError,
 )
@@ -80,6 +81,8 @@ class ConsensusRegion(ReplicatedRegion):
     """
 
     __slots__ = ()
+
+    _timeout_error = UnreachableError
 
     @property
     def protocol(self) -> str:
@@ -142,7 +145,15 @@ class ConsensusRegion(ReplicatedRegion):
                 return
         write_each(keys, self._discard)
 
-    async def put_async(self, key: Any, value: Any, *, timeout: Duration | None = None) -> None:
+    async def put_async(
+        self,
+        key: Any,
+        value: Any,
+        *,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
+        consistency: str | None = None,
+    ) -> None:
         """Store an object from a coroutine. Concurrent calls are decided together.
 
         A call that is awaited before the next one starts takes effect before it.
@@ -150,16 +161,22 @@ class ConsensusRegion(ReplicatedRegion):
         Args:
             key: The key.
             value: The value.
+            if_version: Store only if the key has this version. Such a call is decided by itself.
             timeout: Seconds for each wait. Defaults to the cluster's `lock_timeout`.
+            consistency: Accepted for compatibility with other regions. Every write is linearizable.
 
         Raises:
+            VersionConflictError: If the key does not have `if_version`.
             UnreachableError: If no majority decided within `timeout`.
             StoreFullError: If the store has no space for a value of the batch.
         """
         from dsm_native.regions.group_commit import put_grouped  # it imports asyncio
 
-        timeout = optional_timeout(timeout)
-        await put_grouped(self, key, value, timeout)
+        check_level(consistency)
+        if if_version is None:
+            await put_grouped(self, key, value, optional_timeout(timeout))
+        else:
+            await self._put_in_thread(key, value, timeout, if_version=if_version)
 
     def transaction(  # type: ignore[override]
         self, *, timeout: Duration | None = None, blocking: bool = False

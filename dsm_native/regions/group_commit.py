@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from dsm_native._native.values.codec import snapshot_value
 from dsm_native.exceptions import DSMError
 
 if TYPE_CHECKING:
@@ -18,7 +19,8 @@ _waiting: dict[Any, list[tuple[Any, Any, asyncio.Future[None]]]] = {}
 async def put_grouped(region: ConsensusRegion, key: Any, value: Any, timeout: float | None) -> None:
     """Store the value in one batch with the concurrent puts of this event loop."""
     # An invalid item must not fail the whole batch, and other coroutines may reuse the value.
-    value = region._encode_for_put(key, value)
+    value = snapshot_value(value, region.allow_pickle)
+    region._encode_write(key, value)
     loop = asyncio.get_running_loop()
     place = loop, region._handle, region._number, region.home, timeout
     done = loop.create_future()

@@ -84,6 +84,9 @@ async def wait_for_async(
         newer = await wait_version_async(region, key, version, deadline - time.monotonic())
         if newer is None:
             raise timeout_error(region, key, base, timeout)
-        result, version = _read_result(region, key, base), newer
-        if result is not None:
-            return result
+        try:
+            return await region._get_versioned_async(key)
+        except KeyNotFoundError:
+            if base:
+                return None, 0
+        version = newer

@@ -21,22 +21,32 @@ from collections.abc import (
     ValuesView,
 )
 
-from dsm_native._base.validation import check_level
+from dsm_native._base.validation import check_level, check_lock_timeout
 from dsm_native._native.cluster.nodes import locate_key
-from dsm_native._native.parsing import Count, Duration
+from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._native.regions.mapping_arguments import iterate_pairs
 from dsm_native._native.regions.prefixes import Prefix, check_prefix, has_prefix
 from dsm_native._native.regions.reader import adopt_native_methods
 from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.values.codec import snapshot_value
+from dsm_native._native.waiting import NO_WAIT, busy_lines
 from dsm_native._typing import TYPE_CHECKING, Any, TypeVar, defer_imports, overload
 from dsm_native.attached import reattach_region
-from dsm_native.exceptions import DSMError, KeyNotFoundError, VersionConflictError
+from dsm_native.exceptions import (
+    CorruptError,
+    DSMError,
+    KeyNotFoundError,
+    LockTimeoutError,
+    ReplicaBehindError,
+    VersionConflictError,
+)
 from dsm_native.regions.transaction import RETRIES, Result, Transaction, pause, transact
 
 if TYPE_CHECKING:
     import typing_extensions
 
     from dsm_native._native.cluster.handle import Handle
+    from dsm_native.regions.call_threads import CallThreads
     from dsm_native.regions.key_lock import KeyLock
 
     # The defaults let a bare `Region` pass strict checks. `typing` has them only from Python 3.13.
@@ -48,6 +58,8 @@ else:
 
 BATCH = 16  # objects that an iteration over items reads at once
 _MISSING = object()
+# After these errors, a write with the timeout NO_WAIT has changed nothing, and waiting may help.
+MUST_WAIT = (LockTimeoutError, ReplicaBehindError, CorruptError)
 
 
 def write_each(items: Iterable[Any], write: Callable[[Any], object]) -> None:
@@ -60,6 +72,13 @@ def write_each(items: Iterable[Any], write: Callable[[Any], object]) -> None:
     except DSMError as error:
         error._in_batch(written)
         raise
+
+
+def check_write_timeout(timeout: Duration) -> float:
+    """Return the seconds of a timeout that a native `put` accepts, or raise UsageError."""
+    if (type(timeout) is float or type(timeout) is int) and timeout >= 0:
+        return timeout
+    return check_lock_timeout(optional_timeout(timeout), "timeout")
 
 
 @functools.cache
@@ -140,6 +159,8 @@ class Region(MutableMapping[Key, Value]):
     """
 
     __slots__ = ()
+
+    _timeout_error: type = LockTimeoutError  # of an awaited call that could not start
 
     if TYPE_CHECKING:
 
@@ -241,6 +262,106 @@ class Region(MutableMapping[Key, Value]):
             LockTimeoutError: If the timeout expires. Nothing is changed.
         """
         raise self._unsupported("put")
+
+    if TYPE_CHECKING:
+
+        @overload
+        async def get_async(self, key: Key, *, consistency: str | None = None) -> Value | None: ...
+        @overload
+        async def get_async(
+            self, key: Key, default: Result, *, consistency: str | None = None
+        ) -> Value | Result: ...
+
+    async def get_async(
+        self, key: Key, default: Any = None, *, consistency: str | None = None
+    ) -> Any:
+        """Return a key's value like `get`, without blocking the event loop.
+
+        A read that needs no wait finishes in the loop's thread, and lets no other task run.
+
+        Args:
+            key: The key.
+            default: The result for an absent key.
+            consistency: The level for this call.
+
+        Raises:
+            NoReplicasAvailableError: If every replica of the object is lost.
+        """
+        return self.get(key, default, consistency=consistency)
+
+    async def put_async(
+        self,
+        key: Key,
+        value: Value,
+        *,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
+        consistency: str | None = None,
+    ) -> None:
+        """Store a value like `put`, without blocking the event loop. It returns no version.
+
+        A write that needs no wait finishes in the loop's thread, and lets no other task run. A
+        canceled write may still take effect.
+
+        Args:
+            key: The key.
+            value: The value, which is copied before another task runs.
+            if_version: Store only if the key has this version. 0 means that it must be absent.
+            timeout: Seconds to wait for other writers.
+            consistency: The level for this call.
+
+        Raises:
+            VersionConflictError: If the key does not have `if_version`. Nothing is changed.
+            StoreFullError: If shared memory has no space for the value. Nothing is changed.
+            LockTimeoutError: If the timeout expires. Nothing is changed.
+        """
+        if timeout is not None:
+            timeout = check_write_timeout(timeout)
+        if not (busy_lines and self._has_write_in_thread(key)):
+            try:
+                self.put(
+                    key, value, if_version=if_version, timeout=NO_WAIT, consistency=consistency
+                )
+                return
+            except MUST_WAIT:
+                pass
+        await self._put_in_thread(
+            key, value, timeout, if_version=if_version, consistency=consistency
+        )
+
+    def _get_threads(self) -> CallThreads:
+        from dsm_native.regions.call_threads import replica_threads  # it imports asyncio
+
+        return replica_threads.get(self._handle, self._index, self.name, self._timeout_error)
+
+    def _name_line(self, key: Any) -> tuple[str, Any] | None:
+        """Return the name under which the awaited writes of a key line up."""
+        try:
+            hash(key)
+        except TypeError:
+            return None  # the write reports the invalid key
+        return self.name, key
+
+    def _has_write_in_thread(self, key: Any) -> bool:
+        return self._get_threads().has_line(self._name_line(key))
+
+    async def _get_in_thread(self, key: Any, default: Any, consistency: str | None) -> Any:
+        return await self._get_threads().run(
+            lambda _: self.get(key, default, consistency=consistency)
+        )
+
+    async def _put_in_thread(
+        self, key: Any, value: Any, timeout: Duration | None, **options: Any
+    ) -> int:
+        limit = None if timeout is None else check_write_timeout(timeout)
+        value = snapshot_value(value, self.allow_pickle)  # other tasks may reuse the value
+        return await self._get_threads().run(
+            lambda left: self.put(key, value, timeout=left, **options), limit, self._name_line(key)
+        )
+
+    async def _get_versioned_async(self, key: Key) -> tuple[Value, int]:
+        """Read the result of `Region.wait_async`."""
+        return self.get_versioned(key)
 
     def put_many(
         self,

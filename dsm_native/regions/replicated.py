@@ -21,6 +21,8 @@ from operator import methodcaller
 from typing import Any, NamedTuple, TypeVar
 
 from dsm_native._base.aliases.names import public
+from dsm_native._base.coroutine_functions import is_async
+from dsm_native._base.log import warn
 from dsm_native._base.validation import (
     NODES_MAX,
     check_flag,
@@ -30,16 +32,23 @@ from dsm_native._base.validation import (
     check_seconds,
 )
 from dsm_native._native.cluster.handle import Handle
-from dsm_native._native.parsing import Count, Duration, as_choice, as_text
+from dsm_native._native.parsing import Count, Duration, as_choice, as_text, optional_timeout
 from dsm_native._native.regions.prefixes import Prefix
-from dsm_native._native.regions.reader import LEVELS
+from dsm_native._native.regions.reader import LEVELS, RegionReader
 from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.replication import locked_updates
 from dsm_native._native.replication.anti_entropy import read_interval, read_totals, run_round
 from dsm_native._native.replication.groups import FIRST_COPY, GROUP_SIZE_MAX, link_of
-from dsm_native._native.replication.replica import ReplicaCore
+from dsm_native._native.replication.replica import ReplicaCore, UnappliedWriteError
 from dsm_native._native.replication.replica_reader import note_shown
 from dsm_native._native.replication.vector_clock import VectorClock, from_stamps
-from dsm_native.exceptions import ConflictError, KeyNotFoundError, StoreFullError, UsageError
+from dsm_native.exceptions import (
+    ConflictError,
+    KeyNotFoundError,
+    ReplicaBehindError,
+    StoreFullError,
+    UsageError,
+)
 from dsm_native.regions.consensus_transaction import ConsensusTransaction
 from dsm_native.regions.region import Region
 from dsm_native.regions.timestamp_wait import StampedWait
@@ -133,6 +142,7 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
 
     __slots__ = ()
 
+    _timeout_error: type = ReplicaBehindError
     _is_replicated = True  # transactions over strong regions refuse it
     __reduce__ = Region.__reduce__  # the native type refuses to be pickled
 
@@ -252,6 +262,43 @@ class ReplicatedRegion(ReplicaCore, StampedWait):
         """
         pair: tuple[Any, int] = self.get_versioned(key, consistency=consistency)
         return pair
+
+    async def get_async(
+        self, key: Any, default: Any = None, *, consistency: str | None = None
+    ) -> Any:
+        """Return a key's value without blocking the event loop. See `Region.get_async`."""
+        if self._try_prepare_read(key, consistency):
+            return self._get_prepared(key, default)
+        value = await self._get_in_thread(key, default, consistency)
+        if self._is_stronger(consistency):
+            locked_updates.note_catch_up(self)  # for the locks of the loop's thread
+        return value
+
+    def _get_prepared(self, key: Any, default: Any) -> Any:
+        return RegionReader.get(self, key, default)
+
+    async def put_async(
+        self,
+        key: Any,
+        value: Any,
+        *,
+        if_version: Count | None = None,
+        timeout: Duration | None = None,
+        consistency: str | None = None,
+    ) -> None:
+        """Store a value without blocking the event loop. See `Region.put_async`."""
+        if consistency is not None and self._is_stronger(consistency):
+            await self._put_in_thread(
+                key, value, timeout, if_version=if_version, consistency=consistency
+            )
+            locked_updates.note_catch_up(self)  # for the locks of the loop's thread
+            return
+        try:
+            await super().put_async(key, value, if_version=if_version, timeout=timeout)
+            return
+        except UnappliedWriteError as unapplied:
+            complete = unapplied.args[0]
+        await self._get_threads().finish(complete, optional_timeout(timeout))
 
     # ---- deleting while the home replica is closed or has no memory to catch up -----------------
 
@@ -511,6 +558,14 @@ class ResolvingRegion(ReplicatedRegion):
         siblings = super().get_versioned(key, consistency=level)[0]
         return *self._resolve(key, siblings), [stamp for stamp, _ in siblings]
 
+    def _get_prepared(self, key: Any, default: Any) -> Any:
+        found = super()._get_prepared(key, None)
+        return default if found is None else self._resolve(key, found)[0]
+
+    def _merge_prepared(self, key: Any) -> tuple[Any, int, Any]:
+        siblings = super()._merge_prepared(key)[0]
+        return *self._resolve(key, siblings), [stamp for stamp, _ in siblings]
+
     def __getitem__(self, key: Any) -> Any:
         return self._resolve(key, super().__getitem__(key))[0]
 
@@ -582,7 +637,13 @@ def chooser_name(conflict: Any) -> str:
             f"conflict must be {LAST!r}, {FIRST!r}, or a function that other processes can import "
             f'("module:function"), not {conflict!r}'
         )
-    chooser(conflict)
+    if is_async(chooser(conflict)):
+        warn(
+            "conflict=%r is an `async def` function, which no read awaits, so a key with "
+            "concurrent values reads as a coroutine; define it with `def`",
+            conflict,
+            once=("async resolver", conflict),
+        )
     return conflict
 
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from dsm_native._base.deadline import SLICE_S, deadline_after
 from dsm_native._native import steady_time as time
 from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._native.primitives.event_loops import TaskWait
 from dsm_native._native.primitives.listener import KeyWatch
+from dsm_native._native.regions.reader import RegionReader
 from dsm_native._native.replication.replica_reader import note_shown, shown
 from dsm_native._native.waiting import version_of, wait_version
 from dsm_native.exceptions import KeyNotFoundError, ReplicaBehindError, WaitTimeoutError
@@ -33,6 +34,7 @@ class StampedWait(Region):
     # Each kind reports whether its replica has applied a write, and where the replica is.
     if TYPE_CHECKING:
 
+        def _try_prepare_read(self, key: Any, consistency: str | None) -> bool: ...
         def _has_applied(self, stamp: int) -> bool: ...
         @property
         def _place(self) -> str: ...
@@ -41,6 +43,11 @@ class StampedWait(Region):
         """Return the value, its version, and data that distinguishes values of one version."""
         context = copy_context()
         value, version = context.run(self.get_versioned, key, consistency=level)
+        return value, version, value if type(value) is int else None
+
+    def _merge_prepared(self, key: Any) -> Found:
+        """Read like `_merged` without waiting, after `_try_prepare_read` has succeeded."""
+        value, version = RegionReader.get_versioned(cast("RegionReader", self), key)
         return value, version, value if type(value) is int else None
 
     def _await_copy(self, level: str | None, seconds: float | None) -> None:
@@ -63,6 +70,21 @@ class StampedWait(Region):
             return local, self._merged(key, level)
         except KeyNotFoundError:
             return local, (None, 0, None) if applied else None
+
+    async def _poll_async(
+        self, key: Any, base: int, level: str | None, deadline: float
+    ) -> tuple[int, Found | None]:
+        """Poll like `_poll`, in a thread if the replica is not ready."""
+        if self._try_prepare_read(key, level):
+            local, applied = version_of(self, key), base > 0 and self._has_applied(base)
+            if self._try_prepare_read(key, level):  # a repair may have started meanwhile
+                try:
+                    return local, self._merge_prepared(key)
+                except KeyNotFoundError:
+                    return local, (None, 0, None) if applied else None
+        return await self._get_threads().run(
+            lambda _: self._poll(key, base, level, deadline), math.inf
+        )
 
     def _is_change(self, key: Any, base: int, found: Found) -> bool:
         _, version, parts = found
@@ -123,20 +145,22 @@ class StampedWait(Region):
     ) -> tuple[Any, int]:
         """Wait for a change like `wait`, without blocking the event loop.
 
-        Reads run in the loop's executor, but its threads do not sleep between them.
+        Only a read that must wait for other nodes occupies a thread.
         """
         import asyncio  # imported on demand
 
         timeout = optional_timeout(timeout)
         deadline = deadline_after(timeout)
-        try:
-            self._await_copy(consistency, 0)
-        except ReplicaBehindError:  # wait outside the event loop
-            await asyncio.to_thread(self._poll, key, 0, consistency, deadline)
-        base = self._base_version(key, newer_than, consistency, deadline)
+        if newer_than is None:
+            _, found = await self._poll_async(key, 0, consistency, deadline)
+            _, base, parts = found or (None, 0, None)
+            note_shown(self, key, base, parts)
+        else:
+            base = check_newer_than(newer_than, 64)
+        await asyncio.sleep(0)  # a key that keeps changing must not starve other tasks
         with TaskWait(KeyWatch(self, key), ("replica", self._index, consistency)) as wait:
             while True:
-                local, found = await asyncio.to_thread(self._poll, key, base, consistency, deadline)
+                local, found = await self._poll_async(key, base, consistency, deadline)
                 if found is not None and self._is_change(key, base, found):
                     return found[:2]
                 if time.monotonic() >= deadline:

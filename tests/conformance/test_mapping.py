@@ -333,3 +333,36 @@ def test_a_source_may_reuse_its_value_in_a_backing_store(tmp_path):
         store.clear()
         store.update(source())
         assert dict(store) == {key: [key] for key in range(40)}, source
+
+
+def test_awaited_calls_agree_with_plain_ones(mapping):
+    async def main():
+        for value in VALUES:
+            result = await mapping.put_async("a", value)
+            assert (result is None) != isinstance(mapping, dsm.Cache)
+            assert await mapping.get_async("a") == mapping["a"] == value
+        for level in ("strong", "sequential", "causal", "eventual"):
+            await mapping.put_async("a", np.arange(2000), timeout=60, consistency=level)
+            assert (await mapping.get_async("a", consistency=level)).tolist() == [*range(2000)]
+            assert await mapping.get_async("absent", 7, consistency=level) == 7
+        for call in (mapping.get_async, mapping.put_async):
+            with pytest.raises(dsm.KeyTypeError):
+                await call([], 1)
+            with pytest.raises(dsm.UsageError, match="consistency"):
+                await call("a", 1, consistency="firm")
+        with pytest.raises(dsm.UsageError, match="timeout"):
+            await mapping.put_async("a", 1, timeout=-1)
+
+    asyncio.run(main())
+
+
+@kinds_with("versions")
+def test_one_of_concurrent_awaited_puts_meets_its_condition(mapping):
+    async def main(version):
+        puts = [mapping.put_async("a", number, if_version=version) for number in range(4)]
+        return await asyncio.gather(*puts, return_exceptions=True)
+
+    results = asyncio.run(main(mapping.put("a", None)))
+    refused = [isinstance(result, dsm.VersionConflictError) for result in results]
+    assert refused == [number != mapping["a"] for number in range(4)]
+    assert sum(refused) == 3

@@ -266,9 +266,11 @@ def test_loop_without_a_free_descriptor_still_wakes(corner):
 def test_one_waiter_polls_a_replica_for_all(corner, monkeypatch):
     monkeypatch.setattr("dsm_native.regions.timestamp_wait.REPLICA_POLL_S", 0.001)
     region = corner.cluster.region(f"{corner.prefix} replicated", consistency="eventual")
-    polled, poll = [], StampedWait._poll
+    polled, poll = [], StampedWait._poll_async
     monkeypatch.setattr(
-        StampedWait, "_poll", lambda self, key, *more: polled.append(key) or poll(self, key, *more)
+        StampedWait,
+        "_poll_async",
+        lambda self, key, *more: polled.append(key) or poll(self, key, *more),
     )
 
     async def main():

@@ -246,6 +246,11 @@ cdef class MirrorReader(RegionReader):
             seconds = min(seconds, self.handle.lock_timeout)
             self.mark.catch_up(self.eventual, self.subject, seconds)
 
+    def _lags(self, bint eventual):
+        """Return whether a read would wait, at the level "eventual" or at a stronger one."""
+        handle_ready(self.handle)
+        return self.mark.lags(eventual)
+
     def _has_applied(self, uint64_t revision):
         """Return whether the replica has the change with this revision."""
         return self.mark.applied >= revision

@@ -34,12 +34,13 @@ from libc.string cimport memcpy, memset
 
 from operator import methodcaller
 
+from dsm_native._native import waiting
 from dsm_native._native.regions.mapping_arguments import ONE, choose_amount, iterate_pairs
 from dsm_native._native.parsing import as_integer
 from dsm_native._native.replication import locked_updates
 from dsm_native.exceptions import (
-    ClosedError, DSMError, OutcomeUnknownError, ReplicaBehindError, StoreFullError,
-    UnreachableError, UsageError, ValueTypeError,
+    ClosedError, DSMError, LockTimeoutError, OutcomeUnknownError, ReplicaBehindError,
+    StoreFullError, UnreachableError, UsageError, ValueTypeError,
 )
 
 include "../durations.pxi"
@@ -58,6 +59,7 @@ cdef enum:
     REPAIR_NS = 2000000000  # how long a write waits for a segment that is being replaced
 
 cdef dict held_locks = locked_updates.held
+cdef object NO_WAIT = waiting.NO_WAIT
 
 
 cdef inline void describe(dsm_op *record, uint8_t operation, dsm_part *parts, uint32_t count,
@@ -70,11 +72,28 @@ cdef inline void describe(dsm_op *record, uint8_t operation, dsm_part *parts, ui
     record.value.length = length
 
 
-cdef class _EncodedValue:
-    """A copy of a value in its stored form, which `put` accepts in place of the value."""
+class UnappliedWriteError(Exception):
+    """A write with the timeout NO_WAIT is in the log. `args[0](timeout)` must complete it."""
 
-    cdef bytes data
-    cdef int codec
+
+cdef class _LoggedWrite:
+    """Waits until the home replica has applied a record. This needs neither its key nor value."""
+
+    cdef ReplicaCore region
+    cdef dsm_op record
+    cdef object key
+
+    def __call__(self, timeout):
+        self.region.submit_with_retries(&self.record, self.key, timeout)
+
+
+cdef object refuse_wait(ReplicaCore region, const dsm_op *record, object key):
+    if not record.stamp:
+        return LockTimeoutError(f"cannot write {key!r} to region {region.name!r} without waiting")
+    cdef _LoggedWrite write = _LoggedWrite()
+    write.region, write.key = region, key
+    write.record = record[0]
+    return UnappliedWriteError(write)
 
 
 cdef class ReplicaCore(ReplicaReader):
@@ -195,13 +214,15 @@ cdef class ReplicaCore(ReplicaReader):
         cdef dsm_status status = DSM_LOCK_TIMEOUT
         cdef uint64_t result = 0
         record.stamp = record.sent_ns = 0
-        if not is_long_work(record.value.length) or self.batches_requests:
+        if not is_long_work(record.value.length) or self.batches_requests or timeout is NO_WAIT:
             call = dsm_call_make(self.handle.space, 0)
             status = dsm_submit(&call, &self.group, self.replica, record, &result)
             if status == DSM_OK:
                 return result
             if status not in (DSM_LOCK_TIMEOUT, DSM_RETRY, DSM_BEHIND, DSM_CORRUPT):
                 raise self.failure(status, &call, record, key, 0)
+            if timeout is NO_WAIT:
+                raise refuse_wait(self, record, key)
         if not self.batches_requests or record.stamp == 0:
             return self.submit_with_retries(record, key, timeout)
         dsm_outcome_forget(self.handle.space, &self.group, &self.last)
@@ -320,10 +341,7 @@ cdef class ReplicaCore(ReplicaReader):
         cdef unsigned char scratch[8]
         keep_value = encode_plain(value, &plain)
         if keep_value is NotImplemented:
-            if type(value) is _EncodedValue:
-                buffers, codec = [(<_EncodedValue>value).data], (<_EncodedValue>value).codec
-            else:
-                buffers, codec = encode_object(value, self.allow_pickle)
+            buffers, codec = encode_object(value, self.allow_pickle)
             return self.put_parts(key, buffers, codec, if_version, timeout, consistency)
         check_write(region_ready(self))
         _keep = encode_own_key(self, key, scratch, &record.key)
@@ -448,15 +466,6 @@ cdef class ReplicaCore(ReplicaReader):
         return not dsm_replicas_deliver(self.handle.space, &self.group, clock)
 
     # ---- transactions over ordered regions (replica/prepared.h) ----------------------------------
-
-    def _encode_for_put(self, key, value):
-        """Check an item, and return the current state of its value for a later `put`."""
-        cdef bytes write = self._encode_write(key, value)
-        cdef dsm_write_shm head
-        cdef _EncodedValue encoded = _EncodedValue()
-        memcpy(&head, <const char *>write, sizeof(head))
-        encoded.data, encoded.codec = write[len(write) - <Py_ssize_t>head.value_bytes:], head.codec
-        return encoded
 
     def _encode_write(self, key, value, bint removes=False):
         """Encode one write for a transaction's log record."""

@@ -449,6 +449,30 @@ cdef class ReplicaReader(RegionReader):
                                    DSM_GROUP_SIZE_MAX)
             self.must_catch_up = True
 
+    def _try_prepare_read(self, key, consistency):
+        """Return True if the home replica can serve a read at that level now. This never waits."""
+        cdef uint64_t stamps[5]
+        cdef uint64_t due_ns = 0
+        cdef cbool behind = False
+        cdef bint is_strong = (self.group.protocol != 0 if consistency is None
+                               else level_of(consistency) < self.group.level)
+        handle_ready(self.handle)
+        cdef dsm_call call = dsm_call_make(self.handle.space, 0)
+        if is_strong and (
+                self.group.protocol and not dsm_links_clean(self.handle.space)
+                or dsm_ends(&call, &self.group, self.replica, stamps, &behind) != DSM_OK
+                or behind and dsm_reach(&call, &self.group, self.replica, stamps,
+                                        &due_ns) != DSM_OK):
+            return False
+        memcpy(stamps, self.required_clock, sizeof(stamps))
+        if dsm_reach(&call, &self.group, self.replica, stamps, &due_ns) != DSM_OK:
+            return False
+        if held_locks and self.group.level == DSM_LEVEL_EVENTUAL:
+            if is_strong:
+                locked_updates.note_catch_up(self)
+            locked_updates.note_read(self, key)
+        return True
+
     def get(self, key, default=None, *, consistency=None):
         """Return a private copy of a key's value from the home replica.
 

@@ -406,7 +406,26 @@ cdef tuple encode_array(object array, bytes text):
     return [head, laid.reshape(-1).view("u1") if laid.size else b""], CODEC_ARRAY
 
 
+cdef class _Snapshot:
+    """A copy of a value in its stored form."""
+
+    cdef bytes data
+    cdef int codec
+
+
+def snapshot_value(value, bint allow_pickle):
+    """Return the current state of a value, which a later put accepts in place of the value."""
+    if value is None or type(value) in (bytes, str, int, float, bool):
+        return value
+    cdef _Snapshot snapshot = _Snapshot()
+    buffers, snapshot.codec = encode_object(value, allow_pickle)
+    snapshot.data = b"".join([memoryview(part).cast("B") for part in buffers])
+    return snapshot
+
+
 cdef tuple encode_object(object value, bint allow_pickle):
+    if type(value) is _Snapshot:
+        return [(<_Snapshot>value).data], (<_Snapshot>value).codec
     if strcmp(Py_TYPE(<PyObject *>value).tp_name, b"numpy.ndarray") == 0:
         load_numpy()
         text = dtype_text(value.dtype) if type(value) is numpy.ndarray else None

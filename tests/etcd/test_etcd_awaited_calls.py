@@ -1,0 +1,56 @@
+"""Awaited calls of regions in etcd leave the loop free."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+
+import pytest
+from coroutines import finish_at_once, start_waiting
+from etcd_members import etcd
+from processes import fresh_name, stop
+
+import dsm_native as dsm
+
+
+def test_calls_wait_for_a_stopped_etcd_outside_the_loop():
+    async def main(application, pid):
+        strong, near = application.default, application.region("default", consistency="causal")
+        await near.put_async("a", 1)
+        assert await near.get_async("a") == 1
+        stop(pid)
+        try:
+            calls = await start_waiting(
+                strong.get_async("a"),
+                near.get_async("a", consistency="strong"),
+                *(near.put_async("b", number) for number in range(20)),
+            )
+            changes = await start_waiting(
+                strong.wait_async("n"), near.wait_async("n", consistency="strong")
+            )
+            assert finish_at_once(strong.get_async("a", consistency="eventual")) == 1
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        assert await calls == [1, 1] + [None] * 20
+        assert await near.get_async("b") == 19
+        while not changes.done():
+            await strong.put_async("n", 2)
+        assert [value for value, _ in changes.result()] == [2, 2]
+
+    name = fresh_name()
+    with etcd(1) as members, dsm.open(f"{members.address}/{name}", host=name) as application:
+        region = application.region("default", consistency="eventual")
+        asyncio.run(main(application, members.processes[0].pid))
+    with pytest.raises(dsm.ClosedError):
+        asyncio.run(region.get_async("a"))
+
+
+def test_put_is_fenced_by_a_lock_of_the_loops_thread(application):
+    region, lock = application.default, application.lock("fence")
+    with lock:
+        asyncio.run(region.put_async("a", 1, while_held=lock, ttl=600))
+    with pytest.raises(dsm.NotOwnerError):
+        asyncio.run(region.put_async("a", 2, while_held=lock))
+    assert region["a"] == 1
+    assert "lease" in region._find("a")
