@@ -159,6 +159,12 @@ def get_in_order(pool, size: int) -> int:
     return count_bytes([result.get() for result in pending])
 
 
+@register(POOL, "many map_async of 1 MB results, a loop that sleeps")
+def write_maps(pool, size: int) -> int:
+    pending = [pool.map_async(load, [size // 10] * 20, 1) for _ in range(COUNT // 2)]
+    return sum(sum(map(write, pending.pop(0).get())) for _ in range(COUNT // 2))
+
+
 def call_back_and_join(pool, sizes: list[int], callback: Callable) -> None:
     for size in sizes:
         pool.apply_async(load, [size], callback=callback)

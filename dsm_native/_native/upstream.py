@@ -7,8 +7,8 @@ fallbacks. This module imports no optional package that the program has not impo
 These patches need no private name: `open` while a worker runs a script's top level, `os._exit` in a
 client, the pickler and resource tracker of `multiprocessing` on a node, and glibc's thresholds.
 
-Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself.
-It gives a future with a large result the field `_dsm_claim`.
+Compiled code reads the symbols of `dataclasses`, `enum`, `functools` and `zoneinfo` itself, and
+those that show a wait for a future. It gives a future with a large result the field `_dsm_claim`.
 It recognizes a dtype by the name of numpy's metaclass `_DTypeMeta`, and otherwise uses pickle.
 CPython's private C functions have no fallback, so a build fails without them. They are declared in
 free_threading.pxd, values/cpython_api.pxd and values/record_borrowing.pxi. The exception is
@@ -47,6 +47,9 @@ SYMBOLS = {
     "threading:Thread()._target": "More threads count as the program's, and prevent a fork.",
     "threading:_DummyThread": "A native thread that has called Python prevents a fork.",
     "threading:Event()._cond._lock": "A helper thread notifies the callers of `futures.wait`.",
+    "threading:Condition()._waiters": "A wait for futures does not lift the pace of results.",
+    "concurrent.futures:Future()._condition": "`Future.result` does not lift the pace of results.",
+    "concurrent.futures:Future()._waiters": "`futures.wait` does not lift the pace of results.",
     "importlib:_bootstrap": "Ctrl-C may interrupt a task's import, and pickling may import.",
     "importlib:_bootstrap._module_locks": (
         "`dsm_native.mp` imports more, and a fork does not wait for the imports of user threads."

@@ -2,7 +2,9 @@
 
 import asyncio
 import operator
+import os
 import queue
+import signal
 import subprocess
 import sys
 import threading
@@ -84,6 +86,39 @@ def test_unread_results_arrive_slowly_but_completely_while_the_program_computes(
     assert float(output) > 0.4  # about seven switches for each MiB beyond the allowance
 
 
+# A busy thread makes the pace far slower than the copies. Its name excludes it from the readers.
+AWAITED = """
+import sys, threading, time
+from concurrent.futures import as_completed, wait
+from dsm_native import mp
+def compute():
+    while not finished: pass
+    print(time.thread_time())
+def retain_half(future): held.append(len(held) % 2 or future.result())
+sys.setswitchinterval(0.005)
+held, finished = [], False
+with mp.get_context("fork").ProcessPoolExecutor(2) as executor:
+    pending = [executor.submit(bytes, 16 << 20) for _ in range(16)]
+    threading.Thread(target=compute, name="dsm-load").start()
+    {}
+finished = True
+"""
+WAITS = {
+    "result": "[future.result() for future in pending]",
+    "last result": "pending[-1].result()",
+    "wait": "wait(pending)",
+    "as_completed": "list(as_completed(pending))",
+    "shutdown": "while pending: pending.pop(0).add_done_callback(retain_half)",
+}
+
+
+@pytest.mark.parametrize("style", WAITS)
+def test_wait_for_futures_lifts_the_pace(style):
+    command = [sys.executable, "-c", AWAITED.format(WAITS[style])]
+    run = partial(subprocess.check_output, command, timeout=TIMEOUT_S)
+    eventually(lambda: float(run()) < 2, "the results arrive much sooner than the pace allows")
+
+
 @pytest.fixture
 def gates():
     GATES[:] = FORK.Event(), FORK.Event()
@@ -96,13 +131,14 @@ def wait_at_gate(number):
     return bytes(20_000)
 
 
-def test_backlog_does_not_grow_after_a_late_read(gates):
+@pytest.mark.parametrize("chunks", [1, 32])
+def test_backlog_does_not_grow_after_a_late_read(gates, chunks):
     size = 40 << 20
     with FORK.Pool(1) as pool:
         pool.apply_async(wait_at_gate, [0])  # the count restarts in an idle pool
         first = [pool.apply_async(bytes, [size]) for _ in range(2)]
         pool.apply_async(wait_at_gate, [1])
-        later = [pool.apply_async(bytes, [size]) for _ in range(2)]
+        later = [pool.map_async(bytes, [size // chunks] * chunks, 1) for _ in range(2)]
         gates[0].set()
         eventually(first[-1].ready, "the first results arrive")
         start = time.monotonic()
@@ -110,6 +146,23 @@ def test_backlog_does_not_grow_after_a_late_read(gates):
         gates[1].set()
         eventually(later[-1].ready, "all results arrive")
         assert time.monotonic() - start > size / 200e6
+
+
+def load_after_gate(number):
+    if number == 2:
+        GATES[0].wait()
+    return bytes(40 << 20)
+
+
+def test_backlog_of_an_iterator_is_held_longer_after_a_late_read(gates):
+    with FORK.Pool(1) as pool:
+        stream = pool.imap(load_after_gate, range(4))
+        eventually(lambda: stream._index == 2, "the first results arrive")
+        start = time.monotonic()
+        next(stream)
+        gates[0].set()
+        eventually(lambda: stream._index == 4, "all results arrive")
+        assert time.monotonic() - start > 0.45
 
 
 def load_and_open_gate(number):
@@ -142,6 +195,23 @@ def test_mixed_sizes_arrive_once_and_in_the_order_of_a_single_worker(workers, ar
         eventually(lambda: all(result.ready() for result in results), "all results arrive")
     assert arrange(numbers) == [*range(len(sizes))]
     assert [len(result.get()) for result in results] == sizes
+
+
+def load_after_one_death(size, number, folder):
+    marker = folder / str(number)
+    if number % 7 == 0 and not marker.exists():
+        marker.touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+    return np.full(size, number, "u1")
+
+
+def test_mixed_sizes_arrive_once_and_intact_beside_killed_workers(tmp_path):
+    expected, arrays = [*enumerate([SIZE, 10, 100_000] * COUNT)], []
+    with FORK.Pool(3, maxtasksperchild=5) as pool:
+        for number, size in expected:
+            pool.apply_async(load_after_one_death, [size, number, tmp_path], callback=arrays.append)
+        eventually(lambda: len(arrays) >= len(expected), "all results arrive")
+    assert sorted((array[0], (array == array[0]).sum()) for array in arrays) == expected
 
 
 def test_futures_can_be_read_in_any_order(executor):

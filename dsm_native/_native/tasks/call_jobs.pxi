@@ -311,6 +311,10 @@ cdef class RelayJob(Job):
         return 0
 
 
+cdef bint has_sleeper(object condition) except -1:
+    return bool(getattr(condition, "_waiters", None))
+
+
 cdef class FutureJob(Job):
     """One call whose outcome goes to a future, which can be canceled until the call is sent."""
 
@@ -326,6 +330,13 @@ cdef class FutureJob(Job):
     cdef tuple next_call(self):
         call = Job.next_call(self)
         return call if call is not None and self.future.set_running_or_notify_cancel() else None
+
+    cdef bint blocks_thread(self) except -1:
+        # A standard future has no public way to report `result`, `wait` or `as_completed`.
+        for waiter in tuple(getattr(self.future, "_waiters", ())):
+            if has_sleeper(getattr(getattr(waiter, "event", None), "_cond", None)):
+                return True
+        return has_sleeper(getattr(self.future, "_condition", None))
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
         if self.claim is not None:  # a future holds its result even after it was read

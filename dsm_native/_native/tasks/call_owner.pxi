@@ -72,6 +72,12 @@ cdef inline uint64_t measure_outcome(const dsm_call_outcome *outcome) noexcept:
     return outcome.record.bytes
 
 
+cdef int count_program_threads() except -1:
+    # The threads of this package, and the monitor of progress bars, read no results.
+    return sum([not thread.name.startswith("dsm-") and not thread.__module__.startswith("tqdm.")
+                for thread in threading.enumerate()])
+
+
 cdef bint is_bare_data(tuple items) except -1:
     # Whether freeing the items releases nothing but their memory.
     ndarray = getattr(sys.modules.get("numpy"), "ndarray", None)
@@ -109,6 +115,9 @@ cdef class OwnerEnd(QueueEnd):
     cdef Pacer pacer
     cdef uint64_t latest_request  # the place of the last job that does not continue a map
     cdef uint64_t awaited_place   # of the job for which a thread has last started to wait, or 0
+    cdef uint64_t delayed_place   # of the future that was last delayed, or 0 in a `Pool`
+    cdef uint64_t search_ns       # until this time, `awaits_unsent` counts as current
+    cdef bint awaits_unsent       # a thread waits for a future in `backlog`
     cdef object feeder_lock
     cdef unsigned long sender, receiver  # the threads that have these roles, or 0
     cdef unsigned long feeder, collector
@@ -432,6 +441,7 @@ cdef class OwnerEnd(QueueEnd):
             call = self.calls[outcome.record.serial % self.queue.slots]
             if call is not None and call.serial == outcome.record.serial:
                 if not self.is_due(call, &outcome):
+                    self.delayed_place = call.job.place if type(call.job) is FutureJob else 0
                     self.is_pacing = not self.overtake(call.job, measure_outcome(&outcome))
                     return None if self.is_pacing else self.arrivals[0]
                 self.admit(call, &outcome)
@@ -471,6 +481,35 @@ cdef class OwnerEnd(QueueEnd):
                     self.admit(call, &outcome)
                     return True
         return False
+
+    cdef bint awaits_future(self) except -1:
+        # Whether a thread waits for the delayed future, a later one, or one that ran beside it.
+        cdef PendingCall call
+        cdef uint64_t now = dsm_os_monotonic_ns()
+        for call in self.calls.copy():
+            if call is not None and call.job.place + 2 * self.queue.workers >= self.delayed_place:
+                if (<FutureJob?>call.job).blocks_thread():
+                    self.awaits_unsent, self.search_ns = False, now + 2 * CREDIT_NS
+                    return True
+        if now >= self.search_ns:
+            with cython.critical_section(self):
+                jobs = list(self.backlog)
+            self.awaits_unsent, self.search_ns = False, now + len(jobs) * SEARCH_NS_PER_JOB
+            for job in jobs:
+                if (<FutureJob?>job).blocks_thread():
+                    self.awaits_unsent = True
+                    break
+        return self.awaits_unsent
+
+    cdef bint lift_pace(self) except -1:
+        # Ends a delay for a waiting thread, by checks that cannot run in the critical section.
+        if not self.is_draining and not (self.delayed_place and self.awaits_future()):
+            return False
+        cdef bint is_alone = self.pacer.has_reuse and count_program_threads() == 1
+        with cython.critical_section(self):
+            if is_alone and not self.has_greenlets:  # no thread is left to free results late
+                self.pacer.has_reuse = False
+            return self.pacer.cancel_debt()
 
     cdef int pause(self, uint32_t wait_us) except -1:
         cdef uint64_t woken_ns
@@ -708,6 +747,8 @@ cdef class OwnerEnd(QueueEnd):
                     return
                 self.post()
                 posted, wait_us = self.posted, FULL_RING_US if self.unposted else IDLE_US
+            if self.is_pacing and self.lift_pace():
+                continue
             if self.has_greenlets:
                 time.sleep(GREENLET_POLL_US * 1e-6)
                 self.pacer.repay(dsm_os_monotonic_ns())

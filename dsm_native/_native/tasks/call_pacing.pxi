@@ -24,6 +24,9 @@ cdef enum:
     PIPE_NS_PER_BYTE = 5  # a slow pipe
     PIPE_NS_PER_RESULT = 30_000
     GROWTH_NS_PER_KB = 1500  # about half the time of a usual pipe
+    SEARCH_NS_PER_JOB = 4000  # between two searches of the unsent jobs for a waiting thread
+    CREDIT_NS = 12_000_000  # for the results that arrive before a woken thread waits again
+    LOOP_NS = 250_000_000  # the most that a hold is extended for a loop over an iterator
     PAUSE_NS = 1_000_000
     BUSY_PAUSE_NS = 200_000  # a pipe moves only 64 KiB each time that its reader gets the GIL
 
@@ -50,6 +53,7 @@ cdef class Claim:
 
     cdef Pacer pacer
     cdef int64_t size, position
+    cdef int64_t hold_ns  # for which rule 2 applies after a late read
 
     def __dealloc__(self):
         cdef int64_t now, start
@@ -58,7 +62,7 @@ cdef class Claim:
             if self.pacer.added - self.position >= UNPACED_BYTES // 2:
                 now = dsm_os_monotonic_ns()  # the times of a burst of reads add up only briefly
                 start = min(max(self.pacer.reading_ns, now), now + 20 * PAUSE_NS)
-                self.pacer.reading_ns = start + estimate_pipe_ns(self.size)
+                self.pacer.reading_ns = start + self.hold_ns
 
 
 @cython.final
@@ -77,16 +81,21 @@ cdef class Pacer:
     cdef bint is_due(self, Job job, int64_t size, bint is_needed) noexcept:
         # `is_needed` says that a thread waits for a later job, or for all jobs.
         cdef int64_t unread = self.added - self.released
-        if size * SMALL_FACTOR <= self.recent_size:
+        if (job.unclaimed_size + size) * SMALL_FACTOR <= self.recent_size:  # a map is one result
             return True
         if unread < UNPACED_BYTES or unread + job.unclaimed + size // 2 < self.claimed_peak:
             if not job.may_pass_on:
                 return True
         elif <int64_t>dsm_os_monotonic_ns() < self.reading_ns:
             return False
-        if is_needed and not self.has_reuse:
-            self.debt_ns = 0
-        return self.debt_ns < PAUSE_NS
+        return self.debt_ns < PAUSE_NS or (is_needed and self.cancel_debt())
+
+    cdef bint cancel_debt(self) noexcept:
+        # For a waiting thread, unless another one may be too slow for the results that it gets.
+        if self.has_reuse or self.debt_ns < PAUSE_NS:
+            return False
+        self.debt_ns = -CREDIT_NS
+        return True
 
     cdef Claim add(self, int64_t size, int64_t memory, bint is_for_iterator, uint32_t workers):
         # If only an iterator needs the results, a slow pace costs no time. Two for each worker may
@@ -101,6 +110,9 @@ cdef class Pacer:
             self.unsampled = -size  # so that `charge_process` skips this result
         self.added += memory
         claim.pacer, claim.size, claim.position = self, memory, self.added
+        claim.hold_ns = estimate_pipe_ns(memory)
+        if is_for_iterator:
+            claim.hold_ns += min(3 * claim.hold_ns, <int64_t>LOOP_NS)
         return claim
 
     cdef int64_t raise_peak(self, int64_t backlog) noexcept:
@@ -120,7 +132,7 @@ cdef class Pacer:
             return
         self.least_resident = min(self.least_resident or resident, resident)
         cdef int64_t grown = min(self.raise_peak(resident - self.least_resident), self.unsampled)
-        cdef int64_t reused = min(self.unsampled - grown, self.watched)
+        cdef int64_t reused = min(self.unsampled - grown, self.watched, self.released)
         if grown > size * 3 // 4:
             self.watched += WATCH_FACTOR * grown
         self.watched, self.unsampled = min(self.watched - reused, WATCH_FACTOR * self.unsampled), 0
