@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 
 from dsm_native._base.validation import check_flag, check_lock_timeout
@@ -9,6 +10,8 @@ from dsm_native._native.parsing import AnyPath, Duration
 from dsm_native._typing import TYPE_CHECKING, Any, defer_imports
 from dsm_native.cluster.data import Data
 from dsm_native.cluster.nodes import Nodes
+from dsm_native.exceptions import NodeLostError
+from dsm_native.nodes.lifetimes import request_nodes
 
 if TYPE_CHECKING:
     from dsm_native.checkpoints.checkpoint import CheckpointReport
@@ -42,7 +45,12 @@ class Maintenance(Data, Nodes):
         from dsm_native.arrays.array import check_array
         from dsm_native.health.checking import check_objects, check_primitives
 
-        report = check_objects(self._handle, repair, self.recovery != "none")
+        def start_nodes() -> None:
+            with contextlib.suppress(NodeLostError):  # the report then shows the broken segment
+                request_nodes(self._handle)
+
+        can_replace = self.recovery != "none"
+        report = check_objects(self._handle, repair, start_nodes if can_replace else None)
         report = report.joined(*check_primitives(self._handle, repair))
         for name in self.arrays:
             report = report.joined(*check_array(self._handle, name, repair))

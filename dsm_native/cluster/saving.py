@@ -84,13 +84,26 @@ class Saving(Residents):
             if self._is_private(path):
                 timer.save(self._handle, path, final=final)
             else:
-                schedule.save_if_scheduled(self._handle, path, final=final)
+                self._save_scheduled(path, final)
 
         def is_active() -> bool:
             self._report_omissions()
             return self._is_private(path) or claim()
 
         self._timer = timer.CheckpointTimer(cast("Any", self), interval, path, save, is_active)
+
+    def _save_scheduled(self, path: str | None = None, final: bool = True) -> None:
+        """Save, and finish any repair that prevents it. The cluster may have no node to do so."""
+        handle = self._handle
+        try:
+            schedule.save_if_scheduled(handle, path, final=final)
+        except CorruptError:
+            from dsm_native._native.cluster.check import count_deferred_repairs
+
+            if not count_deferred_repairs(handle):
+                raise
+            cast("Any", self).check(repair=True)
+            schedule.save_if_scheduled(handle, path, final=final)
 
     def _is_private(self, path: str) -> bool:
         """Return whether the cluster's schedule has another directory than this process's timer."""
@@ -171,9 +184,8 @@ class Saving(Residents):
         return self._save_or_log()
 
     def _save_or_log(self) -> bool:
-        handle = self._handle
         try:
-            schedule.save_if_scheduled(handle)
+            self._save_scheduled()
         except ClosedError:
             return False
         except (DSMError, OSError) as error:

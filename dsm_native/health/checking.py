@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.check import check_segments
 from dsm_native._native.cluster.handle import Handle
@@ -11,16 +13,19 @@ from dsm_native.health.reports import CheckReport
 POLL_S = 0.05
 
 
-def check_objects(handle: Handle, repair: bool, replaces_segments: bool) -> CheckReport:
+def check_objects(
+    handle: Handle, repair: bool, start_nodes: Callable[[], None] | None
+) -> CheckReport:
     """Verify the node segments, and repair them if requested.
 
-    Only the coordinator can replace a segment that is beyond repair. If `replaces_segments` is
-    true, a repair waits up to `lock_timeout` for that, and then repairs the rest.
+    Only the coordinator can replace a segment that is beyond repair. With `start_nodes`, a repair
+    ensures that there is one, waits up to `lock_timeout` for it, and then repairs the rest.
     """
     stripes, objects, value_bytes, problems, repaired, messages, repairs, broken = check_segments(
         handle, repair
     )
-    if broken and repair and replaces_segments:
+    if broken and repair and start_nodes:
+        start_nodes()
         deadline = time.monotonic() + handle.lock_timeout
         remaining = broken
         while remaining and time.monotonic() < deadline:

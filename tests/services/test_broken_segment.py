@@ -1,0 +1,39 @@
+"""A service that runs no tasks has no nodes, so a client must start them to replace a segment."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+from processes import await_removal
+from segments import Segment
+from units import unit_fixture  # noqa: F401
+
+import dsm_native as dsm
+
+SHAPE = {"replication_factor": 1, "stripes": 1024, "segment_bytes": 128 << 20}
+# For that shape, from `lay_out_node`: the first stripes' table words, and the first run's entry.
+TABLES, PAGE_ENTRY = range(20480, 20480 + 16 * 192, 192), 217088 + 16 * 4308
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize(("nodes", "checks"), [(None, False), (None, True), (1, False)])
+def test_service_saves_all_keys_behind_a_corrupt_page_map(
+    unit, name, tmp_path, monkeypatch, nodes, checks
+):
+    monkeypatch.setattr("dsm_native.cluster.settings.default_node_count", lambda: 1)
+    start = partial(dsm.open, name, data_dir=tmp_path, checkpoint_interval=3600, **SHAPE)
+    keys = list(range(100_000))
+    with start(nodes=nodes) as cluster:
+        cluster.default.put_many({key: key for key in keys})
+        segment = Segment(name, 0)
+        for word in PAGE_ENTRY, *TABLES:
+            segment.bytes[word + 7] ^= 16
+        with pytest.raises(dsm.NoReplicasAvailableError):
+            [cluster[key] for key in keys]
+        if checks:
+            cluster.check(repair=True)
+            assert [cluster[key] for key in keys] == keys
+    await_removal(name)
+    with start() as cluster:
+        assert [cluster[key] for key in keys] == keys
