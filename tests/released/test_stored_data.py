@@ -51,8 +51,9 @@ def test_data_directories_of_this_version_and_each_release(tmp_path):
 
 def test_frozen_files_of_this_version_and_each_release(tmp_path):
     frozen_files.save(tmp_path / "new")
-    for directory in tmp_path / "new", HERE.parent / "frozen/file_format_1", *HERE.glob("*/frozen"):
-        frozen_files.check(directory)
+    frozen_files.check(tmp_path / "new")
+    for directory in HERE.parent / "frozen/file_format_1", *HERE.glob("*/frozen"):
+        frozen_files.check(shutil.copytree(directory, tmp_path / directory.parent.name))
 
 
 @each_release("store.sqlite")
