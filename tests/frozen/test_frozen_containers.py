@@ -319,6 +319,13 @@ def test_abbreviation_counts_nested_items_and_only_those_of_a_slice():
     assert repr(table[0].keys()) == "dict_keys(['row'])"
 
 
+@pytest.mark.parametrize("wrap", [str, str.encode, Box])
+def test_view_of_a_few_long_items_is_abbreviated(wrap):
+    table = dsm.freeze([{"body": wrap("x" * 50_000)}] * 100)
+    assert len(repr(table)) < 1000
+    assert "..." not in repr(table[0])
+
+
 def test_dropped_views_of_a_page_have_distinct_ids():
     table = dsm.freeze([{"id": 1}, [2], {3}] * 1300)
     for _ in range(3):

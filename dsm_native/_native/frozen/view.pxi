@@ -2,6 +2,7 @@
 
 cdef enum:
     COMPLETE_ITEMS_MAX = 1000  # `repr` abbreviates a view with more, counting nested ones
+    COMPLETE_BYTES_MAX = 1 << 22  # of its strings and pickles; an array abbreviates itself
     SHOWN_ITEMS = 6
 
 
@@ -25,14 +26,26 @@ cdef str short_repr(object value):
     return formatter.repr(value)
 
 
+cdef int64_t count_copied_bytes(Image image, uint64_t word) except -1:
+    cdef uint64_t offset = word >> TAG_BITS
+    if not TEXT <= word & TAG_MASK <= OBJECT:
+        return 0
+    if word & TAG_MASK == OBJECT and read_varint(image, &offset) == CODEC_ARRAY:
+        return 0
+    return read_varint(image, &offset)
+
+
 cdef bint is_small(View view) except -1:
-    cdef uint64_t word, count = view.length
+    cdef uint64_t word, count = view.length, size = 0
     cdef Row row
     if view.image is None or count > COMPLETE_ITEMS_MAX:
         return False
     cdef list pending = [view.word_at(place) for place in range(view.length)]
     while pending:
         word = pending.pop()
+        size += count_copied_bytes(view.image, word)
+        if size > COMPLETE_BYTES_MAX:
+            return False
         if word & TAG_MASK >= TUPLE:
             open_row(view.image, word >> TAG_BITS, &row)
             count += row.count
