@@ -12,14 +12,18 @@ import mmap
 import os
 from contextlib import AbstractContextManager
 from posix import urandom
+from typing import TYPE_CHECKING
 
 from dsm_native._base.standard_streams import move_above_streams
 from dsm_native._native.arrays.files import OwnedDescriptor
 from dsm_native.arrays.memory_files import DiskFile, Extent
 
+if TYPE_CHECKING:
+    from dsm_native._frozen.drafts import Draft
+
 
 class BuildFile:
-    """A file for one thread. Without a descriptor, it is a scratch file, created at its first use.
+    """A file for one thread. Without a draft, it is a scratch file, created at its first use.
 
     Attributes:
         batch_bytes: The size at which a buffer of the native writer moves to its file.
@@ -29,36 +33,44 @@ class BuildFile:
     batch_bytes = 1 << 21
 
     def __init__(
-        self, folder: str, explaining: AbstractContextManager[None], descriptor: int | None = None
+        self, folder: str, explaining: AbstractContextManager[None], draft: Draft | None = None
     ) -> None:
-        self._folder, self._explaining, self._descriptor = folder, explaining, descriptor
-        self.is_durable = descriptor is not None
+        self._folder, self._explaining, self._draft = folder, explaining, draft
+        self._scratch: OwnedDescriptor | None = None
+        self.is_durable = draft is not None
 
     def create_scratch(self) -> BuildFile:
         """Return an empty file, whose space is freed with the object and its mappings."""
         return BuildFile(self._folder, self._explaining)
 
     def fileno(self) -> int:
-        """Return the descriptor."""
-        if self._descriptor is None:
+        """Return the descriptor for mappings."""
+        return self._draft.unlocked if self._draft else self._open_scratch().number
+
+    @property
+    def descriptor(self) -> int:
+        """The descriptor for reads and writes."""
+        return self._draft.descriptor if self._draft else self.fileno()
+
+    def _open_scratch(self) -> OwnedDescriptor:
+        if self._scratch is None:
             with self._explaining:
-                self._owner = OwnedDescriptor(move_above_streams(_open_unnamed(self._folder)))
-            self._descriptor = self._owner.number
-        return self._descriptor
+                self._scratch = OwnedDescriptor(move_above_streams(_open_unnamed(self._folder)))
+        return self._scratch
 
     def write(self, data: bytes | memoryview, offset: int) -> None:
         """Write all bytes."""
         done = 0
         with self._explaining:
             while done < len(data):
-                done += os.pwrite(self.fileno(), memoryview(data)[done:], offset + done)
+                done += os.pwrite(self.descriptor, memoryview(data)[done:], offset + done)
 
     def read_into(self, buffer: memoryview, offset: int) -> None:
         """Fill a buffer with bytes that were written."""
         done = 0
         with self._explaining:
             while done < len(buffer):
-                if (count := os.preadv(self.fileno(), [buffer[done:]], offset + done)) == 0:
+                if (count := os.preadv(self.descriptor, [buffer[done:]], offset + done)) == 0:
                     self.fail(errno.EIO)
                 done += count
 
@@ -71,13 +83,13 @@ class BuildFile:
     def map_extent(self, length: int) -> Extent:
         """Map a finished scratch file as a reader maps a frozen one."""
         with self._explaining:
-            os.ftruncate(self.fileno(), length)
-            return DiskFile(self._owner, length).map_extent(0)
+            os.ftruncate(self.descriptor, length)
+            return DiskFile(self._open_scratch(), length).map_extent(0)
 
     def disable_read_ahead(self) -> None:
         """Have `read_into` fetch only the requested pages."""
         with contextlib.suppress(OSError):
-            os.posix_fadvise(self.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+            os.posix_fadvise(self.descriptor, 0, 0, os.POSIX_FADV_RANDOM)
 
     def fail(self, number: int) -> None:
         """Raise SystemCallError for an error number."""

@@ -49,6 +49,12 @@ class Draft:
             if old.st_gid != new.st_gid and may_chown():
                 os.fchown(descriptor, -1, old.st_gid)
         self._set_mode(self._mode | 0o600)  # a private file stays private
+        # For mappings. A forked child inherits them, and one of `descriptor` would hold the lock.
+        self.unlocked = move_above_streams(os.open(path, os.O_RDONLY | os.O_NOFOLLOW))
+
+    def close(self) -> None:
+        """Close `unlocked`. `claim_draft` owns the other descriptor."""
+        os.close(self.unlocked)
 
     def _set_mode(self, mode: int) -> None:
         with contextlib.suppress(OSError):  # the file system may have fixed modes
@@ -90,8 +96,11 @@ def claim_draft(path: str) -> Iterator[Draft | None]:
     try:
         _wait_for_lock(descriptor)
         is_locked = True
-        is_ours = is_new and _has_name(descriptor, location)
-        yield Draft(descriptor, location, target) if is_ours else None
+        if is_new and _has_name(descriptor, location):
+            with contextlib.closing(Draft(descriptor, location, target)) as draft:
+                yield draft
+        else:
+            yield None
     finally:
         if os.getpid() == pid:
             try:

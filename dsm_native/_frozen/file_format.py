@@ -43,10 +43,11 @@ _FIELDS = {
     "directory": str,
     "places": list,
     "modules": list,
+    "environments": list,
     "is_suspect": bool,
 }
 # For the keys that `save_frozen` and version 0.6.0 omit.
-_DEFAULTS = {"directory": "", "places": [], "modules": [], "is_suspect": False}
+_DEFAULTS = {"directory": "", "places": [], "modules": [], "environments": [], "is_suspect": False}
 _SOURCE_FIELDS = str, int, int | None, tuple | None
 
 
@@ -59,6 +60,11 @@ def hash_file(descriptor: int, offset: int = 0) -> int:
             count, offset = count + more, offset + more
         code = frozen.hash_bytes(chunk[:count], code)
     return code
+
+
+def is_auxiliary(name: str) -> bool:
+    """Return whether a base name is that of a file which accompanies a frozen one."""
+    return name.startswith(".") and name.endswith((".draft", ".stamps", ".spare"))
 
 
 def open_regular(path: str) -> OwnedDescriptor | None:

@@ -95,7 +95,7 @@ class Contents:
         }
         start, length, _ = self._append(image := frozen.encode_image(manifest), False)
         frozen.mark_plain(self._draft, start, image)
-        code = hash_file(self._draft.fileno(), HEADER_BYTES)
+        code = hash_file(self._draft.descriptor, HEADER_BYTES)
         header = HEADER.pack(MAGIC, FORMAT, start + length, start, code)
         self._draft.write(header + frozen.hash_bytes(header).to_bytes(8, "little"), 0)
 

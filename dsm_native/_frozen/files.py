@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from dsm_native._base.log import warn
@@ -114,7 +115,7 @@ def save_frozen(
         with explaining:
             while (draft := stack.enter_context(claim_draft(path))) is None:
                 stack.close()
-        output = BuildFile(os.path.dirname(draft.path), explaining, draft.descriptor)
+        output = BuildFile(os.path.dirname(draft.path), explaining, draft)
         contents = Contents(output, value, options)
         with explaining:
             contents.finish({"version": None, "sources": []})
@@ -232,7 +233,11 @@ def open_frozen(
     request = _Request(parse_path("path", path), _parse_sources(sources), version)
     request.options = BuildOptions(attributes, exclude, stream, progress)
     request.allow_pickle, request.verify = allow_pickle, verify
-    request.has_iterator = isinstance(sources, Iterator)
+    # `build` cannot read an iterator that only this call refers to. The count selects a warning.
+    pair = [sources, object()]
+    del sources
+    references, sole = map(sys.getrefcount, pair)
+    request.shares_iterator = isinstance(pair[0], Iterator) and references > sole
     return request.open() if build is None else request.open_or_build(build)
 
 
@@ -259,7 +264,7 @@ class _Request:
     options: BuildOptions
     allow_pickle: bool
     verify: bool
-    has_iterator: bool  # as `sources`
+    shares_iterator: bool  # whether `sources` is an iterator that the program has retained
 
     def __init__(self, path: str, sources: list[str], version: str | None) -> None:
         self._path, self._location = path, _make_absolute(path)
@@ -268,6 +273,7 @@ class _Request:
         # The last check has found either a file that cannot be loaded, or one that may still serve.
         self._failure: Exception | None = None
         self._fallback: tuple[FrozenFile, str] | None = None
+        self._foreign: dict[str, Any] | None = None  # its manifest, if only the modules differ
 
     def open(self) -> Any:
         """Return the value of a file that must be current."""
@@ -301,11 +307,12 @@ class _Request:
         if not change and can_build and self.allow_pickle and manifest["modules"]:
             from dsm_native._frozen.source_modules import find_module_change
 
-            change = find_module_change(manifest["modules"], comparison)
-        if can_build and manifest["is_suspect"] and not self.has_iterator:
+            if change := find_module_change(manifest["modules"], comparison):
+                self._foreign = self._foreign or manifest
+        if can_build and manifest["is_suspect"] and not self.shares_iterator:
             change = "it is empty, and was built with an iterator as `sources`"
         if change:
-            self._fallback = file, change
+            self._fallback = self._fallback or (file, change)
         else:
             comparison.save_proofs(len(manifest["sources"]) + len(manifest["modules"]))
         return change
@@ -327,6 +334,14 @@ class _Request:
         moved = find_moved((manifest["directory"], self._directory), moves)
         return moved and f"a source has moved to {moved!r}"
 
+    def _find_spare(self) -> FrozenFile | None:
+        if self._foreign is None:
+            return None
+        from dsm_native._frozen.spares import open_spares
+
+        spares = open_spares(self._location, self._path)
+        return next((it for it in spares if not self._find_change(it, can_build=True)), None)
+
     def _load(self, file: FrozenFile) -> Any:
         with _ExplainingErrors("open", self._path):
             if self.verify:
@@ -336,7 +351,7 @@ class _Request:
 
     def _try_current(self) -> list[Any]:
         """Return a list with the value, or an empty one if the file must be built."""
-        self._failure = self._fallback = None
+        self._failure = self._fallback = self._foreign = None
         try:
             with _ExplainingErrors("open", self._path):
                 try:
@@ -344,7 +359,9 @@ class _Request:
                 except FileNotFoundError:
                     return []
                 if self._find_change(file, can_build=True):
-                    return []
+                    if (spare := self._find_spare()) is None:
+                        return []
+                    file, self._foreign = spare, None
         except CorruptError as error:
             self._failure = error
             return []
@@ -366,6 +383,7 @@ class _Request:
         from dsm_native._frozen.build_memory import read_private_bytes, release_growth
         from dsm_native._frozen.drafts import claim_draft
         from dsm_native._frozen.file_writer import Contents
+        from dsm_native._frozen.spares import update_spares
 
         explaining = _ExplainingErrors("build", self._path)
         with ExitStack() as stack:
@@ -382,11 +400,13 @@ class _Request:
             with explaining:
                 sources = inspect_sources(self._sources, self._location)
                 records = record_sources(sources)
-            output = BuildFile(os.path.dirname(draft.path), explaining, draft.descriptor)
+            output = BuildFile(os.path.dirname(draft.path), explaining, draft)
             bytes_before = read_private_bytes()
             contents = Contents(output, build(), self.options)
             with explaining:
-                contents.finish(self._describe_origin(contents, sources, records))
+                origin = self._describe_origin(contents, sources, records)
+                environments = update_spares(self._location, self._foreign, origin["modules"])
+                contents.finish(origin | {"environments": environments})
                 del contents
                 file = FrozenFile(draft.path, self._path)
                 draft.publish()
@@ -429,7 +449,7 @@ class _Request:
                 "%r has changed during the build of %r, so the next open_frozen() builds that file "
                 "again", source, self._path,
             )  # fmt: skip
-        if is_suspect := self.has_iterator and bool(sources) and contents.is_empty():
+        if is_suspect := self.shares_iterator and bool(sources) and contents.is_empty():
             warn(
                 "the build of %r gave an empty value, and open_frozen() had used up the iterator "
                 "in `sources` before it; pass a directory or a list as `sources`", self._path,

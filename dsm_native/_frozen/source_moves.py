@@ -26,10 +26,24 @@ def find_moved(home: Move, sources: list[Move]) -> str | None:
         _is_below(min(data), folder) for folder in homes
     ):
         allowed |= common  # data outside the project has moved as a whole
+    present = {new for _, new in sources}
+    trees = tuple(f"{old}/" for old, _ in {_find_shift(*home), *shifts.values()} if old)
     for (old, new), shift in shifts.items():
-        if shift not in allowed and _resolve_folder(old) != _resolve_folder(new):
+        if shift in allowed or all(map(_is_temporary, shift)):
+            continue
+        # Within a copied tree, the old path belongs to the original and proves nothing.
+        if old not in present and os.path.exists(old) and not shift[0].startswith(trees):
+            continue
+        if _resolve_folder(old) != _resolve_folder(new):
             return new
     return None
+
+
+def _is_temporary(folder: str) -> bool:
+    """Return whether a folder has the default place or name of `tempfile` or `mktemp`."""
+    parent, name = os.path.split(folder)
+    roots = "/tmp", "/var/tmp", "/dev/shm", os.path.abspath(os.environ.get("TMPDIR") or "/tmp")
+    return parent in roots or (name.startswith("tmp") and len(name) >= len("tmp12345678"))
 
 
 def _find_shift(old: str, new: str) -> Move:

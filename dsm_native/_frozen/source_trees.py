@@ -7,7 +7,7 @@ import os
 import stat
 from collections.abc import Iterator
 
-from dsm_native._frozen.file_format import FrozenFile
+from dsm_native._frozen.file_format import FrozenFile, is_auxiliary
 from dsm_native.exceptions import DSMError
 
 # A broken link, a removed entry, or a directory such as `lost+found`. No build can read them.
@@ -62,7 +62,7 @@ def _is_output(entry: os.DirEntry[str], own_names: set[str]) -> bool:
     Two such frozen files would otherwise make each other out of date forever.
     """
     suffix = os.path.splitext(entry.name)[1]
-    if entry.name in own_names or (entry.name[0] == "." and suffix in (".draft", ".stamps")):
+    if entry.name in own_names or is_auxiliary(entry.name):
         return True
     if all(suffix != os.path.splitext(name)[1] for name in own_names):
         return False

@@ -6,7 +6,7 @@ only after the clock has left the stamp's tick, so every later write changes the
 
 A copy has another stamp. Once it is hashed, a *proof* in `.NAME.stamps` links that stamp to the
 content. A proof is a hash of both and stays true, so that file needs no lock. A kill or a race can
-only lose proofs.
+only lose proofs. Sources that are quick to hash get none.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import stat
 
-from dsm_native._frozen.file_format import hash_file, open_regular
+from dsm_native._frozen.file_format import hash_file, is_auxiliary, open_regular
 from dsm_native._native import steady_time as time
 from dsm_native._native.frozen.frozen import hash_bytes
 from dsm_native.exceptions import UsageError
@@ -28,6 +28,8 @@ _SKEW_S = 60.0  # between our clock and that of a file server
 _NAME_BYTES_MAX = 240
 _PROOF_BYTES = 8
 _PROOF_FILE_BYTES_MAX = 1 << 28
+_UNPROVEN_BYTES_MAX = 1 << 19  # hashing these takes less than a millisecond
+_OPEN_BYTES = 1 << 14  # the cost of opening a file, in hashed bytes
 _OTHER_PROOFS_MIN = 256  # retained for other copies of the sources
 
 
@@ -36,7 +38,8 @@ def _get_stamp(status: os.stat_result) -> tuple[int, ...]:
     return status.st_ino, status.st_mtime_ns, status.st_ctime_ns
 
 
-def _hash_fields(*fields: object, seed: int = 0) -> int:
+def hash_fields(*fields: object, seed: int = 0) -> int:
+    """Return the hash of the texts of some fields."""
     return hash_bytes(os.fsencode("\0".join(map(str, fields))), seed)
 
 
@@ -53,6 +56,7 @@ class Source:
     """The state of a file at one moment."""
 
     layout: int | None = None  # of a directory: the hash of the paths in it
+    file_count = 1
 
     def __init__(self, path: str, status: os.stat_result) -> None:
         self.path, self.name = path, os.path.basename(path)
@@ -80,11 +84,12 @@ class _Directory(Source):
         files, stamp = [], 0
         for folder, name, status in walk_files(path, location):
             files.append((name, folder))
-            stamp ^= _hash_fields(folder + name, status.st_size, *_get_stamp(status))
+            stamp ^= hash_fields(folder + name, status.st_size, *_get_stamp(status))
             self.length += status.st_size
             self.changed_ns = max(self.changed_ns, status.st_ctime_ns)
         self._files = [folder + name for name, folder in sorted(files)]
-        self.stamp, self.layout = (stamp,), _hash_fields(*self._files)
+        self.file_count = len(files)
+        self.stamp, self.layout = (stamp,), hash_fields(*self._files)
 
     def hash_content(self) -> int:
         code = 0
@@ -93,7 +98,7 @@ class _Directory(Source):
                 content = _hash_source(os.path.join(self.path, file))
             except FileNotFoundError:  # so the stamp has changed too
                 continue
-            code = _hash_fields(os.path.basename(file), content, seed=code)
+            code = hash_fields(os.path.basename(file), content, seed=code)
         return code
 
 
@@ -104,24 +109,30 @@ def _inspect_source(path: str, location: str) -> Source:
 
 def inspect_sources(paths: list[str], location: str) -> list[Source]:
     """Return the sources of a frozen file, in an order that stays the same if they all move."""
-    proofs = "/" + os.path.basename(_locate_proofs(location))  # a glob may have listed that file
-    sources = [_inspect_source(path, location) for path in {*paths} if not path.endswith(proofs)]
+    sources = [_inspect_source(path, location) for path in {*paths} if not _is_own(path, location)]
     return sorted(sources, key=lambda it: (it.name, it.layout or 0, it.path))
 
 
-def _locate_proofs(location: str) -> str:
+def _is_own(path: str, location: str) -> bool:
+    """A glob may have listed the hidden files beside a frozen one."""
+    folder, _, name = path.rpartition("/")
+    return is_auxiliary(name) and os.path.samefile(folder or "/", os.path.dirname(location))
+
+
+def locate_beside(location: str, suffix: str) -> str:
+    """Return the path of a hidden file that belongs to a frozen one."""
     folder, name = os.path.split(location)
-    return os.path.join(folder, f".{os.fsdecode(os.fsencode(name)[:_NAME_BYTES_MAX])}.stamps")
+    return os.path.join(folder, f".{os.fsdecode(os.fsencode(name)[:_NAME_BYTES_MAX])}{suffix}")
 
 
 class Comparison:
     """Compares sources with the records of one frozen file, and reads as few as possible."""
 
     def __init__(self, location: str) -> None:
-        self._path = _locate_proofs(location)
+        self._path = locate_beside(location, ".stamps")
         self._stored: dict[bytes, None] | None = None  # the proofs, from the newest to the oldest
         self._used: dict[bytes, None] = {}
-        self._has_waited = False
+        self._has_waited = self._needs_proofs = False
 
     def find_change(
         self, sources: list[Source], records: list[Record], is_complete: bool
@@ -133,7 +144,12 @@ class Comparison:
             return f"it was built from {len(records)} sources instead of {len(sources)}"
         else:
             candidates = [[it for it in records if it[0] == source.name] for source in sources]
-        self._has_waited = False
+        cost = sum(
+            source.length + _OPEN_BYTES * source.file_count
+            for source, found in zip(sources, candidates, strict=True)
+            if found and found[0][3] != source.stamp
+        )
+        self._has_waited, self._needs_proofs = False, cost > _UNPROVEN_BYTES_MAX
         for source, found in zip(sources, candidates, strict=True):
             if is_complete and found[0][0] != source.name:  # `build` may use the names
                 return f"it was not built from {source.path!r}"
@@ -147,14 +163,14 @@ class Comparison:
             if length == source.length and code is not None:
                 if stamp == source.stamp:
                     return True
-                proofs[code] = _hash_fields(code, *source.stamp).to_bytes(_PROOF_BYTES, "little")
+                proofs[code] = hash_fields(code, *source.stamp).to_bytes(_PROOF_BYTES, "little")
         if not proofs:
             return False
         for proof in proofs.values():
             if proof in self._read_proofs():
                 self._used[proof] = None
                 return True
-        can_prove = self._wait_for_tick(source)
+        can_prove = self._needs_proofs and self._wait_for_tick(source)
         if (code := source.hash_content()) in proofs and can_prove:
             self._used[proofs[code]] = None
         return code in proofs

@@ -11,11 +11,13 @@ import os
 import pickle
 import shutil
 import sys
+import tempfile
 import types
 from pathlib import Path
 
 import numpy as np
 import pytest
+from small_shm import run_in_small_shm
 
 import dsm_native as dsm
 from dsm_native._frozen import drafts, sources
@@ -92,6 +94,8 @@ def test_directory_is_checked_without_build(change):
         ("p/f p/a p/v1/x.py p/v1/b", "p/f p/a p/v2/x.py p/v2/b", False),
         ("cache/f d/a d/ham/b opt/x.py", "cache/f mnt/e/a mnt/e/ham/b opt/x.py", False),
         ("p/f p/a", "cache/f p/a", False),
+        ("p/f p/1/a p/2/a", "p/f p/2/a p/3/a", True),
+        ("p/f p/a tmp12345678/ham/b", "p/f p/a tmp87654321/spam/b", True),
     ],
 )
 def test_moved_source_is_a_change_and_a_moved_project_is_none(before, after, is_change):
@@ -100,7 +104,38 @@ def test_moved_source_is_a_change_and_a_moved_project_is_none(before, after, is_
         write(path)
     is_built(old, old_path)
     os.rename(old_path, new_path)
+    for path in {*old} - {*new}:
+        os.unlink(path)
     assert is_built(new, new_path) == is_change
+
+
+@pytest.mark.parametrize("options", [{"prefix": "download"}, {"dir": "data"}])
+def test_source_in_a_new_temporary_folder_is_compared_by_content(options):
+    builds = []
+    for text in "aab":
+        with tempfile.TemporaryDirectory(**options) as folder:
+            write(source := f"{folder}/rows.csv", text)
+            builds.append(is_built([source, "data/ham/0.txt"]))
+    assert builds == [True, False, True]
+
+
+def test_two_installed_copies_of_a_source_share_one_file():
+    for name in "ab":
+        write(f"venv_{name}/rows.csv")
+    assert [is_built(f"venv_{name}/rows.csv") for name in "aba"] == [True, False, False]
+
+
+def test_small_copied_source_leaves_no_stamps():
+    is_built(list_data())
+    os.chdir(shutil.copytree(".", "../copy"))
+    assert not is_built(list_data())
+    assert sorted(os.listdir()) == ["data", "table.frozen"]
+
+
+def test_glob_may_list_the_stamps_of_another_file():
+    is_built(Path().glob(".*"))
+    write(".other.frozen.stamps")
+    assert not is_built(Path().glob(".*"))
 
 
 def test_directory_follows_links_and_skips_what_has_no_content():
@@ -132,6 +167,7 @@ def test_file_that_appears_during_the_build_is_not_missed(caplog):
 
 @pytest.mark.parametrize("listing", LISTINGS.values(), ids=LISTINGS)
 def test_copied_sources_are_hashed_once(listing, monkeypatch):
+    write("data/large.txt", "x" * 1_000_000)
     is_built(listing())
     os.chdir(shutil.copytree(".", "../copy"))
     write(".table.frozen.stamps", "left by a killed process!")
@@ -141,6 +177,7 @@ def test_copied_sources_are_hashed_once(listing, monkeypatch):
 
 
 def test_file_of_0_6_0_stays_current_and_its_source_is_hashed_once(monkeypatch):
+    monkeypatch.setattr(sources, "_UNPROVEN_BYTES_MAX", 0)
     os.chdir(shutil.copytree(Path(__file__).with_name("file_format_1"), "old"))
     os.renames("source.txt", "moved/source.txt")
     assert not is_built("moved/source.txt", version="1")
@@ -153,6 +190,24 @@ def test_empty_build_from_a_used_iterator_warns_and_is_replaced(caplog):
     is_built(files, create=lambda: [file.name for file in files])
     assert "pass a directory or a list" in caplog.text
     assert is_built([*list_data()])
+
+
+def test_empty_build_with_an_iterator_that_it_cannot_read_is_correct(caplog):
+    dsm.open_frozen("table.frozen", build=list, sources=list_data())
+    assert (is_built([*list_data()]), caplog.text) == (False, "")
+
+
+def test_file_on_a_read_only_mount_serves_after_a_move():
+    is_built("data")
+    CHANGES["move"]()
+    script = """
+import logging, sys, dsm_native as dsm
+logging.basicConfig(stream=sys.stdout)
+print(dsm.open_frozen("../project/table.frozen", build=list, sources="data"))
+"""
+    output = run_in_small_shm(script, prelude="mount --bind -o ro ../project ../project &&")
+    assert "the directory is read-only" in output
+    assert output.endswith("[1]\n")
 
 
 @pytest.mark.parametrize("listing", LISTINGS.values(), ids=LISTINGS)
@@ -188,13 +243,13 @@ def library(project, monkeypatch):
     forget_library()
 
 
-def is_word_built(wrap=lambda word: word):
+def is_word_built(wrap=lambda word: word, **options):
     def create():
         word = importlib.import_module("lexicon").Word()
         word.text = "a"
         return wrap(word)
 
-    return is_built(create=create, allow_pickle=True)
+    return is_built(create=create, allow_pickle=True, **options)
 
 
 WRAPPERS = {
@@ -214,6 +269,43 @@ def test_upgrade_of_a_library_causes_a_build_and_a_reinstallation_none(wrap, cap
         forget_library()
         builds.append(is_word_built(wrap))
     assert (builds, caplog.text) == ([True, False, True, True], "")
+    assert not [*Path().glob(".*.spare")]
+
+
+@pytest.mark.usefixtures("library")
+def test_streamed_build_notices_an_upgrade():
+    builds = []
+    for base in "pass", "pass", "size = 1":
+        install(base=base)
+        forget_library()
+        builds.append(is_word_built(lambda word: enumerate([*range(10**5), word]), stream=dict))
+    assert builds == [True, False, True]
+
+
+@pytest.mark.usefixtures("library")
+def test_environments_that_take_turns_stop_building_and_each_get_their_own_value():
+    def build():
+        word = importlib.import_module("lexicon").Word()
+        builds.append(word.size)
+        return [word, word.size]
+
+    def start(size):
+        install(base=f"size = {size}")
+        forget_library()
+        table = dsm.open_frozen("data/table", build=build, sources="data", allow_pickle=True)
+        assert table[1] == size
+
+    builds = []
+    for size in [1, 2, 3] * 4:
+        start(size)
+    assert builds == [1, 2, 3, 1, 2]
+    for spare in Path("data").glob(".*.spare"):
+        spare.unlink()
+        spare.write_text("corrupt")
+    start(1)
+    CHANGES["edit"]()
+    start(2)
+    assert (builds[5:], [*Path("data").glob(".*.spare")]) == ([1, 2], [])
 
 
 @pytest.mark.usefixtures("library")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import errno
+import fcntl
 import os
 import random
 import re
@@ -204,6 +205,25 @@ dsm.save_frozen(sys.argv[1], itertools.chain(*items), stream=set)
         builder.send_signal(number)
         assert builder.wait() == -number
     assert (dsm.open_frozen(path), len(os.listdir(path.parent))) == (["old"], files)
+
+
+def test_child_that_a_killed_stream_has_forked_does_not_hold_the_lock(path):
+    script = """
+import os, signal, sys, dsm_native as dsm
+def read():
+    yield bytes(5_000_000)
+    if os.fork() == 0:
+        os.kill(os.getppid(), signal.SIGKILL)
+        sys.stdin.read()
+        os._exit(0)
+    signal.pause()
+dsm.save_frozen(sys.argv[1], read(), stream=list)
+"""
+    with started(script, str(path)) as builder:
+        builder.wait()
+        with path.with_name(".table.frozen.draft").open() as draft:
+            fcntl.flock(draft, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        assert save(path, [1]) == [1]
 
 
 def test_disk_that_fills_at_any_stage_leaves_the_old_file(tmp_path):
