@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import os
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from dsm_native._base.log import warn
@@ -233,11 +232,7 @@ def open_frozen(
     request = _Request(parse_path("path", path), _parse_sources(sources), version)
     request.options = BuildOptions(attributes, exclude, stream, progress)
     request.allow_pickle, request.verify = allow_pickle, verify
-    # `build` cannot read an iterator that only this call refers to. The count selects a warning.
-    pair = [sources, object()]
-    del sources
-    references, sole = map(sys.getrefcount, pair)
-    request.shares_iterator = isinstance(pair[0], Iterator) and references > sole
+    request.has_iterator = isinstance(sources, Iterator)
     return request.open() if build is None else request.open_or_build(build)
 
 
@@ -264,7 +259,7 @@ class _Request:
     options: BuildOptions
     allow_pickle: bool
     verify: bool
-    shares_iterator: bool  # whether `sources` is an iterator that the program has retained
+    has_iterator: bool  # whether `sources` is an iterator, which `build` would find empty
 
     def __init__(self, path: str, sources: list[str], version: str | None) -> None:
         self._path, self._location = path, _make_absolute(path)
@@ -309,7 +304,7 @@ class _Request:
 
             if change := find_module_change(manifest["modules"], comparison):
                 self._foreign = self._foreign or manifest
-        if can_build and manifest["is_suspect"] and not self.shares_iterator:
+        if can_build and manifest["is_suspect"] and not self.has_iterator:
             change = "it is empty, and was built with an iterator as `sources`"
         if change:
             self._fallback = self._fallback or (file, change)
@@ -449,7 +444,7 @@ class _Request:
                 "%r has changed during the build of %r, so the next open_frozen() builds that file "
                 "again", source, self._path,
             )  # fmt: skip
-        if is_suspect := self.shares_iterator and bool(sources) and contents.is_empty():
+        if is_suspect := self.has_iterator and bool(sources) and contents.is_empty():
             warn(
                 "the build of %r gave an empty value, and open_frozen() had used up the iterator "
                 "in `sources` before it; pass a directory or a list as `sources`", self._path,

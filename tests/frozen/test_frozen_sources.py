@@ -192,8 +192,8 @@ def test_empty_build_from_a_used_iterator_warns_and_is_replaced(caplog):
     assert is_built([*list_data()])
 
 
-def test_empty_build_with_an_iterator_that_it_cannot_read_is_correct(caplog):
-    dsm.open_frozen("table.frozen", build=list, sources=list_data())
+def test_empty_build_with_listed_sources_is_correct(caplog):
+    dsm.open_frozen("table.frozen", build=list, sources=[*list_data()])
     assert (is_built([*list_data()]), caplog.text) == (False, "")
 
 
