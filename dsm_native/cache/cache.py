@@ -446,7 +446,9 @@ class Cache(CacheBase, Region[Key, Value]):
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Store a value like `put`, without blocking the event loop.
+        """Store a value like `put`, without blocking the event loop on the backing store.
+
+        A wait for a stopped process also leaves the loop free.
 
         Args:
             key: The key of the entry.
@@ -467,24 +469,45 @@ class Cache(CacheBase, Region[Key, Value]):
         uses_store = self._storage.saves or (
             self._storage.loads and if_version == 0 and not self._is_settled(key)
         )
-        if not uses_store and not (busy_lines and self._has_write_in_thread(key)):
-            try:
-                return self.put(
+        if not uses_store:
+            version = self._write_in_loop(
+                key,
+                timeout,
+                lambda limit: self.put(
                     key,
                     value,
                     ttl=ttl,
                     if_version=if_version,
-                    timeout=NO_WAIT,
+                    timeout=limit,
                     consistency=consistency,
-                )
-            except MUST_WAIT:
-                pass
+                ),
+            )
+            if version is not None:
+                return version
         options = {"ttl": ttl, "if_version": if_version, "consistency": consistency}
         if not uses_store:
             return await self._put_in_thread(key, value, timeout, **options)
         # Other coroutines may reuse the value before the thread reads it.
         value = copy_as_stored(value, self.allow_pickle)
         return int(await beside(self.put, key, value, timeout=timeout, **options))
+
+    def _write_in_loop(
+        self, key: Any, timeout: float | None, write: Callable[[float | None], int]
+    ) -> int | None:
+        """Return the result of a write, or None if a stopped process forces it into a thread.
+
+        All writers of a cache share one lock, so brief waits are common. No other task may run
+        during those, because programs rely on the order of their reads, writes and invalidations.
+        """
+        is_stalled = busy_lines and self._get_threads().is_busy()
+        if is_stalled and self._has_write_in_thread(key):
+            return None
+        try:
+            return write(NO_WAIT if is_stalled else 0)  # 0 waits for one slice
+        except MUST_WAIT:
+            if any(each["process_state"] in "Tt" for each in self._handle.participants()):
+                return None
+        return write(timeout)
 
     def apply(
         self,
@@ -620,7 +643,9 @@ class Cache(CacheBase, Region[Key, Value]):
         timeout: Duration | None = None,
         consistency: str | None = None,
     ) -> int:
-        """Remove a value like `delete`, without blocking the event loop.
+        """Remove a value like `delete`, without blocking the event loop on the backing store.
+
+        A wait for a stopped process also leaves the loop free.
 
         Args:
             key: The key of the entry.
@@ -637,17 +662,15 @@ class Cache(CacheBase, Region[Key, Value]):
             UsageError: If the cache has `save=` but no `delete=`.
         """
         limit = None if timeout is None else check_lock_timeout(timeout, "timeout")
-        delete = partial(self.delete, key, if_version=if_version, consistency=consistency)
+
+        def delete(seconds: float | None) -> int:
+            return self.delete(key, if_version=if_version, timeout=seconds, consistency=consistency)
+
         if self._storage.saves:
-            return int(await beside(delete, timeout=limit))
-        if not (busy_lines and self._has_write_in_thread(key)):
-            try:
-                return delete(timeout=NO_WAIT)
-            except MUST_WAIT:
-                pass
-        return await self._get_threads().run(
-            lambda left: delete(timeout=left), limit, self._name_line(key)
-        )
+            return int(await beside(delete, limit))
+        if (version := self._write_in_loop(key, limit, delete)) is not None:
+            return version
+        return await self._get_threads().run(delete, limit, self._name_line(key))
 
     def pop(self, key: Key, *default: Any, **options: Any) -> Value | Any:
         """Remove a key and return its value, as `Region.pop` does. See also `delete`."""

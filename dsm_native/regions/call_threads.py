@@ -3,8 +3,9 @@
 Each replica and each application in etcd has its own threads. A partition therefore delays neither
 the calls of other replicas nor the loop's executor, which resolves host names.
 
-The writes of one key form a line, which one thread runs in order. A line is in `busy_lines` until
-its last call has returned, even if that call was canceled, so no later write can overtake it.
+The writes of one key form a line, whose calls run one at a time and in order. A line is in
+`busy_lines` until its last call has returned, even if that call was canceled, so no later write can
+overtake it. The lines take turns after each call, so busy keys cannot starve the others.
 Any number of event loops may use one `CallThreads`.
 """
 
@@ -42,11 +43,16 @@ class CallThreads:
         self._subject, self._timeout_s, self._error = subject, timeout_s, error
         self._lock = threading.RLock()
         self._pool: ThreadPoolExecutor | None = None
-        self._line_count = 0
+        self._ready: deque[tuple[Hashable, deque[Any]]] = deque()  # lines that need a thread
+        self._line_count = self._worker_count = 0
 
     def close(self) -> None:
         """Let the threads exit after their calls."""
         self._pool = None  # unlike `shutdown`, this lets a later call raise its own ClosedError
+
+    def is_busy(self) -> bool:
+        """Return whether any call has yet to return."""
+        return self._line_count > 0
 
     def has_line(self, name: Hashable) -> bool:
         """Return whether a call of that line has yet to return."""
@@ -76,7 +82,7 @@ class CallThreads:
     ) -> tuple[Future[Result], bool]:
         """Return the call's future, and whether the call must wait for earlier ones."""
         deadline = time.monotonic() + limit
-        name = self, object() if line is None else line
+        name = None if line is None else (self, line)
         future: Future[Result] = Future()
 
         def start() -> Result:
@@ -84,17 +90,21 @@ class CallThreads:
 
         with self._lock:
             is_queued = name in busy_lines or self._line_count >= THREADS
-            if name not in busy_lines:
-                self._open_line(name)
-            busy_lines[name].append((future, partial(copy_context().run, start)))
+            calls = busy_lines[name] if name in busy_lines else self._open_line(name)
+            calls.append((future, partial(copy_context().run, start)))
         return future, is_queued
 
-    def _open_line(self, name: Hashable) -> None:
+    def _open_line(self, name: Hashable) -> deque[Any]:
+        if self._worker_count < THREADS:
+            pool = self._pool = self._pool or ThreadPoolExecutor(THREADS, "dsm awaited calls")
+            pool.submit(self._run_lines)  # first, because it fails if no thread can start
+            self._worker_count += 1
         calls: deque[Any] = deque()
-        pool = self._pool = self._pool or ThreadPoolExecutor(THREADS, "dsm awaited calls")
-        pool.submit(self._run_line, name, calls)  # if no thread can start, `calls` stays empty
-        busy_lines[name] = calls
+        self._ready.append((name, calls))
         self._line_count += 1
+        if name is not None:
+            busy_lines[name] = calls
+        return calls
 
     def _claim(self, future: Future[Any]) -> bool:
         """Return True to the one caller that may resolve the future."""
@@ -109,11 +119,14 @@ class CallThreads:
             )
             future.set_exception(self._error(message))
 
-    def _run_line(self, name: Hashable, calls: deque[Any]) -> None:
-        with self._lock:
-            has_more = bool(calls)
-        while has_more:
-            future, call = calls.popleft()
+    def _run_lines(self) -> None:
+        while True:
+            with self._lock:
+                if not self._ready:
+                    self._worker_count -= 1
+                    return
+                name, calls = self._ready.popleft()
+                future, call = calls.popleft()
             resolve = None
             if self._claim(future):
                 try:
@@ -121,8 +134,10 @@ class CallThreads:
                 except BaseException as error:
                     resolve = partial(future.set_exception, error)
             with self._lock:
-                if not (has_more := bool(calls)):
-                    del busy_lines[name]
+                if calls:
+                    self._ready.append((name, calls))
+                else:
+                    busy_lines.pop(name, None)
                     self._line_count -= 1
             if resolve is not None:
                 resolve()  # last, so that the caller's next write finds no line

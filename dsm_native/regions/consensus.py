@@ -36,6 +36,7 @@ from dsm_native.regions.consensus_transaction import ConsensusTransaction, decis
 from dsm_native.regions.hidden import hidden_region
 from dsm_native.regions.region import write_each
 from dsm_native.regions.replicated import ReplicatedRegion, named
+from dsm_native.regions.timestamp_wait import Found
 from dsm_native.regions.trace import TracedMessage, listen
 from dsm_native.regions.transaction import RETRIES, Result, transact
 
@@ -177,6 +178,19 @@ class ConsensusRegion(ReplicatedRegion):
             await put_grouped(self, key, value, optional_timeout(timeout))
         else:
             await self._put_in_thread(key, value, timeout, if_version=if_version)
+
+    async def _read_base(self, key: Any, level: str | None, deadline: float) -> Found | None:
+        """Read before another task runs, or else the wait would miss a write of that task.
+
+        The most advanced replica has every write that has returned, so no member must be asked.
+        """
+        if self._try_prepare_read(key, level):
+            return await super()._read_base(key, "sequential", deadline)
+        if check_level(level) in (None, "strong"):
+            newest = max(map(self._at_replica, range(len(self.members))), key=_read_progress)
+            if newest._is_usable and newest._awaited_transaction() is None:
+                return (await newest._poll_async(key, 0, "sequential", deadline))[1]
+        return await super()._read_base(key, level, deadline)
 
     def transaction(  # type: ignore[override]
         self, *, timeout: Duration | None = None, blocking: bool = False
@@ -328,6 +342,12 @@ class ConsensusRegion(ReplicatedRegion):
             *self._log_progress(),
             self._awaited_transaction(),
         )
+
+
+def _read_progress(replica: ReplicatedRegion) -> tuple[int, bool]:
+    """Return the timestamp of the last write that a replica has started, and whether it is done."""
+    started = replica._observed()[0]
+    return started, replica._has_applied(started)
 
 
 def protocol_number(protocol: Any) -> int:

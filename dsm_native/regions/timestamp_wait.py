@@ -86,6 +86,10 @@ class StampedWait(Region):
             lambda _: self._poll(key, base, level, deadline), math.inf
         )
 
+    async def _read_base(self, key: Any, level: str | None, deadline: float) -> Found | None:
+        """Return the state of the key at the start of `wait_async`."""
+        return (await self._poll_async(key, 0, level, deadline))[1]
+
     def _is_change(self, key: Any, base: int, found: Found) -> bool:
         _, version, parts = found
         version_shown, parts_shown = shown.get().get((self._index, key), (0, None))
@@ -152,7 +156,7 @@ class StampedWait(Region):
         timeout = optional_timeout(timeout)
         deadline = deadline_after(timeout)
         if newer_than is None:
-            _, found = await self._poll_async(key, 0, consistency, deadline)
+            found = await self._read_base(key, consistency, deadline)
             _, base, parts = found or (None, 0, None)
             note_shown(self, key, base, parts)
         else:

@@ -8,12 +8,12 @@ from functools import partial
 
 import pytest
 from coroutines import finish_at_once, start_waiting
-from processes import TIMEOUT_S, eventually, fresh_name
-from stopped_holder import stopped_holder
+from processes import TIMEOUT_S, eventually, expect_line, fresh_name, started
+from stopped_holder import HOLDER, stopped_holder
 
 import dsm_native as dsm
-from dsm_native._native.waiting import busy_lines
-from dsm_native.regions.call_threads import THREADS
+from dsm_native._native.waiting import busy_lines, version_of
+from dsm_native.regions.call_threads import THREADS, CallThreads
 
 NEVER = dsm.Detection(suspect_ms=600_000, timeout_ms=1_200_000)
 
@@ -75,6 +75,60 @@ def test_puts_behind_a_stopped_writer_retain_their_order_and_values(name, settin
         ),
         "the threads have exited",
     )
+
+
+def test_cache_write_behind_a_running_writer_lets_no_other_task_run(name):
+    with dsm.Cluster(nodes=1, name=name, stripes=1, detection=NEVER) as cluster:
+        cache = cluster.cache("cache")
+        with started(HOLDER, name) as holder:
+            expect_line(holder, "ready")
+            versions = set()
+            while len(versions) < 5:
+                assert finish_at_once(cache.put_async("a", 1))
+                assert finish_at_once(cache.delete_async("a"))
+                versions.add(version_of(cluster.default, "held"))
+
+
+def test_busy_keys_starve_no_other_call():
+    threads, permits = CallThreads("test", TIMEOUT_S, dsm.LockTimeoutError), threading.Semaphore(0)
+
+    async def main():
+        keys = [*range(THREADS)] * 2
+        writes = await start_waiting(
+            *(threads.run(lambda _: permits.acquire(), line=key) for key in keys)
+        )
+        try:
+            read = await start_waiting(threads.run(lambda _: "value"))
+            permits.release()
+            assert await read == ["value"]
+        finally:
+            permits.release(len(keys))
+            await writes
+
+    asyncio.run(main())
+    threads.close()
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_consensus_wait_reports_exactly_the_changes_after_its_start(linked, label, deletes):
+    here = linked.region(label, protocol="raft").at(0)
+    here.put_many({"a": 0, "b": 0})
+    linked.links.partition([0, 1], [2])
+    here.put_many({"a": 1, "b": 1})
+
+    async def main(there):
+        changed = await start_waiting(there.wait_async("a", timeout=TIMEOUT_S))
+        unchanged = await start_waiting(there.wait_async("b", timeout=0))
+        expected = 2, here.put("a", 2)
+        if deletes:
+            del here["a"]
+            expected = None, 0
+        linked.links.heal()
+        assert await changed == [expected]
+        with pytest.raises(dsm.WaitTimeoutError):
+            await unchanged
+
+    asyncio.run(main(here.at(2)))
 
 
 @pytest.mark.parametrize("protocol", ["raft", "paxos", "two_phase_commit"])
