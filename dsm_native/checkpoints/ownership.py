@@ -16,7 +16,7 @@ from typing import Any
 from dsm_native._base.log import warn
 from dsm_native._base.stale_segments import FOLDER, NAME
 from dsm_native._lifetime import header
-from dsm_native._native.arrays.files import may_chown
+from dsm_native._native.arrays import files  # a running 0.6.0 lacks `may_chown`, and must save
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.directory import (
     CHECKPOINT_FILE,
@@ -159,7 +159,7 @@ def _has_cluster(user: int, name: str) -> bool:
 
 
 def _give_files(path: str, user: int) -> None:
-    if os.geteuid() or not user or not may_chown():
+    if os.geteuid() or not user or not files.may_chown():
         return
     with contextlib.suppress(OSError), contextlib.ExitStack() as opened:  # the user's saves warn
         folder = os.open(path, os.O_DIRECTORY)
