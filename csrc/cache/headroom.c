@@ -19,13 +19,14 @@
 #define EVICTION_FACTOR 4u /* a put evicts at most this many times its size by policy */
 #define CULPRIT_SHARE 8u   /* of a memory limit; smaller caches are not blamed for reaching it */
 
-/* The bytes that the memory limits leave to a cache. The kernel cannot evict entries for a large
- * request, so a cache whose bound would let it fill a small limit leaves more than the margin. */
-static uint64_t measure_allowance(const dsm_os_budget *budget, dsm_bound bound, uint64_t cached) {
-  uint64_t allowance = dsm_min(budget->available, budget->below_high);
-  if (bound.kind == DSM_BOUND_BYTES && bound.limit <= budget->limit / 2) return allowance;
+/* The bytes that the memory limits leave to caches. The kernel cannot evict entries for a large
+ * request, so caches leave more than the margin of a small hard limit. At a high limit they leave
+ * at most their own size, because emptying a small cache would avert no stall. */
+static uint64_t measure_allowance(const dsm_os_budget *budget, uint64_t cached) {
   uint64_t spare = dsm_min(2 * cached, DSM_MARGIN_BYTES_MAX);
-  return dsm_min(allowance, budget->free - dsm_min(budget->free, spare));
+  uint64_t hard = dsm_min(budget->available, budget->free - dsm_min(budget->free, spare));
+  uint64_t high = budget->high_free - dsm_min(budget->high_free, cached);
+  return dsm_min(hard, dsm_max(budget->below_high, high));
 }
 
 /* Whether the caches without a bound take half of a memory limit, or have filled the rest of it. */
@@ -43,9 +44,8 @@ static uint64_t review(dsm_call *call, dsm_cache *cache, dsm_survey *survey,
   uint64_t headroom = dsm_min(survey->bytes / HEADROOM_SHARE, HEADROOM_BYTES_MAX);
   uint64_t needed = headroom + put->bytes * cache->replicas;
   dsm_os_budget budget = dsm_os_budget_read();
-  dsm_bound bound = dsm_cache_bound(call->space, cache);
-  uint64_t allowance = measure_allowance(&budget, bound, survey->bytes);
-  *put->needs_bound = bound.kind == DSM_BOUND_NONE &&
+  uint64_t allowance = measure_allowance(&budget, survey->bytes);
+  *put->needs_bound = dsm_cache_bound(call->space, cache).kind == DSM_BOUND_NONE &&
                       crowds_limit(&budget, survey, allowance < needed + DSM_KERNEL_SPARE_BYTES);
   uint64_t kernel = dsm_min(allowance, budget.shm_free);
   kernel -= dsm_min(kernel, DSM_KERNEL_SPARE_BYTES);
@@ -153,18 +153,36 @@ void dsm_cache_admit(dsm_call *call, dsm_cache *cache, const dsm_admission *put)
   if (other_spare) dsm_ticket_free(space, &other, other_spare);
 }
 
-bool dsm_cache_relieve_group(dsm_call *call, uint64_t bytes, uint64_t charged) {
-  dsm_survey survey;
-  if (!dsm_survey_arenas(call->space, &survey)) return false;
-  dsm_survey_caches(call->space, &survey);
-  /* Entries that another group pays for would be evicted in vain. */
-  uint64_t other_data = survey.used - dsm_min(survey.used, survey.bytes);
-  uint64_t most = dsm_min(survey.bytes + survey.free, charged - dsm_min(charged, other_data));
-  uint64_t wanted = dsm_min(bytes, most), released = 0;
+/* Returns the most bytes that free pages and entries can give to the group. Those that another
+ * group pays for would be released in vain. */
+static uint64_t survey_releasable(dsm_space *space, uint64_t charged, dsm_survey *survey) {
+  if (!dsm_survey_arenas(space, survey)) return 0;
+  dsm_survey_caches(space, survey);
+  uint64_t other_data = survey->used - dsm_min(survey->used, survey->bytes);
+  return dsm_min(survey->bytes + survey->free, charged - dsm_min(charged, other_data));
+}
+
+static void release_memory(dsm_call *call, uint64_t wanted, bool evicts) {
+  uint64_t released = 0;
   for (unsigned attempt = 0; released < wanted; attempt++) {
     released += dsm_backing_reclaim(call, wanted - released, -1);
-    if (released < wanted && dsm_evict_memory(call, -1, wanted - released, attempt) != DSM_OK)
-      break;
+    if (released >= wanted || !evicts) return;
+    if (dsm_evict_memory(call, -1, wanted - released, attempt) != DSM_OK) return;
   }
+}
+
+bool dsm_cache_relieve_group(dsm_call *call, uint64_t bytes, uint64_t charged, uint64_t high_free) {
+  dsm_survey survey;
+  uint64_t most = survey_releasable(call->space, charged, &survey);
+  if (!most) return false;
+  uint64_t surplus = (survey.bytes - dsm_min(survey.bytes, high_free)) / (high_free ? 2 : 1);
+  release_memory(call, dsm_min(dsm_min(bytes, most), survey.free + surplus), surplus > 0);
   return most >= bytes;
+}
+
+void dsm_cache_release_dispensable(dsm_call *call, uint64_t bytes, uint64_t charged) {
+  dsm_survey survey;
+  dsm_backing_finish_releases(call);
+  uint64_t most = survey_releasable(call->space, charged, &survey);
+  if (most) release_memory(call, most >= bytes ? bytes : dsm_min(most, survey.free), most >= bytes);
 }

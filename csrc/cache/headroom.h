@@ -38,7 +38,10 @@ static inline bool dsm_cache_spend(dsm_cache *cache, uint64_t bytes) {
 void dsm_cache_admit(dsm_call *call, dsm_cache *cache, const dsm_admission *put);
 
 /* Evicts entries and returns about `bytes` to the kernel, to relieve a control group to which
- * `charged` bytes of shared memory are charged. Returns false if the caches cannot give so much. */
-bool dsm_cache_relieve_group(dsm_call *call, uint64_t bytes, uint64_t charged);
+ * `charged` bytes of shared memory are charged. Returns false if the caches cannot give so much.
+ * Caches stay intact while they are smaller than `high_free` (os/os_budget.h). */
+bool dsm_cache_relieve_group(dsm_call *call, uint64_t bytes, uint64_t charged, uint64_t high_free);
+/* Returns up to `bytes` of free pages to the kernel. Evicts entries only if they cover the rest. */
+void dsm_cache_release_dispensable(dsm_call *call, uint64_t bytes, uint64_t charged);
 
 #endif

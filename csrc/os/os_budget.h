@@ -23,6 +23,7 @@ typedef struct dsm_os_budget {
   uint64_t available;  /* `free` without the margin */
   uint64_t shared;     /* the shared memory that is charged to a group with a limit */
   uint64_t capacity;   /* the most shared memory that the hard limit allows */
+  uint64_t high_free;  /* unused or reclaimable below the high limit, with the usable swap */
   uint64_t below_high; /* can be allocated before the margin of the high limit is reached */
   uint64_t shm_free;   /* in the segments' file system */
   uint64_t excess;     /* the most by which the margin of a high limit is overdrawn, or 0 */
@@ -30,7 +31,7 @@ typedef struct dsm_os_budget {
 
 #define DSM_OS_BUDGET_UNLIMITED                                                                    \
   ((dsm_os_budget){UINT64_MAX, UINT64_MAX, UINT64_MAX, UINT64_MAX, UINT64_MAX, UINT64_MAX,         \
-                   UINT64_MAX, UINT64_MAX, UINT64_MAX, UINT64_MAX, 0})
+                   UINT64_MAX, UINT64_MAX, UINT64_MAX, UINT64_MAX, UINT64_MAX, 0})
 
 dsm_os_budget dsm_os_budget_read(void);
 /* Sets whether the calling thread may allocate half of the margin of a hard limit. */

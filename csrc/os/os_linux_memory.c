@@ -151,6 +151,7 @@ static void apply_high_limit(dsm_os_budget *budget, uint64_t high, uint64_t used
   uint64_t margin = dsm_min(high / HIGH_MARGIN_SHARE, DSM_MARGIN_BYTES_MAX);
   lower(&budget->high, high);
   if (!swap) lower(&budget->ceiling, high);
+  lower(&budget->high_free, subtract(high + swap, used));
   lower(&budget->below_high, subtract(high + swap, used + margin));
   budget->excess = dsm_max(budget->excess, subtract(used + margin, high + swap));
 }

@@ -10,6 +10,7 @@ from libcpp cimport bool as cbool
 cdef extern from "os/os_budget.h" nogil:
     ctypedef struct dsm_os_budget:
         uint64_t machine, limit, high, ceiling, available, shared, capacity, below_high, excess
+        uint64_t free, high_free
     dsm_os_budget dsm_os_budget_read() noexcept
     void dsm_os_budget_lend_margin(cbool is_lent) noexcept
 
@@ -24,7 +25,9 @@ cdef extern from "cache/survey.h" nogil:
 
 
 cdef extern from "cache/headroom.h" nogil:
-    cbool dsm_cache_relieve_group(dsm_call *call, uint64_t size, uint64_t charged) noexcept
+    cbool dsm_cache_relieve_group(dsm_call *call, uint64_t size, uint64_t charged,
+                                  uint64_t high_free) noexcept
+    void dsm_cache_release_dispensable(dsm_call *call, uint64_t size, uint64_t charged) noexcept
 
 
 cdef extern from * nogil:
@@ -46,14 +49,16 @@ UNLIMITED = UINT64_MAX
 cdef class Budget:
     """The fields of `dsm_os_budget` at the time of the object's creation."""
 
-    cdef readonly uint64_t machine, limit, high, ceiling
+    cdef readonly uint64_t machine, limit, high, ceiling, free
     cdef readonly uint64_t available, shared, capacity, below_high, excess
+    cdef uint64_t high_free
 
     def __cinit__(self):
         cdef dsm_os_budget raw = dsm_os_budget_read()
         self.machine, self.limit, self.high = raw.machine, raw.limit, raw.high
         self.ceiling, self.available, self.shared = raw.ceiling, raw.available, raw.shared
         self.capacity, self.below_high, self.excess = raw.capacity, raw.below_high, raw.excess
+        self.free, self.high_free = raw.free, raw.high_free
 
 
 def lend_margin(bint is_lent):
@@ -80,5 +85,13 @@ def relieve_group(Handle handle not None, Budget budget not None):
     cdef Call call = Call(handle)
     cdef bint suffices
     with nogil:
-        suffices = dsm_cache_relieve_group(&call.raw, budget.excess, budget.shared)
+        suffices = dsm_cache_relieve_group(
+            &call.raw, budget.excess, budget.shared, budget.high_free)
     return suffices
+
+
+def release_dispensable(Handle handle not None, Budget budget not None, uint64_t size):
+    """Return up to `size` bytes of free pages and cache entries to the kernel."""
+    cdef Call call = Call(handle)
+    with nogil:
+        dsm_cache_release_dispensable(&call.raw, size, budget.shared)
