@@ -69,6 +69,14 @@ from dsm_native.shipping.unchanged import (
     prepare_table,
     wrap_definitions,
 )
+from dsm_native.tasks.copy_space import (
+    CHECKED_BYTES_MIN,
+    HAS_LIMIT,
+    HAS_SMALL_MARGIN,
+    copy_alone,
+    crowds_copies,
+    prepare_copy,
+)
 from dsm_native.tasks.item_types import check_for, dump_record
 from dsm_native.tasks.outcomes import failure_of
 from dsm_native.tasks.reuse import map_argument, view_argument
@@ -191,10 +199,6 @@ def private_copy(view: memoryview) -> memoryview:
     copy = allocate(view.nbytes)
     copy[:] = view
     return copy
-
-
-def _copy_result(_key: bytes, view: memoryview) -> memoryview:
-    return private_copy(view)
 
 
 class Payloads:
@@ -371,7 +375,10 @@ class Payloads:
 
     def store(self, key: bytes, parts: list[Any]) -> bytes:
         """Store buffers under the key, or else in the temporary file. Return the key in use."""
-        if self._is_shm_small is not False and self.spill is not None and self._is_shm_short(parts):
+        if self.spill is not None and (
+            (self._is_shm_small is not False and self._is_shm_short(parts))
+            or (HAS_SMALL_MARGIN and crowds_copies(self._handle, sum(map(len, parts))))
+        ):
             with contextlib.suppress(OSError):
                 return self._spill(self.spill, parts)
         try:
@@ -461,15 +468,25 @@ class Payloads:
         payload = task.outcome
         if type(payload) is bytes and task.outcome_codec in STORED:
             keys = self.keys_of(task.outcome_codec, payload)
-            try:
-                task.outcome = (
-                    payload,
-                    [self._load(key, self.spill, _copy_result) for key in keys],
-                )
-            except Exception as error:
-                if type(task.outcome) is bytes:  # otherwise another thread was faster
-                    task.end(error)
+            if HAS_LIMIT:
+                copy_alone(keys[0], partial(self._copy_outcome, task, payload, keys))
+            else:
+                self._copy_outcome(task, payload, keys)
         return keys
+
+    def _copy_outcome(self, task: Task, payload: bytes, keys: tuple[bytes, ...]) -> None:
+        if task.outcome is not payload:
+            return
+        try:
+            task.outcome = payload, [self._load(key, self.spill, self._copy_result) for key in keys]
+        except Exception as error:
+            if type(task.outcome) is bytes:  # otherwise another thread was faster
+                task.end(error)
+
+    def _copy_result(self, _key: bytes, view: memoryview) -> memoryview:
+        if len(view) >= CHECKED_BYTES_MIN:
+            prepare_copy(self._handle, len(view))
+        return private_copy(view)
 
     def read(self, task: Outcome) -> tuple[bool, Any]:
         """Return `(True, result)` or `(False, exception)` for an answered task.
@@ -503,7 +520,8 @@ class Payloads:
             return view if _READ_ONLY_MARK in key else own(key, view)
         if file is None:
             raise CorruptError(f"cannot read task data {key!r}: its sender has no temporary file")
-        return file.read(offset).toreadonly() if _READ_ONLY_MARK in key else file.read(offset)
+        copy = file.read(offset, partial(prepare_copy, self._handle))
+        return copy.toreadonly() if _READ_ONLY_MARK in key else copy
 
     def decode(
         self,
@@ -535,6 +553,8 @@ class Payloads:
                 args[position] = array
             return args, kwargs
         keys_length, count, length, check = _HEAD.unpack_from(payload)
+        if (copied := sum(map(len, stored)) if count & _IS_COPIED else length) >= CHECKED_BYTES_MIN:
+            prepare_copy(self._handle, copied)
         count &= ~_IS_COPIED
         body: Any = payload[_HEAD.size + keys_length :]
         if not body:

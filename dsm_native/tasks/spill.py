@@ -151,10 +151,14 @@ class SpillFile:
                 raise
         return offset
 
-    def read(self, offset: int) -> memoryview:
-        """Return a private copy of a record. Raises OSError or CorruptError."""
+    def read(self, offset: int, prepare: Callable[[int], object] = int) -> memoryview:
+        """Return a private copy of a record. Raises OSError or CorruptError.
+
+        `prepare` gets the length before the copy is allocated.
+        """
         with self._open() as file:
             length, expected = _read_header(file, offset)
+            prepare(length)
             data = rest = allocate(length)
             file.seek(offset + _HEADER.size)
             while rest.nbytes and (count := file.readinto(rest)):

@@ -148,6 +148,65 @@ def test_cache_puts_evict_at_the_high_limit(throttled):
     assert not warnings
 
 
+def test_small_cache_stays_intact_below_the_high_limit(throttled, name):
+    throttled.use(52, 6)
+    with dsm.open(name, nodes=1, replication_factor=1, stripes=16) as cluster:
+        throttled.run(fill_cache(10))
+        assert len(cluster.cache("pages")) == 10
+
+
+def test_cache_with_a_bound_also_leaves_space_for_requests(group):
+    group.use(68, 0)
+    assert 200 < int(group.run(fill_cache(500, "max_bytes='60M'"))[0]) < 350
+
+
+@pytest.mark.parametrize(("private", "count"), [(60, 0), (116, 1)])
+def test_result_that_does_not_fit_arrives_after_one_warning(group, private, count):
+    group.use(private, 0)
+    source = "print(sum(map(len, open_cluster().map(bytes, [20 * MIB] * 2))) // MIB)"
+    output, warnings = group.run(source)
+    assert output == "40"
+    assert ["memory limit of 128 MiB" in line for line in warnings] == [True] * count
+
+
+@pytest.mark.parametrize(("private", "is_spilled"), [(20, False), (70, True)])
+def test_result_leaves_the_full_margin_and_two_threads_copy_it_once(group, private, is_spilled):
+    group.use(private, 0)
+    source = """
+import threading, time, types
+from dsm_native.tasks import copy_space, payloads
+cluster = open_cluster()
+codec = payloads.Payloads(cluster._handle)
+codec.spill = payloads.SpillFile.create()
+payload, number, [key] = codec.encode(bytes(10 * MIB))
+task = types.SimpleNamespace(outcome=payload, outcome_codec=number)
+rival, has_met, copies = threading.Thread(target=codec.open, args=[task]), threading.Event(), []
+def start_rival(handle, size):
+    copies.append(size)
+    rival.start() if len(copies) == 1 else has_met.set()
+    has_met.wait()
+payloads.prepare_copy = start_rival
+copy_space.time = types.SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: has_met.set())
+codec.open(task)
+rival.join()
+print(len(copies), b"@" in key)
+"""
+    assert group.run(source) == (f"1 {is_spilled}", [])
+
+
+def test_cache_yields_to_the_copy_of_a_result(group, name):
+    group.use(65, 40)
+    with dsm.open(name, nodes=1, replication_factor=1, stripes=16) as cluster:
+        pages = cluster.cache("pages")
+        pages.update(dict.fromkeys(range(150), bytes(100_000)))
+        source = "from dsm_native.tasks.copy_space import prepare_copy\n"
+        source += "prepare_copy(open_cluster()._handle, {} * MIB)"
+        group.run(source.format(100))  # no eviction could make space for it
+        assert len(pages) == 150
+        group.run(source.format(20))
+        assert len(pages) < 150
+
+
 def test_other_writes_succeed_at_the_high_limit_with_one_warning(throttled):
     throttled.use(30, 40)
     _, [warning] = throttled.run("with open_cluster() as cluster: cluster[0] = bytes(MIB)")
@@ -233,3 +292,16 @@ from dsm_native.sync.retention import Retention
 print(Retention(open_cluster().channel("events"), None).max_bytes // MIB)
 """
     assert group.run(source) == ("12", [])
+
+
+def test_first_checkpoint_after_an_upgrade_in_place_needs_no_new_binding(group):
+    source = """
+from dsm_native._native.arrays import files
+cluster = open_cluster()
+assert "dsm_native.checkpoints.ownership" not in sys.modules
+del files.may_chown
+sys.modules["dsm_native._native.cluster.budget"] = None
+cluster.checkpoint("saved")
+"""
+    group.run(source)
+    assert any((group.root / "saved").iterdir())

@@ -2,7 +2,8 @@
 . ./memory.bash
 check_hard_limit
 check "a manager starts with 85 MiB in use" MemoryMax=128M "use_manager 85 1" "size == 1"
-check "a cache reaches its bound" MemoryMax=128M "fill_cache 100 60" "size >= 59"
+check "a cache reaches its bound" MemoryMax=128M "fill_cache 100 30" "size >= 29"
+check "a larger bound leaves space for a request" MemoryMax=128M "fill_cache 100 64 58" "size > 35"
 check "the kernel's caches are free" MemoryMax=128M "add_orders_after_files 65" "size == 65"
 check "a restart that hides data warns" MemoryMax=128M "add_orders 55" "size == 120" "after a reboot"
 lose_memory
@@ -17,3 +18,5 @@ check "their chain of files loads again" MemoryMax=128M "add_orders 0" "size == 
 lose_data
 check "mp.Pool streams large results" MemoryMax=256M "map_results 30 20" "size == 600"
 check "dsm.Pool streams large results" MemoryMax=256M "map_results_on_cluster 30 20" "size == 600"
+check "dsm.Pool needs two copies of a result" MemoryMax=256M "map_results_on_cluster 1 80" "size == 80"
+check "a result that cannot fit warns" MemoryMax=256M "map_results_on_cluster 1 140" "size < 0" "copying"
