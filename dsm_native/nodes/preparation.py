@@ -72,7 +72,8 @@ def _find_submitter() -> Submitter:
     return _submitter
 
 
-def _forget_submitter() -> None:
+def forget_submitter() -> None:
+    """Count as a new submitter from now on, for which the nodes check their modules again."""
     global _submitter
     if attached.own() is None:  # a task's child continues to work for the task's submitter
         _submitter = None
@@ -163,4 +164,4 @@ def take_over(state: NodeEnvironment) -> None:
         multiprocessing.set_start_method(method, force=True)
 
 
-call_in_child(_forget_submitter)
+call_in_child(forget_submitter)

@@ -20,7 +20,7 @@ class Board(Protocol):
     """The operations of the table. They block, so the engine's own threads must not call them."""
 
     def put(self, key: str, value: Any) -> None:
-        """Store bytes. Dask also accepts a list of arrays."""
+        """Store bytes."""
 
     def get(self, key: str) -> Any:
         """Return the value, or None."""
@@ -53,10 +53,15 @@ def install_board(dask_scheduler: Any = None) -> None:
         else:
             del tables[owner]
 
-    async def serve(owner: str, action: str, key: str, value: Any = None) -> Any:
+    async def serve(owner: str, action: str, key: str, value: Any = None, index: int = 0) -> Any:
         table = tables.get(owner, {})
-        if action == "put":
-            table[key] = value
+        if action == "get_piece":
+            return {"value": table.get(key, {}).get(index)}
+        if action in ("put", "put_piece"):
+            if action == "put":
+                table[key] = value
+            else:
+                table.setdefault(key, {})[index] = value
             if owner not in tables:
                 tables[owner] = table
                 sweep(owner)
@@ -75,8 +80,8 @@ class DaskBoard:
 
         self._owner, self._peer = owner, client or get_worker()
 
-    def _call(self, action: str, key: str, value: Any = None) -> Any:
-        request = {"owner": self._owner, "action": action, "key": key, "value": value}
+    def _call(self, action: str, key: str, value: Any = None, **request: Any) -> Any:
+        request |= {"owner": self._owner, "action": action, "key": key, "value": value}
         timeout = 60 if action in ("has", "delete") else None  # the peer's loop may have stopped
         reply = call_scheduler(
             self._peer, "dsm_board", install_board, callback_timeout=timeout, **request
@@ -84,9 +89,21 @@ class DaskBoard:
         return reply["value"]
 
     def put(self, key: str, value: Any) -> None:
-        if type(value) is list and self._peer.scheduler.address.startswith("inproc"):
-            value = [part.copy() for part in value]  # this transport passes references
         self._call("put", key, import_module("distributed.protocol").to_serialize(value))
+
+    def put_piece(self, key: str, index: int, arrays: list[Any]) -> None:
+        """Store one piece of a parcel. Deleting the key deletes all pieces."""
+        import numpy as np
+
+        is_copied = not self._peer.scheduler.address.startswith("inproc")  # by the transport
+        piece = arrays[0] if is_copied and len(arrays) == 1 else np.concatenate(arrays)
+        value = import_module("distributed.protocol").to_serialize(piece)
+        self._call("put_piece", key, value, index=index)
+
+    def get_piece(self, key: str, index: int) -> list[Any] | None:
+        """Return the arrays of one piece of a parcel, or None."""
+        piece = self._call("get_piece", key, index=index)
+        return None if piece is None else [piece]
 
     def get(self, key: str) -> Any:
         return self._call("get", key)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import pickle
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent import futures
@@ -10,12 +11,14 @@ from functools import partial
 from posix import urandom
 from typing import Any, NamedTuple, cast
 
+from dsm_native._native.frozen.frozen import View
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native.exceptions import UsageError
 from dsm_native.scale.engines import Engine
+from dsm_native.scale.frozen_parcels import reduce_frozen
 from dsm_native.scale.local_handles import LocalHandle, describe_handle
-from dsm_native.scale.messages import ATOMS, NUMBERS, PARCEL_BYTES_MIN, Code, join_parts
-from dsm_native.scale.parcels import Parcel, load_shared
+from dsm_native.scale.messages import ATOMS, NUMBERS, PARCEL_BYTES_MIN, Code, Deferred, join_parts
+from dsm_native.scale.parcels import Parcel, load_private, load_shared
 from dsm_native.shipping.functions import fingerprint
 from dsm_native.shipping.packing import Parts, split_value
 from dsm_native.shipping.pickling import pickle_for_host, pickled
@@ -24,14 +27,16 @@ from dsm_native.tasks.broadcasts import Broadcast
 from dsm_native.tasks.payloads import LARGE_BYTES
 
 CALLS_MAX, BYTES_MAX = 1000, 1 << 20  # per chunk
+INLINE_BYTES_MAX = 1 << 25  # of one call. The engines copy a chunk several times on its way.
 CHUNKS_PER_SLOT = 4  # so that all slots finish at about the same time
 
 
 class Needs:
     """Pickles values, and collects the parcels and the local handles within them."""
 
-    def __init__(self, engine: Engine, *others: Needs) -> None:
-        self._engine = engine
+    def __init__(self, engine: Engine, *others: Needs, copies_frozen: bool = False) -> None:
+        self._engine, self._copies_frozen = engine, copies_frozen
+        self.call_bytes = 0  # of the results of `encode_value`, with their own parcels
         self.parcels: dict[str, Parcel] = {}
         self.handles: set[LocalHandle] = set()
         for other in others:
@@ -48,6 +53,8 @@ class Needs:
                 self.parcels[parcel.key] = parcel
                 self._add(parcel.needs)
                 return load_shared, (parcel.key,)
+        elif issubclass(type(value), View) and not self._copies_frozen:
+            return reduce_frozen(self._engine, value, self.parcels)
         elif handle := describe_handle(value):
             self.handles.add(handle)
         return NotImplemented
@@ -63,17 +70,29 @@ class Needs:
 
     def encode_code(self, code: Any, *, has_own_copy: bool = False, is_reused: bool = True) -> Code:
         """Encode a function, or an initializer with its arguments. Many chunks may reuse it."""
-        data, *buffers = parts = self.split(code, PARCEL_BYTES_MIN if is_reused else sys.maxsize)
-        if is_reused and (buffers or len(data) >= PARCEL_BYTES_MIN):
-            parcel = Parcel(self._engine, parts, None)
-            data = parcel.key
-            self.parcels[data] = parcel
+        limit = PARCEL_BYTES_MIN if is_reused else INLINE_BYTES_MAX
+        data, *buffers = parts = self.split(code, limit)
+        if buffers or len(data) >= limit:
+            data = self._add_parcel(parts)
         return Code(data, tuple(self.parcels), urandom(16) if has_own_copy else b"")
 
     def encode_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Encode the arguments of one call."""
         refuse_futures((*args, *kwargs.values()))
-        return join_parts(self.split((args, kwargs)))
+        return self.encode_value((args, kwargs))
+
+    def encode_value(self, value: Any) -> Any:
+        """Encode a value that one node reads with `decode`."""
+        parts = self.split(value)
+        self.call_bytes += (size := sum(map(len, parts)))
+        if size < INLINE_BYTES_MAX:
+            return join_parts(parts)
+        return pickle.dumps(Deferred(load_private, self._add_parcel(parts)), 5)
+
+    def _add_parcel(self, parts: Parts) -> str:
+        parcel = Parcel(self._engine, parts, None)
+        self.parcels[parcel.key] = parcel
+        return parcel.key
 
 
 class LastFunction:
@@ -88,8 +107,10 @@ class LastFunction:
         if known is not None and known[0] is function and known[1] == signature:
             needs.handles |= known[3]
             return known[2]
+        parcel_count = len(needs.parcels)
         code = needs.encode_code(function, is_reused=False)
-        if signature is not None and len(code.data) < PARCEL_BYTES_MIN:  # it has no broadcast
+        is_small = len(code.data) < PARCEL_BYTES_MIN and len(needs.parcels) == parcel_count
+        if signature is not None and is_small:
             self._known = function, signature, code, set(needs.handles)
         return code
 
@@ -152,8 +173,7 @@ def encode_chunks(engine: Engine, items: Iterable[Any], star: bool, size: int) -
                 length += sum(map(sys.getsizeof, row))
             else:
                 calls.append(needs.encode_call(row, {}))
-                length += len(calls[-1])
-            if length > BYTES_MAX:
+            if length + needs.call_bytes > BYTES_MAX:
                 break
         if not calls:
             return
@@ -181,6 +201,6 @@ def encode_chosen_chunks(
         if size > 1 and (has_state or share_mutable_object(chunk)):
             rows, needs = chunk if star else list(zip(chunk)), Needs(engine)
             refuse_futures(itertools.chain.from_iterable(rows))
-            yield Calls([join_parts(needs.split(rows))], needs, len(rows))
+            yield Calls([needs.encode_value(rows)], needs, len(rows))
         else:
             yield from encode_chunks(engine, chunk, star, size)

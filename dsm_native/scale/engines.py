@@ -24,10 +24,11 @@ from dsm_native.scale.boards import (
     call_scheduler,
     install_board,
 )
-from dsm_native.shipping.packing import Parts
+from dsm_native.scale.sources import DaskSource, Pieces, RaySource
 
 COUNTS_MAX = 100_000  # above this, Dask's scheduler drops the counts of finished calls
 WITHDRAWN = 1 << 40  # the start count of a call that must not start
+RAY_DIRECT_BYTES_MAX = 1 << 26  # a second copy of this size costs less than one more Ray worker
 Run = Callable[..., Any]
 
 
@@ -47,7 +48,7 @@ class Engine(Protocol):
     def withdraw(self, call: futures.Future[Any]) -> bool:
         """Return True if the call will never start. `cancel` also succeeds for a running call."""
 
-    def publish(self, key: str, parts: Parts) -> Any:
+    def publish(self, key: str, pieces: Pieces) -> Any:
         """Copy a parcel to a place that outlives the hosts, and return its source."""
 
     def hosts(self) -> dict[str, Any]:
@@ -129,7 +130,7 @@ class DaskEngine:
         self.open_board: OpenBoard = partial(DaskBoard, client.id)
 
     @cached_property
-    def board(self) -> Board:
+    def board(self) -> DaskBoard:
         self.client.run_on_scheduler(install_board)
         return DaskBoard(self.client.id, self.client)
 
@@ -154,9 +155,11 @@ class DaskEngine:
             return False
         return _count_start(self.client, run=self._names[call], withdraw=True) >= WITHDRAWN
 
-    def publish(self, key: str, parts: Parts) -> Any:
+    def publish(self, key: str, pieces: Pieces) -> Any:
         # Scattered data would be lost with its hosts, and be sent to each worker of a host.
-        self.board.put(key, parts)
+        for index, piece in enumerate(pieces):
+            self.board.put_piece(key, index, piece)
+        return DaskSource(self.client.id, key, pieces.size)
 
     def hosts(self) -> dict[str, Any]:
         workers = self.client.scheduler_info(n_workers=-1)["workers"]
@@ -222,10 +225,12 @@ class RayEngine:
     def withdraw(self, call: futures.Future[Any]) -> bool:
         return False  # Ray does not report whether a call has started
 
-    def publish(self, key: str, parts: Parts) -> Any:
-        source = self.client.put(parts)
+    def publish(self, key: str, pieces: Pieces) -> Any:
+        source = self.client.put(pieces)
         self.board.put(key, b"needed")
-        return source
+        if pieces.size <= RAY_DIRECT_BYTES_MAX:
+            return source
+        return RaySource(source, self.client.get_runtime_context().get_node_id(), pieces.size)
 
     def hosts(self) -> dict[str, Any]:
         nodes = [

@@ -38,6 +38,7 @@ from dsm_native.scale.encoding import (
     encode_chunks,
 )
 from dsm_native.scale.engines import Engine, engine_of
+from dsm_native.scale.frozen_parcels import release_frozen
 from dsm_native.scale.host import run
 from dsm_native.scale.local_handles import Inbox, warn_of_foreign
 from dsm_native.scale.messages import ATOMS, Chunk, Code, Reply, decode_outcome
@@ -112,7 +113,7 @@ class HostsExecutor(futures.Executor):
             "initargs": initargs,
         }
         self._client, self._options, self._retries = client, options, retries
-        self._engine = engine_of(client)
+        self._engine, self._id = engine_of(client), urandom(16)
         self._settings = pickle_for_host((cluster, options, retries, task_timeout))
         self._needs, self._initializer = Needs(self._engine), None
         if initializer is not None:  # each executor runs it, as its effects may have been undone
@@ -151,7 +152,7 @@ class HostsExecutor(futures.Executor):
             RuntimeError: If `shutdown` was called.
         """
         self._check_open()
-        return self._broadcasts.add(Needs(self._engine).publish(value))
+        return self._broadcasts.add(Needs(self._engine, copies_frozen=True).publish(value))
 
     def _submit(self, host: Any, fn: Any, args: Any, kwargs: Any) -> futures.Future[Any]:
         future = _HostFuture(self._engine)
@@ -185,7 +186,7 @@ class HostsExecutor(futures.Executor):
         chunk.function, chunk.calls, chunk.whole_length = function, calls.calls, calls.whole_length
         chunk.parcels, chunk.handles = list(needs.parcels), needs.handles
         chunk.revisions, chunk.open_board = observed_revisions(), self._engine.open_board
-        chunk.lists_objects = has_application()
+        chunk.executor, chunk.lists_objects = self._id, has_application()
         if needs.handles:
             inbox = self._inbox() or Inbox(self._engine.board)
             self._inbox, chunk.inbox = weakref.ref(inbox), inbox.key
@@ -434,6 +435,7 @@ class HostsExecutor(futures.Executor):
             running = list(self._running)
             self._needs = Needs(self._engine)
         self._broadcasts.release()
+        release_frozen(self._engine)
         for future in running if cancel_futures else ():
             if self._engine.withdraw(future):
                 future.cancel()

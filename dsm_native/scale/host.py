@@ -23,6 +23,7 @@ from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.etcd.namesakes import NAMES_MAX
 from dsm_native.exceptions import DSMError, UsageError
+from dsm_native.scale.code_changes import follow_code_changes
 from dsm_native.scale.local_handles import post_foreign, select_foreign
 from dsm_native.scale.messages import (
     ATOMS,
@@ -37,8 +38,8 @@ from dsm_native.scale.messages import (
     run_call,
 )
 from dsm_native.scale.parcels import HostCopy, hold_parcel, load_private
+from dsm_native.scale.sources import Source
 from dsm_native.shipping.namespaces import Afresh
-from dsm_native.shipping.packing import Parts
 from dsm_native.shipping.pickling import Pickled
 from dsm_native.tasks.executor import submitter_of
 from dsm_native.tasks.maps import Chunked, each_of, submit_all, submit_group
@@ -101,6 +102,8 @@ class _Runner:
                 elif code.is_fresh:
                     task = Afresh(task)
                 entry = self.submitter.encode_function(task, mapped=True)
+            else:
+                self.submitter.scheduler.follow(entry)
             if len(code.data) < PARCEL_BYTES_MIN:
                 self.functions[is_whole, code] = entry
             if code.copy_id:
@@ -142,8 +145,10 @@ def _check_users(parcel: str) -> bool:
     return False
 
 
-def run(chunk: Chunk, *sources: Parts | None) -> Reply:
+def run(chunk: Chunk, *sources: Source) -> Reply:
     """Run the calls of a chunk on the host's nodes. `sources` are those of its parcels."""
+    with _opening.get():
+        follow_code_changes(chunk.executor)
     runner, board = _get_runner(chunk.settings, chunk.initializer), chunk.open_board()
     if foreign := select_foreign(chunk.handles):
         post_foreign(board, chunk.inbox, foreign)

@@ -58,6 +58,7 @@ class Chunk:
     """Calls of one function. Dask would search a tuple or a dataclass for its own tasks."""
 
     settings: bytes  # the pickle of the cluster's name and options, `retries` and `task_timeout`
+    executor: bytes  # a random identifier
     initializer: Code | None
     function: Code
     calls: Sequence[Any]

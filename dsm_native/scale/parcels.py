@@ -1,4 +1,4 @@
-"""Parcels: broadcast values, large initializers and large functions, which a host fetches once.
+"""Parcels: broadcast values, frozen containers and other large values, which a host fetches once.
 
 The submitter publishes a parcel through the engine, and chunks carry only its key. The first worker
 of a host that needs it fills an anonymous file whose name has the key. Other processes find that
@@ -34,7 +34,8 @@ from dsm_native.cluster.cluster import Cluster
 from dsm_native.exceptions import UsageError
 from dsm_native.scale.boards import Board
 from dsm_native.scale.engines import Engine
-from dsm_native.shipping.packing import Parts, pack, unpack
+from dsm_native.scale.sources import PIECE_BYTES, Pieces, Source
+from dsm_native.shipping.packing import Parts, cut_pieces, unpack
 from dsm_native.tasks import garbage
 from dsm_native.tasks.broadcasts import map_file, retain_value
 
@@ -48,17 +49,15 @@ class Parcel:
     """A published value. It is withdrawn when this object is freed.
 
     Attributes:
-        source: The argument that gives a worker the parts, or None if the board has them.
+        source: The argument that reaches a worker as the `Source` of the value.
         needs: The `Needs` of the value itself.
     """
 
     def __init__(self, engine: Engine, parts: Parts, needs: Any) -> None:
-        import numpy as np
-
         self.key, self.client, self.needs = urandom(16).hex(), engine.client, needs
         finalizer = weakref.finalize(self, _start_withdrawal, engine.board, self.key, os.getpid())
         finalizer.atexit = False
-        self.source = engine.publish(self.key, [np.frombuffer(part, "u1") for part in parts])
+        self.source = engine.publish(self.key, Pieces(cut_pieces(parts, PIECE_BYTES)))
 
     def __reduce__(self) -> NoReturn:
         raise UsageError(
@@ -104,44 +103,44 @@ class HostCopy:
         self._file = file
 
 
-def hold_parcel(cluster: Cluster, board: Board, key: str, source: Parts | None) -> HostCopy:
+def hold_parcel(cluster: Cluster, board: Board, key: str, source: Source) -> HostCopy:
     """Return the host's copy of a parcel, and fetch it if the host has none."""
     copy: HostCopy | None = get_retained((HostCopy, key))
     if copy is not None:
         return copy
-    with cluster.lock(f"\0parcel {key}"):
-        file = _open_copy(cluster, key) or _create_copy(key, source or board.get(key))
+    with cluster.lock(f"\0parcel {key[:2]}"):  # parcels share a bounded number of locks
+        file = _open_copy(cluster, key) or _create_copy(key, source)
     held: HostCopy = retain((HostCopy, key), HostCopy(file), partial(board.has, key))
     return held
 
 
-def _create_copy(key: str, parts: Parts | None) -> OwnedDescriptor:
-    if parts is None:
-        raise UsageError(
-            "cannot fetch a value for the call: the scheduler dropped it when it lost the client; "
-            "create a new HostsExecutor, and broadcast the value again"
+def _create_copy(key: str, source: Source) -> OwnedDescriptor:
+    if source.size > (available := read_available_bytes(source.size)):
+        raise MemoryError(
+            f"cannot store a value of {source.size:,} bytes on host {os.uname().nodename!r}: only "
+            f"{available:,} bytes of memory are available; delete the handles of other "
+            "broadcast values, or send a smaller one"
         )
-
-    def allocate(size: int) -> SharedMapping:
-        if size > (available := read_available_bytes(size)):
-            raise MemoryError(
-                f"cannot store a value of {size:,} bytes on host {os.uname().nodename!r}: only "
-                f"{available:,} bytes of memory are available; delete the handles of other "
-                "broadcast values, or send a smaller one"
-            )
-        os.ftruncate(file.number, size)
-        mapping = SharedMapping(file.number, size)
-        mapping.prefault(0, size)
-        os.posix_fallocate(file.number, 0, size)
-        return mapping
-
     file: Any = OwnedDescriptor(create_memfd(FILE_PREFIX + key))
     try:
-        pack(parts, allocate)
+        os.ftruncate(file.number, source.size)
+        for index, piece in enumerate(source):
+            _write_piece(file.number, index * PIECE_BYTES, piece)
         complete: OwnedDescriptor = file
         return complete
     finally:
         file = None  # a traceback must not keep an incomplete file open
+
+
+def _write_piece(descriptor: int, offset: int, piece: Parts) -> None:
+    """Map only this piece, because Dask counts mapped pages against its worker's memory limit."""
+    import numpy as np
+
+    size = sum(map(len, piece))
+    mapping: Any = SharedMapping(descriptor, size, offset)
+    mapping.prefault(0, size)
+    os.posix_fallocate(descriptor, offset, size)
+    np.concatenate(piece, out=np.frombuffer(mapping, "u1", size))
 
 
 def _open_copy(cluster: attached.ClusterLike, key: str) -> OwnedDescriptor | None:

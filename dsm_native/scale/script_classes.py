@@ -40,7 +40,7 @@ def add_script_classes(engine: Engine, function: Any) -> Any:
 def _pickle_class(engine: Engine, kind: type) -> bytes | None:
     if kind in _oversized:
         return None
-    needs = Needs(engine)
+    needs = Needs(engine, copies_frozen=True)
     data, *buffers = needs.split(kind, PARCEL_BYTES_MIN)
     if buffers or len(data) >= PARCEL_BYTES_MIN:
         _oversized.add(kind)

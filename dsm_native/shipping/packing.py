@@ -45,6 +45,25 @@ def pack(parts: Parts, allocate: Callable[[int], Any] | None = None) -> Any:
     return target
 
 
+def cut_pieces(parts: Parts, piece_bytes: int) -> list[Parts]:
+    """Return the range of `pack` in pieces of one size, each as consecutive views of the parts."""
+    import numpy as np
+
+    header = struct.pack(f"<{1 + len(parts)}Q", len(parts), *map(len, parts))
+    pieces: list[Parts] = []
+    space = 0
+    for part in (header, *parts):
+        for rest in (np.frombuffer(part, "u1"), np.zeros(-len(part) % _ALIGNMENT, "u1")):
+            start = 0
+            while start < len(rest):
+                if not space:
+                    pieces.append([])
+                    space = piece_bytes
+                pieces[-1].append(view := rest[start : start + space])
+                start, space = start + len(view), space - len(view)
+    return pieces
+
+
 def unpack(packed: Any) -> Any:
     """Unpickle a result of `pack`. Its arrays are views, which are writable if `packed` is."""
     view = memoryview(packed)

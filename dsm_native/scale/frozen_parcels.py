@@ -1,0 +1,101 @@
+"""Publishes each large frozen container once per executor, so that calls only refer to it.
+
+A part of a container is a parcel of its own, because the complete value may not fit on a host. A
+parcel is retained until the program frees its image, or the executor shuts down. Only the recently
+used parts are, because a program may send a huge file slice by slice. Safe from any thread.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sys
+import threading
+import weakref
+from functools import partial
+from typing import Any
+
+from dsm_native._native import steady_time as time
+from dsm_native._native.frozen.frozen import View, load_frozen, locate_view
+from dsm_native.scale.engines import Engine
+from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
+from dsm_native.scale.parcels import Parcel, load_shared
+
+EAGER_BYTES_MIN = 1 << 20  # for a smaller container, a parcel pays only from the second use
+PARTS_MIN, PARTS_MAX, PARTS_BYTES_MAX = 8, 128, 1 << 28  # that are retained
+CHECK_S = 1.0  # between two checks that the scheduler still has a parcel
+
+
+class _Entry:
+    """A container that a call has used. `watch` removes the entry when its image is freed."""
+
+    def __init__(self, watch: object, size: int, names: list[str]) -> None:
+        self.watch, self.size, self.names = watch, size, names
+        self.parcel: Parcel | None = None
+        self.checked_at = time.monotonic()
+
+    def is_published(self, engine: Engine) -> bool:
+        if self.parcel is not None and time.monotonic() > self.checked_at + CHECK_S:
+            if not engine.board.has(self.parcel.key):
+                self.parcel = None
+            self.checked_at = time.monotonic()
+        return self.parcel is not None
+
+
+class _Entries:
+    """The containers of one executor, by image and place. The most recently used one is last."""
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.roots: dict[Any, _Entry] = {}
+        self.parts: dict[Any, _Entry] = {}
+
+    def drop_old_parts(self) -> None:
+        size = 0
+        for count, (key, entry) in enumerate(reversed(self.parts.copy().items()), 1):
+            size += entry.size
+            if count > (PARTS_MAX if size <= PARTS_BYTES_MAX else PARTS_MIN):
+                self.parts.pop(key, None)
+
+
+_entries: weakref.WeakKeyDictionary[Engine, _Entries] = weakref.WeakKeyDictionary()
+
+
+def reduce_frozen(engine: Engine, view: View, parcels: dict[str, Parcel]) -> Any:
+    """Reduce a frozen container for a call, and add its parcel, if any, to `parcels`."""
+    (image, *place, owner, _), is_root = locate_view(view)
+    if owner is not None or len(image.memory) < PARCEL_BYTES_MIN:  # the pickler meets an owner next
+        return NotImplemented
+    entries = _entries.get(engine) or _entries.setdefault(engine, _Entries())
+    table, key = entries.roots if is_root else entries.parts, (id(image.memory), *place)
+    with entries.lock:
+        if (entry := table.pop(key, None)) is not None and entry.is_published(engine):
+            table[key] = entry
+        else:
+            reduction = view.__reduce_ex__(5)
+            function, (data, *definitions) = reduction
+            if function is not load_frozen or (size := len(memoryview(data))) < PARCEL_BYTES_MIN:
+                return reduction
+            is_due = entry is not None or size >= EAGER_BYTES_MIN
+            watch = weakref.ref(image.memory, partial(table.pop, key))
+            entry = table[key] = _Entry(watch, size, list(*definitions))
+            entries.drop_old_parts()
+            if not is_due:
+                return reduction
+            stream = pickle.dumps(Deferred(load_frozen, data), 5, buffer_callback=lambda _: False)
+            entry.parcel = Parcel(engine, [stream, data.raw()], None)
+        assert entry.parcel is not None
+        parcels[entry.parcel.key] = entry.parcel
+        script = sys.modules["__main__"]
+        return _load, (entry.parcel.key, [getattr(script, name, None) for name in entry.names])
+
+
+def _load(key: str, _definitions: list[Any]) -> Any:
+    """Return the container on a node, which has bound the script's classes by unpickling them."""
+    return load_shared(key)
+
+
+def release_frozen(engine: Engine) -> None:
+    """Drop the parcels of an executor. Submitted calls have their own references to them."""
+    if (entries := _entries.pop(engine, None)) is not None:
+        entries.roots.clear()
+        entries.parts.clear()
