@@ -8,12 +8,18 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from processes import await_removal, environment, fresh_name, node_pids
+from small_shm import namespaces_refusal
 
+LOOPBACK = {"protocol": "tcp://", "host": "127.0.0.1", "dashboard_address": "127.0.0.1:0"}
+UNSHARE = ["unshare", "--pid", "--kill-child", "--mount-proc"]
+UNSHARE += ["--user", "--map-root-user"] if os.geteuid() else []
 # Dask logs this, with a traceback, if a program exits during a heartbeat of its local worker.
 LATE_HEARTBEAT = re.compile(
     r"^.* - distributed\.worker - ERROR - Failed to communicate with scheduler during heartbeat.*\n"
@@ -69,6 +75,59 @@ def dask_hosts(threads: int = 2) -> Iterator[Hosts]:
         process.stdin.close()
     for name in names:
         end(name)
+
+
+@contextmanager
+def start_scheduler():
+    """Yield the client of a scheduler that waits for `start_host`."""
+    distributed = pytest.importorskip("distributed", reason="distributed is not installed")
+    probe = partial(subprocess.run, [*UNSHARE, "true"], capture_output=True, text=True)
+    if refusal := namespaces_refusal() or probe().stderr:
+        pytest.xfail(f"the test needs private namespaces, which are refused: {refusal}")
+    with (
+        distributed.LocalCluster(n_workers=0, silence_logs=50, **LOOPBACK) as scheduler,
+        distributed.Client(scheduler) as connected,
+    ):
+        yield connected
+
+
+@contextmanager
+def start_host(client, folder, workers=1, **variables):
+    """Yield a process whose death kills the complete host. `folder` is on the host's path."""
+    script = "mount -t tmpfs none /dev/shm || exit; " + '"$@" & ' * workers + "wait"
+    words = [*UNSHARE, "sh", "-c", script, "sh"]
+    words += [sys.executable, "-m", "distributed.cli.dask_worker", client.scheduler.address]
+    words += ["--host", "127.0.0.1", "--dashboard-address", "127.0.0.1:0", "--no-dashboard"]
+    words += ["--no-nanny", "--nthreads", "1", "--local-directory", str(folder)]
+    path = ":".join(filter(None, [str(folder), *sys.path]))
+    variables = environment(PYTHONPATH=path, PYTHONWARNINGS="", **variables)
+    with subprocess.Popen(words, env=variables) as host:
+        try:
+            yield host
+        finally:
+            host.kill()
+
+
+@contextmanager
+def separate_hosts(folder):
+    """Yield a counterpart of `Hosts` whose two hosts have their own /dev/shm and processes."""
+
+    def start(name):
+        running[name] = stack.enter_context(start_host(client, folder, DSM_HOST=name))
+
+    def kill(name):
+        running[name].kill()
+        start(name)
+
+    with start_scheduler() as client, ExitStack() as stack:
+        running = dict.fromkeys([fresh_name(), fresh_name()])
+        for name in running:
+            start(name)
+        client.wait_for_workers(2, timeout=90)
+        create_future = partial(client.submit, int)
+        yield SimpleNamespace(
+            client=client, names=[*running], kill=kill, create_future=create_future
+        )
 
 
 def serve(threads: int, names: list[str]) -> None:

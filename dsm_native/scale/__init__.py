@@ -1,7 +1,8 @@
-"""`HostsExecutor`, which runs functions on the nodes of many hosts through Dask or Ray."""
+"""`HostsPool` and `HostsExecutor`, which run functions on many hosts through Dask or Ray."""
 
 from __future__ import annotations
 
 from dsm_native.scale.executor import HostsExecutor
+from dsm_native.scale.pool import HostsPool
 
-__all__ = ["HostsExecutor"]
+__all__ = ["HostsExecutor", "HostsPool"]

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, cast
 from dsm_native._native.frozen.frozen import View
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native.exceptions import UsageError
+from dsm_native.scale.batches import Form
 from dsm_native.scale.engines import Engine
 from dsm_native.scale.frozen_parcels import reduce_frozen
 from dsm_native.scale.local_handles import LocalHandle, describe_handle
@@ -36,7 +37,7 @@ class Needs:
 
     def __init__(self, engine: Engine, *others: Needs, copies_frozen: bool = False) -> None:
         self._engine, self._copies_frozen = engine, copies_frozen
-        self.call_bytes = 0  # of the results of `encode_value`, with their own parcels
+        self.call_bytes = 0  # of the results of `encode_value`, with their new parcels
         self.parcels: dict[str, Parcel] = {}
         self.handles: set[LocalHandle] = set()
         for other in others:
@@ -54,7 +55,7 @@ class Needs:
                 self._add(parcel.needs)
                 return load_shared, (parcel.key,)
         elif issubclass(type(value), View) and not self._copies_frozen:
-            return reduce_frozen(self._engine, value, self.parcels)
+            return reduce_frozen(self._engine, value, self)
         elif handle := describe_handle(value):
             self.handles.add(handle)
         return NotImplemented
@@ -115,13 +116,18 @@ class LastFunction:
         return code
 
 
+def list_future_types() -> tuple[Any, ...]:
+    """Return the classes of futures for `issubclass`. That of Ray's references is last."""
+    of_dask = getattr(sys.modules.get("distributed"), "Future", ())
+    return futures.Future, of_dask, getattr(sys.modules.get("ray"), "ObjectRef", ())
+
+
 def refuse_futures(arguments: Iterable[Any]) -> None:
     """Raise UsageError for a future or a reference, which a node could not resolve."""
-    of_dask = getattr(sys.modules.get("distributed"), "Future", ())
-    of_ray = getattr(sys.modules.get("ray"), "ObjectRef", ())
+    future_types = list_future_types()
     for kind in map(type, arguments):
-        if issubclass(kind, (futures.Future, of_dask, of_ray)):
-            is_ray = issubclass(kind, of_ray)
+        if issubclass(kind, future_types):
+            is_ray = issubclass(kind, future_types[-1])
             name = "a Ray reference" if is_ray else "a future"
             raise UsageError(
                 f"cannot submit a call with {name} as an argument: HostsExecutor does not support "
@@ -131,11 +137,12 @@ def refuse_futures(arguments: Iterable[Any]) -> None:
 
 
 class Calls(NamedTuple):
-    """The encoded calls of one chunk. See `Chunk` for `whole_length`."""
+    """The encoded calls of one chunk. See `Chunk` for `whole_length` and `form`."""
 
     calls: Sequence[Any]
     needs: Needs
     whole_length: int = 0
+    form: Form | None = None
 
     @property
     def length(self) -> int:

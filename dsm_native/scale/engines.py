@@ -256,17 +256,17 @@ def _resolve(future: futures.Future[Any], outcome: object) -> None:
             future.set_result(outcome)
 
 
-def engine_of(client: Any) -> Engine:
+def engine_of(client: Any, owner: str = "HostsExecutor") -> Engine:
     """Return the engine for a Dask client or the module `ray`, or raise UsageError."""
     if getattr(client, "__name__", None) == "ray":
         if not client.is_initialized():
             raise UsageError(
-                "cannot create a HostsExecutor: Ray is not initialized; call ray.init() first"
+                f"cannot create a {owner}: Ray is not initialized; call ray.init() first"
             )
         return RayEngine(client)
-    if hasattr(client, "scheduler_info"):
+    if hasattr(client, "scheduler_info") and hasattr(client, "submit"):  # a cluster has no `submit`
         return DaskEngine(client)
     raise UsageError(
-        f"cannot create a HostsExecutor for {client!r}: pass a dask.distributed.Client or the "
-        f"module ray"
+        f"cannot create a {owner} for {client!r}: pass a dask.distributed.Client or the "
+        f'module ray, as in {owner}(Client("scheduler:8786")) or {owner}(ray)'
     )

@@ -184,7 +184,7 @@ class HostsExecutor(futures.Executor):
         needs, chunk, inbox = Needs(self._engine, common, calls.needs), Chunk(), None
         chunk.settings, chunk.initializer = self._settings, self._initializer
         chunk.function, chunk.calls, chunk.whole_length = function, calls.calls, calls.whole_length
-        chunk.parcels, chunk.handles = list(needs.parcels), needs.handles
+        chunk.parcels, chunk.handles, chunk.form = list(needs.parcels), needs.handles, calls.form
         chunk.revisions, chunk.open_board = observed_revisions(), self._engine.open_board
         chunk.executor, chunk.lists_objects = self._id, has_application()
         if needs.handles:
@@ -211,10 +211,13 @@ class HostsExecutor(futures.Executor):
                 self._lock.notify_all()
 
     def _outcomes(self, chunk: futures.Future[Reply], deadline: float | None) -> list[Any]:
+        return list(self._await_reply(chunk, deadline).outcomes)
+
+    def _await_reply(self, chunk: futures.Future[Reply], deadline: float | None) -> Reply:
         try:
             reply = chunk.result(time_left(deadline))
             _warn_of_local_objects(reply)  # the future's callbacks may run later
-            return list(reply.outcomes)
+            return reply
         except Exception as error:
             if self._engine.is_loss(error):
                 raise WorkerLostError(

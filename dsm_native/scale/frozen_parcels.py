@@ -2,7 +2,7 @@
 
 A part of a container is a parcel of its own, because the complete value may not fit on a host. A
 parcel is retained until the program frees its image, or the executor shuts down. Only the recently
-used parts are, because a program may send a huge file slice by slice. Safe from any thread.
+used ones are, because a program may send a huge file slice by slice. Safe from any thread.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
 from dsm_native.scale.parcels import Parcel, load_shared
 
 EAGER_BYTES_MIN = 1 << 20  # for a smaller container, a parcel pays only from the second use
-PARTS_MIN, PARTS_MAX, PARTS_BYTES_MAX = 8, 128, 1 << 28  # that are retained
+RETAINED_MIN, RETAINED_MAX, RETAINED_BYTES_MAX = 8, 64, 1 << 29
 CHECK_S = 1.0  # between two checks that the scheduler still has a parcel
 
 
@@ -46,27 +46,26 @@ class _Entries:
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
-        self.roots: dict[Any, _Entry] = {}
-        self.parts: dict[Any, _Entry] = {}
+        self.table: dict[Any, _Entry] = {}
 
-    def drop_old_parts(self) -> None:
+    def drop_old(self) -> None:
         size = 0
-        for count, (key, entry) in enumerate(reversed(self.parts.copy().items()), 1):
+        for count, (key, entry) in enumerate(reversed(self.table.copy().items()), 1):
             size += entry.size
-            if count > (PARTS_MAX if size <= PARTS_BYTES_MAX else PARTS_MIN):
-                self.parts.pop(key, None)
+            if count > (RETAINED_MAX if size <= RETAINED_BYTES_MAX else RETAINED_MIN):
+                self.table.pop(key, None)
 
 
 _entries: weakref.WeakKeyDictionary[Engine, _Entries] = weakref.WeakKeyDictionary()
 
 
-def reduce_frozen(engine: Engine, view: View, parcels: dict[str, Parcel]) -> Any:
-    """Reduce a frozen container for a call, and add its parcel, if any, to `parcels`."""
-    (image, *place, owner, _), is_root = locate_view(view)
+def reduce_frozen(engine: Engine, view: View, needs: Any) -> Any:
+    """Reduce a frozen container for a call, and add its parcel, if any, to the call's `Needs`."""
+    (image, *place, owner, _), _ = locate_view(view)
     if owner is not None or len(image.memory) < PARCEL_BYTES_MIN:  # the pickler meets an owner next
         return NotImplemented
     entries = _entries.get(engine) or _entries.setdefault(engine, _Entries())
-    table, key = entries.roots if is_root else entries.parts, (id(image.memory), *place)
+    table, key = entries.table, (id(image.memory), *place)
     with entries.lock:
         if (entry := table.pop(key, None)) is not None and entry.is_published(engine):
             table[key] = entry
@@ -78,13 +77,14 @@ def reduce_frozen(engine: Engine, view: View, parcels: dict[str, Parcel]) -> Any
             is_due = entry is not None or size >= EAGER_BYTES_MIN
             watch = weakref.ref(image.memory, partial(table.pop, key))
             entry = table[key] = _Entry(watch, size, list(*definitions))
-            entries.drop_old_parts()
+            entries.drop_old()
             if not is_due:
                 return reduction
             stream = pickle.dumps(Deferred(load_frozen, data), 5, buffer_callback=lambda _: False)
             entry.parcel = Parcel(engine, [stream, data.raw()], None)
+            needs.call_bytes += size
         assert entry.parcel is not None
-        parcels[entry.parcel.key] = entry.parcel
+        needs.parcels[entry.parcel.key] = entry.parcel
         script = sys.modules["__main__"]
         return _load, (entry.parcel.key, [getattr(script, name, None) for name in entry.names])
 
@@ -97,5 +97,4 @@ def _load(key: str, _definitions: list[Any]) -> Any:
 def release_frozen(engine: Engine) -> None:
     """Drop the parcels of an executor. Submitted calls have their own references to them."""
     if (entries := _entries.pop(engine, None)) is not None:
-        entries.roots.clear()
-        entries.parts.clear()
+        entries.table.clear()

@@ -23,7 +23,9 @@ from dsm_native.cluster.cluster import Cluster
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.etcd.namesakes import NAMES_MAX
 from dsm_native.exceptions import DSMError, UsageError
+from dsm_native.scale.batches import Form, run_entries
 from dsm_native.scale.code_changes import follow_code_changes
+from dsm_native.scale.host_batches import run_batch
 from dsm_native.scale.local_handles import post_foreign, select_foreign
 from dsm_native.scale.messages import (
     ATOMS,
@@ -62,6 +64,18 @@ def _defer_loading(code: Code) -> Any:
     return Pickled(code.data) if type(code.data) is bytes else Deferred(load_private, code.data)
 
 
+def _wrap_function(code: Code, form: bool | Form) -> Any:
+    # The list counts as state, so that the cluster's own table does not retain the function.
+    if isinstance(form, Form):
+        classes = form.classes and Pickled(form.classes)
+        task = partial(run_entries, _defer_loading(code), form._replace(classes=None), classes, [])
+    else:
+        task = partial(run_call, _defer_loading(code), [])
+        if form:
+            return Afresh(Chunked(task))
+    return Afresh(task) if code.is_fresh else task
+
+
 def open_host_cluster(name: str, options: dict[str, Any]) -> Cluster:
     """Open this host's cluster. One that this call creates lingers by default."""
     name = os.environ.get(HOST_VARIABLE, name)
@@ -89,23 +103,17 @@ class _Runner:
         )
         self.submitter: Submitter = submitter_of(executor)
         self.submitter.at_exit = False  # or the scheduler would retain it after its last map
-        self.functions: dict[tuple[bool, Code], Function] = {}
+        self.functions: dict[tuple[bool | Form, Code], Function] = {}
 
-    def prepare(self, code: Code, is_whole: bool) -> Function:
-        """Return the entry of a function."""
+    def prepare(self, code: Code, form: bool | Form) -> Function:
+        """Return the entry of a function. `form` is that of a batch, or True for a whole chunk."""
         with _opening.get():
-            if (entry := self.functions.pop((is_whole, code), None)) is None:
-                # The list counts as state, so that the cluster's own table does not retain it.
-                task: Any = partial(run_call, _defer_loading(code), [])
-                if is_whole:
-                    task = Afresh(Chunked(task))
-                elif code.is_fresh:
-                    task = Afresh(task)
-                entry = self.submitter.encode_function(task, mapped=True)
+            if (entry := self.functions.pop((form, code), None)) is None:
+                entry = self.submitter.encode_function(_wrap_function(code, form), mapped=True)
             else:
                 self.submitter.scheduler.follow(entry)
             if len(code.data) < PARCEL_BYTES_MIN:
-                self.functions[is_whole, code] = entry
+                self.functions[form, code] = entry
             if code.copy_id:
                 for key in [key for key in self.functions if key[1].copy_id][:-MAP_COPIES_MAX]:
                     del self.functions[key]
@@ -155,14 +163,12 @@ def run(chunk: Chunk, *sources: Source) -> Reply:
     hold: Callable[..., HostCopy] = partial(hold_parcel, runner.cluster, board)
     copies = list(map(hold, chunk.parcels, sources))
     try:
-        outcomes = each_of(runner.submitter, _start_calls(runner, chunk))
+        reply = _run_calls(runner, chunk)
     finally:
         copies.clear()
         for parcel in chunk.parcels:
             retain((_check_users, parcel), None, partial(_check_users, parcel))
-    if not ATOMS.issuperset(map(type, outcomes)):  # a killed node's call has an exception
-        outcomes = [encode_failure(o) if isinstance(o, BaseException) else o for o in outcomes]
-    reply = Reply(outcomes, foreign)
+    reply.foreign = foreign
     if chunk.lists_objects:
         with contextlib.suppress(DSMError):  # the outcomes matter more
             reply.objects = _list_objects(runner.cluster)
@@ -178,6 +184,15 @@ def _list_objects(cluster: Cluster) -> list[tuple[str, str]]:
     objects = [("region", name) for name in regions if not name.startswith(OWN_REGIONS)]
     objects += [(kind, name) for _, kind, name, _ in list_records(handle)]
     return objects[:NAMES_MAX]
+
+
+def _run_calls(runner: _Runner, chunk: Chunk) -> Reply:
+    if (form := chunk.form) is not None:
+        return run_batch(runner.submitter, runner.prepare(chunk.function, form), chunk, form)
+    outcomes = each_of(runner.submitter, _start_calls(runner, chunk))
+    if not ATOMS.issuperset(map(type, outcomes)):  # a killed node's call has an exception
+        outcomes = [encode_failure(o) if isinstance(o, BaseException) else o for o in outcomes]
+    return Reply(outcomes, [])
 
 
 def _start_calls(runner: _Runner, chunk: Chunk) -> MapResults:

@@ -63,6 +63,7 @@ class Chunk:
     function: Code
     calls: Sequence[Any]
     whole_length: int  # if not 0, `calls` has one encoded list of that many calls, for one node
+    form: Any  # if not None, `calls` has the entries of a pool's batch (batches.py)
     revisions: list[tuple[str, int]]
     parcels: list[str]
     handles: set[LocalHandle]
@@ -124,13 +125,14 @@ def run_call(function: Callable[..., Any], _state: object, call: Any) -> Any:
             result = function(*args, **kwargs)
         if not (revisions := observed_revisions()) and type(result) in ATOMS:
             return result
-        return _encode_result(result, revisions)
+        return encode_result(result, revisions)
     except BaseException as error:  # SystemExit would terminate the engine's worker
         note_failure()
         return encode_failure(error)
 
 
-def _encode_result(result: Any, revisions: list[tuple[str, int]]) -> Any:
+def encode_result(result: Any, revisions: list[tuple[str, int]]) -> Any:
+    """Encode a result as an outcome."""
     parts = split_value(pickled, (True, result, revisions), LARGE_BYTES)
     if b"dsm_native" in parts[0] and any(mark.encode() in parts[0] for mark in MARKS):
         handles: set[LocalHandle | None] = set()

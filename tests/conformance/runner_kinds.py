@@ -79,17 +79,16 @@ def open_joblib(name, workers, **settings):
 
 
 @contextlib.contextmanager
-def open_hosts_executor(name, workers, **settings):
-    """Yield an executor whose only Dask worker is in this process."""
+def open_hosts_executor(name, workers, kind="HostsExecutor", **settings):
+    """Yield an executor or a pool whose only Dask worker is in this process."""
     from distributed import Client
 
-    from dsm_native.scale import HostsExecutor
-
+    create = getattr(dsm.scale, kind)
     loopback = {"protocol": "tcp://", "host": "127.0.0.1", "dashboard_address": "127.0.0.1:0"}
     try:
         with (
             Client(processes=False, set_as_default=False, **loopback) as client,
-            HostsExecutor(client, cluster=name, nodes=workers, linger=0, **settings) as pool,
+            create(client, cluster=name, nodes=workers, linger=0, **settings) as pool,
         ):
             yield pool
     finally:
@@ -101,6 +100,14 @@ def open_hosts_executor(name, workers, **settings):
 def open_hosts(name, workers, **settings):
     with open_hosts_executor(name, workers, **settings) as pool:
         yield pool.submit
+
+
+@contextlib.contextmanager
+def open_hosts_pool(name, workers, **settings):
+    with open_hosts_executor(name, workers, "HostsPool", **settings) as pool:
+        yield lambda function, *args, **kwargs: SimpleNamespace(
+            result=pool.apply_async(function, args, kwargs).get
+        )
 
 
 @contextlib.contextmanager
@@ -132,6 +139,7 @@ RUNNERS = {
         open_joblib, 2, "references timeouts retries shipping subprocesses", package="joblib"
     ),
     "hosts": Runner(open_hosts, 1, "timeouts retries shipping subprocesses", package="distributed"),
+    "hosts_pool": Runner(open_hosts_pool, 1, "timeouts retries shipping", package="distributed"),
     "nested": Runner(open_nested, 1, "references timeouts retries shipping subprocesses"),
     "mp_pool": Runner(partial(open_pool, mp.get_context("fork").Pool), 2, MP),
     "mp_executor": Runner(open_mp_executor, 2, MP),

@@ -21,18 +21,19 @@ from processes import fresh_name, node_pids
 
 TESTS = Path(__file__).parent.parent
 sys.path += [str(TESTS / "scale"), str(TESTS.parent)]
-pytest.register_assert_rewrite("test_broadcast", "test_hosts")
+pytest.register_assert_rewrite("test_broadcast", "test_data_and_code", "test_hosts")
 local_ray = pytest.importorskip(
     "benches.peers.local_ray", reason="not run: ray is not installed, or not for this Python"
 )
 ray = local_ray.ray
 
 from test_broadcast import *  # noqa: E402, F403
+from test_data_and_code import *  # noqa: E402, F403
 from test_hosts import *  # noqa: E402, F403
 
 # CI runs all of these tests on Dask, and on Ray only those that depend most on the engine.
 ON_RAY_IN_CI = ("behaves_like", "find_their_hosts", "errors_come", "cancelled", "host_is_killed")
-ON_RAY_IN_CI += ("one_copy_per_host", "engine_futures")
+ON_RAY_IN_CI += ("one_copy_per_host", "engine_futures", "one_parcel", "large_argument")
 if SAMPLED:
     for test in [name for name in globals() if name.startswith("test_")]:
         if not any(part in test for part in ON_RAY_IN_CI):
@@ -44,8 +45,8 @@ class Hosts:
 
     client = ray
 
-    def __init__(self, cluster: Any) -> None:
-        self._cluster, self.names = cluster, [fresh_name(), fresh_name()]
+    def __init__(self, cluster: Any, cpus: int) -> None:
+        self._cluster, self._cpus, self.names = cluster, cpus, [fresh_name(), fresh_name()]
         self._nodes = {name: self._start(name) for name in self.names}
         self.connection = (
             f"import ray as client; client.init({cluster.address!r}, log_to_driver=False)"
@@ -58,7 +59,7 @@ class Hosts:
         path = os.pathsep.join(entry for entry in sys.path if entry)
         # Ray would give its workers a low priority, at which they starve beside other tests.
         variables = {"DSM_HOST": name, "PYTHONPATH": path, "RAY_worker_niceness": "0"}
-        return self._cluster.add_node(num_cpus=2, node_name=name, env_vars=variables)
+        return self._cluster.add_node(num_cpus=self._cpus, node_name=name, env_vars=variables)
 
     def wait_for_all(self) -> None:
         """Return at once, because `kill` has waited for the replacement."""
@@ -74,13 +75,19 @@ class Hosts:
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Hosts]:
+    with ray_hosts(2) as started:
+        yield started
+
+
+@contextlib.contextmanager
+def ray_hosts(cpus: int) -> Iterator[Hosts]:
     from ray.cluster_utils import Cluster
 
     with local_ray.without_api_server():
         cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 0})
     # Connect first. An old Ray attaches the driver to any local node, which a test may kill.
     ray.init(address=cluster.address, log_to_driver=False)
-    started = Hosts(cluster)
+    started = Hosts(cluster, cpus)
     yield started
     ray.shutdown()
     cluster.shutdown()

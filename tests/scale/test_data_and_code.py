@@ -50,9 +50,10 @@ def test_frozen_table_is_one_parcel_in_every_form_of_call(hosts):
 def test_only_a_large_part_of_a_frozen_file_is_a_parcel(hosts, tmp_path):
     parts = [{"array": np.ones(length)} for length in (10, 200_000, 200_001)]
     table = dsm.open_frozen(tmp_path / "table", build=lambda: parts)
+    small = table[0]
     with create_executor(hosts.client) as pool:
         assert pool.submit(len, table[1:]).result() == 2
-        assert "parcel" not in str(pool.submit(lambda it: find_file(it["array"]), table[0]).result())
+        assert "parcel" not in str(pool.submit(lambda: find_file(small["array"])).result())
         first, second, again = (pool.submit(name_file, table[at]).result() for at in (1, 2, 1))
         assert first == again != second
     await_freeing(first, second)

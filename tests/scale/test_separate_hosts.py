@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import subprocess
-import sys
-from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
+from dask_hosts import start_host, start_scheduler
 from etcd_members import etcd
-from processes import environment, eventually, started
-from small_shm import namespaces_refusal
+from processes import eventually, started
 from test_broadcast import locate
 
 import dsm_native as dsm
@@ -22,9 +19,6 @@ from dsm_native.scale import HostsExecutor
 from dsm_native.scale.encoding import Needs
 
 ROOT = Path(__file__).parents[2]
-LOOPBACK = {"protocol": "tcp://", "host": "127.0.0.1", "dashboard_address": "127.0.0.1:0"}
-UNSHARE = ["unshare", "--pid", "--kill-child", "--mount-proc"]
-UNSHARE += ["--user", "--map-root-user"] if os.geteuid() else []
 # As `sitecustomize`, this pauses the example's `predict` until the test creates the file "open".
 GATE = """
 import pathlib, time, numpy
@@ -39,37 +33,14 @@ numpy.argmax = argmax
 
 @pytest.fixture
 def client():
-    distributed = pytest.importorskip("distributed", reason="distributed is not installed")
-    probe = partial(subprocess.run, [*UNSHARE, "true"], capture_output=True, text=True)
-    if refusal := namespaces_refusal() or probe().stderr:
-        pytest.xfail(f"the test needs private namespaces, which are refused: {refusal}")
-    with (
-        distributed.LocalCluster(n_workers=0, silence_logs=50, **LOOPBACK) as scheduler,
-        distributed.Client(scheduler) as connected,
-    ):
+    with start_scheduler() as connected:
         yield connected
-
-
-@contextlib.contextmanager
-def start_host(client, folder, workers=1):
-    """Yield a process whose death kills the complete host. `folder` is on the host's path."""
-    script = "mount -t tmpfs none /dev/shm || exit; " + '"$@" & ' * workers + "wait"
-    words = [*UNSHARE, "sh", "-c", script, "sh"]
-    words += [sys.executable, "-m", "distributed.cli.dask_worker", client.scheduler.address]
-    words += ["--host", "127.0.0.1", "--dashboard-address", "127.0.0.1:0", "--no-dashboard"]
-    words += ["--no-nanny", "--nthreads", "1", "--local-directory", str(folder)]
-    path = ":".join(filter(None, [str(folder), *sys.path]))
-    with subprocess.Popen(words, env=environment(PYTHONPATH=path, PYTHONWARNINGS="")) as host:
-        try:
-            yield host
-        finally:
-            host.kill()
 
 
 def move_example():
     """Return the example with the changes that the guide shows."""
     source = (ROOT / "examples/batch_scoring.py").read_text()
-    patch = re.search(r"```diff\n(.*?)```", (ROOT / "docs/scale-out.md").read_text(), re.S)[1]
+    patch = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/scale-out.md").read_text(), re.S)[-1]
     old, new = (re.findall(rf"^\{sign}(.*\n)", patch, re.M) for sign in "-+")
     assert len(old) <= len(new) <= 3
     assert "".join(old) in source

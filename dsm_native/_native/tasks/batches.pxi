@@ -141,6 +141,8 @@ cdef class Batch(Task):
     cdef bint skip_unwanted(self) except -1:
         # Fails the leading items that must not run. Returns whether the batch is then finished.
         # The caller then calls `completed` after its step, because that can run finalizers.
+        if self.tries and self.map.finishes_retries:
+            return False
         cdef Py_ssize_t count = self.map.skip_unwanted(self.index, self.count)
         self.drop_front(count)
         if self.count:

@@ -45,7 +45,8 @@ cdef class MapResults:
     cdef public Py_ssize_t least, most, unread_max
     cdef public object name         # of the function, if the task's function only wraps it
     cdef Py_ssize_t ahead_bytes, stop_within
-    cdef uint64_t each_ns, nodes    # the measured time per item is 0 before the first result
+    cdef readonly uint64_t each_ns  # the measured time per item is 0 before the first result
+    cdef uint64_t nodes
     cdef uint32_t flags
     cdef uint64_t number
     cdef dict unpicklers            # of pickled results, by their definitions
@@ -54,6 +55,7 @@ cdef class MapResults:
     cdef bint ordered, is_sliced
     cdef dict failed_blocks         # number → (index, Outcome) of the block's first failure
     cdef Outcome ending             # for the items that have not started, once the map is stopped
+    cdef public bint finishes_retries  # whether a stopped map still repeats a lost item
     cdef set unfinished             # the set that lists this map while results are missing
     cdef object backlog, lane
     cdef object calls, callback

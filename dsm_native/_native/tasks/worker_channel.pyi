@@ -158,6 +158,9 @@ class MapResults:
     least: int
     most: int
     unread_max: int
+    finishes_retries: bool
+    @property
+    def each_ns(self) -> int: ...
     name: str | None
     def __new__(
         cls,

@@ -1,0 +1,372 @@
+"""The interface of `multiprocessing.Pool` on the nodes of all hosts, over a `HostsExecutor`."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import operator
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
+from functools import partial
+from itertools import chain, islice
+from typing import Any, NoReturn, Self, cast
+
+from dsm_native._native.parsing import Count, Duration
+from dsm_native._native.tasks.worker_channel import GROUP_MAX
+from dsm_native._native.weak_set import WeakSet
+from dsm_native.cluster.opening import open as open_cluster
+from dsm_native.exceptions import UsageError
+from dsm_native.mp.streams import check_buffersize
+from dsm_native.pools.results import AsyncResult
+from dsm_native.scale.batch_sender import BatchSender
+from dsm_native.scale.batch_sizes import Capacity
+from dsm_native.scale.batches import LISTED, SINGLE, TIMED, Failure, Form
+from dsm_native.scale.encoding import CHUNKS_PER_SLOT
+from dsm_native.scale.engines import engine_of
+from dsm_native.scale.executor import HostsExecutor
+from dsm_native.scale.streams import Stream, StreamIterator
+from dsm_native.shipping.functions import has_state
+from dsm_native.shipping.sharing import is_mutable, share_mutable_object
+
+Call = Callable[..., Any]
+Callback = Callable[[Any], object] | None
+
+
+class HostsPool:
+    """Runs calls on the nodes of many hosts. It has the methods of `multiprocessing.Pool`.
+
+    ::
+
+        with HostsPool(Client("scheduler:8786")) as pool:
+            for result in pool.imap_unordered(work, open("huge.jsonl")):
+                print(result)
+
+    Args:
+        client: A `dask.distributed.Client`, or the module `ray` after `ray.init()`.
+        initializer: Runs in each node before its first call.
+        initargs: The arguments of `initializer`.
+        cluster: The name of the cluster that runs the calls on each host.
+        retries: How often a chunk restarts after its process or host is lost. It then raises
+            `WorkerLostError`.
+        task_timeout: Seconds after which the process that runs one call is killed.
+        **options: Keywords of `dsm.open` for each host's cluster, such as `nodes`.
+
+    Raises:
+        UsageError: If a setting or the client is invalid, or Ray is not initialized.
+        TypeError: If `initializer` is not callable.
+    """
+
+    def __init__(
+        self,
+        client: Any,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        *,
+        cluster: str = "hosts",
+        retries: Count = 1,
+        task_timeout: Duration | None = None,
+        **options: Any,
+    ) -> None:
+        self._capacity = Capacity(engine_of(client, "HostsPool"))
+        _check_arguments(initializer, options)
+        self._executor = HostsExecutor(
+            client,
+            cluster=cluster,
+            retries=retries,
+            task_timeout=task_timeout,
+            initializer=initializer,
+            initargs=tuple(initargs),
+            **options,
+        )
+        self._is_timed, self._is_running = task_timeout is not None, True
+        self._streams: WeakSet[Stream] = WeakSet()  # their threads keep the unfinished ones alive
+        self._unfinished: dict[Future[Any], AsyncResult] = {}
+        self._callbacks = ThreadPoolExecutor(1, "dsm callbacks")
+
+    # ---- one call --------------------------------------------------------------------------------
+
+    def apply(
+        self, func: Call, args: Iterable[Any] = (), kwds: Mapping[str, Any] | None = None
+    ) -> Any:
+        """Run ``func(*args, **kwds)`` on any host, and return its result or raise its exception."""
+        return self.apply_async(func, args, kwds).get()
+
+    def apply_async(
+        self,
+        func: Call,
+        args: Iterable[Any] = (),
+        kwds: Mapping[str, Any] | None = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> AsyncResult:
+        """Start ``func(*args, **kwds)`` on any host, and return its pending result.
+
+        One thread of the pool calls `callback` with the result, or `error_callback` with the
+        exception.
+        """
+        self._check_running()
+        try:
+            call = self._executor.submit(func, *args, **(kwds or {}))
+        except UsageError:
+            raise
+        except Exception as error:  # as in `multiprocessing`, an unpicklable call fails its result
+            call = Future()
+            call.set_exception(error)
+        return self._track(call, callback, error_callback)
+
+    def _track(
+        self, call: Future[Any], callback: Callback, error_callback: Callback
+    ) -> AsyncResult:
+        """Return a result that gets the call's outcome in the thread of the callbacks."""
+        future: Future[Any] = Future()
+
+        def report(error: BaseException) -> None:
+            if error_callback is not None and not future.cancelled():
+                error_callback(error)
+
+        def finish(done: Future[Any]) -> None:
+            _resolve(future, done.result)
+            self._unfinished.pop(future, None)
+
+        def schedule(done: Future[Any]) -> None:
+            try:
+                self._callbacks.submit(finish, done)
+            except RuntimeError:  # the pool has ended, or the interpreter is exiting
+                finish(done)
+
+        result = self._unfinished[future] = AsyncResult(future, callback, error_callback and report)
+        call.add_done_callback(schedule if callback or error_callback else finish)
+        return result
+
+    # ---- maps ------------------------------------------------------------------------------------
+
+    def map(self, func: Call, iterable: Iterable[Any], chunksize: int | None = None) -> list[Any]:
+        """Return ``[func(item) for item in iterable]``, computed on all hosts."""
+        return self._start_map(func, _list_items(iterable), chunksize, False)()
+
+    def starmap(
+        self, func: Call, iterable: Iterable[Iterable[Any]], chunksize: int | None = None
+    ) -> list[Any]:
+        """Return ``[func(*item) for item in iterable]``, computed on all hosts."""
+        return self._start_map(func, _list_items(iterable), chunksize, True)()
+
+    def map_async(
+        self,
+        func: Call,
+        iterable: Iterable[Any],
+        chunksize: int | None = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> AsyncResult:
+        """Start ``func(item)`` for each item, and return the pending list of results."""
+        return self._map_async(func, iterable, chunksize, False, callback, error_callback)
+
+    def starmap_async(
+        self,
+        func: Call,
+        iterable: Iterable[Iterable[Any]],
+        chunksize: int | None = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> AsyncResult:
+        """Start ``func(*item)`` for each item, and return the pending list of results."""
+        return self._map_async(func, iterable, chunksize, True, callback, error_callback)
+
+    def imap(
+        self,
+        func: Call,
+        iterable: Iterable[Any],
+        chunksize: int = 1,
+        *,
+        buffersize: int | None = None,
+    ) -> StreamIterator:
+        """Return an iterator over ``func(item)`` for each item, in order.
+
+        Args:
+            func: The function.
+            iterable: The items. It may be slow or endless.
+            chunksize: The number of items that run in order in one process, and fail together.
+                Chunks are sent in batches, so quick calls need no larger value.
+            buffersize: The most chunks that are taken from the input and not yet read. Defaults
+                to a few batches for each of the engine's slots.
+
+        Raises:
+            ValueError: If the pool is closed, or `chunksize` or `buffersize` is less than 1.
+        """
+        return self._imap(func, iterable, chunksize, buffersize, True)
+
+    def imap_unordered(
+        self,
+        func: Call,
+        iterable: Iterable[Any],
+        chunksize: int = 1,
+        *,
+        buffersize: int | None = None,
+    ) -> StreamIterator:
+        """Return an iterator like that of `imap`, with results in the order of their arrival."""
+        return self._imap(func, iterable, chunksize, buffersize, False)
+
+    def _imap(
+        self, func: Call, items: Any, size: int, buffersize: int | None, is_ordered: bool
+    ) -> StreamIterator:
+        bound = check_buffersize(buffersize)
+        stream = self._start(func, items, size, False, is_ordered=is_ordered, buffersize=bound)
+        results: Any = StreamIterator(stream)
+        if size > 1:  # as in `multiprocessing`, a generator, which ends at an exception
+            results = (result for chunk in results for result in chunk)
+        return cast(StreamIterator, results)
+
+    def _map_async(
+        self, func: Call, iterable: Any, size: int | None, is_star: bool, *callbacks: Callback
+    ) -> AsyncResult:
+        items, call = _list_items(iterable), Future[Any]()
+        collect = self._start_map(func, items, size, is_star)
+        threading.Thread(target=_resolve, args=(call, collect), name="dsm map", daemon=True).start()
+        # As in `multiprocessing`, an empty map calls no callback.
+        return self._track(call, *(callbacks if items else (None, None)))
+
+    def _start_map(
+        self, func: Call, items: Any, size: int | None, is_star: bool
+    ) -> Callable[[], list[Any]]:
+        """Start a map, and return the function that waits for its results."""
+        block = 1
+        if size is None or not items:
+            self._capacity.refresh()
+            size = -(-len(items) // (CHUNKS_PER_SLOT * self._capacity.slots)) or 1
+            is_sharing = type(items) is list and share_mutable_object(items)
+            if not (is_sharing or has_state(func) or is_mutable(func)):
+                size, block = 1, size  # the program cannot tell, and single items balance better
+        stream = self._start(func, items, size, is_star, block=block)
+        stream.lift_bound()
+        return partial(_collect, stream, size > 1)
+
+    def _start(self, func: Call, items: Any, size: int, is_star: bool, **options: Any) -> Stream:
+        self._check_running()
+        if (size := operator.index(size)) < 1:
+            raise ValueError(f"Chunksize must be 1+, not {size}")
+        form = Form(SINGLE if size == 1 else TIMED if self._is_timed else LISTED, is_star)
+        if size > 1:
+            items = _cut_chunks(items, min(size, GROUP_MAX) if self._is_timed else size)
+        self._capacity.refresh()
+        stream = Stream(BatchSender(self._executor, func, form), self._capacity, **options)
+        stream.start(items)
+        self._streams.add(stream)
+        return stream
+
+    # ---- diagnosis -------------------------------------------------------------------------------
+
+    def report(self) -> NoReturn:
+        """Raise UsageError, because only a pool on one machine measures its workers."""
+        raise UsageError(
+            "cannot report on a HostsPool: its workers are on other hosts; use the dashboard of "
+            "Dask or Ray, or run `dsm stat` on a host"
+        )
+
+    def stacks(self) -> NoReturn:
+        """Raise UsageError, because a signal cannot reach the workers of other hosts."""
+        raise UsageError(
+            "cannot collect the stacks of a HostsPool: its workers are on other hosts; run "
+            "`dsm stat` on a host to list its nodes, or set task_timeout"
+        )
+
+    # ---- shutdown --------------------------------------------------------------------------------
+
+    def _check_running(self) -> None:
+        if not self._is_running:
+            raise ValueError("Pool not running")
+
+    def close(self) -> None:
+        """Accept no more calls. Outstanding calls continue."""
+        self._is_running = False
+
+    def join(self) -> None:
+        """Wait for all calls and their callbacks. The hosts keep running.
+
+        Raises:
+            ValueError: If neither `close` nor `terminate` was called.
+        """
+        if self._is_running:
+            raise ValueError("Pool is still running")
+        streams = list(self._streams)
+        for stream in streams:
+            stream.lift_bound()
+        for stream in streams:
+            stream.join()
+        for result in self._unfinished.copy().values():
+            result.wait()
+        self._executor.shutdown()
+        self._callbacks.shutdown()
+
+    def terminate(self) -> None:
+        """Cancel the outstanding calls. Those that a host has started may still finish."""
+        self._is_running = False
+        for future in self._unfinished.copy():
+            future.cancel()
+        streams = list(self._streams)
+        for stream in streams:
+            stream.stop(ValueError("Pool not running"))
+        for stream in streams:
+            stream.join()
+        self._executor.abandon()
+        self._executor.shutdown()
+        self._callbacks.shutdown(wait=False)  # a callback may be the caller
+
+    def __enter__(self) -> Self:
+        self._check_running()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.terminate()
+
+    def __reduce__(self) -> NoReturn:
+        raise NotImplementedError("pool objects cannot be passed between processes or pickled")
+
+
+def _check_arguments(initializer: object, options: dict[str, Any]) -> None:
+    usage = "call HostsPool(client, initializer, initargs), with nodes=N for N processes per host"
+    if initializer is not None and not callable(initializer):
+        raise TypeError(f"initializer must be a callable, not {initializer!r}; {usage}")
+    known = inspect.signature(open_cluster).parameters.keys() - {"name", "unknown"}
+    if unknown := sorted(options.keys() - known):
+        raise UsageError(
+            f"cannot create a HostsPool with {', '.join(unknown)}: it has no such setting; {usage}"
+        )
+
+
+def _list_items(iterable: Iterable[Any]) -> list[Any] | range:
+    return iterable if type(iterable) is range else list(iterable)
+
+
+def _cut_chunks(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
+    rest = iter(items)
+    while chunk := list(islice(rest, size)):
+        yield chunk
+
+
+def _collect(stream: Stream, is_chunked: bool) -> list[Any]:
+    """Wait for all chunks. Return their results, or raise the first one's exception."""
+    results: list[Any] = []
+    failure = None
+    try:
+        while (run := stream.take_run()) is not None:
+            if isinstance(run, Failure):
+                failure = failure or run
+            elif failure is None:
+                results.extend(chain.from_iterable(run) if is_chunked else run)
+    except BaseException as error:  # such as KeyboardInterrupt
+        stream.stop(error)
+        raise
+    if failure is not None:
+        raise failure.error
+    return results
+
+
+def _resolve(future: Future[Any], compute: Callable[[], Any]) -> None:
+    with contextlib.suppress(InvalidStateError):  # `terminate` has cancelled it
+        try:
+            result = compute()
+        except BaseException as error:
+            future.set_exception(error)
+        else:
+            future.set_result(result)

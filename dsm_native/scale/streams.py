@@ -1,0 +1,375 @@
+"""One map of a `HostsPool`, from its input to its results.
+
+The feeder thread reads and encodes the input, which may block or depend on earlier results. The
+dispatcher thread sends batches and decodes replies. Chunks are numbered in the input's order, and
+each is in exactly one place:
+
+    _fresh -> _unsent -> _running -> _finished -> the reader
+                 ^----------'  if its host has not started it
+
+One condition guards this state, except that the feeder appends to `_fresh` without it. No code of
+the program or the engine runs under it.
+"""
+
+from __future__ import annotations
+
+import heapq
+import multiprocessing
+import sys
+import threading
+from collections import deque
+from collections.abc import Iterable, Iterator
+from concurrent.futures import Future
+from itertools import chain, islice
+from multiprocessing.pool import IMapIterator
+from typing import Any
+
+from dsm_native._base.deadline import time_left
+from dsm_native._native import steady_time as time
+from dsm_native._native.parsing import Duration, deadline_of
+from dsm_native.scale.batch_sender import BatchSender
+from dsm_native.scale.batch_sizes import REFRESH_S, BatchSizes, Capacity
+from dsm_native.scale.batches import (
+    BATCH_BYTES,
+    BATCH_S,
+    TIMED,
+    Failure,
+    Run,
+    count_chunks,
+    decode_runs,
+)
+from dsm_native.scale.messages import NUMBERS, Reply
+
+TICK_S = 0.01  # between two checks of an incomplete batch
+TICK_CHUNKS_MIN = 20  # an input that yields fewer per tick is not waited for
+UNREAD_BYTES_PER_SLOT = 4 * BATCH_BYTES
+RUN_BYTES, RESULT_BYTES = 1 << 16, 64  # that an unread run and result count as, besides their data
+
+
+class Stream:
+    """Runs the chunks of an input, and provides their results in runs.
+
+    Args:
+        sender: The map's function and executor.
+        capacity: That of the pool.
+        is_ordered: False to provide the runs as they arrive.
+        buffersize: The most chunks that are taken and not yet read, or 0.
+        block: A failure skips the later unsent chunks of its block of this many. They yield None.
+    """
+
+    def __init__(
+        self,
+        sender: BatchSender,
+        capacity: Capacity,
+        is_ordered: bool = True,
+        buffersize: int = 0,
+        block: int = 1,
+    ) -> None:
+        self._sender, self._capacity, self._sizes = sender, capacity, BatchSizes(capacity)
+        self._is_ordered, self._buffersize, self._block = is_ordered, buffersize, block
+        self._changed = threading.Condition()
+        self._fresh: list[Any] = []
+        self._unsent: list[tuple[int, list[Any]]] = []  # a heap, by the first chunk's number
+        self._running: dict[Future[Reply], tuple[int, list[Any]]] = {}
+        self._replied: deque[Future[Reply]] = deque()
+        self._finished: dict[int, tuple[Run, int]] = {}  # with their bytes, by place in the output
+        self._first_failures: dict[int, int] = {}  # by block
+        # The numbers of chunks that have left `_fresh`, have finished, have left `_finished`, and
+        # have been read.
+        self._numbered = self._arrived = self._provided = self._read = 0
+        self._unread_bytes = self._batch_count = self._seen_count = 0
+        self._seen_at = self._flushed_at = time.monotonic()
+        self._is_feeding = self._is_bounded = self._is_wanted = True
+        self._is_filling = self._is_exhausted = False
+        self._ending: BaseException | None = None  # the reason for a stop
+        self._is_over = threading.Event()
+
+    def start(self, chunks: Iterable[Any]) -> None:
+        """Start both threads."""
+        threading.Thread(target=self._feed, args=[chunks], name="dsm feeder", daemon=True).start()
+        threading.Thread(target=self._dispatch, name="dsm batches", daemon=True).start()
+
+    # ---- the feeder ------------------------------------------------------------------------------
+
+    def _feed(self, chunks: Iterable[Any]) -> None:
+        def note_end() -> None:
+            self._is_exhausted = True
+
+        try:
+            rest = chain(chunks, iter(note_end, None))
+            while not self._is_exhausted and (count := self._await_demand()):
+                self._encode(islice(rest, count))
+        except BaseException as error:  # the input's exception is its last outcome
+            self._fail_next(error)
+            note_end()
+        with self._changed:
+            self._is_feeding = False
+            self._flush()
+
+    def _await_demand(self) -> int:
+        """Complete the current batch. Return the size of the next one, or 0 after a stop."""
+        with self._changed:
+            self._is_filling = False
+            self._flush()
+            while self._ending is None:
+                if count := self._count_demand():
+                    self._is_filling = True
+                    self._seen_at = self._flushed_at = time.monotonic()
+                    self._changed.notify_all()
+                    return count
+                self._changed.wait()
+            return 0
+
+    def _count_demand(self) -> int:
+        if self._unsent or self._batch_count >= self._sizes.window or self._is_full():
+            return 0
+        if not (self._buffersize and self._is_bounded):
+            return self._sizes.size
+        slots, space = self._capacity.slots, self._buffersize - self._numbered + self._read
+        size = min(self._sizes.size, -(-self._buffersize // slots))
+        return min(size, space) if space >= size or self._batch_count < slots else 0
+
+    def _is_full(self) -> bool:
+        limit = UNREAD_BYTES_PER_SLOT * self._capacity.slots
+        return self._is_bounded and not self._buffersize and self._unread_bytes >= limit
+
+    def _encode(self, chunks: Iterator[Any]) -> None:
+        """Encode each chunk before the next is taken, because the input may reuse its object."""
+        append, sender, size = self._fresh.append, self._sender, 0
+        dump: Any = sender.pack if sender.form.layout == TIMED else sender.pickler.dump
+        for chunk in chunks:
+            if type(chunk) in NUMBERS:
+                append(chunk)
+            else:
+                try:
+                    entry = chunk if type(chunk) is str else dump(chunk) or sender.pack(chunk)
+                except Exception as error:
+                    self._fail_next(error)
+                    return
+                append(entry)
+                size += len(entry)
+                if size >= BATCH_BYTES and len(self._fresh) >= self._sizes.least:
+                    return
+            if self._ending is not None:
+                return
+
+    def _fail_next(self, error: BaseException) -> None:
+        with self._changed:
+            self._flush()
+            self._numbered += 1
+            self._finish(self._numbered - 1, [Failure(error)])
+
+    def _flush(self) -> None:
+        if entries := self._fresh[:]:
+            del self._fresh[: len(entries)]
+            heapq.heappush(self._unsent, (self._numbered, entries))
+            self._numbered += len(entries)
+        self._seen_count, self._flushed_at = 0, time.monotonic()
+        self._changed.notify_all()
+
+    # ---- the dispatcher --------------------------------------------------------------------------
+
+    def _dispatch(self) -> None:
+        try:
+            while self._step():
+                self._capacity.refresh()
+        except BaseException as error:
+            self.stop(error)
+        try:
+            while self._running:
+                self._running.popitem()[0].cancel()
+        finally:
+            self._is_over.set()
+
+    def _step(self) -> bool:
+        """Receive a reply, send a batch or wait. Return whether the map continues."""
+        if self._replied:
+            self._receive(self._replied.popleft())
+            return True
+        with self._changed:
+            if self._ending is not None or not (self._is_feeding or self._arrived < self._numbered):
+                return False
+            if (batch := self._take_batch()) is None:
+                if not self._replied:
+                    self._wait()
+                return True
+            self._batch_count += 1
+            self._changed.notify_all()
+        start, entries = batch
+        if start > self._first_failures.get(start // self._block, sys.maxsize):
+            self._skip_block(start, entries)
+        else:
+            future = self._sender.send(entries)
+            self._running[future] = batch
+            future.add_done_callback(self._note_reply)
+        return True
+
+    def _wait(self) -> None:
+        if self._is_filling and self._is_feeding:
+            self._changed.wait(TICK_S)
+        elif not self._changed.wait(REFRESH_S):
+            self._changed.notify_all()  # the feeder has more to do if a host has joined
+
+    def _take_batch(self) -> tuple[int, list[Any]] | None:
+        if self._batch_count >= self._sizes.window:
+            return None
+        if not self._unsent and self._is_input_slow():
+            self._flush()
+        if not self._unsent:
+            return None
+        start, entries = self._unsent[0]
+        if self._is_full() and not (self._is_ordered and start == self._provided):
+            return None
+        heapq.heappop(self._unsent)
+        size = self._sizes.size
+        if len(entries) < 2 * size:  # the size varies a little with each reply
+            return start, entries
+        heapq.heappush(self._unsent, (start + size, entries[size:]))
+        return start, entries[:size]
+
+    def _is_input_slow(self) -> bool:
+        now, count = time.monotonic(), len(self._fresh)
+        if now < self._seen_at + TICK_S:
+            return False
+        growth, self._seen_count, self._seen_at = count - self._seen_count, count, now
+        return count > 0 and (growth < TICK_CHUNKS_MIN or now > self._flushed_at + BATCH_S)
+
+    def _skip_block(self, start: int, entries: list[Any]) -> None:
+        count = min(len(entries), self._block - start % self._block)
+        with self._changed:
+            self._batch_count -= 1
+            self._finish(start, [[None] * count])
+            if rest := entries[count:]:
+                heapq.heappush(self._unsent, (start + count, rest))
+
+    def _note_reply(self, future: Future[Reply]) -> None:
+        with self._changed:
+            self._replied.append(future)
+            self._changed.notify_all()
+
+    def _receive(self, future: Future[Reply]) -> None:
+        start, entries = self._running.pop(future)
+        try:
+            reply = self._sender.receive(future)
+        except BaseException as error:  # Dask's cancellation is no `Exception`
+            with self._changed:
+                self._batch_count -= 1
+                self._finish(start, [Failure(error, len(entries))])
+            return
+        outcomes, offset = iter(reply.outcomes), 0
+        decoded = [decode_runs(list(islice(outcomes, n))) if ran else [] for n, ran in reply.spans]
+        with self._changed:
+            self._batch_count -= 1
+            self._sizes.adapt(reply)
+            for (count, has_run), runs in zip(reply.spans, decoded, strict=True):
+                if has_run:
+                    self._finish(start + offset, runs, reply.size // len(reply.outcomes))
+                else:
+                    heapq.heappush(self._unsent, (start + offset, entries[offset : offset + count]))
+                offset += count
+        reply.outcomes = []  # the engine may retain its future for a while
+
+    def _finish(self, start: int, runs: list[Run], bytes_each: int = 0) -> None:
+        for run in runs:
+            count = count_chunks(run)
+            if isinstance(run, Failure) and self._block > 1:
+                self._first_failures.setdefault(start // self._block, start)
+            if self._is_wanted:
+                size = RUN_BYTES + count * (RESULT_BYTES + bytes_each)
+                self._finished[start if self._is_ordered else self._arrived] = run, size
+                self._unread_bytes += size
+            start, self._arrived = start + count, self._arrived + count
+        self._changed.notify_all()
+
+    # ---- the reader and the pool -----------------------------------------------------------------
+
+    def take_run(self, deadline: float | None = None) -> Run | None:
+        """Return the next results, the failure of one chunk, or None at the end."""
+        with self._changed:
+            while self._provided not in self._finished:
+                if not self._is_feeding and self._is_exhausted and self._provided == self._numbered:
+                    return None
+                if self._ending is not None:
+                    raise self._ending
+                if not self._changed.wait(time_left(deadline)):
+                    raise multiprocessing.TimeoutError
+            run, size = self._finished.pop(self._provided)
+            if isinstance(run, Failure) and run.length > 1:
+                self._finished[self._provided + 1] = Failure(run.error, run.length - 1), size
+                run, size = Failure(run.error), 0
+            self._provided += count_chunks(run)
+            self._unread_bytes -= size
+            self._changed.notify_all()
+            return run
+
+    def note_read(self) -> None:
+        """Record that the program has read all runs that it has taken."""
+        if self._buffersize:
+            with self._changed:
+                self._read = self._provided
+                self._changed.notify_all()
+
+    def lift_bound(self) -> None:
+        """Run the rest of the input, whether or not its results are read."""
+        with self._changed:
+            self._is_bounded = False
+            self._changed.notify_all()
+
+    def drop_reader(self) -> None:
+        """End a map that has a `buffersize`. Any other continues and discards its results."""
+        if self._buffersize:
+            self.stop(ValueError("cannot read the results: their iterator was dropped"))
+        else:
+            self._is_wanted = False
+            self.lift_bound()
+
+    def stop(self, error: BaseException) -> None:
+        """Cancel the unfinished chunks. The reader gets the error in place of the first of them."""
+        with self._changed:
+            self._ending = self._ending or error
+            self._changed.notify_all()
+
+    def join(self) -> None:
+        """Wait until all chunks have finished or are cancelled."""
+        self._is_over.wait()
+
+
+class StreamIterator(IMapIterator):  # type: ignore[type-arg]
+    """The iterator of `imap` and `imap_unordered`. It continues after a chunk's exception."""
+
+    def __init__(self, stream: Stream) -> None:
+        self._stream, self._results, self._refilling = stream, deque[Any](), threading.Lock()
+
+    def __next__(self, timeout: Duration | None = None) -> Any:
+        while True:
+            try:
+                result = self._results.popleft()
+                break
+            except IndexError:
+                pass
+            self._refill(deadline_of(timeout))
+        if not self._results:
+            self._stream.note_read()
+        return result
+
+    next = __next__
+
+    def _refill(self, deadline: float | None) -> None:
+        seconds = time_left(deadline)
+        if not self._refilling.acquire(timeout=-1 if seconds is None else seconds):
+            raise multiprocessing.TimeoutError
+        try:
+            if self._results:  # another thread has refilled them
+                return
+            if (run := self._stream.take_run(deadline)) is None:
+                raise StopIteration
+            if isinstance(run, Failure):
+                self._stream.note_read()
+                raise run.error
+            self._results.extend(run)
+        finally:
+            run = None  # a cycle through the traceback would delay `__del__`
+            self._refilling.release()
+
+    def __del__(self) -> None:
+        self._stream.drop_reader()
