@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import pickle
 from concurrent.futures import Future
 from typing import Any, cast
 
 from dsm_native._native.tasks.item_pickles import ItemPickler
 from dsm_native.scale.batches import SINGLE, Form, Packed
 from dsm_native.scale.encoding import Calls, Needs, list_future_types, refuse_futures
+from dsm_native.scale.engines import DaskEngine
 from dsm_native.scale.executor import HostsExecutor
 from dsm_native.scale.host_batches import BatchReply
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Reply
+from dsm_native.scale.parcels import Parcel
 from dsm_native.scale.script_classes import add_script_classes
 from dsm_native.shipping.functions import has_state
 from dsm_native.tasks.item_types import check_for
+
+# Dask logs the last 1,000 messages of each connection with their tasks, but not those of a parcel.
+DASK_INLINE_BYTES_MAX = 1 << 14
 
 
 class BatchSender:
@@ -34,6 +40,7 @@ class BatchSender:
 
         self.pickler = ItemPickler(encode_classes, _check_for)  # its table only grows
         self._has_packed = False
+        self._parcels: dict[Future[Reply], Parcel | None] = {}
 
     def pack(self, chunk: Any) -> Packed:
         """Encode a chunk that `pickler` has refused."""
@@ -46,9 +53,15 @@ class BatchSender:
         """Start a batch on any host. The future also reports a failure to submit it."""
         packed = [one for one in entries if type(one) is Packed] if self._has_packed else []
         needs = Needs(self._engine, *(one.needs for one in packed))
-        calls = Calls(entries, needs, form=self.form._replace(classes=self.pickler.definitions))
+        form, parcel = self.form._replace(classes=self.pickler.definitions), None
         try:
-            return self._executor._start_chunk(None, self._function, self._needs, calls)
+            data = pickle.dumps(entries, 5)  # or Dask's scheduler would unpickle each entry
+            if type(self._engine) is DaskEngine and len(data) > DASK_INLINE_BYTES_MAX:
+                parcel = Parcel(self._engine, [data], None)
+            calls = Calls(data if parcel is None else parcel.source, needs, form=form)
+            batch = self._executor._start_chunk(None, self._function, self._needs, calls)
+            self._parcels[batch] = parcel
+            return batch
         except Exception as error:
             failed: Future[Reply] = Future()
             failed.set_exception(error)
@@ -56,6 +69,7 @@ class BatchSender:
 
     def receive(self, batch: Future[Reply]) -> BatchReply:
         """Return the reply of a finished batch, or raise the error of all its chunks."""
+        self._parcels.pop(batch, None)
         return cast(BatchReply, self._executor._await_reply(batch, None))
 
 

@@ -7,8 +7,9 @@ entry finishes, and so does each entry that has started, with all its retries.
 
 from __future__ import annotations
 
+import pickle
 from concurrent.futures import CancelledError
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any
 
 from dsm_native._native import steady_time as time
@@ -16,6 +17,7 @@ from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
 from dsm_native.etcd.application import observe_revisions
 from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, TIMED, Form, Packed
 from dsm_native.scale.messages import NUMBERS, Chunk, Deferred, Reply, decode, encode_failure
+from dsm_native.shipping.packing import unpack
 from dsm_native.tasks.maps import each_of, submit_all, submit_group
 from dsm_native.tasks.submitter import Submitter
 
@@ -64,19 +66,24 @@ class BatchReply(Reply):
 
 def run_batch(submitter: Submitter, function: Function, chunk: Chunk, form: Form) -> BatchReply:
     """Run the entries of a batch, or as many as its limits allow."""
+    if type(chunk.calls) is bytes:
+        entries = pickle.loads(chunk.calls)
+    else:
+        entries = unpack(b"".join(chain.from_iterable(chunk.calls)))
     started = time.monotonic()
     if form.layout == TIMED:
-        outcomes, entry_ns = _run_timed(submitter, function, chunk), 0
+        outcomes, entry_ns = _run_timed(submitter, function, chunk, entries), 0
     else:
-        results = _run_map(submitter, function, chunk)
+        results = _run_map(submitter, function, chunk, entries)
         outcomes = each_of(submitter, results)
         entry_ns = 0 if chunk.function.is_fresh else results.each_ns  # it omits the fresh copy
     return BatchReply(outcomes, time.monotonic() - started, entry_ns, submitter.width)
 
 
-def _run_map(submitter: Submitter, function: Function, chunk: Chunk) -> MapResults:
+def _run_map(
+    submitter: Submitter, function: Function, chunk: Chunk, entries: list[Any]
+) -> MapResults:
     """Return when no further entry will start."""
-    entries = chunk.calls
     if Packed in set(map(type, entries)):  # a node's own unpickling uses the initializer's globals
         entries = [(Deferred(decode, it.encoded),) if type(it) is Packed else it for it in entries]
     if chunk.revisions:
@@ -100,14 +107,16 @@ def _run_map(submitter: Submitter, function: Function, chunk: Chunk) -> MapResul
     return results
 
 
-def _run_timed(submitter: Submitter, function: Function, chunk: Chunk) -> list[Any]:
+def _run_timed(
+    submitter: Submitter, function: Function, chunk: Chunk, entries: list[Any]
+) -> list[Any]:
     """Run each entry as a map of its own on one node, because a node times the items of a map."""
     outcomes: list[Any] = []
     deadline, size = time.monotonic() + OVERRUN_S, 0
-    while entries := chunk.calls[len(outcomes) : len(outcomes) + submitter.width]:
+    while wave := entries[len(outcomes) : len(outcomes) + submitter.width]:
         maps = []
         try:
-            for entry in entries:
+            for entry in wave:
                 count = entry.count
                 results = MapResults(submitter, 1, wrapped=True, whole=True, stop_within=count)
                 items = Deferred(_load_after, chunk.revisions, Deferred(decode, entry.encoded))
@@ -120,7 +129,7 @@ def _run_timed(submitter: Submitter, function: Function, chunk: Chunk) -> list[A
         size += sum(results.created * results.result_bytes for results in maps)
         if size > OVERRUN_BYTES or time.monotonic() > deadline:
             break
-    return outcomes + [_UNSTARTED] * (len(chunk.calls) - len(outcomes))
+    return outcomes + [_UNSTARTED] * (len(entries) - len(outcomes))
 
 
 def _load_after(revisions: list[tuple[str, int]], value: Any) -> Any:

@@ -63,7 +63,7 @@ class Chunk:
     function: Code
     calls: Sequence[Any]
     whole_length: int  # if not 0, `calls` has one encoded list of that many calls, for one node
-    form: Any  # if not None, `calls` has the entries of a pool's batch (batches.py)
+    form: Any  # if not None, `calls` is the pickle or the `Source` of a batch (batches.py)
     revisions: list[tuple[str, int]]
     parcels: list[str]
     handles: set[LocalHandle]

@@ -16,6 +16,7 @@ from dsm_native.scale.boards import DaskBoard
 from dsm_native.shipping.packing import Parts
 
 PIECE_BYTES = 1 << 22  # a multiple of the size of a huge page
+RAY_INLINE_BYTES = 1 << 16  # Ray sends a result below 100 KiB within its reply
 
 
 class Source(Protocol):
@@ -56,24 +57,28 @@ class DaskSource:
 class RaySource:
     """`Pieces` in the object store of the Ray node `node`.
 
-    Another node's store would retain a fetched object. Tasks on `node` therefore return copies of
-    the pieces, which Ray frees once they are read.
+    Another node's store would retain a fetched object. Tasks on `node` therefore return each piece
+    as many small results, which bypass the stores.
     """
 
     def __init__(self, reference: Any, node: str, size: int) -> None:
         self._reference, self._node, self.size = reference, node, size
 
     def __iter__(self) -> Iterator[Parts]:
+        import numpy as np
+
         ray = import_module("ray")
         if ray.get_runtime_context().get_node_id() == self._node:
             yield from ray.get(self._reference)
             return
         for index in range(-(-self.size // PIECE_BYTES)):
-            yield ray.get(_place_reader(ray, self._node).remote(self._reference, index))
+            results = ray.get(_place_reader(ray, self._node).remote(self._reference, index))
+            yield [np.frombuffer(result, "u1") for result in results]
 
 
 def _read_piece(source: Pieces, index: int) -> Parts:
-    return source.pieces[index]
+    piece = b"".join(source.pieces[index])
+    return [piece[at : at + RAY_INLINE_BYTES] for at in range(0, PIECE_BYTES, RAY_INLINE_BYTES)]
 
 
 @cache
@@ -81,4 +86,5 @@ def _place_reader(ray: Any, node: str) -> Any:
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     placement = NodeAffinitySchedulingStrategy(node, soft=True)
-    return ray.remote(num_cpus=0, scheduling_strategy=placement)(_read_piece)
+    count = PIECE_BYTES // RAY_INLINE_BYTES
+    return ray.remote(num_cpus=0, num_returns=count, scheduling_strategy=placement)(_read_piece)

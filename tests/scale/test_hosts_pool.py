@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import gc
 import itertools
 import multiprocessing
 import os
@@ -22,6 +23,7 @@ from processes import TIMEOUT_S, eventually
 import dsm_native as dsm
 from dsm_native import mp
 from dsm_native.scale import HostsPool
+from dsm_native.scale.messages import Chunk
 
 
 @pytest.fixture(scope="module")
@@ -156,6 +158,14 @@ def test_endless_input_pauses_while_its_results_are_unread(pool):
     pool.terminate()
     with pytest.raises(ValueError, match="not running"):
         list(results)
+
+
+def test_dask_retains_no_large_batch_in_its_logs(pool, hosts):
+    if not hasattr(hosts.client, "scheduler"):
+        pytest.skip("the test inspects Dask's scheduler")
+    assert sum(pool.imap(len, map(bytes, [99_000] * 20))) == 20 * 99_000
+    logged = [one.calls for one in gc.get_objects() if type(one) is Chunk]
+    assert all(len(calls) < 99_000 for calls in logged if type(calls) is bytes)
 
 
 def test_slow_calls_after_quick_ones_spread_and_run_once(pool, tmp_path):
