@@ -44,7 +44,7 @@ BRIEF_PARTS = [f"regions.{name}" for name in ("basic_calls", "scaling", "memory"
 BRIEF_PARTS += ["recovery.killed_holders", "cluster.rebalance", "cluster.ring"]
 PARTS = {name: parts.load_part(name) for name in parts.find_parts()}
 BY_NAME = {target.name: target for part in PARTS.values() for target in part.TARGETS}
-MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith("frozen_file_")}
+MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith(("frozen_file_", "hosts_pool_"))}
 LMDB_ROWS = {name for name in BY_NAME if "lmdb" in name or name.startswith("view")} - MAY_BE_ABSENT
 
 

@@ -336,7 +336,7 @@ REASONS = {
     "ConsensusRegion.abort ConsensusRegion.readmit ConsensusRegion.transfer *.anti_entropy": RARE,
     "testing.* Faults.* Links.* ConsensusRegion.trace": TESTING,
     "Application.* EtcdRegion.* NearRegion.* EtcdLock.* HostsExecutor.*": REMOTE,
-    "EtcdCounter.* EtcdQueue.*": REMOTE,
+    "EtcdCounter.* EtcdQueue.* HostsPool.*": REMOTE,
     "SQLite.* Redis.*": STORE,
     "Cache.transact* ReplicatedRegion.transact*": REFUSED,
     "Memoized.* Delivery.give_back TaskFuture.set_* TransactionRegion.__enter__": INDIRECT,
