@@ -43,14 +43,14 @@ class Form(NamedTuple):
 class Packed:
     """An entry of `count` items from the general pickler. `needs` stays in the submitter."""
 
-    def __init__(self, encoded: Any, count: int, needs: Any = None) -> None:
+    def __init__(self, encoded: Any, count: int, needs: Any) -> None:
         self.encoded, self.count, self.needs = encoded, count, needs
 
     def __len__(self) -> int:
         return int(self.needs.call_bytes)
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return Packed, (self.encoded, self.count)
+    def __getstate__(self) -> dict[str, Any]:
+        return {"encoded": self.encoded, "count": self.count}
 
 
 # ---- on a node -----------------------------------------------------------------------------------
