@@ -59,6 +59,8 @@ DESCRIPTORS_PER_WORKER = 4
 class Pool(PoolCalls):
     """A pool of worker processes with the methods, results and errors of `multiprocessing.Pool`.
 
+    A script usually needs `dsm_native.mp.Pool` instead, and a notebook `Cluster.map`.
+
     Functions may be lambdas. A killed worker is replaced, and its task runs once more before it
     raises `WorkerLostError`. The program's exit does not wait for outstanding calls. Workers are
     forked if that is safe. Otherwise they are new interpreters, and run the top level of a script
@@ -73,8 +75,9 @@ class Pool(PoolCalls):
         start_method: "fork", or "spawn" or "forkserver" for new interpreters. Defaults to the
             method that `set_start_method` has set, or else to a fork if that is safe.
         context: A context of `multiprocessing`, as another way to give the start method.
+        retries: How often a task runs again after its worker was killed.
         task_timeout: Seconds after which the worker of one call or item is killed and replaced.
-            After its second attempt, the call raises `TaskTimeoutError`.
+            After its last attempt, the call raises `TaskTimeoutError`.
         memory_limit: The private memory that the calls may allocate in one worker, in bytes or as a
             string such as "2G". Memory that a forked worker has inherited does not count. A call
             that exceeds the limit gets `MemoryError`.
@@ -95,10 +98,12 @@ class Pool(PoolCalls):
         cluster: Cluster | str | None = None,
         start_method: str | None = None,
         context: BaseContext | None = None,
+        retries: Count = 1,
         task_timeout: Duration | None = None,
         memory_limit: Count | str | None = None,
     ) -> None:
         settings = check_settings(
+            retries=retries,
             task_timeout=task_timeout,
             initializer=initializer,
             max_tasks_per_child=maxtasksperchild,

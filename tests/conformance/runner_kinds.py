@@ -119,8 +119,8 @@ def open_nested(name, workers, retries=1, task_timeout=1000, **settings):
 
 # "shipping": lambdas work, and a call sees the script's globals as they were at its submission.
 # "references": a call can write to the arrays of `share` and `zeros`.
-POOL = "references timeouts recycling shipping subprocesses"
-EXECUTOR = f"{POOL} retries futures interrupts"
+POOL = "references timeouts recycling retries shipping subprocesses"
+EXECUTOR = f"{POOL} futures interrupts"
 DETACHED = EXECUTOR.replace("references", "")
 # "children": `multiprocessing.active_children` lists the workers.
 MP = "references timeouts recycling retries children"
