@@ -48,6 +48,8 @@ def _can_guard_hold_file() -> bool:
 class Manager:
     """Creates objects that processes share, as `multiprocessing.Manager()` does.
 
+    A script usually needs `dsm_native.mp.Manager` instead, which frees unused objects.
+
     The objects can be passed to processes and tasks, and stored in each other. They exist until
     the manager's cluster stops.
 

@@ -1,5 +1,7 @@
 """A replacement for `multiprocessing` that exports all of its names.
 
+A script usually needs `dsm_native.mp` instead, whose pools have the standard meaning.
+
 `Manager` and `Pool` come from dsm_native. Locks, values, arrays, queues and events are the standard
 library's, created so that pool workers can receive them through `initargs` or as script globals.
 All other names are unchanged, and so are all submodules but `pool`.
