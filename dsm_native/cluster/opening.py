@@ -243,8 +243,8 @@ def open(  # noqa: A001 - called as dsm.open(...), like gzip.open and shelve.ope
     """Attach to a named cluster, or create it. Any number of processes may call this at once.
 
     The cluster has no owner, so any process may be killed or restarted at any time. If all are
-    killed at once, the next call finds the cluster with its data. The call waits while another
-    process is creating the cluster.
+    killed at once, the data stays for a minute, or for `linger` if that is longer. With `data_dir`,
+    it also returns later. The call waits while another process is creating the cluster.
 
     The creator chooses the settings. For a running cluster, an omitted setting matches any value.
 

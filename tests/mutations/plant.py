@@ -3,7 +3,7 @@
     python tests/mutations/plant.py [--area AREA] [--sample COUNT] [--resume] [--write] [NAME ...]
 
 The tests of a bug's area run until one fails. That test must then pass without the bug, or the run
-stops with an error. The exit status is 1 if a bug survives. --write replaces docs/mutations.md
+stops with an error. The exit status is 1 if a bug survives. --write replaces build/mutations.md
 with the results of this run. --resume continues the previous run: it plants only the bugs that
 were not caught there, for example after an interruption or a new test.
 """
@@ -27,7 +27,7 @@ from checkout import Checkout, ToolError
 
 FOLDER = Path(__file__).resolve().parent
 ROOT = FOLDER.parents[1]
-PAGE = ROOT / "docs" / "mutations.md"
+PAGE = ROOT / "build" / "mutations.md"
 JOURNAL = ROOT / "build" / "mutations.json"
 BUGS: list[Bug] = [
     bug
@@ -85,7 +85,7 @@ def format_row(bug: Bug, catcher: str | None) -> str:
 
 
 def format_page(catchers: dict[Bug, str | None], commits: list[str]) -> str:
-    """Return docs/mutations.md. It reports only the bugs of one run."""
+    """Return build/mutations.md. It reports only the bugs of one run."""
     caught = sum(catcher is not None for catcher in catchers.values())
     defined = ", ".join(f"{area} {n}" for area, n in Counter(bug.area for bug in BUGS).items())
     scope = f"all {len(BUGS)} bugs"
@@ -94,13 +94,7 @@ def format_page(catchers: dict[Bug, str | None], commits: list[str]) -> str:
     table = "\n".join(format_row(bug, catcher) for bug, catcher in catchers.items())
     return f"""# Mutation tests
 
-Mutation tests show that the test suite can detect bugs. Each bug is a small, deliberate change of
-one source file, defined in `tests/mutations/*_bugs.py`. The areas have these numbers of bugs:
-{defined}.
-
-`make mutations` builds a copy of the checkout with one bug at a time, and runs the tests of that
-area until one fails. The bug counts as caught only if the same test passes without it. The command
-is part of `make test-long`, and it generates this page.
+Bugs by area: {defined}.
 
 The last run, on {" and ".join(commits)}, planted **{scope}**, and the tests caught **{caught}**.
 
