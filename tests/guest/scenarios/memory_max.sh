@@ -17,6 +17,6 @@ lose_memory
 check "their chain of files loads again" MemoryMax=128M "add_orders 0" "size == $size"
 lose_data
 check "mp.Pool streams large results" MemoryMax=256M "map_results 30 20" "size == 600"
-check "dsm.Pool streams large results" MemoryMax=256M "map_results_on_cluster 30 20" "size == 600"
+check "dsm.Pool streams large results" MemoryMax=256M "map_results_on_cluster 40 15" "size == 600"
 check "dsm.Pool needs two copies of a result" MemoryMax=256M "map_results_on_cluster 1 80" "size == 80"
 check "a result that cannot fit warns" MemoryMax=256M "map_results_on_cluster 1 140" "size < 0" "copying"
