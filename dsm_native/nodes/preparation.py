@@ -129,8 +129,9 @@ class Watch:
 
     def take_changes(self, function: int) -> NodeEnvironment | None:
         """Return the state that the nodes need before this function, or None if they have it."""
-        path, forks, renewed, opened, submitter = self._glance()
-        self._seen = [*path], forks, renewed, opened, submitter
+        path, forks, renewed, opened, _ = self._glance()
+        # A recorded None would hide the next `forget_submitter`.
+        self._seen = [*path], forks, renewed, opened, _find_submitter()
         self.newest = max(self.newest, function)
         previous, self._sent = self._sent, current_environment()
         return None if self._sent == previous else self._sent

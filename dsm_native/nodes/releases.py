@@ -54,6 +54,20 @@ def _directory_of(file: str) -> str:
     return os.path.realpath(os.path.dirname(file))
 
 
+def _are_equal_uploads(first: str, second: str) -> bool:
+    """Return whether the files are two Dask workers' copies of one module of `upload_file`.
+
+    Packages and archives do not count, because their later imports need the first worker's files.
+    """
+    for file in (first, second):
+        workspace = os.path.basename(os.path.dirname(os.path.dirname(file)))
+        if not (file.endswith(".py") and workspace.startswith("dask-scratch-space")):
+            return False
+    with contextlib.suppress(OSError), open(first, "rb") as one, open(second, "rb") as other:
+        return one.read() == other.read()
+    return False
+
+
 class _Import:
     """The file that a module was imported from.
 
@@ -74,7 +88,9 @@ class _Import:
             spec = PathFinder.find_spec(self.name, [os.path.join(one, *packages) for one in path])
             if spec is not None and spec.has_location:
                 file = _file_of(spec)
-                if (_directory_of(file), _signature(file)) != (self.directory, self.signature):
+                found = _directory_of(file), _signature(file)
+                is_same = found == (self.directory, self.signature)
+                if not (is_same or _are_equal_uploads(self.file, file)):
                     return f"the node has imported {self.name!r} from {self.directory}, not {file}"
         return ""
 
