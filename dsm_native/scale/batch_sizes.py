@@ -17,11 +17,16 @@ GROWTH_MAX = 4  # of a size that has settled
 
 
 class Capacity:
-    """The recent numbers of the engine's slots and hosts, each at least 1."""
+    """The recent numbers of the engine's slots, its hosts and a host's nodes, each at least 1."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, nodes: int) -> None:
         self._engine, self._due_at = engine, 0.0
-        self.slots = self.hosts = 1
+        self.slots, self.hosts, self.nodes = 1, 1, nodes
+
+    @property
+    def nodes_per_slot(self) -> int:
+        """The chunks that a batch needs, so that each node gets one."""
+        return -(-self.nodes * self.hosts // self.slots)
 
     def refresh(self) -> None:
         """Ask the engine again if the numbers are old."""
@@ -35,8 +40,8 @@ class BatchSizes:
     """`size` is the number of chunks for the next batch, and `least` occupies all nodes."""
 
     def __init__(self, capacity: Capacity) -> None:
-        self._capacity, self.size, self._batches_per_slot = capacity, 1, 1
-        self.least, self._is_starting = 1, True
+        self._capacity, self._batches_per_slot, self._is_starting = capacity, 1, True
+        self.size = self.least = capacity.nodes_per_slot
 
     @property
     def window(self) -> int:
@@ -47,7 +52,7 @@ class BatchSizes:
         """Take the measurements of a batch into account."""
         count = len(reply.outcomes)
         size = int(count * BATCH_S / max(reply.seconds, 1e-6))
-        self._is_starting &= reply.spans == [(1, True)]
+        self._is_starting &= len(reply.spans) == 1 and count <= self.least
         if self._is_starting and reply.entry_seconds:  # this saves a round of small batches
             size = int(BATCH_S / reply.entry_seconds)
         if len(reply.spans) > 1:  # the calls have changed, so their average says nothing
@@ -57,6 +62,6 @@ class BatchSizes:
         size = min(size, count * BATCH_BYTES // max(reply.size, 1), ENTRIES_MAX)
         is_steady = size <= GROWTH_MAX * count and reply.seconds < LONG_S
         self._batches_per_slot = 2 if is_steady else 1
-        # A host may have more nodes than slots, and each node needs a chunk.
-        self.least = -(-reply.width * self._capacity.hosts // self._capacity.slots)
+        self._capacity.nodes = reply.width or 1
+        self.least = self._capacity.nodes_per_slot
         self.size = max(size, self.least)

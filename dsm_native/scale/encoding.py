@@ -175,9 +175,10 @@ def encode_chunks(engine: Engine, items: Iterable[Any], star: bool, size: int) -
                 calls.append(item)
                 continue
             row = item if star else (item,)
-            if ATOMS.issuperset(map(type, row)):
+            is_plain = ATOMS.issuperset(map(type, row))
+            if is_plain and (row_bytes := sum(map(sys.getsizeof, row))) < INLINE_BYTES_MAX:
                 calls.append(item)
-                length += sum(map(sys.getsizeof, row))
+                length += row_bytes
             else:
                 calls.append(needs.encode_call(row, {}))
             if length + needs.call_bytes > BYTES_MAX:

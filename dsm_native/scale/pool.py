@@ -12,6 +12,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, NoReturn, Self, cast
 
+from dsm_native._base.validation import NODES_MAX, check_count
 from dsm_native._native.parsing import Count, Duration
 from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native._native.weak_set import WeakSet
@@ -25,6 +26,7 @@ from dsm_native.scale.batches import LISTED, SINGLE, TIMED, Failure, Form
 from dsm_native.scale.encoding import CHUNKS_PER_SLOT
 from dsm_native.scale.engines import engine_of
 from dsm_native.scale.executor import HostsExecutor
+from dsm_native.scale.repeats import is_mostly_repeated
 from dsm_native.scale.streams import Stream, StreamIterator
 from dsm_native.shipping.functions import has_state
 from dsm_native.shipping.sharing import is_mutable, share_mutable_object
@@ -68,8 +70,10 @@ class HostsPool:
         task_timeout: Duration | None = None,
         **options: Any,
     ) -> None:
-        self._capacity = Capacity(engine_of(client, "HostsPool"))
+        engine, nodes = engine_of(client, "HostsPool"), options.get("nodes")
         _check_arguments(initializer, options)
+        nodes = 1 if nodes is None else check_count("nodes", nodes, 1, NODES_MAX)
+        self._capacity = Capacity(engine, nodes)
         self._executor = HostsExecutor(
             client,
             cluster=cluster,
@@ -234,7 +238,9 @@ class HostsPool:
         if size is None or not items:
             self._capacity.refresh()
             size = -(-len(items) // (CHUNKS_PER_SLOT * self._capacity.slots)) or 1
-            is_sharing = type(items) is list and share_mutable_object(items)
+            is_sharing = type(items) is list and (
+                share_mutable_object(items) or is_mostly_repeated(items, size)
+            )
             if not (is_sharing or has_state(func) or is_mutable(func)):
                 size, block = 1, size  # the program cannot tell, and single items balance better
         stream = self._start(func, items, size, is_star, block=block)

@@ -142,7 +142,8 @@ class Stream:
                 append(chunk)
             else:
                 try:
-                    entry = chunk if type(chunk) is str else dump(chunk) or sender.pack(chunk)
+                    is_plain = type(chunk) is str and len(chunk) < BATCH_BYTES
+                    entry = chunk if is_plain else dump(chunk) or sender.pack(chunk)
                 except Exception as error:
                     self._fail_next(error)
                     return

@@ -60,6 +60,11 @@ def _rule_for(kind: type) -> bool | Callable[[Any], Iterable[Any]]:
     return type(kind).__hash__ is None or _rule_for_hashable(kind)
 
 
+def is_copied_with_parts(kind: type) -> bool:
+    """Return whether a copy of an instance usually includes all objects that it refers to."""
+    return _rule_for(kind) is True
+
+
 def _is_listed(kind: type) -> bool:
     return any(
         issubclass(kind, getattr(sys.modules.get(module), name, ()))

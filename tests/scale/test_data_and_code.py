@@ -15,7 +15,7 @@ from processes import fresh_name
 from test_broadcast import await_freeing, find_file
 
 import dsm_native as dsm
-from dsm_native.scale import HostsExecutor
+from dsm_native.scale import HostsExecutor, HostsPool
 from dsm_native.shipping.packing import cut_pieces, pack
 
 create_executor = partial(HostsExecutor, linger=0, nodes=2)
@@ -59,6 +59,13 @@ def test_only_a_large_part_of_a_frozen_file_is_a_parcel(hosts, tmp_path):
     await_freeing(first, second)
 
 
+def test_medium_frozen_part_becomes_a_parcel_only_after_many_uses(hosts):
+    part = dsm.freeze([{"array": np.ones(12_000)}])[0]
+    with create_executor(hosts.client) as pool:
+        files = list(pool.map(lambda it: str(find_file(it["array"])), [part] * 12))
+    assert ["parcel" in file for file in files] == [False] * 10 + [True] * 2
+
+
 def test_frozen_table_brings_the_classes_of_the_script(hosts, monkeypatch):
     kind = type("Product", (), {"__module__": "__main__", "price": 7})
     monkeypatch.setattr(sys.modules["__main__"], "Product", kind, raising=False)
@@ -89,12 +96,14 @@ def test_large_argument_is_a_writable_view_of_the_hosts_copy(hosts):
 
 def test_dask_worker_holds_only_pieces_of_a_large_value(hosts):
     require_dask(hosts)
-    array = np.ones(1 << 23)
-    with create_executor(hosts.client) as pool:
+    array, text = np.ones(1 << 23), "x" * (1 << 26)
+    with create_executor(hosts.client) as pool, HostsPool(hosts.client, linger=0, nodes=2) as other:
         host = pool.at(host=hosts.names[0])
-        host.submit(int).result()
+        for name in hosts.names:
+            pool.at(host=name).submit(int).result()
         hosts.client.run(lambda: tracemalloc.start())  # noqa: PLW0108 - Dask needs a signature
         assert host.submit(len, pool.broadcast(array)).result() == len(array)
+        assert list(pool.map(len, [text])) == other.map(len, [text]) == [len(text)]
         peaks = hosts.client.run(lambda: (tracemalloc.get_traced_memory()[1], tracemalloc.stop()))
     assert max(peak for peak, _ in peaks.values()) < 0.4 * array.nbytes
 
@@ -114,6 +123,16 @@ def test_upload_restarts_the_nodes_only_for_edited_code(hosts, tmp_path):
         pids = upload_and_read(pool, 2)
         upload_and_read(later, 2)
         assert all(os.path.exists(f"/proc/{pid}") for pid in pids)
+
+
+def test_single_call_after_each_upload_runs_the_new_code(hosts, tmp_path):
+    require_dask(hosts)
+    with create_executor(hosts.client) as pool:
+        host = pool.at(host=hosts.names[0])
+        for rate in range(3):
+            (tmp_path / "single_rates.py").write_text(f"RATE = {rate}")
+            hosts.client.upload_file(str(tmp_path / "single_rates.py"))
+            assert host.submit(read_rate, "single_rates").result()[0] == rate
 
 
 def test_new_executor_runs_a_module_that_was_edited_on_the_host(hosts, tmp_path):

@@ -14,6 +14,7 @@ import threading
 import time
 from functools import partial
 from multiprocessing.pool import MaybeEncodingError
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -23,6 +24,7 @@ from processes import TIMEOUT_S, eventually
 import dsm_native as dsm
 from dsm_native import mp
 from dsm_native.scale import HostsPool
+from dsm_native.scale.batch_sizes import BatchSizes, Capacity
 from dsm_native.scale.messages import Chunk
 
 
@@ -104,6 +106,22 @@ def test_wrong_arguments_name_the_right_call(hosts):
         HostsPool(hosts.client, 8)
     with pytest.raises(dsm.UsageError, match="processes.*nodes=N"):
         HostsPool(hosts.client, processes=8)
+    with pytest.raises(dsm.UsageError, match="nodes"):
+        HostsPool(hosts.client, nodes=0)
+
+
+def test_map_sends_a_large_constant_once_per_chunk(pool):
+    for constant in ("x" * 9000, (bytes(9000),), frozenset(range(900)), dsm.freeze([1] * 900)):
+        results = pool.starmap(lambda it, _: it, [(constant, at) for at in range(80)])
+        assert results == [constant] * 80
+        assert len(set(map(id, results))) <= 8
+
+
+def test_first_batches_have_a_chunk_for_each_node():
+    capacity = Capacity(SimpleNamespace(slots=lambda: 4, hosts=lambda: "ab"), nodes=6)
+    capacity.refresh()
+    sizes = BatchSizes(capacity)
+    assert (sizes.window, sizes.size) == (4, 3)
 
 
 def test_each_encoding_of_items_and_results_preserves_the_value(pool, hosts):
