@@ -100,9 +100,8 @@ class Saving(Residents):
         except CorruptError:
             from dsm_native._native.cluster.check import count_deferred_repairs
 
-            if not count_deferred_repairs(handle):
-                raise
-            cast("Any", self).check(repair=True)
+            if count_deferred_repairs(handle):  # otherwise a node may just have finished it
+                cast("Any", self).check(repair=True)
             schedule.save_if_scheduled(handle, path, final=final)
 
     def _is_private(self, path: str) -> bool:

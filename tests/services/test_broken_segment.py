@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -10,30 +11,43 @@ from segments import Segment
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
+from dsm_native.checkpoints import schedule
+from dsm_native.checkpoints.schedule import save_if_scheduled
 
 SHAPE = {"replication_factor": 1, "stripes": 1024, "segment_bytes": 128 << 20}
 # For that shape, from `lay_out_node`: the first stripes' table words, and the first run's entry.
 TABLES, PAGE_ENTRY = range(20480, 20480 + 16 * 192, 192), 217088 + 16 * 4308
 
 
+def save_then_repair(cluster, *arguments, **options):
+    try:
+        save_if_scheduled(*arguments, **options)
+    except dsm.CorruptError:
+        cluster.check(repair=True)
+        raise
+
+
 @pytest.mark.filterwarnings("error::RuntimeWarning")
-@pytest.mark.parametrize(("nodes", "checks"), [(None, False), (None, True), (1, False)])
+@pytest.mark.parametrize("repairer", ["saver", "check", "node", "check after the failed save"])
 def test_service_saves_all_keys_behind_a_corrupt_page_map(
-    unit, name, tmp_path, monkeypatch, nodes, checks
+    unit, name, tmp_path, monkeypatch, repairer
 ):
     monkeypatch.setattr("dsm_native.cluster.settings.default_node_count", lambda: 1)
     start = partial(dsm.open, name, data_dir=tmp_path, checkpoint_interval=3600, **SHAPE)
     keys = list(range(100_000))
-    with start(nodes=nodes) as cluster:
+    with start(nodes=1 if repairer == "node" else None) as cluster:
         cluster.default.put_many({key: key for key in keys})
         segment = Segment(name, 0)
         for word in PAGE_ENTRY, *TABLES:
             segment.bytes[word + 7] ^= 16
-        with pytest.raises(dsm.NoReplicasAvailableError):
+        expect = suppress if repairer == "node" else pytest.raises  # a node may repair first
+        with expect(dsm.NoReplicasAvailableError):
             [cluster[key] for key in keys]
-        if checks:
+        if repairer == "check":
             cluster.check(repair=True)
             assert [cluster[key] for key in keys] == keys
+        elif repairer == "check after the failed save":
+            monkeypatch.setattr(schedule, "save_if_scheduled", partial(save_then_repair, cluster))
     await_removal(name)
     with start() as cluster:
         assert [cluster[key] for key in keys] == keys
