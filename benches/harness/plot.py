@@ -6,6 +6,7 @@ from benches.harness.targets import two_digits
 from benches.peers import OURS
 
 MET, MISSED, GET, PUT = "#4a7", "#c44", "#47a", "#d84"
+BAND = "#f2f2f2"
 MARKERS = {"p50": "o", "p99": "s", "p99.9": "d"}
 
 
@@ -52,19 +53,23 @@ def draw_peers(axes, latencies: dict) -> None:
 
 
 def draw_calls(axes, medians: dict[str, dict[str, float]]) -> None:
-    """Draw a bar for the get and the put of each label, in µs on a logarithmic scale."""
-    for shift, action, color in ((-0.2, "get", GET), (0.2, "put", PUT)):
+    """Draw a dot for the get and the put of each label, in µs on a logarithmic scale."""
+    for shift, action, color in ((-0.18, "get", GET), (0.18, "put", PUT)):
         values = [row[action] for row in medians.values()]
         positions = [position + shift for position in range(len(medians))]
-        bars = axes.barh(positions, values, height=0.38, color=color, label=action)
-        axes.bar_label(bars, [two_digits(value) for value in values], padding=3, fontsize=8)
+        axes.plot(values, positions, "o" if action == "get" else "s", color=color, label=action)
+        for dot in zip(values, positions, strict=True):
+            axes.annotate(two_digits(dot[0]), dot, (6, -3), textcoords="offset points", fontsize=8)
+    for position in range(0, len(medians), 2):
+        axes.axhspan(position - 0.5, position + 0.5, color=BAND, zorder=0)
     axes.set_yticks(range(len(medians)), list(medians))
-    axes.invert_yaxis()
+    axes.set_ylim(len(medians) - 0.5, -0.5)
+    axes.margins(x=0.08)
     axes.set_xscale("log")
     axes.xaxis.set_major_formatter("{x:g}")
     axes.set_xlabel("Median µs per call, 64-byte values (log scale, lower is better)")
     axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False, loc="upper right")
+    axes.legend(loc="upper right", framealpha=1)
 
 
 def draw_costs(medians: dict[str, dict[str, float]], cpus: int, path: Path) -> None:
@@ -74,7 +79,6 @@ def draw_costs(medians: dict[str, dict[str, float]], cpus: int, path: Path) -> N
     figure = Figure(figsize=(8, 4), layout="constrained")
     axes = figure.subplots()
     draw_calls(axes, medians)
-    axes.set_xlim(left=min(0.1, *(row["get"] / 2 for row in medians.values())))
     axes.set_title(f"Consistency levels and protocols: 3 replicas, {cpus} CPUs", fontsize=11)
     figure.savefig(path, dpi=110)
 
@@ -110,17 +114,18 @@ def share_of_bound(entry: dict, value: float) -> float:
 
 
 def draw_targets(axes, entries: list[dict]) -> None:
-    """Draw a bar per measurement and a mark per aim. Left of the line is met."""
+    """Draw a dot per measurement and a mark per aim. Left of the line is met."""
     bounded = [entry for entry in reversed(entries) if entry["measured"] and entry["limits"][0]]
     for position, entry in enumerate(bounded):
         share = share_of_bound(entry, entry["measured"])
-        axes.barh(position, share, color=MISSED if share > 1 else MET)
+        axes.plot(share, position, "o", color=MISSED if share > 1 else MET)
         aim = entry["limits"][1]
         if aim is not None:
             mark = share_of_bound(entry, aim)
             axes.plot(mark, position, marker="|", color="black", markersize=14)
     axes.set_yticks(range(len(bounded)), [entry["what"] for entry in bounded], fontsize=7)
     axes.set_xscale("log")
+    axes.grid(axis="y", color=BAND)
     axes.axvline(1.0, color="black", linewidth=1)
     axes.set_xlabel("Result relative to the target (left is better; the mark is the aim)")
 
