@@ -132,7 +132,7 @@ def test_each_place_that_deletes_data_names_existing_tests():
     rows = re.findall(r"^\| (?!Place|---).*", (ROOT / "docs/deletion.md").read_text(), flags=re.M)
     assert rows
     for row in rows:
-        tests = re.findall(r"`(test_\w+)`", row)
+        tests = re.findall(r"test_\w+", row.partition("<!--")[2])
         assert {f"def {test}(" in sources for test in tests} == {True}, row
 
 
