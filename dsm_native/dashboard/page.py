@@ -129,27 +129,30 @@ class Page:
             "state": _state(stats),
             "tiles": _tiles(history),
             "stream": self._stream.draw(history.lanes, now, outages) + self._legend(history),
-            "tables": "".join(
-                f"<section><h2>{title}</h2>{body}</section>"
-                for title, body in [
-                    ("Progress by function", _progress(history)),
-                    ("Time by function, last 30 seconds", self._functions(history)),
-                    ("Shared memory by use", _memory(stats)),
-                    ("Largest objects", _largest(stats)),
-                    ("Actors", _actors(stats)),
-                    ("Detached tasks", _detached_tasks(stats)),
-                    ("Caches", _caches(stats)),
-                    ("Channels", _channels(stats)),
-                    ("Nodes", _nodes(stats)),
-                    ("Locks", _locks(stats)),
-                    ("Queues", _queues(stats)),
-                    ("Largest regions", _regions(stats)),
-                    ("Replicas", _copies(stats)),
-                    ("Open views", _pins(stats)),
-                    ("Failures", _failures(history)),
-                ]
-            ),
+            "tables": self._cards(history),
         }
+
+    def _cards(self, history: History) -> str:
+        """Render the tables in a fixed order, so that none moves while it is read."""
+        stats = history.stats
+        cards = [
+            ("Failures", _failures(history)),
+            ("Progress by function", _progress(history)),
+            ("Time by function, last 30 seconds", self._functions(history)),
+            ("Shared memory by use", _memory(stats)),
+            ("Largest objects", _largest(stats)),
+            ("Actors", _actors(stats)),
+            ("Detached tasks", _detached_tasks(stats)),
+            ("Caches", _caches(stats)),
+            ("Channels", _channels(stats)),
+            ("Nodes", _nodes(stats)),
+            ("Locks", _locks(stats)),
+            ("Queues", _queues(stats)),
+            ("Largest regions", _regions(stats)),
+            ("Replicas", _copies(stats)),
+            ("Open views", _pins(stats)),
+        ]
+        return "".join(f"<section><h2>{title}</h2>{body}</section>" for title, body in cards)
 
     def _legend(self, history: History) -> str:
         names = list(
