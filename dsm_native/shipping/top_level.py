@@ -19,7 +19,7 @@ import tokenize
 from collections.abc import Iterator
 from functools import lru_cache
 from importlib.util import spec_from_file_location
-from types import FrameType, ModuleType
+from types import CodeType, FrameType, ModuleType
 from typing import Any, NamedTuple
 
 from dsm_native import attached
@@ -37,15 +37,17 @@ _unguarded = False  # whether the script has created a pool outside a guard
 class GuardedScript:
     """The source of the running script, and the definitions that a worker gets by running it."""
 
-    def __init__(self, file: str, main: ModuleType, source: str, names: frozenset[str]) -> None:
-        self.file, self.package, self.source, self.names = file, main.__package__, source, names
+    def __init__(self, file: str, main: ModuleType, analysis: _Analysis) -> None:
+        self.file, self.source, self.names = file, analysis.source, analysis.names
+        self._used_names = analysis.used
+        self.package = vars(main).get("__package__")  # pdb sets none
         self.module = getattr(vars(main).get("__spec__"), "name", None)  # after `python -m`
         self.output_files = _find_output_files()
         self.reseeds = False  # whether a worker undoes a seed that the top level sets
 
     def list_used_names(self) -> frozenset[str]:
         """Return the names that occur in the script's functions, methods and lambdas."""
-        return _analyze(self.file).used
+        return self._used_names
 
     def run(self) -> None:
         """Run the top level in this worker, unless it has run already."""
@@ -131,15 +133,15 @@ def find_guarded_script() -> GuardedScript | None:
     if _unguarded or not file or frame is None or (spec and spec.name.endswith("__main__")):
         return None
     try:
-        source, guards, names, _, _ = _analyze(frame.f_code.co_filename)
+        analysis = _analyze(frame.f_code)
     except (OSError, SyntaxError, ValueError):  # standard input, an archive or a deleted file
         return None
-    if not any(frame.f_lineno in lines for lines in guards):
+    if not any(frame.f_lineno in lines for lines in analysis.guards):
         _unguarded = True
         return None
-    if any(_is_shared_data(vars(main).get(name)) for name in names):
+    if any(_is_shared_data(vars(main).get(name)) for name in analysis.names):
         return None  # repeating the top level could overwrite live data
-    return GuardedScript(frame.f_code.co_filename, main, source, names)
+    return GuardedScript(frame.f_code.co_filename, main, analysis)
 
 
 def find_unrecognized_guard() -> str:
@@ -147,7 +149,7 @@ def find_unrecognized_guard() -> str:
     frame = _find_top_frame(sys.modules["__main__"])
     if frame is not None and _unguarded:
         with contextlib.suppress(OSError, SyntaxError, ValueError):
-            if line := _analyze(frame.f_code.co_filename).unrecognized:
+            if line := _analyze(frame.f_code).unrecognized:
                 return f"{frame.f_code.co_filename}:{line}"
     return ""
 
@@ -165,12 +167,14 @@ def _is_shared_data(value: object) -> bool:
 
 
 def _find_top_frame(main: ModuleType) -> FrameType | None:
-    found, frame = None, sys._current_frames().get(threading.main_thread().ident or 0)
+    """Return the frame of the script's top level. That of pdb has the same globals."""
+    frames, frame = [], sys._current_frames().get(threading.main_thread().ident or 0)
     while frame is not None:
         if frame.f_globals is vars(main) and frame.f_code.co_name == "<module>":
-            found = frame
+            frames.append(frame)
         frame = frame.f_back
-    return found
+    in_file = [each for each in frames if each.f_code.co_filename == vars(main).get("__file__")]
+    return (in_file or frames)[-1] if frames else None
 
 
 class _Analysis(NamedTuple):
@@ -182,7 +186,9 @@ class _Analysis(NamedTuple):
 
 
 @lru_cache(maxsize=1)
-def _analyze(file: str) -> _Analysis:
+def _analyze(code: CodeType) -> _Analysis:
+    """Read the source of a top level. A debugger may restart the script after an edit."""
+    file = code.co_filename
     with tokenize.open(file) as stream:
         source = stream.read()
     tree = ast.parse(source, file)
