@@ -35,7 +35,8 @@ class Context(standard.BaseContext):
         """
         if method is None:
             return self
-        context: Any = _CONTEXTS.get(method) or multiprocessing.get_context(method)
+        # The program may have assigned this method to `multiprocessing.get_context`.
+        context: Any = _CONTEXTS.get(method) or super().get_context(method)
         return context  # type: ignore[no-any-return]
 
     def Pool(

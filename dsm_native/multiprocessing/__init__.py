@@ -12,6 +12,7 @@ from __future__ import annotations
 import importlib
 import multiprocessing
 from importlib.util import find_spec
+from multiprocessing.context import SpawnContext
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.standard_modules import forward_submodules
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 __all__ = list(multiprocessing.__all__)
 
 # Objects of this start method have named semaphores, and work with all start methods.
-_SPAWN = multiprocessing.get_context("spawn")
+_SPAWN = SpawnContext()  # the program may have replaced `multiprocessing.get_context`
 _WITH_SEMAPHORES = {
     "Lock",
     "RLock",
