@@ -1,4 +1,4 @@
-"""The files that a build writes: its draft, and scratch files in the same directory.
+"""The files that a build writes: its draft, and scratch files in the same directory or in memory.
 
 A scratch file has no name, so a kill leaves none. `/tmp` is not used, because it may be memory.
 A failed system call is explained here, since the errors of a stream must pass unchanged.
@@ -15,8 +15,8 @@ from posix import urandom
 from typing import TYPE_CHECKING
 
 from dsm_native._base.standard_streams import move_above_streams
-from dsm_native._native.arrays.files import OwnedDescriptor
-from dsm_native.arrays.memory_files import DiskFile, Extent
+from dsm_native._native.arrays.files import OwnedDescriptor, read_available_bytes
+from dsm_native.arrays.memory_files import DiskFile, Extent, create_memfd
 
 if TYPE_CHECKING:
     from dsm_native._frozen.drafts import Draft
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 class BuildFile:
     """A file for one thread. Without a draft, it is a scratch file, created at its first use.
+
+    Without a folder, scratch files are in memory. A lack of memory then counts as a full disk.
 
     Attributes:
         batch_bytes: The size at which a buffer of the native writer moves to its file.
@@ -33,7 +35,7 @@ class BuildFile:
     batch_bytes = 1 << 21
 
     def __init__(
-        self, folder: str, explaining: AbstractContextManager[None], draft: Draft | None = None
+        self, folder: str | None, explaining: AbstractContextManager[None], draft: Draft | None = None
     ) -> None:
         self._folder, self._explaining, self._draft = folder, explaining, draft
         self._scratch: OwnedDescriptor | None = None
@@ -60,6 +62,9 @@ class BuildFile:
 
     def write(self, data: bytes | memoryview, offset: int) -> None:
         """Write all bytes."""
+        is_in_memory = self._folder is None and self._draft is None
+        if is_in_memory and read_available_bytes(len(data)) < len(data):
+            self.fail(errno.ENOSPC)
         done = 0
         with self._explaining:
             while done < len(data):
@@ -97,7 +102,9 @@ class BuildFile:
             raise OSError(number, os.strerror(number))
 
 
-def _open_unnamed(folder: str) -> int:
+def _open_unnamed(folder: str | None) -> int:
+    if folder is None:
+        return create_memfd("dsm-scratch")
     with contextlib.suppress(OSError):  # some file systems lack this
         return os.open(folder, os.O_RDWR | os.O_TMPFILE | os.O_EXCL, 0o600)
     path = os.path.join(folder, f".{urandom(8).hex()}.draft")

@@ -2,25 +2,60 @@
 
 from __future__ import annotations
 
+import errno
+import gc
 import mmap
+import os
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 from dsm_native._frozen.api import freeze_for
 from dsm_native._frozen.build_files import BuildFile
 from dsm_native._frozen.build_options import BuildOptions
 from dsm_native._frozen.definitions import find_definitions
+from dsm_native._frozen.drafts import Draft
 from dsm_native._frozen.file_format import FORMAT, HEADER, HEADER_BYTES, MAGIC, hash_file
 from dsm_native._frozen.file_objects import join_object, split_object
 from dsm_native._frozen.streams import open_stream
 from dsm_native._frozen.unpickling import check_complete
 from dsm_native._native.frozen import frozen
 from dsm_native._native.values.script_names import frozen_names, published
-from dsm_native.exceptions import CorruptError, ValueTypeError
+from dsm_native.exceptions import CorruptError, SystemCallError, ValueTypeError
 
 _IMAGE_OFFSET = 4096  # so that a block of the image needs only one page
 _ALIGNMENT = 64
 _HASHED_BYTES_MAX = 1 << 16  # opening does not read a larger array
 _VIEWED_TYPES = frozen.NATIVE_TYPES - {tuple, str, bytes, int, float, bool, type(None)}
+
+
+def write_draft(
+    draft: Draft,
+    explaining: AbstractContextManager[None],
+    value: Any,
+    options: BuildOptions,
+    describe: Callable[[Contents], dict[str, Any]],
+) -> None:
+    """Write a complete file, whose manifest includes the result of `describe`.
+
+    If the disk fills, the value is written again with its scratch files in memory. A stream cannot
+    be read twice.
+    """
+
+    def write(scratch_folder: str | None) -> None:
+        contents = Contents(BuildFile(scratch_folder, explaining, draft), value, options)
+        with explaining:
+            contents.finish(describe(contents))
+
+    try:
+        return write(os.path.dirname(draft.path))
+    except SystemCallError as error:
+        if options.stream is not None or error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+    gc.collect()  # the copy of an object with cycles retains its scratch files
+    with explaining:
+        os.ftruncate(draft.descriptor, 0)
+    return write(None)
 
 
 class Contents:

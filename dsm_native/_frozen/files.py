@@ -104,9 +104,8 @@ def save_frozen(
     """
     from contextlib import ExitStack
 
-    from dsm_native._frozen.build_files import BuildFile
     from dsm_native._frozen.drafts import claim_draft
-    from dsm_native._frozen.file_writer import Contents
+    from dsm_native._frozen.file_writer import write_draft
 
     path, options = parse_path("path", path), BuildOptions(attributes, exclude, stream, progress)
     explaining = _ExplainingErrors("save", path)
@@ -114,10 +113,8 @@ def save_frozen(
         with explaining:
             while (draft := stack.enter_context(claim_draft(path))) is None:
                 stack.close()
-        output = BuildFile(os.path.dirname(draft.path), explaining, draft)
-        contents = Contents(output, value, options)
+        write_draft(draft, explaining, value, options, lambda _: {"version": None, "sources": []})
         with explaining:
-            contents.finish({"version": None, "sources": []})
             draft.publish()
 
 
@@ -374,11 +371,15 @@ class _Request:
         """Return a list with the value, or an empty one after waiting for another process."""
         from contextlib import ExitStack
 
-        from dsm_native._frozen.build_files import BuildFile
         from dsm_native._frozen.build_memory import read_private_bytes, release_growth
         from dsm_native._frozen.drafts import claim_draft
-        from dsm_native._frozen.file_writer import Contents
+        from dsm_native._frozen.file_writer import write_draft
         from dsm_native._frozen.spares import update_spares
+
+        def describe(contents: Contents) -> dict[str, Any]:
+            origin = self._describe_origin(contents, sources, records)
+            environments = update_spares(self._location, self._foreign, origin["modules"])
+            return origin | {"environments": environments}
 
         explaining = _ExplainingErrors("build", self._path)
         with ExitStack() as stack:
@@ -395,14 +396,9 @@ class _Request:
             with explaining:
                 sources = inspect_sources(self._sources, self._location)
                 records = record_sources(sources)
-            output = BuildFile(os.path.dirname(draft.path), explaining, draft)
             bytes_before = read_private_bytes()
-            contents = Contents(output, build(), self.options)
+            write_draft(draft, explaining, build(), self.options, describe)
             with explaining:
-                origin = self._describe_origin(contents, sources, records)
-                environments = update_spares(self._location, self._foreign, origin["modules"])
-                contents.finish(origin | {"environments": environments})
-                del contents
                 file = FrozenFile(draft.path, self._path)
                 draft.publish()
         release_growth(bytes_before)

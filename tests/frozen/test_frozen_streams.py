@@ -245,6 +245,34 @@ print(count < 40_000, len(dsm.open_frozen(path, verify=True)))
     assert output == "True 15000\n"
 
 
+@pytest.mark.parametrize(
+    "arguments", ["rows", "(rows, 1)", "model, attributes=True", "[[*rows.values()]] * 2"]
+)
+def test_value_that_is_no_stream_needs_only_the_disk_space_of_its_file(tmp_path, arguments):
+    (disk := tmp_path / "disk").mkdir()
+    script = f"""
+import os, types, dsm_native as dsm
+from dsm_native._frozen.build_files import BuildFile
+BuildFile.batch_bytes, path = 1 << 14, "{disk}/table"
+rows = {{str(n): n for n in range(20_000)}}
+model = types.SimpleNamespace(rows=rows)
+model.owner = model
+def check(value, **options):
+    dsm.save_frozen(path, value, **options)
+    size = os.path.getsize(path)
+    os.unlink(path)
+    with open("{disk}/ballast", "wb") as file:
+        file.write(bytes({4 * MIB} - size - 16384))
+    dsm.save_frozen(path, value, **options)
+    os.unlink(path)
+    found = dsm.open_frozen(path, build=[value].pop, allow_pickle=True, verify=True, **options)
+    print(found.rows == rows if options else found == value)
+check({arguments})
+"""
+    mount = f"mount -t tmpfs -o size={4 * MIB} none '{disk}' &&"
+    assert run_in_small_shm(script, MIB, mount) == "True\n"
+
+
 MEMORY = """
 import os, sys, types, numpy as np, dsm_native as dsm
 def read_mb():
