@@ -41,7 +41,7 @@ from dsm_native.cache.cache import Cache
 from dsm_native.cache.contents import set_retained
 from dsm_native.cluster.adapters import cache_name, open_cluster_of
 from dsm_native.cluster.cluster import Cluster
-from dsm_native.exceptions import DSMError, UsageError, VersionConflictError
+from dsm_native.exceptions import DSMError, StoreFullError, UsageError, VersionConflictError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.sync import waiting
 from dsm_native.sync.channels import HISTORY_MAX, Channel, open_channel, parse_ttl
@@ -191,14 +191,22 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             return
         store = self._store(_DIRECT)
         store.drop_stale(limit)
-        share = store.retention.max_bytes // (2 if backlog else 1)
-        if store.retention.exceeds(max(0, share - len(data))):
-            raise ChannelFull(channel)
-        reference = store.add((data, []), receivers=1)
+
+        def check_bound() -> None:
+            share = store.retention.max_bytes // (2 if backlog else 1)
+            if store.retention.exceeds(max(0, share - len(data))):
+                raise ChannelFull(channel)
+
+        check_bound()
+        reference = None
         try:
+            reference = store.add((data, []), receivers=1)
             inbox.put(reference)
-        except DSMError:
-            store.release(reference)
+        except DSMError as error:
+            if reference is not None:
+                store.release(reference)
+            if isinstance(error, StoreFullError) and store.retention.follow_memory_limit():
+                check_bound()
             raise
 
     async def receive(self, channel: str) -> dict[str, Any]:
@@ -270,7 +278,14 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
         if inboxes:
             is_large = len(data) >= _SPLIT_BYTES_MIN and len(inboxes) >= _SPLIT_MEMBERS_MIN
             self._make_space(len(data), limit)
-            self._broadcast(inboxes, split_message(message) if is_large else (data, []))
+            body = split_message(message) if is_large else (data, [])
+            try:
+                self._broadcast(inboxes, body)
+            except StoreFullError:
+                if not self._store(_GROUPS).retention.follow_memory_limit():
+                    raise
+                self._make_space(len(data), limit)
+                self._broadcast(inboxes, body)
         for inbox in copied:
             inbox.put(_SENT_AT.pack(time.monotonic()) + data)
         if inboxes:  # no wait precedes the delivery, so concurrent sends keep their order
@@ -283,7 +298,7 @@ class ChannelLayer(BaseChannelLayer):  # type: ignore[misc]
             warn(
                 "the channel layer of cluster %r drops its oldest group messages, because those "
                 "that some member has not received reached max_bytes=%d; raise it, or enlarge "
-                "/dev/shm",
+                "/dev/shm and the memory limit",
                 self._cluster_name, store.retention.max_bytes,
                 once=(self._cluster_name, self._name),
             )  # fmt: skip

@@ -25,7 +25,7 @@ from dsm_native._native.parsing import Count, Size
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.cluster.adapters import LINGER_S, open_cluster_of
 from dsm_native.cluster.cluster import Cluster
-from dsm_native.exceptions import DSMError, MessagesLostError, QueueEmptyError
+from dsm_native.exceptions import DSMError, MessagesLostError, QueueEmptyError, StoreFullError
 from dsm_native.sync.channels import Channel, parse_history
 from dsm_native.sync.listeners import drop_read_messages, publish_position
 from dsm_native.sync.retention import Retention, parse_max_bytes
@@ -73,7 +73,13 @@ class _Link:
     def publish(self, event: dict[str, Any]) -> None:
         """Send an event to all managers."""
         retention = self._open_retention()
-        number = retention.put(event)
+        try:
+            number = retention.put(event)
+        except StoreFullError:
+            if not retention.follow_memory_limit():
+                raise
+            retention.trim()
+            number = retention.put(event)
         self._unswept_bytes += retention.channel._size(number)
         if self._unswept_bytes > _SWEEP_BYTES:
             # The newer events stay, for a listener that has yet to publish its position.

@@ -3,6 +3,9 @@
 A shared counter estimates the bytes. Writers add to it, and deletions are ignored. When it reaches
 the bound, a writer measures the messages and corrects it. No lock is held, and the next measurement
 repairs what a kill has left. Concurrent writers can exceed the bound by one message each.
+
+The default bound follows a memory limit only once the writer has found the store full, so that no
+message is dropped or refused while all of them fit.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ def parse_max_bytes(size: Size | None) -> int | None:
 
 def _compute_default(handle: Handle) -> int:
     memory, segment = os.statvfs(FOLDER), int(sizes(handle)["segment_bytes"])
-    store = min(memory.f_blocks * memory.f_frsize or segment, segment, Budget().ceiling)
+    store = min(memory.f_blocks * memory.f_frsize or segment, segment)
     return store // handle.replicas // _STORE_SHARE
 
 
@@ -42,6 +45,7 @@ class Retention:
     def __init__(self, channel: Channel, max_bytes: int | None) -> None:
         self.channel = channel
         self.max_bytes = max_bytes or _compute_default(channel._handle)
+        self._is_default = max_bytes is None
         digest = hashlib.sha256(channel.name.encode()).hexdigest()[:32]
         self._estimate = Counter(channel._handle, _COUNTERS + digest)
 
@@ -50,6 +54,14 @@ class Retention:
         number = self.channel.put(message)
         self._estimate.add(self.channel._size(number) + _OVERHEAD_BYTES)
         return number
+
+    def follow_memory_limit(self) -> bool:
+        """Lower a default bound after StoreFullError. Return whether the memory limit sets it."""
+        share = Budget().ceiling // self.channel._handle.replicas // _STORE_SHARE
+        if not self._is_default or share >= _compute_default(self.channel._handle):
+            return False
+        self.max_bytes = share
+        return True
 
     def may_exceed(self, limit: float) -> bool:
         """Check the estimate, which takes constant time."""

@@ -284,14 +284,56 @@ except dsm.StoreFullError as error:
     assert group.run(source)[0] == "20 16"
 
 
-def test_default_bound_of_the_message_adapters_follows_the_limit(group):
+ADAPTER = """
+import asyncio, pathlib
+cluster = open_cluster()
+message = {{"data": bytes(MIB)}}
+{}
+def send_all(count):
+    try:
+        for _ in range(count):
+            send()
+    except Exception as error:
+        print(type(error).__name__)
+    print(retention.exceeds(20 * MIB))
+send_all(20)
+next(pathlib.Path().rglob("limited.service/memory.current")).write_text(str(47 * MIB))
+send_all(30)
+"""
+LAYER = """
+from dsm_native import channels
+layer = channels.ChannelLayer(cluster.name, max_bytes={})
+asyncio.run(layer.group_add("room", "idle"))
+retention = layer._store(channels.{}).retention
+send = lambda: asyncio.run(layer.{}("room", message))
+"""
+LINK = """
+from dsm_native.socketio import _Link
+link = _Link(cluster.name, "events", 100, None, {})
+link.open()
+retention, send = link._retention, lambda: link.publish(message)
+"""
+
+
+@pytest.mark.needs(shm_mib=300)
+@pytest.mark.parametrize(
+    ("library", "setup", "outcome", "warning_count"),
+    [
+        ("channels", LAYER.format(None, "_GROUPS", "group_send"), "False", 1),
+        ("channels", LAYER.format(99 * MIB, "_GROUPS", "group_send"), "StoreFullError\nTrue", 0),
+        ("channels", LAYER.format(None, "_DIRECT", "send"), "ChannelFull\nTrue", 0),
+        ("socketio", LINK, "False", 0),
+    ],
+    ids=["group", "given bound", "direct", "socketio"],
+)
+def test_default_bound_of_messages_follows_the_limit_once_they_do_not_fit(
+    group, library, setup, outcome, warning_count
+):
+    pytest.importorskip(library)
     group.set("memory.max", 48)
     group.use(10, 0)
-    source = """
-from dsm_native.sync.retention import Retention
-print(Retention(open_cluster().channel("events"), None).max_bytes // MIB)
-"""
-    assert group.run(source) == ("12", [])
+    output, warnings = group.run(ADAPTER.format(setup))
+    assert (output, len(warnings)) == (f"True\n{outcome}", warning_count)
 
 
 def test_first_checkpoint_after_an_upgrade_in_place_needs_no_new_binding(group):
