@@ -35,7 +35,10 @@ class BuildFile:
     batch_bytes = 1 << 21
 
     def __init__(
-        self, folder: str | None, explaining: AbstractContextManager[None], draft: Draft | None = None
+        self,
+        folder: str | None,
+        explaining: AbstractContextManager[None],
+        draft: Draft | None = None,
     ) -> None:
         self._folder, self._explaining, self._draft = folder, explaining, draft
         self._scratch: OwnedDescriptor | None = None

@@ -7,7 +7,7 @@ import gc
 import mmap
 import os
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 from dsm_native._frozen.api import freeze_for
@@ -25,6 +25,7 @@ from dsm_native.exceptions import CorruptError, SystemCallError, ValueTypeError
 
 _IMAGE_OFFSET = 4096  # so that a block of the image needs only one page
 _ALIGNMENT = 64
+_SPARE_FILES = 16  # a disk with space for fewer files of a size is nearly full
 _HASHED_BYTES_MAX = 1 << 16  # opening does not read a larger array
 _VIEWED_TYPES = frozen.NATIVE_TYPES - {tuple, str, bytes, int, float, bool, type(None)}
 
@@ -48,14 +49,24 @@ def write_draft(
             contents.finish(describe(contents))
 
     try:
-        return write(os.path.dirname(draft.path))
+        write(os.path.dirname(draft.path))
     except SystemCallError as error:
         if options.stream is not None or error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
-    gc.collect()  # the copy of an object with cycles retains its scratch files
+    else:
+        return _release_scratch(draft)
+    gc.collect()
     with explaining:
         os.ftruncate(draft.descriptor, 0)
     return write(None)
+
+
+def _release_scratch(draft: Draft) -> None:
+    """On a nearly full disk, free the scratch files that the copy of an object with cycles maps."""
+    with suppress(OSError):
+        disk, size = os.fstatvfs(draft.descriptor), os.fstat(draft.descriptor).st_size
+        if disk.f_blocks and disk.f_bavail * disk.f_frsize < _SPARE_FILES * size:
+            gc.collect()
 
 
 class Contents:
