@@ -11,6 +11,7 @@ from contextlib import suppress
 from multiprocessing import pool
 
 from dsm_native import exceptions
+from dsm_native._base.log import warn
 
 
 class DescriptorError(OSError, RuntimeError, EOFError):
@@ -95,6 +96,15 @@ class PoolErrors:
     def report_initializer(self, error: BaseException) -> None:
         """Report an initializer's exception in the worker, which then exits."""
         raise error
+
+    def report_memory_limit(self, size: int) -> None:
+        """Warn that a worker is about to send a result for which the memory may not suffice."""
+        warn(
+            "copying a pool's result of %d MiB may exceed the memory limit. Without swap, the "
+            "kernel then kills a process; return smaller parts, retain fewer results, use fewer "
+            "workers, or raise the limit",
+            size >> 20, once="result beyond the memory limit",
+        )  # fmt: skip
 
     def report_callback(self, error: BaseException) -> None:
         """Report a callback's exception, which has no caller to reach."""

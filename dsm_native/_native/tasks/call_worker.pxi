@@ -30,6 +30,7 @@ cdef class WorkerEnd(QueueEnd):
     cdef object stack_file
     cdef uint64_t serial, checked_ns, moved_bytes, sharing_bytes
     cdef uint32_t worker
+    cdef bint is_near_limit  # whether the last result must be read before the next call starts
 
     def __init__(self, int descriptor, uint32_t workers, uint32_t slots, uint32_t worker,
                  Spool result_spool not None, errors, wrap):
@@ -114,7 +115,7 @@ cdef class WorkerEnd(QueueEnd):
         cdef uint64_t size = 0
         cdef Py_ssize_t index
         self.free_read_blocks()
-        if self.sharing_bytes > SHARING_BYTES:
+        if self.sharing_bytes > SHARING_BYTES or (self.is_near_limit and self.result_spool.count):
             return True
         for index in range(self.result_spool.count):
             size += self.result_spool.blocks[index].size
@@ -192,6 +193,7 @@ cdef class WorkerEnd(QueueEnd):
         cdef uint64_t last_key = self.read_sharer_key()
         try:
             message = dumps(value, None, True)
+            self.check_memory(self.result_spool.measure(message))
             payload = pack(self.ring, self.result_spool, message, &block, &record)
         except self.errors.caught as error:
             success = False
@@ -215,6 +217,34 @@ cdef class WorkerEnd(QueueEnd):
             self.sharing.append((dsm_mailbox_ring_tail(self.ring), len(stream_of(message))))
             self.sharing_bytes += len(stream_of(message))
         return 0
+
+    cdef int check_memory(self, uint64_t size) except -1:
+        # Each worker may create a result and have two unread ones, while the owner copies one.
+        cdef bint is_repeated = self.is_near_limit
+        self.is_near_limit = self.result_spool.lacks_memory(size, 3 * self.queue.workers + 1)
+        if not self.is_near_limit:
+            return 0
+        cdef uint64_t copies = 1 + self.has_rival(is_repeated)
+        if self.result_spool.lacks_memory(size, copies):
+            self.result_spool.trim()
+            if self.result_spool.lacks_memory(size, copies):
+                self.errors.report_memory_limit(size)
+        return 0
+
+    cdef bint has_rival(self, bint is_repeated) noexcept:
+        # Returns a hint that another worker's result needs memory too. After repeated large
+        # results, a running call and an unread outcome also count.
+        cdef uint32_t worker
+        cdef dsm_mailbox_ring_shm *ring
+        for worker in range(self.queue.workers):
+            if worker == self.worker:
+                continue
+            ring = dsm_call_queue_outcomes(&self.queue, worker)
+            if self.gauges[worker].phase == REPLYING or is_repeated and (
+                    self.gauges[worker].phase == RUNNING
+                    or dsm_mailbox_ring_head(ring) != dsm_mailbox_ring_tail(ring)):
+                return True
+        return False
 
     cdef uint64_t read_sharer_key(self) except? 0:
         # Returns the number of descriptors that pickles of this process have named so far.

@@ -11,6 +11,7 @@ from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_FromStringAndS
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.exc cimport PyErr_SetFromErrno
 from cpython.mem cimport PyMem_Free, PyMem_Realloc
+from libc.stdint cimport UINT64_MAX
 from libc.string cimport memmove
 from libcpp cimport bool as cbool
 
@@ -22,8 +23,16 @@ cdef extern from "os/os_memory_file.h" nogil:
     cbool dsm_os_memory_file_read(int file, uint64_t offset, void *target, uint64_t size) noexcept
     void dsm_os_memory_file_discard(int file, uint64_t offset, uint64_t size) noexcept
 
+cdef extern from "os/os_budget.h" nogil:
+    ctypedef struct dsm_os_budget:
+        uint64_t limit, free
+    dsm_os_budget dsm_os_budget_read() noexcept
+
 cdef enum:
     HUGE_BYTES = 128 << 20  # a larger block is not worth retaining for reuse
+    HUGE_SHARE = 4  # nor is one that exceeds this part of the free memory under a limit
+    CHECKED_BYTES_MIN = 8 << 20  # reading the budget would slow down smaller messages
+    SPARE_BYTES = 8 << 20  # the program's code counts as free, but must stay in memory
 
 
 def open_memory_file():
@@ -122,9 +131,28 @@ cdef class Spool:
             offset += size
         return parts
 
+    cdef uint64_t measure(self, object message) except? 0:
+        cdef Py_buffer view
+        cdef uint64_t size = 0
+        if type(message) is bytes:
+            return len(<bytes>message)
+        for part in <list?>message:
+            PyObject_GetBuffer(part, &view, PyBUF_ANY_CONTIGUOUS)
+            size += view.len
+            PyBuffer_Release(&view)
+        return size
+
+    cdef bint lacks_memory(self, uint64_t size, uint64_t copies) noexcept:
+        # Returns whether so many copies of a large message would exceed a memory limit.
+        if size < CHECKED_BYTES_MIN or self.is_unlimited:
+            return False
+        cdef dsm_os_budget budget = dsm_os_budget_read()
+        self.is_unlimited = budget.limit == UINT64_MAX
+        return not self.is_unlimited and budget.free < copies * size + SPARE_BYTES
+
     cdef void discard_if_huge(self, const Block *block) noexcept:
         # For the block's last reader, before the writer can reuse it.
-        if block.size > HUGE_BYTES:
+        if block.size > HUGE_BYTES or self.lacks_memory(block.size, HUGE_SHARE):
             dsm_os_memory_file_discard(self.descriptor, block.offset, block.size)
 
 
