@@ -23,6 +23,7 @@ from dsm_native.exceptions import UsageError
 from dsm_native.tasks.callbacks import Calls, notifications
 from dsm_native.tasks.inputs import Input
 from dsm_native.tasks.outcomes import snapshot_of
+from dsm_native.tasks.payloads import is_diverted
 
 if TYPE_CHECKING:
     from dsm_native.tasks.scheduler import Scheduler
@@ -217,8 +218,11 @@ class TaskFuture(LazyFuture[Result]):
         payloads, payload = self._scheduler.payloads, task.outcome
         if self._dependents is None or task.kind != RESULT or type(payload) is not bytes:
             return False
+        keys = payloads.keys_of(task.outcome_codec, payload)
+        if any(map(is_diverted, keys)):  # each task would need a private copy of its arrays
+            return False
         held = vars(self).setdefault("_held", [])
-        for key in payloads.keys_of(task.outcome_codec, payload):
+        for key in keys:
             payloads.retain_result(key, held)
         if task.outcome is not payload:  # another thread has copied it, and may have deleted it
             held.clear()

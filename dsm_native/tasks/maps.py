@@ -35,6 +35,7 @@ from dsm_native.tasks.chunk_input import are_stored, has_sharing_chunk
 from dsm_native.tasks.future import LazyFuture
 from dsm_native.tasks.inputs import take_futures
 from dsm_native.tasks.outcomes import RemoteTraceback
+from dsm_native.tasks.task_payloads import diverted_results
 
 if TYPE_CHECKING:
     from dsm_native._native.tasks.worker_endpoint import BatchRun
@@ -483,6 +484,8 @@ def _run(
         if progress is not None and reported < finished:
             progress(finished - reported)
             reported = finished
+        if diverted_results:  # the running tasks need the memory first
+            decodes = False
         try:
             if decodes:
                 map_results.decode_arrived(read)

@@ -6,10 +6,11 @@ the record, which has a checksum, or it is stored with its own checksum. Numeric
 direct arguments or results skip pickle (payload.pyx).
 
 The receiver may change what it gets. A node maps large arguments copy-on-write (view.pyx). The
-submitter copies each result into private memory on arrival, so no result keeps a segment alive.
+submitter copies each result into private memory on arrival, so no result keeps a segment alive. A
+result that was diverted to the file (copy_space.py) stays there until it is decoded.
 
 A key is `PLACE-PID>RECEIVER.NUMBER`. The number is `@OFFSET` for a record in the temporary file,
-and `r.` precedes it if the receiver gets read-only buffers.
+or `@+OFFSET` for a diverted one. `r.` precedes it if the receiver gets read-only buffers.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from dsm_native._native.tasks.mailbox import (
     RESULT,
     SPLIT_CALL,
     SPLIT_PICKLE,
+    Mailbox,
 )
 from dsm_native._native.tasks.payload import (
     ARRAYS_HEAD_BYTES,
@@ -75,12 +77,13 @@ from dsm_native.tasks.copy_space import (
     HAS_SMALL_MARGIN,
     copy_alone,
     crowds_copies,
+    must_divert,
     prepare_copy,
 )
 from dsm_native.tasks.item_types import check_for, dump_record
 from dsm_native.tasks.outcomes import failure_of
 from dsm_native.tasks.reuse import map_argument, view_argument
-from dsm_native.tasks.spill import SpillFile, allocate, folder
+from dsm_native.tasks.spill import Record, SpillFile, allocate, folder
 
 REGION = "\0payloads"  # user region names cannot start with a null character
 LARGE_BYTES = 32768
@@ -95,6 +98,7 @@ _DEFINITIONS_BYTES_MAX = 12288  # they share a record with the items of a batch
 SMALL_SHM_BYTES = 1 << 30  # task data leaves a quarter of a smaller /dev/shm to everything else
 _READ_ONLY_MARK = f".{READ_ONLY}".encode()
 _SPILLED_MARK = ord("@")  # `in` finds an integer much faster than a bytes object
+_DIVERTED_MARK = b"@+"
 # Codecs whose payload refers to stored buffers by key.
 STORED = (SPLIT_PICKLE, SPLIT_CALL, ARRAY, CALL_ARRAYS)
 CALLS = (CALL, SPLIT_CALL, CALL_ARRAYS)  # codecs of (args, kwargs)
@@ -134,6 +138,14 @@ def _has_large_bytes(items: Iterable[Any]) -> bool:
         if type(item) is bytes and len(item) > LARGE_BYTES:
             return True
     return False
+
+
+def _count_wrapped(value: Any, depth: int = 3) -> int:
+    """Count the leading `_Raw` objects of a value or a call, each of which becomes one buffer."""
+    if depth and (type(value) is tuple or type(value) is dict):
+        items = value.values() if isinstance(value, dict) else value
+        return sum(_count_wrapped(item, depth - 1) for item in itertools.islice(items, 16))
+    return type(value) is _Raw
 
 
 _numbers = itertools.count()
@@ -190,6 +202,15 @@ def without_keys(codec: int, payload: bytes) -> bytes:
 def spill_offset(key: bytes) -> int | None:
     """Return the offset in the temporary file, or None for a key of the hidden region."""
     return int(key.rpartition(b"@")[2], 16) if _SPILLED_MARK in key else None
+
+
+def is_diverted(key: bytes) -> bool:
+    """Return whether the sender has chosen the temporary file to save memory."""
+    return _SPILLED_MARK in key and _DIVERTED_MARK in key
+
+
+def _is_copied(codec: int, payload: bytes) -> bool:
+    return codec in (SPLIT_PICKLE, SPLIT_CALL) and _HEAD.unpack_from(payload)[1] >= _IS_COPIED
 
 
 def private_copy(view: memoryview) -> memoryview:
@@ -361,17 +382,29 @@ class Payloads:
         joined, held = self.store_buffers(arrays.bytes_of(values))
         return arrays.description(joined, rest), codec, held
 
-    def store_buffers(self, parts: list[Any]) -> tuple[bytes, Any]:
+    def store_buffers(self, parts: list[Any], is_copied: bool = False) -> tuple[bytes, Any]:
         """Store buffers. Return their joined keys and the objects that keep them stored.
 
         This class stores them as one object, which the receiver deletes.
         """
-        key = self.store_together(self.new_key(), parts)
+        diverts = HAS_LIMIT and self._must_divert(parts, is_copied)
+        key = (self._divert if diverts else self.store)(self.new_key(), aligned(parts))
         return key, (key,)
 
-    def store_together(self, key: bytes, parts: list[Any]) -> bytes:
-        """Store buffers as one object, each at a multiple of 64 bytes, and return its key."""
-        return self.store(key, aligned(parts))
+    def _must_divert(self, parts: list[Any], is_copied: bool) -> bool:
+        size = sum(map(len, parts))
+        return must_divert(self._handle, self.spill, size, is_copied, self._count_rivals)
+
+    def _count_rivals(self, _size: int, /) -> int:
+        """Return the number of tasks that run beside the caller's."""
+        nodes = range(self._handle.worker_count)
+        return max(0, sum(Mailbox(self._handle, node).is_busy() for node in nodes) - 1)
+
+    def _divert(self, key: bytes, parts: list[Any]) -> bytes:
+        if self.spill is not None:
+            with contextlib.suppress(OSError):
+                return self._spill(self.spill, parts).replace(b"@", _DIVERTED_MARK)
+        return self.store(key, parts)
 
     def store(self, key: bytes, parts: list[Any]) -> bytes:
         """Store buffers under the key, or else in the temporary file. Return the key in use."""
@@ -434,7 +467,8 @@ class Payloads:
 
     def _encode(self, value: Any, small: int, large: int) -> Encoded:
         data, buffers, shared = self._pickled(value)
-        payload, codec, held = self.pack(data, buffers, small, large)
+        is_copied = HAS_LIMIT and (not buffers or len(buffers) == _count_wrapped(value))
+        payload, codec, held = self.pack(data, buffers, small, large, is_copied)
         return payload, codec, (held, shared) if shared else held
 
     def pack(
@@ -454,7 +488,7 @@ class Payloads:
             return data, small, ()
         body = struct.pack(f"<{len(buffers)}Q", *(buffer.nbytes for buffer in buffers)) + data
         inline = len(body) <= INLINE_BYTES
-        joined, held = self.store_buffers(buffers if inline else [body, *buffers])
+        joined, held = self.store_buffers(buffers if inline else [body, *buffers], is_copied)
         count = len(buffers) | _IS_COPIED * is_copied
         head = _HEAD.pack(len(joined), count, len(body), 0 if inline else checksum(body))
         return head + joined + (body if inline else b""), large, held
@@ -462,13 +496,15 @@ class Payloads:
     def open(self, task: Task) -> tuple[bytes, ...]:
         """Copy an answered task's buffers into private memory and return their keys.
 
-        The caller may then delete the keys. No user code runs.
+        The caller may then delete the keys that are not retained. No user code runs.
         """
         keys: tuple[bytes, ...] = ()
         payload = task.outcome
         if type(payload) is bytes and task.outcome_codec in STORED:
             keys = self.keys_of(task.outcome_codec, payload)
-            if HAS_LIMIT:
+            if is_diverted(keys[0]):
+                copy_alone(keys[0], partial(self._leave_outcome, task, payload, keys))
+            elif HAS_LIMIT:
                 copy_alone(keys[0], partial(self._copy_outcome, task, payload, keys))
             else:
                 self._copy_outcome(task, payload, keys)
@@ -482,6 +518,8 @@ class Payloads:
         except Exception as error:
             if type(task.outcome) is bytes:  # otherwise another thread was faster
                 task.end(error)
+
+    _leave_outcome = _copy_outcome  # only a submitter can retain a stored result
 
     def _copy_result(self, _key: bytes, view: memoryview) -> memoryview:
         if len(view) >= CHECKED_BYTES_MIN:
@@ -536,13 +574,37 @@ class Payloads:
             raise CorruptError(
                 f"cannot decode task data: unknown codec {codec}; submit the task again"
             )
-        is_split = own is map_argument and codec in (SPLIT_PICKLE, SPLIT_CALL)
-        if is_split and _HEAD.unpack_from(payload)[1] & _IS_COPIED:
-            own = view_argument
-        stored = [self._load(key, self.spill, own) for key in self.keys_of(codec, payload)]
-        return self._decode(codec, payload, stored)
+        keys = self.keys_of(codec, payload)
+        if _is_copied(codec, payload):
+            if own is map_argument:
+                own = view_argument
+            if self.spill is not None and any(map(is_diverted, keys)):
+                return self._decode_diverted(codec, payload, self.spill)
+        return self._decode(codec, payload, [self._load(key, self.spill, own) for key in keys])
 
-    def _decode(self, codec: int, payload: bytes, stored: list[memoryview]) -> Any:
+    def _decode_diverted(self, codec: int, payload: bytes, file: SpillFile) -> Any:
+        """Decode arguments straight from the file."""
+        stored, records = [], []
+        for key in self.keys_of(codec, payload):
+            if (offset := spill_offset(key)) is None:
+                stored.append(self._load(key, file, view_argument))
+            else:
+                records.append(file.open_record(offset))
+                stored.append(view_argument(key, records[-1].view))
+        value = self._decode(codec, payload, stored)
+        for record in records:  # the sender frees the arguments of a task that it abandons
+            record.verify(record.view)
+        return value
+
+    def _read_record(self, record: Record, is_copied: bool) -> memoryview:
+        if is_copied:
+            return record.view
+        prepare_copy(self._handle, len(record))
+        return record.copy()
+
+    def _decode(self, codec: int, payload: bytes, stored: list[Any]) -> Any:
+        if type(record := stored[0]) is Record:
+            stored = [self._read_record(record, _is_copied(codec, payload))]
         if codec in (ARRAY, CALL_ARRAYS):
             arrays, rest = rebuild_arrays(payload, stored)
             if codec == ARRAY:

@@ -23,6 +23,7 @@ import sys
 import weakref
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable
+from functools import cached_property
 from posix import (
     stat,  # tests replace the name in `os`
     urandom,
@@ -30,10 +31,12 @@ from posix import (
 from typing import Any
 
 from dsm_native._base.descriptors import reopen_descriptor
+from dsm_native._native.arrays.files import OwnedDescriptor
 from dsm_native._native.tasks.payload import checksum
-from dsm_native.exceptions import CorruptError
+from dsm_native.exceptions import CorruptError, SystemCallError
 
 _HEADER = struct.Struct("<QQ")  # length, checksum
+_F_GET_SEALS = 1034  # some builds of Python lack the name
 _HUGE_PAGE_BYTES = 1 << 21
 _DIRECTORY_PREFIX, _FILE_NAME = "dsm-task-data-", "records"
 
@@ -57,12 +60,61 @@ def allocate(size: int) -> memoryview:
     return memoryview(memory)
 
 
+class Record:
+    """A record that stays readable after its `SpillFile` has closed, until it is freed.
+
+    Attributes:
+        held: The references that keep the record from being freed.
+    """
+
+    def __init__(self, descriptor: OwnedDescriptor, offset: int) -> None:
+        self._descriptor, self._offset = descriptor, offset
+        self._length, self._checksum = _read_header(self, offset)
+        self.held: list[Any] = []
+
+    def __len__(self) -> int:
+        return self._length
+
+    def fileno(self) -> int:
+        """Return the file's descriptor."""
+        return self._descriptor.number
+
+    def copy(self) -> memoryview:
+        """Return the data in private memory. Raises OSError or CorruptError."""
+        data = rest = allocate(self._length)
+        end = self._offset + _HEADER.size + self._length
+        while rest.nbytes and (count := os.preadv(self.fileno(), [rest], end - rest.nbytes)):
+            rest = rest[count:]
+        return self.verify(data)
+
+    @cached_property
+    def view(self) -> memoryview:
+        """The data in the page cache. It turns into zeros when the record is freed."""
+        size = _HEADER.size + self._length
+        try:
+            memory = mmap.mmap(self.fileno(), size, prot=mmap.PROT_READ, offset=self._offset)
+        except OSError as error:
+            message = f"cannot map task data in its temporary file: {error.strerror}"
+            raise SystemCallError(error.errno, message) from None
+        return self.verify(memoryview(memory)[_HEADER.size :])
+
+    def verify(self, data: memoryview) -> memoryview:
+        """Return the data if it matches the checksum, or else raise CorruptError."""
+        if not self._length or checksum(data) != self._checksum:
+            raise CorruptError(
+                "cannot read task data from its temporary file: the record was freed or corrupted; "
+                "submit the task again"
+            )
+        return data
+
+
 class SpillFile:
     """The temporary file of a submitting process. Safe for any process and thread."""
 
     def __init__(self, pid: int, descriptor: int, inode: int, name: str = "") -> None:
         self.address = pid, descriptor, inode, name
         self._close: weakref.finalize[..., SpillFile] | None = None
+        self._reader: OwnedDescriptor | None = None  # shared by the creator's records
 
     @classmethod
     def create(cls) -> SpillFile | None:
@@ -109,12 +161,16 @@ class SpillFile:
 
     def close(self) -> None:
         """Close the descriptor, in the creator or in a child that it has forked."""
+        self._reader = None
         # Calling the finalizer does nothing once the exit handler of `weakref` has run.
         if self._close is not None and (pending := self._close.detach()):
             _, close, arguments, _ = pending
             close(*arguments)
 
     def _open(self) -> Any:
+        return open(self._reopen(), "r+b", buffering=0)
+
+    def _reopen(self) -> int:
         pid, descriptor, inode, name = self.address
 
         def is_expected(link: str) -> bool:
@@ -124,7 +180,17 @@ class SpillFile:
         number = reopen_descriptor(name or f"/proc/{pid}/fd/{descriptor}", os.O_RDWR, is_expected)
         if number is None:
             raise FileNotFoundError(f"process {pid} has closed its temporary file")
-        return open(number, "r+b", buffering=0)
+        return number
+
+    def measure_disk_space(self) -> int:
+        """Return the bytes by which the file can grow, or 0 if it is in memory or unreachable."""
+        with contextlib.suppress(OSError), self._open() as file:
+            try:
+                fcntl.fcntl(file, _F_GET_SEALS)
+            except OSError:  # only a file in memory has seals
+                space = os.fstatvfs(file.fileno())
+                return space.f_bavail * space.f_frsize
+        return 0
 
     def write(self, parts: list[Any]) -> int:
         """Append the buffers as one record and return its offset. Raises OSError."""
@@ -156,19 +222,16 @@ class SpillFile:
 
         `prepare` gets the length before the copy is allocated.
         """
-        with self._open() as file:
-            length, expected = _read_header(file, offset)
-            prepare(length)
-            data = rest = allocate(length)
-            file.seek(offset + _HEADER.size)
-            while rest.nbytes and (count := file.readinto(rest)):
-                rest = rest[count:]
-        if not length or checksum(data) != expected:
-            raise CorruptError(
-                "cannot read task data from its temporary file: the record was freed or corrupted; "
-                "submit the task again"
-            )
-        return data
+        record = Record(OwnedDescriptor(self._reopen()), offset)
+        prepare(len(record))
+        return record.copy()
+
+    def open_record(self, offset: int) -> Record:
+        """Return a record without reading its data. Raises OSError."""
+        descriptor = self._reader or OwnedDescriptor(self._reopen())
+        if self._close is not None and self._close.alive:  # a node must not keep the file alive
+            self._reader = descriptor
+        return Record(descriptor, offset)
 
     def free(self, offset: int) -> None:
         """Release a record's disk space. Doing so twice is harmless."""

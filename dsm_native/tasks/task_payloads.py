@@ -9,6 +9,7 @@ Submitting never blocks, and yet the stored bytes are bounded. Once they reach S
 every node has work, new buffers are deferred. A `Snapshot` holds a private copy, and the payload
 lacks its keys until the dispatcher calls `store_deferred`. Snapshots take at most a quarter of the
 memory. Further buffers are stored at once, so that they can overflow into the temporary file.
+Near a memory limit, the buffers that each node would copy anyway are diverted (copy_space.py).
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ from dsm_native._native.tasks.payload import (
     store_new_array,
 )
 from dsm_native._native.tasks.task_lock import guarded
+from dsm_native._native.tasks.worker_channel import Task
+from dsm_native._native.weak_set import WeakSet
 from dsm_native.arrays.shared_views import count_new_bytes, needs_reducer
 from dsm_native.exceptions import DSMError, LimitError, StoreFullError
 from dsm_native.shipping import inheritance, unchanged
@@ -45,6 +48,7 @@ from dsm_native.shipping.costly_globals import CALL_S_MIN, CostMeter
 from dsm_native.shipping.namespaces import list_wrapped, name_of
 from dsm_native.shipping.tables import Tables
 from dsm_native.tasks.chunk_input import are_stored
+from dsm_native.tasks.copy_space import HAS_LIMIT, crowds_copies
 from dsm_native.tasks.payloads import (
     LARGE_BYTES,
     STORED,
@@ -57,12 +61,27 @@ from dsm_native.tasks.payloads import (
     with_keys,
     without_keys,
 )
-from dsm_native.tasks.spill import SpillFile
+from dsm_native.tasks.spill import Record, SpillFile
 
 STORED_BYTES_MAX = 1 << 26  # above a map's read-ahead, so that lazy maps defer nothing
 BUFFERS_MAX = 64  # the most shared buffers per call; more are stored as one unshared object
 REUSE_S = 1.0  # an unused pickle and its objects are released after one to two such periods
 _ENDS_BYTES = 1024  # compared first, because a refilled buffer usually differs at its ends
+_STORE, _DEFER, _DIVERT = range(3)  # the routes of a new buffer
+
+diverted_results: WeakSet[Record] = WeakSet()  # that are not decoded yet
+_inherited: set[StoredBuffer] = set()
+
+
+@functools.cache
+def _retain_results_at_forks() -> None:
+    """A child may read any finished future, so its record must last as long as the file."""
+
+    def retain() -> None:
+        for record in list(diverted_results):
+            _inherited.update(record.held)
+
+    os.register_at_fork(before=retain)
 
 
 class TaskPayloads(Payloads):
@@ -196,67 +215,97 @@ class TaskPayloads(Payloads):
         # A single call, because a reference that an interrupt drops would delete the result.
         held.extend(map(StoredBuffer, keys, [self._unreferenced], [self.retained], [key]))
 
+    def _leave_outcome(self, task: Task, payload: bytes, keys: tuple[bytes, ...]) -> None:
+        """Replace a diverted outcome by its record, which is freed with its last reference."""
+        if task.outcome is payload:
+            offset = spill_offset(keys[0])
+            assert self.spill is not None
+            assert offset is not None
+            try:
+                task.outcome = payload, [self.spill.open_record(offset)]
+            except OSError as error:
+                task.end(error)
+        if type(outcome := task.outcome) is tuple:
+            _, [record] = outcome
+            self.retain_result(keys[0], record.held)
+            _retain_results_at_forks()
+            diverted_results.add(record)
+
     def store_again(self, codec: int, payload: bytes, buffers: list[Any]) -> Encoded:
         """Store a result that `open` has copied, without unpickling it."""
-        _, held = self.store_buffers(buffers)
+        _, held = self.store_buffers([one.view if type(one) is Record else one for one in buffers])
         return store_deferred(without_keys(codec, payload), codec, held), codec, held
 
-    def store_buffers(self, parts: list[Any]) -> tuple[bytes, Any]:
+    def store_buffers(self, parts: list[Any], is_copied: bool = False) -> tuple[bytes, Any]:
         """Store the buffers that are not stored yet. The keys are empty if any is deferred."""
-        defer = self.stored.bytes >= STORED_BYTES_MAX and self._may_defer()
+        route = _STORE
+        if HAS_LIMIT and is_copied and self._must_divert(parts, is_copied):
+            route = _DIVERT
+        elif self.stored.bytes >= STORED_BYTES_MAX and self._may_defer(parts):
+            route = _DEFER
         if len(parts) == 1 and self._previous is None:  # the common case, with fewer calls
             self.sent_bytes += len(parts[0])
-            entry = self._add_once(parts[0], defer)
+            entry = self._add_once(parts[0], route)
             return b"" if type(entry) is Snapshot else entry.key, [entry]
         self.sent_bytes += sum(map(len, parts))
         if len(parts) > BUFFERS_MAX:
-            entries = [self._add(aligned(parts), sum(map(len, parts)), defer)]
+            entries = [self._add(aligned(parts), sum(map(len, parts)), route)]
         elif self._previous is not None:
-            entries = self._add_unless_previous(parts, defer, self._previous)
+            entries = self._add_unless_previous(parts, route, self._previous)
         else:
-            entries = [self._add_once(part, defer) for part in parts]
+            entries = [self._add_once(part, route) for part in parts]
         if Snapshot in map(type, entries):
             return b"", entries
         return join_keys([entry.key for entry in entries]), entries
 
-    def _add_unless_previous(self, parts: list[Any], defer: bool, previous: Any) -> list[Any]:
+    def _add_unless_previous(self, parts: list[Any], route: int, previous: Any) -> list[Any]:
         places = [(address(part), len(part)) for part in parts]
         self._previous = current = {  # each part is retained, so that its address is not reused
-            place: previous.get(place) or (self._add_once(part, defer), part)
+            place: previous.get(place) or (self._add_once(part, route), part)
             for place, part in zip(places, parts, strict=True)
         }
         return [current[place][0] for place in places]
 
-    def _may_defer(self) -> bool:
+    def _count_rivals(self, size: int, /) -> int:
+        return min(self.stored.bytes // size, self._handle.worker_count)
+
+    def _may_defer(self, parts: list[Any]) -> bool:
+        if HAS_LIMIT and crowds_copies(self._handle, sum(map(len, parts))):
+            return False
         return self.is_backlogged() and self._copied.bytes < _memory_bytes() // 4
 
-    def _add_once(self, part: Any, defer: bool) -> Any:
+    def _add_once(self, part: Any, route: int) -> Any:
         # A buffer is identified by its address. A pickle is new each time, so its checksum is used.
         locator = checksum(part) if type(part) is bytes else address(part)
         identity = (type(part), locator, len(part))
         entry = living(self._known, identity)
         if entry is None or (entry.source is None and not self._is_current(entry, part)):
-            entry = self._add([part], len(part), defer, self._known, identity)
+            entry = self._add([part], len(part), route, self._known, identity)
             if len(part) > self._trusted_bytes:
                 entry.source = part
         return entry
 
     def _add(
-        self, parts: list[Any], size: int, defer: bool, known: Any = None, identity: Any = None
+        self, parts: list[Any], size: int, route: int, known: Any = None, identity: Any = None
     ) -> Any:
         self.new_bytes += size
-        if not defer:
-            return self._store_new(parts, size, known, identity)
+        if route != _DEFER:
+            return self._store_new(parts, size, known, identity, route == _DIVERT)
         snapshot = Snapshot(_freeze(parts), self._store_new, known, identity)
         snapshot.charge(self._copied, size)
         return snapshot
 
     def _store_new(
-        self, parts: list[Any], size: int, known: Any = None, identity: Any = None
+        self,
+        parts: list[Any],
+        size: int,
+        known: Any = None,
+        identity: Any = None,
+        diverts: bool = False,
     ) -> StoredBuffer:
         # The entry comes first, so that an interrupt leaves no object behind.
         entry = StoredBuffer(self.new_key(), self._unreferenced, known, identity)
-        key = self.store(entry.key, parts)
+        key = (self._divert if diverts else self.store)(entry.key, parts)
         if key != entry.key:
             entry = StoredBuffer(key, self._unreferenced, known, identity)
             entry.check = checksum(parts[0])

@@ -6,6 +6,7 @@ swap and `MemoryMax=128M`. The numbers stay the same while a test allocates.
 
 from __future__ import annotations
 
+import contextlib
 import re
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from processes import environment
 
 import dsm_native as dsm
 from dsm_native.checkpoints import checkpoint
+from dsm_native.tasks.spill import SpillFile
 
 MIB = 1 << 20
 PRELUDE = """
@@ -53,6 +55,14 @@ class Group:
         sizes = {"shmem": shared, "slab_reclaimable": slab, "active_file": 0, "inactive_file": 0}
         for field, size in sizes.items():
             self.replace(rf"\n{field} \d+", f"\n{field} {size * MIB}", self.folder / "memory.stat")
+
+    def include_children(self):
+        """Move the limit to the root. Only the first process sees the recorded name of a group."""
+        for path in list(self.folder.iterdir()):
+            path.rename(self.root / "sys/fs/cgroup" / path.name)
+        self.folder = self.root / "sys/fs/cgroup"
+        if "0::" not in Path("/proc/self/cgroup").read_text():
+            pytest.skip("needs cgroup v2")
 
     def run(self, source):
         """Return the program's output, and its lines of standard error."""
@@ -194,6 +204,112 @@ print(len(copies), b"@" in key)
     assert group.run(source) == (f"1 {is_spilled}", [])
 
 
+TASKS = """
+import os, numpy as np
+from concurrent.futures import wait
+from dsm_native.tasks.task_payloads import diverted_results
+cluster = open_cluster()
+wait([first := cluster.submit(int)])
+scheduler = first._scheduler
+def create(kind):
+    data = bytes(range(128)) * (8 * MIB // 128)
+    return [data, data.decode(), np.frombuffer(data, "u1").copy(), [bytearray(data), 1]][kind]
+def is_intact(value, kind):
+    return bool(np.all(value == create(kind))) and (kind != 2 or value.flags.writeable)
+def measure_file():
+    cluster.submit(int).result()
+    scheduler.release_unused()
+    return os.fstat(scheduler.payloads.spill.address[1]).st_blocks * 512 // MIB
+"""
+
+
+@pytest.fixture
+def crowded(group):
+    with contextlib.closing(SpillFile.create()) as file:
+        if file.measure_disk_space() < 1024 * MIB:
+            pytest.skip("needs a temporary directory on a disk")
+    group.include_children()
+    group.use(60, 0)
+    return group
+
+
+def test_unread_results_wait_on_the_disk_and_outlast_their_cluster(crowded):
+    source = """
+futures = [cluster.submit(create, kind) for kind in [0, 1, 2, 3, 0, 0]]
+wait(futures)
+print(len(diverted_results), measure_file() >= 48)
+futures.pop().result()
+del futures[-1]
+while measure_file() >= 40:
+    pass
+cluster.close()
+print(all(is_intact(future.result(), kind) for kind, future in enumerate(futures)))
+"""
+    assert crowded.run(TASKS + source) == ("6 True\nTrue", [])
+
+
+def test_forked_child_reads_a_diverted_result_after_its_parent(crowded):
+    source = """
+import warnings
+warnings.simplefilter("ignore")
+wait([future := cluster.submit(create, 0)])
+measure_file()
+reader, writer = os.pipe()
+if not (pid := os.fork()):
+    os.read(reader, 1)
+    os._exit(7 * is_intact(future.result(), 0))
+future.result()
+measure_file()
+os.write(writer, b"x")
+print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+"""
+    assert crowded.run(TASKS + source) == ("7", [])
+
+
+def test_diverted_data_passes_through_maps_and_dependent_tasks(crowded):
+    source = """
+kinds = range(4)
+checks = cluster.map(is_intact, cluster.map(create, kinds), kinds)
+checks += [cluster.submit(is_intact, cluster.submit(create, one), one).result() for one in kinds]
+while measure_file() >= 8:
+    pass
+print(sum(checks))
+"""
+    assert crowded.run(TASKS + source) == ("8", [])
+
+
+def test_only_arguments_that_each_node_copies_are_diverted(crowded):
+    crowded.use(50, 0)
+    source = """
+for kind in range(3):
+    _, _, [entry] = scheduler.payloads.encode_call((create(kind),), {})
+    print(b"@" in entry.key)
+"""
+    assert crowded.run(TASKS + source) == ("True\nTrue\nFalse", [])
+
+
+@pytest.mark.parametrize(("private", "count"), [(60, 0), (116, 1)])
+def test_data_that_cannot_wait_on_a_disk_warns_near_the_limit(group, private, count):
+    group.use(private, 0)
+    source = f"import os; os.environ['TMPDIR'] = '/dev/shm'{TASKS}"
+    _, warnings = group.run(source + "scheduler.payloads.encode(bytes(16 * MIB))")
+    assert ["set TMPDIR" in line for line in warnings] == [True] * count
+
+
+@pytest.mark.parametrize(("private", "count"), [(80, 0), (116, 1)])
+def test_mp_pool_warns_before_a_result_that_does_not_fit(group, private, count):
+    group.include_children()
+    group.use(private, 0)
+    source = """
+from dsm_native import mp
+with mp.get_context("fork").Pool(1) as pool:
+    print(sum(map(len, pool.imap(bytes, [20 * MIB] * 3))) // MIB)
+"""
+    output, warnings = group.run(source)
+    assert output == "60"
+    assert ["memory limit" in line for line in warnings] == [True] * count
+
+
 def test_cache_yields_to_the_copy_of_a_result(group, name):
     group.use(65, 40)
     with dsm.open(name, nodes=1, replication_factor=1, stripes=16) as cluster:
@@ -302,14 +418,14 @@ send_all(30)
 """
 LAYER = """
 from dsm_native import channels
-layer = channels.ChannelLayer(cluster.name, max_bytes={})
+layer = channels.ChannelLayer(cluster.name, max_bytes={}, linger=0)
 asyncio.run(layer.group_add("room", "idle"))
 retention = layer._store(channels.{}).retention
 send = lambda: asyncio.run(layer.{}("room", message))
 """
 LINK = """
 from dsm_native.socketio import _Link
-link = _Link(cluster.name, "events", 100, None, {})
+link = _Link(cluster.name, "events", 100, None, {"linger": 0})
 link.open()
 retention, send = link._retention, lambda: link.publish(message)
 """

@@ -30,6 +30,11 @@ cdef extern from "cache/headroom.h" nogil:
     void dsm_cache_release_dispensable(dsm_call *call, uint64_t size, uint64_t charged) noexcept
 
 
+cdef extern from "mem/backing.h" nogil:
+    cbool dsm_backing_release_deferred(dsm_call *call) noexcept
+    uint64_t dsm_backing_reclaim(dsm_call *call, uint64_t size, int held) noexcept
+
+
 cdef extern from * nogil:
     """
     #include "checkpoint/snapshot_point.h"
@@ -88,6 +93,15 @@ def relieve_group(Handle handle not None, Budget budget not None):
         suffices = dsm_cache_relieve_group(
             &call.raw, budget.excess, budget.shared, budget.high_free)
     return suffices
+
+
+def release_free_pages(Handle handle not None, uint64_t size):
+    """Return about `size` bytes of free pages to the kernel, and give the bytes released."""
+    cdef Call call = Call(handle)
+    with nogil:
+        dsm_backing_release_deferred(&call.raw)
+        size = dsm_backing_reclaim(&call.raw, size, -1)
+    return size
 
 
 def release_dispensable(Handle handle not None, Budget budget not None, uint64_t size):

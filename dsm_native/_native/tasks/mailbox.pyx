@@ -164,6 +164,11 @@ cdef class Mailbox:
                     found.append((info.process.pid, serial, dsm_attempt_time_of(state) * 1e-9))
         return found
 
+    def is_busy(self):
+        """Return a hint that the node runs a task."""
+        handle_ready(self.handle)
+        return dsm_load_relaxed_u32(&self.worker().running) != 0
+
     def counts(self):
         """Return the node's (tasks done, seconds spent in them, tasks queued, tasks started)."""
         cdef uint64_t word, senders

@@ -87,6 +87,17 @@ def map_results_on_cluster(count, megabytes):
         print(sum(map(len, pool.imap(create_result, [megabytes] * count))) // MB)
 
 
+def collect_results(count, megabytes):
+    with dsm.Pool(2) as pool:
+        print(sum(map(len, pool.map(create_result, [megabytes] * count))) // MB)
+
+
+def read_futures_late(count, megabytes):
+    with dsm.Cluster(nodes=2) as cluster, cluster.executor() as executor:
+        futures = [executor.submit(create_result, megabytes) for _ in range(count)]
+    print(sum(len(futures.pop().result()) for _ in range(count)) // MB)
+
+
 def record_files():
     """Print the kernel's files for tests/memory/cgroups/, with 20 MB in each kind of memory."""
     open_cluster()["shared"] = bytes(20 * MB)
