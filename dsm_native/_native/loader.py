@@ -16,7 +16,7 @@ _BINDINGS = {
     "checkpoints.": "checkpoint frames reload",
     "cluster.": "budget census check handle members nodes ring",
     "frozen.": "frozen",
-    "primitives.": "atomics channel fifo listener lock queue rendezvous sync sync_limit turns",
+    "primitives.": "atomics channel fifo listener lock pipe queue rendezvous sync sync_limit turns",
     "regions.": "key_lock mirror reader region series transaction",
     "replication.": "anti_entropy custom groups replica replica_reader vector_clock",
     "tasks.": "call_queue completion item_pickles lending mailbox object_graph payload sigterm "

@@ -1,7 +1,7 @@
 """`multiprocessing` with its standard meaning, through shared memory and safe under kills.
 
-`Pool`, `ProcessPoolExecutor`, `Queue`, `JoinableQueue`, `Manager` and the contexts are ours. Every
-other name and submodule is the standard library's.
+`Pool`, `ProcessPoolExecutor`, `Queue`, `JoinableQueue`, `Pipe`, `Manager` and the contexts are
+ours. Every other name and submodule is the standard library's.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ get_context = _context.get_context  # type: ignore[assignment]
 Pool = _context.Pool
 Manager = _context.Manager
 if not TYPE_CHECKING:
-    Queue, JoinableQueue = _context.Queue, _context.JoinableQueue
+    Pipe, Queue, JoinableQueue = _context.Pipe, _context.Queue, _context.JoinableQueue
 
 _import_submodule = forward_submodules(__name__, __path__)  # noqa: F405
 

@@ -1,4 +1,4 @@
-"""A replacement for `multiprocessing.context`, whose contexts create our pools and queues.
+"""A replacement for `multiprocessing.context`, whose contexts create our pools, queues and pipes.
 
 The processes and the default start method are those of the standard library.
 """
@@ -71,6 +71,12 @@ class Context(standard.BaseContext):
         return Manager(self.get_context())
 
     if not TYPE_CHECKING:  # the types are those of the base class
+
+        def Pipe(self, duplex=True):
+            """Return two connected ends. Without `duplex`, only the second one can send."""
+            from dsm_native._native.primitives.pipe import create_pipe
+
+            return create_pipe(duplex)
 
         def Queue(self, maxsize=0):
             """Create a queue for at most `maxsize` items. 0 means no limit."""

@@ -110,4 +110,5 @@ def _needs_no_copy(value: Any) -> bool:
     kind = type(value)
     if kind in (str, bytes):
         return len(value) >= ASKED_BYTES_MIN
-    return str(kind.__module__).startswith("multiprocessing.")
+    modules = "multiprocessing.", "dsm_native._native.primitives.pipe"
+    return str(kind.__module__).startswith(modules)

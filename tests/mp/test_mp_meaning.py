@@ -44,10 +44,10 @@ def test_generated_programs_print_the_same(part):
 # ---- names ---------------------------------------------------------------------------------------
 
 
-def test_only_pools_queues_managers_and_contexts_are_replaced():
+def test_only_pools_queues_pipes_managers_and_contexts_are_replaced():
     names = multiprocessing.__all__
     replaced = {name for name in names if getattr(mp, name) != getattr(multiprocessing, name)}
-    assert replaced == {"Pool", "Queue", "JoinableQueue", "Manager", "get_context"}
+    assert replaced == {"Pool", "Queue", "JoinableQueue", "Pipe", "Manager", "get_context"}
     assert {*mp.__all__} == {*names, "ProcessPoolExecutor"}
     assert mp.pool.AsyncResult is multiprocessing.pool.AsyncResult
     assert mp.context.BaseContext is multiprocessing.context.BaseContext

@@ -53,8 +53,8 @@ cdef inline PyObject *attribute_of(object kind, str name) noexcept:
     return class_attribute(<Class *><PyObject *>kind, name)
 
 
-cdef inline bint is_customized() noexcept:
-    # Programs patch the class, for example to pickle with dill.
+cpdef bint is_customized() noexcept:
+    """Return whether the program has patched `ForkingPickler`, for example to pickle with dill."""
     return (type(reducers) is not dict
             or attribute_of(ForkingPickler, "dumps") != <PyObject *>own_dumps
             or attribute_of(ForkingPickler, "__init__") != <PyObject *>own_init

@@ -11,6 +11,13 @@ def dump_message(
     buffers: list[Any],
     buffer_bytes_min: int,
 ) -> bytes | None: ...
+def dump_with_offsets(
+    value: object,
+    reducers: dict[type, Any],
+    protocol: int,
+    buffers: list[Any],
+    buffer_bytes_min: int,
+) -> bytes | None: ...
 def load_with_buffers(stream: Any, buffers: Sequence[Any] | None) -> Any: ...
 def dump_indexed(
     value: object,

@@ -54,7 +54,6 @@ cdef extern from *:
     #endif
     """
     uint64_t swap_bytes "__builtin_bswap64"(uint64_t word)
-    int PyBuffer_ToContiguous(void *out, Py_buffer *view, Py_ssize_t length, char order) except -1
     int PySys_Audit(const char *event, const char *format, ...) except -1
 
 cdef bytes HEADER = b"\x80\x05\x80\x05"
@@ -224,6 +223,20 @@ cpdef object dump_message(object value, dict reducers, int protocol, list buffer
     options.arrays, options.buffers = Py_None, <PyObject *>buffers
     options.reducers, options.protocol = <PyObject *>reducers, protocol
     options.buffer_bytes_min = buffer_bytes_min
+    return write_bytes(value, None, True, &options)
+
+
+def dump_with_offsets(value, dict reducers not None, int protocol, list buffers not None,
+                      Py_ssize_t buffer_bytes_min):
+    """Return a record as `dump_message` does, for a caller that puts the buffers back in band.
+
+    The list gets the offset of each NEXT_BUFFER, followed by its object. The reader must supply a
+    bytes object for a bytes object.
+    """
+    cdef Options options = STORED
+    options.arrays, options.buffers = Py_None, <PyObject *>buffers
+    options.reducers, options.protocol = <PyObject *>reducers, protocol
+    options.buffer_bytes_min, options.lists_offsets = buffer_bytes_min, True
     return write_bytes(value, None, True, &options)
 
 

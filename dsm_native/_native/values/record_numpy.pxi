@@ -100,6 +100,20 @@ cdef bint write_wrapping_array(Writer *writer, object array, Py_buffer *view, Py
     return ok and write_opcode(writer, TUPLE) and write_created(writer, REDUCE, shared)
 
 
+cdef void copy_elements(unsigned char *out, Py_buffer *view) noexcept:
+    # The array is contiguous, or has one or two axes. `PyBuffer_ToContiguous` is slower than numpy.
+    if PyBuffer_IsContiguous(view, c'A'):
+        memcpy(out, view.buf, view.len)
+        return
+    cdef Py_ssize_t size = view.itemsize, step = view.strides[view.ndim - 1], row, column
+    cdef const unsigned char *start
+    for row in range(view.shape[0] if view.ndim == 2 else 1):
+        start = <const unsigned char *>view.buf + row * view.strides[0]
+        for column in range(view.shape[view.ndim - 1]):
+            copy_bytes(out, start + column * step, size)
+            out += size
+
+
 cdef bint write_filled_array(Writer *writer, object array, Py_buffer *view, PyObject *shared,
                              int depth) except -1:
     # `ndarray(0).__setstate__((1, shape, dtype, is_fortran, data))`
@@ -112,7 +126,7 @@ cdef bint write_filled_array(Writer *writer, object array, Py_buffer *view, PyOb
             and write_opcode(writer, NEWTRUE if is_fortran else NEWFALSE)
             and write_number(writer, BINBYTES, view.len, 4) and reserve(writer, view.len)):
         return False
-    PyBuffer_ToContiguous(writer.at, view, view.len, c'F' if is_fortran else c'C')
+    copy_elements(writer.at, view)
     writer.at += view.len
     return write_number(writer, TUPLE, BUILD, 1)
 

@@ -56,6 +56,7 @@ cdef struct Options:  # all zero for a stored value without arrays
     PyObject *arrays  # NULL refuses arrays. None accepts them, and a list also collects them.
     PyObject *buffers  # the list of objects whose bytes are out of band, or NULL
     Py_ssize_t buffer_bytes_min  # from this size on, an array is out of band, or refused
+    bint lists_offsets  # whether `buffers` has the offset of NEXT_BUFFER before each object
     bint indexes_constants  # whether `classes` may also hold constants
     int protocol  # that of `multiprocessing` for a message, else 0
 
@@ -163,6 +164,8 @@ cdef inline bint write_sized(Writer *writer, unsigned char short_opcode, unsigne
 
 
 cdef bint write_buffer(Writer *writer, PyObject *owner) except -1:
+    if writer.options.lists_offsets:
+        (<list>writer.options.buffers).append(writer.at - writer.start)
     PyList_Append(writer.options.buffers, owner)
     return write_opcode(writer, NEXT_BUFFER)
 
@@ -426,6 +429,9 @@ cdef bint write_contents(Writer *writer, PyObject *value, PyObject *shared, int 
     if PyBytes_CheckExact(value):
         if (writer.options.protocol or writer.options.named != NULL) and (
                 Py_SIZE(value) >= writer.options.buffer_bytes_min):
+            if writer.options.lists_offsets:
+                return write_buffer(writer, value) and (
+                    shared == NULL or write_memoize(writer, memo_entry(writer, shared)))
             return (write_value(writer, <PyObject *>bytes, depth) and write_opcode(writer, MARK)
                     and write_buffer(writer, value) and write_opcode(writer, TUPLE)
                     and write_created(writer, REDUCE, shared))
