@@ -104,6 +104,14 @@ async def await_slowly(executor, size: int) -> int:
     return received
 
 
+@register(EXECUTOR, "coroutines retain a quarter")
+async def sample_in_coroutines(executor, size: int) -> int:
+    async def sample() -> np.ndarray:
+        return (await fetch(executor, size))[: size // 4].copy()
+
+    return 4 * count_bytes(await asyncio.gather(*(sample() for _ in range(COUNT))))
+
+
 @register(EXECUTOR, "result() of each future")
 def read_in_order(executor, size: int) -> int:
     return count_bytes([future.result() for future in submit_all(executor, size)])
@@ -135,6 +143,13 @@ def compute_completed(executor, size: int) -> int:
 def sample_completed(executor, size: int) -> int:
     completed = futures.as_completed(submit_all(executor, size))
     return 4 * count_bytes([done.result()[: size // 4].copy() for done in completed])
+
+
+@register(EXECUTOR, "as_completed feeds a thread that sleeps")
+def forward_completed(executor, size: int) -> int:
+    completed = futures.as_completed(submit_all(executor, size))
+    with futures.ThreadPoolExecutor(1) as writer:
+        return sum(writer.map(write, (done.result() for done in completed)))
 
 
 @register(EXECUTOR, "a list of an executor's map")
@@ -184,6 +199,12 @@ def sample_in_callbacks(pool, size: int) -> int:
     parts, sizes = [], [size // 50] * (50 * COUNT)
     call_back_and_join(pool, sizes, lambda result: parts.append(result[: size // 200].copy()))
     return 4 * count_bytes(parts)
+
+
+@register(POOL, "callbacks retain a quarter beside an idle thread")
+def sample_beside_thread(pool, size: int) -> int:
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+    return sample_in_callbacks(pool, size)
 
 
 @register(POOL, "callbacks feed a thread that sleeps")

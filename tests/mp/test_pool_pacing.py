@@ -48,7 +48,6 @@ def apply_all(pool, **options):
     return [pool.apply_async(load, [number], **options) for number in range(COUNT)]
 
 
-# A new process has no free memory in its heap, which results could fill without growing it.
 UNREAD = """
 import sys, time
 from dsm_native import mp
@@ -86,7 +85,7 @@ def test_unread_results_arrive_slowly_but_completely_while_the_program_computes(
     assert float(output) > 0.4  # about seven switches for each MiB beyond the allowance
 
 
-# A busy thread makes the pace far slower than the copies. Its name excludes it from the readers.
+# A busy thread makes the pace far slower than the copies.
 AWAITED = """
 import sys, threading, time
 from concurrent.futures import as_completed, wait
@@ -96,10 +95,11 @@ def compute():
     print(time.thread_time())
 def retain_half(future): held.append(len(held) % 2 or future.result())
 sys.setswitchinterval(0.005)
+def retain_copy(future): held.append(future.result()[1:])
 held, finished = [], False
 with mp.get_context("fork").ProcessPoolExecutor(2) as executor:
     pending = [executor.submit(bytes, 16 << 20) for _ in range(16)]
-    threading.Thread(target=compute, name="dsm-load").start()
+    threading.Thread(target=compute).start()
     {}
 finished = True
 """
@@ -112,11 +112,20 @@ WAITS = {
 }
 
 
-@pytest.mark.parametrize("style", WAITS)
-def test_wait_for_futures_lifts_the_pace(style):
-    command = [sys.executable, "-c", AWAITED.format(WAITS[style])]
+def check_unpaced(statements):
+    command = [sys.executable, "-c", AWAITED.format("\n    ".join(statements))]
     run = partial(subprocess.check_output, command, timeout=TIMEOUT_S)
     eventually(lambda: float(run()) < 2, "the results arrive much sooner than the pace allows")
+
+
+@pytest.mark.parametrize("style", WAITS)
+def test_wait_for_futures_lifts_the_pace(style):
+    check_unpaced([WAITS[style]])
+
+
+def test_copies_that_callbacks_retain_are_not_paced():
+    register = "while pending: pending.pop(0).add_done_callback(retain_copy)"
+    check_unpaced([register, "while len(held) < 16: time.sleep(0.01)"])
 
 
 @pytest.fixture
@@ -146,6 +155,30 @@ def test_backlog_does_not_grow_after_a_late_read(gates, chunks):
         gates[1].set()
         eventually(later[-1].ready, "all results arrive")
         assert time.monotonic() - start > size / 200e6
+
+
+def load_record(size):
+    return {"rows": [("x" * size, 1.5)], "name": "first"}
+
+
+@pytest.mark.parametrize("create", [bytes, partial(np.ones, dtype="u1"), load_record])
+def test_join_does_not_grow_the_backlog_after_a_stored_result_is_freed_late(gates, create):
+    size, stored = 40 << 20, []
+    with FORK.Pool(1) as pool:
+        store = partial(pool.apply_async, create, [size], callback=stored.append)
+        pool.apply_async(wait_at_gate, [0])
+        store(), store()
+        pool.apply_async(wait_at_gate, [1])
+        store(), store(), store()
+        gates[0].set()
+        eventually(lambda: len(stored) == 2, "the first results arrive")
+        start = time.monotonic()
+        del stored[0]
+        gates[1].set()
+        pool.close()
+        pool.join()
+        assert time.monotonic() - start > size / 200e6
+    assert len(stored) == 4
 
 
 def load_after_gate(number):

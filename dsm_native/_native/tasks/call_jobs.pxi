@@ -38,7 +38,6 @@ cdef class Job:
     cdef Py_ssize_t sent, accepted
     cdef bint is_lazy             # only the feeder may iterate
     cdef bint has_callbacks       # only the collector may deliver
-    cdef bint may_pass_on         # a callback may store the result anywhere
     cdef bint is_iterated         # an iterator yields the results
     cdef bint is_exhausted, is_complete
 
@@ -88,6 +87,10 @@ cdef class Job:
         # Whether the program can reach the result that is accepted next.
         return True
 
+    cdef bint may_pass_on(self, bint has_buffers) except -1:
+        # Whether the result needs a witness. That requires `has_callbacks`.
+        return False
+
 
 cdef class CallJob(Job):
     """One call, with the interface of `multiprocessing.pool.AsyncResult`."""
@@ -104,8 +107,10 @@ cdef class CallJob(Job):
     cdef int set_callbacks(self, pool, callback, error_callback) except -1:
         self._pool, self.callback, self.error_callback = pool, callback, error_callback
         self.has_callbacks = callback is not None or error_callback is not None
-        self.may_pass_on = callback is not None
         return 0
+
+    cdef bint may_pass_on(self, bint has_buffers) except -1:
+        return self.callback is not None
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
         self._success, self._value = success, value
@@ -324,12 +329,18 @@ cdef class FutureJob(Job):
                  bint is_bounded=False):
         self.future, self.has_callbacks = future, True
         self.next_item, self.pace = first_item, PACE_NONE if is_bounded else PACE_LARGE
-        self.is_iterated, self.may_pass_on = first_item >= 0, first_item < 0
+        self.is_iterated = first_item >= 0
         self.only_call = mode, function, args, kwargs
 
     cdef tuple next_call(self):
         call = Job.next_call(self)
         return call if call is not None and self.future.set_running_or_notify_cancel() else None
+
+    cdef bint may_pass_on(self, bint has_buffers) except -1:
+        if has_buffers and not self.is_iterated:
+            if getattr(self.future, "_waiters", None) or self.blocks_thread():
+                return True
+        return bool(getattr(self.future, "_done_callbacks", True))
 
     cdef bint blocks_thread(self) except -1:
         # A standard future has no public way to report `result`, `wait` or `as_completed`.

@@ -72,12 +72,6 @@ cdef inline uint64_t measure_outcome(const dsm_call_outcome *outcome) noexcept:
     return outcome.record.bytes
 
 
-cdef int count_program_threads() except -1:
-    # The threads of this package, and the monitor of progress bars, read no results.
-    return sum([not thread.name.startswith("dsm-") and not thread.__module__.startswith("tqdm.")
-                for thread in threading.enumerate()])
-
-
 cdef bint is_bare_data(tuple items) except -1:
     # Whether freeing the items releases nothing but their memory.
     ndarray = getattr(sys.modules.get("numpy"), "ndarray", None)
@@ -113,11 +107,13 @@ cdef class OwnerEnd(QueueEnd):
     cdef object backlog, unposted, arrivals
     cdef PendingCall unencoded
     cdef Pacer pacer
+    cdef list watched             # the claims that have a witness. Only the collector uses them
+    cdef uint64_t sweep_ns        # the earliest time of their next check
     cdef uint64_t latest_request  # the place of the last job that does not continue a map
     cdef uint64_t awaited_place   # of the job for which a thread has last started to wait, or 0
     cdef uint64_t delayed_place   # of the future that was last delayed, or 0 in a `Pool`
-    cdef uint64_t search_ns       # until this time, `awaits_unsent` counts as current
-    cdef bint awaits_unsent       # a thread waits for a future in `backlog`
+    cdef uint64_t search_ns       # until this time, `awaits_later` counts as current
+    cdef bint awaits_later        # a thread waits for a future after the delayed one
     cdef object feeder_lock
     cdef unsigned long sender, receiver  # the threads that have these roles, or 0
     cdef unsigned long feeder, collector
@@ -137,7 +133,7 @@ cdef class OwnerEnd(QueueEnd):
         self.retries, self.pid = retries, getpid()
         self.jobs, self.calls, self.free_slots = {}, [None] * slots, list(range(slots))
         self.backlog, self.unposted, self.arrivals = deque(), deque(), deque()
-        self.bounded_streams, self.pacer = [], Pacer.__new__(Pacer)
+        self.bounded_streams, self.watched, self.pacer = [], [], Pacer.__new__(Pacer)
         self.feeder_lock = threading.Lock()
         self.feeder_lock.acquire()
 
@@ -482,34 +478,35 @@ cdef class OwnerEnd(QueueEnd):
                     return True
         return False
 
-    cdef bint awaits_future(self) except -1:
-        # Whether a thread waits for the delayed future, a later one, or one that ran beside it.
-        cdef PendingCall call
-        cdef uint64_t now = dsm_os_monotonic_ns()
-        for call in self.calls.copy():
-            if call is not None and call.job.place + 2 * self.queue.workers >= self.delayed_place:
-                if (<FutureJob?>call.job).blocks_thread():
-                    self.awaits_unsent, self.search_ns = False, now + 2 * CREDIT_NS
-                    return True
-        if now >= self.search_ns:
-            with cython.critical_section(self):
-                jobs = list(self.backlog)
-            self.awaits_unsent, self.search_ns = False, now + len(jobs) * SEARCH_NS_PER_JOB
-            for job in jobs:
-                if (<FutureJob?>job).blocks_thread():
-                    self.awaits_unsent = True
-                    break
-        return self.awaits_unsent
-
     cdef bint lift_pace(self) except -1:
-        # Ends a delay for a waiting thread, by checks that cannot run in the critical section.
-        if not self.is_draining and not (self.delayed_place and self.awaits_future()):
-            return False
-        cdef bint is_alone = self.pacer.has_reuse and count_program_threads() == 1
+        # Ends a delay if a thread waits for a future. The critical section cannot check that.
+        cdef PendingCall call
+        cdef uint64_t now = dsm_os_monotonic_ns(), place = self.delayed_place
+        cdef uint64_t reach = 2 * self.queue.workers  # such calls ran beside the delayed one
+        for call in self.calls.copy():
+            if call is not None and place <= call.job.place + reach <= place + 2 * reach:
+                if (<FutureJob?>call.job).blocks_thread():
+                    self.awaits_later, self.search_ns = False, now + 2 * CREDIT_NS
+                    with cython.critical_section(self):
+                        return self.pacer.lift(True)
+        if now >= self.search_ns:
+            jobs = self.jobs.copy()
+            self.awaits_later, self.search_ns = False, now + len(jobs) * SEARCH_NS_PER_JOB
+            for job in jobs.values():
+                if (<FutureJob?>job).place > place and (<FutureJob>job).blocks_thread():
+                    self.awaits_later = True
+                    break
         with cython.critical_section(self):
-            if is_alone and not self.has_greenlets:  # no thread is left to free results late
-                self.pacer.has_reuse = False
-            return self.pacer.cancel_debt()
+            return self.awaits_later and self.pacer.lift(False)
+
+    cdef int sweep(self) except -1:
+        # Ends the claims of the watched results that the program has freed.
+        if not self.jobs:
+            self.watched.clear()
+        elif self.watched and dsm_os_monotonic_ns() >= self.sweep_ns:
+            self.watched = [claim for claim in self.watched if (<Claim>claim).is_stored()]
+            self.sweep_ns = dsm_os_monotonic_ns() + len(self.watched) * SWEEP_NS_PER_RESULT
+        return 0
 
     cdef int pause(self, uint32_t wait_us) except -1:
         cdef uint64_t woken_ns
@@ -554,6 +551,8 @@ cdef class OwnerEnd(QueueEnd):
         cdef uint32_t count = 0
         cdef uint64_t start = dsm_os_recent_ns()
         while self.receiver == thread and count < self.queue.slots:
+            if awaited is None:
+                self.sweep()
             call = self.next_arrival()
             if call is None or (awaited is not None and call.job.has_callbacks):
                 break
@@ -606,9 +605,10 @@ cdef class OwnerEnd(QueueEnd):
         with cython.critical_section(self):
             is_last = job.is_iterated and job.place >= self.latest_request
             claim = self.pacer.add(job.unclaimed_size, job.unclaimed, is_last, self.queue.workers)
-            if job.may_pass_on and len(self.jobs) > self.queue.workers:  # or no call can be delayed
-                self.pacer.charge_process(job.unclaimed_size)
         job.claim, job.unclaimed, job.unclaimed_size = claim, 0, 0
+        if len(self.jobs) > 1 and job.may_pass_on(type(message) is list):
+            claim.witness, job.claim = choose_witness(message, value), None
+            self.watched.append(claim)
 
     cdef int complete(self, Job job) except -1:
         try:
@@ -740,14 +740,15 @@ cdef class OwnerEnd(QueueEnd):
             if self.start_receiving(thread, True):
                 try:
                     self.receive(thread, None)
+                    self.sweep()
                 finally:
                     self.stop_receiving(thread)
             with cython.critical_section(self):
                 if self.is_stopped or (self.is_closed and not self.jobs):
-                    return
+                    break
                 self.post()
                 posted, wait_us = self.posted, FULL_RING_US if self.unposted else IDLE_US
-            if self.is_pacing and self.lift_pace():
+            if self.is_pacing and self.delayed_place and self.lift_pace():
                 continue
             if self.has_greenlets:
                 time.sleep(GREENLET_POLL_US * 1e-6)
@@ -767,6 +768,7 @@ cdef class OwnerEnd(QueueEnd):
                     self.call_spool.trim()
             if is_idle:
                 self.trim_heap(self.bytes_sent + self.bytes_received)
+        self.watched.clear()
 
     # ---- supervision -----------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.exc cimport PyErr_CheckSignals, PyErr_SetFromErrno
 from cpython.mem cimport PyMem_Calloc, PyMem_Free
-from cpython.object cimport PyObject_GenericGetAttr
+from cpython.object cimport PyObject, PyObject_GenericGetAttr
 from cpython.pythread cimport PyThread_get_thread_ident
 from dsm_native._native.core cimport (
     DSM_NOT_FOUND, DSM_OK, dsm_os_monotonic_ns, dsm_os_pause, dsm_os_recent_ns, dsm_status,
@@ -34,7 +34,7 @@ from functools import partial
 from itertools import islice
 from multiprocessing.pool import mapstar, starmapstar
 from types import BuiltinFunctionType, FunctionType, MethodType
-from weakref import getweakrefcount
+from weakref import getweakrefcount, ref
 
 from dsm_native._native import steady_time as time
 from dsm_native._native import upstream
@@ -49,7 +49,6 @@ cdef extern from "os/os.h" nogil:
 
 cdef extern from "os/os_heap.h" nogil:
     void dsm_os_heap_trim() noexcept
-    uint64_t dsm_os_heap_resident_bytes() noexcept
 
 cdef extern from "os/os_memory_file.h" nogil:
     void *dsm_os_memory_file_map(int file, uint64_t size) noexcept
