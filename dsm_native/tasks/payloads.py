@@ -48,6 +48,7 @@ from dsm_native._native.tasks.payload import (
     Arrays,
     arrays_among,
     checksum,
+    fill_new_buffer,
     rebuild_arrays,
     store,
 )
@@ -218,7 +219,7 @@ def private_copy(view: memoryview) -> memoryview:
     if view.nbytes < 1 << 22:
         return memoryview(bytearray(view))
     copy = allocate(view.nbytes)
-    copy[:] = view
+    fill_new_buffer(copy, view)
     return copy
 
 

@@ -216,6 +216,17 @@ def checksum(data):
     return found
 
 
+def fill_new_buffer(memoryview target not None, memoryview source not None):
+    """Copy bytes into newly allocated memory of the same size, without a switch of threads.
+
+    A page is in the CPU's cache just after the kernel has cleared it. One long `memcpy` would
+    bypass that cache, so this copies in pieces.
+    """
+    cdef Py_ssize_t start, step = 1 << 20
+    for start in range(0, len(source), step):
+        target[start:start + step] = source[start:start + step]
+
+
 def address(data):
     """Return the start address of a buffer."""
     cdef Py_buffer view
