@@ -87,8 +87,8 @@ cdef class Job:
         # Whether the program can reach the result that is accepted next.
         return True
 
-    cdef bint may_pass_on(self, bint has_buffers) except -1:
-        # Whether the result needs a witness. That requires `has_callbacks`.
+    cdef bint calls_back(self) except -1:
+        # Whether a callback of the program, or an event loop, gets the result.
         return False
 
 
@@ -109,7 +109,7 @@ cdef class CallJob(Job):
         self.has_callbacks = callback is not None or error_callback is not None
         return 0
 
-    cdef bint may_pass_on(self, bint has_buffers) except -1:
+    cdef bint calls_back(self) except -1:
         return self.callback is not None
 
     cdef int accept(self, Py_ssize_t index, bint success, object value) except -1:
@@ -336,11 +336,11 @@ cdef class FutureJob(Job):
         call = Job.next_call(self)
         return call if call is not None and self.future.set_running_or_notify_cancel() else None
 
-    cdef bint may_pass_on(self, bint has_buffers) except -1:
-        if has_buffers and not self.is_iterated:
-            if getattr(self.future, "_waiters", None) or self.blocks_thread():
-                return True
+    cdef bint calls_back(self) except -1:
         return bool(getattr(self.future, "_done_callbacks", True))
+
+    cdef bint has_reader(self) except -1:
+        return bool(getattr(self.future, "_waiters", None)) or self.blocks_thread()
 
     cdef bint blocks_thread(self) except -1:
         # A standard future has no public way to report `result`, `wait` or `as_completed`.

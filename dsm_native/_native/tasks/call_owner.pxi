@@ -606,7 +606,12 @@ cdef class OwnerEnd(QueueEnd):
             is_last = job.is_iterated and job.place >= self.latest_request
             claim = self.pacer.add(job.unclaimed_size, job.unclaimed, is_last, self.queue.workers)
         job.claim, job.unclaimed, job.unclaimed_size = claim, 0, 0
-        if len(self.jobs) > 1 and job.may_pass_on(type(message) is list):
+        if job.calls_back():
+            claim.loop_ns = 0  # the pool cannot detect a wait for such results
+        elif (type(job) is not FutureJob or job.is_iterated or type(message) is not list
+              or not (<FutureJob>job).has_reader()):
+            return
+        if len(self.jobs) > 1:
             claim.witness, job.claim = choose_witness(message, value), None
             self.watched.append(claim)
 
@@ -665,6 +670,8 @@ cdef class OwnerEnd(QueueEnd):
             job.sleepers += 1
             if job.pace != PACE_NONE:  # a bounded stream does not follow all earlier jobs
                 self.awaited_place = job.place
+            if not job.is_iterated and not self.pacer.late_peak:
+                self.pacer.reading_ns = 0  # a reader in another thread renews the hold
         try:
             return self.receive_until_outcome(job, timeout)
         finally:

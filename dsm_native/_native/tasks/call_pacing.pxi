@@ -29,7 +29,7 @@ cdef enum:
     SEARCH_NS_PER_JOB = 4000  # between two searches of the unsent jobs for a waiting thread
     SWEEP_NS_PER_RESULT = 200  # between two checks of all witnesses
     CREDIT_NS = 12_000_000  # for the results that arrive before a woken thread waits again
-    LOOP_NS = 250_000_000  # the most that a hold is extended for a loop over an iterator
+    LOOP_NS = 250_000_000  # the most that a hold is extended for a loop, whose next wait ends it
     PAUSE_NS = 1_000_000
     BUSY_PAUSE_NS = 200_000  # a pipe moves only 64 KiB each time that its reader gets the GIL
 
@@ -80,6 +80,7 @@ cdef class Claim:
     cdef Pacer pacer
     cdef int64_t size, position
     cdef int64_t hold_ns  # for which rule 2 applies after a late read
+    cdef int64_t loop_ns  # the extension of that time
     cdef object witness   # shows whether a result that was passed on still exists, or None
 
     cdef bint is_stored(self) except -1:
@@ -95,6 +96,7 @@ cdef class Claim:
                 now = dsm_os_monotonic_ns()  # the times of a burst of reads add up only briefly
                 start = min(max(self.pacer.reading_ns, now), now + 20 * PAUSE_NS)
                 self.pacer.reading_ns = start + self.hold_ns
+                self.pacer.looping_ns = self.pacer.reading_ns + self.loop_ns
                 if self.witness is not None and not self.pacer.late_peak:
                     self.pacer.late_peak = max(self.pacer.peak, <int64_t>UNPACED_BYTES)
 
@@ -109,6 +111,7 @@ cdef class Pacer:
     cdef int64_t recent_size      # of the last large result, less that of the results since
     cdef int64_t debt_ns, repaid_ns  # by rule 1, and the time of the last repayment
     cdef int64_t reading_ns       # rule 2 applies until this time
+    cdef int64_t looping_ns       # or until this one, if no thread waits
     cdef int64_t late_peak        # the peak when a witness first showed a late read, or 0
 
     cdef bint is_due(self, Job job, int64_t size, bint is_needed) noexcept:
@@ -118,13 +121,15 @@ cdef class Pacer:
             return True
         if unread < UNPACED_BYTES or unread + job.unclaimed + size // 2 < self.peak:
             return True
-        if <int64_t>dsm_os_monotonic_ns() < self.reading_ns:
+        cdef int64_t now = dsm_os_monotonic_ns()
+        if now < self.reading_ns or (now < self.looping_ns and (job.is_iterated or not is_needed)):
             return False
         return self.debt_ns < PAUSE_NS or (is_needed and self.lift(False))
 
     cdef bint lift(self, bint is_next) noexcept:
         # Ends a delay for a waiting thread, unless another one may be working through the backlog.
         # If rule 2 has not stopped the growth, the program retains its results on purpose.
+        self.looping_ns = 0
         if is_next and (not self.late_peak or self.peak > self.late_peak + UNPACED_BYTES // 2):
             self.reading_ns = 0
         elif self.late_peak or self.debt_ns < PAUSE_NS:
@@ -146,8 +151,7 @@ cdef class Pacer:
         self.added += memory
         claim.pacer, claim.size, claim.position = self, memory, self.added
         claim.hold_ns = estimate_pipe_ns(memory)
-        if is_for_iterator:
-            claim.hold_ns += min(3 * claim.hold_ns, <int64_t>LOOP_NS)
+        claim.loop_ns = min(3 * claim.hold_ns, <int64_t>LOOP_NS)
         return claim
 
     cdef void repay(self, int64_t woken_ns) noexcept:
