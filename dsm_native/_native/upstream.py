@@ -50,6 +50,7 @@ SYMBOLS = {
     "threading:Condition()._waiters": "A wait for futures does not lift the pace of results.",
     "concurrent.futures:Future()._condition": "`Future.result` does not lift the pace of results.",
     "concurrent.futures:Future()._waiters": "`futures.wait` does not lift the pace of results.",
+    "concurrent.futures:Future()._done_callbacks": "Results count as unread until they are freed.",
     "importlib:_bootstrap": "Ctrl-C may interrupt a task's import, and pickling may import.",
     "importlib:_bootstrap._module_locks": (
         "`dsm_native.mp` imports more, and a fork does not wait for the imports of user threads."

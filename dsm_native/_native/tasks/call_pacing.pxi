@@ -7,7 +7,7 @@
 #   2  While the program reads results long after their arrival, the backlog does not grow.
 #
 # The backlog is the sum of the claims, which end when the program reads or drops their results.
-# A callback or a waiting thread can pass a result on, so that claim lasts until the result is freed.
+# A callback or a waiting thread can pass a result on, so that result counts until it is freed.
 # The size of the process cannot show this. It grows alike for slow readers and for retained copies.
 #
 # Any thread may release a claim. A pacer is called in the critical section of the queue. It takes
