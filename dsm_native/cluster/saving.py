@@ -98,9 +98,10 @@ class Saving(Residents):
         try:
             schedule.save_if_scheduled(handle, path, final=final)
         except CorruptError:
-            from dsm_native._native.cluster.check import count_deferred_repairs
+            from dsm_native._native.cluster.check import count_deferred_repairs, find_lost_segments
 
-            if count_deferred_repairs(handle):  # otherwise a node may just have finished it
+            # A node may have moved this stripe already, but not the rest of its broken segment.
+            if count_deferred_repairs(handle) or find_lost_segments(handle):
                 cast("Any", self).check(repair=True)
             schedule.save_if_scheduled(handle, path, final=final)
 
