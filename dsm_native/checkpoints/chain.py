@@ -20,7 +20,7 @@ from dsm_native.checkpoints.frames import FrameReader, begin_of
 from dsm_native.checkpoints.listing import Listed, list_checkpoints
 from dsm_native.exceptions import CorruptError, DSMError, NewerFormatError, UsageError
 
-BUFFER_BYTES = 1 << 20
+BUFFER_BYTES = 16 << 10  # a larger frame bypasses the buffer, which saves a copy
 
 
 class SweptError(Exception):
@@ -34,8 +34,7 @@ def open_chain(stack: ExitStack, listed: Listed) -> list[tuple[IO[bytes], str, C
         entries = (listed.found or read_manifest(listed.path)).files
         for entry in reversed(entries):
             name = os.path.join(os.path.dirname(listed.path), entry.name)
-            # The buffers stay until the restore ends, and count against a memory limit.
-            file = open(name, "rb", buffering=BUFFER_BYTES // len(entries))  # noqa: SIM115
+            file = open(name, "rb", buffering=BUFFER_BYTES)  # noqa: SIM115
             stack.callback(file.close)
             files.append((file, name, entry))
             size = os.fstat(file.fileno()).st_size

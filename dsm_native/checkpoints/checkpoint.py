@@ -38,6 +38,7 @@ from dsm_native.checkpoints.losses import describe_losses, find_losses
 from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.exceptions import LockTimeoutError, ReplicaBehindError
 from dsm_native.regions.consensus_transaction import DECISIONS, held
+from dsm_native.sync.channel_numbers import describe_log
 
 try:
     from dsm_native.checkpoints.sizing import review_need
@@ -227,6 +228,7 @@ def _build_header(
         "taken_at": time.time(),
         "monotonic": time.monotonic(),
         "memory_bytes": review_need(handle),
+        "channel_log": describe_log(handle),
     }
 
 

@@ -24,7 +24,7 @@ import re
 import stat
 import threading
 from _io import open  # noqa: A004 - tests replace the built-in name
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -206,7 +206,9 @@ def _trying_lock(path: str, descriptor: int) -> Iterator[bool]:
 
 
 @contextlib.contextmanager
-def locked(path: str, deadline: float) -> Iterator[None]:
+def locked(
+    path: str, deadline: float, on_busy: Callable[[], None] = lambda: None
+) -> Iterator[None]:
     """Lock the directory against all other writers. The kernel releases the lock after a kill."""
     descriptor = os.open(
         os.path.join(path, "lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600
@@ -223,6 +225,7 @@ def locked(path: str, deadline: float) -> Iterator[None]:
                     "retry later, or pass a longer timeout"
                     + describe_holders(os.path.join(path, "lock"))
                 )
+            on_busy()
             sleep(LOCK_POLL_S)
     finally:
         os.close(descriptor)
@@ -423,12 +426,20 @@ def writing(handle: Handle, path: str, timeout: float | None) -> Iterator[Cut]:
             "an open file"
         )
     cut = Cut(handle)
-    cut.begin(timeout)
     writers, caller = _writers.get(), threading.get_ident()
+
+    def pause() -> None:  # an exit may need the cut meanwhile (pending.py)
+        if is_locked_by_backup(path):
+            cut.end()
+            while time.monotonic() < deadline and is_locked_by_backup(path):
+                sleep(LOCK_POLL_S)
+            cut.begin(max(deadline - time.monotonic(), LOCK_POLL_S))
+
+    cut.begin(timeout)
     try:
         writers.add(caller)
         create_directory(path)
-        with locked(path, deadline):
+        with locked(path, deadline, pause):
             yield cut
     finally:
         writers.discard(caller)

@@ -12,7 +12,7 @@ import _queue
 import json
 import queue
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -145,7 +145,7 @@ class FrameReader:
         name: The file's name, for error messages.
         offset: The file offset of the first frame to read.
         file: The expected identity of the file, or 0 if it is unknown.
-        alone: Whether data after the last frame is an error.
+        alone: Whether the source is a file, in which data after the last frame is an error.
     """
 
     def __init__(
@@ -157,7 +157,7 @@ class FrameReader:
         *,
         alone: bool = False,
     ) -> None:
-        self._expects_eof = alone
+        self.is_file = alone
         self._read = read
         self.name = name
         self.offset = offset
@@ -217,13 +217,13 @@ class FrameReader:
         """Yield the remaining frames, including the end frame."""
         while True:
             frame = self.next()
-            if frame.kind == END and self._expects_eof and self._read(1):
+            if frame.kind == END and self.is_file and self._read(1):
                 raise self.damaged("extra bytes after the last frame")
             yield frame
             if frame.kind == END:
                 return
 
-    def value_parts(self, first: Frame, start: int, size: int) -> Iterator[memoryview]:
+    def value_parts(self, first: Frame, start: int, size: int) -> Generator[memoryview]:
         """Yield the `size` bytes of a value, which are at `start` in `first` and the next frames.
 
         A frame that is corrupt or does not continue the value ends it early, and is left to `next`.

@@ -107,7 +107,11 @@ def choose_directory(name: str, path: str, restores: bool, is_data_dir: bool = F
 
 def choose_source(requested: str, chosen: str) -> str:
     """Return the directory to restore from. A renamed cluster continues from the newest data."""
-    if chosen == requested or os.path.exists(chosen) and set(os.listdir(chosen)) - {"lock"}:
+    if (
+        chosen == requested
+        or os.path.exists(chosen)
+        and set(os.listdir(chosen)) - {"lock", "channels"}
+    ):
         return chosen
     folder = os.path.dirname(chosen)
     guests = [entry.path for entry in os.scandir(folder)] if os.path.isdir(folder) else []
@@ -133,12 +137,12 @@ def divert_if_superseded(handle: Handle, path: str) -> str:
     return chosen
 
 
-def pass_to_user(handle: Handle, path: str) -> None:
-    """Give root's checkpoints to the user of the cluster, or else to that of the directory."""
+def pass_to_user(handle: Handle, path: str, target: str | None = None) -> None:
+    """Give root's checkpoints in `target` or `path` to the cluster's user, or to that of `path`."""
     user = _find_user(path) if read_claim(path) else 0
     with contextlib.suppress(DSMError, OSError):  # the cluster has stopped meanwhile
         user = os.fstat(handle.descriptor).st_uid or user
-    _give_files(path, user)
+    _give_files(target or path, user)
 
 
 def _find_user(path: str) -> int:
@@ -166,9 +170,10 @@ def _give_files(path: str, user: int) -> None:
         opened.callback(os.close, folder)
         if os.path.islink(path) and os.fstat(folder).st_uid != user:
             return
-        names, fixed = os.listdir(folder), ("lock", GUESTS, SET_ASIDE, COPIES)
+        names, fixed = os.listdir(folder), ("lock", "channels", GUESTS, SET_ASIDE, COPIES)
         own = [name for name in names if name in fixed or CHECKPOINT_FILE.fullmatch(name)]
         for name in own:
-            os.chown(name, user, -1, dir_fd=folder, follow_symlinks=False)
+            if os.lstat(name, dir_fd=folder).st_uid != user:  # sync/channel_log.py reads its ctime
+                os.chown(name, user, -1, dir_fd=folder, follow_symlinks=False)
         if own == names:
             os.fchown(folder, user, -1)

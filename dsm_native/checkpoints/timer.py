@@ -18,7 +18,6 @@ from dsm_native._base.background import record_failure, record_success
 from dsm_native._base.threads import Thread, unpatched
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
-from dsm_native.checkpoints.channel_names import saving_names
 from dsm_native.checkpoints.directory import (
     is_current,
     read_header,
@@ -27,15 +26,16 @@ from dsm_native.checkpoints.directory import (
     writing,
 )
 from dsm_native.checkpoints.ownership import divert_if_superseded, pass_to_user
+from dsm_native.checkpoints.pending import remove_pending
 from dsm_native.checkpoints.replacement import (
     choose_target,
     fill_empty,
-    is_in_place,
     is_vacant,
     may_get_backup,
 )
 from dsm_native.checkpoints.set_aside import sweep_own
 from dsm_native.exceptions import ClosedError, CorruptError
+from dsm_native.sync.channel_numbers import seal_log
 
 if TYPE_CHECKING:
     from dsm_native.attached import ClusterLike
@@ -63,14 +63,13 @@ def _try_to_save(
     """Return False if a backup has arrived meanwhile. Only a final save has a `timeout`."""
     final = timeout is not None
     with writing(handle, path, timeout) as cut, contextlib.ExitStack() as finishing:
-        is_unused = restores and may_get_backup(handle, path)
-        fills = is_unused and is_vacant(handle.descriptor, path)
-        is_own = not is_unused or fills or is_in_place(handle.descriptor, path)
-        if restores and finishing.enter_context(saving_names(handle, path, final and is_own)):
-            requested_at = time.monotonic()
         finishing.callback(pass_to_user, handle, path)
-        if fills:
-            return fill_empty(handle, cut, path, final)
+        if restores:
+            finishing.callback(seal_log, handle)
+        if restores and may_get_backup(handle, path) and is_vacant(handle.descriptor, path):
+            if is_filled := fill_empty(handle, cut, path, final):
+                remove_pending(path)
+            return is_filled
         if (target := choose_target(handle, cut, path, restores)) != path:
             finishing.callback(pass_to_user, handle, path := target)
         with contextlib.suppress(CorruptError, OSError):
@@ -81,6 +80,7 @@ def _try_to_save(
         if not is_current(handle, cut, path, final):
             manifest, _ = write_generation(handle, cut, path, False, final)
             sweep_own(handle, path, manifest)
+        remove_pending(path)
     return True
 
 

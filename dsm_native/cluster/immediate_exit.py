@@ -1,8 +1,9 @@
 """Decides whether a client saves before `os._exit`, and how long it waits for that save.
 
-The kernel kills all processes of a container when its main process exits, including the guard. So a
-client leaves its writes only to an older client, and otherwise saves if no lock prevents that. Only
-a process that may be the last one able to save waits for locks.
+The kernel kills all processes of a container when its main process exits, and any exit may lead to
+that. In a container, a client therefore leaves its writes only to an ancestor or to PID 1. During a
+backup, it saves next to the directory (checkpoints/pending.py). It waits for other locks only if it
+may be the last process that can save.
 
 A separate thread saves, because the caller may hold a lock that the checkpoint needs. Exiting
 during that save has the effect of a kill, which a checkpoint survives at any step.
@@ -14,62 +15,50 @@ import contextlib
 import os
 from _io import open  # noqa: A004 - tests replace the built-in name
 from collections.abc import Callable, Collection
-from time import CLOCK_BOOTTIME, clock_gettime
 
 from dsm_native._base.log import warn
-from dsm_native._base.threads import Thread, sleep
+from dsm_native._base.threads import Thread
 from dsm_native._base.unit import GUARD, UNITS, is_locked
 from dsm_native._lifetime import header, proc
 from dsm_native._native import steady_time as time
 from dsm_native._native.arrays.array_directory import array_names, find_array
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints import timer
-from dsm_native.checkpoints.directory import LOCK_POLL_S, has_writer, is_locked_by_backup
+from dsm_native.checkpoints.directory import has_writer, is_locked_by_backup
 from dsm_native.checkpoints.final import retry_if_interrupted
+from dsm_native.checkpoints.pending import name_pending, save_pending
+from dsm_native.checkpoints.schedule import restores_from
+from dsm_native.checkpoints.scope import saves_everything
 from dsm_native.checkpoints.visits import list_savers
-from dsm_native.exceptions import LockTimeoutError, UsageError
+from dsm_native.exceptions import DSMError, LockTimeoutError, UsageError
+from dsm_native.sync.channel_numbers import seal_log
 
 POLL_S = 0.25
 STALL_S = 1.0  # after which a save that cannot advance is left to the guard
-# The programs that start a container's command, and exit when it does.
-_WRAPPERS = {
-    "sh", "ash", "dash", "bash", "tini", "docker-init", "dumb-init", "catatonit", "podman-init",
-    "uv", "timeout", "su", "runuser", "sudo",
-}  # fmt: skip
+_HOST_NAMESPACE = 0xEFFFFFFC  # the kernel's PROC_PID_INIT_INO
 
 
-def _is_wrapper(pid: int) -> bool:
-    """Check the command's first word, which for a script of any name is its interpreter."""
-    with open(f"/proc/{pid}/cmdline", "rb") as file:
-        program = os.fsdecode(file.read().partition(b"\0")[0])
-    return not _WRAPPERS.isdisjoint([os.path.basename(program), proc.Stat(pid).name])
-
-
-def ends_container(pid: int) -> bool:
-    """Return whether a process is PID 1, or has only shells and other wrappers above it."""
-    with contextlib.suppress(OSError):  # an ancestor is hidden, or in another PID namespace
-        while pid != 1:
-            pid = proc.Stat(pid).parent
-            if not _is_wrapper(pid):
-                return False
-        return True
-    return False
+def is_in_container() -> bool:
+    """Return whether this process may be in another PID namespace than the host's."""
+    with contextlib.suppress(OSError):
+        return os.stat("/proc/self/ns/pid").st_ino != _HOST_NAMESPACE
+    return True
 
 
 def will_client_save(handle: Handle, ancestors: Collection[int]) -> bool:
     """Return whether another client can be expected to outlive this one, and to save."""
-    savers, pid, parent = list_savers(handle), os.getpid(), os.getppid()
-    if any(one == parent or one in ancestors for _, one in savers):
+    savers, pid = list_savers(handle), os.getpid()
+    if any(one in (1, os.getppid(), *ancestors) for _, one in savers):
         return True
     own = proc.read_start(pid) or 0, pid
-    return min(savers, default=own) < own and not ends_container(pid) and not ends_container(parent)
+    return min(savers, default=own) < own and not is_in_container()
 
 
-def _is_last(handle: Handle) -> bool:
-    """Return whether no process could save the cluster after this one's exit."""
+def _may_be_last(handle: Handle) -> bool:
+    """Return whether no process can be expected to save the cluster after this one's exit."""
     descriptor = handle.descriptor
     has_guard = is_locked(descriptor, GUARD, UNITS) and not header.has_owner(descriptor)
-    return ends_container(os.getpid()) or not (has_guard or list_savers(handle))
+    return os.getpid() == 1 or not (list_savers(handle) or (has_guard and not is_in_container()))
 
 
 def _drop_own_lock(path: str) -> bool:
@@ -83,24 +72,6 @@ def _drop_own_lock(path: str) -> bool:
                         os.dup2(info.fileno(), descriptor)  # unlocking would affect a parent too
                         had_lock = True
     return had_lock
-
-
-def _await_backup(handle: Handle, path: str) -> None:
-    """In the last client below a container's main process, wait at most as long as it has run.
-
-    This process cannot know whether its parent exits next, which would kill the guard. The bound
-    lets a long-lived worker save at a shutdown, while a worker that forks for each job continues.
-    """
-    if ends_container(os.getppid()) and not list_savers(handle):
-        deadline = time.monotonic() + min(_read_age(), timer.FINAL_TIMEOUT_S)
-        while time.monotonic() < deadline and is_locked_by_backup(path):
-            sleep(LOCK_POLL_S)
-
-
-def _read_age() -> float:
-    """Return the seconds since this process started."""
-    started_at = (proc.read_start(os.getpid()) or 0) / os.sysconf("SC_CLK_TCK")
-    return clock_gettime(CLOCK_BOOTTIME) - started_at
 
 
 def _is_array_held(handle: Handle, is_last: bool) -> bool:
@@ -118,42 +89,88 @@ def _is_array_held(handle: Handle, is_last: bool) -> bool:
     return False
 
 
-def _await_save(handle: Handle, paths: list[str], saver: Thread, is_last: bool) -> None:
-    limit_s = max(timer.FINAL_TIMEOUT_S, handle.lock_timeout) if is_last else STALL_S
-    advanced_at = time.monotonic()
-    saver.join(POLL_S)
-    while saver.is_alive():
-        is_paused = any(one["process_state"] in "Tt" for one in handle.participants())
-        if any(map(has_writer, paths)) and not is_paused:
-            advanced_at = time.monotonic()
-        if time.monotonic() > advanced_at + limit_s or _is_array_held(handle, is_last):
-            return
-        saver.join(POLL_S)
+class _Save:
+    """One save, which starts when the caller first waits for it."""
+
+    def __init__(self, handle: Handle, paths: list[str], save: Callable[[], None]) -> None:
+        self._handle, self._paths, self._save = handle, paths, save
+        self._thread: Thread | None = None
+        self.is_done = self.has_met_backup = False
+
+    def _run(self) -> None:
+        try:
+            self._save()
+        finally:  # it reports its own failure
+            self.is_done = True
+
+    def wait(self, is_last: bool, awaits_backup: bool = True) -> None:
+        """Wait while the save can advance."""
+        if self._thread is None:
+            self._thread = Thread(self._run, name="dsm-exit", writes=False)
+            try:
+                self._thread.start()
+            except RuntimeError:  # no thread is available, or the interpreter is exiting
+                retry_if_interrupted(self._run)
+                return
+        retry_if_interrupted(self._join, self._thread, is_last, awaits_backup)
+
+    def _join(self, thread: Thread, is_last: bool, awaits_backup: bool) -> None:
+        handle, advanced_at = self._handle, time.monotonic()
+        limit_s = max(timer.FINAL_TIMEOUT_S, handle.lock_timeout) if is_last else STALL_S
+        thread.join(POLL_S)
+        while thread.is_alive():
+            if not awaits_backup and any(map(is_locked_by_backup, self._paths)):
+                self.has_met_backup = True
+                return
+            is_paused = any(one["process_state"] in "Tt" for one in handle.participants())
+            if any(map(has_writer, self._paths)) and not is_paused:
+                advanced_at = time.monotonic()
+            if time.monotonic() > advanced_at + limit_s or _is_array_held(handle, is_last):
+                return
+            thread.join(POLL_S)
+
+
+def _save_beside(handle: Handle, paths: list[str], is_last: bool) -> bool:
+    """Return whether the writes are now in a pending checkpoint, which the next start uses."""
+    if len(paths) > 1 or not restores_from(handle, path := paths[0]):
+        return False
+    results = []
+
+    def save() -> None:
+        with contextlib.suppress(DSMError, OSError):  # the caller tries the directory itself
+            if saves_everything(handle):  # otherwise, the log is in the directory
+                seal_log(handle)
+            results.append(save_pending(handle, path, timer.FINAL_TIMEOUT_S))
+
+    _Save(handle, [name_pending(path)], save).wait(is_last)
+    return any(results)
 
 
 def _try_to_save(handle: Handle, paths: list[str], save: Callable[[], None], is_last: bool) -> bool:
-    for path in filter(is_locked_by_backup, paths):
-        had_lock = _drop_own_lock(path)  # if it stays locked, its holder may wait for this exit
-        if not had_lock and not is_last:
-            _await_backup(handle, path)
-        if (had_lock or not is_last) and is_locked_by_backup(path):
-            return False
-    saver = Thread(save, name="dsm-exit", writes=False)
-    try:
-        saver.start()
-    except RuntimeError:  # no thread is available, or the interpreter is exiting
-        retry_if_interrupted(save)
+    def list_locked() -> list[str]:
+        return list(filter(is_locked_by_backup, paths))
+
+    own = list(filter(_drop_own_lock, list_locked()))
+    regular = _Save(handle, paths, save)
+    if not list_locked():
+        regular.wait(is_last, awaits_backup=False)
+        if not regular.has_met_backup:
+            return regular.is_done
+    if _save_beside(handle, paths, is_last):
         return True
-    retry_if_interrupted(_await_save, handle, paths, saver, is_last)
-    return not saver.is_alive()
+    # If the program's own lock is still held, its other holder may be waiting for this exit.
+    if not (locked := list_locked()) or (is_last and set(own).isdisjoint(locked)):
+        regular.wait(is_last)
+    return regular.is_done
 
 
 def save_unless_blocked(handle: Handle, paths: list[str], save: Callable[[], None]) -> None:
     """Run `save`, which writes to these directories. The caller must exit afterward."""
-    is_last = _is_last(handle)
-    if not _try_to_save(handle, paths, save, is_last) and is_last:
+    is_last = _may_be_last(handle)
+    if not _try_to_save(handle, paths, save, is_last) and (is_last or is_in_container()):
         warn(
             "os._exit cannot save cluster %r, because an array or its directory is locked, so the "
-            "writes since its last checkpoint may be lost; release the lock before the exit",
+            "writes since its last checkpoint are lost unless another process lives to save them; "
+            "release the lock before the exit, or open the cluster in the parent process too",
             handle.name,
         )

@@ -9,7 +9,9 @@ complete, and a failed restore leaves nothing behind.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from dsm_native._base.aliases.names import public, with_aliases
@@ -47,6 +49,8 @@ from dsm_native.checkpoints.frames import (
 )
 from dsm_native.checkpoints.live_objects import LiveObjects
 from dsm_native.checkpoints.losses import read_losses
+from dsm_native.checkpoints.pending import find_pending
+from dsm_native.checkpoints.read_ahead import read_ahead
 from dsm_native.checkpoints.restore_arrays import ArrayLoader, replicas_of
 from dsm_native.checkpoints.set_aside import record_source
 from dsm_native.checkpoints.sizing import explaining_misfit
@@ -57,10 +61,11 @@ from dsm_native.health.detection import Detection
 from dsm_native.nodes.lifetimes import resume_if_held
 from dsm_native.regions.consensus import warn_if_fragile
 from dsm_native.regions.kinds import choose_nodes
-from dsm_native.sync.channel_numbers import continue_numbering, resume_names
+from dsm_native.sync.channel_numbers import continue_numbering
 
 _CLOCKS = ("taken_at", "monotonic")
 STREAMED_BYTES_MIN = 1 << 20  # a smaller value is assembled in private memory first
+READ_AHEAD_BYTES_MIN = 32 << 20
 GATHERED_BYTES_MAX = 16 << 20  # of one stripe's records, which are counted before they are loaded
 
 
@@ -97,12 +102,12 @@ class Loader:
             self._shift = (time.monotonic() - monotonic) - (time.time() - taken_at)
             self._saved_at = taken_at
 
-    def fill(self, handle: Handle, has_channel_names: bool = False) -> None:
+    def fill(self, handle: Handle) -> None:
         """Load the complete checkpoint, or raise an exception."""
         with explaining_misfit(handle, self.header, [reader.name for reader in self._readers]):
-            self._load_files(handle, has_channel_names)
+            self._load_files(handle)
 
-    def _load_files(self, handle: Handle, has_channel_names: bool) -> None:
+    def _load_files(self, handle: Handle) -> None:
         self._handle = handle
         record_source(handle, self._readers[0].file)
         if self.header.get("name") == handle.name:  # under another name, it is a new cluster
@@ -135,7 +140,6 @@ class Loader:
             resume_caches(handle, self._shift, self.header["format"], self._caches.keys())
         if self.header["format"] >= 3:
             self._resume_work(self._readers[0])
-        resume_names(handle, has_channel_names and not self._losses)
         for stripe, unnamed in self._losses.items():  # or lost keys would appear to be absent
             self._reloader.mark_losses(stripe, unnamed)
 
@@ -194,9 +198,12 @@ class Loader:
         record = record_at(frame.payload, 0, False)
         if record and frame.first == 0 and record[-1] >= STREAMED_BYTES_MIN:
             parts = reader.value_parts(frame, *record[-2:])
-            reloader.put_parts(frame.subject, frame.payload, parts, live)
-            for _ in parts:  # of a value that a newer file has replaced
-                pass
+            if reader.is_file and record[-1] >= READ_AHEAD_BYTES_MIN:
+                parts = read_ahead(parts)
+            with closing(parts):
+                reloader.put_parts(frame.subject, frame.payload, parts, live)
+                for _ in parts:  # of a value that a newer file has replaced
+                    pass
         elif value := self._value.add(frame):
             reloader.put_value(frame.subject, *value, live)
 
@@ -341,19 +348,33 @@ def restore(
         )
 
     options = {key: value for key, value in keywords.items() if value is not None}
-    older = 0
-    if allow_previous and not hasattr(source, "read"):
-        older = max(len(numbers_of(path_of(source))) - 1, 0)
+    load = partial(_restore_one, nodes=nodes, factor=replication_factor, name=name, options=options)
+    if hasattr(source, "read"):
+        return load(source, 0)
+    return _restore_newest(path_of(source), allow_previous, load)
+
+
+def _restore_newest(
+    path: str, allow_previous: bool, load: Callable[[str, int], Cluster]
+) -> Cluster:
+    def report(error: Exception) -> None:
+        warn("restoring an older checkpoint of %s, so later writes are missing: %s", path, error)
+
+    if pending := find_pending(path):
+        try:
+            return load(pending, 0)
+        except (CorruptError, OSError, UsageError) as error:
+            if find_pending(path):  # otherwise, a save to the directory has just removed it
+                if not allow_previous or isinstance(error, UsageError):
+                    raise
+                report(error)
+    older = max(len(numbers_of(path)) - 1, 0) if allow_previous else 0
     for skip in range(older):
         try:
-            return _restore_one(source, skip, nodes, replication_factor, name, options)
+            return load(path, skip)
         except (CorruptError, OSError) as error:
-            warn(
-                "restoring an older checkpoint of %s, so later writes are missing: %s",
-                source,
-                error,
-            )
-    return _restore_one(source, older, nodes, replication_factor, name, options)
+            report(error)
+    return load(path, older)
 
 
 def _restore_one(

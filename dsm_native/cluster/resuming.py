@@ -19,18 +19,20 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.budget import UNLIMITED, Budget, lend_margin
 from dsm_native._native.cluster.handle import Handle
 from dsm_native.checkpoints.chain import describe_time, opened
-from dsm_native.checkpoints.channel_names import are_names_saved
-from dsm_native.checkpoints.directory import Manifest, commit, locked
+from dsm_native.checkpoints.directory import Manifest, commit, locked, valid_manifests
 from dsm_native.checkpoints.latest import Latest, write_latest
 from dsm_native.checkpoints.listing import Listed, is_empty, list_checkpoints, list_files
 from dsm_native.checkpoints.ownership import is_claimed_by_other, normalize_name, pass_to_user
+from dsm_native.checkpoints.pending import find_pending
 from dsm_native.checkpoints.request import SavingRequest
 from dsm_native.checkpoints.schedule import record_checkpoint
+from dsm_native.checkpoints.set_aside import record_source
 from dsm_native.cluster.cluster import fill_hidden
 from dsm_native.cluster.restore import Loader
 from dsm_native.cluster.settings import ClusterSettings
 from dsm_native.exceptions import ClusterExistsError, CorruptError, StoreFullError, UsageError
 from dsm_native.health.log import INFO, get_logger
+from dsm_native.sync.channel_numbers import resume_log, start_log
 
 
 def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle:
@@ -55,46 +57,83 @@ def create_restored(request: SavingRequest, settings: ClusterSettings) -> Handle
         lend_margin(False)
 
 
-def _create_from_newest(request: SavingRequest, settings: ClusterSettings) -> Handle:
-    name, target = request.name, request.choose_directory()
-    path = request.choose_source(target)
-    _require_directory(path)
-    files = list_files(path)
-    errors: list[Exception] = []
+class _Creator:
+    """Creates a cluster from a directory, unless that changes meanwhile."""
 
-    def create(loader: Loader | None = None, listed: Listed | None = None, file: int = 0) -> Handle:
+    def __init__(self, request: SavingRequest, settings: ClusterSettings) -> None:
+        self._request, self._settings = request, settings
+        self.target = request.choose_directory()
+        self.path = request.choose_source(self.target)
+        _require_directory(self.path)
+        self._files = list_files(self.path)
+
+    def _require_unchanged(self) -> None:
+        if list_files(self.path) != self._files:  # a whole cluster may have come, saved and gone
+            raise ClusterExistsError(
+                f"cannot restore cluster {self._request.name!r}: another cluster is writing to "
+                f"{self.path}; give each cluster its own checkpoint_path"
+            )
+
+    def create(
+        self, loader: Loader | None = None, listed: Listed | None = None, file: int = 0
+    ) -> Handle:
+        """Create the cluster. `listed` and `file` name the checkpoint that it continues."""
+        request, settings, target = self._request, self._settings, self.target
+
         def fill(handle: Handle) -> None:
             request.occupy(handle, target)
-            if list_files(path) != files:  # a whole cluster may have come, saved and gone
-                raise ClusterExistsError(
-                    f"cannot restore cluster {name!r}: another cluster is writing to {path}; "
-                    "give each cluster its own checkpoint_path"
-                )
-            if loader and listed:
-                is_newest = path == target and not errors and not listed.found
-                loader.fill(handle, is_newest and are_names_saved(path))
-                if listed.found and path == target:
-                    _commit_found(handle, path, listed.found, loader.header["format"] >= 3)
-                write_latest(handle.descriptor, Latest(listed.number, file))
+            self._require_unchanged()
+            if loader:
+                loader.fill(handle)
                 record_checkpoint(handle, loader.header.get("taken_at", 0))
+                resume_log(handle, target, loader.header.get("channel_log"))
+            if loader and listed:
+                if listed.found and self.path == target:
+                    _commit_found(handle, target, listed.found, loader.header["format"] >= 3)
+                record_source(handle, file)
+                write_latest(handle.descriptor, Latest(listed.number, file))
             request.store(handle, target)
-            if is_claimed_by_other(name, target):
+            if is_claimed_by_other(request.name, target):
                 raise ClusterExistsError(
-                    f"cannot create cluster {name!r}: another cluster has claimed {target}; give "
-                    "each cluster its own directory"
+                    f"cannot create cluster {request.name!r}: another cluster has claimed "
+                    f"{target}; give each cluster its own directory"
                 )
+            if not loader:
+                start_log(handle, target, request.is_data_dir)
 
         chosen = settings.with_saved_stripes(loader.header["stripes"]) if loader else settings
         seed = loader.header["seed"] if loader else int.from_bytes(urandom(8)) | 1
-        handle = chosen.create(name, owned=False, hash_seed=seed)
+        handle = chosen.create(request.name, owned=False, hash_seed=seed)
         fill_hidden(handle, fill)
         return handle
 
-    if is_empty(path):
-        return create()
+    def create_from_pending(self, pending: str) -> Handle:
+        """Load the pending checkpoint, which counts as its base with unsaved writes."""
+        base = next(valid_manifests(self.path), None)
+        listed = Listed(base.number, self.path) if base else None
+        try:
+            with opened(pending) as readers:
+                loader = Loader(readers)
+                handle = self.create(loader, listed, int(base.files[-1].file, 16) if base else 0)
+        except (CorruptError, FileNotFoundError, UsageError):
+            self._require_unchanged()  # a save to the directory removes the pending files
+            raise
+        _report_restore(self._request.name, self.path, self.target, loader.header)
+        return handle
+
+
+def _create_from_newest(request: SavingRequest, settings: ClusterSettings) -> Handle:
+    creator = _Creator(request, settings)
+    name, path, target = request.name, creator.path, creator.target
+    errors: list[Exception] = []
+    if pending := find_pending(path):
+        with _collecting_corruption(errors):
+            return creator.create_from_pending(pending)
+    elif is_empty(path):
+        return creator.create()
     for skip, listed in enumerate(list_checkpoints(path)):
         with _collecting_corruption(errors), opened(path, skip) as readers:
-            handle = create(loader := Loader(readers), listed, readers[0].file)
+            handle = creator.create(loader := Loader(readers), listed, readers[0].file)
             _report_restore(name, path, target, loader.header)
             if errors and not listed.found:
                 warn(

@@ -19,7 +19,7 @@ from dsm_native._base.awaiting import give_way
 from dsm_native._base.deadline import time_left
 from dsm_native._base.per_process import HandleSlot
 from dsm_native._base.threads import Thread
-from dsm_native._base.validation import check_count, check_object_name, check_seconds
+from dsm_native._base.validation import OWN_REGIONS, check_count, check_object_name, check_seconds
 from dsm_native._native import steady_time as time
 from dsm_native._native.cluster.handle import Handle
 from dsm_native._native.parsing import Count, Duration, deadline_of
@@ -29,11 +29,10 @@ from dsm_native.attached import reattach_object
 from dsm_native.exceptions import DSMError, UsageError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.sync import waiting
-from dsm_native.sync.channel_numbers import MESSAGES, find_offset
 from dsm_native.sync.channel_numbers import POSITION_MAX as POSITION_MAX
-from dsm_native.sync.channel_sign import report_new_channel
+from dsm_native.sync.channel_numbers import assign_offset
 
-REGION = MESSAGES
+REGION = OWN_REGIONS + "channels"
 HISTORY_MAX = 1 << 30
 NUMBER_MAX = (1 << 44) - 1  # of a message, and of the milliseconds of a ttl
 
@@ -191,7 +190,5 @@ def open_public_channel(
 ) -> Channel:
     """Return a reader for a program, whose numbers are not reused after a restart."""
     channel = open_channel(handle, name, history, ttl_ms)
-    channel._offset = find_offset(handle, channel.name)
-    if not channel.position:  # it starts at 1, and has no message yet
-        report_new_channel(handle)
+    channel._offset = assign_offset(handle, channel.name, is_empty=not channel.position)
     return channel

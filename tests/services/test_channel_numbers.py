@@ -13,7 +13,7 @@ from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
 from dsm_native.cli import main
-from dsm_native.sync import channel_numbers
+from dsm_native.sync import channel_log
 
 
 @pytest.fixture(params=["data_dir", "restore"])
@@ -48,15 +48,61 @@ def test_numbers_stay_while_the_memory_does_and_dsm_stop_is_orderly(start, name)
     assert list_new(start, "a", "b", "c") == ["c"]
 
 
-def test_channel_that_no_checkpoint_has_seen_does_not_reuse_its_numbers(start, name):
-    list_new(start)
-    with Child(lambda send: (send(start().channel("a").put("line")), time.sleep(600))) as child:
+def crash_after_first_message(start, name, channel):
+    def serve(send):
+        send(start().channel(channel).put("line"))
+        time.sleep(600)
+
+    with Child(serve) as child:
         assert child.receive() == 1
         remove_segments(name)
         child.kill()
-    list_new(start)
-    assert list_new(start, "a") == []
+
+
+def reboot(monkeypatch):
+    boot = channel_log._identify_boot()
+    monkeypatch.setattr(channel_log, "_identify_boot", lambda: boot ^ 2)
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_crash_loses_no_name(start, name, has_checkpoint):
+    if has_checkpoint:
+        list_new(start)
+    crash_after_first_message(start, name, "a")
+    assert list_new(start, "b") == ["b"]
+    with start() as cluster:
+        for _ in range(5):
+            cluster.channel("a").put("line")
+        with pytest.raises(dsm.UsageError, match="has restarted"):
+            cluster.channel("a", after=1)
+
+
+def test_orderly_reboot_loses_no_name(start, monkeypatch):
+    list_new(start, "a")
+    reboot(monkeypatch)
     assert list_new(start, "a", "b") == ["b"]
+
+
+def test_power_failure_after_a_new_channel_raises_all_later_numbers(start, name, monkeypatch):
+    list_new(start, "a")
+    crash_after_first_message(start, name, "b")
+    reboot(monkeypatch)
+    assert list_new(start, "c") == list_new(start, "d") == []
+
+
+def test_only_the_first_name_after_a_seal_is_flushed(tmp_path, monkeypatch):
+    (tmp_path / "lock").touch()
+    path, flushes = str(tmp_path), []
+    log, other = (
+        channel_log.ChannelLog(path, channel_log.compute_token(path, False)) for _ in "ab"
+    )
+    monkeypatch.setattr(channel_log.os, "fdatasync", flushes.append)
+    for names in "abc", "def":
+        flushes.clear()
+        for name in names:
+            log.add(name)
+            assert len(flushes) == 1
+        other.seal()
 
 
 def test_restored_backup_does_not_reuse_the_numbers_of_later_channels(start, name, tmp_path):
@@ -65,11 +111,28 @@ def test_restored_backup_does_not_reuse_the_numbers_of_later_channels(start, nam
     assert list_new(start, "a") == ["a"]
     shutil.rmtree(tmp_path / name)
     shutil.copytree(tmp_path / "backup", tmp_path / name)
-    assert list_new(start, "a") == []
+    assert list_new(start, "b") == list_new(start, "a") == []
 
 
-def test_unused_names_are_forgotten_beyond_the_limit(start, monkeypatch):
-    monkeypatch.setattr(channel_numbers, "UNUSED_NAMES_MAX", 1)
-    for name in "abc":
-        list_new(start, name)
-    assert list_new(start, "a", "b", "c") == ["a"]
+def test_checkpoint_of_a_release_without_the_log_raises_all_later_numbers(start, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("dsm_native.checkpoints.checkpoint.describe_log", lambda _: None)
+        list_new(start)
+    assert list_new(start, "a") == list_new(start, "b") == []
+
+
+@pytest.mark.parametrize("loss", ["full", "deleted"])
+def test_incomplete_log_raises_all_later_numbers(start, tmp_path, monkeypatch, loss):
+    if loss == "full":
+        monkeypatch.setattr(channel_log, "BYTES_MAX", 16)
+    assert list_new(start, "a", "b") == ["a", "b"]
+    if loss == "deleted":
+        next(tmp_path.rglob("*channels")).unlink()
+    assert list_new(start, "c") == list_new(start, "b") == []
+
+
+def test_new_directory_forgets_the_names_of_the_removed_one(start, name, tmp_path):
+    list_new(start, "a")
+    shutil.rmtree(tmp_path / name)
+    list_new(start)
+    assert list_new(start, "a") == ["a"]

@@ -1,33 +1,30 @@
-"""`os._exit` waits for a lock only if no other process can save."""
+"""`os._exit` saves during a backup, and waits for a lock only if no other process can save."""
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
 import os
-import subprocess
-from types import SimpleNamespace
+import shutil
 
 import pytest
-from processes import TIMEOUT_S
+from processes import TIMEOUT_S, remove_segments
 from units import unit_fixture  # noqa: F401
 
 import dsm_native as dsm
 from dsm_native.checkpoints import directory, schedule
-from dsm_native.cluster import immediate_exit
 
 JOB = """
 import fcntl, os, signal, sys, threading, time, dsm_native as dsm
-from dsm_native.checkpoints import timer
+from dsm_native.checkpoints import directory, pending, timer
 from dsm_native.cluster import immediate_exit
-name, folder, main = sys.argv[1:]
+name, folder, place = sys.argv[1:]
 timer.FINAL_TIMEOUT_S = 3600
-mains = {"self": os.getpid(), "parent": os.getppid()}
-immediate_exit.ends_container = lambda pid: pid == mains.get(main)
+immediate_exit.is_in_container = lambda: place == "container"
 cluster = dsm.open(
     name, stripes=16, linger=600, lock_timeout=3600, data_dir=folder, checkpoint_interval=3600
 )
-cluster["orders"] = 1
+cluster.default.add("orders")
 held = threading.Event()
 def hang(*_):
     held.set()
@@ -40,8 +37,12 @@ def write_array(then):
         then(7)
 """
 ANNOUNCE_WAIT = """
-wait = immediate_exit._await_save
-immediate_exit._await_save = lambda *given: (print("waiting", flush=True), wait(*given))
+join = immediate_exit._Save._join
+def announce(save, *given):
+    if save._paths == [f"{folder}/{name}"]:
+        os.write(1, b"waiting\\n")
+    join(save, *given)
+immediate_exit._Save._join = announce
 """
 OWN_LOCKS = {
     "directory": "fcntl.flock(lock := open(f'{folder}/{name}/lock'), fcntl.LOCK_EX)",
@@ -54,8 +55,8 @@ OWN_LOCKS = {
 @pytest.fixture
 def start(unit, name, tmp_path):
     (tmp_path / name).mkdir()
-    return lambda source="", main="none": unit.start(
-        "-c", f"{JOB}{source}\nos._exit(7)", name, tmp_path, main
+    return lambda source="", place="host": unit.start(
+        "-c", f"{JOB}{source}\nos._exit(7)", name, tmp_path, place
     )
 
 
@@ -71,12 +72,72 @@ def read_orders(path):
         return saved.find("default", "orders").value
 
 
-@pytest.mark.parametrize("main", ["none", "parent"])
-def test_exit_during_a_backup_leaves_its_writes_to_the_guard(start, unit, name, tmp_path, main):
+def read_change_times(path):
+    return {one: one.stat().st_ctime_ns for one in [path, *path.iterdir()]}
+
+
+@pytest.fixture
+def run_container(start, unit, name):
+    """Run jobs, and then lose the guard and the memory."""
+
+    def run(*sources):
+        for source in sources:
+            assert start(source, "container").wait(TIMEOUT_S) == 7
+        remove_segments(name)
+        unit.kill()
+
+    return run
+
+
+def restart(name, folder):
+    with dsm.open(name, data_dir=folder) as cluster:
+        return cluster.default.get("orders")
+
+
+def test_container_that_stops_during_a_backup_loses_nothing(run_container, unit, name, tmp_path):
+    run_container("")
+    with backing_up(path := tmp_path / name):
+        before = read_change_times(path)
+        run_container("", "cluster.channel('log').put(1)")
+        run_container("")
+        assert read_change_times(path) == before
+    with dsm.restore(path, nodes=1) as copy:
+        assert copy["orders"] == 4
+    assert restart(name, tmp_path) == read_orders(path) == 4
+    assert (unit.log, [*tmp_path.glob(".*.pending"), *path.glob("set-aside")]) == ("", [])
+
+
+WAITING_SAVE = """
+directory.sleep = lambda seconds: (held.set(), time.sleep(seconds))
+in_thread(cluster._save_scheduled)
+"""
+
+
+def test_save_that_waits_for_the_backup_does_not_block_the_exit(run_container, name, tmp_path):
     with backing_up(tmp_path / name):
-        assert start(main=main).wait(TIMEOUT_S) == 7
+        run_container(WAITING_SAVE)
+    assert restart(name, tmp_path) == 1
+
+
+def test_pending_checkpoint_is_a_delta_until_the_next_save(start, name, tmp_path):
+    assert start("cluster['large'] = bytes(100_000)", "container").wait(TIMEOUT_S) == 7
+    with backing_up(tmp_path / name):
+        assert start(place="container").wait(TIMEOUT_S) == 7
+        assert read_orders(pending := tmp_path / f".{name}.pending") == 2
+        assert all(one.is_symlink() for one in pending.glob("*.full"))
     schedule.save_as_visitor(name)
-    assert (read_orders(tmp_path / name), unit.log) == (1, "")
+    assert (read_orders(tmp_path / name), pending.exists()) == (2, False)
+
+
+def test_restored_older_backup_ignores_the_pending_checkpoint(run_container, name, tmp_path):
+    run_container("")
+    shutil.copytree(path := tmp_path / name, tmp_path / "backup")
+    run_container("")
+    with backing_up(path):
+        run_container("")
+    shutil.rmtree(path)
+    os.rename(tmp_path / "backup", path)
+    assert restart(name, tmp_path) == 1
 
 
 @pytest.mark.parametrize("lock", OWN_LOCKS)
@@ -86,38 +147,31 @@ def test_exit_does_not_wait_for_its_own_lock(start, name, tmp_path, lock):
     assert read_orders(tmp_path / name) == 1
 
 
-@pytest.mark.parametrize(("main", "saves"), [("none", False), ("self", True), ("parent", True)])
-def test_exit_relies_on_an_older_client_unless_the_container_may_end(
-    start, unit, name, tmp_path, main, saves
-):
+@pytest.mark.parametrize("place", ["host", "container"])
+def test_exit_relies_on_an_older_client_only_on_a_host(start, unit, name, tmp_path, place):
     start("print('serving', flush=True); hang()")
     unit.expect("serving")
-    assert start(main=main).wait(TIMEOUT_S) == 7
-    assert bool(directory.manifests(tmp_path / name)) == saves
+    assert start("immediate_exit.STALL_S = 3600", place).wait(TIMEOUT_S) == 7
+    assert bool(directory.manifests(tmp_path / name)) == (place == "container")
 
 
-@pytest.mark.parametrize("main", ["self", "none"])
-def test_exit_waits_for_a_writer_and_that_of_a_container_for_a_backup(
-    start, unit, name, tmp_path, main
-):
-    path = tmp_path / name
-    with backing_up(path) if main == "self" else directory.locked(path, 0):
-        job = start(ANNOUNCE_WAIT, main)
+def test_exit_waits_for_a_writer(start, unit, name, tmp_path):
+    with directory.locked(tmp_path / name, 0):
+        job = start(ANNOUNCE_WAIT)
         unit.expect("waiting")
     assert job.wait(TIMEOUT_S) == 7
-    assert read_orders(path) == 1
+    assert read_orders(tmp_path / name) == 1
 
 
-OLD_WORKER = """
-immediate_exit._read_age = lambda: 3600
-immediate_exit.sleep = lambda _: (os.write(1, b"waiting\\n"), time.sleep(0.05))
+MOUNT_POINT = "pending.can_write_beside = lambda path: False\n"
+EXIT_ON_SIGNAL = """
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(os.write(1, b"interrupted\\n")))
 """
 
 
-def test_old_child_of_a_container_waits_for_a_backup_despite_a_signal(start, unit, name, tmp_path):
+def test_last_client_that_cannot_save_beside_a_backup_waits(start, unit, name, tmp_path):
     with backing_up(tmp_path / name):
-        job = start(OLD_WORKER, "parent")
+        job = start(MOUNT_POINT + ANNOUNCE_WAIT + EXIT_ON_SIGNAL, "container")
         unit.expect("waiting")
         job.terminate()
         unit.expect("interrupted\nwaiting")
@@ -125,28 +179,11 @@ def test_old_child_of_a_container_waits_for_a_backup_despite_a_signal(start, uni
     assert read_orders(tmp_path / name) == 1
 
 
-def test_shell_script_of_any_name_is_a_wrapper(tmp_path):
-    script = tmp_path / "docker-entrypoint.sh"  # the kernel truncates this name
-    script.write_text("#!/bin/sh\necho; read line")
-    script.chmod(0o700)
-    with subprocess.Popen(script, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
-        shell.stdout.readline()
-        assert immediate_exit._is_wrapper(shell.pid)
-    assert not immediate_exit._is_wrapper(os.getpid())
+def test_exit_that_cannot_save_in_a_container_warns(start, unit):
+    assert start(OWN_LOCKS["array"], "container").wait(TIMEOUT_S) == 7
+    unit.expect("os._exit cannot save")
 
 
-def test_main_process_of_a_container_saves_despite_its_own_lock(start, name, tmp_path):
-    assert start(OWN_LOCKS["directory"], "self").wait(TIMEOUT_S) == 7
+def test_exit_saves_despite_its_own_lock_of_the_directory(start, name, tmp_path):
+    assert start(OWN_LOCKS["directory"], "container").wait(TIMEOUT_S) == 7
     assert read_orders(tmp_path / name) == 1
-
-
-@pytest.mark.parametrize(
-    ("ancestors", "ends"), [("", True), ("tini sh", True), ("systemd sh", False), ("sh rq", False)]
-)
-def test_container_ends_with_the_process_below_its_wrappers(monkeypatch, ancestors, ends):
-    names = [*ancestors.split(), "python"]
-    proc = SimpleNamespace(Stat=lambda pid: SimpleNamespace(parent=pid - 1))
-    wrappers = immediate_exit._WRAPPERS
-    monkeypatch.setattr(immediate_exit, "_is_wrapper", lambda pid: names[pid - 1] in wrappers)
-    monkeypatch.setattr(immediate_exit, "proc", proc)
-    assert immediate_exit.ends_container(len(names)) == ends

@@ -1,0 +1,40 @@
+"""A thread reads a large value during its restore, and ends with that restore."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import threading
+
+import pytest
+
+import dsm_native as dsm
+from dsm_native.checkpoints.read_ahead import read_ahead
+from dsm_native.cluster.restore import READ_AHEAD_BYTES_MIN
+
+
+@pytest.mark.needs(shm_mib=100)
+def test_large_value_is_restored_unless_it_is_corrupt(tmp_path):
+    value = random.Random(0).randbytes(READ_AHEAD_BYTES_MIN + 1)
+    with dsm.Cluster(1) as cluster:
+        cluster["large"] = value
+        cluster.checkpoint(tmp_path)
+    with dsm.restore(tmp_path) as cluster:
+        assert hash(cluster["large"]) == hash(value)
+    with open(tmp_path / "00000001.full", "r+b") as file:
+        file.seek(len(value) // 2)
+        file.write(bytes(8))
+    with pytest.raises(dsm.CorruptError, match="checksum mismatch"):
+        dsm.restore(tmp_path)
+
+
+def test_error_of_the_thread_reaches_the_caller():
+    with pytest.raises(ZeroDivisionError):
+        list(read_ahead(1 / number for number in range(-20, 1)))
+
+
+def test_closing_early_ends_the_thread():
+    readers = read_ahead(threading.current_thread() for _ in itertools.count())
+    thread = next(readers)
+    readers.close()
+    assert not thread.is_alive()
