@@ -8,6 +8,7 @@ import itertools
 import statistics
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -45,6 +46,7 @@ BRIEF_PARTS += ["recovery.killed_holders", "cluster.rebalance", "cluster.ring"]
 PARTS = {name: parts.load_part(name) for name in parts.find_parts()}
 BY_NAME = {target.name: target for part in PARTS.values() for target in part.TARGETS}
 MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith(("frozen_file_", "hosts_pool_"))}
+MAY_BE_ABSENT |= {name for name in BY_NAME if name.startswith("published_")}
 LMDB_ROWS = {name for name in BY_NAME if "lmdb" in name or name.startswith("view")} - MAY_BE_ABSENT
 
 
@@ -223,6 +225,7 @@ def test_failed_part_is_reported_in_its_rows(findings, limit_s, error, tmp_path,
 def test_comparison_shows_the_median_ratio_to_the_fastest_peer_or_why_there_is_none():
     row = comparisons.Comparison("a call", "times", "ours", {"slow": "Slow", "fast": "Fast"}, 1)
     shown = row.evaluate({"times": {"ours": [1, 2, 9], "slow": [9, 9, 9], "fast": [1, 4, 3]}})
+    assert (shown.pop("low"), shown.pop("high")) == (0.75, 2)
     assert shown == {"what": "a call", "ours_s": 2, "peer": "Fast", "peer_s": 3, "ratio": 1}
     assert row.evaluate({"times": {"ours": [1, 2]}})["missing"] == "Slow, Fast did not run"
     assert "no rounds" in row.evaluate({})["missing"]
@@ -278,6 +281,19 @@ def test_zipf_draws_the_first_rank_most_often():
     shares = sorted((drawn.count(i) for i in set(drawn)), reverse=True)
     harmonic = sum(rank**-workload.ZIPF_EXPONENT for rank in range(1, 1001))
     assert shares[0] / len(drawn) == pytest.approx(1 / harmonic, rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("low", "ratio", "high", "text"),
+    [(0.9, 1.04, 1.5, "tie (0.90–1.50)"), (0.9, 1.2, 1.5, "1.2 × (0.90–1.50)"), (2, 3, 4, "3.0 ×")],
+)
+def test_ratio_without_a_clear_winner_shows_its_spread(low, ratio, high, text):
+    assert publish.format_ratio(ratio, {"low": low, "high": high}) == text
+
+
+def test_every_published_program_is_pinned():
+    pins = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"]["published"]
+    assert {pin.partition("==")[0] for pin in pins} == {*PARTS["programs.published"].PROGRAMS}
 
 
 def test_comparisons_are_grouped_by_subject_with_two_digits_and_ties():

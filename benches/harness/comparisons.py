@@ -23,7 +23,7 @@ class Comparison:
     unit_s: float = 1e-9
 
     def evaluate(self, raw: dict) -> dict:
-        """Return the median seconds and the ratio, or the reason why there are none."""
+        """Return the median seconds, the ratio and its quartiles, or why there are none."""
         rounds = raw.get(self.raw, {})
         if self.ours not in rounds:
             return {"what": self.what, "missing": "the run has no rounds of it"}
@@ -33,10 +33,13 @@ class Comparison:
         if not peers:
             return {"what": self.what, "missing": f"{', '.join(self.peers.values())} did not run"}
         best = min(peers, key=lambda peer: statistics.median(rounds[peer]))
+        figure = ratio(ours, rounds[best])
         return {
             "what": self.what,
             "ours_s": statistics.median(ours) * self.unit_s,
             "peer": self.peers[best],
             "peer_s": statistics.median(rounds[best]) * self.unit_s,
-            "ratio": ratio(ours, rounds[best]).value,
+            "ratio": figure.value,
+            "low": figure.low,
+            "high": figure.high,
         }

@@ -1,7 +1,7 @@
 """Complete programs on scikit-learn, SciPy, pandas and a frozen file, with both pools.
 
-A time runs from the interpreter's start to its exit. Peak memory comes from a separate run, which
-also warms the file cache. An unmeasured run builds the frozen file, and all of that file counts as
+A time runs from the interpreter's start to its exit. Peak memory comes from separate runs, which
+also warm the file cache. An unmeasured run builds the frozen file, and all of that file counts as
 our memory.
 """
 
@@ -19,9 +19,10 @@ from benches.harness import peak_memory
 from benches.harness.rounds import Findings, ratio
 from benches.harness.targets import Target
 
-TIME_LIMIT_S = 400
+TIME_LIMIT_S = 600
 WORKERS = 4
-ROUNDS = 2
+ROUNDS = 3
+README_PROGRAM, README_ROUNDS = "catalog", 5
 PRODUCTS = 200_000
 PEERS = ("ours", "standard")
 METHODS = ("forkserver", "fork")
@@ -66,11 +67,15 @@ def run_program(
     if name == "catalog":
         subprocess.run(commands["ours"], env=variables, stdout=subprocess.DEVNULL, check=True)
         file_mb = (folder / "catalog.frozen").stat().st_size / peak_memory.MB
-    memory = {peer: [peak_memory.measure_command(commands[peer], variables)] for peer in PEERS}
-    memory["ours"][0] += file_mb
+    repeats = range(README_ROUNDS if name == README_PROGRAM and not quick else 1)
+    memory = {
+        peer: [peak_memory.measure_command(commands[peer], variables) for _ in repeats]
+        for peer in PEERS
+    }
+    memory["ours"] = [peak + file_mb for peak in memory["ours"]]
     seconds: dict[str, list[float]] = {peer: [] for peer in PEERS}
     with tempfile.TemporaryFile() as output:  # a pipe would also wait for the fork server's exit
-        for number in range(1 if quick else ROUNDS):
+        for number in range(1 if quick else README_ROUNDS if name == README_PROGRAM else ROUNDS):
             for peer in reversed(PEERS) if number % 2 else PEERS:
                 start = time.perf_counter()
                 subprocess.run(commands[peer], env=variables, stdout=output, check=True)

@@ -25,12 +25,13 @@ from benches.harness.results import read_results
 from benches.harness.table import cells
 from benches.harness.targets import number, two_digits
 from benches.peers import OURS
-from benches.programs import libraries, workers
+from benches.programs import libraries, published, workers
 
 DOCUMENTS = ("README.md", "docs/performance.md", "benches/targets.md")
 MARKED_BLOCK = re.compile(r"(<!-- figures:(\w+) -->\n).*?(<!-- /figures -->)", re.DOTALL)
 LINE_MOVE_US = 0.1  # an assumption, which docs/performance.md states
 TIE = 0.05  # ratios this close to 1 are ties, as docs/performance.md states
+KILL_HEADING = "A worker is killed: ours / standard"
 WORKERS_CHART = "benches/results/workers.png"
 COSTS_CHART = "benches/results/costs.png"
 INSTRUCTION_LABELS = {
@@ -53,15 +54,19 @@ def format_percentiles(latency: dict, action: str) -> str:
     return f"{two_digits(found['p50'])} / {two_digits(found['p99'])} µs" if found else "–"
 
 
-def format_ratio(ratio: float) -> str:
-    return "tie" if 1 - TIE <= ratio <= 1 + TIE else f"{two_digits(ratio)} ×"
+def format_ratio(ratio: float, row: dict) -> str:
+    """Return a ratio, with the row's quartiles if it is a tie or they include 1."""
+    is_tie = 1 - TIE <= ratio <= 1 + TIE
+    text = "tie" if is_tie else f"{two_digits(ratio)} ×"
+    low, high = (round(row.get(end, ratio), 2) for end in ("low", "high"))
+    return f"{text} ({low:.2f}–{high:.2f})" if low < high and (is_tie or low < 1 < high) else text
 
 
 def format_measurement(result: dict, name: str) -> str:
     for row in result["rows"]:
         if row["name"] == name and (value := row["measured"]) is not None:
             unit = row["unit"]
-            return format_ratio(value) if unit == "×" else f"{two_digits(value)} {unit}"
+            return format_ratio(value, row) if unit == "×" else f"{two_digits(value)} {unit}"
     return "not measured"
 
 
@@ -95,37 +100,62 @@ def format_headlines(result: dict, _: dict) -> str:
     )
 
 
-def format_program_ratios(result: dict, _: dict) -> str:
-    """Return the README's table of whole programs."""
-    columns = [
-        (method, quantity) for method in libraries.METHODS for quantity in ("time", "memory")
-    ]
-    lines = [
-        (label, *(format_measurement(result, "_".join(("program", name, *c))) for c in columns))
-        for name, label in libraries.PROGRAMS.items()
-    ]
-    heading = (f'{quantity.capitalize()}, "{method}"' for method, quantity in columns)
-    return format_table(("Whole program", *heading), lines)
+def format_cost_ratios(result: dict, row: str) -> list[str]:
+    return [format_measurement(result, f"{row}_{cost}") for cost in ("time", "memory")]
 
 
 def format_costs(seconds: float, peak_mb: float) -> str:
     return f"{two_digits(seconds)} s, {two_digits(peak_mb)} MB"
 
 
+def format_median_costs(rounds: dict) -> list[str]:
+    """Return our time and memory, and those of the standard library."""
+    return [
+        format_costs(*(statistics.median(rounds[cost][peer]) for cost in ("time", "memory")))
+        for peer in libraries.PEERS
+    ]
+
+
+def format_kills(rounds: dict) -> str:
+    """Return every outcome that a killed worker had with us, and with the standard library."""
+    return " / ".join(" or ".join(sorted({*rounds["kill"][peer]})) for peer in published.PEERS)
+
+
+def format_program_ratios(result: dict, _: dict) -> str:
+    """Return the README's table of whole programs."""
+    lines = [
+        (f"{name} {job}", *format_cost_ratios(result, f"published_{name}"), format_kills(rounds))
+        for name, job in published.PROGRAMS.items()
+        if (rounds := result["raw"].get(f"published_{name}"))
+    ]
+    name = libraries.README_PROGRAM
+    ratios = format_cost_ratios(result, f"program_{name}_fork")
+    lines.append((f"Our own program: {libraries.PROGRAMS[name]}", *ratios, "–"))
+    return format_table(("Whole program", "Time", "Memory", KILL_HEADING), lines)
+
+
+def format_published(result: dict, _: dict) -> str:
+    """Return the costs of each package from PyPI, and the outcomes of a killed worker."""
+    lines = []
+    for name, job in published.PROGRAMS.items():
+        row = f"published_{name}"
+        if rounds := result["raw"].get(row):
+            costs = *format_median_costs(rounds), *format_cost_ratios(result, row)
+            lines.append((f"{name} {rounds['version']} {job}", *costs, format_kills(rounds)))
+    heading = ("Program", "dsm_native", "Standard", "Time", "Memory", KILL_HEADING)
+    return format_table(heading, lines) if lines else "Not measured.\n"
+
+
 def format_programs(result: dict, _: dict) -> str:
-    """Return the time and peak memory of each whole program with both pools."""
+    """Return the time and peak memory of each of our own programs with both pools."""
     lines = []
     for name, label in libraries.PROGRAMS.items():
         for method in libraries.METHODS:
             row = f"program_{name}_{method}"
             if rounds := result["raw"].get(row):
-                costs = (
-                    format_costs(statistics.median(rounds["time"][peer]), *rounds["memory"][peer])
-                    for peer in libraries.PEERS
-                )
-                ratios = (format_measurement(result, f"{row}_{quantity}") for quantity in rounds)
-                lines.append((label, method, *costs, *ratios))
-    heading = ("Program", "Start method", "dsm_native", "Standard pool", "Time", "Memory")
+                costs = *format_median_costs(rounds), *format_cost_ratios(result, row)
+                lines.append((label, method, *costs, str(len(rounds["time"]["ours"]))))
+    heading = ("Program", "Start method", "dsm_native", "Standard pool", "Time", "Memory", "Rounds")
     return format_table(heading, lines) if lines else "Not measured.\n"
 
 
@@ -198,7 +228,7 @@ def format_comparisons(result: dict, _: dict) -> str:
         lines = []
         for row in sorted(rows, key=lambda row: row["ratio"]):
             ours, peer = format_time(row["ours_s"]), format_time(row["peer_s"])
-            ratio = format_ratio(row["ratio"])
+            ratio = format_ratio(row["ratio"], row)
             marked = f"**{ratio}**" if row["ratio"] > 1 + TIE else ratio
             lines.append((row["what"], ours, row["peer"], peer, marked))
         sections.append(f"### {subject}\n\n{format_table(heading, lines)}")
@@ -286,6 +316,7 @@ BLOCKS: dict[str, Callable[[dict, dict], str]] = {
     "stores": format_stores,
     "levels": format_levels,
     "program_ratios": format_program_ratios,
+    "published": format_published,
     "programs": format_programs,
     "worker_curves": format_worker_curves,
     "comparisons": format_comparisons,
