@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -24,6 +25,7 @@ from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from dsm_native._native.parsing import parse_count, parse_seconds
+from dsm_native._native.stalls import StalledError, call_step
 from dsm_native.cache.batches import (
     add_entry,
     add_number,
@@ -47,6 +49,7 @@ from dsm_native.cluster.adapters import (
     seconds_left,
 )
 from dsm_native.exceptions import KeyNotFoundError, VersionConflictError
+from dsm_native.regions.steps import run_step
 
 # Options of Django's own backends and of django-redis that have no meaning in shared memory.
 _IGNORED_OPTIONS = frozenset({
@@ -121,14 +124,19 @@ def _origin_of(params: Mapping[str, Any], aliases: Mapping[str, Mapping[str, Any
     return Origin(names[0], tuple(names[1:]), "" if params.get("KEY_FUNCTION") else f"{prefix}:")
 
 
-def _inline(method: str) -> Callable[..., Awaitable[Any]]:
+def _inline(method: str, writes: bool = True) -> Callable[..., Awaitable[Any]]:
     """Build the async form of a method that needs no thread, unless there is a backing store."""
 
     async def call(self: Cache, *arguments: Any, **keywords: Any) -> Any:
-        function, storage = getattr(self, method), self._cache._storage
+        function, cache = getattr(self, method), self._cache
+        storage, line = cache._storage, id(cache) if writes else None
         if storage.loads or storage.saves:
             return await sync_to_async(function)(*arguments, **keywords)
-        return function(*arguments, **keywords)
+        step = partial(function, **keywords) if keywords else function
+        try:
+            return call_step(line, step, *arguments)
+        except StalledError:
+            return await run_step(line, step, *arguments)
 
     call.__name__, call.__doc__ = f"a{method}", f"Await `{method}`."
     return call
@@ -309,8 +317,8 @@ class Cache(BaseCache):  # type: ignore[misc]
         return True
 
     # Django builds several of these from separate reads and writes, which is not atomic.
-    aget = _inline("get")
-    ahas_key = _inline("has_key")
+    aget = _inline("get", writes=False)
+    ahas_key = _inline("has_key", writes=False)
     atouch = _inline("touch")
     adelete = _inline("delete")
     aincr = _inline("incr")

@@ -26,10 +26,12 @@ from limits.storage.base import TimestampedSlidingWindow
 
 from dsm_native._base.validation import check_name, redact
 from dsm_native._native.caches.cache import PRESENT
+from dsm_native._native.stalls import StalledError, call_step
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.writes import until_unchanged
 from dsm_native.cluster.adapters import CacheOfFramework, cache_name, open_cache_of
 from dsm_native.exceptions import DSMError, UsageError
+from dsm_native.regions.steps import run_step
 
 _EXPIRED_S = 1e-9  # for an expiry that is not positive
 _CONSTANTS = {"none": None, "true": True, "false": False}
@@ -207,7 +209,7 @@ class AsyncStorage(
 ):
     """The storage for `limits.aio`, at "async+dsm://NAME". It has the arguments of `Storage`.
 
-    Its calls run in the event loop, because none of them waits for I/O.
+    Its calls run in the event loop. Other tasks run only while one waits for a stopped process.
     """
 
     STORAGE_SCHEME = ["async+dsm"]
@@ -226,7 +228,11 @@ class AsyncStorage(
     async def incr(
         self, key: str, expiry: int, amount: int = 1, elastic_expiry: bool = False
     ) -> int:
-        return self._storage.incr(key, expiry, amount, elastic_expiry)
+        step = self._storage.incr
+        try:
+            return call_step(self, step, key, expiry, amount, elastic_expiry)
+        except StalledError:
+            return await run_step(self, step, key, expiry, amount, elastic_expiry)
 
     async def get(self, key: str) -> int:
         return self._storage.get(key)
@@ -238,13 +244,13 @@ class AsyncStorage(
         return self._storage.check()
 
     async def reset(self) -> int:
-        return self._storage.reset()
+        return await run_step(self, self._storage.reset)
 
     async def clear(self, key: str) -> None:
-        self._storage.clear(key)
+        await run_step(self, self._storage.clear, key)
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return self._storage.acquire_entry(key, limit, expiry, amount)
+        return await run_step(self, self._storage.acquire_entry, key, limit, expiry, amount)
 
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         return self._storage.get_moving_window(key, limit, expiry)
@@ -252,10 +258,12 @@ class AsyncStorage(
     async def acquire_sliding_window_entry(
         self, key: str, limit: int, expiry: int, amount: int = 1
     ) -> bool:
-        return self._storage.acquire_sliding_window_entry(key, limit, expiry, amount)
+        return await run_step(
+            self, self._storage.acquire_sliding_window_entry, key, limit, expiry, amount
+        )
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         return self._storage.get_sliding_window(key, expiry)
 
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
-        self._storage.clear_sliding_window(key, expiry)
+        await run_step(self, self._storage.clear_sliding_window, key, expiry)

@@ -11,11 +11,14 @@ from collections.abc import Callable, Hashable
 from dsm_native._native import steady_time as time
 from dsm_native._native.primitives.event_loops import RUN_S, TaskWait, running
 from dsm_native._native.primitives.listener import KeyWatch, Watch
+from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.waiting import wait_version
 from dsm_native._typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from dsm_native._native.primitives.turns import Turn
+
+STALL_POLL_S = 0.05  # nothing reports that a stopped process has released an internal lock
 
 
 async def give_way() -> None:
@@ -38,17 +41,22 @@ async def until(
 
     Args:
         watch: The change after which an attempt may succeed.
-        attempt: Tries the operation without waiting.
+        attempt: Tries the operation without waiting. It runs as a step (stalls.pyx).
         deadline: A time of `time.monotonic`, or infinity.
         line: Tasks of one loop that pass the same name attempt one at a time, oldest first.
     """
     with TaskWait(watch, line) as wait:
-        while not (wait.arm() and attempt()):
+        while True:
+            try:
+                if wait.arm() and call_step(None, attempt):
+                    return True
+                pause = math.inf
+            except StalledError:
+                pause = STALL_POLL_S
             left = deadline - time.monotonic()
             if left <= 0:
                 return False
-            await wait.sleep(left)
-    return True
+            await wait.sleep(min(left, pause))
 
 
 async def acquire_in_turn(
@@ -65,11 +73,15 @@ async def acquire_in_turn(
         with TaskWait(watch, line) as wait:
             while True:
                 is_first = wait.arm()
-                acquired = is_first and bool(attempt(turn))
+                try:
+                    acquired = is_first and bool(call_step(None, attempt, turn))
+                    pause = longest_sleep
+                except StalledError:
+                    pause = STALL_POLL_S
                 left = deadline - time.monotonic()
                 if acquired or left <= 0:
                     return acquired
-                await wait.sleep(min(left, turn.claim(), longest_sleep) if is_first else left)
+                await wait.sleep(min(left, turn.claim(), pause) if is_first else left)
     finally:
         turn.end(acquired)
 

@@ -12,6 +12,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error, lock_error, no_fault, raise_for
 from dsm_native._native.cluster.handle cimport Handle, handle_ready
+from dsm_native._native.stalls cimport check_stall, is_still_stalled
 
 import os
 
@@ -84,7 +85,7 @@ cdef class TimedCall(Call):
         self.handle = handle
         self.limit = handle.lock_timeout if timeout is None else timeout_seconds(timeout)
         self.start = dsm_os_monotonic_ns()
-        self.enter(0 if self.limit == no_wait else DSM_LOCK_SLICE_MS)
+        self.enter(0 if self.limit == no_wait or is_still_stalled() else DSM_LOCK_SLICE_MS)
 
     cdef double passed(self) noexcept:
         return (dsm_os_monotonic_ns() - self.start) * 1e-9
@@ -108,6 +109,7 @@ cdef class TimedCall(Call):
             raise fault_error(status, fault, subject, 0)
         self.leave()
         PyErr_CheckSignals()
+        check_stall(self.handle, fault, subject)
         if self.passed() >= self.limit:
             raise lock_error(fault, subject, self.limit)
         return self.enter(DSM_LOCK_SLICE_MS)

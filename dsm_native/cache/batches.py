@@ -26,11 +26,14 @@ from functools import partial
 from numbers import Number
 from typing import Any
 
+from dsm_native._base.awaiting import STALL_POLL_S
 from dsm_native._base.per_process import PerHandle
 from dsm_native._base.validation import OWN_REGIONS
+from dsm_native._native import steady_time as time
 from dsm_native._native.caches.cache import PRESENT, Entry
 from dsm_native._native.regions.mirror import encoded_key
 from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.stalls import is_in_step, is_still_stalled, must_stall, raise_stall
 from dsm_native.cache.cache import Cache
 from dsm_native.cache.storage import NO_VALUE
 from dsm_native.cache.waiting import run_locked
@@ -282,8 +285,14 @@ def _run_exclusively(cache: Cache[Any, Any], work: Callable[[], object]) -> None
         work()
 
     lock = _locks.get(handle, name)
-    if not run_locked(lock, handle.lock_timeout, complete_and_work):
-        raise LockTimeoutError(
+    deadline = time.monotonic() + handle.lock_timeout
+    limit = STALL_POLL_S if is_in_step() else handle.lock_timeout
+    while not run_locked(lock, 0 if is_still_stalled() else limit, complete_and_work):
+        error = LockTimeoutError(
             f"cannot access cache {cache.name!r}: {lock.holder} did not finish writing several "
             f"keys within {handle.lock_timeout} s. Nothing was changed; check that process"
         )
+        if must_stall(handle):
+            raise_stall(handle, error)
+        if not is_in_step() or time.monotonic() >= deadline:
+            raise error

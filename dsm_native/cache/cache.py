@@ -20,8 +20,9 @@ from dsm_native._native.parsing import Count, Duration, optional_timeout
 from dsm_native._native.regions.mapping_arguments import iterate_pairs
 from dsm_native._native.regions.prefixes import Prefix
 from dsm_native._native.regions.reader import adopt_native_methods
+from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.values.codec import copy_as_stored
-from dsm_native._native.waiting import NO_WAIT, busy_lines
+from dsm_native._native.waiting import busy_lines
 from dsm_native._typing import defer_imports
 from dsm_native.cache.base import CacheBase
 from dsm_native.cache.contents import BOUNDS, lookup
@@ -39,7 +40,6 @@ from dsm_native.exceptions import (
 )
 from dsm_native.regions.region import (
     _MISSING,
-    MUST_WAIT,
     Key,
     Region,
     Value,
@@ -494,20 +494,13 @@ class Cache(CacheBase, Region[Key, Value]):
     def _write_in_loop(
         self, key: Any, timeout: float | None, write: Callable[[float | None], int]
     ) -> int | None:
-        """Return the result of a write, or None if a stopped process forces it into a thread.
-
-        All writers of a cache share one lock, so brief waits are common. No other task may run
-        during those, because programs rely on the order of their reads, writes and invalidations.
-        """
-        is_stalled = busy_lines and self._get_threads().is_busy()
-        if is_stalled and self._has_write_in_thread(key):
+        """Return the result of a write, or None if a stopped process forces it into a thread."""
+        if busy_lines and self._has_write_in_thread(key):
             return None
         try:
-            return write(NO_WAIT if is_stalled else 0)  # 0 waits for one slice
-        except MUST_WAIT:
-            if any(each["process_state"] in "Tt" for each in self._handle.participants()):
-                return None
-        return write(timeout)
+            return call_step(None, write, timeout)
+        except StalledError:
+            return None
 
     def apply(
         self,

@@ -22,12 +22,14 @@ from typing import TYPE_CHECKING, Any
 from dsm_native._base.awaiting import recheck_after
 from dsm_native._native.caches.cache import Entry, enclosing_loads
 from dsm_native._native.parsing import Duration
+from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.waiting import process_alive, process_self
 from dsm_native.cache.entry import CHANGE, LOAD, PID, PURPOSE, SERIAL, START_TICKS, Holder
 from dsm_native.cache.storage import NO_VALUE, beside
 from dsm_native.cache.waiting import RECHECK_S, await_change
 from dsm_native.exceptions import StoreFullError, VersionConflictError
 from dsm_native.regions.holders import watch_holder
+from dsm_native.regions.steps import run_step
 
 if TYPE_CHECKING:
     from dsm_native.cache.base import CacheBase
@@ -89,6 +91,9 @@ class Request:
             except VersionConflictError:
                 self.holder = None
                 continue
+            except StalledError:
+                self.holder = None
+                raise
             except StoreFullError:
                 self.holder = None
                 cache._warn_full()
@@ -211,9 +216,9 @@ def obtain(request: Request, load: Callable[[], Any]) -> Any:
 
 async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> Any:
     """Return the value, or NO_VALUE, without blocking the event loop."""
-    try:
-        with request:
-            while request.must_wait():
+    with request:
+        try:
+            while await run_step(None, request.must_wait):
                 if request.unsaved:
                     await beside(request.save)
                 else:
@@ -222,10 +227,11 @@ async def obtain_async(request: Request, load: Callable[[], Awaitable[Any]]) -> 
                     )
             if not request.done:
                 with _loading(request):
-                    request.finish(await load())
-    finally:
-        if request.holder is not None:
-            request.cache._release(request.key, request.holder)
+                    await run_step(None, request.finish, await load())
+        finally:
+            if request.holder is not None:  # after a stall, the cache's maintenance removes it
+                call_step(None, request.cache._release, request.key, request.holder)
+                request.holder = None
     return request.value
 
 

@@ -7,13 +7,14 @@ and decodes the new values of keys that are in the process-local cache.
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import weakref
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dsm_native._base.aliases.names import public
 from dsm_native._base.threads import Thread
+from dsm_native._native.stalls import StalledError, is_in_step
+from dsm_native._native.waiting import busy_lines
 from dsm_native.exceptions import ClosedError, DSMError
 
 if TYPE_CHECKING:
@@ -62,8 +63,15 @@ class Notifier:
 
     def notify(self, kind: str, key: Any) -> None:
         """Report a change. The change stands even if its message cannot be sent."""
-        with contextlib.suppress(DSMError):
-            self.send(kind, key)
+        if not (busy_lines and is_in_step() and self._cache._get_threads().has_line(self)):
+            try:
+                self.send(kind, key)
+                return
+            except StalledError:
+                pass
+            except DSMError:
+                return
+        self._cache._get_threads().start(lambda left: left and self.send(kind, key), line=self)
 
     def listen(self) -> None:
         """Start the listener unless it runs. A forked child starts its own."""

@@ -6,7 +6,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from dsm_native._base.deadline import SLICE_S
+from dsm_native._native.stalls import StalledError
 from dsm_native._native.waiting import wait_version
+from dsm_native.regions.steps import defer_step
 
 if TYPE_CHECKING:
     from dsm_native._native.caches.cache import CacheCore
@@ -37,4 +39,7 @@ def run_locked(lock: Lock, timeout: float | None, work: Callable[[], object]) ->
         return bool(taken)
     finally:
         if taken:
-            lock.release()
+            try:
+                lock.release()
+            except StalledError as stall:
+                defer_step(stall, lock.release)

@@ -45,6 +45,7 @@ from dsm_native.etcd.queue import EtcdQueue, open_queue
 from dsm_native.etcd.queue_waits import QueueWatcher
 from dsm_native.etcd.receipts import Receipts
 from dsm_native.etcd.region import EtcdRegion
+from dsm_native.etcd.wait_starts import WaitStarts
 from dsm_native.exceptions import ClosedError, UnreachableError, UsageError
 from dsm_native.regions.region import Region
 from dsm_native.regions.transaction import RETRIES
@@ -124,6 +125,7 @@ class Application:
         self._reentrant_locks: set[str] = set()
         self._held_locks = PerProcess(lambda: threading.local())
         self._call_threads = PerProcess(partial(_create_threads, self.url, timeout_s))
+        self._wait_starts = WaitStarts(self._gateway)
         self._open_host = open_host
         self._host: Any = None
         self._follower: Follower | None = None
@@ -245,6 +247,7 @@ class Application:
 
     def _commit(self, request: dict[str, Any], timeout: Duration | None = None) -> dict[str, Any]:
         """Run an etcd transaction exactly once. See `Receipts.commit`."""
+        self._wait_starts.record(timeout)
         reply = self._receipts.get().commit(request, timeout)
         if reply.get("succeeded"):
             self._observe(revision_of(reply), own=True)

@@ -9,7 +9,7 @@ from dsm_native._base.validation import check_level
 from dsm_native._native.regions.mirror import MirrorReader
 from dsm_native.etcd.region import EtcdRegion
 from dsm_native.regions.region import Region
-from dsm_native.regions.timestamp_wait import StampedWait
+from dsm_native.regions.timestamp_wait import Found, StampedWait
 
 
 class NearRegion(MirrorReader, StampedWait, EtcdRegion):
@@ -39,6 +39,13 @@ class NearRegion(MirrorReader, StampedWait, EtcdRegion):
     def _try_prepare_read(self, key: Any, consistency: str | None) -> bool:
         level = check_level(consistency) or self._level
         return level != "strong" and not self._lags(level == "eventual")
+
+    async def _read_base(self, key: Any, level: str | None, deadline: float) -> Found | None:
+        async def read() -> int:
+            found = await StampedWait._read_base(self, key, level, deadline)
+            return 0 if found is None else found[1]
+
+        return None, await self._read_start_version(key, read), None
 
     def _await_copy(self, level: str | None, seconds: float | None) -> None:
         region = self if level is None else self._at_level(level)

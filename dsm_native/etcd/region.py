@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 from dsm_native._base.validation import check_level, check_lock_timeout, redact
@@ -22,6 +22,7 @@ from dsm_native.etcd.expiry import grant_lease, remove_overdue
 from dsm_native.etcd.gateway import (
     REQUEST_S,
     UNCHANGED,
+    CompactedError,
     GoneError,
     LostError,
     UnansweredError,
@@ -444,9 +445,13 @@ class EtcdRegion(EtcdReader[Key, Value]):
         """Wait for a newer value like `wait`, without blocking the event loop."""
         deadline = None if timeout is None else self._application._gateway.deadline_after(timeout)
         threads, open_replica = self._get_threads(), self._application._open_replica
-        base = await threads.run(
-            lambda _: self._version_to_exceed(key, newer_than, timeout), math.inf
-        )
+
+        def read() -> Awaitable[Any]:
+            return threads.run(
+                lambda _: self._version_to_exceed(key, newer_than, timeout), math.inf
+            )
+
+        base = await (self._read_start_version(key, read) if newer_than is None else read())
         replica = await threads.run(
             lambda _: open_replica(self._region_name, allow_pickle=self._allow_pickle), math.inf
         )
@@ -456,6 +461,20 @@ class EtcdRegion(EtcdReader[Key, Value]):
             timeout=deadline and seconds_left(deadline),
             consistency=consistency,
         )
+
+    async def _read_start_version(self, key: Any, read: Callable[[], Awaitable[int]]) -> int:
+        """Return the version that `read` finds, without the later writes of this process."""
+        starts, etcd_key = self._application._wait_starts, encode_key(self._prefix, key)
+        with starts.track(etcd_key) as revisions:
+            version = await read()
+        if not revisions or 0 < version <= revisions[0]:
+            return version
+        try:
+            return await self._get_threads().run(
+                lambda _: starts.read_version(etcd_key, revisions[0]), math.inf
+            )
+        except CompactedError:
+            return version and revisions[0]
 
     def _version_to_exceed(
         self, key: Any, newer_than: Count | None, timeout: Duration | None

@@ -13,6 +13,7 @@ from dsm_native._native.parsing import AnyPath, parse_path
 from dsm_native._typing import defer_imports
 from dsm_native.health.metrics import CONTENT_TYPE
 from dsm_native.prometheus.registry import REGISTRY, Collector, generate_latest
+from dsm_native.regions.steps import run_step
 
 if TYPE_CHECKING:
     from wsgiref.simple_server import WSGIServer
@@ -63,7 +64,9 @@ def make_asgi_app(
         if scope["type"] != "http" or (await receive())["type"] != "http.request":
             return
         accepts_gzip = b"gzip" in dict(scope.get("headers", ())).get(b"accept-encoding", b"")
-        headers, body = _respond(registry, accepts_gzip and not disable_compression)
+        use_gzip = accepts_gzip and not disable_compression
+        # No thread runs the collectors, because they may read the loop's own objects.
+        headers, body = await run_step(None, _respond, registry, use_gzip)
         encoded = [(name.lower().encode(), value.encode()) for name, value in headers]
         await send({"type": "http.response.start", "status": 200, "headers": encoded})
         await send({"type": "http.response.body", "body": body})

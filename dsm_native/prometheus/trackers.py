@@ -9,6 +9,9 @@ import time
 from collections.abc import Callable
 from typing import Any, Self, TypeVar, cast
 
+from dsm_native._native.stalls import StalledError, call_step
+from dsm_native.regions.steps import defer_step
+
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 
@@ -25,16 +28,16 @@ class Tracker:
         raise NotImplementedError
 
     async def __aenter__(self) -> Self:
-        return self.__enter__()
+        return call_step(None, self.__enter__)
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self.__exit__(kind, error, traceback)
+        call_step(None, self.__exit__, kind, error, traceback)
 
     def __call__(self, function: Function) -> Function:
         """Track each call of `function`. A coroutine is tracked until it finishes."""
 
         async def call_async(*arguments: Any, **keywords: Any) -> Any:
-            with copy.copy(self):
+            async with copy.copy(self):
                 return await function(*arguments, **keywords)
 
         def call(*arguments: Any, **keywords: Any) -> Any:
@@ -68,18 +71,27 @@ class Timer(Tracker):
 
     def __exit__(self, *exception: object) -> None:
         self.duration = time.perf_counter() - self._start
-        getattr(self._metric, self._method)(self.duration)
+        try:
+            getattr(self._metric, self._method)(self.duration)
+        except StalledError as stall:
+            defer_step(stall, getattr(self._metric, self._method), self.duration)
 
 
 class InprogressTracker(Tracker):
     """Raises a gauge by one during a block."""
 
     def __enter__(self) -> Self:
-        self._metric.inc()
+        try:
+            self._metric.inc()
+        except StalledError as stall:
+            defer_step(stall, self._metric.inc)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._metric.dec()
+        try:
+            self._metric.dec()
+        except StalledError as stall:
+            defer_step(stall, self._metric.dec)
 
 
 class ExceptionCounter(Tracker):
@@ -91,4 +103,7 @@ class ExceptionCounter(Tracker):
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if isinstance(error, self._exception):
-            self._metric.inc()
+            try:
+                self._metric.inc()
+            except StalledError as stall:
+                defer_step(stall, self._metric.inc)

@@ -50,10 +50,6 @@ class CallThreads:
         """Let the threads exit after their calls."""
         self._pool = None  # unlike `shutdown`, this lets a later call raise its own ClosedError
 
-    def is_busy(self) -> bool:
-        """Return whether any call has yet to return."""
-        return self._line_count > 0
-
     def has_line(self, name: Hashable) -> bool:
         """Return whether a call of that line has yet to return."""
         return (self, name) in busy_lines
@@ -74,8 +70,13 @@ class CallThreads:
 
     async def finish(self, call: Callable[[float], Result], timeout: float | None) -> Result:
         """Return `call(seconds_left)`, which completes a write and so is never dropped."""
-        future, _ = self._submit(call, self._timeout_s if timeout is None else timeout, None)
-        return await asyncio.shield(asyncio.wrap_future(future))
+        return await asyncio.shield(asyncio.wrap_future(self.start(call, timeout)))
+
+    def start(
+        self, call: Callable[[float], Result], timeout: float | None = None, line: Hashable = None
+    ) -> Future[Result]:
+        """Start `call(seconds_left)`, which runs even if no time is left."""
+        return self._submit(call, self._timeout_s if timeout is None else timeout, line)[0]
 
     def _submit(
         self, call: Callable[[float], Result], limit: float, line: Hashable

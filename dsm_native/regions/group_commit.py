@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from dsm_native._native.values.codec import snapshot_value
 from dsm_native.exceptions import DSMError
+from dsm_native.regions.steps import run_step
 
 if TYPE_CHECKING:
     from dsm_native.regions.consensus import ConsensusRegion
@@ -20,7 +21,7 @@ async def put_grouped(region: ConsensusRegion, key: Any, value: Any, timeout: fl
     """Store the value in one batch with the concurrent puts of this event loop."""
     # An invalid item must not fail the whole batch, and other coroutines may reuse the value.
     value = snapshot_value(value, region.allow_pickle)
-    region._encode_write(key, value)
+    await run_step((region._handle, region._number), region._encode_write, key, value)
     loop = asyncio.get_running_loop()
     place = loop, region._handle, region._number, region.home, timeout
     done = loop.create_future()

@@ -18,11 +18,13 @@ from dsm_native._native.parsing import Duration, optional_timeout, parse_seconds
 from dsm_native._native.primitives.event_loops import has_line
 from dsm_native._native.primitives.listener import KeyWatch
 from dsm_native._native.regions.key_lock import KeyLockCore, KeyLockTable, KeyTurn, inline_methods
+from dsm_native._native.stalls import StalledError, call_step
 from dsm_native._native.waiting import Awaited, process_alive, process_state
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import LockTimeoutError, StoreFullError, UsageError
 from dsm_native.regions.hidden import cached_region
 from dsm_native.regions.holders import watch_holder
+from dsm_native.regions.steps import finish_step, run_step
 
 if TYPE_CHECKING:
     from dsm_native._native.cluster.handle import Handle
@@ -127,20 +129,29 @@ class KeyLock(KeyLockCore):
         """
         deadline = deadline_after(optional_timeout(timeout))
         line = self._line
-        if not has_line(self._region._handle, line) and self._try_in_turn(None):
-            return True
+        try:
+            if not has_line(self._region._handle, line) and call_step(
+                None, self._try_in_turn, None
+            ):
+                return True
+        except StalledError:
+            if await run_step(line, self._try_in_turn, None):
+                return True
         watch, turn = KeyWatch(self._table.region, self._name), KeyTurn(self)
         with Awaited(self._table.region, self._name):
             if await acquire_in_turn(watch, line, turn, self._try_in_turn, deadline, _RECHECK_S):
                 return True
-        return self._try_acquire()
+        return await run_step(line, self._try_acquire)
 
     async def __aenter__(self) -> KeyLock:
         await self.acquire_async()
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        self.release()
+        try:
+            call_step(None, self.release)
+        except StalledError as stall:
+            await finish_step(stall, self.release)
 
     def _open_table(self) -> KeyLockTable:
         return _table_of(self._region._handle)

@@ -30,6 +30,7 @@ from dsm_native._native.replication import locked_updates
 from dsm_native._native.replication.groups import any_stamps, open_group
 from dsm_native._native.replication.replica import ReplicaCore
 from dsm_native._native.replication.vector_clock import merge_stamps
+from dsm_native._native.stalls import is_in_step, raise_stall
 from dsm_native._native.tasks.mailbox import SEEN
 from dsm_native._typing import defer_imports
 from dsm_native.exceptions import (
@@ -37,6 +38,7 @@ from dsm_native.exceptions import (
     LimitError,
     LockTimeoutError,
     NoReplicasAvailableError,
+    ReplicaBehindError,
     StoreFullError,
     UsageError,
     VersionConflictError,
@@ -56,6 +58,7 @@ else:
 Stamps = dict[int, tuple[int, ...]]  # by the number of the region
 
 REGION = OWN_REGIONS + "handovers"
+_STEP_WAIT_S = 0.05  # a replica that is merely busy must not make other tasks run
 SWEEP_EVERY = 8  # new handover records per sweep; about this many old ones stay in a stripe
 # In a handover record, this region number marks that the next holder must act as after a death.
 _UNRELEASED = 0xFFFF
@@ -164,13 +167,18 @@ class SessionClocks:
         )
 
     def await_everywhere(self, handle: Handle, stamps: Stamps) -> None:
-        """Wait until every replica covers these clocks."""
+        """Wait until every replica covers these clocks. The step of a coroutine stalls instead."""
         self.open_all(handle)
+        limit = _STEP_WAIT_S if is_in_step() else None
         for number, row in stamps.items():
             if isinstance(region := self._regions.get(number), ReplicaCore):
-                region._await_everywhere(
-                    row, "a handover", "The handover could not be recorded either"
-                )
+                detail = "The handover could not be recorded either"
+                try:
+                    region._await_everywhere(row, "a handover", detail, limit)
+                except ReplicaBehindError as error:
+                    if is_in_step():
+                        raise_stall(handle, error)
+                    raise
 
     def withdraw_abandoned(self) -> None:
         """Withdraw the requests that dead processes have left in the open consensus regions."""

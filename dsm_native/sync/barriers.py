@@ -16,6 +16,7 @@ from dsm_native._native.parsing import Duration, deadline_of, optional_timeout
 from dsm_native._native.primitives.rendezvous import BarrierCore
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import BrokenBarrierError
+from dsm_native.regions.steps import call_or_defer, run_step
 from dsm_native.sync import waiting
 
 
@@ -87,14 +88,20 @@ class Barrier(BarrierCore):
         """
         end = self._end(timeout)
         while True:
-            index, generation, last = self._arrive(self.action is not None)
-            if last:
-                self._act(generation)
-                return int(index)
-            passed = partial(self._has_passed, generation)
-            with self._broken_by_exceptions(generation):
+            action = self.action
+            index, generation, last = await run_step(None, self._arrive, action is not None)
+            try:
+                if last:
+                    if action is not None:
+                        action()
+                        await run_step(None, self._release_generation, generation)
+                    return int(index)
+                passed = partial(self._has_passed, generation)
                 if not await waiting.until(self, 0, passed, self._left(end)):
-                    return self._given_up(index, generation)
+                    return await run_step(None, self._given_up, index, generation)
+            except BaseException:
+                call_or_defer(self._break_generation, generation)
+                raise
             if index < self.parties:
                 return int(index)
 

@@ -19,8 +19,10 @@ from dsm_native._native.primitives.event_loops import current_hub
 from dsm_native._native.primitives.lock import Guarded, LockCore, SemaphoreCore
 from dsm_native._native.primitives.rendezvous import ConditionCore, EventCore
 from dsm_native._native.primitives.sync_limit import read_limit
+from dsm_native._native.stalls import StalledError, call_step
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import DSMError, NotOwnerError, UsageError
+from dsm_native.regions.steps import call_or_defer, finish_step, run_step
 from dsm_native.sync import waiting
 
 EVERYONE = (1 << 32) - 1
@@ -88,7 +90,10 @@ class Lock(LockCore):
         await self.acquire_async()
 
     async def __aexit__(self, *exception: object) -> None:
-        self.release()
+        try:
+            call_step(None, self.release)
+        except StalledError as stall:
+            await finish_step(stall, self.release)
 
     def __repr__(self) -> str:
         holder = self.holder
@@ -125,7 +130,10 @@ class Semaphore(SemaphoreCore):
         await self.acquire_async()
 
     async def __aexit__(self, *exception: object) -> None:
-        self.release()
+        try:
+            call_step(None, self.release)
+        except StalledError as stall:
+            await finish_step(stall, self.release)
 
     def __repr__(self) -> str:
         return f"<Semaphore {self.name!r}, {self.value} of its permits are free>"
@@ -209,7 +217,10 @@ class Condition(Guarded):
         await self.lock.acquire_async()
 
     async def __aexit__(self, *exception: object) -> None:
-        self.lock.release()
+        try:
+            call_step(None, self.lock.release)
+        except StalledError as stall:
+            await finish_step(stall, self.lock.release)
 
     def wait(self, timeout: Duration | None = None) -> bool:
         """Release the lock, wait for a notification, and acquire the lock again.
@@ -285,19 +296,22 @@ class Condition(Guarded):
         """
         timeout = optional_timeout(timeout)
         self._owned("wait")
-        entry, interrupted = self._list.enlist(), True
+        entry = await run_step(None, self._list.enlist)
         try:
-            self.lock._release_all("wait")
+            await run_step(None, self.lock._release_all, "wait")
             try:
                 await waiting.until(self._list, 0, lambda: self._list.notified(entry), timeout)
             finally:
                 await self._take_again()
-            interrupted = False
-        finally:
-            notified = self._list.leave(entry)
-            if notified and interrupted:
-                self._list.wake(1)
-        return bool(notified)
+            return await run_step(None, self._list.leave, entry)
+        except BaseException:
+            call_or_defer(self._withdraw, entry)
+            raise
+
+    def _withdraw(self, entry: int) -> None:
+        """Leave the list, and pass a notification on to the next waiter."""
+        if self._list.leave(entry):
+            call_or_defer(self._list.wake, 1)
 
     async def _take_again(self) -> None:
         import asyncio

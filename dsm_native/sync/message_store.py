@@ -13,7 +13,6 @@ distributes the references. The channel's ttl frees everything when the last pro
 
 from __future__ import annotations
 
-import contextlib
 import io
 import pickle
 import struct
@@ -21,8 +20,10 @@ from typing import Any
 
 from dsm_native._base.awaiting import wait_version_async
 from dsm_native._native import steady_time as time
+from dsm_native._native.stalls import StalledError
 from dsm_native.exceptions import DSMError, VersionConflictError
 from dsm_native.regions.hidden import cached_region, versioned
+from dsm_native.regions.steps import defer_step, run_step
 from dsm_native.sync.channels import REGION, Channel
 from dsm_native.sync.retention import Retention
 
@@ -112,8 +113,12 @@ class MessageStore:
         return True
 
     def _delete(self, number: int) -> None:
-        with contextlib.suppress(DSMError):  # it is gone, or `drop_stale` deletes it later
+        try:
             self._entries.delete(self._channel._key(number))
+        except StalledError as stall:
+            defer_step(stall, self._delete, number)
+        except DSMError:  # it is gone, or `drop_stale` deletes it later
+            pass
 
     def has(self, reference: bytes) -> bool:
         """Return whether the message is still stored."""
@@ -133,7 +138,7 @@ class MessageStore:
             if (left := deadline - time.monotonic()) > 0:
                 await wait_version_async(self._entries, key, version, left)
             else:
-                self.commit(reference, 0)
+                await run_step(None, self.commit, reference, 0)
             key, version, receivers = self._read_state(reference)
         if not version:
             return None
@@ -146,11 +151,15 @@ class MessageStore:
 
     def release(self, reference: bytes) -> None:
         """Record that one receiver no longer needs the message."""
-        with contextlib.suppress(DSMError):  # the receiver must still get what it has taken
+        try:
             while True:
                 key, version, receivers = self._read_state(reference)
                 if not receivers or self._replace_state(reference, key, version, receivers - 1):
                     return
+        except StalledError as stall:
+            defer_step(stall, self.release, reference)
+        except DSMError:  # the receiver must still get what it has taken
+            pass
 
     def drop_stale(self, limit: float) -> None:
         """Delete the entries before the first state whose time is after `limit`."""

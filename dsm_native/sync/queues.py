@@ -25,6 +25,7 @@ from dsm_native._native.parsing import Duration
 from dsm_native._native.primitives.queue import QueueCore
 from dsm_native._native.primitives.sync import publish_session_for
 from dsm_native._native.regions.region import RegionCore
+from dsm_native._native.stalls import StalledError, call_step
 from dsm_native.attached import reattach_object
 from dsm_native.exceptions import (
     DSMError,
@@ -34,6 +35,7 @@ from dsm_native.exceptions import (
     UsageError,
 )
 from dsm_native.regions.hidden import cached_region
+from dsm_native.regions.steps import defer_step, run_step
 from dsm_native.sync import waiting
 
 if TYPE_CHECKING:
@@ -169,6 +171,8 @@ class Queue(QueueCore, Generic[Item]):
 
         def put(self, item: Item, block: bool = True, timeout: Duration | None = None) -> None: ...
         def get(self, block: bool = True, timeout: Duration | None = None) -> Item: ...
+
+    _defer = staticmethod(defer_step)
 
     def _items(self) -> RegionCore:
         return cached_region(self._handle, REGION)
@@ -311,44 +315,50 @@ class Queue(QueueCore, Generic[Item]):
         Raises:
             QueueFullError: If the queue stayed full until the timeout.
         """
-
-        def attempt() -> bool:
-            try:
-                self.put(item, False)
-            except QueueFullError:
-                return False
-            return True
-
         await give_way()
-        if attempt() or await waiting.until(
-            self, 1, lambda: not self.full() and attempt(), timeout, in_line=True
-        ):
+        try:
+            call_step(self.name, self.put, item, False)
             return
-        if not attempt():  # it also reclaims the items of dead processes
-            raise QueueFullError(
-                f"cannot put into queue {self.name!r}: it is full (maxsize={self.maxsize})"
-            )
+        except QueueFullError:
+            pass
+        except StalledError:
+            if await run_step(self.name, self._try_put, item):
+                return
+        if not await waiting.until(
+            self, 1, lambda: not self.full() and self._try_put(item), timeout, in_line=True
+        ):
+            # This also reclaims the items of dead processes, or raises.
+            await run_step(self.name, self.put, item, False)
+
+    def _try_put(self, item: Item) -> bool:
+        try:
+            self.put(item, False)
+        except QueueFullError:
+            return False
+        return True
 
     async def _get_async(self, get: Callable[[bool], Any], timeout: Duration | None) -> Any:
         got = _MISSING
 
         def attempt() -> bool:
             nonlocal got
+            if not self._counts()[0]:
+                return False
             try:
                 got = get(False)
             except QueueEmptyError:
                 return False
             return True
 
-        def attempt_if_ready() -> bool:
-            return not self.empty() and attempt()
-
         await give_way()
-        if attempt_if_ready() or await waiting.until(
-            self, 0, attempt_if_ready, timeout, in_line=True
-        ):
+        try:
+            has_item = call_step(self.name, attempt)
+        except StalledError:
+            has_item = await run_step(self.name, attempt)
+        if has_item or await waiting.until(self, 0, attempt, timeout, in_line=True):
             return got
-        return get(False)  # it also reclaims the items of dead processes, or raises
+        # This also reclaims the items of dead processes, or raises.
+        return await run_step(self.name, get, False)
 
     async def get_async(self, timeout: Duration | None = None) -> Item:
         """Remove and return the first item without blocking the event loop. See `get`.
@@ -387,7 +397,8 @@ class Queue(QueueCore, Generic[Item]):
         Returns:
             True if all items are done, False if the timeout expired.
         """
-        return await waiting.until(self, 1, self._is_finished, timeout)
+        is_finished = await run_step(self.name, self._is_finished)
+        return is_finished or await waiting.until(self, 1, self._is_finished, timeout)
 
     def __repr__(self) -> str:
         bound = f" of at most {self.maxsize}" if self.maxsize else ""

@@ -11,6 +11,7 @@ from dsm_native._native.primitives.event_loops import has_line
 from dsm_native._native.primitives.listener import ObjectWatch
 from dsm_native._native.primitives.lock import LockCore, ObjectTurn, SemaphoreCore
 from dsm_native._native.primitives.sync import SyncCore
+from dsm_native._native.stalls import StalledError, call_step
 
 
 async def until(
@@ -37,9 +38,15 @@ async def until(
 async def acquire(core: LockCore | SemaphoreCore, timeout: Duration | None) -> bool:
     """Acquire a lock or a permit after the tasks and processes that have waited longer."""
     line = core._index, 0
-    if not has_line(core._handle, line) and core._try_in_turn(None):
-        return True
+    try:
+        if not has_line(core._handle, line) and call_step(None, core._try_in_turn, None):
+            return True
+    except StalledError:
+        pass
     deadline = deadline_after(timeout)
-    return await awaiting.acquire_in_turn(
-        ObjectWatch(core, 0), line, ObjectTurn(core), core._try_in_turn, deadline
-    ) or core.acquire(False)  # it also checks whether the holder has died
+    try:
+        return await awaiting.acquire_in_turn(
+            ObjectWatch(core, 0), line, ObjectTurn(core), core._try_in_turn, deadline
+        ) or call_step(None, core.acquire, False)  # it also checks whether the holder has died
+    except StalledError:
+        return False

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import threading
 
 import pytest
 from coroutines import finish_at_once, start_waiting
 from etcd_members import etcd
-from processes import fresh_name, stop
+from processes import TIMEOUT_S, fresh_name, stop
 
 import dsm_native as dsm
+from dsm_native.regions.call_threads import THREADS
 
 
 def test_calls_wait_for_a_stopped_etcd_outside_the_loop():
@@ -44,6 +46,32 @@ def test_calls_wait_for_a_stopped_etcd_outside_the_loop():
         asyncio.run(main(application, members.processes[0].pid))
     with pytest.raises(dsm.ClosedError):
         asyncio.run(region.get_async("a"))
+
+
+@pytest.mark.parametrize("level", ["strong", "causal"])
+def test_wait_sees_the_writes_that_overtake_its_first_read(application, level):
+    region, gate = application.region("waits", consistency=level), threading.Event()
+    region.put_many({"changed": 0, "deleted": 0, "unchanged": 0})
+
+    def wait(key, timeout=TIMEOUT_S):
+        return region.wait_async(key, timeout=timeout, consistency="strong")
+
+    async def main():
+        threads = region._get_threads()
+        busy = await start_waiting(*(threads.run(lambda _: gate.wait()) for _ in range(THREADS)))
+        try:
+            changes = await start_waiting(*map(wait, ["changed", "created", "deleted"]))
+            unchanged = await start_waiting(wait("unchanged", 0))
+            expected = [(1, region.put("changed", 1)), (2, region.put("created", 2)), (None, 0)]
+            del region["deleted"]
+        finally:
+            gate.set()
+        await busy
+        assert await changes == expected
+        with pytest.raises(dsm.WaitTimeoutError):
+            await unchanged
+
+    asyncio.run(main())
 
 
 def test_put_is_fenced_by_a_lock_of_the_loops_thread(application):

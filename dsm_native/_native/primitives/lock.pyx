@@ -16,11 +16,13 @@ from dsm_native._native.primitives.sync cimport (
     dsm_sync_wake, seconds_of,
 )
 from dsm_native._native.primitives.turns cimport Turn, dsm_turn_claimed, dsm_turn_of_record
+from dsm_native._native.stalls cimport allow_stalls
 from libc.math cimport INFINITY
 
 import threading
 
 from dsm_native._native.parsing import parse_count
+from dsm_native._native.stalls import StalledError
 from dsm_native.exceptions import ForkedError, NotOwnerError, UsageError
 
 include "../durations.pxi"
@@ -242,8 +244,12 @@ cdef class LockCore(Acquirable):
         """
         try:
             self.publish_session()
-        finally:
+        except StalledError:  # the release is repeated
+            raise
+        except BaseException:
             self.release_record()
+            raise
+        self.release_record()
 
     cdef object not_owner_error(self, str what):
         cdef dsm_sync_holder holder
@@ -400,6 +406,7 @@ cdef class SemaphoreCore(Acquirable):
         try:
             self.merge_session(False)
         except BaseException:
+            allow_stalls(False)
             self.release_record(1)
             raise
         return True
@@ -427,8 +434,12 @@ cdef class SemaphoreCore(Acquirable):
             raise UsageError(f"n must be at most {DSM_SYNC_PERMITS_MAX}")
         try:
             self.publish_session()
-        finally:
+        except StalledError:  # the release is repeated
+            raise
+        except BaseException:
             self.release_record(n)
+            raise
+        self.release_record(n)
 
     def __enter__(self):
         return self.acquire()

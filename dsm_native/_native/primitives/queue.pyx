@@ -26,6 +26,7 @@ from dsm_native._native.primitives.sync cimport (
     dsm_sync_queue_counts, dsm_sync_queue_done, dsm_sync_queue_get, dsm_sync_queue_requeue,
     dsm_sync_queue_pass, dsm_sync_queue_put, dsm_sync_wake, seconds_of,
 )
+from dsm_native._native.stalls cimport allow_stalls
 from libcpp cimport bool as cbool
 
 import collections
@@ -34,6 +35,7 @@ import os
 from dsm_native._native import open_items
 from dsm_native._native.open_items import get_ident, name_leftovers
 from dsm_native._native.primitives.sync_limit import read_limit
+from dsm_native._native.stalls import StalledError
 from dsm_native.exceptions import (
     ForkedError, KeyNotFoundError, QueueEmptyError, QueueFullError, UsageError,
 )
@@ -234,7 +236,10 @@ cdef class QueueCore(SyncCore):
         try:
             self._put_reference(key, limit)
         except BaseException:
-            self._discard_large(key)
+            try:
+                self._discard_large(key)
+            except StalledError as stall:
+                self._defer(stall, self._discard_large, key)
             raise
         return 0
 
@@ -254,7 +259,9 @@ cdef class QueueCore(SyncCore):
     # ---- taking ---------------------------------------------------------------------------------
 
     cdef object decoded(self, dsm_sync_item *item):
-        # Returns the value, or RETRY if another consumer has taken the item.
+        # Returns the value, or RETRY if another consumer has taken the item. No stall may follow
+        # the removal, not even in the caller.
+        cdef bint may_stall = allow_stalls(False)
         if item.codec == DSM_SYNC_REFERENCE:
             key = (<char *>item.bytes)[:item.length]
             try:
@@ -264,15 +271,20 @@ cdef class QueueCore(SyncCore):
             except Exception:
                 if not self.acknowledge:  # it is consumed, as a small item would be
                     self._discard_large(key)
-                    self.passes(item.position)
+                    self._pass_item(item.position)
                 raise
             if not self.acknowledge:
+                allow_stalls(may_stall)
                 if value is not RETRY and not self._discard_large(key):
                     value = RETRY  # another consumer was faster
-                self.passes(item.position)
+                try:
+                    self._pass_item(item.position)
+                except StalledError as stall:
+                    self._defer(stall, self._pass_item, item.position)
             elif value is RETRY:
                 # Its previous consumer was killed in the middle of the acknowledgement.
                 self._complete(item.claim, item.receipt, True)
+            allow_stalls(may_stall and value is RETRY)
             return value
         if item.codec == CODEC_PICKLE and is_record(item.bytes, item.length):
             return decode_record(item.bytes, item.length)
@@ -281,7 +293,7 @@ cdef class QueueCore(SyncCore):
             value = decode_object(item.codec, bytearray((<char *>item.bytes)[:item.length]))
         return value
 
-    cdef int passes(self, uint64_t position) except -1:
+    cpdef int _pass_item(self, uint64_t position) except -1:
         cdef Attempt what
         what.action = PASS
         what.word = position
@@ -358,7 +370,7 @@ cdef class QueueCore(SyncCore):
             if item.codec == DSM_SYNC_REFERENCE:
                 self._discard_large(self.reference_of(&item))
                 if not self.acknowledge:
-                    self.passes(item.position)
+                    self._pass_item(item.position)
             if self.acknowledge:
                 self._complete(item.claim, item.receipt, True)
 

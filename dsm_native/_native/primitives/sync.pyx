@@ -13,6 +13,7 @@ from dsm_native._native.core cimport (
 )
 from dsm_native._native.faults cimport fault_error, fault_text, raise_for
 from dsm_native._native.cluster.handle cimport handle_ready
+from dsm_native._native.stalls cimport allow_stalls, check_stall, is_still_stalled
 from dsm_native._native.waiting cimport Call
 from libc.math cimport INFINITY
 
@@ -106,7 +107,11 @@ def merge_session_for(Handle handle, bint died, *by):
     """Merge the session that was published for the object that `by` names."""
     if has_stamps(handle):
         resolve("sessions")  # the caller may open its first replicated region under the lock
+        # A repeated acquisition would not report a dead owner. A semaphore never reports one.
+        may_stall = allow_stalls(False)
+        allow_stalls(may_stall and by[0] == BINARY_SEMAPHORE)
         merge_hook(handle, died, *by)
+        allow_stalls(may_stall)
 
 
 cdef dict open_objects = {}  # weak references by id, for a forked child
@@ -283,13 +288,15 @@ cdef class SyncCore:
         # lock.
         cdef dsm_cluster *cluster = self.handle.cluster
         cdef dsm_status status
-        call.wait_ms = DSM_LOCK_SLICE_MS
+        call.wait_ms = 0 if is_still_stalled() else DSM_LOCK_SLICE_MS
         dsm_cluster_enter(cluster)
         with nogil:
             status = self.attempt(call, what)
             dsm_cluster_exit(cluster)
         if self.handle.cluster == NULL:  # closed by another thread meanwhile
             self.handle.refuse()
+        if status == DSM_LOCK_TIMEOUT:
+            check_stall(self.handle, &call.fault, self.name)
         return status
 
     cdef bint try_once(self, Attempt *what) except -1:

@@ -24,6 +24,7 @@ import threading
 from dsm_native._native.forks import call_in_child
 from dsm_native._native.primitives.sync import publish_session_for, merge_session_for
 from dsm_native._native.waiting import Awaited, process_alive, process_self
+from dsm_native._native.stalls import StalledError
 from dsm_native.exceptions import DSMError, ForkedError, NotOwnerError, UsageError
 
 include "../greenlets.pxi"
@@ -419,8 +420,12 @@ cdef class KeyLockCore:
         try:
             if handle.cluster != NULL and dsm__has_stamps(handle.space):
                 publish_session_for(handle, "key", *self._name)
-        finally:
+        except StalledError:  # the release is repeated
+            raise
+        except BaseException:
             self.free(&caller)
+            raise
+        self.free(&caller)
         return 0
 
     cdef int free(self, const dsm_key_holder_shm *caller) except -1:

@@ -22,6 +22,7 @@ from dsm_native._native.values.hold import Hold
 from dsm_native._native.waiting import process_alive, process_self, wait_version
 from dsm_native.exceptions import DSMError, UsageError, VersionConflictError
 from dsm_native.managed.owned.owner import Owner, Stored, checked, find_owner
+from dsm_native.regions.steps import run_step
 from dsm_native.sync import locks
 
 POLL_S = 0.002  # of `acquire_async`
@@ -134,7 +135,7 @@ class Semaphore(Stored, locks.Semaphore, _StandardAcquirer):  # type: ignore[mis
         import asyncio
 
         deadline = deadline_of(timeout)
-        while not self.acquire(False):
+        while not await run_step(None, self.acquire, False):
             if time_left(deadline) == 0:
                 return False
             await asyncio.sleep(POLL_S)
