@@ -6,6 +6,7 @@ after its worker is lost, because work submitted with `retries=0` must not run t
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
 import uuid
@@ -53,6 +54,9 @@ class Engine(Protocol):
 
     def hosts(self) -> dict[str, Any]:
         """Return the engine's identifier of each host, by name."""
+
+    def ask_hosts(self, run: Run, argument: Any, seconds: float) -> dict[str, Any]:
+        """Call run(argument) on each host, even a busy one. Return the results or exceptions."""
 
     def slots(self) -> int:
         """Return the number of submitted calls that can run at once."""
@@ -165,6 +169,18 @@ class DaskEngine:
         workers = self.client.scheduler_info(n_workers=-1)["workers"]
         return {str(worker["name"]): address for address, worker in workers.items()}
 
+    def ask_hosts(self, run: Run, argument: Any, seconds: float) -> dict[str, Any]:
+        hosts = self.hosts()
+
+        async def ask(address: str) -> Any:
+            call = self.client.run(asyncio.to_thread, run, argument, workers=[address])
+            return (await asyncio.wait_for(call, seconds))[address]
+
+        async def ask_all() -> list[Any]:
+            return await asyncio.gather(*map(ask, hosts.values()), return_exceptions=True)
+
+        return dict(zip(hosts, self.client.sync(ask_all), strict=True))
+
     def slots(self) -> int:
         return sum(self.client.nthreads().values())
 
@@ -179,11 +195,11 @@ def _remote_function(ray: Any, run: Run) -> Any:
 
 
 @lru_cache(maxsize=1024)
-def _place_function(ray: Any, run: Run, host: Any) -> Any:
+def _place_function(ray: Any, run: Run, host: Any, cpus: int = 1) -> Any:
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     placement = "SPREAD" if host is None else NodeAffinitySchedulingStrategy(host, soft=True)
-    return _remote_function(ray, run).options(scheduling_strategy=placement)
+    return _remote_function(ray, run).options(scheduling_strategy=placement, num_cpus=cpus)
 
 
 class RayEngine:
@@ -232,11 +248,25 @@ class RayEngine:
             return source
         return RaySource(source, self.client.get_runtime_context().get_node_id(), pieces.size)
 
-    def hosts(self) -> dict[str, Any]:
-        nodes = [
+    def _list_nodes(self) -> list[Any]:
+        return [
             node for node in self.client.nodes() if node["Alive"] and "CPU" in node["Resources"]
         ]
-        return {node["NodeName"]: node["NodeID"] for node in nodes}
+
+    def hosts(self) -> dict[str, Any]:
+        return {node["NodeName"]: node["NodeID"] for node in self._list_nodes()}
+
+    def ask_hosts(self, run: Run, argument: Any, seconds: float) -> dict[str, Any]:
+        calls = {
+            node["NodeID"]: _place_function(self.client, run, node["NodeID"], 0).remote(argument)
+            for node in self._list_nodes()
+        }
+        answers = {name: call.future() for name, call in calls.items()}
+        done, _ = futures.wait(answers.values(), seconds)
+        return {
+            name: (answer.exception() or answer.result()) if answer in done else TimeoutError()
+            for name, answer in answers.items()
+        }
 
     def slots(self) -> int:
         return int(self.client.cluster_resources().get("CPU", 1))

@@ -20,7 +20,7 @@ from dsm_native.scale.engines import Engine
 from dsm_native.scale.messages import PARCEL_BYTES_MIN, Deferred
 from dsm_native.scale.parcels import Parcel, load_shared
 
-COPIED_BYTES_MAX = 1 << 20  # of one container in all calls. A parcel takes about as long.
+COPIED_BYTES_MAX = 1 << 20  # of a container in its first call. A parcel takes about as long.
 RETAINED_MIN, RETAINED_MAX, RETAINED_BYTES_MAX = 8, 64, 1 << 29
 CHECK_S = 1.0  # between two checks that the scheduler still has a parcel
 
@@ -28,8 +28,8 @@ CHECK_S = 1.0  # between two checks that the scheduler still has a parcel
 class _Entry:
     """A container that a call has used. `watch` removes the entry when its image is freed."""
 
-    def __init__(self, watch: object, size: int, uses: int, names: list[str]) -> None:
-        self.watch, self.size, self.uses, self.names = watch, size, uses, names
+    def __init__(self, watch: object, size: int, names: list[str]) -> None:
+        self.watch, self.size, self.names = watch, size, names
         self.parcel: Parcel | None = None
         self.checked_at = time.monotonic()
 
@@ -74,11 +74,11 @@ def reduce_frozen(engine: Engine, view: View, needs: Any) -> Any:
             function, (data, *definitions) = reduction
             if function is not load_frozen or (size := len(memoryview(data))) < PARCEL_BYTES_MIN:
                 return reduction
-            uses = 1 if entry is None else entry.uses + 1
+            is_first_use = entry is None
             watch = weakref.ref(image.memory, partial(table.pop, key))
-            entry = table[key] = _Entry(watch, size, uses, list(*definitions))
+            entry = table[key] = _Entry(watch, size, list(*definitions))
             entries.drop_old()
-            if uses * size < COPIED_BYTES_MAX:
+            if is_first_use and size < COPIED_BYTES_MAX:
                 return reduction
             stream = pickle.dumps(Deferred(load_frozen, data), 5, buffer_callback=lambda _: False)
             entry.parcel = Parcel(engine, [stream, data.raw()], None)

@@ -29,6 +29,7 @@ from dsm_native.scale.host_batches import run_batch
 from dsm_native.scale.local_handles import post_foreign, select_foreign
 from dsm_native.scale.messages import (
     ATOMS,
+    KILLED,
     PARCEL_BYTES_MIN,
     Chunk,
     Code,
@@ -39,6 +40,7 @@ from dsm_native.scale.messages import (
     encode_failure,
     run_call,
 )
+from dsm_native.scale.meters import add_meter, get_meter
 from dsm_native.scale.parcels import HostCopy, hold_parcel, load_private
 from dsm_native.scale.sources import Source
 from dsm_native.shipping.namespaces import Afresh
@@ -52,6 +54,7 @@ LINGER_S = 60  # an engine may stop all its workers between two chunks
 INITIALIZED_MAX = 4  # executors per worker whose initializers' globals the nodes retain
 FUNCTIONS_MAX = 64  # per executor
 MAP_COPIES_MAX = 2  # of those, the copies that belong to one map. Its calls may have enlarged them.
+Address = tuple[str, str] | None  # of a pool's `Meter`
 
 
 def initialize(initializer: tuple[Any, Any]) -> None:
@@ -64,13 +67,16 @@ def _defer_loading(code: Code) -> Any:
     return Pickled(code.data) if type(code.data) is bytes else Deferred(load_private, code.data)
 
 
-def _wrap_function(code: Code, form: bool | Form) -> Any:
+def _wrap_function(code: Code, form: bool | Form, meter: Address) -> Any:
+    function = _defer_loading(code)
+    if meter is not None:
+        function = Deferred(add_meter, meter, function)
     # The list counts as state, so that the cluster's own table does not retain the function.
     if isinstance(form, Form):
         classes = form.classes and Pickled(form.classes)
-        task = partial(run_entries, _defer_loading(code), form._replace(classes=None), classes, [])
+        task = partial(run_entries, function, form._replace(classes=None), classes, [])
     else:
-        task = partial(run_call, _defer_loading(code), [])
+        task = partial(run_call, function, [])
         if form:
             return Afresh(Chunked(task))
     return Afresh(task) if code.is_fresh else task
@@ -103,17 +109,19 @@ class _Runner:
         )
         self.submitter: Submitter = submitter_of(executor)
         self.submitter.at_exit = False  # or the scheduler would retain it after its last map
-        self.functions: dict[tuple[bool | Form, Code], Function] = {}
+        self.functions: dict[tuple[bool | Form, Code, Address], Function] = {}
 
-    def prepare(self, code: Code, form: bool | Form) -> Function:
+    def prepare(self, code: Code, form: bool | Form, meter: Address) -> Function:
         """Return the entry of a function. `form` is that of a batch, or True for a whole chunk."""
         with _opening.get():
-            if (entry := self.functions.pop((form, code), None)) is None:
-                entry = self.submitter.encode_function(_wrap_function(code, form), mapped=True)
+            if (entry := self.functions.pop((form, code, meter), None)) is None:
+                entry = self.submitter.encode_function(
+                    _wrap_function(code, form, meter), mapped=True
+                )
             else:
                 self.submitter.scheduler.follow(entry)
             if len(code.data) < PARCEL_BYTES_MIN:
-                self.functions[form, code] = entry
+                self.functions[form, code, meter] = entry
             if code.copy_id:
                 for key in [key for key in self.functions if key[1].copy_id][:-MAP_COPIES_MAX]:
                     del self.functions[key]
@@ -157,18 +165,21 @@ def run(chunk: Chunk, *sources: Source) -> Reply:
     """Run the calls of a chunk on the host's nodes. `sources` are those of its parcels."""
     with _opening.get():
         follow_code_changes(chunk.executor)
+        meter = get_meter(chunk.executor) if chunk.is_metered else None
     runner, board = _get_runner(chunk.settings, chunk.initializer), chunk.open_board()
     if foreign := select_foreign(chunk.handles):
         post_foreign(board, chunk.inbox, foreign)
     hold: Callable[..., HostCopy] = partial(hold_parcel, runner.cluster, board)
     copies = list(map(hold, chunk.parcels, sources))
     try:
-        reply = _run_calls(runner, chunk)
+        reply = _run_calls(runner, chunk, meter.address if meter else None)
     finally:
         copies.clear()
         for parcel in chunk.parcels:
             retain((_check_users, parcel), None, partial(_check_users, parcel))
     reply.foreign = foreign
+    if meter is not None:
+        reply.readings = meter.read()
     if chunk.lists_objects:
         with contextlib.suppress(DSMError):  # the outcomes matter more
             reply.objects = _list_objects(runner.cluster)
@@ -186,18 +197,22 @@ def _list_objects(cluster: Cluster) -> list[tuple[str, str]]:
     return objects[:NAMES_MAX]
 
 
-def _run_calls(runner: _Runner, chunk: Chunk) -> Reply:
+def _run_calls(runner: _Runner, chunk: Chunk, meter: Address) -> Reply:
     if (form := chunk.form) is not None:
-        return run_batch(runner.submitter, runner.prepare(chunk.function, form), chunk, form)
-    outcomes = each_of(runner.submitter, _start_calls(runner, chunk))
+        return run_batch(runner.submitter, runner.prepare(chunk.function, form, meter), chunk, form)
+    outcomes = each_of(runner.submitter, _start_calls(runner, chunk, meter))
+    reply = Reply(outcomes, [])
     if not ATOMS.issuperset(map(type, outcomes)):  # a killed node's call has an exception
-        outcomes = [encode_failure(o) if isinstance(o, BaseException) else o for o in outcomes]
-    return Reply(outcomes, [])
+        reply.lost = sum(isinstance(outcome, KILLED) for outcome in outcomes)
+        reply.outcomes = [
+            encode_failure(o) if isinstance(o, BaseException) else o for o in outcomes
+        ]
+    return reply
 
 
-def _start_calls(runner: _Runner, chunk: Chunk) -> MapResults:
+def _start_calls(runner: _Runner, chunk: Chunk, meter: Address) -> MapResults:
     submitter, calls = runner.submitter, chunk.calls
-    function = runner.prepare(chunk.function, bool(chunk.whole_length))
+    function = runner.prepare(chunk.function, bool(chunk.whole_length), meter)
     if chunk.whole_length:
         results = MapResults(submitter, 1, wrapped=True, whole=True)
         group = Deferred(decode_whole, calls[0], chunk.revisions)

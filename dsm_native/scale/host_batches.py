@@ -16,7 +16,15 @@ from dsm_native._native import steady_time as time
 from dsm_native._native.tasks.worker_channel import Function, MapResults, Supply
 from dsm_native.etcd.application import observe_revisions
 from dsm_native.scale.batches import BATCH_BYTES, BATCH_S, TIMED, Form, Packed
-from dsm_native.scale.messages import NUMBERS, Chunk, Deferred, Reply, decode, encode_failure
+from dsm_native.scale.messages import (
+    KILLED,
+    NUMBERS,
+    Chunk,
+    Deferred,
+    Reply,
+    decode,
+    encode_failure,
+)
 from dsm_native.shipping.packing import unpack
 from dsm_native.tasks.maps import each_of, submit_all, submit_group
 from dsm_native.tasks.submitter import Submitter
@@ -51,6 +59,7 @@ class BatchReply(Reply):
     def _prepare(self, outcome: Any, tables: dict[bytes, bytes]) -> Any:
         """Count an outcome's bytes, and return it as it is sent."""
         if isinstance(outcome, BaseException):  # as that of a killed node's call
+            self.lost += isinstance(outcome, KILLED)
             outcome = [encode_failure(outcome)]
         if (kind := type(outcome)) is dict:
             return {"calls": [self._prepare(one, tables) for one in outcome["calls"]]}
@@ -59,6 +68,9 @@ class BatchReply(Reply):
         if kind is tuple:  # the reply's pickle then has each table once
             return tables.setdefault(outcome[0], outcome[0]), outcome[1]
         return outcome
+
+    def count_bytes(self) -> int:
+        return max(self.size, 8 * len(self.outcomes))
 
     def __sizeof__(self) -> int:
         return self.size + 32 * len(self.outcomes)

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 from dsm_native._native.open_items import note_failure
 from dsm_native.etcd.application import observe_revisions, observed_revisions
+from dsm_native.exceptions import TaskTimeoutError, WorkerLostError
 from dsm_native.scale.boards import OpenBoard
 from dsm_native.scale.local_handles import (
     MARKS,
@@ -34,6 +35,7 @@ from dsm_native.tasks.outcomes import failure, failure_of
 from dsm_native.tasks.payloads import LARGE_BYTES
 
 PARCEL_BYTES_MIN = 65536  # smaller code is part of each chunk
+KILLED = WorkerLostError, TaskTimeoutError
 NUMBERS = frozenset((int, float, bool, type(None)))
 ATOMS = NUMBERS | {str}
 
@@ -69,15 +71,23 @@ class Chunk:
     handles: set[LocalHandle]
     inbox: str
     lists_objects: bool  # whether the reply names the objects of the host's cluster
+    is_metered: bool  # whether the reply has `readings`
     open_board: OpenBoard
 
 
 class Reply:
     """The encoded outcomes of a chunk, and the handles that were foreign to its host."""
 
+    readings: dict[Any, Any]  # see meters.py
+    lost = 0  # the outcomes that report a killed node
+
     def __init__(self, outcomes: list[Any], foreign: list[LocalHandle]) -> None:
         self.outcomes, self.foreign = outcomes, foreign
         self.objects: list[tuple[str, str]] = []  # see etcd/namesakes.py
+
+    def count_bytes(self) -> int:
+        """Return the approximate size of the serialized outcomes."""
+        return sum(8 if type(one) in NUMBERS else len(one) for one in self.outcomes)
 
     def __sizeof__(self) -> int:  # Dask spills results by their size
         if NUMBERS.issuperset(map(type, self.outcomes)):

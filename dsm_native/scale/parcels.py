@@ -51,12 +51,14 @@ class Parcel:
     Attributes:
         source: The argument that reaches a worker as the `Source` of the value.
         needs: The `Needs` of the value itself.
+        unreported_bytes: Its size, until the report of a pool includes that.
     """
 
     def __init__(self, engine: Engine, parts: Parts, needs: Any) -> None:
         self.key, self.client, self.needs = urandom(16).hex(), engine.client, needs
         finalizer = weakref.finalize(self, _start_withdrawal, engine.board, self.key, os.getpid())
         finalizer.atexit = False
+        self.unreported_bytes = sum(map(len, parts))
         self.source = engine.publish(self.key, Pieces(cut_pieces(parts, PIECE_BYTES)))
 
     def __reduce__(self) -> NoReturn:

@@ -18,11 +18,13 @@ from dsm_native._native.tasks.worker_channel import GROUP_MAX
 from dsm_native._native.weak_set import WeakSet
 from dsm_native.cluster.opening import open as open_cluster
 from dsm_native.exceptions import UsageError
+from dsm_native.mp.report import PoolReport
 from dsm_native.mp.streams import check_buffersize
 from dsm_native.pools.results import AsyncResult
 from dsm_native.scale.batch_sender import BatchSender
 from dsm_native.scale.batch_sizes import Capacity
 from dsm_native.scale.batches import LISTED, SINGLE, TIMED, Failure, Form
+from dsm_native.scale.diagnosis import Totals, collect_stacks
 from dsm_native.scale.encoding import CHUNKS_PER_SLOT
 from dsm_native.scale.engines import engine_of
 from dsm_native.scale.executor import HostsExecutor
@@ -45,7 +47,7 @@ class HostsPool:
                 print(result)
 
     Args:
-        client: A `dask.distributed.Client`, or the module `ray` after `ray.init()`.
+        client: A `dask.distributed.Client`, or the module `ray` after `ray.init()`. It is required.
         initializer: Runs in each node before its first call.
         initargs: The arguments of `initializer`.
         cluster: The name of the cluster that runs the calls on each host.
@@ -61,7 +63,7 @@ class HostsPool:
 
     def __init__(
         self,
-        client: Any,
+        client: Any = None,
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[Any] = (),
         *,
@@ -70,8 +72,8 @@ class HostsPool:
         task_timeout: Duration | None = None,
         **options: Any,
     ) -> None:
-        engine, nodes = engine_of(client, "HostsPool"), options.get("nodes")
         _check_arguments(initializer, options)
+        engine, nodes = engine_of(client, "HostsPool"), options.get("nodes")
         nodes = 1 if nodes is None else check_count("nodes", nodes, 1, NODES_MAX)
         self._capacity = Capacity(engine, nodes)
         self._executor = HostsExecutor(
@@ -83,6 +85,7 @@ class HostsPool:
             initargs=tuple(initargs),
             **options,
         )
+        self._totals = self._executor._totals = Totals()
         self._is_timed, self._is_running = task_timeout is not None, True
         self._streams: WeakSet[Stream] = WeakSet()  # their threads keep the unfinished ones alive
         self._unfinished: dict[Future[Any], AsyncResult] = {}
@@ -262,19 +265,21 @@ class HostsPool:
 
     # ---- diagnosis -------------------------------------------------------------------------------
 
-    def report(self) -> NoReturn:
-        """Raise UsageError, because only a pool on one machine measures its workers."""
-        raise UsageError(
-            "cannot report on a HostsPool: its workers are on other hosts; use the dashboard of "
-            "Dask or Ray, or run `dsm stat` on a host"
-        )
+    def report(self) -> PoolReport:
+        """Return the counts, sizes and times as of each host's latest reply. They print as a table.
 
-    def stacks(self) -> NoReturn:
-        """Raise UsageError, because a signal cannot reach the workers of other hosts."""
-        raise UsageError(
-            "cannot collect the stacks of a HostsPool: its workers are on other hosts; run "
-            "`dsm stat` on a host to list its nodes, or set task_timeout"
-        )
+        A worker is a node's process. Its `waiting` includes the time for pickling, so `starting`
+        and `moving` are 0. `slowest` is one call. It also works after the pool has ended.
+        """
+        return self._totals.build_report()
+
+    def stacks(self) -> str:
+        """Return each worker's host, pid, function, seconds and Python stack as text.
+
+        Another thread may call this. It sends a signal to each node that runs a call of the pool,
+        and waits at most 15 seconds for the hosts.
+        """
+        return collect_stacks(self._executor._engine, self._executor._id)
 
     # ---- shutdown --------------------------------------------------------------------------------
 

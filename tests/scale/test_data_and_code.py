@@ -59,11 +59,11 @@ def test_only_a_large_part_of_a_frozen_file_is_a_parcel(hosts, tmp_path):
     await_freeing(first, second)
 
 
-def test_medium_frozen_part_becomes_a_parcel_only_after_many_uses(hosts):
+def test_medium_frozen_part_becomes_a_parcel_at_its_second_use(hosts):
     part = dsm.freeze([{"array": np.ones(12_000)}])[0]
     with create_executor(hosts.client) as pool:
         files = list(pool.map(lambda it: str(find_file(it["array"])), [part] * 12))
-    assert ["parcel" in file for file in files] == [False] * 10 + [True] * 2
+    assert ["parcel" in file for file in files] == [False] + [True] * 11
 
 
 def test_frozen_table_brings_the_classes_of_the_script(hosts, monkeypatch):

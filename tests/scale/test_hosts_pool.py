@@ -102,12 +102,53 @@ def test_both_pools_confine_an_error_to_its_chunk(any_pool):
 def test_wrong_arguments_name_the_right_call(hosts):
     with pytest.raises(dsm.UsageError, match=r"HostsPool\(Client"):
         HostsPool(8)
+    with pytest.raises(dsm.UsageError, match=r"HostsPool\(Client"):
+        HostsPool()
+    with pytest.raises(dsm.UsageError, match=r"processes.*HostsPool\(client.*nodes=N"):
+        HostsPool(processes=4)
     with pytest.raises(TypeError, match="nodes=N"):
         HostsPool(hosts.client, 8)
     with pytest.raises(dsm.UsageError, match="processes.*nodes=N"):
         HostsPool(hosts.client, processes=8)
     with pytest.raises(dsm.UsageError, match="nodes"):
         HostsPool(hosts.client, nodes=0)
+
+
+def test_report_counts_the_calls_of_its_pool_also_after_the_end(any_pool):
+    assert any_pool.report().calls == 0
+    any_pool.map(bytes, [bytes([at]) * 1000 for at in range(40)], 4)
+    any_pool.apply(time.sleep, [0.05])
+    any_pool.close()
+    any_pool.join()
+    report = any_pool.report()
+    assert (report.calls, report.chunks, report.deaths, report.retries) == (41, 11, 0, 0)
+    assert min(report.bytes_sent, report.bytes_received) >= 40_000
+    assert sum(worker.calls for worker in report.workers) == 41
+    assert report.slowest.seconds >= 0.05
+    assert "calls: 41" in str(report)
+
+
+def test_report_counts_killed_nodes_and_their_retries(pool):
+    with pytest.raises(dsm.WorkerLostError):
+        pool.map(signal.raise_signal, [signal.SIGKILL])
+    report = pool.report()
+    assert (report.calls, report.retries) == (2, report.deaths - 1)
+    assert report.deaths in (1, 2)  # the second process may still have been exiting
+
+
+def test_stacks_show_where_a_call_is_stuck(pool, tmp_path):
+    def read_fifo():
+        return (tmp_path / "fifo").read_text()
+
+    assert pool.stacks() == "no worker is running"
+    os.mkfifo(tmp_path / "fifo")
+    result = pool.apply_async(read_fifo)
+    with open(tmp_path / "fifo", "w") as fifo:
+        eventually(lambda: '"fifo").read_text()' in pool.stacks(), "the stack has the line")
+        assert "read_fifo for " in pool.stacks()
+        fifo.write("done")
+    assert result.get(TIMEOUT_S) == "done"
+    assert pool.stacks().endswith(": waiting")
 
 
 def test_map_sends_a_large_constant_once_per_chunk(pool):
